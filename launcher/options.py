@@ -13,22 +13,20 @@ import typer.core
 import typer.main
 
 from launcher.common.errors import LAUNCHER, UsageError
+from launcher.common.run_kind import ALL_KINDS, TRAINERS, describe_kinds
 
-#: Headings in the help, the common options first. All others stand at the end.
+#: Help sections for the options that apply to all kinds of runs. Other settings are grouped by their kinds.
 HEADINGS: Mapping[str, Sequence[str]] = {
     "Common options": (
-        *("replicas", "trainer", "resume", "weights", "profile", "partition", "account", "time_limit", "dry_run"),
-        *("explain", "deep", "no_job", "help"),
+        *("replicas", "profile", "partition", "account", "time_limit", "on_alert", "dry_run", "explain", "deep"),
+        *("no_job", "help"),
     ),
-    "Your own command or script": ("resume_args", "hang_after", "spare_nodes", "hooks", "script", "python"),
-    "Training with replica groups": ("method", "sums", "overlap", "skip_steps", "recipe"),
-    "Checkpoints and alerts": ("keep_every", "storage", "after_checkpoint", "on_alert"),
-    "Nodes": (
-        *("nodes_per_replica", "gpus_per_node", "gpu_type", "device", "qos", "name", "sbatch_flags"),
-        *("up_to", "idle_flags", "cluster", "wait"),
-    ),
-    "Environment, network and output": ("environment", "modules", "container", "interface", "interfaces", "outputs"),
+    "Nodes": ("nodes_per_replica", "gpus_per_node", "gpu_type", "ranks_per_node", "device", "cluster"),
+    "Slurm": ("qos", "name", "sbatch_flags", "wait"),
+    "Environment, network and output": ("environment", "modules", "container", "interface", "outputs"),
 }
+#: Options of `submit` that are not settings and apply only to the trainers.
+TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps")
 #: Flags of sbatch that have no option here, and that people often need.
 OF_SBATCH = re.compile(r"--(mem|gres|constraint|cpus-per-task|exclude|nodelist|reservation|dependency)(?![\w-])")
 
@@ -58,11 +56,23 @@ class WithSettings(typer.core.TyperCommand):
     def format_options(self, ctx: Any, formatter: Any) -> None:
         known = {each.name: each for each in self.get_params(ctx)}
         arguments = [name for name, each in known.items() if each.param_type_name == "argument"]
-        named = {"Arguments": arguments, **HEADINGS}
+        named = {"Arguments": arguments, **HEADINGS, **_sections_by_kind()}
         others = [name for name in known if not any(name in names for names in named.values())]
         for heading, names in {**named, "Advanced options": others}.items():
-            with formatter.section(heading):
-                formatter.write_dl([known[name].get_help_record(ctx) for name in names if name in known])
+            if rows := [known[name].get_help_record(ctx) for name in names if name in known]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
+
+
+def _sections_by_kind() -> dict[str, list[str]]:
+    """Group the options that apply only to some kinds of runs, under headings that name those kinds."""
+    from launcher.settings import KINDS, OPTIONS
+
+    sections: dict[str, list[str]] = {}
+    for name, kinds in (dict.fromkeys(TRAINER_OPTIONS, TRAINERS) | {name: KINDS[name] for name in OPTIONS}).items():
+        if kinds != ALL_KINDS:
+            sections.setdefault(f"Options for {describe_kinds(kinds)}", []).append(name)
+    return sections
 
 
 @functools.cache

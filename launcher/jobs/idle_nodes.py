@@ -31,8 +31,8 @@ def check(settings: Settings) -> None:
             f"--up-to {settings.up_to} counts all replica groups of the run: it must be more than --replicas "
             f"({settings.replicas})"
         )
-    if settings.script or settings.method in SEMI_SYNC:
-        what = "a script of your own" if settings.script else settings.method
+    if settings.kind.is_user_code or settings.method in SEMI_SYNC:
+        what = "a script of your own" if settings.kind.is_user_code else settings.method
         raise UsageError(f"with {what}, replica groups share the data, and none can join later: leave out --up-to")
 
 

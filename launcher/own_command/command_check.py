@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from launcher.common.errors import LAUNCHER, UsageError
+from launcher.common.run_kind import RunKind
 from launcher.own_command import typed_command
 from launcher.preflight.checks import Training
 from launcher.preflight.packages import check_own, check_packages, look_into_image
@@ -27,7 +28,7 @@ def check_script(settings: Settings) -> Training:
     if settings.command and typed_command.runs_image(words):
         python = typed_command.python_in_image(words)
         lines = [look_into_image(python)] if python else []
-    elif settings.python and not settings.container:
+    elif settings.kind.has_own_environment and not settings.container:
         lines = [check_own(settings.python, is_guess=settings.command)]
     else:
         check_packages(settings)
@@ -38,7 +39,7 @@ def check_script(settings: Settings) -> Training:
         lines += typed_command.advice(words, settings.gpus, settings.ranks_per_node)
         lines += _describe_nodes(settings)
     # Flags in a profile may be meant for torchtitan, and would end the script.
-    if settings.flags and not settings.python:
+    if settings.flags and settings.kind is RunKind.SCRIPT:
         lines.append(f"{settings.script} gets the flags {shlex.join(settings.flags)}")
     return Training(method=settings.method or "hsdp", lines=tuple(lines))
 

@@ -20,7 +20,7 @@ from launcher.node import gpus
 from launcher.node.image_setup import version_of
 from launcher.node.place import Place
 from launcher.own_command import command_check
-from launcher.preflight import checks, recipes
+from launcher.preflight import checks, recipes, unused_settings
 from launcher.preflight.checks import Training
 from launcher.run import Manifest, Outputs, RunDir
 from launcher.settings import Settings
@@ -139,16 +139,16 @@ def _begin(site: Settings, run: RunDir, env: Mapping[str, str], slurm: Slurm) ->
             f"submit with --array=0-{count - 1} (or set TFT_RUN to the run that they are to join)"
         )
 
-    is_without_torchft = site.python and count == 1 and not site.lighthouse
+    is_without_torchft = site.kind.has_own_environment and count == 1 and not site.lighthouse
     site = site.model_copy(update={"replicas": 0 if is_without_torchft else count})
-    training = command_check.check_script(site) if site.script else checks.check(site)
+    training = command_check.check_script(site) if site.kind.is_user_code else checks.check(site)
     meeting: Meeting = ("", None)
     if site.uses_torchft:
         login = env.get("SLURM_SUBMIT_HOST")
         meeting = _, folder = awaited_lighthouse(site, url_of(login, site.lighthouse_port) if login else "")
         folder.claim(run.number, training.method, slurm)
     write_manifest(site, training, run, meeting, env.get("SLURM_JOB_USER", ""))
-    for line in training.lines:
+    for line in (*training.lines, *unused_settings.warn_for_kind(site, site.kind)):
         log_line(line)
 
 
@@ -179,11 +179,11 @@ def write_manifest(site: Settings, training: Training, run: RunDir, meeting: Mee
         submitted_by=user,
         created=time.time(),
         # What trains:
-        config="" if site.script else str(site.config),
+        config="" if site.kind.is_user_code else str(site.config),
         settings=training.file,
         extra_args=training.flags,
         script=site.script,
-        script_args=tuple(site.flags) if site.script else (),
+        script_args=tuple(site.flags) if site.kind.is_user_code else (),
         python=site.python,
         trainer=site.trainer,
         sums="tree",
@@ -203,7 +203,7 @@ def write_manifest(site: Settings, training: Training, run: RunDir, meeting: Mee
         storage=f"{site.storage}/{run.name}" if site.storage and training.saves else "",
         keep_every=site.keep_every,
     )
-    run.create(manifest, None if site.script else site.config)
+    run.create(manifest, None if site.kind.is_user_code else site.config)
 
 
 def _versions(flags: Sequence[str]) -> dict[str, str]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import textwrap
 from pathlib import Path
 
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.settings import PROFILES, VARIABLES, Settings, as_text, resolve
+from launcher.common.run_kind import describe_kinds
+from launcher.settings import KINDS, PROFILES, VARIABLES, Settings, as_text, resolve
 from tests.conftest import REPOSITORY, golden
 
 
@@ -251,25 +251,19 @@ def test_the_shipped_profiles_are_valid(path: Path) -> None:
     assert resolve({}, {}, path.stem).gpus_per_node == 8
 
 
-def test_the_documents_have_every_setting() -> None:
-    """REWRITE_GOLDEN=1 writes the list. `submit --help` says what each of them means."""
-    usual, other, none = "`TFT_` and its name", "another variable", "no variable"
-    lists: dict[str, list[str]] = {usual: [], other: [], none: []}
+def test_the_settings_reference_matches_the_code() -> None:
+    """REWRITE_GOLDEN=1 regenerates the table."""
+    header = "| Setting | Description | Default | Variable | Applies to |\n"
+    rows = [header, "|---|---|---|---|---|\n"]
     for name, field in Settings.model_fields.items():
         if field.description:
-            variable = VARIABLES.get(name, "")
-            kind = (
-                none if not variable or "SLURM_" in variable else usual if variable == f"TFT_{name.upper()}" else other
-            )
-            details = [f"`{variable}`"] if kind == other else []
-            details += [as_text(field.default)] if field.default else []
-            lists[kind].append(f"`{name}` ({', '.join(details)})" if details else f"`{name}`")
-    lines = [f"- **{kind}:** {', '.join(names)}" for kind, names in lists.items()]
-    text = "\n".join(textwrap.fill(line, 120, subsequent_indent="  ") for line in lines)
+            variable = "" if "SLURM_" in VARIABLES.get(name, "") else VARIABLES.get(name, "")
+            default, variable = (f"`{text}`" if text else "" for text in (as_text(field.default), variable))
+            description = field.description[0].upper() + field.description[1:]
+            rows.append(f"| `{name}` | {description} | {default} | {variable} | {describe_kinds(KINDS[name])} |\n")
 
     path = REPOSITORY / "docs" / "settings.md"
-    before = path.read_text().partition(f"- **{usual}")[0]
-    golden(path, f"{before}{text}\n")
+    golden(path, path.read_text().partition(header)[0] + "".join(rows))
 
 
 @pytest.mark.parametrize("has_recipes", [True, False])

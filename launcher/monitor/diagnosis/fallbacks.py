@@ -12,7 +12,7 @@ MAY_BE_NETWORK = (Cause.CRASH, Cause.HANG, Cause.UNKNOWN)
 
 def next_rung(manifest: Manifest, cause: Cause) -> str:
     """What to try after a run that has ended for this cause; empty if its error says more."""
-    if manifest.script or cause not in MAY_BE_NETWORK:
+    if manifest.kind.is_user_code or cause not in MAY_BE_NETWORK:
         return ""
     is_on_gpus = manifest.hardware.get("device", "cuda") == "cuda"
     if manifest.group_size > 1 and is_on_gpus and manifest.transport != "gloo":

@@ -1,0 +1,60 @@
+"""The kind of a run: whose code trains, and whether it uses torchft's replica groups."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+
+class RunKind(Enum):
+    """What a run executes. The value is the name that messages and the manual use.
+
+    `run.json` has no field for the kind. `Manifest.kind` and `Settings.kind` derive it with `RunKind.derive`.
+    """
+
+    BUILTIN_TRAINER = "the built-in trainer"
+    TORCHTITAN_TRAINER = "torchtitan's trainer"
+    """torchtitan's training step inside the built-in loop (``--trainer torchtitan``)."""
+    SCRIPT = "a torchft script"
+    """A user's script that runs in the launcher's environment (``--script``)."""
+    TORCHFT_COMMAND = "a command with replica groups"
+    """A user's command that runs in its own environment and joins a torchft quorum."""
+    PLAIN_COMMAND = "a command without replica groups"
+    """A user's command that runs in its own environment without torchft, such as an ordinary torchrun job."""
+
+    @classmethod
+    def derive(cls, *, trainer: str, script: str, python: str, has_replica_groups: bool) -> RunKind:
+        """Derive the kind from the fields that `run.json` and the settings have in common."""
+        if python:
+            return cls.TORCHFT_COMMAND if has_replica_groups else cls.PLAIN_COMMAND
+        if script:
+            return cls.SCRIPT
+        return cls.TORCHTITAN_TRAINER if trainer == "torchtitan" else cls.BUILTIN_TRAINER
+
+    @property
+    def is_user_code(self) -> bool:
+        """Whether the user's script or command trains, as opposed to one of the two trainers."""
+        return self not in TRAINERS
+
+    @property
+    def has_own_environment(self) -> bool:
+        """Whether the training runs in the user's Python environment, where only the hooks can observe it."""
+        return self in COMMANDS
+
+
+ALL_KINDS = frozenset(RunKind)
+TRAINERS = frozenset({RunKind.BUILTIN_TRAINER, RunKind.TORCHTITAN_TRAINER})
+COMMANDS = frozenset({RunKind.TORCHFT_COMMAND, RunKind.PLAIN_COMMAND})
+WITH_TORCHFT = ALL_KINDS - {RunKind.PLAIN_COMMAND}
+
+
+def describe_kinds(kinds: frozenset[RunKind]) -> str:
+    """Name a set of kinds for help text and warnings, so that the result can follow "applies to"."""
+    names = {
+        ALL_KINDS: "all runs",
+        TRAINERS: "the built-in and torchtitan trainers",
+        COMMANDS: "your own command",
+        ALL_KINDS - TRAINERS: "your own script or command",
+        ALL_KINDS - COMMANDS: "the trainers and torchft scripts",
+        WITH_TORCHFT: "runs with replica groups",
+    }
+    return names.get(kinds) or " and ".join(kind.value for kind in RunKind if kind in kinds)

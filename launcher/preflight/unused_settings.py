@@ -1,0 +1,55 @@
+"""Warnings about settings that have no effect on a run.
+
+These settings are not rejected, because released versions accepted them and one profile serves many kinds of runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from launcher.common.run_kind import RunKind, describe_kinds
+from launcher.settings import KINDS, SBATCH, TERMINAL, Settings
+
+#: Settings that only affect what is requested from Slurm.
+SLURM_SETTINGS = (*SBATCH, "sbatch_flags", "gpu_type", "spare_nodes")
+#: Settings that only act on checkpoints.
+CHECKPOINT_SETTINGS = ("keep_every", "storage", "after_checkpoint")
+
+
+def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
+    """Yield one warning per command-line option that does not apply to ``kind``, and one for all other sources."""
+    inherited: dict[str, list[str]] = {}
+    for name, kinds in KINDS.items():
+        source = settings.source_of(name)
+        if kind in kinds or name not in settings.model_fields_set or source == "default":
+            continue
+        if source.endswith(TERMINAL):
+            yield f"warning: {_option(name)} has no effect on {kind.value}; it applies only to {describe_kinds(kinds)}"
+        elif _differs_from_default(settings, name):
+            inherited.setdefault(source, []).append(name)
+
+    if inherited:
+        groups = "; ".join(f"{', '.join(names)} (from {source})" for source, names in inherited.items())
+        yield f"warning: these settings have no effect on {kind.value}: {groups}"
+
+
+def warn_without_slurm(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each Slurm option on the command line of a local run."""
+    for name in SLURM_SETTINGS:
+        if name in settings.model_fields_set and settings.source_of(name).endswith(TERMINAL):
+            yield f"warning: {_option(name)} has no effect with --cluster local, which does not use Slurm"
+
+
+def warn_without_checkpoints(settings: Settings) -> Iterator[str]:
+    """Yield a warning for each checkpoint option of a trainer run that saves no checkpoints."""
+    for name in CHECKPOINT_SETTINGS:
+        if _differs_from_default(settings, name):
+            yield f"warning: {_option(name)} has no effect because checkpoints are off; add `-- --checkpoint.enable`"
+
+
+def _differs_from_default(settings: Settings, name: str) -> bool:
+    return bool(getattr(settings, name) != Settings.model_fields[name].default)
+
+
+def _option(name: str) -> str:
+    return "the config file" if name == "config" else f"--{name.replace('_', '-')}"

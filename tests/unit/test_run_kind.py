@@ -1,0 +1,116 @@
+"""The kind of a run, and the warnings about settings that do not apply to it."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from launcher.common.run_kind import RunKind
+from launcher.preflight import unused_settings
+from launcher.run import Manifest
+from launcher.settings import OPTIONS, resolve
+
+BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND = RunKind
+OPTIONS_OF_KIND = {
+    BUILTIN: {"replicas": "2"},
+    TITAN: {"replicas": "2", "trainer": "torchtitan"},
+    SCRIPT: {"replicas": "2", "script": "train.py"},
+    TORCHFT_COMMAND: {"replicas": "2", "script": "train.py", "python": "python3"},
+    PLAIN_COMMAND: {"script": "train.py", "python": "python3"},
+}
+USER_CODE = {SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND}
+#: For each option that some kinds ignore: a value, and those kinds. This is deliberately not derived from the code.
+IGNORED_BY = {
+    "script": ("train.py", {BUILTIN, TITAN}),
+    "python": ("python3", {BUILTIN, TITAN}),
+    "resume_args": ("--resume", {BUILTIN, TITAN, SCRIPT}),
+    "hooks": ("off", {BUILTIN, TITAN, SCRIPT}),
+    "hang_after": ("60", {BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND}),
+    "spare_nodes": ("1", {BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND}),
+    "method": ("diloco", {PLAIN_COMMAND}),
+    "trainer": ("torchtitan", USER_CODE),
+    "sums": ("float8", {TITAN, *USER_CODE}),
+    "overlap": ("on", USER_CODE),
+    "compare_every": ("8", USER_CODE),
+    "keep_every": ("10", USER_CODE),
+    "storage": ("s3://bucket/run", USER_CODE),
+    "after_checkpoint": ("true", USER_CODE),
+    "start_wait": ("10", USER_CODE),
+    "min_replicas": ("2", USER_CODE),
+    "up_to": ("4", {TITAN, *USER_CODE}),
+    "idle_flags": ("--qos=low", {TITAN, *USER_CODE}),
+    "interfaces": ("ib0", {TORCHFT_COMMAND, PLAIN_COMMAND}),
+    "lighthouse": ("http://login:29510", {PLAIN_COMMAND}),
+    "lighthouse_host": ("login", {PLAIN_COMMAND}),
+    "lighthouse_port": ("29600", {PLAIN_COMMAND}),
+}
+VALUES = {"device": "cpu", "sbatch_flags": "--mem=1G"} | {name: value for name, (value, _) in IGNORED_BY.items()}
+
+
+@pytest.mark.parametrize("kind", RunKind, ids=lambda kind: kind.name)
+def test_settings_and_manifest_agree_on_the_kind(kind):
+    settings = resolve(OPTIONS_OF_KIND[kind], {})
+    manifest = Manifest(
+        run="tft-1",
+        array_job_id=1,
+        group_size=settings.groups,
+        ranks_per_group=1,
+        config="",
+        trainer=settings.trainer,
+        script=settings.script,
+        python=settings.python,
+        lighthouse="http://login:29510" if settings.replicas else "",
+    )
+
+    assert settings.kind is manifest.kind is kind
+
+
+@pytest.mark.parametrize("kind", RunKind, ids=lambda kind: kind.name)
+def test_exactly_the_options_without_effect_produce_a_warning(kind):
+    warned = set()
+    for name in OPTIONS:
+        warnings = list(unused_settings.warn_for_kind(resolve({name: VALUES.get(name, "2")}, {}), kind))
+        if warnings:
+            (warning,) = warnings
+            assert f"--{name.replace('_', '-')} has no effect on {kind.value}" in warning
+            warned.add(name)
+
+    assert warned == {name for name, (_, kinds) in IGNORED_BY.items() if kind in kinds}
+
+
+def test_settings_from_a_profile_share_one_warning(tmp_path):
+    profile = tmp_path / "site.yaml"
+    profile.write_text("storage: s3://bucket/run\nkeep_every: 10\nsums: exact\npartition: h100\n")
+    settings = resolve(OPTIONS_OF_KIND[PLAIN_COMMAND], {}, str(profile))
+
+    (warning,) = unused_settings.warn_for_kind(settings, settings.kind)
+
+    assert warning.endswith(f": keep_every, storage (from {profile})")
+
+
+def test_checkpoint_options_produce_a_warning_when_checkpoints_are_off():
+    (warning,) = unused_settings.warn_without_checkpoints(resolve({"storage": "s3://bucket/run"}, {}))
+
+    assert "--storage has no effect because checkpoints are off" in warning
+
+
+@pytest.mark.parametrize("cluster", ["local", "slurm"])
+def test_submit_warns_and_still_accepts_the_options(cluster, tmp_path: Path):
+    (tmp_path / "job.sh").write_text("#!/bin/bash\necho training\n")
+    (tmp_path / "sbatch").write_text("#!/bin/sh\necho 1\n")
+    (tmp_path / "sbatch").chmod(0o755)
+    options = ["--storage=s3://bucket/run", "--partition=h100", "--device=cpu", f"--cluster={cluster}"]
+
+    result = subprocess.run(
+        [sys.executable, "-m", "launcher", "submit", "--dry-run", *options, "--", "bash", "job.sh"],
+        cwd=tmp_path,
+        env={"PATH": f"{tmp_path}:{Path(sys.executable).parent}:/usr/bin:/bin"},
+        capture_output=True,
+        text=True,
+        timeout=100,
+    )
+
+    assert result.returncode == 0, result.stderr
+    assert "--storage has no effect" in result.stderr
+    assert ("--partition has no effect" in result.stderr) == (cluster == "local")
