@@ -1,0 +1,76 @@
+"""Find the run that belongs to a `launcher run` line in a job script.
+
+A run is identified by its Slurm job and its position: the n-th `launcher run` after a requeue continues the n-th run of
+the job. Commands often contain the head node's address, a random number or the date, so their text need not match. The
+text only disambiguates when a script skips a line after a requeue, or starts several lines in the background.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from launcher.common.files import create_once, is_there, read_json
+from launcher.run import Outputs, RunDir
+
+
+def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
+    """Return the outputs directory for a run. By default it is below the directory from which the job was submitted.
+
+    The working directory is used instead if the job already has a run there, if the submit directory is not writable,
+    or if the command was typed in an interactive allocation.
+    """
+    here, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
+    if env.get("TFT_OUTPUTS") or not (job and submit_dir) or os.isatty(0) or is_there(_numbered(here, job, 1).typed):
+        return here
+    there = Path(submit_dir, configured)
+    return Outputs(there) if os.access(there if there.exists() else submit_dir, os.W_OK) else here
+
+
+def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count: str) -> RunDir:
+    """Return the run that ``command`` continues, or a new one. Each run is claimed at most once per start of the job.
+
+    Args:
+        job: The job ID, or ``<array job>_<index>`` for an array task.
+        restart_count: The number of times Slurm has requeued the job.
+    """
+    runs = (_numbered(outputs, job, number) for number in itertools.count(1))
+    earlier = [
+        (run, (read_json(run.typed) or {}).get("words", []))
+        for run in itertools.takewhile(lambda run: is_there(run.typed), runs)
+    ]
+    # The sort is stable, so position decides between equally similar commands.
+    earlier.sort(key=lambda entry: -_similarity(entry[1], command))
+    candidates = [run for run, original in earlier if not _runs_other_script(original, command)]
+    unused = (_numbered(outputs, job, number) for number in itertools.count(len(earlier) + 1))
+    for run in itertools.chain(candidates, unused):
+        run.groups.mkdir(parents=True, exist_ok=True)
+        if create_once(run.groups / f"start-{restart_count}", ""):
+            create_once(run.typed, json.dumps({"words": command}))
+            return run
+    raise AssertionError
+
+
+def _numbered(outputs: Outputs, job: str, number: int) -> RunDir:
+    return RunDir(outputs.torchft / f"tft-{job}{f'-{number}' if number > 1 else ''}")
+
+
+def _similarity(first: Sequence[str], second: Sequence[str]) -> int:
+    """Return the number of equal words if the commands differ only in their digits, otherwise -1."""
+    if _without_digits(first) != _without_digits(second):
+        return -1
+    return sum(one == other for one, other in zip(first, second, strict=False))
+
+
+def _without_digits(words: Sequence[str]) -> str:
+    return re.sub(r"\d", "", " ".join(words))
+
+
+def _runs_other_script(first: Sequence[str], second: Sequence[str]) -> bool:
+    """Return True if both commands name Python scripts and have none in common, ignoring directories and digits."""
+    one, other = ({*re.findall(r"[\w-]+\.py\b", _without_digits(words))} for words in (first, second))
+    return bool(one and other) and one.isdisjoint(other)
