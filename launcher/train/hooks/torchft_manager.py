@@ -10,6 +10,10 @@ from launcher.common.endings import Cause
 from launcher.train import torchft_records
 from launcher.train.hooks.script_log import end_rank
 
+#: Hook variable that is set if the launcher runs the lighthouse. The monitor then identifies each replica group by the
+#: ID that the hooks assign. Otherwise, the script's own replica ID is kept.
+NAMES_REPLICA = "TFT_NAMES_REPLICA"
+
 
 class TorchftManager:
     """Whether this rank trains together with the other replica groups."""
@@ -28,8 +32,9 @@ class TorchftManager:
         @functools.wraps(usual)
         def init(manager: Any, *args: Any, **kwargs: Any) -> None:
             self.is_used = True
-            # The monitor knows the groups by this name.
-            usual(manager, *args, **{**kwargs, "replica_id": f"replica_{self._env['TFT_REPLICA']}"})
+            if NAMES_REPLICA in self._env:
+                kwargs["replica_id"] = f"replica_{self._env['TFT_REPLICA']}"
+            usual(manager, *args, **kwargs)
 
         module.Manager.__init__ = init
         torchft_records.forward(self._record_event, is_first_rank=self._env["RANK"] == "0")

@@ -1,0 +1,22 @@
+"""The hooks assign torchft replica IDs only if the launcher runs the lighthouse."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from launcher.train import torchft_records
+from launcher.train.hooks.torchft_manager import NAMES_REPLICA, TorchftManager
+
+
+@pytest.mark.parametrize(("env", "expected"), [({}, "mine_1"), ({NAMES_REPLICA: "1"}, "replica_3")])
+def test_replica_id(monkeypatch: pytest.MonkeyPatch, env: dict[str, str], expected: str) -> None:
+    class Manager:
+        def __init__(self, replica_id: str) -> None:
+            self.replica_id = replica_id
+
+    monkeypatch.setattr(torchft_records, "LOGGERS", {})
+    hooks = TorchftManager(lambda *_, **__: None, {"TFT_REPLICA": "3", "RANK": "0", **env})
+    hooks.on_torchft_import(SimpleNamespace(Manager=Manager))
+    assert Manager(replica_id="mine_1").replica_id == expected

@@ -1,0 +1,65 @@
+"""The hooks record the signals that announce a planned stop, without changing how the script handles them."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from launcher.own_command.argv_and_env import HOOKS, VARIABLE
+from launcher.own_command.stop_signals import latest_stop_signal
+
+HANDLES = "import signal, sys; signal.signal({0:d}, lambda *_: sys.exit(99)); signal.raise_signal({0:d})"
+
+
+def run_script(folder: Path, script: str, **env: str) -> int:
+    env |= {"PYTHONPATH": str(HOOKS), VARIABLE: json.dumps({"TFT_RANKS": str(folder)})}
+    return subprocess.run([sys.executable, "-c", script], env=env, timeout=60, check=False).returncode
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM])
+def test_handled_signal_is_recorded_without_torch(tmp_path: Path, number: signal.Signals) -> None:
+    before = time.time()
+    assert run_script(tmp_path, HANDLES.format(number)) == 99
+    found = latest_stop_signal(tmp_path)
+    assert found
+    assert found.number is number
+    assert before <= found.t <= time.time()
+
+
+def test_script_sees_its_own_handlers_and_no_launcher_module(tmp_path: Path) -> None:
+    script = """
+import signal, sys
+assert signal.signal(signal.SIGUSR1, print) is signal.SIG_DFL
+assert signal.getsignal(signal.SIGUSR1) is print
+assert signal.signal(signal.SIGUSR1, signal.SIG_IGN) is print
+assert "launcher" not in sys.modules
+signal.raise_signal(signal.SIGUSR1)
+signal.raise_signal(signal.SIGUSR2)
+"""
+    assert run_script(tmp_path, script) == -signal.SIGUSR2
+    assert latest_stop_signal(tmp_path) is None
+
+
+def test_handler_runs_if_the_record_cannot_be_written(tmp_path: Path) -> None:
+    assert run_script(tmp_path / "missing", HANDLES.format(signal.SIGUSR1)) == 99
+
+
+@pytest.mark.parametrize(("number", "counts"), [(signal.SIGTERM, False), (signal.SIGUSR1, True)])
+def test_sigterm_in_a_child_process_is_ignored(tmp_path: Path, number: int, counts: bool) -> None:
+    """torchrun sends SIGTERM to the surviving ranks after a failure."""
+    script = f"import subprocess, sys; sys.exit(subprocess.call([sys.executable, '-c', {HANDLES.format(number)!r}]))"
+    assert run_script(tmp_path, script) == 99
+    assert bool(latest_stop_signal(tmp_path)) is counts
+
+
+def test_sigterm_counts_only_if_every_task_handled_it(tmp_path: Path) -> None:
+    """`srun --kill-on-bad-exit` sends SIGTERM to the surviving tasks after a failure."""
+    for task, counts in (("0", False), ("1", True)):
+        run_script(tmp_path, HANDLES.format(signal.SIGTERM), SLURM_PROCID=task, SLURM_STEP_NUM_TASKS="2")
+        assert bool(latest_stop_signal(tmp_path)) is counts
