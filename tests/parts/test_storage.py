@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import pickle
 import re
 import shutil
@@ -14,9 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 from urllib.parse import parse_qs
 
-import boto3
 import pytest
-from moto import mock_aws
 from werkzeug.serving import make_server
 
 from launcher.checkpoints.on_disk import problem
@@ -144,8 +141,7 @@ def test_another_save_of_the_same_step_takes_the_place_of_the_first(bucket: Buck
     was_whole = []
 
     def look(method: str, path: str) -> None:
-        is_removal = method == "POST"  # it names the objects in its text
-        if is_removal or (method == "PUT" and path.endswith("distcp")):
+        if method == "DELETE" or (method == "PUT" and path.endswith("distcp")):
             was_whole.append(whole(bucket))
 
     bucket.after = look
@@ -212,6 +208,7 @@ def test_a_server_behind_a_proxy_gets_the_bucket_where_it_wants_it(
     monkeypatch.delenv("AWS_ENDPOINT_URL", raising=False)
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
     monkeypatch.setenv("AWS_PROFILE", "mine")
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_REGION", "eu-west-1")
     monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{server.port}")
     (tmp_path / "config").write_text(
@@ -224,16 +221,6 @@ def test_a_server_behind_a_proxy_gets_the_bucket_where_it_wants_it(
     assert said["PATH_INFO"] == place
     assert said["HTTP_HOST"].startswith("lake." if style == "virtual" else "localhost")
     assert "Credential=known/" in said["HTTP_AUTHORIZATION"]
-
-
-def test_the_region_of_a_bucket_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AWS_CONFIG_FILE", os.devnull)
-    with mock_aws():  # asks nobody
-        place = {"LocationConstraint": "eu-west-1"}
-        boto3.client("s3", region_name="eu-west-1").create_bucket(Bucket=NAME, CreateBucketConfiguration=place)
-        monkeypatch.delenv("AWS_DEFAULT_REGION", raising=False)
-        config = folder._of_amazons_tools(NAME)["config"]
-    assert (config["region"], config["endpoint"]) == ("eu-west-1", "https://s3.eu-west-1.amazonaws.com")
 
 
 def test_checkpoints_are_found_at_google(monkeypatch: pytest.MonkeyPatch) -> None:

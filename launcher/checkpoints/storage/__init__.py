@@ -2,6 +2,7 @@
 
 =================  =============================================================================================
 ``folder.py``      a folder in a bucket
+``s3.py``          accesses S3 through boto3
 ``access.py``      asks something of one, with a time limit, because a bucket may never answer
 ``transfer.py``    sends a checkpoint so that a part of it never looks whole, and fetches it
 ``copier.py``      copies the checkpoints of a run, one after the other, and removes old ones from the disk

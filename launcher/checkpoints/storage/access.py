@@ -130,7 +130,8 @@ def in_words(error: Exception) -> str:
     if isinstance(error, KitError):
         return str(error)
     text = " ".join(str(error).partition("Debug source:")[0].split()) or type(error).__name__
-    if answer := re.search(r"<Code>(.+?)</Code>.*?<Message>(.+?)</Message>", text):  # what the server has answered
+    answer = re.search(r"<Code>(.+?)</Code>.*?<Message>(.+?)</Message>", text)  # what the server has answered
+    if answer := answer or re.match(r"An error occurred \((.+?)\) when calling .*?: (.+)", text):  # boto3's format
         text = f"{answer[2]} ({answer[1]})"
     for name, value in os.environ.items():
         if SECRET.search(name) and len(value) >= SHORTEST_SECRET:

@@ -1,7 +1,7 @@
-"""A folder in object storage, by the library fsspec.
+"""A folder in object storage.
 
-For S3 and Google, it uses the client of the library obstore, which sends and fetches several parts of a file at the
-same time, and has time limits of its own. What boto3 knows, such as credentials in ``~/.aws``, holds for S3.
+S3 is accessed through boto3 (``s3.py``), and all other storage through fsspec. Google Cloud Storage uses obstore's
+fsspec backend unless gcsfs is installed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from fsspec.implementations.local import LocalFileSystem
 
 from launcher.checkpoints.storage import OnProgress
 
-#: Bytes that are read, sent or fetched at a time. Amazon takes 10,000 parts, so a file may have 160 GB.
+#: Bytes that are read, sent or fetched at a time.
 BLOCK = 16 << 20
 #: Blocks that are fetched at the same time.
 READERS = 8
@@ -39,12 +39,20 @@ class Folder:
         """Raises ImportError if the package for such addresses is missing."""
         self.address = address
         scheme, _, path = address.replace("gcs://", "gs://", 1).partition("://")
+        self._is_s3 = scheme == "s3"
+        self._files: Any
+        if self._is_s3:
+            from launcher.checkpoints.storage.s3 import S3Files
+
+            self._files, self._root = S3Files(), path.rstrip("/")
+            return
+
         options: dict[str, Any] = {"auto_mkdir": True} if scheme == "file" else {}
-        if scheme == "s3" or (scheme == "gs" and importlib.util.find_spec("gcsfs") is None):
+        if scheme == "gs" and importlib.util.find_spec("gcsfs") is None:
             from obstore.fsspec import register
 
             register(scheme)
-            options = LIMITS | (_of_amazons_tools(path.partition("/")[0]) if scheme == "s3" else {})
+            options = LIMITS
         self._files, root = fsspec.url_to_fs(f"{scheme}://{path}", skip_instance_cache=True, **options)
         self._root = root.rstrip("/")
 
@@ -83,6 +91,10 @@ class Folder:
     def send(self, source: Path, name: str, on_progress: OnProgress) -> None:
         """Copy a file to the bucket."""
         target = self._path(name)
+        if self._is_s3:
+            self._files.upload(source, target, BLOCK, on_progress)
+            return
+
         # An object appears when it is whole, and a file of a disk at once.
         is_disk = isinstance(self._files, LocalFileSystem)
         part = f"{target}.{os.getpid()}.part" if is_disk else target
@@ -105,27 +117,3 @@ class Folder:
                 for data in readers.map(block, starts[first : first + READERS]):
                     file.write(data)
                     on_progress(len(data))
-
-
-def _of_amazons_tools(bucket: str) -> dict[str, Any]:
-    """Credentials, and the server that has a bucket, as Amazon's own tools find them."""
-    import boto3
-    from obstore.auth.boto3 import Boto3CredentialProvider
-
-    session = boto3.Session()
-    region = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION")
-    if not region:
-        region = session.client("s3").head_bucket(Bucket=bucket).get("BucketRegion", "us-east-1")
-
-    s3 = session.client("s3", region_name=region)
-    server = s3.meta.endpoint_url
-    # Some servers want the bucket in their host name, and others cannot have it there.
-    is_in_host = (s3.meta.config.s3 or {}).get("addressing_style") == "virtual"
-    config = {
-        "region": region,
-        "endpoint": server.replace("://", f"://{bucket}.") if is_in_host else server,
-        "virtual_hosted_style_request": is_in_host,
-    }
-    if session.get_credentials() is None:
-        return {"config": {**config, "skip_signature": True}}
-    return {"config": config, "credential_provider": Boto3CredentialProvider(session)}
