@@ -24,6 +24,8 @@ CONFIG = "config.json"
 ADAPTER = "adapter_config.json"
 WHOLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
+#: File in which `launcher assets` records the Hugging Face repository that a folder was downloaded from.
+ORIGIN = ".hub-model"
 #: Longest head of a file that is taken for one.
 MOST_BYTES = 100_000_000
 #: Bytes that are read at once to compare two weights.
@@ -91,10 +93,31 @@ def name_on_hub(named: str | Path) -> str:
     return f"{owner}/{name}" if name and "/" not in name and not Path(owner or "/").exists() else ""
 
 
+def origin_of(folder: Path) -> str:
+    """Return the repository that a folder was downloaded from, or "" if none is recorded."""
+    try:
+        return (folder / ORIGIN).read_text().strip()
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+
+
+def qualified_folder(assets: Path, model: str) -> Path:
+    """Return the folder for a model whose short name is taken. Repository names cannot contain ``--``."""
+    owner, _, name = model.rpartition("/")
+    return assets / f"{owner or 'hub'}--{name}"
+
+
+def download_folder(assets: Path, model: str) -> Path:
+    """Return the folder for a Hugging Face model: ``NAME``, or ``OWNER--NAME`` if another model uses ``NAME``."""
+    short, qualified = assets / model.rpartition("/")[2], qualified_folder(assets, model)
+    is_taken = origin_of(short).lower() not in ("", model.lower())  # The Hub ignores case.
+    return qualified if is_taken or qualified.exists() else short
+
+
 def what_instead(named: str) -> str:
     """What to do about something that was named in place of a folder with weights; empty: it may be such a folder."""
     path, name = Path(named), name_on_hub(named)
-    place = f"outputs/assets/{Path(name or named).name}"
+    place = download_folder(Path("outputs/assets"), name) if name else Path("outputs/assets", path.name)
     get = f"`{LAUNCHER} assets --model {name or 'OWNER/NAME'} --weights`"
     if not path.exists() and is_published(place):
         return f"there is no folder {named}: take --from {place}"

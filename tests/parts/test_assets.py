@@ -22,6 +22,7 @@ import pytest
 from huggingface_hub import constants, errors, hf_api
 from tokenizers import Tokenizer
 
+from launcher.checkpoints.published_model import ORIGIN, what_instead
 from launcher.common.errors import KitError, UsageError
 from launcher.data.assets import command, convert, debug, publish, text_folder
 from launcher.data.assets.documents import Reading
@@ -125,14 +126,15 @@ def test_a_killed_download_goes_on_where_it_was(tmp_path: Path, built: Path, hub
     assert not (c4 / ".unfinished").exists(), "the text is deleted"
 
 
-def offer(hub: FakeHub, model: str, names: Iterable[str]) -> None:
-    """Let the hub have a model with these files."""
+def offer(hub: FakeHub, model: str, names: Iterable[str], content: str = "") -> None:
+    """Let the hub have a model with these files. Each contains its own name, followed by ``content``."""
     version = "0" * 40
-    tree = [{"type": "file", "path": name, "size": len(name), "oid": name} for name in names]
+    tree = [{"type": "file", "path": name, "size": len(name + content), "oid": name} for name in names]
     about = {"id": model, "sha": version, "siblings": [{"rfilename": name} for name in names]}
     hub.files[f"api/models/{model}/revision/main"] = json.dumps(about).encode()
     hub.files[f"api/models/{model}/tree/{version}?recursive=true&expand=false"] = json.dumps(tree).encode()
-    hub.files |= {f"{model}/resolve/{version}/{name}": name.encode() for name in names}
+    for revision in version, "main":
+        hub.files |= {f"{model}/resolve/{revision}/{name}": f"{name}{content}".encode() for name in names}
 
 
 @pytest.mark.parametrize("weights", [False, True])
@@ -140,6 +142,7 @@ def test_a_published_model_is_downloaded_without_its_second_copy(tmp_path: Path,
     of_tokenizer = {"tokenizer.json", "chat_template.jinja", "tokenizer.model", "added_tokens.json"}
     of_weights = {"config.json", "model.safetensors.index.json", "model-1.safetensors"}
     names = [*of_tokenizer, *of_weights, "original/consolidated.00.pth", "README.md"]
+    names += ["original/model.safetensors", "consolidated.safetensors"]
     offer(hub, "a/Llama-9", names)
 
     command = [sys.executable, "-m", "launcher", "assets", "--model=a/Llama-9", *["--weights"] * weights]
@@ -147,8 +150,67 @@ def test_a_published_model_is_downloaded_without_its_second_copy(tmp_path: Path,
     assert done.stdout == "done: outputs/assets/Llama-9\n", done.stderr
 
     place = tmp_path / "outputs" / "assets" / "Llama-9"
-    found = {path.name for path in place.iterdir() if path.is_file()}
+    found = {path.name for path in place.iterdir()} - {".cache", ORIGIN}
     assert found == (of_tokenizer | of_weights if weights else of_tokenizer)
+
+
+SINGLE_FILE = ["config.json", "tokenizer.json", "model.safetensors"]
+SHARDED = ["config.json", "tokenizer.json", "model-1.safetensors", "model.safetensors.index.json"]
+
+
+@pytest.mark.parametrize("is_legacy", [False, True])
+@pytest.mark.parametrize("names", [SINGLE_FILE, SHARDED])
+def test_models_with_the_same_name_get_separate_folders(
+    tmp_path: Path, hub: FakeHub, monkeypatch: pytest.MonkeyPatch, names: list[str], is_legacy: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    outputs = Path("outputs")
+    offer(hub, "alice/Llama", SINGLE_FILE, " alice")
+    offer(hub, "bob/Llama", names, " bob")
+    alice = command.published(outputs, "alice/Llama", weights=True)
+    if is_legacy:
+        (alice / ORIGIN).unlink()
+
+    for _ in range(2):
+        bob = command.published(outputs, "bob/Llama", weights=True)
+        assert command.published(outputs, "alice/Llama", weights=True) == alice
+    assert (alice.name, bob.name) == ("Llama", "bob--Llama")
+    for place, owner, expected in (alice, "alice", SINGLE_FILE), (bob, "bob", names):
+        assert {file.name: file.read_text() for file in place.glob("[!.]*")} == {
+            name: f"{name} {owner}" for name in expected
+        }
+        assert what_instead(f"{owner}/Llama").endswith(f"--from {place}")
+    assert hub.served["tokenizer.json"] == 2, "existing files are not downloaded again"
+
+
+def test_a_failed_download_does_not_claim_the_folder(tmp_path: Path, hub: FakeHub) -> None:
+    offer(hub, "gated/Llama", ["tokenizer.json"])
+    del hub.files[f"gated/Llama/resolve/{'0' * 40}/tokenizer.json"]
+    with pytest.raises(UsageError):
+        command.published(tmp_path, "gated/Llama", weights=False)
+    offer(hub, "mirror/Llama", ["tokenizer.json"])
+    assert command.published(tmp_path, "mirror/Llama", weights=False).name == "Llama"
+
+
+def test_weights_of_an_earlier_revision_are_reported(tmp_path: Path, hub: FakeHub) -> None:
+    offer(hub, "alice/Llama", SINGLE_FILE)
+    command.published(tmp_path, "alice/Llama", weights=True)
+    offer(hub, "alice/Llama", SHARDED)
+    with pytest.raises(UsageError, match=r"contains model\.safetensors, which is not part of alice/Llama"):
+        command.published(tmp_path, "alice/Llama", weights=True)
+
+
+def test_an_existing_folder_is_usable_offline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("launcher.data.assets.hub.files_of", lambda model: None)
+    place = tmp_path / "assets" / "Llama"
+    place.mkdir(parents=True)
+    (place / "tokenizer.json").touch()
+    assert command.published(tmp_path, "alice/Llama", weights=False) == place
+    assert "unknown whether" in capsys.readouterr().err
+    with pytest.raises(KitError, match="files are missing"):
+        command.published(tmp_path, "alice/Llama", weights=True)
 
 
 @pytest.mark.parametrize(

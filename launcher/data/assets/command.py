@@ -24,10 +24,7 @@ from launcher.data.assets.vocabulary import learn
 
 def published(outputs: Path, model: str, *, weights: bool) -> Path:
     """Download the tokenizer of a model, and its weights, if they are wanted."""
-    model = hub.model_name(model)
-    place = outputs / "assets" / model.rpartition("/")[2]
-    hub.download_model(model, place, weights=weights)
-    return place
+    return hub.download_model(hub.model_name(model), outputs / "assets", weights=weights)
 
 
 def dataset(outputs: Path, name: str, count: int, tokenizer: Path, echo: Echo, *, alone: bool = False) -> Path:

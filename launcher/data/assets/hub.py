@@ -4,11 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Collection, Iterator
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from fnmatch import fnmatch
 from pathlib import Path
 
-from launcher.checkpoints.published_model import ADDRESS, CONFIG, OF_RECIPES, is_published, sizes_of
+from launcher.checkpoints.published_model import (
+    ADDRESS,
+    CONFIG,
+    OF_RECIPES,
+    ORIGIN,
+    download_folder,
+    is_published,
+    origin_of,
+    qualified_folder,
+    sizes_of,
+)
 from launcher.common.errors import KitError, UsageError
+from launcher.common.files import replace
 from launcher.data.tokens import to_convert
 
 #: Names of the files in the dataset allenai/c4, and how many there are.
@@ -22,7 +35,7 @@ TOKENIZER = (
     "tokenizer_config.json", "special_tokens_map.json", "tokenizer.json",
     "chat_template.jinja", "tokenizer.model", "added_tokens.json",
 )  # fmt: skip
-#: Files of a published model. (Its folder `original` has the same weights once more.)
+#: Files of a published model.
 WEIGHTS = ("*.safetensors", "*.safetensors.index.json", "config.json", "generation_config.json")
 #: Characters of an error of the library that are shown.
 LONGEST = 300
@@ -53,21 +66,72 @@ def model_name(typed: str) -> str:
     return name
 
 
-def download_model(model: str, place: Path, *, weights: bool) -> None:
-    """Download the tokenizer of a model, and its weights, if they are wanted."""
-    from huggingface_hub import snapshot_download
-
+def download_model(model: str, assets: Path, *, weights: bool) -> Path:
+    """Download a model's tokenizer, and optionally its weights, to a folder in ``assets``, and return that folder."""
+    place = download_folder(assets, model)
     with readable_errors(model):
         files = files_of(model)
         if files is not None and (missing := what_is_missing(model, files, place, weights=weights)):
             raise UsageError(missing)
-        if weights:
-            snapshot_download(model, allow_patterns=[CONFIG], local_dir=place)
-            refuse_other_types(model, place / CONFIG)
-        snapshot_download(model, allow_patterns=[*TOKENIZER, *(WEIGHTS if weights else ())], local_dir=place)
+
+        existing = model_files(place)
+        if existing and not origin_of(place):  # Earlier versions did not record the origin.
+            if files is None:
+                return use_unverified(model, place, weights=weights)
+            if not all(name in files and is_downloaded_from(model, place, name) for name in existing):
+                place = qualified_folder(assets, model)
+        if weights and files and (stale := sorted({file.name for file in place.glob("*.safetensors")} - files)):
+            raise UsageError(
+                f"{place} contains {stale[0]}, which is not part of {model} and could be loaded instead of its "
+                "weights: move that file or the folder away, and run the command again"
+            )
+        try:
+            download_files(model, files or (), place, weights=weights)
+        finally:  # A download that fails before its first file, as for a gated model, does not claim the folder.
+            if model_files(place):
+                replace(place / ORIGIN, f"{model}\n")
     # The library only warns if it cannot ask for the list of files.
-    if not (place / "tokenizer.json").is_file() or (weights and not is_published(place)):
+    if not is_complete(place, weights=weights):
         raise KitError(f"{model} could not be downloaded, as said above: look at HF_TOKEN and at the network")
+    return place
+
+
+def download_files(model: str, files: Iterable[str], place: Path, *, weights: bool) -> None:
+    """Download the files that a run reads. Skip duplicate weights in subfolders and in Mistral's own format."""
+    from huggingface_hub import snapshot_download
+
+    if weights:
+        snapshot_download(model, allow_patterns=[CONFIG], local_dir=place)
+        refuse_other_types(model, place / CONFIG)
+    duplicates = ["*/*", *(["consolidated*"] if any(fnmatch(name, "model*.safetensors") for name in files) else [])]
+    wanted = [*TOKENIZER, *(WEIGHTS if weights else ())]
+    snapshot_download(model, allow_patterns=wanted, ignore_patterns=duplicates, local_dir=place)
+
+
+def model_files(place: Path) -> set[str]:
+    """Return the names of the tokenizer and weight files in a folder."""
+    return {file.name for pattern in (*TOKENIZER, *WEIGHTS) for file in place.glob(pattern)}
+
+
+def is_complete(place: Path, *, weights: bool) -> bool:
+    return (place / "tokenizer.json").is_file() and (is_published(place) or not weights)
+
+
+def is_downloaded_from(model: str, place: Path, name: str) -> bool:
+    """Return True if the ETag that huggingface_hub recorded for a local file matches the file in the repository."""
+    from huggingface_hub import get_hf_file_metadata, hf_hub_url
+
+    record = place / ".cache" / "huggingface" / "download" / f"{name}.metadata"  # Lines: commit, ETag, time.
+    return record.is_file() and get_hf_file_metadata(hf_hub_url(model, name)).etag in record.read_text().split()
+
+
+def use_unverified(model: str, place: Path, *, weights: bool) -> Path:
+    """Return a folder of unknown origin unchanged, with a warning, because the Hub is unreachable."""
+    problem = f"Hugging Face is unreachable, so it is unknown whether {place} contains {model} or another model"
+    if not is_complete(place, weights=weights):
+        raise KitError(f"{problem}, and files are missing: check HF_TOKEN and the network, and run the command again")
+    print(f"warning: {problem}", file=sys.stderr)
+    return place
 
 
 def refuse_other_types(model: str, config: Path) -> None:
@@ -97,12 +161,13 @@ def files_of(model: str) -> set[str] | None:
 
 def what_is_missing(model: str, files: Collection[str], place: Path, *, weights: bool) -> str:
     """Why a model with these files cannot be used; empty if it can."""
-    if any(name.endswith(".gguf") for name in files) and not any(name.endswith(".safetensors") for name in files):
+    has_weights = any(name.endswith(".safetensors") and "/" not in name for name in files)
+    if any(name.endswith(".gguf") for name in files) and not has_weights:
         return f"{model} has only GGUF, which cannot be read: take the model from which it was made"
     if "tokenizer.json" not in files:
         convert = to_convert(files, model, place) or "it has no tokenizer. Take that of another model"
         return f"{model} has no tokenizer.json: {convert}"
-    if weights and not any(name.endswith(".safetensors") for name in files):
+    if weights and not has_weights:
         return (
             f"{model} has no weights in safetensors: choose another model, or load it with the library "
             f'transformers, and write it by save_pretrained("{place}")'
