@@ -1,5 +1,7 @@
 """What leaves a monitor: alerts, metrics, W&B's workspace; and that it waits for nothing."""
 
+import contextlib
+import http.client
 import json
 import os
 import re
@@ -110,6 +112,15 @@ def test_prometheus_can_ask_for_the_documented_metrics(recorded: RunDir) -> None
     assert [name for name in documented if name in served_now] == served_now
     unknown = {name for name in documented if name not in served_now and not name.startswith("step_seconds_")}
     assert unknown == {"mfu", "seconds_left", "epochs", "validation_loss"}
+
+
+@pytest.mark.parametrize("address", ["[::1]", "::1"])
+def test_prometheus_accepts_ipv6_addresses(address: str) -> None:
+    with contextlib.closing(Prometheus(f"{address}:0")) as served:
+        connection = http.client.HTTPConnection("::1", served.server.server_port, timeout=30)
+        with contextlib.closing(connection):
+            connection.request("GET", "/metrics")
+            assert connection.getresponse().status == 200
 
 
 def test_a_call_that_hangs_or_fails_delays_nobody(monkeypatch: pytest.MonkeyPatch) -> None:

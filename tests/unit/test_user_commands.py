@@ -64,7 +64,7 @@ def test_a_command_that_was_lost_with_its_machine_runs_again(tmp_path: Path) -> 
     begun = run.path / "begun"
     first = AfterCheckpoint(run)
     assert list(first.tend([5, 10])) == []
-    assert wait_until(begun.exists, 60)
+    assert wait_until(lambda: begun.exists() and bool(begun.read_text()), 60)
     assert list(AfterCheckpoint(run).tend([5, 10])) == [], "both go on: one runs, and one waits for it"
 
     for process in first._running.values():  # both, before one can take the turn of the other
@@ -159,7 +159,7 @@ def test_each_problem_is_told_once_as_json(hostile: Path) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")
-def test_an_alert_that_hangs_holds_up_no_other_and_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_alert_that_hangs_is_killed_and_later_alerts_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_commands, "ALERT_SECONDS", 3)
     run = Outputs(tmp_path).run_of_array(50)
     run.create(replace(MANIFEST, on_alert='case "$ALERT" in *first*) sleep 600; echo late;; *) echo told;; esac'))
@@ -168,5 +168,5 @@ def test_an_alert_that_hangs_holds_up_no_other_and_ends(tmp_path: Path, monkeypa
 
     log = run.path / "alerts.log"
     assert wait_until(lambda: "ended after 3 s: case" in log.read_text(), 60)
-    assert "told\n" in log.read_text()
+    assert wait_until(lambda: "told\n" in log.read_text(), 60)
     assert wait_until(lambda: all(process.poll() is not None for process in alerts._running), 10)

@@ -4,4 +4,5 @@
 - `wandb_sender.py`: metrics and alerts in Weights & Biases
 - `prometheus.py`: metrics for Prometheus
 - `event_commands.py`: runs commands of users, for alerts and after checkpoints
+- `alert_queue.py`: sends alerts one at a time, within a webhook's rate limit
 """

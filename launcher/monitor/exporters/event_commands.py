@@ -2,8 +2,8 @@
 wrong.
 
 The guardian starts them, on the machine of the lighthouse. They are processes of their own, so they cannot disturb the
-run, and go on when it has ended. After checkpoints, one command runs at a time, and may take long. Alerts wait for
-nothing.
+run, and go on when it has ended. After checkpoints, one command runs at a time, and may take long. Alerts are paced by
+``alert_queue.py``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
@@ -32,6 +31,9 @@ from launcher.run import RunDir
 #: Seconds that the command for an alert may take, and for which the last ones are waited for when the run has ended.
 ALERT_SECONDS = 60
 LAST_ALERT_SECONDS = 10.0
+#: Additional wait at the end of a run for each queued alert, and the limit on the total of those waits.
+QUEUED_ALERT_SECONDS = 2.0
+MAX_QUEUE_SECONDS = 50.0
 #: Characters that are shown of what the command has printed.
 MOST_SAID = 300
 
@@ -87,7 +89,8 @@ class OnAlert:
         self._run = run
         self._command = run.manifest().on_alert
         self._log = run.path / "alerts.log"
-        self._running: list[subprocess.Popen[bytes]] = []
+        self._running: dict[subprocess.Popen[bytes], int] = {}
+        """The `alert_queue` processes, each with its number of alerts."""
         self._problem: str | None = None
         """Why the newest alert has not arrived, as all monitors know it. None: the guardian before may have told
         that."""
@@ -95,16 +98,23 @@ class OnAlert:
     def start(self, alerts: Iterable[Finding]) -> None:
         """Start the command for each of these, and note whether those before have arrived."""
         self._look()
-        for alert in alerts if self._command else ():
-            about = {"RUN": self._run.argument, **_in_variables(self._run.name, alert)}
-            with contextlib.suppress(OSError), self._log.open("a") as log:
-                self._running.append(_start(self._command, log, about, seconds=ALERT_SECONDS))
+        batch = sorted(alerts, key=lambda alert: alert.severity != "critical")
+        if not (batch and self._command):
+            return
+        variables = [{"RUN": self._run.argument, **_in_variables(self._run.name, alert)} for alert in batch]
+        lock = str(self._run.path / ".alerts.lock")
+        with contextlib.suppress(OSError), self._log.open("a") as log, memory_file() as request:
+            json.dump({"command": self._command, "alerts": variables, "timeout": ALERT_SECONDS, "lock": lock}, request)
+            request.seek(0)
+            argv = [sys.executable, "-m", "launcher.monitor.exporters.alert_queue"]
+            process = subprocess.Popen(argv, stdin=request, stdout=log, stderr=log, start_new_session=True)
+            self._running[process] = len(batch)
 
     def _look(self) -> None:
         """Note when the command begins to fail, and when it works again."""
         ended = [process for process in self._running if process.poll() is not None]
-        self._running = [process for process in self._running if process not in ended]
         for process in ended:
+            del self._running[process]
             problem = f"exit code {process.returncode}: see {self._log}" if process.returncode else ""
             if problem != self._problem:
                 self._problem = problem
@@ -114,7 +124,9 @@ class OnAlert:
 
     def close(self) -> None:
         """Wait a moment for the last alerts: a run may have ended because of them."""
-        wait_until(lambda: all(process.poll() is not None for process in self._running), LAST_ALERT_SECONDS)
+        queued = max(0, sum(self._running.values()) - 1)
+        timeout = LAST_ALERT_SECONDS + min(queued * QUEUED_ALERT_SECONDS, MAX_QUEUE_SECONDS)
+        wait_until(lambda: all(process.poll() is not None for process in self._running), timeout)
         self._look()
 
 
@@ -122,11 +134,22 @@ def try_alert(command: str) -> str:
     """Run the command for alerts once, with an alert that says it is a test; returns why it has failed, or nothing."""
     test = Finding(kind="test", severity="warning", message="this is a test. Alerts of your runs will arrive here")
     about = {"RUN": "doctor", **_in_variables("doctor", test)}
-    with tempfile.TemporaryFile("w+") as log:
-        code = _start(command, log, about, seconds=ALERT_SECONDS).wait()
-        log.seek(0)
-        output = " ".join(log.read().split())[-MOST_SAID:]
+    code, output = run_alert_command(command, about, ALERT_SECONDS)
+    output = " ".join(output.split())[-MOST_SAID:]
     return f"exit code {code}: {output or 'it has printed nothing'}" if code else ""
+
+
+def run_alert_command(command: str, variables: Mapping[str, str], timeout: int) -> tuple[int, str]:
+    """Run the alert command once, and return its exit code and output."""
+    with memory_file() as log:
+        code = _start(command, log, variables, seconds=timeout).wait()
+        log.seek(0)
+        return code, log.read()
+
+
+def memory_file() -> IO[str]:
+    """Open an anonymous file that needs no disk space, so that alerts about a full disk can still be sent."""
+    return open(os.memfd_create("alert"), "w+", errors="replace")
 
 
 def _in_variables(run: str, alert: Finding) -> dict[str, str]:

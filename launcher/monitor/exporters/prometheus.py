@@ -18,12 +18,13 @@ class Prometheus(Collector):
     """Serves the metrics at ``http://ADDRESS:PORT/metrics``, from a thread of prometheus_client."""
 
     def __init__(self, place: str) -> None:
-        """``place``: ``PORT``, for this machine only, or ``ADDRESS:PORT``."""
+        """``place``: ``PORT``, for this machine only, or ``ADDRESS:PORT``. An IPv6 address may be in brackets."""
         self._metrics: dict[str, float] = {}
         registry = CollectorRegistry()
         registry.register(self)
 
         address, _, port = place.rpartition(":")
+        address = address.removeprefix("[").removesuffix("]")
         try:
             self.server, _ = start_http_server(int(port), address or "127.0.0.1", registry)
         except (OSError, ValueError, OverflowError) as error:
