@@ -1,0 +1,51 @@
+"""`launcher doctor` reports the site settings that weaken recovery."""
+
+import pytest
+
+from launcher.slurm import Slurm
+from launcher.tools import doctor
+from tests.conftest import FakeRun
+
+#: Slurm's defaults, in the format of `scontrol show config`.
+DEFAULTS = {
+    "AuthInfo": "(null)",
+    "JobRequeue": "1",
+    "KillWait": "30 sec",
+    "PrivateData": "none",
+    "SchedulerParameters": "(null)",
+    "TaskPluginParam": "(null type)",
+}
+
+
+def findings(fake_run: FakeRun, output: str) -> list[doctor.Finding]:
+    fake_run.on("scontrol", "show", "config", out=output)
+    return list(doctor.answers("site settings", lambda: doctor.site_findings(Slurm(fake_run))))
+
+
+@pytest.mark.parametrize(
+    ("changes", "reported"),
+    [
+        ({}, []),
+        ({"JobRequeue": "0"}, ["JobRequeue=0"]),
+        ({"JobRequeue": "No"}, ["JobRequeue=0"]),
+        ({"PrivateData": "accounts,usage,users"}, []),
+        ({"PrivateData": "jobs,nodes,partitions"}, ["PrivateData=jobs", "PrivateData=nodes", "PrivateData=partitions"]),
+        ({"KillWait": "60 sec"}, []),
+        ({"KillWait": "180 sec"}, ["KillWait=180"]),
+        ({"TaskPluginParam": "Cores,OOMKillStep"}, ["TaskPluginParam=OOMKillStep"]),
+        ({"AuthInfo": "cred_expire=120"}, []),
+        ({"AuthInfo": "socket=/run/munge,cred_expire=600"}, ["AuthInfo=cred_expire=600"]),
+        ({"AuthInfo": "cred_expire=600", "SchedulerParameters": "requeue_delay=5"}, []),
+        ({"SchedulerParameters": "bf_continue,requeue_delay=300"}, ["SchedulerParameters=requeue_delay=300"]),
+    ],
+)
+def test_each_weak_setting_is_one_warning(fake_run: FakeRun, changes: dict[str, str], reported: list[str]) -> None:
+    found = findings(fake_run, "".join(f"{key:<23} = {value}\n" for key, value in (DEFAULTS | changes).items()))
+
+    assert [finding.check for finding in found] == reported
+    assert all(finding.grade == doctor.WARNING and finding.found and finding.advice for finding in found)
+    assert len(fake_run.calls) == 1
+
+
+def test_unreadable_configuration_is_not_reported_as_healthy(fake_run: FakeRun) -> None:
+    assert [finding.grade for finding in findings(fake_run, "")] == [doctor.UNKNOWN]
