@@ -11,7 +11,10 @@ cd "$(dirname "$0")/.."
 
 chroots=${CHROOTS:-/var/cache/tft-slurm}
 # The release's python3 brings the libraries that this machine's Python needs.
-packages=slurmctld,slurmd,slurm-client,munge,python3,iproute2,hostname
+packages=slurmctld,slurmd,slurmdbd,slurm-client,munge,mariadb-server-core,mariadb-client-core
+packages+=,python3,iproute2,hostname,procps
+# pytest's exit code if the arguments select no test.
+no_tests=5
 
 # Makes a file or folder of this machine visible in the chroot, at the same path.
 share() {
@@ -36,7 +39,21 @@ print(*(parts if sys.base_prefix == "/usr" else [sys.base_prefix]), sep="\n")' |
     pivot_root . mnt
     umount --lazy /mnt
     cd "$OLDPWD"
-    .env/bin/python -m pytest -m slurm "$@"
+    .env/bin/python -m pytest -m 'slurm and not strict_cluster' "$@"
+}
+
+make_root() {
+    local library=/usr/lib/x86_64-linux-gnu/libmariadb.so.3
+    rm -rf "$root.new"
+    mkdir -p "$chroots"
+    unshare --mount debootstrap --variant=minbase --include="$packages" "$release" "$root.new" ${MIRROR:+"$MIRROR"}
+    # With trixie's MariaDB client library (11.8.9), slurmdbd fails at its first query (error 5027). Debian 12's works.
+    if [ -e "$library" ]; then
+        cp -L "$library" "$root.new/usr/local/lib/"
+        chroot "$root.new" ldconfig
+    fi
+    rm -rf --one-file-system "$root"
+    mv "$root.new" "$root"
 }
 
 if [ "${1:-}" = --inside ]; then
@@ -53,16 +70,16 @@ trap 'exit 130' INT
 failed=()
 for release in ${RELEASES:-trixie sid}; do
     root=$chroots/$release
-    if [ ! -d "$root" ]; then
-        rm -rf "$root.new"
-        mkdir -p "$chroots"
-        unshare --mount debootstrap --variant=minbase --include="$packages" \
-            "$release" "$root.new" ${MIRROR:+"$MIRROR"}
-        mv "$root.new" "$root"
-    fi
+    [ -x "$root/usr/sbin/slurmdbd" ] || make_root
     echo "== $release: $(chroot "$root" slurmctld -V)"
     # In namespaces of their own: every mount and every process ends with the tests.
-    unshare --mount --pid --fork --kill-child --mount-proc "$0" --inside "$root" "$@" ||
-        failed+=("$release")
+    sandbox=0 strict=0
+    unshare --mount --pid --fork --kill-child --mount-proc "$0" --inside "$root" "$@" || sandbox=$?
+    # The strict cluster boots its machines from the chroot, and needs this machine's cgroups.
+    STRICT_ROOT=$root .env/bin/python -m pytest -m strict_cluster "$@" || strict=$?
+    case $sandbox,$strict in
+    0,0 | 0,"$no_tests" | "$no_tests",0) ;;
+    *) failed+=("$release") ;;
+    esac
 done
 [ ${#failed[@]} = 0 ] || { echo "error: tests failed on ${failed[*]}" >&2; exit 1; }

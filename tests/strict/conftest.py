@@ -15,12 +15,19 @@ from tests.conftest import REPOSITORY
 from tests.e2e.conftest import workspace  # noqa: F401
 from tests.strict.cluster import Cluster
 from tests.strict.machines import HERE, own_cgroups
+from tests.system_packages import install_system_packages
 
 StartCluster = Callable[..., Cluster]
 CLUSTERS = pytest.StashKey[list[Cluster]]()
 TIMEOUT_SECONDS = 600
+CGROUPS_OMITTED = (
+    "This host has no writable cgroup v1 hierarchy, so the strict cluster ran without proctrack/cgroup, task/cgroup, "
+    "jobacct_gather/cgroup and PrologFlags=Contain. Jobs had no memory or device limits."
+)
 
-needs_cgroups = pytest.mark.skipif(not own_cgroups(), reason="needs Slurm's cgroup plugins, which need cgroup v1 here")
+needs_cgroups = pytest.mark.skipif(
+    os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1"
+)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -28,6 +35,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.is_relative_to(HERE):
             item.add_marker(pytest.mark.slurm)
+            item.add_marker(pytest.mark.strict_cluster)
             if not item.get_closest_marker("timeout"):
                 item.add_marker(pytest.mark.timeout(TIMEOUT_SECONDS))
 
@@ -42,15 +50,17 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 @pytest.fixture(scope="session")
-def _host_is_ready() -> None:
+def strict_host() -> None:
+    """Prepare this host for a cluster, or skip the test."""
     if os.geteuid() != 0:
         pytest.skip("the strict Slurm cluster needs root")
+    install_system_packages()
     # The cluster's users cannot write bytecode to the clone, so every command would compile the launcher again.
     compileall.compile_dir(REPOSITORY / "launcher", quiet=2)
 
 
 @pytest.fixture
-def start_cluster(request: pytest.FixtureRequest, _host_is_ready: None) -> Iterator[StartCluster]:
+def start_cluster(request: pytest.FixtureRequest, strict_host: None) -> Iterator[StartCluster]:
     """Provide a function that starts a cluster. Every cluster is removed after the test."""
     clusters = request.node.stash.setdefault(CLUSTERS, [])
 
@@ -75,6 +85,8 @@ def start_cluster(request: pytest.FixtureRequest, _host_is_ready: None) -> Itera
         cluster = Cluster(nodes)
         cleanup.callback(cluster.machines.close)
         clusters.append(cluster)
+        if not cluster.machines.cgroups:
+            request.node.user_properties.append(("omitted", CGROUPS_OMITTED))
         if trainer:
             install_tiny_model(request.getfixturevalue("workspace").root, cluster.directory / "outputs")
         cluster.start(settings, short_timers=short_timers, accounting=accounting, memory_mb=memory_mb)

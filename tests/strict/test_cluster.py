@@ -1,9 +1,15 @@
 """The strict cluster itself: isolation, fault injection and cleanup."""
 
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
 import pytest
 
+from tests.conftest import REPOSITORY
 from tests.strict.cluster import wait_until
-from tests.strict.conftest import StartCluster
+from tests.strict.conftest import CGROUPS_OMITTED, StartCluster, needs_cgroups
 
 pytestmark = pytest.mark.release
 
@@ -44,3 +50,58 @@ def test_machines_are_isolated_and_faults_take_effect(start_cluster: StartCluste
     assert cluster.processes("login-0")
     cluster.log_out()
     assert not cluster.processes("login-0")
+
+
+@pytest.mark.usefixtures("strict_host")
+def test_cluster_runs_on_a_host_with_only_cgroup_v2() -> None:
+    only_v2 = 'umount --recursive /sys/fs/cgroup; mount -t cgroup2 -o ro cgroup2 /sys/fs/cgroup; exec "$@"'
+    test = f"{__file__}::{test_machines_are_isolated_and_faults_take_effect.__name__}"
+
+    argv = ["unshare", "--mount", "sh", "-ec", only_v2, "sh", sys.executable, "-m", "pytest", "--numprocesses=1", test]
+    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, timeout=500, check=False)
+
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
+    assert CGROUPS_OMITTED in done.stdout
+
+
+@needs_cgroups
+def test_memory_limit_is_enforced(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=1, accounting=False)
+    job = cluster.sbatch("#!/bin/bash\npython -c \"b'x' * 2**29\"", "--mem=100M")
+    cluster.wait_for_state(job, "OUT_OF_MEMORY")
+
+
+@pytest.mark.usefixtures("strict_host")
+def test_cluster_is_removed_when_the_test_process_is_killed() -> None:
+    script = """
+from tests.strict.cluster import Cluster
+cluster = Cluster(1)
+cluster.start({}, short_timers=True, accounting=False, memory_mb=3000)
+cluster.wait_for_state(cluster.sbatch("#!/bin/sh\\\\nsleep 600"), "RUNNING")
+print(cluster.directory, *cluster.machines.cgroups.values(), flush=True)
+input()
+"""
+    argv = [sys.executable, "-c", script]
+    with subprocess.Popen(argv, cwd=REPOSITORY, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as owner:
+        paths = [Path(path) for path in owner.stdout.readline().split()]
+        processes = psutil.Process(owner.pid).children(recursive=True)
+        assert paths
+        assert all(path.exists() for path in paths)
+        assert "slurmctld" in [each.info["name"] for each in psutil.process_iter(["name"]) if each in processes]
+        owner.kill()
+
+    wait_until(lambda: not any(path.exists() for path in paths), 90, "the directory and cgroups are removed")
+    wait_until(lambda: not any(map(is_alive, processes)), 60, "all processes exit")
+
+
+def is_alive(process: psutil.Process) -> bool:
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def test_ordinary_user_sees_how_many_tests_need_root(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=1, accounting=False)
+    output = cluster.run("pytest -p no:cacheprovider --numprocesses=1 tests/strict/test_readme_workflow.py")
+    assert "Tests skipped because they need root: 2" in output

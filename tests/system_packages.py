@@ -1,0 +1,24 @@
+"""Install the Debian or Ubuntu packages that the Slurm tests need: `python -m tests.system_packages`."""
+
+import fcntl
+import os
+
+from launcher.tools import sandbox
+from tests.conftest import network_of_machine
+
+#: The strict cluster adds accounting to the sandbox's Slurm. bindfs simulates a file system that shows files late.
+PACKAGES = (*sandbox.PACKAGES, "slurmdbd", "mariadb-server-core", "mariadb-client-core", "bindfs")
+PROGRAMS = (*sandbox.PROGRAMS, "slurmdbd", "mariadbd", "mariadb-install-db", "mariadb", "bindfs")
+
+
+def install_system_packages() -> None:
+    with open(__file__) as lock, network_of_machine():
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Several pytest-xdist workers can get here at the same time.
+        sandbox.install(PACKAGES, PROGRAMS)
+
+
+if __name__ == "__main__":
+    if os.geteuid() == 0:
+        install_system_packages()
+    else:
+        print("Not installing Slurm: the tests that start it need root, and will be skipped.")
