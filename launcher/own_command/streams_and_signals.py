@@ -13,10 +13,13 @@ import time
 from pathlib import Path
 
 from launcher.common import parent
+from launcher.common.errors import KitError
+from launcher.common.launcher_log import log_error
 from launcher.own_command.running_command import Command
 from launcher.own_command.script_copy import with_copy
 from launcher.own_command.shell_script import SHELLS
 from launcher.run import run_of
+from launcher.slurm import Slurm
 
 #: Seconds in which Slurm sends a signal to all processes of a job, or a terminal to all of a command line.
 SEND_SECONDS = 0.3
@@ -25,6 +28,8 @@ OUTPUT_SECONDS = 5.0
 #: Bytes that a pipe holds, and flag by which Linux does not wait for more (``SPLICE_F_NONBLOCK``).
 PIPE, AT_ONCE = 1 << 16, 2
 
+#: Prefixes of the names of MPI launchers.
+MPI = ("mpirun", "mpiexec", "prterun", "orterun")
 #: Programs that start processes which are not theirs, perhaps on other nodes.
 ELSEWHERE = {"srun", "mpirun", "mpiexec", "prterun", "orterun", "ssh"}
 
@@ -101,6 +106,8 @@ class TypedCommand(Command):
         time.sleep(SEND_SECONDS)
         if parent.has_pending(self._command.pid, number):
             return
+        if number == signal.SIGTERM and self._terminate_steps():
+            return
         pids = parent.descendants(self._command.pid)[:1]
         if number == signal.SIGTERM and {*map(parent.name_of, pids)} & {*SHELLS, "slurm_script"}:
             pids = [rank.pid for rank in self._living()] or pids  # the shell would end, and its ranks could not save
@@ -111,8 +118,28 @@ class TypedCommand(Command):
     def leave(self) -> None:
         if self._living() and self._env.get("SLURM_JOB_NUM_NODES", "1") == "1":
             super().leave()
-        else:  # srun tells the ranks of all nodes
+        else:
             self.send(signal.SIGTERM)
+
+    def _terminate_steps(self) -> bool:
+        """Send SIGTERM to the tasks of the command's srun processes and to its own ranks. Return False if there are no
+        such tasks, or if they are the daemons of an MPI launcher, which forwards the signal itself."""
+        names = {pid: parent.name_of(pid) for pid in parent.descendants(self._command.pid)}
+        sruns = [pid for pid, name in names.items() if name == "srun"]
+        if not sruns or "SLURM_JOB_ID" not in self._env or any(name.startswith(MPI) for name in names.values()):
+            return False
+        slurm, ranks = Slurm(), {rank.pid for rank in self._living()}
+        try:
+            if not (steps := slurm.steps_of_sruns(run_of(self._start.folder).job, sruns)):
+                return False
+            slurm.terminate_steps(steps)
+            ranks &= {*names}  # The others are tasks of the steps.
+        except KitError as error:  # The job may be ending, in which case Slurm has signaled its steps.
+            log_error(f"could not send SIGTERM to the command's job steps, so only local ranks receive it: {error}")
+        for pid in ranks:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        return True
 
     def kill(self) -> None:
         self._command.send_signal(signal.SIGQUIT)

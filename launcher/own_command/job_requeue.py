@@ -1,0 +1,147 @@
+"""Requeue the Slurm job in whose script `launcher run` runs. Such a job usually has no guardian to do that."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+from launcher.common.errors import LAUNCHER, BlindError, KitError
+from launcher.common.files import is_there
+from launcher.common.launcher_log import log_error
+from launcher.common.system import signals_ignored
+from launcher.lighthouse.guardian_process import log_of
+from launcher.node.place import Place
+from launcher.own_command.elastic_nodes import is_like
+from launcher.slurm import helper_step
+
+#: Delay before a requeued job may start, on sites with and without an Epilog. If the delay has passed by the time the
+#: Epilog finishes, Slurm replaces it with its own, which is 121 s by default.
+EPILOG_DELAY_SECONDS, DELAY_SECONDS = 30, 10
+#: Initial interval between queries while slurmctld is unreachable, and how long a requeue is retried.
+RETRY_INTERVAL_SECONDS, RETRY_SECONDS = 5.0, 300.0
+#: How long the command's start waits for the initial job check, which then continues in the background.
+CHECK_SECONDS = 3.0
+
+
+class JobRequeue:
+    """Requeues the job in which this process runs."""
+
+    def __init__(self, place: Place, env: Mapping[str, str]) -> None:
+        self._place = place
+        self._slurm = place.slurm
+        self._step = helper_step(env.get("SLURM_JOB_ID", ""), env.get("SLURMD_NODENAME") or place.nodes[0])
+        self._script_pid = int(env.get("SLURM_TASK_PID") or os.getppid())
+        self.is_possible = bool(place.task)
+        """Whether Slurm would requeue the job. This is assumed until slurmctld responds."""
+
+    def check_job(self, *, is_requested: bool) -> None:
+        """Find out whether the job can be requeued, and warn if not. ``is_requested`` is the ``--requeue`` flag."""
+
+        def check() -> None:
+            try:
+                retry_while_unreachable(lambda: self._check_job(is_requested), math.inf)
+            except KitError as error:
+                log_error(f"warning: the job may not be requeued after a node failure: {error}")
+
+        if self.is_possible:
+            thread = threading.Thread(target=check, daemon=True)
+            thread.start()
+            thread.join(CHECK_SECONDS)
+
+    def _check_job(self, is_requested: bool) -> None:
+        slurm, task = self._slurm, self._place.task
+        status = slurm.job_status(task)
+        if not status.is_batch:
+            self.is_possible = False
+        elif status.may_requeue:
+            self._warn_of_prolog_hold()
+        elif is_requested and slurm.config("JobRequeue") == "0" and "--no-requeue" not in slurm.batch_script(task):
+            self.is_possible = False
+            slurm.allow_requeue(task)
+            self.is_possible = True
+        else:
+            self.is_possible = False
+            log_error(
+                f"warning: job {task} cannot be requeued, so it will not recover from a lost or faulty node; "
+                "add `#SBATCH --requeue` to the job script to allow that"
+            )
+
+    def _warn_of_prolog_hold(self) -> None:
+        slurm, run = self._slurm, self._place.run
+        if is_there(log_of(run)) or not slurm.runs_script("Prolog"):
+            return
+        if "nohold_on_prolog_fail" not in slurm.config("SchedulerParameters"):
+            log_error(
+                f"note: if a Prolog fails after a requeue, Slurm holds this job; run `scontrol release "
+                f"{self._place.task}` then, or keep `{LAUNCHER} monitor --act {run.name}` running to release it"
+            )
+
+    def requeue(self, bad_node: str = "") -> bool:
+        """Requeue the job now, and keep it off ``bad_node`` if enough nodes remain. Return False if that failed."""
+        try:
+            retry_while_unreachable(lambda: self._requeue(self._exclusions(bad_node)), RETRY_SECONDS)
+        except KitError as error:
+            log_error(f"could not requeue the job, so the command restarts on the same nodes: {error}")
+            self.is_possible = isinstance(error, BlindError)
+            return False
+        return True
+
+    def _requeue(self, exclude: Sequence[str] | None) -> None:
+        slurm, task, delay = self._slurm, self._place.task, self._delay()
+        with signals_ignored():
+            for step in (self._step, []):  # A faulty node may be unable to start a step.
+                try:
+                    slurm.requeue_own_job(task, step, delay, exclude)
+                except KitError:
+                    if not slurm.job_status(task).is_running:  # Only the update failed, or Slurm killed srun.
+                        return
+                    if not step:
+                        raise
+                else:
+                    return
+
+    def requeue_after_script(self) -> bool:
+        """Have the job requeued when its script exits, unless the script submits its own successor.
+
+        Slurm 24.05 and later do this for a job that exits during a GraceTime. Earlier versions let the job end.
+        """
+        slurm, task = self._slurm, self._place.task
+        try:
+            if not self.is_possible or re.search(r"(?m)^[^#\n]*\bsbatch\b", slurm.batch_script(task)):
+                return False
+            slurm.requeue_own_job(task, self._step, self._delay(), None, after_pid=self._script_pid)
+        except KitError as error:
+            log_error(f"could not arrange to requeue the preempted job: {error}")
+            return False
+        return True
+
+    def _delay(self) -> int:
+        return EPILOG_DELAY_SECONDS if self._slurm.runs_script("Epilog") else DELAY_SECONDS
+
+    def _exclusions(self, bad_node: str) -> list[str] | None:
+        """Return the job's new list of excluded nodes, or None to leave the list unchanged."""
+        if not bad_node:
+            return None
+        excluded = sorted({*self._slurm.excluded_nodes(self._place.task), bad_node})
+        nodes = self._slurm.nodes()
+        if not nodes:  # With PrivateData=nodes, the remaining nodes cannot be counted.
+            return excluded
+        similar = [node for node in nodes if any(own.name == bad_node and is_like(node, own) for own in nodes)]
+        usable = [node for node in similar if node.up and node.name not in excluded]
+        return excluded if len(usable) >= len(self._place.nodes) else None
+
+
+def retry_while_unreachable(action: Callable[[], None], seconds: float) -> None:
+    """Call ``action`` until it raises no `BlindError`. After ``seconds``, the error propagates."""
+    began = time.monotonic()
+    while True:
+        try:
+            return action()
+        except BlindError:
+            if time.monotonic() - began > seconds:
+                raise
+        time.sleep(RETRY_INTERVAL_SECONDS + (time.monotonic() - began) / 10)

@@ -1,0 +1,76 @@
+"""`launcher run` requeues its own job reliably, on a cluster with `proctrack/cgroup`."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from tests.strict.cluster import count_lines, wait_until
+from tests.strict.conftest import StartCluster, needs_cgroups
+
+pytestmark = pytest.mark.release
+HEADER = "#!/bin/bash\n#SBATCH --exclusive --mem=0 --open-mode=append --output=job.log\n"
+#: Crashes on worker-0 and runs elsewhere.
+COMMAND = "sh -c 'echo started on $(hostname); [ $(hostname) != worker-0 ] || kill -9 $$; sleep 1000'"
+#: A node check that fails on worker-0.
+NODE_CHECK = '[ "$(hostname)" != worker-0 ]'
+
+
+@needs_cgroups
+@pytest.mark.parametrize("prefix", ["", "exec ", "trap 'exit 1' TERM\n"], ids=["plain", "exec", "trap"])
+def test_job_moves_off_a_faulty_node_within_a_minute(start_cluster: StartCluster, prefix: str) -> None:
+    cluster = start_cluster(short_timers=False, accounting=False, KillWait=180)
+    cluster.put("slurm/node-check.sh", NODE_CHECK)
+    cluster.sbatch(f"{HEADER}{prefix}launcher run {COMMAND}\n")
+    log = cluster.home / "job.log"
+    wait_until(lambda: count_lines("is requeued", log), 120, "the decision to requeue")
+    decided = time.monotonic()
+    wait_until(lambda: count_lines("launching.*worker-1", log), 120, "the start on worker-1")
+    seconds = time.monotonic() - decided
+    print(f"moved in {seconds:.0f} s")
+    assert seconds < 60 + 15 + 3  # Including the Epilog and the Prolog.
+    assert cluster.job(1, "%x") == "worker-0"
+
+
+def test_requeue_flag_overrides_the_site_default(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=3, accounting=False, JobRequeue=0)
+    lines = {
+        "flag": "launcher run --requeue",
+        "plain": "launcher run",
+        "no": "#SBATCH --no-requeue\nlauncher run --requeue",
+    }
+    jobs = {}
+    for name, line in lines.items():
+        jobs[name] = cluster.sbatch(f"{HEADER}{line} sh -c 'echo started; sleep 1000'\n", f"--output={name}.log")
+    for name, job in jobs.items():
+        log = cluster.home / f"{name}.log"
+        wait_until(lambda log=log: count_lines("^started", log), 120, "the command")
+        assert ("Requeue=1" in cluster.root(f"scontrol show job {job}")) is (name == "flag")
+        assert count_lines("cannot be requeued.*#SBATCH --requeue", log) == (name != "flag")
+
+
+def test_job_is_requeued_after_the_controller_was_down(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(accounting=False)
+    cluster.put("slurm/node-check.sh", NODE_CHECK)
+    cluster.sbatch(f"{HEADER}echo waiting; until [ -e go ]; do sleep 1; done\nlauncher run {COMMAND}\n")
+    log = cluster.home / "job.log"
+    wait_until(lambda: count_lines("waiting", log), 60, "the job script")
+    cluster.stop_controller()
+    cluster.put("go")
+    wait_until(lambda: count_lines("is requeued", log), 120, "the decision to requeue")
+    time.sleep(15)  # Longer than one query.
+    cluster.start_controller()
+    wait_until(lambda: count_lines("started on worker-1", log), 180, "the start on worker-1")
+
+
+def test_guardian_releases_a_job_that_a_failed_prolog_held(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=3, accounting=False, SchedulerParameters="sched_interval=1")
+    cluster.put("slurm/node-check.sh", NODE_CHECK)
+    cluster.set_prolog("false", node="worker-1")
+    job = cluster.sbatch(f"{HEADER}launcher run {COMMAND}\n")
+    log = cluster.home / "job.log"
+    wait_until(lambda: "held" in cluster.job(job, "%r"), 120, "the hold")
+    assert count_lines(f"scontrol release {job}.*monitor --act tft-{job}", log) == 1
+    cluster.run(f"cd; launcher monitor --act tft-{job} >monitor.log 2>&1 </dev/null &")
+    wait_until(lambda: count_lines("started on worker-2", log), 120, "the start on worker-2")
