@@ -8,7 +8,7 @@ Before it starts:
 
 - `typed_command.py`: how many nodes and ranks it wants, as typed
 - `shell_script.py`: the script that it runs; `script_copy.py`: a copy of it, which nobody edits
-- `command_check.py`: whether it can start
+- `command_check.py`: whether it can start; `torchtitan_command.py`: guards against known bugs of torchtitan's trainer
 
 On each node:
 

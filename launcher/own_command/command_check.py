@@ -7,23 +7,21 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from launcher.common.errors import LAUNCHER, UsageError
+from launcher.common.errors import UsageError
 from launcher.common.run_kind import RunKind
-from launcher.own_command import typed_command
+from launcher.own_command import torchtitan_command, typed_command
 from launcher.preflight.checks import Training
 from launcher.preflight.packages import check_own, check_packages, look_into_image
 from launcher.settings import Settings
 
 #: An srun that says how many tasks or nodes it wants.
 SRUN = re.compile(r"(?m)^[^#\n]*\bsrun\b[^#\n]* (?:--ntasks|--nodes|-[nN])")
-#: What a command has in which torchtitan's own trainer runs, as a module or a file, or flags of it.
-TITAN = re.compile(r"torchtitan\S*[./]train\b|--fault[_-]tolerance\.")
 
 
 def check_script(settings: Settings) -> Training:
     """Check a training script of the user's own."""
     words = [settings.script, *settings.flags]
-    _require_number_of_group(settings, " ".join(words))
+    warnings = torchtitan_command.check(settings)
     lines = []
     if settings.command and typed_command.runs_image(words):
         python = typed_command.python_in_image(words)
@@ -41,19 +39,7 @@ def check_script(settings: Settings) -> Training:
     # Flags in a profile may be meant for torchtitan, and would end the script.
     if settings.flags and settings.kind is RunKind.SCRIPT:
         lines.append(f"{settings.script} gets the flags {shlex.join(settings.flags)}")
-    return Training(method=settings.method or "hsdp", lines=tuple(lines))
-
-
-def _require_number_of_group(settings: Settings, typed: str) -> None:
-    """Refuse a command with torchtitan's own trainer whose replica groups would all read the same text, and crash."""
-    is_torchtitan = TITAN.search(typed) is not None
-    if settings.replicas and is_torchtitan and not ("{replica}" in typed and "group_size" in typed):
-        flags = "--fault_tolerance.replica_id={replica} --fault_tolerance.group_size={replicas}"
-        raise UsageError(
-            "torchtitan's trainer must be told which replica group it is: type "
-            f"`{LAUNCHER} submit FILE.toml --replicas {settings.replicas} --trainer torchtitan`"
-            + (f", or add {flags}" if settings.command else "")
-        )
+    return Training(method=settings.method or "hsdp", lines=(*lines, *warnings))
 
 
 def _describe_nodes(settings: Settings) -> Iterator[str]:

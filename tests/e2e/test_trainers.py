@@ -13,9 +13,10 @@ from tests.conftest import REPOSITORY, network_of_machine, rank_of
 from tests.e2e.conftest import Terminal, Workspace, eventually
 from tests.e2e.test_command import hit, steps
 from tests.own_environment import with_torch
+from tests.weight_hashes import assert_same_weights, shared_steps, weight_hashes
 
 TRAINERS = REPOSITORY / "tests" / "trainers"
-TITAN = REPOSITORY / "benchmarks" / "titan_on_cpu.py"
+TITAN = TRAINERS / "titan_with_hashes.py"
 
 
 @pytest.fixture(scope="module")
@@ -28,24 +29,60 @@ def torchrun(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return program
 
 
-@pytest.mark.timeout(300)
-def test_groups_of_torchtitans_own_program_come_back(workspace: Workspace, tmp_path: Path) -> None:
-    """As the README has it. (On CPUs, the program is a file of the benchmarks.)"""
-    shell = workspace.having({"PYTHONPATH": str(workspace.root), "STEP_SECONDS": "0.2"})
-    command = f"""--replicas=2 --device=cpu -- torchrun --nproc-per-node=1 {TITAN}
-        --job.config_file=configs/debug-cpu.toml --job.dump_folder={tmp_path} --training.steps=100000
+def titan_command(output: Path, ranks: int, *flags: str) -> list[str]:
+    """Return the published command for torchtitan's own trainer, with a wrapper that lets it run on CPUs."""
+    command = f"""torchrun --nproc-per-node={ranks} {TITAN} --job.config_file=configs/debug-cpu.toml
+        --job.dump_folder={output} --training.global_batch_size=-1
         --fault_tolerance.enable --fault_tolerance.process_group=gloo
         --fault_tolerance.replica_id={{replica}} --fault_tolerance.group_size={{replicas}}"""
-    terminal = Terminal(shell, tmp_path / "terminal", *command.split())
+    return [*command.split(), *flags]
+
+
+@pytest.fixture
+def titan_shell(workspace: Workspace) -> Workspace:
+    return workspace.having({"PYTHONPATH": f"{workspace.root}:{REPOSITORY}"})
+
+
+@pytest.mark.timeout(400)
+def test_groups_of_torchtitans_own_program_come_back(titan_shell: Workspace, tmp_path: Path) -> None:
+    """The learning rate is constant, because torchtitan 0.2.2 uses a wrong one in the step in which a group heals."""
+    command = titan_command(tmp_path, 2, "--training.steps=100000", "--lr_scheduler.warmup_steps=0")
+    terminal = Terminal(titan_shell, tmp_path / "terminal", "--replicas=2", "--device=cpu", "--", *command)
     try:
         run = terminal.run()
-        eventually(lambda: steps(run), 120, "it trains")
+        eventually(lambda: len(shared_steps(tmp_path)) > 2, 180, "both groups train")
+        assert_same_weights(tmp_path, shared_steps(tmp_path))
         os.kill(rank_of(run, 1).pid, signal.SIGKILL)
-        terminal.shows("replica 1 RECOVERED")
+        killed_at = max(weight_hashes(tmp_path, 1)) + 1
+        terminal.shows("replica 1 RECOVERED", 180)
+        eventually(lambda: len(shared_steps(tmp_path, killed_at)) > 2, 60, "both groups train again")
+        assert_same_weights(tmp_path, shared_steps(tmp_path, killed_at))
         assert list(steps(run)) == [1], "the first group has trained all the time"
     finally:
         terminal.process.send_signal(signal.SIGINT)
         terminal.process.wait(120)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_the_monitor_follows_torchtitans_step_after_a_resume(titan_shell: Workspace, tmp_path: Path) -> None:
+    command = titan_command(tmp_path, 1, "--training.steps=12", "--checkpoint.enable", "--checkpoint.interval=4")
+    shell = titan_shell.having({"CRASH_AT": "7"})
+    terminal = Terminal(shell, tmp_path / "terminal", "--replicas=1", "--device=cpu", "--", *command)
+    assert terminal.process.wait(240) == 0, terminal.text
+    assert "RECOVERED: trains again at step 5" in terminal.text
+    assert "finished at step 12" in terminal.text
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_torchtitan_without_fsdp_is_stopped_inside_a_shell_script(titan_shell: Workspace, tmp_path: Path) -> None:
+    command = " ".join(titan_command(tmp_path, 1, "--training.steps=50"))
+    (tmp_path / "train.sh").write_text(command.format(replica="$REPLICA_GROUP_ID", replicas=2))
+    words = ("--replicas=2", "--device=cpu", "--", "bash", str(tmp_path / "train.sh"))
+    terminal = Terminal(titan_shell, tmp_path / "terminal", *words)
+    assert terminal.process.wait(240) != 0, terminal.text
+    assert "each group would train a separate model" in terminal.text
 
 
 @pytest.mark.release
