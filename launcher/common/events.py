@@ -14,13 +14,14 @@ Each kind, with its fields and what has happened. All have `t` (Unix seconds), a
   time for a part of them, in micro-batches. `overlap` says whether NCCL sends them during the backward pass: `taken`,
   `off` or `given_up`. The problems are what this rank knows of a failure
 - commit (step, committed): a step was committed, or has failed. This `step` is one less than that of `metrics` and
-  `weights`
+  `weights`. With torchtitan's own program, `step_offset` is the difference between `step` and torchft's step
 - metrics (step, loss, grad_norm, lr, participants, tokens_per_second, busy_seconds, mfu, pid): figures of the training.
   `busy_seconds`: time for one micro-batch. `pid`: the process, if it trains without torch
 - validation (step, dataset, loss): loss of a validation set
 - weights (step, hash, seconds, delayed, sends): hash of the weights of a process. With 32 replica groups or more, not
   after every step. Every 10 s also what the time of a step has gone into, for how many seconds of it other processes
   had the processors, and bytes per second of the fastest connection to another node
+- skipped (step, in_a_row, data): the optimizer update of this step was skipped because its gradient is not finite
 - comparison (step, off): the groups no longer check for silent data corruption, and why
 - progress (titan_step or joining): with `local-sgd` and `diloco`: a step between two syncs
 - checkpoint (step, problem): a checkpoint was written. With a `problem`, it was not

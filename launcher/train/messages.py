@@ -76,6 +76,8 @@ class ToGroups(Message):
     ready_after: torch.Tensor
     """For each group: microseconds from the last such message until it had computed its share."""
     tokens_of_experts: torch.Tensor
+    non_finite: torch.Tensor
+    """See `launcher.train.non_finite.NonFiniteSteps.history`."""
 
     def summed(self, manager: Any) -> Self:
         """The sums over all replica groups. If one is lost, ``manager`` has an error, and they may be anything."""

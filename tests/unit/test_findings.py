@@ -165,6 +165,7 @@ SCENES: dict[str, Callable[[], Snapshot]] = {
     "checkpoint_incomplete": lambda: told("incomplete", what="/out/40", place="/run/kept/incomplete/1/out/40"),
     "weights_differ": differing,
     "loss_nan": lambda: told("metrics", loss=float("nan")),
+    "step_skipped": lambda: told("skipped", step=7, in_a_row=1, data="samples 37 to 42 of the run, from /data"),
     "never_met": apart,
     "second_copy": twice,
     "gpus_not_compared": lambda: told("comparison", step=0, off="replica groups 0 and 1 differ from themselves"),

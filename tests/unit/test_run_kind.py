@@ -33,6 +33,7 @@ IGNORED_BY = {
     "sums": ("float8", {TITAN, *USER_CODE}),
     "overlap": ("on", USER_CODE),
     "compare_every": ("8", USER_CODE),
+    "max_skipped_steps": ("3", USER_CODE),
     "keep_every": ("10", USER_CODE),
     "storage": ("s3://bucket/run", USER_CODE),
     "after_checkpoint": ("true", USER_CODE),

@@ -1,0 +1,51 @@
+"""Decide whether a step with a non-finite gradient is repeated, skipped or ends the run.
+
+1. The step is repeated once, because a faulty GPU may have caused it.
+2. If the gradient is still non-finite, the optimizer update is skipped, up to ``--max-skipped-steps`` times in a row.
+3. Beyond that limit, the run stops.
+
+All replica groups must make the same decision, including one that has just joined. They therefore exchange their
+history in every step. Checkpoints do not store it, so the count restarts at 0 when a run loads one. That can delay the
+stop, but it cannot change the weights.
+"""
+
+from __future__ import annotations
+
+import torch
+
+
+class NonFiniteSteps:
+    """The recent non-finite steps, as known to one rank. Steps are numbered from 0."""
+
+    def __init__(self, max_skipped: int) -> None:
+        self.max_skipped = max_skipped
+        self._failed_step = -1
+        self._skipped = range(0)
+        """The latest run of consecutive skipped steps."""
+
+    def has_failed(self, step: int) -> bool:
+        """Return True if an earlier try of ``step`` had a non-finite gradient."""
+        return step == self._failed_step
+
+    def record_failure(self, step: int) -> None:
+        self._failed_step = step
+
+    def skipped_before(self, step: int) -> int:
+        """Return the number of consecutive steps that were skipped immediately before ``step``."""
+        return len(self._skipped) if self._skipped.stop == step else 0
+
+    def record_skip(self, step: int) -> None:
+        self._skipped = range(step - self.skipped_before(step), step + 1)
+
+    def history(self, step: int, group: int, groups: int) -> torch.Tensor:
+        """Return a table with one row per replica group, in which only the row of ``group`` is filled in."""
+        table = torch.zeros(groups, 2, dtype=torch.int64)
+        table[group] = torch.tensor([self.has_failed(step), self.skipped_before(step)])
+        return table
+
+    def merge(self, step: int, histories: torch.Tensor) -> None:
+        """Adopt what any group knows. ``histories`` is the sum of every group's `history`."""
+        has_failed, skipped = histories.amax(dim=0).tolist()
+        if has_failed:
+            self.record_failure(step)
+        self._skipped = range(step - skipped, step)
