@@ -28,11 +28,7 @@ run_tests() {
     mount -t tmpfs tmpfs "$root/run"
     # /sys comes without the file systems below it: the sandbox must start without cgroups.
     for path in /proc /dev /dev/pts /dev/shm /sys /etc/hosts "$PWD"; do share "$path"; done
-    # Share the Python of this machine: one folder, or the program and its library in /usr.
-    .env/bin/python -c '
-import os, sys, sysconfig
-parts = [os.path.realpath(sys.executable), sysconfig.get_path("stdlib")]
-print(*(parts if sys.base_prefix == "/usr" else [sys.base_prefix]), sep="\n")' |
+    .env/bin/python -c 'from tests.strict.machines import python_paths; print(*python_paths(), sep="\n")' |
         while read -r path; do share "$path"; done
     # Not chroot: some tests enter mount namespaces, and come out at the root of those.
     cd "$root"

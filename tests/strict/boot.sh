@@ -14,10 +14,10 @@ bind() {
     mount --bind -o "${3:-rw}" "$1" "$new$2"
 }
 
-# The root is a tmpfs, so mount points never touch the host, and every parent of the clone is accessible to all users.
+# The root is a tmpfs, so that every parent of the clone is accessible to all users.
 mount -t tmpfs -o mode=755 tmpfs "$new"
 for path in bin sbin lib lib64 usr etc; do
-    if [ -L "$root/$path" ]; then cp -P "$root/$path" "$new/"; else bind "$root/$path" "/$path" ro; fi
+    if [ -L "$root/$path" ]; then cp -P "$root/$path" "$new/"; else bind "$root/$path" "/$path"; fi
 done
 bind /dev /dev
 bind /dev/pts /dev/pts
@@ -43,6 +43,7 @@ else # A private directory, such as one from mktemp.
     for path in "$clone"/*; do bind "$path" "$path" ro; done
 fi
 for path in "${@:6}"; do bind "$path" "$path" ro; done
+for path in bin sbin lib lib64 usr etc; do [ -L "$new/$path" ] || mount -o remount,bind,ro "$new/$path"; done
 bind "$dir/outputs" "$clone/outputs"
 mkdir -p "$new"/run/{munge,mysqld,slurmd,gpus}
 for minor in {0..7}; do mknod -m 666 "$new/run/gpus/gpu$minor" c 60 "$minor"; done # Major 60 has no driver.

@@ -93,6 +93,7 @@ def start_cluster(request: pytest.FixtureRequest, strict_host: None) -> Iterator
         return cluster
 
     with contextlib.ExitStack() as cleanup:
+        cleanup.callback(os.umask, os.umask(0o022))  # The cluster's users must be able to read its configuration.
         yield start
 
 

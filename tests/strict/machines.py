@@ -48,9 +48,12 @@ def own_cgroups() -> dict[str, Path]:
 
 def python_paths() -> list[str]:
     """Return the paths that the machines need in order to run this Python, even on another root file system."""
-    if sys.base_prefix == "/usr":
-        return [os.path.realpath(sys.executable), sysconfig.get_path("stdlib"), sys.prefix]
-    return [sys.base_prefix, sys.prefix]
+    if sys.base_prefix != "/usr":
+        return [sys.base_prefix, sys.prefix]
+    # The virtual environment may link to /usr/bin/python3, which is a different version on another root file system.
+    programs = {os.path.realpath(sys.executable), "/usr/bin/python3"}
+    same_python = sorted(path for path in programs if os.path.exists(path) and os.path.samefile(path, sys.executable))
+    return [*same_python, sysconfig.get_path("stdlib"), sys.prefix]
 
 
 class Machines:
