@@ -9,7 +9,7 @@ in ``groups/<a>.lease/``      written by                       what it says
 ``<n>``                       start number ``n`` of the group  older copies of the group end (fencing)
 ``restart-<n>-<t>``           the guardian                     start ``n`` hangs, and is to end
 ``leave``                     `cancel`                         the run ends: save its state, and leave
-``ask-<t>``, ``answer-<t>``   `stacks` and `profile`           a question. The launcher answers it
+``ask-<t>``, ``answer-<t>``   `stacks`, `profile`, guardian    a question. The launcher answers it
 ============================  ===============================  =======================================================
 
 ``t`` is the time in milliseconds. Orders are empty files: a full disk has room for them.

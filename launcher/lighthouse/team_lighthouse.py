@@ -1,16 +1,21 @@
-"""Which port a lighthouse gets, and which lighthouse ends, if the command names none."""
+"""Which port a lighthouse gets, and which lighthouse ends, if the command names none. Also warnings at startup."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import socket
+from collections.abc import Iterator
 
-from launcher.common.errors import LAUNCHER, UsageError
+from launcher.common.errors import LAUNCHER, KitError, UsageError
+from launcher.common.files import is_there
+from launcher.common.places import lighthouse_job
 from launcher.lighthouse.client import split, url_of
+from launcher.lighthouse.process import ends_early
 from launcher.lighthouse.registry import LighthouseDir, for_any_run, is_gone
 from launcher.lighthouse.relay import listen_address, open_port
 from launcher.run import Outputs
+from launcher.slurm import Slurm
 
 #: The first port that is tried, and how many are.
 USUAL_PORT, PORTS = 29510, 200
@@ -51,3 +56,24 @@ def to_end(outputs: Outputs, usual: LighthouseDir, host: str) -> LighthouseDir:
         commands = ", ".join(f"`{LAUNCHER} lighthouse down --name {folder.name}`" for folder in candidates)
         raise UsageError(f"{len(candidates)} lighthouses are up here: end the one that you mean by {commands}")
     return candidates[0] if len(candidates) == 1 else usual
+
+
+def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> Iterator[str]:
+    """Yield warnings for a user who has just started the lighthouse ``folder`` in the background."""
+    if why := ends_early():
+        yield f"{why}: for a long run, start the lighthouse as a job instead (`{lighthouse_job()}`)"
+
+    # A lighthouse that was stopped by a logout has withdrawn its address, but keeps its claim.
+    for other in map(LighthouseDir, sorted(outputs.lighthouses.glob("*/"))):
+        with contextlib.suppress(KitError, OSError):
+            number, address = other.claimed().run, other.address()
+            if other.path == folder.path or number is None or (address and not other.problem(address.url)):
+                continue
+            run = outputs.run_of_array(number)
+            if run.other_owner or not other.newest_start() or is_there(run.finished):
+                continue
+            if any(job.live for job in slurm.tasks(run)):
+                yield (
+                    f"{run.name} has lost its lighthouse and will not use this one. To reconnect it, run `{LAUNCHER} "
+                    f"lighthouse down`, then `{LAUNCHER} lighthouse up --detach --name {other.name}`"
+                )

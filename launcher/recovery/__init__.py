@@ -3,7 +3,8 @@
 Two files decide what follows:
 
 - `restarts.py`: for a replica group whose ranks have ended. `launcher/replica_group/launcher_loop.py` does it
-- `guardian_rules.py`: for one that its launcher cannot help. `guardian.py` does it
+- `guardian_rules.py`: for one that its launcher cannot help. `guardian.py` does it. `replacements.py` has the
+  rules for unreachable nodes and stuck tasks
 
 The others say what has happened:
 

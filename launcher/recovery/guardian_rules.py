@@ -10,6 +10,7 @@
 | others wait too long for a group, or it is silent while its task runs | ``restart`` |
 | its launcher does not obey that, as on a node that has lost the shared disk | ``requeue`` |
 | a task has lost the node of its launcher, and keeps the others | ``requeue`` |
+| a node is unreachable, or a task is stuck in ``COMPLETING`` | ``probe``, ``replace``, ``cancel``: `replacements.py` |
 
 What cannot be seen is not acted on.
 """
@@ -27,6 +28,7 @@ from launcher.monitor.state.late_groups import FIRST_STEP_SECONDS, LATE_STEPS, o
 from launcher.monitor.state.requeues import FAILED_STATES, comes_back, may_come_back
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
+from launcher.recovery.replacements import orphaned_replacements, redundant_tasks, replacement_actions
 from launcher.slurm import Job, first_host
 
 #: Seconds for which a group may be silent while its task runs: out of the quorum, and while it starts.
@@ -63,6 +65,9 @@ def needed(seen: Snapshot) -> Iterator[Action]:
         group = None if job.task is None else seen.state.groups.get(job.task)
         if group is None or seen.slurm.asked <= max([group.start.launched_at, *group.start.acted.values()]):
             continue  # Slurm was not asked since the last start of the group, or since something was done for it
+        yield from redundant_tasks(seen, job, group)
+        if not misses_news:
+            yield from replacement_actions(seen, job, group)
         if job.state == "PENDING":
             yield from _for_waiting_task(seen, job, group)
         elif job.state in FAILED_STATES:
@@ -76,6 +81,7 @@ def needed(seen: Snapshot) -> Iterator[Action]:
             waited = seen.now - (seen.state.waiting.since or seen.now)
             yield _restart(seen, group, f"hung: did not join the quorum that others waited {waited:.0f} s for")
     yield from _next_move(seen)
+    yield from orphaned_replacements(seen)
 
 
 # -- a task that waits -----------------------------------------------------------------------
@@ -94,9 +100,9 @@ def _for_waiting_task(seen: Snapshot, job: Job, group: Group) -> Iterator[Action
     if job.reason == DELAYED:
         if _has_slurms_delay(seen, job, group) and _old_copy_is_gone(seen, group):
             yield Action("start_now", group.replica, f"Slurm's requeue delay is cut short{without}", avoid)
-    elif group.excluded and group.excluded != avoid and not job.is_held:
-        # It waits for a node, and those that were left out may be all there are now.
-        yield Action("start_now", group.replica, f"other nodes may do now{without}", avoid)
+    elif (group.excluded or group.attempt) and [*group.excluded] != avoid and not job.is_held:
+        # The excluded nodes may be the only ones left. Or the task never had a requeue delay in which to exclude any.
+        yield Action("start_now", group.replica, f"its excluded nodes have changed{without}", avoid)
 
 
 def _is_held_after_failure(state: RunState, group: Group) -> bool:
@@ -164,7 +170,8 @@ def _for_silent_group(seen: Snapshot, job: Job, group: Group) -> Iterator[Action
         return  # it waits for the others
 
     seconds = seen.now - max(group.since, group.start.excused_until, task_began)
-    if group.start.has_ended or group.state is GroupState.REQUEUED:
+    is_new_replacement = group.was_replaced and task_began > group.since and first_host(job.node) != group.host
+    if group.start.has_ended or group.state is GroupState.REQUEUED or is_new_replacement:
         # Before a task begins, its node may run checks or copy data for minutes: Slurm's Prolog.
         never_started = task_began > group.since
         patience = GROUP_START_SECONDS if never_started else GONE_SECONDS
@@ -173,7 +180,8 @@ def _for_silent_group(seen: Snapshot, job: Job, group: Group) -> Iterator[Action
             yield Action("requeue", group.replica, f"nothing of it has run for {seconds:.0f} s", exclude)
 
     elif group.state is GroupState.LOST:
-        if seconds > _patience_when_silent(group):
+        is_being_replaced = bool(job.duplicates) and seen.now - group.start.acted.get("replace", 0.0) < GONE_SECONDS
+        if seconds > _patience_when_silent(group) and not is_being_replaced:
             yield _restart(seen, group, f"stopped: silent for {seconds:.0f} s")
 
     elif group.state is GroupState.STARTING and seconds > GROUP_START_SECONDS and not seen.state.may_train_alone:
@@ -229,7 +237,11 @@ def _with_nodes(seen: Snapshot) -> list[Group]:
 def _next_move(seen: Snapshot) -> Iterator[Action]:
     """The next group that must leave its node. One moves at a time, and heals from the others."""
     groups = _with_nodes(seen)
-    if len(groups) < 2 or any(group.state is not GroupState.TRAINING for group in groups):
+    # A replica group needs a peer to heal from. A command without torchft resumes from its checkpoint instead.
+    min_groups = 2 if seen.state.manifest.uses_torchft else 1
+    if any(job.own_name for job in seen.slurm.jobs):  # under `launcher run`, the signal would kill the job script
+        return
+    if len(groups) < min_groups or any(group.state is not GroupState.TRAINING for group in groups):
         return
 
     # A run may use a reservation for maintenance itself, to test the nodes.

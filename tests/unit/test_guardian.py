@@ -31,8 +31,8 @@ def run(tmp_path: Path) -> RunDir:
     return run
 
 
-def no_task(replica: int, task: str) -> None:
-    raise AssertionError(f"replica {replica} needs no new task in place of {task}")
+def no_task(replica: int, exclude: list[str]) -> None:
+    raise AssertionError(f"replica {replica} needs no new task")
 
 
 @contextmanager
@@ -82,7 +82,11 @@ def test_a_run_has_one_guardian(run: RunDir, fake_run: FakeRun) -> None:
 
 
 def test_a_group_gets_a_new_task(run: RunDir, fake_run: FakeRun) -> None:
-    renewed: list[tuple[int, str]] = []
+    fake_run.on("scancel")
+    fake_run.on("scontrol", "--oneliner", "show", "job", out="JobId=51 ExcNodeList=w3 ")
+    fake_run.on("scontrol", "show", "hostnames", "w3", out="w3\n")
+    run.submission.write_text("{}")
+    renewed: list[tuple[int, list[str]]] = []
     held = job(1, "PENDING", "JobHoldMaxRequeue")
     with (
         watching(run, ended(), held) as watcher,
@@ -91,7 +95,8 @@ def test_a_group_gets_a_new_task(run: RunDir, fake_run: FakeRun) -> None:
         (notice,) = guardian.tend(watcher)
         assert guardian.tend(watcher) == []
 
-    assert renewed == [(1, held.name)]
+    assert renewed == [(1, ["w3"])]
+    assert fake_run.calls[-1] == ("scancel", held.name)
     assert notice.text.startswith("guardian: replica 1 gets a new task (Slurm says ")
 
 

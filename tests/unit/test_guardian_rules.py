@@ -346,8 +346,8 @@ def test_a_silent_group_whose_launcher_does_not_obey_is_requeued_too() -> None:
     state = told_to_restart(120.0)
     quorum(state, 125.0, 0, step=20)
     on_node = replace(RUNS[1], node="w1")
-    assert actions(state, 119.0 + OBEY_SECONDS, on_node) == [("restart", 1)]
-    assert actions(state, 121.0 + OBEY_SECONDS, on_node) == [("requeue", 1)]
+    assert actions(state, 119.0 + OBEY_SECONDS, on_node) == [("probe", 1), ("restart", 1)]
+    assert actions(state, 121.0 + OBEY_SECONDS, on_node) == [("probe", 1), ("requeue", 1)]
 
 
 def test_a_group_that_has_trained_since_is_first_told_again() -> None:

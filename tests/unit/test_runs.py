@@ -152,18 +152,14 @@ def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
     assert told == ["tft-50 is cancelled"]
 
 
-def test_a_group_gets_a_new_task_before_the_old_one_is_cancelled(
+def test_a_new_task_joins_the_run_and_avoids_excluded_nodes(
     run: RunDir, fake_run: FakeRun, environment: dict[str, str]
 ) -> None:
     run.submission.write_text(json.dumps(RECORD))
-    fake_run.on("scancel")
-    fake_run.on("scontrol", "--oneliner", "show", "job", out="JobId=51 ExcNodeList=w3 ")
-    fake_run.on("scontrol", "show", "hostnames", "w3", out="w3\n")
 
-    scale.renew(run, 1, "50_1", Slurm(fake_run), {})
+    scale.renew(run, 1, ["w3"], {})
 
-    assert {"--array=1", "--exclude=w3", "slurm/replica-group.sbatch"} < {*fake_run.calls[-2]}
-    assert fake_run.calls[-1] == ("scancel", "50_1")
+    assert {"--array=1", "--exclude=w3", "slurm/replica-group.sbatch"} < {*fake_run.calls[-1]}
     assert (run.arrays(), environment["TFT_RUN"]) == ([50, 61], "tft-50")
 
 
@@ -173,12 +169,11 @@ def test_groups_on_idle_nodes_make_room_until_the_run_is_scaled(
     run.submission.write_text(json.dumps({**RECORD, "idle_flags": ["--nice=1000000"]}))
     answer(fake_run, "RUNNING", "RUNNING", "RUNNING", "RUNNING", "PENDING")
     fake_run.on("scancel")
-    fake_run.on("scontrol", "--oneliner", "show", "job", out="JobId=53 ExcNodeList=(null) ")
     told: list[str] = []
 
-    scale.renew(run, 3, "50_3", Slurm(fake_run), {})
+    scale.renew(run, 3, [], {})
     scale.scale(run, 4, Slurm(fake_run), {}, told.append)
-    scale.renew(run, 3, "50_3", Slurm(fake_run), {})
+    scale.renew(run, 3, [], {})
 
     assert ["--nice=1000000" in call for call in of_kind(fake_run, "sbatch")] == [True, False]
     assert "can still be preempted (2, 3)" in told[0]

@@ -111,7 +111,10 @@ def test_a_lost_node_is_known_as_soon_as_if_nothing_were_shared(programs: Progra
     assert 20 <= len(fake_run.calls) <= 32, "two questions every two seconds, for all three programs"
 
 
-def test_slurm_may_need_minutes_to_requeue_a_task_of_a_lost_node(programs: Programs, fake_run: FakeRun) -> None:
+def test_slurm_may_need_minutes_to_requeue_a_task_of_a_lost_node(
+    programs: Programs, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("launcher.recovery.guardian.PROBE_SECONDS", 0.0)  # no launcher is there to respond
     programs.lose(1)
     programs.go_on(300, 0)
     fake_run.on("squeue", out=task(0) + task(1, "PENDING", "BeginTime"))

@@ -7,6 +7,7 @@ from launcher.common.events import Event
 from launcher.monitor.state.culprits import Culprit
 from launcher.monitor.state.group_state import IN_QUORUM, Group, GroupState
 from launcher.monitor.state.guardian_actions import ACTIONS
+from launcher.monitor.state.incidents import Sign, Weight
 from launcher.monitor.state.run_state import RunState
 
 # -- the start -------------------------------------------------------------------------------
@@ -195,4 +196,10 @@ def helped(state: RunState, group: Group, event: Event) -> str | None:
         state.unfit_nodes |= dict.fromkeys(event.get("exclude", ()), event.t)
     if action == "start_now":
         group.excluded = event.get("exclude", ())
+    if action in ("renew", "replace"):
+        group.was_replaced = True
+        group.excluded = sorted({*group.excluded, *event.get("exclude", ())})
+    if action == "probe" and (incident := state.open_incident(group.replica)):
+        incident.host = incident.host or group.host
+        incident.explain(Sign(event.t, Weight.SEEN, Cause.NODE_UNREACHABLE, str(event.get("why"))))
     return f"guardian: {group.name} {ACTIONS[action].words} ({event.get('why')})"

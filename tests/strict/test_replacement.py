@@ -1,0 +1,204 @@
+"""The guardian replaces dead nodes and stuck tasks, and false alarms do no harm.
+
+The runs follow the README: a lighthouse on the login node and plain ``sbatch --array``, with Slurm's default timers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from collections.abc import Iterator
+
+import psutil
+import pytest
+
+from launcher.monitor.state.group_state import GroupState
+from launcher.monitor.state.run_state import RunState
+from launcher.monitor.watcher import Watcher
+from tests.e2e.training import SCRIPT, results
+from tests.strict.cluster import Cluster, count_lines, wait_until
+from tests.strict.conftest import StartCluster
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
+
+SBATCH = f"TFT_EXTRA_ARGS='--training.steps 5000' sbatch --parsable --qos=low --time=1:30:00 --comment='a b' {SCRIPT}"
+SECRET = "not-for-the-disk"
+
+
+class Run:
+    """A run of two replica groups. Faults are injected into group 1."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        cluster.run("launcher lighthouse up --detach")
+        cluster.run(f"MY_TOKEN={SECRET} TFT_MIN_STEP_SECONDS=2 SBATCH_ARRAY_INX=0-1 {SBATCH}")
+        self.directory = cluster.outputs.run_of_array(1)
+        wait_until(self.directory.manifest_path.exists, 180, "the run starts")
+        self._watcher = Watcher.of_run(self.directory)
+        self.wait_until_healthy()
+
+    @property
+    def state(self) -> RunState:
+        self._watcher.look()
+        return self._watcher.state
+
+    @property
+    def host(self) -> str:
+        return self.state.groups[1].host
+
+    def tasks(self, states: str = "PENDING|RUNNING") -> list[str]:
+        """Return the names of group 1's tasks that are in one of these states."""
+        lines = self.cluster.queue("%F_%K %T")
+        return [line.split()[0] for line in lines if re.fullmatch(rf"\d+_1 ({states})", line)]
+
+    def guardian_lines(self, pattern: str) -> int:
+        return count_lines(pattern, *self.cluster.outputs.lighthouses.glob("*/guardian.log"))
+
+    def wait_until_healthy(self) -> None:
+        """Wait until both groups commit new steps, and each has exactly one task."""
+        step = self.state.step
+
+        def is_training() -> bool:
+            groups = self.state.groups.values()
+            return all(group.state is GroupState.TRAINING and group.step > step + 2 for group in groups)
+
+        wait_until(is_training, 240, "both groups train")
+        wait_until(lambda: len(self.tasks()) == 1, 60, "group 1 has one task")
+
+    def wait_for_attempt(self, attempt: int) -> None:
+        wait_until(lambda: self.state.groups[1].attempt >= attempt, 120, f"attempt {attempt} is launched")
+
+    def check_weights(self) -> None:
+        """Check that the run's weights equal those of an undisturbed run. The queue must have room for that run."""
+        actual = results(self.directory)["hash"]
+        job = self.cluster.run(f"SBATCH_ARRAY_INX=0 {SBATCH}").split()[-1]
+        reference = self.cluster.outputs.run_of_array(int(job))
+        wait_until(lambda: max(actual) in results(reference)["hash"], 400, "the undisturbed run catches up", 2.0)
+        expected = results(reference)["hash"]
+        assert max(actual) > 10
+        assert actual == {step: expected[step] for step in actual}
+
+
+@contextlib.contextmanager
+def suspended(processes: list[psutil.Process]) -> Iterator[None]:
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.suspend()
+    try:
+        yield
+    finally:
+        for process in reversed(processes):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.resume()
+
+
+@contextlib.contextmanager
+def disconnected(cluster: Cluster, machine: str) -> Iterator[None]:
+    cluster.cut_network(machine)
+    yield
+    cluster.restore_network(machine)
+
+
+@contextlib.contextmanager
+def unreachable(cluster: Cluster, node: str) -> Iterator[None]:
+    """Make a node look dead: it uses neither the network nor the file system."""
+    with suspended(cluster.processes(node)), disconnected(cluster, node):
+        yield
+
+
+def user_requests(cluster: Cluster) -> int:
+    """Return the number of requests that slurmctld has received from alice."""
+    return int(re.search(r"alice .* count:(\d+)", cluster.root("sdiag"))[1])
+
+
+def test_dead_node_and_stuck_task_are_replaced(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=4, short_timers=False, trainer=True)
+    run = Run(cluster)
+    fields = "%q %l %k %a %P %b %m %C"
+    resources = cluster.job("1_0", fields)
+
+    cluster.power_off(run.host)
+    lost_at = time.time()
+    run.wait_for_attempt(2)
+    run.wait_until_healthy()
+    incident = run.state.last_incident[1]
+    print(f"power loss: launched after {incident.started_at - lost_at:.1f} s")
+    print(f"power loss: trained after {incident.recovered_at - lost_at:.1f} s")
+    assert incident.started_at - lost_at < 50, "the rest of the minute is the trainer's startup, which depends on load"
+    (task,) = run.tasks()
+    assert cluster.job(task, fields) == resources
+    assert any(process.environ().get("MY_TOKEN") == SECRET for process in cluster.processes(run.host))
+    assert cluster.root(f"grep -rl {SECRET} {cluster.run('pwd')}/outputs/torchft", code=1) == ""
+
+    cluster.set_epilog("sleep 900", run.host)
+    cluster.run(f"scontrol requeue {task}")
+    lost_at = time.time()
+    run.wait_for_attempt(3)
+    run.wait_until_healthy()
+    incident = run.state.last_incident[1]
+    print(f"stuck in COMPLETING: launched after {incident.started_at - lost_at:.1f} s")
+    print(f"stuck in COMPLETING: trained after {incident.recovered_at - lost_at:.1f} s")
+    assert incident.started_at - lost_at < 50
+
+    time.sleep(70)  # the guardian polls more often for a minute after each event
+    before = user_requests(cluster)
+    time.sleep(120)
+    requests = user_requests(cluster) - before
+    print(f"requests to slurmctld in two healthy minutes: {requests}")
+    assert requests <= 12
+
+    cluster.run("scancel 1")
+    wait_until(lambda: not run.tasks(), 180, "the replacement is cancelled with the array")
+
+
+def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=3, short_timers=False, trainer=True)
+    run = Run(cluster)
+
+    # A node is cut off for 20 s.
+    with disconnected(cluster, run.host):
+        time.sleep(20)
+    run.wait_until_healthy()
+
+    # The login node loses its network.
+    with disconnected(cluster, "login-0"):
+        time.sleep(40)
+    run.wait_until_healthy()
+
+    # The file system stalls for 90 s. Simulate the worst case: both launchers block, and so do the ranks of group 1.
+    peers = cluster.processes(run.state.groups[0].host)
+    launcher = min((each for each in peers if "launcher.task" in each.cmdline()), key=psutil.Process.create_time)
+    with suspended([launcher, *cluster.processes(run.host)]):
+        time.sleep(90)
+    run.wait_until_healthy()
+    assert run.directory.arrays() == [1], "none of these faults needs a replacement"
+
+    # The user is at the submit limit.
+    cluster.root("sacctmgr --immediate modify qos low set MaxSubmitJobsPerUser=2")
+    with unreachable(cluster, run.host):
+        wait_until(lambda: run.guardian_lines(r"\(replace\).*QOSMaxSubmitJobPerUser"), 120, "sbatch is rejected")
+    run.wait_until_healthy()
+    assert run.tasks() == ["1_1"]
+    cluster.root("sacctmgr --immediate modify qos low set MaxSubmitJobsPerUser=-1")
+
+    # No node is free.
+    blocker = cluster.sbatch("#!/bin/sh\nsleep 3000\n", "--exclusive", user="bob")
+    cluster.wait_for_state(blocker, "RUNNING")
+    with unreachable(cluster, run.host):
+        wait_until(lambda: run.tasks("PENDING"), 120, "a replacement is submitted")
+    run.wait_until_healthy()
+    assert run.tasks() == ["1_1"]
+    cluster.run(f"scancel {blocker}", user="bob")
+
+    # The node comes back after the replacement has started. It keeps the file system while it is cut off.
+    old_host = run.host
+    with disconnected(cluster, old_host):
+        wait_until(lambda: run.host != old_host, 180, "the replacement is launched")
+    run.wait_until_healthy()
+    wait_until(lambda: not cluster.processes(old_host), 240, "the old copy exits")
+    wait_until(lambda: len(cluster.queue()) == 2, 240, "the old task leaves the queue")
+
+    cluster.run("launcher cancel --now tft-1", timeout=240)
+    wait_until(lambda: not cluster.queue(), 120, "no job is left")
+    run.check_weights()
