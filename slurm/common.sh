@@ -84,7 +84,12 @@ tft_requeue_without() {
         scontrol requeue "$task"
     }
     trap 'look; exit' TERM # Slurm ends the task if somebody has set its first node DOWN, and that can still say so
-    while sleep $((30 * (SLURM_PROCID + 1))) & wait $!; do look; done
+    # The first of these nodes polls every 30 s. The others take turns, so that together they add one query a minute.
+    local delay=$((SLURM_PROCID ? 60 * SLURM_PROCID : 30))
+    while sleep "$delay" & wait $!; do
+        look
+        delay=$((SLURM_PROCID ? 60 * (SLURM_NTASKS - 1) : 30))
+    done
 }
 
 # Slurm opens a task's logs before any command runs, and older versions create no

@@ -26,6 +26,8 @@ from launcher.common.system import DEFAULT_TIMEOUT, Run
 PLACE = Path("/dev/shm")  # noqa: S108
 #: Seconds to wait while another program asks. Its command has a shorter limit, so that program was stopped.
 PATIENCE = DEFAULT_TIMEOUT + 5.0
+#: Seconds for which a lasting error is reused. Job IDs start over when a cluster is rebuilt.
+LASTING_SECONDS = 3600.0
 
 
 class SharedAnswers:
@@ -36,7 +38,7 @@ class SharedAnswers:
         Args:
             seconds: that an answer may be old. 0: nobody asked for it before now.
             source: who answers. The same command may ask several clusters.
-            lasting: an error with these words stays true.
+            lasting: an error with these words is reused for `LASTING_SECONDS`.
         """
         self._run, self._source, self._lasting = run, source, lasting
         self.began = time.time()
@@ -73,7 +75,7 @@ class SharedAnswers:
         with contextlib.suppress(OSError, ValueError, TypeError, LookupError):
             answer: list[Any] = json.loads(path.read_bytes())
             asked = answer.pop(0)
-            if self._lasting in answer[2]:
+            if self._lasting in answer[2] and 0 <= time.time() - asked < LASTING_SECONDS:
                 return answer
             if self.since <= asked <= time.time():
                 self.asked = min(self.asked, asked)

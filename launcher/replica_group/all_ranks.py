@@ -36,6 +36,9 @@ def running(start: Start) -> Iterator[list[Part]]:
         for node in range(len(parts), 1 if reaches_others else len(start.nodes)):
             parts.append(RemoteRanks(start.on(node)))
         if here:
+            for part in parts:  # the rendezvous timeout must not run while another node is still in its Prolog
+                if isinstance(part, RemoteRanks):
+                    part.wait_until_reached()
             here.fork()
         yield parts
     finally:

@@ -37,9 +37,8 @@ from launcher.recovery.hangs.blamed_rank import SILENT, Rank
 from launcher.recovery.hangs.rank_stacks import WRITE_FACTOR, WRITE_SECONDS
 from launcher.slurm import UNREACHABLE
 
-#: Seconds for srun to start something on another node. The ranks there are waited for as long as
-#: ``comm.init_timeout_seconds`` says, 300 by default.
-PART_SECONDS = 240.0
+#: Seconds for srun to start something on another node, including that node's Prolog.
+PART_SECONDS = 900.0
 #: Exit code with which a command says that it was called wrongly, or that the image lacks something.
 MISTAKE = 2
 #: Seconds for another node to say what its ranks do.
@@ -74,6 +73,11 @@ class RemoteRanks:
         if found or ended:
             return found
         return [Failure(reason=f"the ranks on {node} were killed", killed=True, node=node)]
+
+    def wait_until_reached(self) -> None:
+        """Wait until srun has reached the node, has exited, or has timed out."""
+        remaining = self._began + PART_SECONDS - time.monotonic()
+        wait_until(lambda: self._step.code is not None or is_there(part_file(self._start)), remaining, WATCH_EVERY)
 
     def _is_overdue(self) -> bool:
         """Whether srun should have reached the node long ago, and has not."""
@@ -170,11 +174,16 @@ class Here:
         env = {name: text for name, text in {**os.environ, **words["env"]}.items() if text is not None}
         start = Start(**{**words, "env": env})
         replace(part_file(start), "[]")
-        if start.image:
-            _await_all_nodes(start)
+        self._await_all_nodes(start)
         failures = self._train(start)
         replace(part_file(start), FAILURES.dump_json(failures).decode())
         answer(told, None)
+
+    def _await_all_nodes(self, start: Start) -> None:
+        """Wait until srun has reached every node. A Prolog or an image download can outlast the rendezvous timeout."""
+        first, seconds = (0, LOAD_SECONDS) if start.image else (1, PART_SECONDS)
+        files = [part_file(start.on(node)) for node in range(first, len(start.nodes))]
+        wait_until(lambda: self._must_end or all(map(is_there, files)), seconds, every=0.5)
 
     def _train(self, start: Start) -> list[Failure]:
         """Run the ranks of this node to their end; returns why they have failed."""
@@ -241,10 +250,3 @@ def answer(question: Mapping[str, Any], found: Any) -> None:
     told = json.dumps({"number": question["number"], "answer": found}).encode()
     sys.stdout.buffer.write(ANSWER + told + b"\n")
     sys.stdout.buffer.flush()
-
-
-def _await_all_nodes(start: Start) -> None:
-    """Wait until each node has loaded the image. One may have it already, and another one may need many minutes. Ranks
-    wait for each other only as long as ``comm.init_timeout_seconds`` says."""
-    files = [part_file(start.on(node)) for node in range(len(start.nodes))]
-    wait_until(lambda: all(map(is_there, files)), LOAD_SECONDS, every=0.5)

@@ -38,6 +38,8 @@ def nodes_to_avoid(seen: Snapshot, group: Group) -> list[str]:
     ]
     unfit = [*seen.state.unfit_nodes.items(), *group.left_nodes.items()]
     bad = [node for node, t in unfit if seen.now - t < BAD_NODE_SECONDS] + lost_often
+    if not seen.slurm.nodes:  # PrivateData=nodes: the number of spare nodes is unknown, so exclude as few as possible
+        return sorted({*bad} & {*group.nodes})
     its_last_ones_first = sorted(dict.fromkeys(bad), key=lambda node: node not in group.nodes)
     return sorted(its_last_ones_first[: nodes_to_spare(seen)])
 

@@ -1,0 +1,125 @@
+"""Behavior on clusters with slow Prologs and Epilogs, PrivateData, drained nodes or no accounting."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from launcher.common import shared_answers
+from launcher.common.errors import UsageError
+from launcher.jobs import cluster
+from launcher.lighthouse import Address, LighthouseDir, registry, team_lighthouse
+from launcher.monitor.diagnosis.exclusions import nodes_to_avoid
+from launcher.monitor.diagnosis.findings import judge
+from launcher.monitor.state.snapshot import Answer, Snapshot
+from launcher.run import Outputs
+from launcher.settings import Settings
+from launcher.slurm import Node, Slurm
+from tests.conftest import FakeRun
+from tests.unit.story import ended, job, nodes, planned, queue, training
+from tests.unit.test_guardian_rules import actions
+
+
+@pytest.mark.parametrize("enforced", ["none", "associations,limits"])
+def test_invalid_account_is_final_only_if_associations_are_enforced(fake_run: FakeRun, enforced: str) -> None:
+    fake_run.on("squeue", out=queue("PENDING", "InvalidAccount"))
+    fake_run.on("scontrol", "show", "config", out=f"AccountingStorageEnforce = {enforced}\n")
+    messages: list[str] = []
+    if enforced == "none":
+        cluster.require_start(Slurm(fake_run), 1, messages.append)
+        assert "InvalidAccount" in messages[0]
+    else:
+        with pytest.raises(UsageError, match="would never start"):
+            cluster.require_start(Slurm(fake_run), 1, messages.append)
+
+
+def test_new_run_waits_for_a_slow_epilog(tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+    lighthouse = LighthouseDir.of(Outputs(tmp_path), "http://127.0.0.1:1")
+    fake_run.on("scontrol", "show", "config", out="ClusterName = here\n")
+    lighthouse.claim(1, "hsdp", Slurm(fake_run))
+    clock = [0.0]
+
+    def sleep(seconds: float) -> None:
+        clock[0] += seconds
+        fake_run.on("squeue", out=queue("COMPLETING" if clock[0] < 600 else "CANCELLED"))
+
+    monkeypatch.setattr(registry.time, "monotonic", lambda: clock[0])
+    monkeypatch.setattr(registry.time, "sleep", sleep)
+    sleep(0)
+    lighthouse.claim(2, "hsdp", Slurm(fake_run))
+    assert lighthouse.claimed().run == 2
+    assert len(fake_run.calls) < 100
+
+
+def test_with_hidden_nodes_a_task_avoids_its_last_faulty_node(fake_run: FakeRun) -> None:
+    state = ended("unfit node: x")
+    state.unfit_nodes["w9"] = 111.0
+    assert nodes_to_avoid(Snapshot(state=state, now=116.0), state.groups[1]) == ["w1"]
+
+    fake_run.on("scontrol", "show", "config", out="PrivateData = jobs,nodes\n")
+    settings = Settings(time_limit="1-00:00:00")
+    assert any("PrivateData=nodes" in line for line in cluster.advice(settings, [], Slurm(fake_run)))
+
+
+def test_hidden_partitions_may_have_a_grace_time(fake_run: FakeRun) -> None:
+    fake_run.on("scontrol", "show", "config", out="PreemptType = preempt/partition_prio\n")
+    fake_run.on("scontrol", "--oneliner", code=1, err="slurm_load_partitions error: Access/permission denied")
+    assert Slurm(fake_run).gives_grace_time()
+
+
+@pytest.mark.parametrize("state", ["fail", "failg"])
+def test_failing_node_counts_as_drained(state: str) -> None:
+    assert Node(name="w0", state=state).is_drained
+
+
+def test_command_leaves_a_drained_node() -> None:
+    state = planned(training(1), script="torchrun", python="python")
+    task, drained = job(0, "RUNNING"), nodes(2, w0="drng")
+    assert actions(state, 111.0, task, nodes=drained) == [("move", 0)]
+    assert actions(state, 111.0, replace(task, own_name="60"), nodes=drained) == [], "the job script would be killed"
+
+
+def test_faulty_node_is_excluded_even_without_a_requeue_delay() -> None:
+    assert actions(ended("unfit node: x"), 116.0, job(1, "PENDING", "Priority")) == [("start_now", 1)]
+    assert actions(ended(), 116.0, job(1, "PENDING", "Priority")) == []
+
+
+def test_failed_command_without_a_guardian_is_explained() -> None:
+    state = planned(training(1), script="torchrun", python="python")
+    seen = Snapshot(state=state, now=110.0, clock=200.0, slurm=Answer(200.0, [job(0, "FAILED")]), over=True)
+    (finding,) = judge(seen)
+    assert "monitor --act" in finding.message
+
+
+def test_lighthouse_up_warns_about_the_login_node_and_a_stranded_run(
+    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outputs, slurm = Outputs(tmp_path), Slurm(fake_run)
+    old, new = (LighthouseDir(outputs.lighthouses / name) for name in ("old", "new"))
+    fake_run.on("scontrol", "show", "config", out="ClusterName = here\n")
+    old.claim(1, "hsdp", slurm)
+    old.withdraw(old.publish(Address(url="http://127.0.0.1:1", host="a", pid=1, identity="", user="")))
+    monkeypatch.setattr(team_lighthouse, "ends_early", lambda: "logout kills it")
+
+    fake_run.on("squeue", out=queue("RUNNING"))
+    killed, stranded = team_lighthouse.startup_warnings(outputs, new, slurm)
+    assert killed.startswith("logout kills it")
+    assert stranded.endswith("--name old`")
+
+    fake_run.on("squeue", out=queue("CANCELLED"))
+    assert list(team_lighthouse.startup_warnings(outputs, new, slurm)) == [killed]
+
+
+def test_unknown_job_id_is_not_cached_forever(
+    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shared_answers, "PLACE", tmp_path)
+    fake_run.on("squeue", code=1, err="Invalid job id specified")
+    start = time.time()
+    for elapsed, calls in ((0, 1), (600, 1), (4000, 2)):
+        monkeypatch.setattr(time, "time", lambda now=start + elapsed: now)
+        shared_answers.SharedAnswers(fake_run, 30.0, "", "Invalid job id")(["squeue"])
+        assert len(fake_run.calls) == calls
