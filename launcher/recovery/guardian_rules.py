@@ -17,6 +17,7 @@ What cannot be seen is not acted on.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from launcher.common.endings import Cause
@@ -180,7 +181,7 @@ def _for_silent_group(seen: Snapshot, job: Job, group: Group) -> Iterator[Action
             yield Action("requeue", group.replica, f"nothing of it has run for {seconds:.0f} s", exclude)
 
     elif group.state is GroupState.LOST:
-        is_being_replaced = bool(job.duplicates) and seen.now - group.start.acted.get("replace", 0.0) < GONE_SECONDS
+        is_being_replaced = seen.now - group.start.acted.get("probe", -math.inf) < GONE_SECONDS
         if seconds > _patience_when_silent(group) and not is_being_replaced:
             yield _restart(seen, group, f"stopped: silent for {seconds:.0f} s")
 

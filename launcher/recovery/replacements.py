@@ -16,7 +16,7 @@ All functions are pure.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from launcher.common.timestamps import time_in
 from launcher.monitor.diagnosis.exclusions import nodes_to_avoid
@@ -37,7 +37,7 @@ def replacement_actions(seen: Snapshot, job: Job, group: Group) -> Iterator[Acti
     """Yield the next step toward replacing ``job``, the task of ``group``, if it is unreachable or stuck."""
     state = seen.state
     is_wanted = not (state.has_trained or group.start.failure or group.start.ended_well or state.is_surplus(group))
-    if not state.manifest.uses_torchft or not is_wanted or not job.node or job.duplicates:
+    if not state.manifest.uses_torchft or not is_wanted or not job.node or _viable(seen, job.duplicates):
         return
 
     if job.state == "COMPLETING" and _is_requeued(seen, job):
@@ -59,6 +59,11 @@ def replacement_actions(seen: Snapshot, job: Job, group: Group) -> Iterator[Acti
 def healthy_peer(seen: Snapshot) -> int | None:
     """Return a replica group that is in the quorum, or None if there is none."""
     return min((each for each in seen.state.members if seen.state.group(each).state in IN_QUORUM), default=None)
+
+
+def _viable(seen: Snapshot, tasks: Iterable[Job]) -> list[Job]:
+    """Return the live tasks that run or will run. A cancelled task can stay ``COMPLETING`` for minutes."""
+    return [task for task in tasks if task.state != "COMPLETING" or _is_requeued(seen, task)]
 
 
 def _is_requeued(seen: Snapshot, job: Job) -> bool:
@@ -95,10 +100,7 @@ def redundant_tasks(seen: Snapshot, job: Job, group: Group) -> Iterator[Action]:
     if seen.state.has_trained:
         redundant, why = pending, "the run has finished"
     elif latest is not None and first_host(latest.node) == group.host and is_active:
-        # A cancelled task can stay COMPLETING for minutes, and needs no second scancel.
-        others = [task for task in tasks if task is not latest]
-        redundant = [task for task in others if task.state != "COMPLETING" or _is_requeued(seen, task)]
-        why = f"{latest.name} runs the group"
+        redundant, why = [task for task in _viable(seen, tasks) if task is not latest], f"{latest.name} runs the group"
     elif job.state == "RUNNING" and _is_fenced(job, group):
         redundant, why = [job], "a newer task has taken over"
     else:  # keep the oldest: it has been in the queue longest

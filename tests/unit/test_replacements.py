@@ -112,6 +112,11 @@ def test_requeued_task_that_stays_completing_is_replaced() -> None:
     assert decide(taken_over(), 150.0, both(NEW, completing(150))) == ["cancel 60_1"]
 
 
+def test_cancelled_predecessor_does_not_block_another_replacement() -> None:
+    stuck = replace(completing(145), array_job_id=70)
+    assert decide(ended(next="requeued"), 145.0, both(stuck, replace(OLD, state="COMPLETING"))) == ["replace"]
+
+
 def test_cancelled_task_that_stays_completing_is_not_replaced() -> None:
     assert decide(ended(), 300.0, replace(OLD, state="COMPLETING")) == []
 
