@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
+from launcher.common.events import Event
 from launcher.common.timestamps import time_in
 from launcher.lighthouse.group_numbers import Names
 from launcher.lighthouse.log import TorchftReader
@@ -65,6 +66,12 @@ class SingleFiles(Sources):
             logs.append(Log(path, reader, ahead.get(path, 0.0)))
         super().__init__(logs)
         self.ahead = ahead
+
+    def new_events(self, *, final: bool) -> Iterator[Event]:
+        yield from super().new_events(final=final)
+        for log in self._logs:
+            if isinstance(log.reader, TorchftReader) and not final:
+                yield from log.reader.shortage_changes()
 
     def _judge_files(self) -> None:
         """Logs of other programs than torchft tell nothing, and that must not look as if all were well."""
