@@ -18,6 +18,7 @@ On each node:
 - `streams_and_signals.py`: the same of one that stands in a job script (`launcher run`)
 - `loss_in_log.py`: its loss, from its log
 - `saved_checkpoints.py`: which of its checkpoints is the newest
+- `missing_files.py`: whether a save wrote only a part of a checkpoint
 - `interrupted_save.py`, `leftovers.py`: what killed ranks have left half-written, or in the way
 
 What differs from other runs while it trains is in `launcher/replica_group/training_kinds.py`.

@@ -22,6 +22,18 @@ def test_random_scripts_lose_nothing(first: int) -> None:
     try_scripts(first, 50)
 
 
+@pytest.mark.timeout(1200)
+def test_observing_hooks_make_no_difference() -> None:
+    try_scripts(1, 15, "--hooks", "observe")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("ranks", ["1", "2"])
+def test_observing_hooks_make_no_difference_in_hundreds_of_scripts(ranks: str) -> None:
+    try_scripts(1000, 250, "--hooks", "observe", "--ranks", ranks)
+
+
 @pytest.mark.release
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("first", range(1000, 6000, 500))

@@ -1,0 +1,76 @@
+"""Decide whether a save wrote only some of the files that a checkpoint needs, by comparing it with the previous one.
+
+A save is given as a mapping from each file to its role (see `launcher.train.hooks.saved_files.roles_of`). Files of
+different saves correspond if their paths differ only in numbers.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from collections.abc import Mapping
+
+from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS
+
+Roles = Mapping[str, str]
+
+
+def pattern_of(path: str) -> str:
+    return re.sub(r"\d+", "#", path)
+
+
+def main_patterns(save: Roles) -> set[str]:
+    """Return the patterns of the files that hold weights or optimizer state."""
+    return {pattern_of(path) for path, role in save.items() if role not in (SMALL, PLAIN)}
+
+
+def is_best_copy(path: str) -> bool:
+    """Return True if a file or its directory is named as the best model, which is saved only after some validations."""
+    return bool(re.search(r"best[^/]*(/[^/]*)?$", path))
+
+
+def without_best(save: Roles) -> Roles:
+    """Drop the copies of the best model, unless nothing else remains."""
+    regular = {path: role for path, role in save.items() if not is_best_copy(path)}
+    return regular if main_patterns(regular) else save
+
+
+def is_same_series(written: Roles, previous: Roles) -> bool:
+    """Return True if ``written`` is, or was going to be, the next version of the checkpoint ``previous``."""
+    previous = without_best(previous)
+    folders = {*map(os.path.dirname, previous)}
+    # In a directory of its own, even a small tensor file identifies the checkpoint.
+    moved = {
+        pattern_of(path) for path, role in written.items() if role == SMALL and os.path.dirname(path) not in folders
+    }
+    return bool(main_patterns(written) & main_patterns(previous) or moved & {*map(pattern_of, previous)})
+
+
+def lacks_files(written: Roles, previous: Roles) -> bool:
+    """Return True if a file of ``previous`` that a checkpoint needs has no counterpart in ``written``.
+
+    Logs, metrics and additional copies of the model are not needed: a script may write them much later, or not at all.
+    """
+    written, previous = without_best(written), without_best(previous)
+    have, want = (Counter(map(pattern_of, save)) for save in (written, previous))
+    roles = {*written.values()} - {SMALL, PLAIN}
+    folders = {os.path.dirname(path) for path in written}
+    folder_patterns = {*map(pattern_of, folders)}
+
+    def is_needed(path: str, role: str) -> bool:
+        folder, name = os.path.split(path)
+        if folder not in folders and pattern_of(folder) in folder_patterns:
+            return True  # Each checkpoint has its own directory.
+        if role == PLAIN:
+            return "latest" in name
+        if have[pattern_of(path)]:
+            return True  # Another shard of this file was written.
+        if role == WEIGHTS:
+            return FULL not in roles and roles != {WEIGHTS, OPTIMIZER}
+        if role == SMALL:  # Scheduler or RNG state, for example.
+            return OPTIMIZER in roles and FULL not in roles
+        return role == OPTIMIZER and roles != {FULL}
+
+    lacking = want - have
+    return any(pattern_of(path) in lacking and is_needed(path, role) for path, role in previous.items())

@@ -1,0 +1,155 @@
+"""Back up the paths that a save modifies, and replace files without losing their metadata.
+
+A backup directory mirrors the absolute paths that one save modified. For replica group 0, attempt 3, step 20::
+
+    run/kept/0-3-20/home/me/out/last.pt    a hard link to the previous file
+    run/kept/0-3-20/home/me/out/step-20    a symlink to `CREATED`: the save created this path
+
+Hard links cannot cross file systems, so each other file system gets its own backup directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import stat
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+from launcher.train.hooks.saved_files import files_in
+
+#: The backup root in the run directory. It also holds rolled-back files, and a marker if the disk has been full.
+KEPT, INCOMPLETE, NO_ROOM = "kept", "incomplete", "no-room"
+#: Suffix of the backup of a checkpoint that existed before an attempt trained from scratch.
+BEFORE = "-before"
+#: Symlink targets that take the place of a hard link: the path did not exist, or it was not linked.
+CREATED, NOT_LINKED = "nothing-was-here", "no-second-name"
+#: Prefix of the temporary directory in which a replacement file is written.
+TEMP_PREFIX = ".launcher-"
+
+
+def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) -> str:
+    """Return the location of ``path`` in the backup directory ``name``, and create its parents.
+
+    If ``path`` is on another file system than the run, the location is in the user's topmost directory there, unless
+    ``in_run`` is set.
+    """
+    root = Path(run, KEPT, name)
+    root.mkdir(parents=True, exist_ok=True)
+    parents = [folder for folder in Path(path).parents if folder.exists()]
+    device = parents[0].stat().st_dev
+    if not in_run and device != root.stat().st_dev:
+        owned = [each for each in parents if each.stat().st_dev == device and each.stat().st_uid == os.geteuid()]
+        if owned:
+            link, root = root.with_name(f"{name}-{device}"), owned[-1] / f".{Path(run).name}.{KEPT}" / name
+            with contextlib.suppress(FileExistsError):
+                link.symlink_to(root)
+    Path(f"{root}{path}").parent.mkdir(parents=True, exist_ok=True)
+    return f"{root}{path}"
+
+
+def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read_only: bool = False) -> str:
+    """Back up ``path`` unless the directory ``name`` already has it. With ``read_only``, only leave a marker.
+
+    Returns:
+        The backup if it is a hard link to the current file, so that overwriting the file would destroy it.
+    """
+    with contextlib.suppress(OSError):  # A parent directory is marked as created.
+        backup = backup_path(path, run, name, in_run=read_only)
+        is_new = is_new or not os.path.lexists(path)
+        try:
+            if is_new or read_only or os.path.exists(f"{run}/{KEPT}/{NO_ROOM}"):
+                os.symlink(CREATED if is_new else NOT_LINKED, backup)
+            else:
+                os.link(path, backup, follow_symlinks=False)
+        except FileExistsError:
+            if is_new and os.path.isdir(backup) and not any(map(is_restorable, files_in(backup))):
+                shutil.rmtree(backup)  # One marker for the new directory replaces the markers for its files.
+                os.symlink(CREATED, backup)
+        except OSError:  # The file system has no hard links.
+            os.symlink(NOT_LINKED, backup)
+        if os.path.samestat(os.lstat(path), os.lstat(backup)):
+            return backup
+    return ""
+
+
+def backup_dirs(run: str | Path, name: str) -> list[Path]:
+    """Return the backup directories that match the glob ``name``, including symlinks to other file systems."""
+    return [folder for suffix in ("", "-*") for folder in Path(run, KEPT).absolute().glob(f"{name}{suffix}")]
+
+
+def list_backups(folders: Iterable[Path]) -> dict[str, str]:
+    """Map each path that a save modified to its backup."""
+    found = {backup[len(str(folder)) :]: backup for folder in folders for backup in files_in(str(folder))}
+    return {path: backup for path, backup in found.items() if not path.endswith(TEMP_PREFIX)}  # From earlier versions.
+
+
+def is_restorable(backup: str) -> bool:
+    return not os.path.islink(backup) or os.readlink(backup) not in (CREATED, NOT_LINKED)
+
+
+def remove_backups(folders: Iterable[Path]) -> None:
+    for folder in folders:
+        target = folder.resolve()
+        shutil.rmtree(target, ignore_errors=True)
+        with contextlib.suppress(OSError):  # The parent may hold other backups.
+            folder.unlink(missing_ok=True)
+            target.parent.rmdir()
+
+
+def create_replacement(path: str, listing: str) -> str:
+    """Prepare a file that can later be renamed to ``path``, with the same owner, group, mode, ACL and xattrs.
+
+    The file gets the same name, because torch stores the name in the archive. It is therefore in a temporary
+    subdirectory of the target's directory, whose group, default ACL and striping it inherits. The subdirectory is
+    appended to ``listing``, so that the launcher can remove it after a kill.
+
+    Returns:
+        The replacement's path, or an empty string if ``path`` must be written in place.
+    """
+    folder = f"{os.path.dirname(path)}/{TEMP_PREFIX}{os.getpid()}-{time.time_ns()}"
+    replacement = f"{folder}/{os.path.basename(path)}"
+    if os.path.exists(path) and not (os.path.isfile(path) and os.access(path, os.W_OK)):
+        return ""
+    try:
+        with open(listing, "a") as file:
+            file.write(f"{folder}\n")
+        os.mkdir(folder)
+        if os.path.exists(path):
+            create_like(path, replacement)
+    except OSError:
+        shutil.rmtree(folder, ignore_errors=True)
+        return ""
+    return replacement
+
+
+def create_like(original: str, path: str) -> None:
+    """Create an empty file with the metadata of ``original``. Raise `OSError` if any of it cannot be reproduced."""
+    try:
+        os.mknod(path)  # Lustre accepts a layout (the `lustre.lov` attribute) only until a file is first opened.
+    except OSError:
+        Path(path).touch(0o600)
+    wanted, actual = os.stat(original), os.stat(path)
+    if (wanted.st_uid, wanted.st_gid) != (actual.st_uid, actual.st_gid):
+        os.chown(path, wanted.st_uid, wanted.st_gid)
+    attributes, inherited = read_xattrs(original), read_xattrs(path)  # ACLs are extended attributes, too.
+    for name in inherited.keys() - attributes.keys():
+        os.removexattr(path, name)
+    os.chmod(path, stat.S_IMODE(wanted.st_mode))
+    for name, value in attributes.items() - read_xattrs(path).items():
+        os.setxattr(path, name, value)
+    actual = os.stat(path)
+    if (wanted.st_uid, wanted.st_gid, wanted.st_mode) != (actual.st_uid, actual.st_gid, actual.st_mode):
+        raise OSError(errno.EPERM, "the file system ignored a change of owner or mode", path)
+
+
+def read_xattrs(path: str) -> dict[str, bytes]:
+    try:
+        return {name: os.getxattr(path, name) for name in os.listxattr(path)}
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return {}

@@ -1,0 +1,225 @@
+"""The save hooks keep complete checkpoints, preserve file metadata, and modify nothing with ``--hooks observe``."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import struct
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from launcher.common.events import read_events
+from launcher.own_command import leftovers
+from launcher.own_command.missing_files import lacks_files
+from launcher.train.hooks import backups
+from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS, identity, roles_of
+from tests.train.test_kept_checkpoint import ALL, TRAINS, Script
+
+MODEL = '{"weight": torch.Weight(step)}'
+MOMENTS = '{"weight": torch.Weight(step), "param_groups": []}'
+
+
+@pytest.fixture
+def script(tmp_path: Path) -> Script:
+    return Script(tmp_path)
+
+
+def saving(*lines: str) -> str:
+    """Return a script that runs ``lines`` after steps 2 and 4. ``dies(step)`` kills it at step 4."""
+    return "def save(step):\n" + "".join(f"    {line}\n" for line in lines) + TRAINS
+
+
+def user_files(script: Script) -> dict[str, tuple[str, int]]:
+    """Return the identity and link count of everything outside the run directory."""
+    paths = [path for path in script.folder.rglob("*") if path.relative_to(script.folder).parts[0] != "run"]
+    return {str(path): (identity(str(path)), path.lstat().st_nlink) for path in paths}
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [f"torch.save({ALL}, 'last.tmp')", "os.replace('last.tmp', 'last.pt')", "dies(step)"],
+        [f"torch.save({MODEL}, 'last.pt')", f"torch.save({MOMENTS}, 'optimizer.pt')", "dies(step)"],
+        [f"torch.save({MODEL}, 'last.pt')", "dies(step)", f"torch.save({MODEL}, 'best.pt')"],
+        [f"torch.save({ALL}, 'last.pt')", "dies(step)", "open('metrics.json', 'w').write('{}')"],
+    ],
+    ids=["atomic", "two files", "before the best model", "before the metrics"],
+)
+def test_a_complete_save_survives_a_kill_before_the_next_step(script: Script, lines: list[str]) -> None:
+    assert script.start(saving(*lines)) == -9, script.output
+    before = user_files(script)
+    script.mend()
+    assert user_files(script) == before
+    assert script.step_of("last.pt") == script.newest().step == 4
+
+
+def test_a_checkpoint_under_a_new_name_survives_a_requeue(script: Script) -> None:
+    """Lightning saves to a separate file on SIGUSR1."""
+    code = saving(f"torch.save({ALL}, 'last.ckpt' if step == 2 else 'hpc_ckpt_1.ckpt')", "dies(step)")
+    assert script.start(code) == -9, script.output
+    script.mend()
+    assert (script.newest().step, script.newest().checkpoint) == (4, str(script.folder / "hpc_ckpt_1.ckpt"))
+
+
+def test_a_new_directory_with_only_a_small_part_is_rolled_back(script: Script) -> None:
+    small = "with zipfile.ZipFile(f'{step}/rng.pth', 'w') as file: file.writestr('archive/data.pkl', '')"
+    code = saving(
+        "import zipfile; os.mkdir(f'{step}')", small, "dies(step)", f"torch.save({ALL}, f'{{step}}/state.pt')"
+    )
+    assert script.start(code) == -9, script.output
+    script.mend()
+    assert [path.name for path in script.folder.glob("?")] == ["2"]
+
+
+def test_only_the_truncated_copy_is_rolled_back(script: Script) -> None:
+    cut = "os.truncate('copy.pt', 100 if step == 4 else os.path.getsize('last.pt'))"
+    code = saving(f"torch.save({ALL}, 'last.pt')", "shutil.copy('last.pt', 'copy.pt')", cut, "dies(step)")
+    assert script.start(code) == -9, script.output
+    script.mend()
+    assert (script.step_of("last.pt"), script.step_of("copy.pt")) == (4, 2)
+
+
+def test_a_second_save_after_the_same_step_falls_back_on_the_first(script: Script) -> None:
+    again = "with open('last.pt', 'wb') as file: torch.save(Half(step), file)"
+    assert script.start(saving(f"torch.save({ALL}, 'last.pt')", f"if step == 4:\n        {again}")) == -9, script.output
+    script.mend()
+    assert script.step_of("last.pt") == 4
+
+
+def test_an_open_save_of_the_previous_version_is_compared_with_its_records(script: Script) -> None:
+    code = saving(f"torch.save({MODEL}, 'model.pt')", "dies(step)", f"torch.save({MOMENTS}, 'optimizer.pt')")
+    assert script.start(code) == -9, script.output
+    for record in script.run.ranks(0, 1).glob("*.sav*"):
+        values = json.loads(record.read_text())
+        released = {name: values[name] for name in values.keys() - {"roles", "loaded", "read_only", "rolls_back"}}
+        record.write_text(json.dumps(released | {"pause": 0.1}))
+    script.mend()
+    assert (script.step_of("model.pt"), script.step_of("optimizer.pt"), script.newest().step) == (2, 2, 2)
+
+
+@pytest.mark.parametrize(
+    ("written", "missing", "is_needed"),
+    [
+        ({"model.pt": WEIGHTS}, {"optimizer.pt": OPTIMIZER}, True),
+        ({"optimizer.pt": OPTIMIZER}, {"model.pt": WEIGHTS}, True),
+        ({"model.pt": WEIGHTS, "optimizer.pt": OPTIMIZER}, {"scheduler.pt": SMALL}, True),
+        ({"rank0.pt": FULL}, {"rank1.pt": FULL}, True),
+        ({"step-4/state.pt": FULL}, {"step-2/trainer_state.json": PLAIN}, True),
+        ({"step-4/state.pt": FULL}, {"latest": PLAIN}, True),
+        ({"last.pt": FULL}, {"export.pt": WEIGHTS, "losses.pt": SMALL, "epoch-3.pt": FULL, "log.json": PLAIN}, False),
+        ({"model.pt": WEIGHTS, "optimizer.pt": OPTIMIZER}, {"export.pt": WEIGHTS}, False),
+        ({"last.pt": OPTIMIZER}, {"best/model.pt": OPTIMIZER}, False),
+    ],
+)
+def test_which_missing_files_make_a_save_incomplete(
+    written: dict[str, str], missing: dict[str, str], is_needed: bool
+) -> None:
+    previous = {path.replace("step-4", "step-2"): role for path, role in written.items()} | missing
+    assert lacks_files(written, previous) is is_needed
+
+
+def test_roles_of_files_that_torch_writes(tmp_path: Path) -> None:
+    import torch
+
+    model = torch.nn.Linear(64, 64)
+    moments = {"state": {0: {"exp_avg": torch.ones(64, 64)}}, "param_groups": [{"weight_decay": 0.1}]}
+    states = {
+        FULL: {"generator": model.state_dict(), "optimizer": moments},
+        WEIGHTS: model.state_dict(),
+        OPTIMIZER: {"optimizer": moments, "model_args": {}},
+        SMALL: {"step": 3},
+    }
+    for role, state in states.items():
+        torch.save(state, tmp_path / role)
+    assert roles_of(map(str, tmp_path.iterdir()), 4 * 65 * 64) == {str(tmp_path / role): role for role in states}
+
+
+# -- Metadata ----------------------------------------------------------------------------------------
+
+#: A POSIX ACL as Linux stores it: owner rw, user 4243 r, group r, mask r, others nothing.
+ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 6, -1, 2, 4, 4243, 4, 4, -1, 16, 4, -1, 32, 0, -1)
+OVERWRITES = {
+    "by path": f"torch.save({ALL}, 'team/last.pt')",
+    "by handle": f"with open('team/last.pt', 'wb') as file: torch.save({ALL}, file)",
+}
+
+
+def metadata_of(path: Path) -> tuple[Any, ...]:
+    status = path.stat()
+    return status.st_uid, status.st_gid, status.st_mode, backups.read_xattrs(str(path))
+
+
+def set_xattr(path: Path, name: str, value: bytes) -> None:
+    try:
+        os.setxattr(path, name, value)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        pytest.skip(f"this file system does not support {name}")
+
+
+@pytest.fixture
+def checkpoint(script: Script) -> Path:
+    """An existing checkpoint with an extended attribute, in a setgid directory."""
+    groups = [4242] if os.geteuid() == 0 else os.getgroups()
+    (team := script.folder / "team").mkdir()
+    os.chown(team, -1, max(groups, default=-1))
+    team.chmod(0o2775)
+    (path := team / "last.pt").write_bytes(b"PK\5\6" + bytes(18))
+    path.chmod(0o640)
+    set_xattr(path, "user.project", b"llama")
+    return path
+
+
+@pytest.mark.parametrize("acl", ["access", "default"])
+@pytest.mark.parametrize("how", OVERWRITES)
+def test_an_overwritten_checkpoint_keeps_its_metadata(script: Script, checkpoint: Path, how: str, acl: str) -> None:
+    """A default ACL that was added to the directory later must not spread to the file."""
+    set_xattr(checkpoint if acl == "access" else checkpoint.parent, f"system.posix_acl_{acl}", ACL)
+    before, inode = metadata_of(checkpoint), checkpoint.stat().st_ino
+    assert script.start(saving(OVERWRITES[how])) == 0, script.output
+    assert checkpoint.stat().st_ino != inode, "the file was replaced"
+    assert metadata_of(checkpoint) == before
+    assert os.listdir(checkpoint.parent) == ["last.pt"]
+
+
+@pytest.mark.parametrize("how", OVERWRITES)
+def test_a_file_is_written_in_place_if_its_metadata_cannot_be_copied(
+    script: Script, checkpoint: Path, how: str
+) -> None:
+    before, inode = metadata_of(checkpoint), checkpoint.stat().st_ino
+    denied = "import os\ndef deny(*args): raise PermissionError\nos.setxattr = deny\n"
+    assert script.start(denied + saving(OVERWRITES[how])) == 0, script.output
+    assert (metadata_of(checkpoint), checkpoint.stat().st_ino, checkpoint.stat().st_nlink) == (before, inode, 1)
+    assert script.step_of("team/last.pt") == 4
+    assert os.listdir(checkpoint.parent) == ["last.pt"]
+    assert script.output.count("without a backup") == 1
+
+
+# -- Observe mode ------------------------------------------------------------------------------------
+
+
+def test_observing_hooks_detect_checkpoints_but_modify_nothing(script: Script) -> None:
+    script.hooks = "observe"
+    lock = "if step == 2: open('out.lock', 'x').close()"
+    code = saving(lock, f"torch.save({MODEL}, f'model-{{step}}.pt')", "torch.save(Half(step), f'rest-{step}.pt')")
+    assert script.start(code) == -9, script.output
+    before = user_files(script)
+    assert {"out.lock", "model-4.pt", "rest-4.pt"} <= {*map(os.path.basename, before)}
+    script.mend()
+    leftovers.clear_before(script.run.ranks(0, 2))
+    assert user_files(script) == before
+    assert script.newest().step == 2
+    events = read_events((script.folder / "events.jsonl").read_bytes())
+    assert "commit" in {event.kind for event in events}
+
+
+def test_observing_hooks_detect_a_complete_open_save(script: Script) -> None:
+    script.hooks = "observe"
+    assert script.start(saving(f"torch.save({ALL}, 'last.pt')", "dies(step)")) == -9, script.output
+    assert (script.folder / "last.pt").stat().st_nlink == 1
+    script.mend()
+    assert (script.newest().step, script.newest().checkpoint) == (4, str(script.folder / "last.pt"))
