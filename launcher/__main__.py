@@ -9,6 +9,7 @@ ENDED_BY_CTRL_C = 130
 
 def program() -> None:
     """The program ``launcher``. It finds the modules that ``python -m launcher`` finds: first those in this folder."""
+    sys.argv[0] = sys.argv[0].removesuffix("-python")  # `launcher/bin/launcher` starts it under that name.
     if not sys.flags.safe_path:
         sys.path[0] = ""
         if Path("launcher/task.py").is_file():  # a clone: its own code, and not that of the environment
