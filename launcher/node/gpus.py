@@ -56,10 +56,15 @@ def slices() -> int:
 
 
 def problem(nvml: Any, ranks: int) -> str:
-    """Why the GPUs cannot run so many ranks; empty if they can."""
-    nvml.nvmlInit()
+    """Why the GPUs cannot run so many ranks; empty if they can. With 0 ranks, check only for faulty hardware."""
+    try:
+        nvml.nvmlInit()
+    except nvml.NVMLError as error:
+        if ranks or not isinstance(error, nvml.NVMLError_LibraryNotFound):
+            raise
+        return ""
     numbers = visible(nvml)
-    problems = [_problem_of(nvml, number) for number in numbers]
+    problems = [_problem_of(nvml, number, needs_memory=ranks > 0) for number in numbers]
     count = len(numbers) + slices()
     if count < ranks:
         problems.append(f"{count} GPUs are seen, and {ranks} are needed")
@@ -70,7 +75,7 @@ def problem(nvml: Any, ranks: int) -> str:
     return "; ".join(filter(None, problems))
 
 
-def _problem_of(nvml: Any, number: int) -> str:
+def _problem_of(nvml: Any, number: int, *, needs_memory: bool) -> str:
     """What is wrong with one GPU."""
     with contextlib.suppress(nvml.NVMLError):  # older GPUs cannot be sliced
         is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(number))
@@ -82,7 +87,9 @@ def _problem_of(nvml: Any, number: int) -> str:
         memory = nvml.nvmlDeviceGetMemoryInfo(device)
     except nvml.NVMLError as error:
         return f"GPU {number} does not answer ({error})"
-    if not wait_until(lambda: nvml.nvmlDeviceGetMemoryInfo(device).free >= memory.total / 2, FREE_SECONDS, every=0.5):
+    if needs_memory and not wait_until(
+        lambda: nvml.nvmlDeviceGetMemoryInfo(device).free >= memory.total / 2, FREE_SECONDS, every=0.5
+    ):
         free = memory.free / 2**30
         total = memory.total / 2**30
         return f"GPU {number} has {free:.0f} of {total:.0f} GiB free: another process uses it"

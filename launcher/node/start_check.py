@@ -44,6 +44,14 @@ def problem(device: str, ranks: int, *, is_image: bool = False) -> str:
     return "; ".join(filter(None, (_limited(name, check) for name, check in checks.items())))
 
 
+def problems_for_command(device: str) -> tuple[str, str]:
+    """Return the problems found by the site's check and by the built-in checks, for a command with unknown needs.
+
+    The command may share its GPUs with other processes of its job, and they need not be NVIDIA's.
+    """
+    return _limited(str(SITE_SCRIPT), _site_script), problem(device, 0, is_image=True)
+
+
 def _limited(name: str, check: Callable[[], str]) -> str:
     """What a check says. A device that does not answer is broken. But the disk and the site's script may wait for a
     shared file system. If that hangs, another node would not help. So these two count only if they answer."""

@@ -85,7 +85,7 @@ class JobRequeue:
         try:
             retry_while_unreachable(lambda: self._requeue(self._exclusions(bad_node)), RETRY_SECONDS)
         except KitError as error:
-            log_error(f"could not requeue the job, so the command restarts on the same nodes: {error}")
+            log_error(f"could not requeue the job, so it stays on its nodes: {error}")
             self.is_possible = isinstance(error, BlindError)
             return False
         return True

@@ -74,3 +74,15 @@ def test_guardian_releases_a_job_that_a_failed_prolog_held(start_cluster: StartC
     assert count_lines(f"scontrol release {job}.*monitor --act tft-{job}", log) == 1
     cluster.run(f"cd; launcher monitor --act tft-{job} >monitor.log 2>&1 </dev/null &")
     wait_until(lambda: count_lines("started on worker-2", log), 120, "the start on worker-2")
+
+
+@needs_cgroups
+def test_afterok_job_starts_after_a_run_that_survived_an_oom_kill(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=1, accounting=False, memory_mb=1000)
+    hoard = "import os\nif not os.path.exists('killed'):\n  open('killed', 'w')\n  [b'x' * 2**27 for _ in range(64)]\n"
+    cluster.put("once.py", f"{hoard}print(file=open('finished', 'a'))\n")
+    cluster.run("cd; launcher submit -- python once.py")
+    dependent = cluster.sbatch("#!/bin/bash\ntrue\n", "--dependency=afterok:1")
+    cluster.wait_for_state(dependent, "COMPLETED", 240)
+    assert count_lines("no memory", *cluster.home.glob("outputs/torchft/tft-1/*.err"))
+    assert (cluster.home / "finished").read_text() == "\n"

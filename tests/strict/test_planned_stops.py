@@ -36,3 +36,49 @@ def test_cancel_sends_sigterm_only_to_the_steps_of_the_command(start_cluster: St
     cluster.run("cd; launcher cancel", timeout=200)
     assert count_lines("saved after SIGTERM", log) == 2
     assert "other step" not in log.read_text().partition("saved after")[0]
+
+
+def test_job_script_gets_the_exit_code_after_a_signal_for_the_steps(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(accounting=False)
+    cluster.put("save.py", TRAINING)
+    job = cluster.sbatch(JOB, "--nodes=2")
+    log = cluster.home / "job.log"
+    wait_until(lambda: count_lines("^training", log) == 2, 120, "both tasks")
+    cluster.run(f"scancel --signal=USR1 {job}")
+    cluster.wait_for_state(job, "COMPLETED", 60)
+    assert count_lines("saved after SIGUSR1", log) == 2
+    assert count_lines("^exit code 99$", log) == count_lines("launching", log) == 1
+    print(log.read_text(), cluster.run("cd; launcher monitor --once", code=None))
+
+
+def test_sigterm_before_the_time_limit_is_planned(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=1, accounting=False)
+    cluster.put("save.py", TRAINING)
+    job = cluster.sbatch(JOB.replace(HEADER, f"{HEADER}#SBATCH --time=10 --signal=TERM@540\n"))
+    cluster.wait_for_state(job, "COMPLETED", 150)
+    log = cluster.home / "job.log"
+    assert count_lines("^exit code 99$", log) == count_lines("launching", log) == 1
+
+
+def test_preempted_job_gets_the_exit_code_and_is_requeued(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=1)
+    cluster.put("save.py", TRAINING)
+    job = cluster.sbatch(JOB, "--qos=grace")
+    log = cluster.home / "job.log"
+    wait_until(lambda: count_lines("^training", log), 120, "the task")
+    urgent = cluster.sbatch("#!/bin/bash\ntrue\n", "--qos=high", "--exclusive", user="bob")
+    wait_until(lambda: count_lines("^exit code 99$", log), 90, "the exit code")
+    cluster.wait_for_state(urgent, "COMPLETED", 40)
+    assert count_lines("^training", log) == 1 or "Restarts=1" in cluster.root(f"scontrol show job {job}")
+    wait_until(lambda: count_lines("^training", log) == 2, 120, "the requeued job")
+    assert not count_lines("failed:", log)
+    print(log.read_text(), cluster.run("cd; launcher monitor --once", code=None))
+
+
+def test_requeue_at_the_time_limit_lets_all_tasks_save(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(accounting=False)
+    cluster.put("save.py", TRAINING)
+    cluster.sbatch(f"{HEADER}launcher run --requeue srun python save.py\n", "--nodes=2", "--time=2")
+    log = cluster.home / "job.log"
+    wait_until(lambda: count_lines("^training", log) == 4, 300, "the requeued job")
+    assert count_lines("saved after SIGTERM", log) == 2

@@ -1,0 +1,31 @@
+"""The node check of `launcher run` does not keep a command from starting that would start without the launcher."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from launcher.node import start_check
+from tests.unit.test_health import nvml  # noqa: F401
+
+
+@pytest.mark.usefixtures("nvml")
+def test_gpu_in_use_is_accepted_but_a_faulty_one_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    assert "another process uses it" in start_check.problem("cuda", 1)
+    assert start_check.problems_for_command("cuda") == ("", "")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
+    assert start_check.problems_for_command("cuda") == ("", "GPU 5 does not answer (GPU is lost)")
+
+
+def test_missing_nvidia_library_is_accepted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    import pynvml
+
+    def fail() -> None:
+        raise pynvml.NVMLError(pynvml.NVML_ERROR_LIBRARY_NOT_FOUND)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(pynvml, "nvmlInit", fail)
+    assert start_check.problem("cuda", 1)
+    assert start_check.problems_for_command("cuda") == ("", "")
