@@ -39,6 +39,8 @@ LAST_LINES = 30
 OF_TORCHRUN = re.compile(r"^(?!\s|\[rank).*torch.distributed.elastic", re.MULTILINE)
 #: How torchrun says that a signal has killed a rank.
 OF_AGENT = re.compile(r"failed \(exitcode: (-\d+)\) local_rank")
+#: Matches the errors that gloo, NCCL and torch's store raise in a healthy rank after another rank has exited.
+LOST_PEER = re.compile(f"Connection (?:closed|reset) by (?:remote )?peer|Connection was likely closed|{LOST_ANOTHER}")
 #: Where Linux counts what has happened to the memory of this node.
 MEMORY_EVENTS = Path("/proc/vmstat")
 
@@ -64,6 +66,8 @@ class Failure:
     """Whether a rank has crashed or hangs, or a shell script has failed in another command than its training. Then the
     training may have come to its end before. Otherwise a program has ended with an error that may be that of the
     training."""
+    lost_peer: bool = False
+    """True if the rank's own error shows that another rank exited first."""
 
     @property
     def may_follow(self) -> bool:
@@ -85,7 +89,7 @@ class Failure:
 
 def cause_first(failures: Iterable[Failure]) -> list[Failure]:
     """Failures of ranks that have ended together, the cause first."""
-    found = sorted(failures, key=lambda failure: (not failure.killed, failure.t))
+    found = sorted(failures, key=lambda failure: (failure.lost_peer, not failure.killed, failure.t))
     gave_up = next((failure for failure in found if failure.ending.cause is Cause.HANG), None)
     # The first rank that gives up closes its connections, and others may end before it because of that.
     if gave_up and found[0].may_follow and gave_up.t - found[0].t < FOLLOW_SECONDS:
@@ -104,7 +108,7 @@ def own_status(error: Path, pid: int, code: int) -> int:
     if said.get("child", 0) < 0 and said["pid"] != pid:
         error.unlink()
         return int(said["child"])
-    if not said and (told := OF_AGENT.search(last_output(error.with_suffix(".log")))):
+    if not said and code > 0 and (told := OF_AGENT.search(last_output(error.with_suffix(".log")))):
         return int(told[1])
     if said:
         return code
@@ -120,7 +124,7 @@ def of_rank(log: Path, pid: int | None, code: int, node: str, kills_before: int)
         node: its name, if there are several.
         kills_before: what `memory_kills` said before the rank started.
     """
-    who = f"rank {log.stem} (pid {pid}){node and f' on {node}'}"
+    who = f"rank {log.stem}{f' (pid {pid})' if pid else ''}{node and f' on {node}'}"
     failure = partial(Failure, t=time.time(), node=node, output=str(log))
     aborted = why_aborted(log) if code == -signal.SIGABRT else ""
     if TIMEOUT in aborted:
@@ -139,7 +143,7 @@ def of_rank(log: Path, pid: int | None, code: int, node: str, kills_before: int)
     follows = LOST_ANOTHER in aborted
     crash = Ending(error="" if follows else name, is_mistake=name == SEGFAULT)
     reason = f"{how}: {aborted[:300]}".removesuffix(": ")
-    return failure(reason=reason, ending=crash, killed=not follows, is_sudden=True)
+    return failure(reason=reason, ending=crash, killed=not follows, is_sudden=True, lost_peer=follows)
 
 
 def _of_exception(error: Path, who: str, code: int, failure: partial[Failure]) -> Failure:
@@ -156,7 +160,7 @@ def _of_exception(error: Path, who: str, code: int, failure: partial[Failure]) -
     if ending.cause is Cause.CRASH and (code == NO_PROGRAM or NO_IMAGE.match(message)):
         ending = replace(ending, cause=Cause.ENVIRONMENT)
     reason = message if ending.cause is Cause.UNFIT_NODE else f"{who} {how}: {message}".removesuffix(": ")
-    return failure(reason=reason, ending=ending, t=said["t"])
+    return failure(reason=reason, ending=ending, t=said["t"], lost_peer=bool(LOST_PEER.search(said["message"])))
 
 
 def last_words(log: Path) -> str:

@@ -27,6 +27,8 @@ PASSING = {"OSError", "DistError", "AcceleratorError", "RayActorError"}
 LIBRARIES = re.compile("CUDA|CUDNN|CUBLAS|cuDNN|cuBLAS|NCCL|HIP|gloo")
 #: What Ray raises for a worker that a signal has ended. It does not say which, so none has this number.
 DIED, A_SIGNAL = "ActorDiedError", signal.NSIG
+#: Key under which the hooks pass the name of this node to `write`.
+NODE_NAME = "TFT_NODE_NAME"
 
 
 class Killed(NamedTuple):
@@ -58,7 +60,7 @@ def write(error: BaseException, env: Mapping[str, str] = os.environ) -> None:
             "submit again)"
         )
     fields = {"t": time.time(), "message": message, **ending_of(error).as_fields()}
-    fields |= {"pid": os.getpid(), "child": killed_child(error).status}
+    fields |= {"pid": os.getpid(), "child": killed_child(error).status, "node": env.get(NODE_NAME, "")}
     path = os.path.join(env["TFT_RANKS"], f"{env['RANK']}.error")
     with contextlib.suppress(OSError), open(path, "w") as file:
         json.dump(fields, file)

@@ -103,6 +103,15 @@ class Rank:
     waits."""
     works: int = 0
     """At how many looks other processes have computed that the ranks of its node have started, as to prepare data."""
+    main_thread_bytes: int = 0
+    """Bytes that its main thread has written. A rank may spend a long time writing small files from a single line."""
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> Rank:
+        """Rebuild a rank from the JSON form of `dataclasses.asdict`."""
+        calls = [Call(*call) for call in fields["calls"]]
+        stack = [Frame(**frame) for frame in fields["stack"]]
+        return cls(**{**fields, "calls": calls, "stack": stack, "seems_to_wait": Waits(fields["seems_to_wait"])})
 
     @property
     def waits(self) -> Waits:

@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from launcher.common.parent import stat_of
+from launcher.common.parent import descendants, stat_of
 from launcher.recovery.hangs import blamed_rank
 from launcher.recovery.hangs.blamed_rank import Call, Frame, Rank, Waits
 from launcher.train.diagnostics import BESIDE_TRAINING, COLLECTIVES, OF_NCCL, PROFILE
@@ -142,7 +142,7 @@ def _in_collectives(process: Process, node: str) -> Rank:
         gpu=process.gpu,
         trouble=trouble,
         calls=calls or (),
-        written=written_by(process.pid),
+        written=written_by(process.pid) >> 20,
     )
 
 
@@ -150,8 +150,11 @@ def _with_stack(process: Process, rank: Rank, *, is_last: bool) -> Rank:
     """A rank with what it executes."""
     state = state_of(process.pid)
     waits = seems_to_wait(process, state)
+    written = written_by(process.pid, main_thread_only=True)
+    with contextlib.suppress(OSError):  # The stack dumps that SIGQUIT triggers are not progress.
+        written = max(0, written - process.stacks.stat().st_size)
     text = stacks(process, state, is_last=is_last)
-    return replace(rank, seems_to_wait=waits, stack=main_stack(text), stacks=text)
+    return replace(rank, seems_to_wait=waits, stack=main_stack(text), stacks=text, main_thread_bytes=written)
 
 
 def why_aborted(log: Path) -> str:
@@ -167,12 +170,24 @@ def last_output(log: Path) -> str:
     return ""
 
 
-def written_by(pid: int) -> int:
-    """MiB that a process has written until now; 0 if Linux does not say."""
+def written_by(pid: int, *, main_thread_only: bool = False) -> int:
+    """Return the number of bytes that a process has written so far, or 0 if Linux does not report it."""
+    counters = Path(f"/proc/{pid}/task/{pid}/io" if main_thread_only else f"/proc/{pid}/io")
     with contextlib.suppress(OSError):
-        match = re.search(r"^wchar: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)
-        return int(match[1]) >> 20 if match else 0
+        match = re.search(r"^wchar: (\d+)", counters.read_text(), re.MULTILINE)
+        return int(match[1]) if match else 0
     return 0
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time that a process has used so far, or 0 if it has exited."""
+    stat = stat_of(pid)
+    return (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK") if stat else 0.0
+
+
+def child_cpu_seconds(pids: Sequence[int]) -> float:
+    """Return the CPU time of all descendants of these processes."""
+    return sum(map(cpu_seconds, {*descendants(*pids)} - {*pids}))
 
 
 def trouble_of(process: Process, state: str) -> str:

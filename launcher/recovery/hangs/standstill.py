@@ -51,5 +51,6 @@ def watch(
 def signs(ranks: Sequence[Rank]) -> Hashable:
     """What changes if any of these ranks does something."""
     return tuple(
-        (rank.rank, rank.trouble, rank.written, rank.works, tuple(rank.calls), tuple(rank.stack)) for rank in ranks
+        (rank.rank, rank.trouble, rank.written, rank.main_thread_bytes, rank.works, (*rank.calls,), (*rank.stack,))
+        for rank in ranks
     )

@@ -7,11 +7,14 @@ is there.
 
 from __future__ import annotations
 
+import atexit
+import contextlib
 import functools
 import os
 import threading
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 from launcher.train.hooks.step_counter import StepCounter, shared_store
@@ -43,7 +46,9 @@ class EarlySave:
         """Step of this process after which all ranks save."""
         self._try = 0
         self._looked = 0.0
-        self._file = f"{env['TFT_SOCKETS']}/save-now.{os.getpid()}"
+        # The script checks for this file at every step, so it is node-local even on a node without the directory.
+        separator = "/" if os.path.isdir(env["TFT_SOCKETS"]) else "."
+        self._file = f"{env['TFT_SOCKETS']}{separator}save-now.{os.getpid()}"
         self.is_due = False
         """Whether the script is to save now."""
 
@@ -84,7 +89,9 @@ class EarlySave:
             self._save_after = None
             if self._is_known_to_all():
                 self.is_due = True
-                open(self._file, "w").close()
+                with contextlib.suppress(OSError):  # A container may lack the parent directory.
+                    os.close(os.open(self._file, os.O_CREAT | os.O_EXCL, 0o600))
+                atexit.register(Path(self._file).unlink, missing_ok=True)
             self._try += 1
 
     def _wait_for_launcher(self) -> None:
@@ -129,7 +136,7 @@ class EarlySave:
         if not self.is_due:
             return
         self.is_due = False
-        os.unlink(self._file)
+        Path(self._file).unlink(missing_ok=True)
         has_saved = self._finish_save()
         if self._is_first_rank:
             open(os.path.join(self._env["TFT_RANKS"], YES if has_saved else NO), "w").close()

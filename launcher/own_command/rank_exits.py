@@ -1,0 +1,103 @@
+"""Collect which ranks of a command exited abnormally, and on which nodes.
+
+There are three sources. torchrun knows the exit status of its ranks, srun knows that of its tasks, and a rank that
+raises an exception writes an error file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from launcher.node.start import Start
+from launcher.own_command.srun_exits import Exit, SrunLog
+from launcher.train.hooks.rank_records import RankRecord
+
+
+class RankExits:
+    """The abnormal exits of one attempt. Methods return them by rank number."""
+
+    def __init__(self, start: Start, log: Path, records: Callable[[], Mapping[int, RankRecord]]) -> None:
+        """
+        Args:
+            log: The file that receives the command's output.
+            records: Returns the ranks that have registered so far, on all nodes.
+        """
+        self._start = start
+        self._node = start.nodes[start.node]
+        self._folder = Path(start.folder)
+        self._records = records
+        self._log = SrunLog(log)
+        self._lock = threading.Lock()
+        self._tasks = dict[int, Exit]()
+        self.is_srun_command = "srun" in map(os.path.basename, start.flags)
+        """Whether the command itself is an srun, so that every failed task makes it fail. A shell script may tolerate
+        failed steps, so only tasks that contain a registered rank count there."""
+
+    @property
+    def log_size(self) -> int:
+        return self._log.bytes_read
+
+    def reported_by_torchrun(self) -> dict[int, Exit]:
+        exits = {}
+        prefix = f"node-{self._start.node}."
+        for path in self._folder.glob(f"{prefix}*failed"):
+            node = path.name.removeprefix(prefix).removesuffix("failed").removesuffix(".") or self._node
+            with contextlib.suppress(OSError, ValueError):
+                for rank, (t, pid, status) in json.loads(path.read_text()).items():
+                    exits[int(rank)] = Exit(t=t, node=node, status=status, pid=pid)
+        return exits
+
+    def reported_by_srun(self) -> dict[int, Exit]:
+        """Return an exit for each rank of each failed task, except for ranks that a later step has started again."""
+        with self._lock:
+            new = self._log.new_exits() if "SLURM_JOB_ID" in self._start.env else []
+            if not (new or self._tasks):
+                return {}
+            records = self._records()
+            for task, ended in new:
+                ranks = [rank for rank, record in records.items() if (record.node, record.task) == (ended.node, task)]
+                for rank in ranks:
+                    self._tasks[rank] = replace(ended, pid=records[rank].pid)
+                if not ranks and self.is_srun_command and task not in records:
+                    self._tasks[task] = ended
+            self._tasks = {
+                rank: ended
+                for rank, ended in self._tasks.items()
+                if rank not in records or records[rank].pid == ended.pid
+            }
+            return dict(self._tasks)
+
+    def of_all_nodes(self, code: int) -> dict[int, Exit]:
+        """Merge all sources, preferring torchrun's report for each node. ``code`` is the command's exit code."""
+        records = self._records()
+        by_torchrun = self.reported_by_torchrun()
+        exits = {
+            rank: ended
+            for rank, ended in self.reported_by_srun().items()
+            if not (ended.is_in_teardown and ended.status == -signal.SIGTERM)
+        }
+        for rank in (int(path.stem) for path in self._folder.glob("*.error") if path.stem.isdecimal()):
+            node = self.node_of_error(rank)
+            # A task that fails before it registers does not know its rank, and writes the error file of rank 0.
+            unregistered = [task for task, ended in exits.items() if ended.node == node and task not in records]
+            if rank in records and records[rank].node in ("", node):
+                exits.setdefault(rank, Exit(t=time.time(), node=node, status=code))
+            elif unregistered:
+                exits[rank] = exits.pop(unregistered[0])
+        explained = {ended.node for ended in by_torchrun.values()}
+        return {rank: ended for rank, ended in exits.items() if ended.node not in explained} | by_torchrun
+
+    def node_of_error(self, rank: int) -> str:
+        """Return the node that wrote a rank's error file, or an empty string if there is no such file."""
+        with contextlib.suppress(OSError, ValueError):
+            said = json.loads((self._folder / f"{rank}.error").read_text())
+            return str(said.get("node") or self._node)
+        return ""

@@ -1,0 +1,109 @@
+"""The launcher's view of the ranks that a command started on other nodes, for example with srun or mpirun.
+
+`launcher/recovery/hangs/node_watcher.py` is the other end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from launcher.common.errors import KitError
+from launcher.common.files import is_there
+from launcher.recovery.hangs import node_watcher
+from launcher.recovery.hangs.blamed_rank import SILENT, Rank
+from launcher.recovery.hangs.rank_stacks import WRITE_FACTOR, WRITE_SECONDS
+from launcher.train.hooks.rank_records import ENDED_SUFFIX, NODES, RankRecord, read_records
+
+#: Timeout for a node watcher's response. It must be below the 15 s for which `launcher stacks` waits.
+RESPONSE_SECONDS = 12.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeReport:
+    """What the ranks of one node are doing."""
+
+    ranks: list[Rank] = field(default_factory=list)
+    cpu_seconds: float = 0.0
+    """CPU time used by the child processes of the ranks."""
+    is_unknown: bool = False
+    """True if the ranks could not be inspected for a reason that says nothing about their state."""
+
+
+class RemoteNodes:
+    """The remote nodes of one attempt."""
+
+    def __init__(self, ranks_folder: Path, only: str = "") -> None:
+        """
+        Args:
+            only: Ignore all nodes but this one, because each node runs its own copy of the command.
+        """
+        self._root = ranks_folder / NODES
+        self._only = only
+
+    def folders(self) -> list[Path]:
+        """Return the directory of each node on which a remote rank has registered."""
+        found = sorted(self._root.glob("*")) if is_there(self._root) else []
+        return [folder for folder in found if self._only in ("", folder.name)]
+
+    def records(self) -> dict[int, RankRecord]:
+        """Return the records of all remote ranks, including those that have exited."""
+        return {number: record for folder in self.folders() for number, record in read_records(folder).items()}
+
+    def inspect(self, dead: Collection[tuple[str, int]], *, with_stacks: bool, is_last: bool) -> list[NodeReport]:
+        """Query all nodes in parallel, without waiting for the ``dead`` ranks, given as (node, pid) pairs."""
+        request = {"do": "inspect", "with_stacks": with_stacks, "is_last": is_last}
+        folders = self.folders()
+        with ThreadPoolExecutor(max(1, len(folders))) as pool:
+            return list(pool.map(lambda folder: _inspect_node(folder, request, dead), folders))
+
+    def terminate(self) -> bool:
+        """Send SIGTERM to all remote ranks in the background. Return False if there are none."""
+        folders = self.folders()
+        for folder in folders:
+            threading.Thread(target=_terminate_node, args=(folder,), daemon=True).start()
+        return bool(folders)
+
+    def profile(self, number: int, seconds: float, path: str) -> str | None:
+        """Profile a rank into ``path``. Return an error message, "" on success, or None if the rank is not remote."""
+        folder = next((folder for folder in self.folders() if number in read_records(folder)), None)
+        if folder is None:
+            return None
+        request = {"do": "profile", "rank": number, "seconds": seconds}
+        response = node_watcher.send(folder, request, WRITE_FACTOR * seconds + WRITE_SECONDS + RESPONSE_SECONDS)
+        if response is None:
+            return f"rank {number} wrote no profile: {folder.name} did not respond"
+        problem: str | None = response["problem"]
+        if problem == "":
+            os.replace(node_watcher.profile_file(folder, number), path)
+        return problem
+
+
+def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tuple[str, int]]) -> NodeReport:
+    try:
+        names = os.listdir(folder)
+        running = {
+            number: record
+            for number, record in read_records(folder).items()
+            if (folder.name, record.pid) not in dead and f"{record.pid}{ENDED_SUFFIX}" not in names
+        }
+        if not running or node_watcher.STARTED not in names:
+            return NodeReport(is_unknown=bool(running))
+        response = node_watcher.send(folder, request, RESPONSE_SECONDS)
+    except (KitError, OSError, ValueError):  # The file system is full or unavailable.
+        return NodeReport(is_unknown=True)
+    if response is None:
+        silent = [Rank(rank=n, node=folder.name, gpu=record.local, trouble=SILENT) for n, record in running.items()]
+        return NodeReport(ranks=silent)
+    return NodeReport(ranks=[*map(Rank.from_json, response["ranks"])], cpu_seconds=response["cpu_seconds"])
+
+
+def _terminate_node(folder: Path) -> None:
+    with contextlib.suppress(KitError, OSError, ValueError):  # The ranks are then killed after the timeout.
+        node_watcher.send(folder, {"do": "terminate"}, RESPONSE_SECONDS)

@@ -1,0 +1,137 @@
+"""Inspect the ranks of a remote node on behalf of the launcher, through the shared file system.
+
+The remote ranks start one watcher per node (`launcher/train/hooks/rank_records.py`). It is a separate process so that
+it can report on a rank that holds the GIL or is stopped. It runs in the user's Python, so it may import only the
+standard library of Python 3.10.
+
+The launcher creates ``request-<id>`` in the node's directory, and the watcher creates ``response-<id>``. Both sides
+find new files by listing the directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from launcher.common.errors import KitError
+from launcher.common.files import create_once, is_there
+from launcher.recovery.hangs import rank_stacks
+from launcher.recovery.hangs.rank_stacks import Process
+from launcher.train.hooks.rank_records import ENDED_SUFFIX, read_records
+
+REQUEST, RESPONSE = "request-", "response-"
+#: Empty file that shows that a watcher has started on the node.
+STARTED = "watcher"
+#: Intervals at which the watcher polls for requests and the launcher for a response.
+REQUEST_POLL_SECONDS, RESPONSE_POLL_SECONDS = 0.5, 0.1
+
+
+def send(folder: Path, request: Mapping[str, Any], timeout: float) -> dict[str, Any] | None:
+    """Send a request to a node's watcher. Return its response, or None if none arrives within ``timeout`` seconds."""
+    key = uuid.uuid4().hex
+    request_file, response_file = folder / f"{REQUEST}{key}", folder / f"{RESPONSE}{key}"
+    deadline = time.monotonic() + timeout
+    try:
+        create_once(request_file, json.dumps(request))
+        while time.monotonic() < deadline:
+            time.sleep(RESPONSE_POLL_SECONDS)
+            if is_there(response_file):
+                return dict(json.loads(response_file.read_text()))
+        return None
+    finally:
+        request_file.unlink(missing_ok=True)
+        response_file.unlink(missing_ok=True)
+
+
+def live_ranks(folder: Path) -> list[Process]:
+    """Return the registered ranks that are still running."""
+    return [
+        Process(
+            rank=number,
+            pid=record.pid,
+            gpu=record.local,
+            socket=Path(record.socket),
+            stacks=folder.parents[1] / f"stacks.{number}.txt",
+        )
+        for number, record in read_records(folder).items()
+        if rank_stacks.state_of(record.pid) != "Z"
+    ]
+
+
+def handle(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
+    """Carry out a request. Other users may be able to write to the directory, so a request never contains a path."""
+    ranks = live_ranks(folder)
+    if request["do"] == "terminate":
+        for rank in ranks:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(rank.pid, signal.SIGTERM)
+        return {}
+    if request["do"] == "profile":
+        number = int(request["rank"])
+        path = str(profile_file(folder, number))
+        problems = (rank_stacks.profile(rank, float(request["seconds"]), path) for rank in ranks if rank.rank == number)
+        return {"problem": next(problems, None)}
+    found = rank_stacks.look(ranks, folder.name, with_stacks=request["with_stacks"], is_last=request["is_last"])
+    cpu_seconds = rank_stacks.child_cpu_seconds([rank.pid for rank in ranks])
+    return {"ranks": [asdict(rank) for rank in found], "cpu_seconds": cpu_seconds}
+
+
+def profile_file(folder: Path, rank: int) -> Path:
+    """Return the file to which a remote rank writes its profile."""
+    return folder / f"profile-{rank}.json"
+
+
+def respond(folder: Path, name: str) -> None:
+    """Handle the request in the file ``name``, unless the launcher has withdrawn it."""
+    with contextlib.suppress(KitError, OSError, ValueError, LookupError):
+        response = handle(folder, json.loads((folder / name).read_text()))
+        if is_there(folder / name):
+            create_once(folder / f"{RESPONSE}{name.removeprefix(REQUEST)}", json.dumps(response))
+
+
+def serve(folder: Path) -> None:
+    """Respond to requests until all ranks of this node have exited."""
+    (folder / STARTED).touch()
+    seen = set[str]()
+    pids = set[int]()
+    while True:
+        with contextlib.suppress(OSError):  # The file system may be unavailable for a while.
+            # Reading the records only after a rank has exited keeps an idle poll down to one directory listing.
+            if not pids or any(rank_stacks.state_of(pid) == "Z" for pid in pids):
+                before, pids = pids, {rank.pid for rank in live_ranks(folder)}
+                for pid in before - pids:
+                    (folder / f"{pid}{ENDED_SUFFIX}").touch()
+            requests = {name for name in os.listdir(folder) if name.startswith(REQUEST)}
+            for name in requests - seen:
+                threading.Thread(target=respond, args=(folder, name), daemon=True).start()
+            seen = requests
+        if not pids:
+            return
+        time.sleep(REQUEST_POLL_SECONDS)
+
+
+def main(folder: Path) -> None:
+    """Serve this node, unless another watcher does. A rank may register just as the last one exits, hence the loop."""
+    while live_ranks(folder):
+        with socket.socket(socket.AF_UNIX) as lock:
+            try:  # An abstract socket is a node-local lock that leaves no file behind. It accepts no connections.
+                lock.bind(f"\0tft-watcher-{hashlib.sha256(bytes(folder)).hexdigest()}")
+            except OSError:
+                return
+            serve(folder)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

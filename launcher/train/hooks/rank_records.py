@@ -1,0 +1,101 @@
+"""How a rank registers itself so that the launcher can find it.
+
+A rank on the launcher's node registers in the launcher's node-local socket directory. A rank that cannot see that
+directory is *remote*: srun or mpirun started it on another node, or it runs in a container with its own /dev/shm. It
+registers in ``nodes/<node>/`` below the attempt's ranks directory, on the shared file system, and starts
+`launcher/recovery/hangs/node_watcher.py` to answer the launcher's requests.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from launcher.train.diagnostics import answering, wait_until_it_answers
+
+#: Subdirectory of an attempt's ranks directory that contains one directory per remote node.
+NODES = "nodes"
+#: Suffix of the empty file ``<pid>.ended`` that marks a remote rank as exited.
+ENDED_SUFFIX = ".ended"
+#: Hook variable with the host name of the launcher's machine.
+LAUNCHER_HOSTNAME = "TFT_LAUNCHER_HOSTNAME"
+
+
+class RankRecord(NamedTuple):
+    """The content of a file ``<rank>.rank``."""
+
+    pid: int = 0
+    """Process ID as seen by the launcher or, for a remote rank, by the node watcher."""
+    own_pid: int = 0
+    """Process ID as seen by the rank itself, which may differ in a container."""
+    local: int = 0
+    evidence: int = 0
+    node: str = ""
+    task: int = 0
+    """Index of the srun task that contains the rank."""
+    world_size: int = 1
+    socket: str = ""
+    """Path of a remote rank's diagnostics socket on its own node."""
+
+
+def read_records(folder: Path) -> dict[int, RankRecord]:
+    """Return the records in a directory, by rank number."""
+    records = {}
+    for path in folder.glob("*.rank"):
+        with contextlib.suppress(OSError, ValueError):
+            records[int(path.stem)] = RankRecord(**json.loads(path.read_text()))
+    return dict(sorted(records.items()))
+
+
+def node_name(env: Mapping[str, str]) -> str:
+    """Return Slurm's name for the node of this process. ``env`` contains the hook variables."""
+    launcher_node, hostname = env.get("TFT_HOST", ""), os.uname().nodename
+    node = os.environ.get("SLURMD_NODENAME", launcher_node) if env.get("TFT_JOB") else launcher_node
+    # mpirun and ssh may copy SLURMD_NODENAME from the launcher's node.
+    is_copied = node == launcher_node and hostname != env.get(LAUNCHER_HOSTNAME, hostname)
+    return hostname.partition(".")[0] if is_copied else node
+
+
+def records_folder(env: Mapping[str, str]) -> str:
+    """Return the directory in which the ranks of this node register."""
+    if os.path.isdir(env["TFT_SOCKETS"]):
+        return env["TFT_SOCKETS"]
+    return os.path.join(env["TFT_RANKS"], NODES, node_name(env))
+
+
+def serve_without_file(stack: contextlib.ExitStack) -> str:
+    """Serve diagnostics until ``stack`` is closed, and return the socket's path, or an empty string on failure.
+
+    Slurm kills all processes of a step at once, so nothing could remove a socket file from a remote node. The file is
+    therefore unlinked immediately. It stays reachable through /proc, and only for this user.
+    """
+    parent = next((place for place in ("/dev/shm", "/tmp") if os.access(place, os.W_OK)), None)  # noqa: S108
+    with contextlib.suppress(OSError), tempfile.TemporaryDirectory(prefix="tft-ranks-", dir=parent) as folder:
+        stack.enter_context(answering({"TFT_SOCKETS": folder, "RANK": "socket"}))
+        wait_until_it_answers(f"{folder}/socket")
+        return f"/proc/{os.getpid()}/fd/{os.open(f'{folder}/socket', os.O_PATH)}"
+    return ""
+
+
+def start_node_watcher(folder: str) -> None:
+    """Start the node watcher in the background. It exits immediately if the node already has one."""
+    watcher = [sys.executable, "-S", "-m", "launcher.recovery.hangs.node_watcher", folder]
+    # The shell keeps the watcher from being a child of the rank. Signals for the whole step must not stop it.
+    subprocess.run(
+        ["/bin/sh", "-c", 'trap "" HUP TERM USR1 USR2; "$@" &', "sh", *watcher],
+        env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[3])},
+        cwd="/",
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+        timeout=30,
+        check=True,
+    )
