@@ -65,7 +65,7 @@ llama3_args["tiny"] = TransformerModelArgs(dim=64, n_layers=1, n_heads=4, vocab_
 
 
 @pytest.fixture(scope="session")
-def workspace(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
+def workspace(tmp_path_factory: pytest.TempPathFactory, wandb_isolation: dict[str, str]) -> Workspace:
     root = tmp_path_factory.mktemp("clone")
     for name in ("launcher", "examples"):
         (root / name).symlink_to(REPOSITORY / name)
@@ -85,7 +85,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
     kept = {k: os.environ[k] for k in ("PATH", "HOME", "LANG", "TZ") if k in os.environ}
     binaries = Path(sys.executable).parent
     kept["PATH"] = f"{binaries}:{kept.get('PATH', '')}"
-    return Workspace(root, kept | {"TFT_ENV": str(binaries.parent)})
+    return Workspace(root, kept | wandb_isolation | {"TFT_ENV": str(binaries.parent)})
 
 
 @pytest.fixture(scope="session")
