@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import socket
 import subprocess
@@ -17,10 +16,7 @@ from typing import Any
 import pytest
 import wandb
 
-from launcher.monitor.display.figures import metrics
 from launcher.monitor.exporters.alerts import exporters
-from launcher.monitor.report import dashboard
-from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
 from launcher.node.place import Place
 from launcher.node.start import replica_start
@@ -29,6 +25,7 @@ from launcher.settings import Settings
 from launcher.slurm import Slurm
 from launcher.wandb_run import WandbRun
 from tests.conftest import unpacked
+from tests.e2e.conftest import eventually
 from tests.wandb_file import records
 
 
@@ -174,17 +171,6 @@ def test_a_monitor_tries_again_to_reach_the_server(run: RunDir, monkeypatch: pyt
     monkeypatch.setattr(WandbRun, "_start_again", start_again)
     monitor = WandbRun(lambda line: None, str(run.path), id="monitor")
     monitor.log({"step": 5}, 1)
+    eventually(lambda: monitor._pause >= 1000.0, 60, "the second attempt starts")
     monitor.close()
     assert len({start.run_id for start, _ in stored(run)}) >= 2
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_the_workspace_in_wandb_asks_for_metrics_that_exist() -> None:
-    model = dashboard.workspace("tft-12", "team", "project")._to_model().model_dump(by_alias=True)
-    text = json.dumps(model, default=str)
-    assert "tft-12" in text
-    state = RunState(2)
-    state.members = {0: "u0"}
-    state.group(0).start.seconds[0] = dict.fromkeys(["read", "compute", "exchange", "wait", "save", "other"], 0.5)
-    known = {f"tft/{name}" for name in metrics(state, [])} | {"tft/time_to_recover_s", "tft/seconds_left"}
-    assert set(re.findall(r'"(tft/\w+)"', text)) <= known

@@ -2,74 +2,113 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-from typing import Any
+from typing import Any, NamedTuple
+from unittest import mock
 
 from launcher.common.errors import KitError, UsageError
+from launcher.run import Outputs
 from launcher.wandb_run import project as usual_project
 from launcher.wandb_run import trim_variables
 
+
+class Chart(NamedTuple):
+    """One panel. Metrics that start with ``tft/`` come from the monitor, the others from the ranks."""
+
+    title: str
+    y: str
+    x: str = "Step"
+    needs_trainer: bool = True
+    """Whether only the built-in and torchtitan trainers provide the metric, and a user's own code does not."""
+
+
 #: Runs of W&B in one chart.
 MOST_RUNS = 100
-#: Metric of each chart, by section. Names with ``tft/`` come from the monitor, the others from the ranks.
+#: Panels by section.
 CHARTS = {
-    "Training": {
-        "Loss": "loss_metrics/global_avg_loss",
-        "Validation loss": "validation_metrics/loss",
-        "Tokens per second and GPU": "throughput(tps)",
-        "MFU (%)": "mfu(%)",
-        "Gradient norm": "grad_norm",
-        "Memory (GiB)": "memory/max_reserved(GiB)",
-    },
-    "Where the time of a step goes (s)": {
-        "Computing": "tft/step_seconds_compute",
-        "Exchanging gradients": "tft/step_seconds_exchange",
-        "Waiting for other replica groups": "tft/step_seconds_wait",
-        "Reading data": "tft/step_seconds_read",
-        "Saving checkpoints": "tft/step_seconds_save",
-        "The rest": "tft/step_seconds_other",
-    },
-    "Failures and recoveries, over seconds since the start": {
-        "Replica groups in the quorum": "tft/quorum_members",
-        "Failures": "tft/incidents",
-        "Recoveries": "tft/recoveries",
-        "Time to recover (s)": "tft/time_to_recover_s",
-        "Step": "tft/step",
-        "Seconds that remain": "tft/seconds_left",
-        "Failed commits": "tft/failed_commits",
-    },
+    "Training": [
+        Chart("Loss", "loss_metrics/global_avg_loss"),
+        Chart("Validation loss", "validation_metrics/loss"),
+        Chart("Tokens per second and GPU", "throughput(tps)"),
+        Chart("MFU (%)", "mfu(%)"),
+        Chart("Gradient norm", "grad_norm"),
+        Chart("Memory (GiB)", "memory/max_reserved(GiB)"),
+    ],
+    # These also have data for a user's own code, and when the compute nodes cannot reach W&B.
+    "Training, as sampled by the monitor": [
+        Chart("Loss of the run", "tft/loss", "tft/step", needs_trainer=False),
+        Chart("Steps per second", "tft/steps_per_second", "tft/step", needs_trainer=False),
+        Chart("Validation loss of the run", "tft/validation_loss", "tft/step"),
+        Chart("Tokens per second of the run", "tft/tokens_per_second", "tft/step"),
+    ],
+    "Where the time of a step goes (s)": [
+        Chart("Computing", "tft/step_seconds_compute"),
+        Chart("Exchanging gradients", "tft/step_seconds_exchange"),
+        Chart("Waiting for other replica groups", "tft/step_seconds_wait"),
+        Chart("Reading data", "tft/step_seconds_read"),
+        Chart("Saving checkpoints", "tft/step_seconds_save"),
+        Chart("The rest", "tft/step_seconds_other"),
+    ],
+    "Failures and recoveries, over seconds since the start": [
+        Chart("Replica groups in the quorum", "tft/quorum_members", needs_trainer=False),
+        Chart("Failures", "tft/incidents", needs_trainer=False),
+        Chart("Recoveries", "tft/recoveries", needs_trainer=False),
+        Chart("Time to recover (s)", "tft/time_to_recover_s", needs_trainer=False),
+        Chart("Step", "tft/step", needs_trainer=False),
+        Chart("Seconds that remain", "tft/seconds_left"),
+        Chart("Failed commits", "tft/failed_commits", needs_trainer=False),
+    ],
 }
 
 
-def make(run: str, entity: str, project: str) -> str:
-    """Save the workspace in W&B; returns its address. It shows the run of this name, with a line for each replica
-    group; empty: all runs, with a line for each."""
+def make(run: str, entity: str, project: str, outputs: Outputs) -> str:
+    """Save a workspace in W&B and return its URL.
+
+    It shows the named run with one line per replica group or, if ``run`` is empty, all runs with one line each.
+    """
     trim_variables()
     entity = entity or os.getenv("WANDB_TEAM") or os.getenv("WANDB_ENTITY") or ""
     if not entity:
         raise UsageError("whose workspace is it? Give --entity, or set WANDB_ENTITY")
 
-    made = workspace(f"tft-{run}" if run.isdecimal() else run, entity, project or usual_project())
+    name, is_user_code = f"tft-{run}" if run.isdecimal() else run, False
+    if run:
+        with contextlib.suppress(KitError, OSError):  # The run may be queued, or belong to another cluster.
+            manifest = outputs.find(run).manifest()
+            name, is_user_code = manifest.run, manifest.kind.is_user_code
     try:
-        made.save()
+        import wandb
+
+        made = workspace(name, entity, project or usual_project(), is_user_code=is_user_code)
+    except ModuleNotFoundError as error:
+        raise KitError(f"{error.name} is not installed; run `pip install wandb wandb-workspaces`") from error
+
+    # Works around: wandb-workspaces 0.4.13 drops the path of the app's URL, both in `url` and in the link it prints.
+    try:
+        with mock.patch.object(wandb, "termlog"):
+            made.save()
     except Exception as error:  # of W&B, or of the HTTP library below it
         raise KitError(f"W&B did not take the workspace of {entity}: {error}") from error
-    return str(made.url)
+    return f"{wandb.setup().settings.app_url.rstrip('/')}/{entity}/{made.project}?{made.url.partition('?')[2]}"
 
 
-def workspace(run: str, entity: str, project: str) -> Any:
+def workspace(run: str, entity: str, project: str, *, is_user_code: bool = False) -> Any:
     import wandb_workspaces.reports.v2 as reports
     import wandb_workspaces.workspaces as workspaces
 
     sections = []
     for section, charts in CHARTS.items():
-        panels = [reports.LinePlot(title=title, x="Step", y=[y]) for title, y in charts.items()]
-        sections.append(workspaces.Section(name=section, is_open=True, panels=panels))
+        shown = [chart for chart in charts if not (is_user_code and chart.needs_trainer)]
+        if panels := [reports.LinePlot(title=chart.title, x=chart.x, y=[chart.y]) for chart in shown]:
+            sections.append(workspaces.Section(name=section, is_open=True, panels=panels))
 
-    group = workspaces.Metric("Group")
-    runs: dict[str, Any] = {"filters": [group == run]} if run else {"groupby": [group]}
-    # W&B draws the first ones. The monitor's run begins before those of the replica groups.
-    oldest_first = workspaces.Ordering(workspaces.Metric("CreatedTimestamp"), ascending=True)
+    # The tag identifies a run even if the user has set WANDB_RUN_GROUP.
+    runs: dict[str, Any] = (
+        {"filters": [workspaces.Tags().isin([run])]} if run else {"groupby": [workspaces.Metric("Group")]}
+    )
+    # W&B draws only the first MOST_RUNS. Within one run the monitor starts first; among all runs the latest matter.
+    order = workspaces.Ordering(workspaces.Metric("CreatedTimestamp"), ascending=bool(run))
 
     return workspaces.Workspace(
         entity=entity,
@@ -77,5 +116,5 @@ def workspace(run: str, entity: str, project: str) -> Any:
         name=f"torchft {run}".strip(),
         sections=sections,
         settings=workspaces.WorkspaceSettings(max_runs=MOST_RUNS),
-        runset_settings=workspaces.RunsetSettings(**runs, order=[oldest_first]),
+        runset_settings=workspaces.RunsetSettings(**runs, order=[order]),
     )
