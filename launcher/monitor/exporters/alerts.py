@@ -37,7 +37,6 @@ def exporters(
     echo: Callable[[str], object],
     *,
     is_guardian: bool = False,
-    to_wandb: bool = True,
     patience: float = CAUSE_SECONDS,
 ) -> Iterator[Publish]:
     """Send what a monitor sees of a run that has started. ``prometheus`` is where to serve the metrics, as
@@ -46,7 +45,8 @@ def exporters(
     with contextlib.ExitStack() as stack:
         served = stack.enter_context(contextlib.closing(Prometheus(prometheus))) if prometheus else None
         # The key of who only watches would bring the alerts to that person, and to nobody else.
-        is_sent = to_wandb and is_on(os.environ) and not run.other_owner
+        # Under `wandb agent`, the client would ignore the monitor's run ID and write to the run of the sweep.
+        is_sent = is_on(os.environ) and not run.other_owner and not os.environ.get("WANDB_SWEEP_ID")
         sender = stack.enter_context(contextlib.closing(WandbSender(run, echo))) if is_sent else None
         on_alert = stack.enter_context(contextlib.closing(OnAlert(run))) if is_guardian else None
         known: set[str] = set()
@@ -69,12 +69,9 @@ def exporters(
 
 @contextlib.contextmanager
 def alerts_sent(run: RunDir) -> Iterator[None]:
-    """Meanwhile, send the alerts of a run, unless it has a guardian. Slurm is not asked. The first ones are about what
-    has ended the start before this one."""
-    with (
-        Watcher.of_run(run) as watcher,
-        exporters(run, "", print, is_guardian=True, to_wandb=False, patience=0) as send,
-    ):
+    """Meanwhile, send the alerts and W&B metrics of a run, unless it has a guardian. Slurm is not asked. The first
+    alerts are about what has ended the start before this one."""
+    with Watcher.of_run(run) as watcher, exporters(run, "", print, is_guardian=True, patience=0) as send:
 
         def look(*, is_last: bool) -> None:
             watcher.look(final=is_last)

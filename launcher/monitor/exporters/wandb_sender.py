@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 
+from launcher import wandb_run
 from launcher.common.locks import acquire
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.display.figures import metrics
@@ -34,6 +35,7 @@ class WandbSender:
         self._began = 0.0
         self._logged_at = 0.0
         self._logged_quorum = -1
+        self._has_failed = False
 
     def publish(self, state: RunState, findings: Sequence[Finding], new: Sequence[Finding]) -> None:
         """``new``: alerts that were not sent yet."""
@@ -45,7 +47,9 @@ class WandbSender:
             if alert.kind == "replica_lost" or alert.severity == "critical":
                 self._wandb.alert(f"{self._run.name}: {title(alert)}", alert.message)
 
-        is_over = state.finished or any(finding.kind == "ended_early" for finding in findings)
+        is_given_up = bool(state.failure) and not (state.present or state.has_trained or state.cancelled)
+        self._has_failed = is_given_up or any(finding.kind == "ended_early" for finding in findings)
+        is_over = state.finished or self._has_failed
         is_new_quorum = state.quorum_id != self._logged_quorum
         if is_over or is_new_quorum or time.time() >= self._logged_at + LOG_EVERY:
             self._logged_at = time.time()
@@ -63,7 +67,7 @@ class WandbSender:
             return None
 
         self._stack.enter_context(lock)
-        os.environ.update(LIMITS | os.environ)
+        os.environ.update(LIMITS | {"WANDB_SILENT": "true"} | os.environ)
         manifest = self._run.manifest()
         self._began = manifest.created
         started = WandbRun(
@@ -78,7 +82,7 @@ class WandbSender:
             config={"settings": manifest.settings, "versions": manifest.versions},
             settings={"silent": True, "console": "off", "x_disable_stats": True},
         )
-        self._stack.callback(started.close)
+        self._stack.callback(lambda: started.close(int(self._has_failed), wandb_run.CLOSE_SECONDS))
         return started
 
     def close(self) -> None:
