@@ -17,6 +17,7 @@ from launcher.train import injected_faults
 from tests.conftest import REPOSITORY, rank_of
 from tests.e2e.conftest import Terminal, Workspace, eventually
 from tests.own_environment import with_torch
+from tests.wandb_server import ENTITY, WandbServer
 
 TRAINERS = REPOSITORY / "tests" / "trainers"
 SCRIPT = TRAINERS / "like_nanogpt.py"
@@ -61,11 +62,11 @@ def hit(folder: Path, step: int, rank: int, number: int) -> None:
 
 @pytest.mark.timeout(400)
 def test_an_unchanged_trainer_comes_back_from_killed_stopped_and_hung_ranks(
-    workspace: Workspace, tmp_path: Path
+    workspace: Workspace, tmp_path: Path, wandb_server: WandbServer
 ) -> None:
     """It is started by a shell script that writes over PYTHONPATH."""
     programs = with_torch(tmp_path / "env").parent
-    shell = workspace.having({"PATH": f"{programs}:{workspace.env['PATH']}"})
+    shell = workspace.having({"PATH": f"{programs}:{workspace.env['PATH']}", **wandb_server.environment})
     command = [str(TRAINERS / "run.sh"), f"--out_dir={tmp_path}", "--eval_interval=20", "--max_iters=120"]
     hit(tmp_path, 25, 0, signal.SIGKILL)
     hit(tmp_path, 45, 1, signal.SIGSTOP)
@@ -81,6 +82,12 @@ def test_an_unchanged_trainer_comes_back_from_killed_stopped_and_hung_ranks(
     assert "  loss " in terminal.text
     assert [numbers[0] for numbers in steps(run).values()] == [0, 20, 40, 60]
     assert steps(run)[4][-1] == 119
+
+    shell.launcher("dashboard", run.name, f"--entity={ENTITY}")
+    (monitor,) = wandb_server.runs_of_type("controller")
+    eventually(lambda: monitor.exit_codes == [0], 60, "the monitor finishes its W&B run")
+    assert wandb_server.panels()["Loss of the run"]
+    assert [title for title, has_data in wandb_server.panels().items() if not has_data] == []
 
 
 @pytest.mark.timeout(400)
