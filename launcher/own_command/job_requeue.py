@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import re
@@ -16,7 +17,7 @@ from launcher.common.system import signals_ignored
 from launcher.lighthouse.guardian_process import log_of
 from launcher.node.place import Place
 from launcher.own_command.elastic_nodes import is_like
-from launcher.slurm import helper_step
+from launcher.slurm import JobStatus, helper_step
 
 #: Delay before a requeued job may start, on sites with and without an Epilog. If the delay has passed by the time the
 #: Epilog finishes, Slurm replaces it with its own, which is 121 s by default.
@@ -80,6 +81,12 @@ class JobRequeue:
                 f"{self._place.task}` then, or keep `{LAUNCHER} monitor --act {run.name}` running to release it"
             )
 
+    def status(self) -> JobStatus | None:
+        """Return the job's status, or None if there is no job or Slurm does not respond."""
+        with contextlib.suppress(KitError):
+            return self._slurm.job_status(self._place.task) if self._place.task else None
+        return None
+
     def requeue(self, bad_node: str = "") -> bool:
         """Requeue the job now, and keep it off ``bad_node`` if enough nodes remain. Return False if that failed."""
         try:
@@ -92,6 +99,8 @@ class JobRequeue:
 
     def _requeue(self, exclude: Sequence[str] | None) -> None:
         slurm, task, delay = self._slurm, self._place.task, self._delay()
+        if not slurm.job_status(task).is_running:  # A requeue would revive a job that was just cancelled.
+            return
         with signals_ignored():
             for step in (self._step, []):  # A faulty node may be unable to start a step.
                 try:

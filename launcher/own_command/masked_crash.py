@@ -1,4 +1,4 @@
-"""Detect a training that crashed before it started, in a shell script that nevertheless exited with 0."""
+"""Detect a Python process that crashed in a shell script that nevertheless exited with 0."""
 
 from __future__ import annotations
 
@@ -6,38 +6,54 @@ import contextlib
 import json
 import re
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from launcher.common.endings import Ending
 from launcher.common.launcher_log import log_error
 from launcher.recovery.failures import Failure
+from launcher.recovery.hangs.rank_stacks import last_output
 
 #: A line of a shell script that checks the exit code of Python.
 CHECKED_PYTHON = re.compile(r"\s*(?:if|elif|while|until)\b.*\bpython|[^#]*\bpython.*\|\|")
-#: A command that keeps running for longer than this after a crash did its work by other means.
-AFTERMATH_SECONDS = 60.0
+#: Output of a training that failed without an exception: a missing program or script, bad arguments, or a signal.
+FATAL_OUTPUT = re.compile(
+    r"\b(?:python[\d.]*|torchrun|accelerate|deepspeed): (?:command not found|not found|can't open file)"
+    r"|^\S+\.py: error: |(?:Segmentation fault|Killed|Aborted|Illegal instruction|Bus error) .*\bpython"
+)
+#: A command that keeps running for longer than this after a crash, or prints more lines, did its work by other means.
+AFTERMATH_SECONDS, AFTERMATH_LINES = 60.0, 5
 
 
-def masked_crash(ranks_dir: Path, script: str) -> Failure | None:
-    """Return the uncaught exception that ended a Python process of the attempt, if the shell script ignored it.
+def masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:
+    """Return the crash that kept a command from training, although its shell script exited with 0.
 
-    Call this only if the command exited with 0 and no rank started. An exception that the script may have expected, as
-    in ``python probe.py || fallback``, is only logged. One in ``python -c`` is ignored.
+    A crash is only logged if a restart could repeat finished work, or if the script may have expected the crash, as in
+    ``python probe.py || fallback``. An exception in ``python -c`` is ignored.
 
     Args:
-        ranks_dir: The directory to which the hooks wrote the attempt's errors.
-        script: The text of the shell script that the command runs, or empty if there is none.
+        ranks_dir: The directory with the attempt's log and errors.
+        script: The text of the shell script.
+        has_ranks: True if any process of the attempt became a rank.
     """
     lines = [line for line in script.replace("\\\n", " ").splitlines() if " -c " not in line]
+    for message, t, ending in _crashes(ranks_dir):
+        reason = f"Python crashed, although the command exited with 0: {message}"
+        if has_ranks or time.time() - t > AFTERMATH_SECONDS or any(map(CHECKED_PYTHON.match, lines)):
+            log_error(f"warning: {reason}")
+            return None
+        return Failure(reason=reason, ending=ending, t=t, output=str(ranks_dir / "0.log"))
+    return None
+
+
+def _crashes(ranks_dir: Path) -> Iterator[tuple[str, float, Ending]]:
+    """Yield the message, time and classification of each crash that the hooks recorded or the log ends with."""
     for path in sorted(ranks_dir.glob("*.error")):
         with contextlib.suppress(OSError, ValueError, KeyError):
             error = json.loads(path.read_text())
-            if re.search(r" at <(string|stdin)>:", error["error"]):
-                continue
-            reason = f"Python crashed before training started, although the command exited with 0: {error['message']}"
-            if time.time() - error["t"] < AFTERMATH_SECONDS and not any(map(CHECKED_PYTHON.match, lines)):
-                return Failure(
-                    reason=reason, ending=Ending.of_event(error), t=error["t"], output=str(ranks_dir / "0.log")
-                )
-            log_error(f"warning: {reason}")
-    return None
+            if not re.search(r" at <(string|stdin)>:", error["error"]):
+                yield error["message"], error["t"], Ending.of_event(error)
+    log = ranks_dir / "0.log"
+    with contextlib.suppress(OSError):
+        for line in filter(FATAL_OUTPUT.search, last_output(log).splitlines()[-AFTERMATH_LINES:]):
+            yield line[:300], log.stat().st_mtime, Ending()

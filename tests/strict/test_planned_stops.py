@@ -48,7 +48,6 @@ def test_job_script_gets_the_exit_code_after_a_signal_for_the_steps(start_cluste
     cluster.wait_for_state(job, "COMPLETED", 60)
     assert count_lines("saved after SIGUSR1", log) == 2
     assert count_lines("^exit code 99$", log) == count_lines("launching", log) == 1
-    print(log.read_text(), cluster.run("cd; launcher monitor --once", code=None))
 
 
 def test_sigterm_before_the_time_limit_is_planned(start_cluster: StartCluster) -> None:
@@ -72,7 +71,6 @@ def test_preempted_job_gets_the_exit_code_and_is_requeued(start_cluster: StartCl
     assert count_lines("^training", log) == 1 or "Restarts=1" in cluster.root(f"scontrol show job {job}")
     wait_until(lambda: count_lines("^training", log) == 2, 120, "the requeued job")
     assert not count_lines("failed:", log)
-    print(log.read_text(), cluster.run("cd; launcher monitor --once", code=None))
 
 
 def test_requeue_at_the_time_limit_lets_all_tasks_save(start_cluster: StartCluster) -> None:
@@ -82,3 +80,15 @@ def test_requeue_at_the_time_limit_lets_all_tasks_save(start_cluster: StartClust
     log = cluster.home / "job.log"
     wait_until(lambda: count_lines("^training", log) == 4, 300, "the requeued job")
     assert count_lines("saved after SIGTERM", log) == 2
+
+
+def test_command_is_not_restarted_in_a_cancelled_job(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=1, accounting=False, KillWait=60)
+    cluster.put("save.py", TRAINING)
+    # As on sites where only the job script and the steps receive SIGTERM, the launcher does not notice the signal.
+    job = cluster.sbatch(JOB.replace(HEADER, f"{HEADER}trap '' TERM\n"))
+    log = cluster.home / "job.log"
+    wait_until(lambda: count_lines("^training", log), 120, "the task")
+    cluster.run(f"scancel {job}")
+    cluster.wait_for_state(job, "CANCELLED", 100)
+    assert count_lines("launching", log) == count_lines("was stopped by SIGTERM", log) == 1

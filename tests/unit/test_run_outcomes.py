@@ -61,16 +61,17 @@ def test_command_starts_without_nvidias_library_and_with_another_pythonhome(tmp_
     ("script", "code", "is_reported"),
     [
         ("{python} crash.py\necho done", 1, True),
+        ("{python} missing.py\necho done", 1, True),
         ("{python} crash.py || echo fallback", 0, True),
         ("{python} -c 'import a_missing_package'\necho done", 0, False),
     ],
-    ids=["ignored", "expected", "probe"],
+    ids=["ignored", "missing", "expected", "probe"],
 )
 def test_crash_before_training_is_not_a_success(tmp_path: Path, script: str, code: int, is_reported: bool) -> None:
     (tmp_path / "crash.py").write_text("import a_missing_package\n")
     done = launcher_run(tmp_path, "bash", "-c", script.format(python=sys.executable))
     assert done.returncode == code, done.stderr
-    assert ("Python crashed before training started" in done.stderr) is is_reported
+    assert ("Python crashed" in done.stderr) is is_reported
     assert bool([*tmp_path.glob("outputs/torchft/*/finished.json")]) is (code == 0)
 
 
