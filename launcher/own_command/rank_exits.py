@@ -20,6 +20,9 @@ from launcher.node.start import Start
 from launcher.own_command.srun_exits import Exit, SrunLog
 from launcher.train.hooks.rank_records import RankRecord
 
+#: If a shell script fails and none of its processes is a rank, the tasks that failed within this time are the suspects.
+RECENT_SECONDS = 60.0
+
 
 class RankExits:
     """The abnormal exits of one attempt. Methods return them by rank number."""
@@ -37,6 +40,8 @@ class RankExits:
         self._log = SrunLog(log)
         self._lock = threading.Lock()
         self._tasks = dict[int, Exit]()
+        self._other_tasks = dict[int, Exit]()
+        """The latest failure of each task of a shell script that contained no rank."""
         self.is_srun_command = "srun" in map(os.path.basename, start.flags)
         """Whether the command itself is an srun, so that every failed task makes it fail. A shell script may tolerate
         failed steps, so only tasks that contain a registered rank count there."""
@@ -66,8 +71,8 @@ class RankExits:
                 ranks = [rank for rank, record in records.items() if (record.node, record.task) == (ended.node, task)]
                 for rank in ranks:
                     self._tasks[rank] = replace(ended, pid=records[rank].pid)
-                if not ranks and self.is_srun_command and task not in records:
-                    self._tasks[task] = ended
+                if not ranks and task not in records:
+                    (self._tasks if self.is_srun_command else self._other_tasks)[task] = ended
             self._tasks = {
                 rank: ended
                 for rank, ended in self._tasks.items()
@@ -79,9 +84,12 @@ class RankExits:
         """Merge all sources, preferring torchrun's report for each node. ``code`` is the command's exit code."""
         records = self._records()
         by_torchrun = self.reported_by_torchrun()
+        by_srun = self.reported_by_srun()
+        if not (records or by_srun):
+            by_srun = {task: e for task, e in [*self._other_tasks.items()] if time.time() - e.t < RECENT_SECONDS}
         exits = {
             rank: ended
-            for rank, ended in self.reported_by_srun().items()
+            for rank, ended in by_srun.items()
             if not (ended.is_in_teardown and ended.status == -signal.SIGTERM)
         }
         for rank in (int(path.stem) for path in self._folder.glob("*.error") if path.stem.isdecimal()):

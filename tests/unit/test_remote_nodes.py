@@ -138,6 +138,12 @@ def test_script_may_tolerate_a_failed_step_that_does_not_train(tmp_path: Path) -
     assert not command._hidden_failures()
 
 
+def test_failed_shell_script_without_ranks_blames_the_killed_task(tmp_path: Path) -> None:
+    raise_error(tmp_path, 0, "EOFError", 10.0)
+    srun_logs(tmp_path, "error: n1: task 1: Killed", "error: n0: task 0: Exited with exit code 1")
+    assert command_in(tmp_path, "bash job.sh")._why(137)[0].node == "n1"
+
+
 def test_srun_messages_are_parsed_incrementally(tmp_path: Path) -> None:
     path = tmp_path / "log"
     log = SrunLog(path)
