@@ -51,9 +51,7 @@ def replacement_actions(seen: Snapshot, job: Job, group: Group) -> Iterator[Acti
             exclude = sorted({group.host, *nodes_to_avoid(seen, group)})
             yield Action("replace", group.replica, f"{group.host} is unreachable", exclude)
         elif healthy_peer(seen) is not None:
-            yield Action(
-                "probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse"
-            )
+            yield Action("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")
 
 
 def healthy_peer(seen: Snapshot) -> int | None:
