@@ -152,6 +152,26 @@ def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
     assert told == ["tft-50 is cancelled"]
 
 
+def test_cancel_does_not_wait_for_a_replaced_task(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run.join(70)
+    query = ("squeue", "--noheader", "--array", "--states=all")
+    fake_run.on(*query, "--jobs=50", out="50|50|0|COMPLETING|w0|N/A|(null)|main|None\n")
+    fake_run.on(*query, "--jobs=70", out="70|70|0|RUNNING|w1|N/A|(null)|main|None\n")
+    fake_run.on("scancel")
+    sleeps: list[float] = []
+
+    def sleep(seconds: float) -> None:
+        sleeps.append(seconds)
+        assert len(sleeps) == 1, "only the replacement is waited for"
+        fake_run.on(*query, "--jobs=70", out="70|70|0|CANCELLED|w1|N/A|(null)|main|None\n")
+
+    monkeypatch.setattr("time.sleep", sleep)
+    cancel.cancel(run, Slurm(fake_run), print)
+    assert {("scancel", "50"), ("scancel", "70")} <= {*fake_run.calls}
+
+
 def test_a_new_task_joins_the_run_and_avoids_excluded_nodes(
     run: RunDir, fake_run: FakeRun, environment: dict[str, str]
 ) -> None:
