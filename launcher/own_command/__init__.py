@@ -16,6 +16,9 @@ On each node:
 - `running_command.py`: its process; `spare_torchrun.py`: makes its next start faster
 - `elastic_nodes.py`: goes on with fewer nodes, and takes more once they are free
 - `streams_and_signals.py`: the same of one that stands in a job script (`launcher run`)
+- `remote_nodes.py`: inspects the ranks that it started on other nodes
+- `rank_exits.py`, `srun_exits.py`: which ranks failed, and on which nodes
+- `stop_signals.py`: whether it handled a signal that announces a planned stop
 - `loss_in_log.py`: its loss, from its log
 - `saved_checkpoints.py`: which of its checkpoints is the newest
 - `missing_files.py`: whether a save wrote only a part of a checkpoint

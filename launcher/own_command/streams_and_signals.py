@@ -30,8 +30,6 @@ PIPE, AT_ONCE = 1 << 16, 2
 
 #: Prefixes of the names of MPI launchers.
 MPI = ("mpirun", "mpiexec", "prterun", "orterun")
-#: Programs that start processes which are not theirs, perhaps on other nodes.
-ELSEWHERE = {"srun", "mpirun", "mpiexec", "prterun", "orterun", "ssh"}
 
 
 class Input:
@@ -143,12 +141,6 @@ class TypedCommand(Command):
 
     def kill(self) -> None:
         self._command.send_signal(signal.SIGQUIT)
-
-    def _seconds_of_processors(self) -> float:
-        """What nobody can see from here counts as work. srun may start ranks without the hooks."""
-        started = {parent.name_of(pid) for pid in parent.descendants(self._command.pid)}
-        is_elsewhere = started & ELSEWHERE and not self._living()
-        return time.monotonic() if is_elsewhere else super()._seconds_of_processors()
 
 
 def _copy(source: int, stream: int, log: Path) -> None:
