@@ -9,6 +9,7 @@ restarted on its own.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import shlex
 import subprocess
 import sys
@@ -18,6 +19,8 @@ from pathlib import Path
 import submitit
 
 STEPS, SAVE_INTERVAL = 50, 10
+#: How long to wait for the result, including the time in the queue.
+WAIT_SECONDS = 24 * 3600
 
 
 def train(folder: Path, crash_at: int) -> dict[str, int]:
@@ -52,11 +55,14 @@ def wait_for_final_attempt(job_id: str) -> None:
 
     submitit stores an exception as the job's result, so `job.result()` alone would raise the first attempt's error.
     """
-    while True:
-        queue = subprocess.run(["squeue", "--me", "--noheader", "--format=%i"], capture_output=True, check=False)
-        if queue.returncode == 0 and job_id not in queue.stdout.decode().split():
-            return
+    deadline = time.monotonic() + WAIT_SECONDS
+    while time.monotonic() < deadline:
+        with contextlib.suppress(subprocess.SubprocessError):  # slurmctld may be unreachable for a while.
+            queue = subprocess.check_output(["squeue", "--me", "--noheader", "--format=%i"], text=True, timeout=60)
+            if job_id not in queue.split():
+                return
         time.sleep(10)
+    raise TimeoutError(f"job {job_id} did not leave the queue within {WAIT_SECONDS} s")
 
 
 def main() -> None:
