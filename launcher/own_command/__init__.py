@@ -18,6 +18,9 @@ On each node:
 - `streams_and_signals.py`: the same of one that stands in a job script (`launcher run`)
 - `remote_nodes.py`: inspects the ranks that it started on other nodes
 - `rank_exits.py`, `srun_exits.py`: which ranks failed, and on which nodes
+- `run_identity.py`: finds the run of a `launcher run` line; `shell_words.py`: makes its words executable
+- `job_requeue.py`: requeues the job in which `launcher run` runs
+- `masked_crash.py`: detects a crash that a shell script ignored
 - `stop_signals.py`: whether it handled a signal that announces a planned stop
 - `loss_in_log.py`: its loss, from its log
 - `saved_checkpoints.py`: which of its checkpoints is the newest
