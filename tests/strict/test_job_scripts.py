@@ -67,31 +67,34 @@ def submit_pair(cluster: Cluster, script: Path, trigger: str = "") -> tuple[Job,
 
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_launcher_run_is_never_worse_than_the_plain_script(start_cluster: StartCluster, script: Path) -> None:
-    cluster = start_cluster(nodes=6, accounting=False, AuthInfo="cred_expire=5")
+    cluster = start_cluster(nodes=8, accounting=False, AuthInfo="cred_expire=5")
     cluster.put("resumable_train.py", (HERE / "resumable_train.py").read_text())
 
-    plain, launched = submit_pair(cluster, script)
+    # The scenarios overlap to save time. In the first, the first node is lost and Slurm requeues the job.
+    interrupted = submit_pair(cluster, script, "wait")
+    healthy, killed = submit_pair(cluster, script), submit_pair(cluster, script, "kill")
+    wait_until(lambda: all((job.folder / "waiting").exists() for job in interrupted), 240, "both jobs reach step 3")
+    lost = [job.nodes()[0] for job in interrupted]
+    for node in lost:
+        cluster.power_off(node)
+    cluster.root(f"scontrol update NodeName={','.join(lost)} State=DOWN Reason=test")
+
+    plain, launched = healthy
     expected = plain.outcome()
     assert (expected.state, expected.steps) == ("COMPLETED", ALL_STEPS)
     assert expected.result
     assert launched.outcome() == expected
     assert not launched.failures()
 
-    # Rank 1 is killed, on the second node.
-    plain, launched = submit_pair(cluster, script, "kill")
+    plain, launched = killed  # Rank 1 is killed, on the second node.
     assert plain.outcome() == Outcome("FAILED", ALL_STEPS[:3], None)
     assert launched.outcome() == expected
     assert [failure.host for failure in launched.failures()] == launched.nodes()[1:]
 
-    # The first node is lost, and Slurm requeues the job.
-    jobs = submit_pair(cluster, script, "wait")
-    wait_until(lambda: all((job.folder / "waiting").exists() for job in jobs), 240, "both jobs reach step 3")
-    lost = [job.nodes()[0] for job in jobs]
-    for node in lost:
-        cluster.power_off(node)
-    cluster.root(f"scontrol update NodeName={','.join(lost)} State=DOWN Reason=test")
-    assert [job.outcome() for job in jobs] == [expected, expected]
-    assert not jobs[1].failures()
+    plain, launched = interrupted
+    assert plain.outcome() == expected
+    assert launched.outcome() == expected
+    assert not launched.failures()
 
     for node in sorted({*cluster.workers} - {*lost}):
         assert not cluster.root("find /dev/shm /tmp -maxdepth 1 -name 'tft-ranks-*'", on=node)
