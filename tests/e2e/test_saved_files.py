@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from launcher.train.hooks.saved_files import PARTS, SAVED, read
 from tests.conftest import REPOSITORY
 from tests.e2e.conftest import Terminal, Workspace, eventually
 
@@ -61,3 +62,17 @@ def test_a_start_from_scratch_trains_on_and_the_old_checkpoint_is_named(workspac
     assert terminal.process.wait(200) == 0, terminal.text
     assert began(tmp_path) == [1, 1]
     assert "started_over" in terminal.text
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_observing_hooks_find_the_checkpoint_without_linking_it(workspace: Workspace, tmp_path: Path) -> None:
+    (tmp_path / "out").mkdir()
+    command = shlex.split(f"{SCRIPT} {tmp_path}/out crash")
+    terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--hooks=observe", "--", *command)
+    assert terminal.process.wait(200) == 0, terminal.text
+    assert began(tmp_path) == [1, 11]
+    records = [read(path) for path in terminal.run().path.glob(f"ranks/*/*{SAVED}")]
+    assert records
+    assert all(record.read_only for record in records)
+    assert not [*terminal.run().path.glob(f"ranks/*/*{PARTS}")], "no file was replaced"
