@@ -163,5 +163,6 @@ class WandbInit:
 
     def _at_exit(self, pid: int) -> None:
         """Keep an outage from blocking the restart of a script that raised an exception."""
-        if pid == os.getpid() and getattr(sys, "last_value", None) is not None and not fail_runs(FAILURE_SECONDS):
+        has_raised = isinstance(getattr(sys, "last_value", None), Exception)
+        if pid == os.getpid() and has_raised and not fail_runs(FAILURE_SECONDS):
             log(f"W&B did not finish uploading; run `wandb sync --include-online {shlex.join(self._sync_dirs)}`")
