@@ -12,9 +12,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
-import wandb
 
+import wandb
 from launcher import wandb_run
 from launcher.common.errors import KitError
 from launcher.monitor.diagnosis.findings import critical
@@ -169,6 +170,25 @@ def test_rows_survive_a_close_during_a_connection_attempt(
     assert received_steps(server) == [1, 2, 3]
 
 
+@pytest.mark.release
+def test_unsent_alert_does_not_block_the_exit(
+    server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WANDB_FINISH_TIMEOUT", wandb_run.LIMITS["WANDB_FINISH_TIMEOUT"])
+    messages: list[str] = []
+    monitor = WandbRun(messages.append, str(run.path))
+    eventually(monitor._is_started.is_set, 60, "the run is online")
+    server.status = 500
+    monitor.alert("replica 1 is lost", "node down")
+    log_steps(monitor, 1, 60)
+    monitor.close(timeout=3)
+
+    eventually(lambda: "wandb-core" not in [child.name() for child in psutil.Process().children()], 10, "it exits")
+    recover(server)
+    sync(messages)
+    assert received_steps(server) == [*range(1, 61)]
+
+
 def test_repeated_steps_are_reported_once(server: WandbServer, run: RunDir) -> None:
     messages: list[str] = []
     for first, last in (1, 5), (3, 7):
@@ -224,7 +244,7 @@ rank.run("__main__", [])
 @pytest.mark.parametrize("is_outage", [False, True], ids=["online", "outage"])
 @pytest.mark.parametrize(
     "start",
-    ["wandb_run.WandbRun(print, '.')._is_started.wait()", "import wandb; wandb.init()"],
+    ["wandb_run.WandbRun(print, '.')._is_started.wait()", "import wandb; wandb.init(settings=wandb_run.PROMPT_FLUSH)"],
     ids=["trainer", "script"],
 )
 def test_failed_rank_is_marked_as_failed_and_exits_promptly(

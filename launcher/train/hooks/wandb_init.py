@@ -24,7 +24,7 @@ from typing import Any
 
 from launcher.common.files import create_once
 from launcher.train.hooks.script_log import errors_logged, log
-from launcher.wandb_run import LIMITS, cancel_run, fail_runs, rejection, supported_settings
+from launcher.wandb_run import LIMITS, PROMPT_FLUSH, cancel_run, fail_runs, rejection, supported_settings
 
 #: Variable with what the launcher passes to the hooks.
 VARIABLE = "TFT_HOOKS"
@@ -96,11 +96,10 @@ class WandbInit:
         chosen = functools.partial(self._chosen, arguments)
         added: dict[str, Any] = {} if chosen("group") or chosen("sweep_id") else {"group": self._run_dir.name}
 
-        settings: dict[str, Any] = (
-            {} if chosen("stop_fn") else {"stop_fn": functools.partial(cancel_run, self._run_dir, log)}
-        )
-        if self._attempt > 1 and not chosen("init_timeout"):
+        settings: dict[str, Any] = {"stop_fn": functools.partial(cancel_run, self._run_dir, log), **PROMPT_FLUSH}
+        if self._attempt > 1:
             settings["init_timeout"] = float(LIMITS["WANDB_INIT_TIMEOUT"])
+        settings = {name: value for name, value in settings.items() if chosen(name) is None}
         if settings := supported_settings(self._wandb, settings):
             given = arguments.get("settings") or {}
             added["settings"] = {**given, **settings} if isinstance(given, dict) else given.model_copy(update=settings)
