@@ -27,6 +27,7 @@ from launcher.node.start import replica_start
 from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
+from launcher.train.hooks.wandb_init import WandbInit
 from launcher.wandb_run import WandbRun
 from tests.conftest import REPOSITORY, unpacked
 from tests.e2e.conftest import eventually
@@ -210,6 +211,19 @@ def test_stop_button_cancels_the_run(server: WandbServer, run: RunDir) -> None:
     with Watcher.of_run(run) as watcher:
         watcher.look(final=True)
     assert watcher.state.cancelled
+
+
+def test_hook_works_in_the_environment_of_a_torchft_script(
+    server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place = Place(Settings.of_task({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
+    monkeypatch.setattr(wandb, "init", wandb.init)  # This restores the original afterwards.
+    monkeypatch.setenv("WANDB_FINISH_TIMEOUT", "60")
+    WandbInit(replica_start(place, 1, {}, "", "h:1").env).on_import(wandb)
+    with wandb.init() as started:
+        started.settings.stop_fn()
+    assert [*server.runs] == ["rank"]
+    assert run.ending.exists()
 
 
 @pytest.mark.parametrize("has_failed", [False, True])

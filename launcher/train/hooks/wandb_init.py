@@ -46,7 +46,7 @@ class WandbInit:
 
     def __init__(self, env: Mapping[str, str]) -> None:
         self._run_dir = Path(env["TFT_EVENTS"]).parent
-        self._replica = env["TFT_REPLICA"]
+        self._replica = env.get("TFT_REPLICA") or env["REPLICA_GROUP_ID"]
         self._attempt = int(env["TFT_ATTEMPT"])
         self._wandb: Any = None
         self._sync_dirs: set[str] = set()
