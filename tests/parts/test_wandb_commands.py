@@ -156,7 +156,7 @@ def test_outage_does_not_prevent_a_restart(shell: Shell) -> None:
     env = {**shell.env, "PATH": f"{Path(sys.executable).parent}:{shell.env['PATH']}"}
     for line in shell.log.splitlines():
         if line.startswith("launcher: W&B"):
-            subprocess.run(["bash", "-c", line.split("`")[1]], env=env, check=True, timeout=60)
+            subprocess.run(["bash", "-c", line.split("`")[1]], cwd=shell.folder, env=env, check=True, timeout=60)
     assert shell.curves() == [FIRST_STEPS, LAST_STEPS]
 
 

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-
 import wandb
+
 from launcher import wandb_run
 from launcher.common.errors import KitError
 from launcher.monitor.diagnosis.findings import critical
