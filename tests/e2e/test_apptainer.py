@@ -78,6 +78,7 @@ def test_a_wrong_image_is_known_by_what_apptainer_says(shell: Workspace, tmp_pat
     assert NO_IMAGE.search(said)
 
 
+@pytest.mark.release
 @pytest.mark.slurm
 @pytest.mark.timeout(400)
 def test_replica_groups_train_in_the_image_and_come_back(

@@ -90,6 +90,7 @@ def test_an_unchanged_trainer_comes_back_from_killed_stopped_and_hung_ranks(
     assert [title for title, has_data in wandb_server.panels().items() if not has_data] == []
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_nothing_that_killed_ranks_have_left_stops_a_later_start(workspace: Workspace, tmp_path: Path) -> None:
     """The ranks have started without torchrun."""

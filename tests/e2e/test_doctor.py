@@ -49,6 +49,7 @@ def test_two_nodes_are_well(shell: Workspace) -> None:
     assert re.search(r"heals in about \d+ s, and all groups wait for it", told)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_a_torchrun_command_and_a_node_that_is_unfit(shell: Workspace) -> None:
     """No rank would start where the site's own check fails. The network is measured nevertheless."""

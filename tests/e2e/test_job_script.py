@@ -28,6 +28,7 @@ srun {torchrun} --nnodes "$SLURM_NTASKS" --nproc-per-node 1 \\
 """
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_a_job_script_for_two_nodes_comes_back(cluster: Workspace, sandbox: Sandbox, tmp_path: Path) -> None:
     job = tmp_path / "job.sh"

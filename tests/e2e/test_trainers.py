@@ -43,6 +43,7 @@ def titan_shell(workspace: Workspace) -> Workspace:
     return workspace.having({"PYTHONPATH": f"{workspace.root}:{REPOSITORY}"})
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_groups_of_torchtitans_own_program_come_back(titan_shell: Workspace, tmp_path: Path) -> None:
     """The learning rate is constant, because torchtitan 0.2.2 uses a wrong one in the step in which a group heals."""

@@ -62,6 +62,7 @@ def test_a_torchrun_script_comes_back() -> None:
     assert "frees its memory" in text
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_a_step_is_compared_with_one_without_hooks() -> None:
     said: list[str] = []

@@ -82,6 +82,7 @@ def test_ranks_that_share_tensors_and_a_text_learn_as_one_rank(ranks: Group, alo
     check_same(ranks, alone, "tensor-context", 4, *LLAMA, *degrees, attention, after="alone", steps=STEPS)
 
 
+@pytest.mark.release
 def test_ranks_that_share_experts_learn_as_one_rank(ranks: Group) -> None:
     alone = ranks.train("experts-alone", 1, *SAME, *EXPERTS, *SAVES, f"--training.steps={STEPS}")
     experts = "--parallelism.expert_parallel_degree=2"
