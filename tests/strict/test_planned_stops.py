@@ -59,14 +59,15 @@ def test_sigterm_before_the_time_limit_is_planned(start_cluster: StartCluster) -
     assert count_lines("^exit code 99$", log) == count_lines("launching", log) == 1
 
 
-def test_preempted_job_gets_the_exit_code_and_is_requeued(start_cluster: StartCluster) -> None:
+@pytest.mark.parametrize("code", [99, 0])
+def test_preempted_job_gets_the_exit_code_and_is_requeued(start_cluster: StartCluster, code: int) -> None:
     cluster = start_cluster(nodes=1)
-    cluster.put("save.py", TRAINING)
+    cluster.put("save.py", TRAINING.replace("99", str(code)))
     job = cluster.sbatch(JOB, "--qos=grace")
     log = cluster.home / "job.log"
     wait_until(lambda: count_lines("^training", log), 120, "the task")
     urgent = cluster.sbatch("#!/bin/bash\ntrue\n", "--qos=high", "--exclusive", user="bob")
-    wait_until(lambda: count_lines("^exit code 99$", log), 90, "the exit code")
+    wait_until(lambda: count_lines(f"^exit code {code}$", log), 90, "the exit code")
     cluster.wait_for_state(urgent, "COMPLETED", 40)
     assert count_lines("^training", log) == 1 or "Restarts=1" in cluster.root(f"scontrol show job {job}")
     wait_until(lambda: count_lines("^training", log) == 2, 120, "the requeued job")
