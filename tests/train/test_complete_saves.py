@@ -74,6 +74,13 @@ def test_a_new_directory_with_only_a_small_part_is_rolled_back(script: Script) -
     assert [path.name for path in script.folder.glob("?")] == ["2"]
 
 
+def test_a_new_directory_with_only_an_unfinished_file_is_removed(script: Script) -> None:
+    code = saving("os.mkdir(f'{step}')", "torch.save(Half(step), f'{step}/state.tmp')")
+    assert script.start(code) == -9, script.output
+    script.mend()
+    assert [path.name for path in script.folder.glob("?")] == ["2"]
+
+
 def test_only_the_truncated_copy_is_rolled_back(script: Script) -> None:
     cut = "os.truncate('copy.pt', 100 if step == 4 else os.path.getsize('last.pt'))"
     code = saving(f"torch.save({ALL}, 'last.pt')", "shutil.copy('last.pt', 'copy.pt')", cut, "dies(step)")
