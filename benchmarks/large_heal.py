@@ -1,9 +1,9 @@
-"""How long a large state takes to a replica group that heals, and how much memory both sides need for that.
+"""Compare the speed and extra memory of healing with torchft's HTTPTransport and with bare sockets.
 
-    python benchmarks/large_heal.py [--gigabytes 0.5 1 2] [--megabits 10000] [--keep MACHINE]
+    python benchmarks/large_heal.py [--gigabytes 0.5 1] [--megabits 10000] [--repetitions 3] [--keep MACHINE]
 
-One rank on each side, with a link of its own. This machine needs three times as much memory as the largest state. Root;
-a minute. With ``--keep`` the results go to ``benchmarks/results``.
+The sender and the receiver are one rank each, in separate network namespaces. The benchmark requires root, and five
+times as much memory as the largest state. With ``--keep`` the results go to ``benchmarks/results``.
 """
 
 from __future__ import annotations
@@ -11,9 +11,15 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import re
+import socket
+import statistics
 import sys
+import threading
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -21,14 +27,15 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import torch
+from torchft.checkpointing.http_transport import HTTPTransport
 
 from benchmarks.arena import keep
 from benchmarks.exchange import heard
 from benchmarks.links import Host, hosts
-from launcher.train.healing import Transfer
+from launcher.train.healing import PIECE, STREAMS, Transfer, as_bytes, pieces
 
 #: A state is sent in tensors of so many numbers.
-ELEMENTS = 32 << 20
+ELEMENTS = 8 << 20
 #: torchft's time limit, which the transfer does not use.
 PATIENCE = timedelta(seconds=600)
 
@@ -40,37 +47,91 @@ def memory(what: str) -> float:
     return int(re.findall(rf"{what}:\s+(\d+)", status)[0]) * 1024 / 1e9
 
 
-def rank(line: Connection, host: Host, tensors: int) -> None:
-    """Sends its state, or gets another one if it hears where that is."""
+class BareSockets:
+    """The upper bound: as many TCP streams as the launcher uses, from tensor to tensor, with no verification."""
+
+    def __init__(self, address: str, shards: list[torch.Tensor]) -> None:
+        self._server = socket.create_server((address, 0))
+        self._pieces = [piece.numpy() for piece in pieces(as_bytes(shards), PIECE)]
+        self._state = {"shards": shards}
+
+    def metadata(self) -> str:
+        return "{}:{}".format(*self._server.getsockname())
+
+    def send_checkpoint(self, *_: object) -> None:
+        def send() -> None:
+            with self._server.accept()[0] as connection:
+                for piece in self._pieces[connection.recv(1)[0] :: STREAMS]:
+                    connection.sendall(piece)
+
+        for _stream in range(STREAMS):
+            threading.Thread(target=send, daemon=True).start()
+
+    def recv_checkpoint(self, rank: int, metadata: str, *_: object) -> Any:
+        def receive(stream: int) -> None:
+            host, _colon, port = metadata.rpartition(":")
+            with socket.create_connection((host, int(port)), 60) as connection, connection.makefile("rb") as file:
+                connection.sendall(bytes([stream]))
+                for piece in self._pieces[stream::STREAMS]:
+                    file.readinto(piece)
+
+        with ThreadPoolExecutor(STREAMS) as pool:
+            list(pool.map(receive, range(STREAMS)))
+        return self._state
+
+
+def http_transport(chunks: int, *_: object) -> Any:
+    return HTTPTransport(PATIENCE, chunks)
+
+
+#: Each transport is created from a host address and that host's tensors.
+TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
+    "launcher, in place": lambda address, shards: Transfer(address, disposable_state=lambda: shards),
+    "launcher, keeping the old state": lambda address, shards: Transfer(address),
+    **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 4, 8)},
+    "bare sockets": BareSockets,
+}
+
+
+def rank(line: Connection, host: Host, is_sender: bool, name: str, tensors: int) -> None:
+    """Send or receive one state, and report the time and the extra memory that it took."""
     host.enter()
-    state = {"shards": [torch.ones(ELEMENTS) for _ in range(tensors)]}
-    transfer = Transfer(host.address)
+    shards = [torch.full((ELEMENTS,), float(is_sender * (number + 1))) for number in range(tensors)]
+    transport = TRANSPORTS[name](host.address, shards)
     before = memory("VmRSS")
+    line.send("ready")
     source = line.recv()
     began = time.perf_counter()
-    if source:
-        received = transfer.recv_checkpoint(0, source, 1, PATIENCE)
-        for own, new in zip(state["shards"], received["shards"], strict=True):
+    if is_sender:
+        transport.send_checkpoint([1], 1, {"shards": shards}, PATIENCE)
+        address = transport.metadata().replace(f"//{socket.gethostname()}:", f"//{host.address}:")
+        line.send((address, time.perf_counter() - began))
+    else:
+        received = transport.recv_checkpoint(0, source, 1, PATIENCE)
+        for own, new in zip(shards, received["shards"], strict=True):
             own.copy_(new)
         line.send(time.perf_counter() - began)
-    else:
-        transfer.send_checkpoint([1], 1, state, PATIENCE)
-        line.send((transfer.metadata(), time.perf_counter() - began))
     line.recv()
-    line.send(memory("VmHWM") - before)
+    extra = memory("VmHWM") - before
+    if any(shard.min() != number + 1 or shard.max() != number + 1 for number, shard in enumerate(shards)):
+        raise RuntimeError(f"{name} delivered a wrong state")
+    line.send(extra)
 
 
-def heal(gigabytes: float, megabits: int) -> dict[str, float]:
+def heal(name: str, gigabytes: float, megabits: int) -> dict[str, float]:
     """Heal one rank from another one."""
     tensors = max(1, round(gigabytes * 1e9 / 4 / ELEMENTS))
     context: Any = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
     with hosts(2, megabits) as made:
         lines, theirs = zip(*(context.Pipe() for _ in made), strict=True)
-        ranks = [context.Process(target=rank, args=(*each, tensors)) for each in zip(theirs, made, strict=True)]
+        roles = zip(theirs, made, (True, False), strict=True)
+        ranks = [context.Process(target=rank, args=(*role, name, tensors)) for role in roles]
         try:
             for process in ranks:
                 process.start()
+            for line in lines:
+                heard(line)
             sender, receiver = lines
             sender.send("")
             source, prepared = heard(sender)
@@ -93,32 +154,44 @@ def heal(gigabytes: float, megabits: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--gigabytes", type=float, nargs="+", default=[0.5, 1, 2], help="of each state")
+    parser.add_argument("--gigabytes", type=float, nargs="+", default=[0.5, 1], help="of each state")
     parser.add_argument("--megabits", type=int, default=10_000, help="a second, of each link; 0: no limit")
+    parser.add_argument("--repetitions", type=int, default=3, help="of each transfer; the median is reported")
     parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
     options = parser.parse_args()
 
-    head = ["state, GB", "seconds", "Gbit/s", "more memory of the sender, GB", "of the receiver, GB"]
+    head = ["transport", "state, GB", "seconds", "Gbit/s", "more memory of the sender, GB", "of the receiver, GB"]
     rows = [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
     found = []
     for gigabytes in options.gigabytes:
-        one = heal(gigabytes, options.megabits)
-        found.append(one)
-        speed = 8 * one["state_gb"] / one["seconds"]
-        cells = f"{one['seconds']:.1f} | {speed:.1f} | {one['sender_gb']:.2f} | {one['receiver_gb']:.2f}"
-        rows.append(f"| {one['state_gb']:.2f} | {cells} |")
-        print(rows[-1], flush=True)
+        # The transports take turns, so that a change in load affects all of them.
+        rounds = [
+            {name: heal(name, gigabytes, options.megabits) for name in TRANSPORTS} for _ in range(options.repetitions)
+        ]
+        for name in TRANSPORTS:
+            one = {key: statistics.median(each[name][key] for each in rounds) for key in rounds[0][name]}
+            found.append({"transport": name, **one})
+            speed = 8 * one["state_gb"] / one["seconds"]
+            cells = f"{one['seconds']:.2f} | {speed:.1f} | {one['sender_gb']:.2f} | {one['receiver_gb']:.2f}"
+            rows.append(f"| {name} | {one['state_gb']:.2f} | {cells} |")
+            print(rows[-1], flush=True)
 
+    link = f"a {options.megabits / 1000:g} Gbit/s link" if options.megabits else "an unthrottled link"
     rows += [
         "",
         (
-            f"One rank gets the state of another one over a link of {options.megabits / 1000:g} Gbit/s. The time is "
-            "that until the state is in its place, and both sides have compared its hash. In a training, all ranks of "
-            "a replica group do this at once, each with its part of the model."
+            f"Median of {options.repetitions} transfers between two ranks over {link}, timed until the state is in the "
+            "receiver's own tensors. Only the launcher's time includes verifying a hash. In training, all ranks of a "
+            "replica group transfer their shards at the same time."
         ),
     ]
     text = "\n".join(rows)
-    keep("large_heal", options.keep, {"megabits": options.megabits, "heals": found}, text)
+    keep(
+        "large_heal",
+        options.keep,
+        {"megabits": options.megabits, "repetitions": options.repetitions, "heals": found},
+        text,
+    )
 
 
 if __name__ == "__main__":

@@ -114,3 +114,17 @@ def test_a_state_arrives_whole_at_a_group_that_heals() -> None:
 
     torch.accelerator.current_stream().wait_event(arrived)
     assert [bool(one.equal(other)) for one, other in zip(found, state, strict=True)] == [True, True]
+
+
+def test_a_heal_in_place_waits_for_earlier_kernels() -> None:
+    from launcher.train.healing import Transfer
+
+    patience = timedelta(seconds=10)
+    state, own = torch.arange(300_000.0, device=GPU), torch.empty(300_000, device=GPU)
+    sender, receiver = Transfer("127.0.0.1"), Transfer("127.0.0.1", disposable_state=lambda: [own])
+    sender.send_checkpoint([1], 3, [state], patience)
+
+    own.fill_(5.0)  # Still queued on the default stream when the transfer starts.
+    with torch.Stream(GPU):
+        receiver.recv_checkpoint(0, sender.metadata(), 3, patience)
+    assert own.equal(state)

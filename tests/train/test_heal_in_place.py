@@ -1,0 +1,105 @@
+"""A group without a state worth keeping heals into its own tensors, and never uses a partial state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import torch
+
+from launcher.common.endings import Stop
+from launcher.train.healing import Transfer
+from tests.train.quorum import Others, Quorum
+from tests.train.test_membership import member
+from tests.train.test_transfer import NOW, receive
+
+pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
+
+
+@pytest.fixture
+def transfer() -> Iterator[Callable[..., Transfer]]:
+    transfers: list[Transfer] = []
+
+    def make(**options: Any) -> Transfer:
+        transfers.append(Transfer("127.0.0.1", **options))
+        return transfers[-1]
+
+    yield make
+    for each in transfers:
+        each.shutdown()
+
+
+@pytest.mark.parametrize(
+    "own", [[torch.zeros(3, 4).t()], [torch.zeros(12)], [torch.zeros(4, 3, dtype=torch.int32)], [torch.zeros(4, 3)] * 2]
+)
+def test_tensors_with_another_layout_are_not_overwritten(
+    transfer: Callable[..., Transfer], own: list[torch.Tensor]
+) -> None:
+    sender, receiver = transfer(), transfer(disposable_state=lambda: own)
+    sender.send_checkpoint([1], 5, [torch.ones(4, 3)], NOW)
+    assert receive(receiver, sender, 5)[0].equal(torch.ones(4, 3))
+    assert not any(tensor.any() for tensor in own)
+
+
+@pytest.fixture
+def joiner(one_rank: None, trainer: Callable[..., Any], transfer: Callable[..., Transfer]) -> Any:
+    """Return the membership of a group that has just started."""
+    membership = member(trainer(), Others(), Quorum(2))
+    membership._transfer = transfer(disposable_state=membership._disposable_state)
+    return membership
+
+
+def shards(membership: Any) -> list[torch.Tensor]:
+    return [shard.detach() for shard in membership._send()["shards"]]
+
+
+def offer(joiner: Any, sender: Transfer) -> list[torch.Tensor]:
+    offered = [torch.full_like(shard, 3) for shard in shards(joiner)]
+    sender.send_checkpoint([1], 5, {**joiner._send(), "shards": offered}, NOW)
+    return offered
+
+
+def test_a_joiner_receives_into_its_own_tensors(joiner: Any, transfer: Callable[..., Transfer]) -> None:
+    sender = transfer()
+    offered = offer(joiner, sender)
+    received = receive(joiner._transfer, sender, 5)
+    assert [each.data_ptr() for each in received["shards"]] == [each.data_ptr() for each in shards(joiner)]
+    joiner._receive(received)
+    assert all(map(torch.equal, shards(joiner), offered))
+
+
+@pytest.mark.parametrize("state", ["checkpoint", "trained"])
+def test_a_valid_state_survives_a_failed_heal(
+    joiner: Any, transfer: Callable[..., Transfer], monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    joiner.manager.load_state_dict({"step": 2 if state == "checkpoint" else 0})
+    joiner.has_trained = state == "trained"
+    before = [shard.clone() for shard in shards(joiner)]
+    sender = transfer()
+    offer(joiner, sender)
+    monkeypatch.setattr("launcher.train.healing.Offer.read", lambda offer, piece, buffer: torch.zeros_like(piece))
+    with pytest.raises(ConnectionError):
+        receive(joiner._transfer, sender, 5)
+    assert all(map(torch.equal, shards(joiner), before))
+    joiner._require_all_healed()
+
+
+def test_a_partial_state_is_neither_trained_nor_saved(
+    joiner: Any, transfer: Callable[..., Transfer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sender = transfer()
+    offered = offer(joiner, sender)
+    with monkeypatch.context() as patch:
+        patch.setattr("launcher.train.healing.Offer.read", lambda offer, piece, buffer: piece[:0])
+        with pytest.raises(ConnectionError):
+            receive(joiner._transfer, sender, 5)
+
+    with pytest.raises(Stop, match="a heal was interrupted"):  # The next quorum has no group to heal from.
+        joiner.begin_step(lambda: 0)
+    joiner._is_cut_off = True
+    assert joiner.departure().name == "LEAVES"
+
+    joiner._receive(receive(joiner._transfer, sender, 5))
+    joiner._require_all_healed()
+    assert all(map(torch.equal, shards(joiner), offered))
