@@ -1,0 +1,77 @@
+"""torchtitan 0.4's own fault-tolerant trainer, started as a user's command."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from importlib.metadata import distributions, version
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from launcher.data.assets import debug
+from launcher.preflight import recipes
+from tests.conftest import REPOSITORY, rank_of
+from tests.e2e.conftest import Terminal, Workspace, eventually, workspace
+from tests.weight_hashes import assert_same_weights, shared_steps, weight_hashes
+
+__all__ = ["workspace"]
+
+
+def test_a_killed_group_rejoins_with_the_same_weights(workspace: Workspace, tmp_path: Path) -> None:
+    texts = (json.dumps({"text": text}) for text in debug.source_code()[:50])
+    (workspace.root / "texts.json").write_text("\n".join(texts))
+    shell = workspace.having(
+        {"PYTHONPATH": f"{recipes.FOLDER}:{REPOSITORY}", "HF_HOME": str(tmp_path / "cache"), "TORCHDYNAMO_DISABLE": "1"}
+    )
+    command = f"""--replicas=2 --device=cpu -- torchrun --nproc-per-node=1 -m tests.recipes.train_on_cpu
+        --module tests.recipes.train_on_cpu --config tiny_llama --output-dir {tmp_path}"""
+    terminal = Terminal(shell, tmp_path / "terminal", *command.split())
+
+    try:
+        run = terminal.run()
+        eventually(lambda: len(shared_steps(tmp_path)) > 3, 300, "both groups train")
+        os.kill(rank_of(run, 1).pid, signal.SIGKILL)
+        killed_at = max(weight_hashes(tmp_path, 1)) + 1
+        terminal.shows("replica 1 RECOVERED", 200)
+        eventually(lambda: len(shared_steps(tmp_path, killed_at)) > 3, 60, "both groups train again")
+        assert_same_weights(tmp_path, shared_steps(tmp_path, killed_at))
+        assert "replica 0 LOST" not in terminal.text
+    finally:
+        terminal.process.send_signal(signal.SIGINT)
+        terminal.process.wait(120)
+
+
+def test_the_example_has_the_settings_required_for_recovery(titan: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    from examples.torchft_recipes import llama3_8b
+
+    monkeypatch.setenv("REPLICA_GROUP_ID", "2")
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "3")
+    recipe = llama3_8b()
+    assert (recipe.fault_tolerance.replica_id, recipe.fault_tolerance.group_size) == (2, 3)
+    assert recipe.checkpointer is not None
+    assert not recipe.fault_tolerance.use_async_quorum
+
+
+def test_torch_has_no_legacy_nccl_backend(titan: object) -> None:
+    """``TORCH_DIST_USE_NCCL2=0`` has no effect on this torch, which is why configs/recipe.toml defaults to gloo."""
+    import torch.distributed as dist
+
+    assert dist.ProcessGroupNCCL is dist.ProcessGroupNCCL2
+
+
+def test_the_requirements_of_torchtitan_are_satisfied() -> None:
+    (package,) = distributions(path=[str(recipes.FOLDER)])
+    required = [each for each in map(Requirement, package.requires or ()) if not each.marker]
+    assert required
+    assert [str(each) for each in required if version(each.name) not in each.specifier] == []
+
+
+def test_grain_shuffles_as_in_the_default_environment() -> None:
+    """The versions differ, and a resumed run must keep its data order. These positions come from grain 0.2.19."""
+    import grain
+
+    order = grain.MapDataset.range(1000).shuffle(seed=42).repeat()
+    assert [order[position] for position in (0, 1, 2, 1000, 1001)] == [394, 591, 809, 308, 124]
