@@ -166,11 +166,13 @@ def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluste
         time.sleep(40)
     run.wait_until_healthy()
 
-    # The file system stalls for 90 s. Simulate the worst case: both launchers block, and so do the ranks of group 1.
-    peers = cluster.processes(run.state.groups[0].host)
-    launcher = min((each for each in peers if "launcher.task" in each.cmdline()), key=psutil.Process.create_time)
-    with suspended([launcher, *cluster.processes(run.host)]):
+    # The file system stalls for 90 s. Simulate its worst effect: group 1 blocks and leaves the quorum, and no launcher
+    # can be reached through its mailbox.
+    mode = run.directory.groups.stat().st_mode
+    run.directory.groups.chmod(0)
+    with suspended(cluster.processes(run.host)):
         time.sleep(90)
+    run.directory.groups.chmod(mode)
     run.wait_until_healthy()
     assert run.directory.arrays() == [1], "none of these faults needs a replacement"
 
