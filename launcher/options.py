@@ -30,6 +30,24 @@ TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps")
 #: Flags of sbatch that have no option here, and that people often need.
 OF_SBATCH = re.compile(r"--(mem|gres|constraint|cpus-per-task|exclude|nodelist|reservation|dependency)(?![\w-])")
 
+#: Sections of `launcher --help`, with the core workflow first.
+COMMAND_SECTIONS: Mapping[str, Sequence[str]] = {
+    "Core workflow": ("lighthouse", "submit", "run", "monitor", "drill", "report", "dashboard", "cancel"),
+    "Setup": ("demo", "doctor", "assets", "init", "sandbox"),
+    "Managing runs": ("list", "scale", "move", "export", "upload"),
+    "Debugging": ("stacks", "profile", "text"),
+}
+
+
+class GroupedCommands(typer.core.TyperGroup):
+    """The top-level command, whose help lists the subcommands in sections."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, self.commands))
+        for heading, names in COMMAND_SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(200)) for name in names])
+
 
 class WithSettings(typer.core.TyperCommand):
     """A command that has an option for each setting. What was said is in ``context.obj``, and what follows ` -- ` in

@@ -100,7 +100,7 @@ def thin(t: float, replica: int, rank: int, needs: dict[str, float]) -> None:
 #: By the drill that makes it: what changes, and what the monitor says.
 CAUSES: dict[str, tuple[Change, str]] = {
     "slow-disk": (slow(1, "read", 0.8, rank=1), "replica 1 on w1 reads data for 0."),
-    "thin-network": (thin, "replica 1 on w1 sends slowly"),
+    "slow-network": (thin, "replica 1 on w1 sends slowly"),
     "busy-processor": (slow(1, "compute", 0.9, delayed=0.7), "replica 1 on w1 waits for processors"),
     "slow": (slow(1, "compute", 1.2, rank=1), "replica 1 on w1 computes for 2."),
 }
@@ -146,7 +146,7 @@ def test_each_time_that_a_group_is_slow_is_told() -> None:
         "busy-processor",
         "",
         "slow-disk",
-        "thin-network",
+        "slow-network",
         "",
         "busy-processor",
         "slow-disk",
