@@ -17,10 +17,12 @@ from typing import Any
 from launcher.common.errors import LAUNCHER, UsageError
 from launcher.settings import Settings
 
-#: Matches torchtitan's trainer, given as a module or a file, or one of its fault tolerance flags.
-TRAINER = re.compile(r"torchtitan\S*[./]train\b|--fault[_-]tolerance\.")
+#: torchtitan's trainer, given as a module or a file.
+PROGRAM = r"\btorchtitan[./](\w+[./])*train(\.py)?(?![\w./-])"
+#: Matches that trainer or one of its fault tolerance flags.
+TRAINER = re.compile(rf"{PROGRAM}|--fault[_-]tolerance\.")
 #: Matches the flag that selects a recipe. Since torchtitan 0.4, recipes replace the TOML file and its flags.
-RECIPE_FLAG = re.compile(r"torchtitan\S*[./]train\b.* --config[ =]")
+RECIPE_FLAG = re.compile(rf"{PROGRAM}.* --config[ =]")
 #: Matches ``--section.key``, ``--section.key=value`` and ``--section.no-key``.
 CONFIG_FLAG = re.compile(r"--(?P<section>[\w-]+)\.(?P<negated>no[-_])?(?P<key>[\w.-]+)(?:=(?P<value>.*))?")
 #: Parallelism degrees that take ranks away from FSDP.

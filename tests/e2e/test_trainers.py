@@ -71,7 +71,7 @@ def test_the_monitor_follows_torchtitans_step_after_a_resume(titan_shell: Worksp
     shell = titan_shell.having({"CRASH_AT": "7"})
     terminal = Terminal(shell, tmp_path / "terminal", "--replicas=1", "--device=cpu", "--", *command)
     assert terminal.process.wait(240) == 0, terminal.text
-    assert "RECOVERED: trains again at step 5" in terminal.text
+    assert "RECOVERED: commits again at step 5" in terminal.text
     assert "finished at step 12" in terminal.text
 
 

@@ -94,6 +94,11 @@ def test_the_command_of_version_0_4_is_accepted(config: str) -> None:
     assert check(f"torchrun --nproc-per-node 1 -m torchtitan.train --module recipes.llama3 {config}") == []
 
 
+@pytest.mark.parametrize("script", ["/home/me/torchtitan/train.sh", "/home/me/torchtitan_runs/train.py"])
+def test_other_scripts_in_a_torchtitan_directory_are_accepted(script: str) -> None:
+    assert check(f"bash {script}") == []
+
+
 def during_step(version: int, completed: int, action: Callable[[], Any], *modules: Any, **options: Any) -> Any:
     """Call ``action`` from a stand-in for the training loop of the given entry in TRAINER_FILES."""
     defaults = {"enable": True, "group_size": 2, "semi_sync_method": None, "sync_steps": 10, "num_fragments": 2}
