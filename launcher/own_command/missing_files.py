@@ -38,7 +38,7 @@ def without_best(save: Roles) -> Roles:
 
 def is_same_series(written: Roles, previous: Roles) -> bool:
     """Return True if ``written`` is, or was going to be, the next version of the checkpoint ``previous``."""
-    previous = without_best(previous)
+    written, previous = without_best(written), without_best(previous)
     folders = {*map(os.path.dirname, previous)}
     # In a directory of its own, even a small tensor file identifies the checkpoint.
     moved = {

@@ -81,6 +81,16 @@ def test_a_new_directory_with_only_an_unfinished_file_is_removed(script: Script)
     assert [path.name for path in script.folder.glob("?")] == ["2"]
 
 
+@pytest.mark.parametrize("first", ["if step == 4: os.remove('model.pt')", f"torch.save({MODEL}, 'model.pt')"])
+def test_an_extra_copy_does_not_hide_an_incomplete_checkpoint(script: Script, first: str) -> None:
+    """The most recent save, between the two checkpoints, wrote only the best model."""
+    best = f"torch.save({MODEL}, 'best.pt')"
+    parts = f"torch.save({MODEL}, 'model.pt'); torch.save({MOMENTS}, 'optimizer.pt')"
+    assert script.start(saving(best, first, "dies(step)", parts, "optimizer.step()", best)) == -9, script.output
+    script.mend()
+    assert (script.step_of("model.pt"), script.step_of("optimizer.pt")) == (2, 2)
+
+
 def test_only_the_truncated_copy_is_rolled_back(script: Script) -> None:
     cut = "os.truncate('copy.pt', 100 if step == 4 else os.path.getsize('last.pt'))"
     code = saving(f"torch.save({ALL}, 'last.pt')", "shutil.copy('last.pt', 'copy.pt')", cut, "dies(step)")
