@@ -74,8 +74,9 @@ def test_a_new_directory_with_only_a_small_part_is_rolled_back(script: Script) -
     assert [path.name for path in script.folder.glob("?")] == ["2"]
 
 
-def test_a_new_directory_with_only_an_unfinished_file_is_removed(script: Script) -> None:
-    code = saving("os.mkdir(f'{step}')", "torch.save(Half(step), f'{step}/state.tmp')")
+@pytest.mark.parametrize("first", ["pass", f"torch.save({ALL}, 'best.pt')"])
+def test_a_new_directory_with_only_an_unfinished_file_is_removed(script: Script, first: str) -> None:
+    code = saving(first, "os.mkdir(f'{step}')", "torch.save(Half(step), f'{step}/state.tmp')")
     assert script.start(code) == -9, script.output
     script.mend()
     assert [path.name for path in script.folder.glob("?")] == ["2"]
