@@ -49,7 +49,8 @@ def test_two_node_command_resumes_after_a_rank_is_killed(start_cluster: StartClu
     log = cluster.home / "job.log"
     wait_until(lambda: count_lines("^step 11 ", log), 240, "the first checkpoint is saved", interval=0.1)
 
-    (rank,) = [process for process in cluster.processes("worker-1") if "RANK" in process.environ()]
+    # The launcher's helper processes inherit the rank's environment, so only the command line identifies the rank.
+    (rank,) = [process for process in cluster.processes("worker-1") if process.cmdline()[1:3] == ["-u", "train.py"]]
     rank.kill()
 
     wait_until(lambda: not cluster.queue(), 240, "the job finishes")
