@@ -25,9 +25,7 @@ CGROUPS_OMITTED = (
     "jobacct_gather/cgroup and PrologFlags=Contain. Jobs had no memory or device limits."
 )
 
-needs_cgroups = pytest.mark.skipif(
-    os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1"
-)
+needs_cgroups = pytest.mark.skipif(os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1")
 
 
 @pytest.hookimpl(tryfirst=True)
