@@ -1,0 +1,97 @@
+"""Generate the CLI and settings references from the code, and check that the manual is up to date.
+
+Run this file with REWRITE_GOLDEN=1 to regenerate both pages. The text above each page's marker is preserved.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import typer.main
+
+from launcher import cli
+from launcher.common.run_kind import describe_kinds
+from launcher.options import COMMAND_SECTIONS, WithSettings
+from launcher.settings import KINDS, VARIABLES, Settings, as_text
+from tests.conftest import REPOSITORY, golden
+
+MARKER = "<!-- Generated below this line: REWRITE_GOLDEN=1 pytest tests/unit/test_reference.py -->\n"
+
+
+def check_page(name: str, lines: list[str]) -> None:
+    """Compare the part of a reference page below the marker with the generated lines."""
+    path = REPOSITORY / "docs" / "reference" / name
+    introduction, marker, _ = path.read_text().partition(MARKER)
+    assert marker, f"{path} lacks the line {MARKER}"
+    golden(path, f"{introduction}{MARKER}\n" + "\n".join(lines).strip() + "\n")
+
+
+def format_help(text: str) -> str:
+    """Convert help text to one line of Markdown, with links to the manual pages that it names."""
+    text = " ".join(text.split())
+    text = re.sub(r"\bdocs/([\w/-]+\.md)", r"[\1](../\1)", text)
+    # Outside of code spans, Markdown would treat a placeholder such as <host> as an HTML tag.
+    text = re.sub(r"`[^`]*`|<", lambda match: "&lt;" if match[0] == "<" else match[0], text)
+    return text[:1].upper() + text[1:]
+
+
+def format_row(*cells: str) -> str:
+    return "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
+
+
+def format_code(text: str) -> str:
+    return f"`{text}`" if text else ""
+
+
+def format_parameter(parameter: Any, context: typer.Context) -> str:
+    """Describe an argument or option as a list item, using its `--help` text without type names and value ranges."""
+    signature, description = parameter.get_help_record(context)
+    signature = re.sub(r" <[^|>]+>", "", signature)
+    description = re.sub(r"(; )?([\d.]+<=?)?x[<>]=?[\d.]+(; )?", "", description).removesuffix("[]")
+    return f"- `{signature}`: {format_help(description)}".removesuffix(": ")
+
+
+def format_command(name: str, command: Any) -> Iterator[str]:
+    """Yield the section for a command, or one section for each of its subcommands."""
+    if subcommands := getattr(command, "commands", None):
+        for subname, subcommand in subcommands.items():
+            if not subcommand.hidden:
+                yield from format_command(f"{name} {subname}", subcommand)
+        return
+
+    summary = format_help(command.help.partition("\n\n")[0])
+    if isinstance(command, WithSettings):
+        summary += " Also accepts the [settings](settings.md) as options."
+    yield from (f"### launcher {name}", "", summary, "")
+
+    # The introduction describes --outputs once for all commands.
+    if parameters := [each for each in command.params if not each.hidden and each.name != "outputs"]:
+        yield from (format_parameter(parameter, typer.Context(command)) for parameter in parameters)
+        yield ""
+
+
+def test_the_cli_reference_matches_the_code() -> None:
+    root: Any = typer.main.get_command(cli.app)
+    lines = []
+    for heading, names in COMMAND_SECTIONS.items():
+        lines += [f"## {heading}", ""]
+        for name in names:
+            lines += format_command(name, root.commands[name])
+    check_page("cli.md", lines)
+
+
+def test_the_settings_reference_matches_the_code() -> None:
+    tables: dict[str, list[str]] = {}
+    for name, field in Settings.model_fields.items():
+        if field.description:
+            variable = "" if "SLURM_" in VARIABLES.get(name, "") else VARIABLES.get(name, "")
+            cells = format_help(field.description), format_code(as_text(field.default)), format_code(variable)
+            tables.setdefault(describe_kinds(KINDS[name]), []).append(format_row(f"`{name}`", *cells))
+
+    lines = []
+    for kinds, rows in sorted(tables.items(), key=lambda table: -len(table[1])):
+        header = format_row("Setting", "Description", "Default", "Variable")
+        lines += [f"## Settings for {kinds}", "", header, "|---|---|---|---|", *rows, ""]
+    check_page("settings.md", lines)
