@@ -7,8 +7,9 @@ time_limit: 1-00:00:00    # of each start of a replica group. The run goes on af
 # gpus_per_node: 4        # if it is not 8
 # gpu_type: h100          # if your Slurm refuses jobs that do not name the type
 
-# Take your fastest network, perhaps ib0: at each step, the replica groups send their gradients over it.
-interface: eth0
+# Replica groups exchange gradients at every step, so set this to the fastest network that all nodes share. To list the
+# interfaces, run `srun --nodes=1 ip -brief address`. By default, TCP uses the network of the node's host name.
+# interface: ib0
 # environment: /shared/me/env     # if it is not .env, nor the one in which you type `submit`
 # lighthouse_host: 10.0.0.5       # if the nodes cannot reach this machine by its host name
 
