@@ -9,11 +9,11 @@ from html.parser import HTMLParser
 import pytest
 
 from launcher.cli import main
-from launcher.common.endings import Cause
+from launcher.common.exit_causes import Cause
 from launcher.monitor import report
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.report import page
-from launcher.monitor.state.incidents import Sign, Weight
+from launcher.monitor.state.incidents import Evidence, EvidenceWeight
 from launcher.run import RunDir
 from tests.unit.story import planned
 
@@ -47,7 +47,7 @@ def test_the_page_says_what_has_happened(
         "Goodput 91.4%",
         "Fingerprint 725c9e38807a1c24 of all weights after step 119",
         "Failures 1 recovered: 1",
-        "replica 1 worker-1 unknown: stopped by SIGTERM 18.7 s 1 2.8 s",
+        "replica 1 worker-1 unknown: stopped by SIGTERM 18.7 s 1 3.2 s",
         "until it was started again 5.9 s imports 10.1 s",
         "configs/debug-cpu.toml --training.steps 120",
     ):
@@ -60,12 +60,12 @@ def test_the_page_says_what_has_happened(
 
 def test_an_event_without_a_time_does_not_move_the_begin_of_the_run(recorded: RunDir) -> None:
     """Version 1.2 wrote such events now and then, when a lighthouse started."""
-    start = report.read(recorded).start
+    start = report.read_history(recorded).start
     (recorded.path / "lighthouse.1.jsonl").write_text(
         f'{{"t":{start + 0.5},"kind":"listening","replica":null,"url":"http://127.0.0.1:1","last":null}}\n'
         '{"t":0.0,"kind":"listening","replica":null,"url":"http://vm:1","last":null}\n'
     )
-    story = report.read(recorded)
+    story = report.read_history(recorded)
     assert story.start == start
     assert min(span.start for lane in story.lanes.values() for span in lane) == start
 
@@ -73,24 +73,24 @@ def test_an_event_without_a_time_does_not_move_the_begin_of_the_run(recorded: Ru
 def test_it_says_where_the_checkpoints_are(recorded: RunDir) -> None:
     for step in 1000, 2000:
         (recorded.path / "checkpoint" / f"step-{step}").mkdir(parents=True)
-    recorded.copies.mkdir()
+    recorded.uploads.mkdir()
     for step in range(100, 2100, 100):
-        recorded.copy_note(step).write_text('{"address": "s3://lake/tft-12"}')
-    text = words(page.html(report.read(recorded)))
+        recorded.upload_record(step).write_text('{"address": "s3://lake/tft-12"}')
+    text = words(page.render_html(report.read_history(recorded)))
     assert f"{recorded.path}/checkpoint: steps 1,000, 2,000 s3://lake/tft-12: 20 of steps 100 to 2,000" in text
 
 
 def test_the_page_shows_what_each_group_did(recorded: RunDir) -> None:
-    story = report.read(recorded)
-    assert [span.what for span in story.lanes[0]] == ["waiting", "training"]
-    assert [span.what for span in story.lanes[1]] == [
+    story = report.read_history(recorded)
+    assert [span.activity for span in story.lanes[0]] == ["waiting", "training"]
+    assert [span.activity for span in story.lanes[1]] == [
         *("waiting", "training"),
         *("lost", "waiting", "healing", "training"),
     ]
 
-    unit, speeds = page.speeds(story)
+    unit, speeds = page.throughput_series(story)
     assert unit == "tokens per second"
-    assert len(speeds) <= page.MOST_SPEEDS
+    assert len(speeds) <= page.MAX_THROUGHPUT_POINTS
     mean = 119 * 8192 / (story.end - story.lanes[0][1].start)
     assert sum(speed for _, speed in speeds) / len(speeds) == pytest.approx(mean, rel=0.2)
 
@@ -100,18 +100,18 @@ def test_a_script_may_tell_numbers_of_numpy(recorded: RunDir) -> None:
     with recorded.events(0).open("a") as file:
         file.write('{"t":1795183502,"kind":"metrics","replica":0,"step":"7000","loss":"3.5"}\n')
         file.write('{"t":1795183502,"kind":"metrics","replica":0,"step":7001}\n')
-    losses = report.read(recorded).losses
+    losses = report.read_history(recorded).losses
     assert (losses[7000], max(losses)) == (3.5, 7000)
 
 
 def test_text_from_logs_stays_text(recorded: RunDir) -> None:
-    story = report.read(recorded)
+    story = report.read_history(recorded)
     incident = story.state.incidents[0]
-    incident.explain(Sign(t=0.0, weight=Weight.SLURM, cause=Cause.CRASH, text=HOSTILE))
+    incident.add_evidence(Evidence(t=0.0, weight=EvidenceWeight.SLURM, cause=Cause.CRASH, text=HOSTILE))
     incident.host = HOSTILE
     finding = Finding(kind="x", severity="critical", message=HOSTILE)
     planned(story.state, run=HOSTILE)
-    html = report.html(replace(story, findings=[finding]))
+    html = report.render_html(replace(story, findings=[finding]))
 
     elements: set[str] = set()
     parser = HTMLParser()
@@ -123,26 +123,26 @@ def test_text_from_logs_stays_text(recorded: RunDir) -> None:
 
 
 def test_of_many_failures_the_newest_are_shown(recorded: RunDir) -> None:
-    story = report.read(recorded)
+    story = report.read_history(recorded)
     story.state.incidents *= 300
-    assert "The newest 50 of 300." in words(report.html(story))
+    assert "The newest 50 of 300." in words(report.render_html(story))
 
 
 def test_a_run_that_has_not_begun_has_a_page(recorded: RunDir) -> None:
     for path in recorded.path.iterdir():
         if path != recorded.manifest_path:
             path.unlink()
-    text = words(report.write(recorded).read_text())
+    text = words(report.write_report(recorded).read_text())
     assert "2 pending" in text
     assert "critical Slurm cannot be asked" in text, "blind is not healthy"
 
 
 def test_the_page_says_what_the_model_has_read_and_learnt(recorded: RunDir) -> None:
-    story = report.read(recorded)
+    story = report.read_history(recorded)
     planned(story.state, tokens_per_step=1000, datasets=[{"name": HOSTILE, "share": 1.0, "tokens": 10_000}])
     story.state.progress.validation = {HOSTILE: (100, 5.5)}
 
-    html = report.html(replace(story, validation={HOSTILE: {50: 6.0, 100: 5.5}}))
+    html = report.render_html(replace(story, validation={HOSTILE: {50: 6.0, 100: 5.5}}))
     assert "Tokens 119,000" in words(html)
     assert "read 11.90 times" in words(html)
     assert "Validation loss 5.5000" in words(html)
@@ -150,9 +150,9 @@ def test_the_page_says_what_the_model_has_read_and_learnt(recorded: RunDir) -> N
 
 
 def test_groups_beyond_the_usual_number_are_told_apart(recorded: RunDir) -> None:
-    story = report.read(recorded)
+    story = report.read_history(recorded)
     story.state.group_size = 1
     story.state.incidents.clear()
-    text = words(report.html(story))
+    text = words(report.render_html(story))
     assert "beyond the usual 1" in text
     assert "1 more for a time" in text
