@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 
 from launcher.common.network import free_ports
-from launcher.common.places import TORCHTITAN_JOB
+from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.data.assets import debug
 from launcher.lighthouse import LighthouseDir
 from launcher.monitor.state.run_state import RunState
@@ -51,7 +51,7 @@ class Arena:
         with contextlib.ExitStack() as stack:
             stack.callback(self.sandbox.down)
             self.sandbox.up(nodes, network=network, requeue_delay=delay)
-            debug.make(REPOSITORY / "outputs")
+            debug.build_debug_corpus(REPOSITORY / "outputs")
 
             inherited = {k: v for k, v in os.environ.items() if not k.startswith(("TFT_", "SLURM_", "WANDB"))}
             self.env = {
@@ -114,14 +114,14 @@ class Arena:
         """One run of the job script, cancelled at the end."""
         env = {"TFT_EXTRA_ARGS": f"--training.steps {steps}", **settings}
         job = int(self.sh("sbatch", "--parsable", f"--array=0-{tasks - 1}", script, env=env))
-        run = Outputs(REPOSITORY / "outputs").run_of_array(job)
+        run = Outputs(REPOSITORY / "outputs").run_for_array(job)
         try:
             until(run.manifest_path.is_file, "the run starts")
-            with Watcher.of_run(run, self.sandbox.slurm()) as watcher:
+            with Watcher.for_run(run, self.sandbox.slurm()) as watcher:
                 yield Training(self, run, watcher)
         finally:
             self.sandbox.slurm().cancel(job)
-            until(lambda: not any(j.live for j in self.sandbox.slurm().jobs(job)), "the run ends")
+            until(lambda: not any(j.is_active for j in self.sandbox.slurm().jobs(job)), "the run ends")
             shutil.rmtree(run.path, ignore_errors=True)
 
 
@@ -136,7 +136,7 @@ class Training:
 
     @property
     def state(self) -> RunState:
-        self.watcher.look()
+        self.watcher.poll()
         return self.watcher.state
 
     def full(self, groups: int, more_steps: int = 8) -> None:
@@ -171,7 +171,7 @@ class Training:
 
     def hold_lighthouse(self, seconds: float) -> None:
         """Kill the lighthouse with its supervisor, and start it again after so long."""
-        address = LighthouseDir.of(Outputs(REPOSITORY / "outputs"), self.arena.url).address()
+        address = LighthouseDir.for_url(Outputs(REPOSITORY / "outputs"), self.arena.url).address()
         assert address is not None
         psutil.Process(address.pid).kill()
         time.sleep(seconds)

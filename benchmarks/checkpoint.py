@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.arena import Arena, keep, until
 from benchmarks.heal import FLAGS
 from benchmarks.recovery import KIT, PACE
-from launcher.checkpoints.on_disk import complete
+from launcher.checkpoints.on_disk import list_checkpoints
 
 SAVES = ["--experimental.custom_import=benchmarks.slow_disk", "--checkpoint.enable", "--checkpoint.interval=10"]
 MODELS = {"6M": ["--training.steps=100000"], "94M": FLAGS[1:]}
@@ -32,7 +32,7 @@ def measure(arena: Arena, flags: Sequence[str]) -> list[float]:
     settings = {**KIT, **PACE, "TFT_EXTRA_ARGS": " ".join([*flags, *SAVES])}
     with arena.lighthouse(), arena.run(2, settings) as training:
         training.full(2, more_steps=2)
-        until(lambda: complete(training.dir.path / "checkpoint"), "a checkpoint is complete")
+        until(lambda: list_checkpoints(training.dir.path / "checkpoint"), "a checkpoint is complete")
         if [len(training.told(group, "start")) for group in (0, 1)] != [1, 1]:
             raise SystemExit("a replica group has failed")
 

@@ -87,7 +87,7 @@ def main() -> None:
     parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
     options = parser.parse_args()
 
-    debug.make(REPOSITORY / "outputs")
+    debug.build_debug_corpus(REPOSITORY / "outputs")
     found = {}
     rows = ["| start of a node | MB | files and folders | names that were looked for |", "|---|---|---|---|"]
     for name, command in STARTS.items():

@@ -31,10 +31,10 @@ from torchft.process_group import ReconfigureOptions
 
 from benchmarks.arena import keep
 from benchmarks.links import Host, hosts
-from launcher.train import tree
+from launcher.train import reduction_tree
 from launcher.train.exchange import gloo
-from launcher.train.exchange.allreduce import Exchange
-from launcher.train.exchange.gloo import Members
+from launcher.train.exchange.allreduce import TreeAllReduce
+from launcher.train.exchange.gloo import WatchedGlooGroup
 
 ELEMENTS = 16 << 20
 GROUPS = [2, 4, 8]
@@ -44,10 +44,10 @@ ROUNDS, PATIENCE = 3, timedelta(seconds=60)
 ALL_REDUCE = "float32 all-reduce"
 
 
-def meet(store: str, rank: int, groups: int) -> Members:
+def meet(store: str, rank: int, groups: int) -> WatchedGlooGroup:
     """Connect to the other groups."""
-    gloo.CONNECT = PATIENCE  # the machine may be busy, and that is not what is measured
-    members = Members(PATIENCE)
+    gloo.CONNECT_TIMEOUT = PATIENCE  # the machine may be busy, and that is not what is measured
+    members = WatchedGlooGroup(PATIENCE)
     names = [f"group-{number}" for number in range(groups)]
     names[rank] = members._handle_id()
     options = ReconfigureOptions()
@@ -57,7 +57,7 @@ def meet(store: str, rank: int, groups: int) -> Members:
     return members
 
 
-def ways(members: Members, megabits: int) -> Iterator[tuple[str, Callable[[], None]]]:
+def ways(members: WatchedGlooGroup, megabits: int) -> Iterator[tuple[str, Callable[[], None]]]:
     """Each way to sum, by its name."""
     gradient = torch.ones(ELEMENTS)
 
@@ -73,20 +73,20 @@ def ways(members: Members, megabits: int) -> Iterator[tuple[str, Callable[[], No
         options = AllToAllOptions()
         options.timeout = PATIENCE
         for each, chunk in 2 * list(zip(arriving.chunk(8), gradient.chunk(8), strict=True)):
-            sizes = [len(part) for part in chunk.chunk(members.count)]
+            sizes = [len(part) for part in chunk.chunk(members.num_members)]
             members.alltoall_base(each, chunk, sizes, sizes, options).wait()
 
     yield ALL_REDUCE, all_reduce
     if not megabits:
         yield "only send", only_send
 
-    exchange = Exchange(members, torch.device("cpu"))
-    exchange.patience = PATIENCE
-    layout = tree.layout(MICRO_BATCHES, members.count)
-    mine = [torch.ones(ELEMENTS) for _ in layout.parts[members.number]]
+    exchange = TreeAllReduce(members, torch.device("cpu"))
+    exchange.timeout = PATIENCE
+    layout = reduction_tree.plan_layout(MICRO_BATCHES, members.num_members)
+    mine = [torch.ones(ELEMENTS) for _ in layout.parts[members.member_index]]
 
     def as_tree() -> None:
-        exchange.begin(layout, members.number, [mine[-1] if mine else gradient])
+        exchange.start_step(layout, members.member_index, [mine[-1] if mine else gradient])
         for part in mine:
             exchange.send(0, part)
         exchange.finish()
@@ -108,7 +108,7 @@ def group(line: Connection, host: Host, rank: int, groups: int, megabits: int) -
     both = dict(ways(members, megabits))
     for number in range(ROUNDS + 1):
         for name, work in both.items():
-            members.largest(torch.zeros(1), PATIENCE)  # all begin together
+            members.allreduce_max(torch.zeros(1), PATIENCE)  # all begin together
             began = clock()
             work()
             if number:  # the first one makes buffers

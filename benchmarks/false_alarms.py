@@ -24,7 +24,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.arena import Arena, Training, keep
-from launcher.monitor.diagnosis.slowdown_texts import sentence
+from launcher.monitor.diagnosis.slowdown_messages import describe_slowdown
 
 #: Mean seconds between two changes of the load.
 CHANGES = 60.0
@@ -54,11 +54,11 @@ def soak(training: Training, seconds: float, burners: int, seed: int | None) -> 
             worst = max(worst, os.getloadavg()[0])
 
             state = training.state
-            for change in state.pace.news(state.last_event):
+            for change in state.slowdown_detector.reportable_slowdowns(state.last_event):
                 if change.since not in slow:
-                    print(time.strftime("%H:%M:%S"), sentence(change, state.last_event), flush=True)
+                    print(time.strftime("%H:%M:%S"), describe_slowdown(change, state.last_event), flush=True)
                 slow.add(change.since)
-            pauses = [pause for group in state.groups.values() for pause in group.start.pauses]
+            pauses = [pause for group in state.groups.values() for pause in group.latest_attempt.pauses]
             longest_pause = max([longest_pause, *(pause.end - pause.start for pause in pauses)])
     finally:
         set_load(busy, 0)
@@ -76,7 +76,7 @@ def soak(training: Training, seconds: float, burners: int, seed: int | None) -> 
         "restarts": sum(g.attempt - 1 for g in state.groups.values()),
         "actions of the guardian": len(actions.read_text().splitlines()) if actions.exists() else 0,
         "longest pause between two commits, s": round(longest_pause, 2),
-        "weights that differ": int(state.weights.different is not None),
+        "weights that differ": int(state.weights.first_mismatch is not None),
     }
 
 

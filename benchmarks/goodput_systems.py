@@ -111,7 +111,7 @@ class Contest:
         for timer in self._timers:
             timer.cancel()
         for node in self.arena.sandbox.slurm().nodes():
-            if not node.up:
+            if not node.is_up:
                 self._give_back(node.name)
 
     def _give_back(self, node: str) -> None:
@@ -265,7 +265,7 @@ def classic(arena: Arena, groups: int, settings: Mapping[str, str], flags: str) 
         yield contest
     finally:
         slurm.cancel(job)
-        until(lambda: not any(j.live for j in slurm.jobs(job)), "the classic job ends")
+        until(lambda: not any(j.is_active for j in slurm.jobs(job)), "the classic job ends")
         contest.close()
         time.sleep(1)
         shutil.rmtree(folder, ignore_errors=True)

@@ -26,11 +26,11 @@ import psutil
 
 from benchmarks.arena import REPOSITORY, keep, until
 from launcher.common.network import free_port
-from launcher.node.start import SCRIPT, Start
+from launcher.node.launch_spec import SCRIPT_MODULE, LaunchSpec
 from launcher.recovery.hangs import blamed_rank
-from launcher.recovery.hangs.blamed_rank import Fault
-from launcher.recovery.hangs.waited_for import LOOK_EVERY
-from launcher.replica_group.all_ranks import Part, look, running
+from launcher.recovery.hangs.blamed_rank import RankFault
+from launcher.recovery.hangs.blocking_ranks import POLL_INTERVAL_SECONDS
+from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks
 
 #: Collectives that the ranks call, all together. With up to nine ranks, that is more than torch remembers.
 COLLECTIVES = 4800
@@ -62,8 +62,8 @@ def measure(ranks: int) -> dict[str, Any]:
         script = Path(folder, "play.py")
         script.write_text(PLAY)
         env = {**os.environ, "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(REPOSITORY)}
-        start = Start(
-            entry=SCRIPT,
+        start = LaunchSpec(
+            entry=SCRIPT_MODULE,
             flags=[str(script), str(calls)],
             env=env,
             folder=folder,
@@ -72,12 +72,12 @@ def measure(ranks: int) -> dict[str, Any]:
             nodes=["here"],
         )
         last = f"all_reduce {calls + 1}"
-        with running(start) as parts:
+        with launch_ranks(start) as parts:
 
             def hangs_as_it_must() -> bool:
                 time.sleep(BETWEEN)  # the ranks need the processor themselves
-                found = blamed_rank.blame(look(parts, with_stacks=False))
-                return found is not None and found.fault is Fault.ABSENT and str(found.call) == last
+                found = blamed_rank.find_culprit(inspect_all_ranks(parts, with_stacks=False))
+                return found is not None and found.fault is RankFault.ABSENT and str(found.call) == last
 
             until(hangs_as_it_must, f"{ranks} ranks hang", PATIENCE)
 
@@ -91,26 +91,26 @@ def measure(ranks: int) -> dict[str, Any]:
         "named_worst_s": round(max(seconds), 2),
         "look_of_a_rank_ms": round(1000 * of_ranks, 1),
         "look_of_the_launcher_ms": round(1000 * of_launcher, 1),
-        "share_of_a_core_percent": round(100 * of_ranks / LOOK_EVERY, 3),
+        "share_of_a_core_percent": round(100 * of_ranks / POLL_INTERVAL_SECONDS, 3),
     }
 
 
-def seconds_to_blame(parts: Sequence[Part], says: str) -> float:
+def seconds_to_blame(parts: Sequence[NodeRanks], says: str) -> float:
     """Ask all ranks for the cause of the hang, which must be this."""
     began = time.monotonic()
-    found = blamed_rank.blame(look(parts))
+    found = blamed_rank.find_culprit(inspect_all_ranks(parts))
     seconds = time.monotonic() - began
     assert found is not None
-    assert found.sentence == says, found.sentence
+    assert found.message == says, found.message
     return seconds
 
 
-def cost_of_a_look(parts: Sequence[Part], ranks: int) -> tuple[float, float]:
+def cost_of_a_look(parts: Sequence[NodeRanks], ranks: int) -> tuple[float, float]:
     """Processor time of each rank and of the launcher, seconds."""
     before = spent()
     own = time.process_time()
     for _ in range(LOOKS):
-        blamed_rank.slowest(look(parts, with_stacks=False))
+        blamed_rank.detect_slow_rank(inspect_all_ranks(parts, with_stacks=False))
     return (spent() - before) / ranks / LOOKS, (time.process_time() - own) / LOOKS
 
 

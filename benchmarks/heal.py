@@ -95,13 +95,13 @@ def main() -> None:
 
     text = (
         f"{STATE_BYTES / 1e9:.2f} GB of state. Starts of the group that waited: {starts[0]}, of "
-        f"the one that was killed twice: {starts[1]}. Weights that differ: {weights.different or 'none'}."
+        f"the one that was killed twice: {starts[1]}. Weights that differ: {weights.first_mismatch or 'none'}."
     )
     rows += ["", text]
     print("\n".join(rows))
     data = {"bytes": STATE_BYTES, "waited_and_paused_s": waits, "starts": starts}
     keep("heal", options.keep, data, "\n".join(rows))
-    sys.exit(0 if starts == [1, 3] and not weights.different else 1)
+    sys.exit(0 if starts == [1, 3] and not weights.first_mismatch else 1)
 
 
 if __name__ == "__main__":

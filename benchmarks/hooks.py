@@ -51,7 +51,7 @@ def kit(arena: Arena, folder: Path, kind: str) -> int:
     outputs = folder / "outputs"
     arena.sh(sys.executable, "-m", "launcher", "submit", f"--outputs={outputs}", "--", *command(folder, kind))
     (run,) = Outputs(outputs).runs()
-    return run.number
+    return run.array_job_id
 
 
 SYSTEMS = (usual, kit)
@@ -67,7 +67,7 @@ def training(arena: Arena, start: Callable[[Arena, Path, str], int], folder: Pat
     finally:
         slurm = arena.sandbox.slurm()
         slurm.cancel(job)
-        until(lambda: not any(job.live for job in slurm.jobs(job)), "the job ends")
+        until(lambda: not any(job.is_active for job in slurm.jobs(job)), "the job ends")
 
 
 def take(folder: Path) -> Turn:

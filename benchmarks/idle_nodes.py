@@ -77,7 +77,7 @@ def measure(
 
     try:
         until(lambda: run.events(0).exists(), "the run starts")
-        with Watcher.of_run(run, slurm) as watcher:
+        with Watcher.for_run(run, slurm) as watcher:
             going = Training(arena, run, watcher)
             until(lambda: len(going.state.members) == up_to and going.state.step > 2, "all groups train")
             began = time.monotonic()

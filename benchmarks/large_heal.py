@@ -32,7 +32,7 @@ from torchft.checkpointing.http_transport import HTTPTransport
 from benchmarks.arena import keep
 from benchmarks.exchange import heard
 from benchmarks.links import Host, hosts
-from launcher.train.healing import PIECE, STREAMS, Transfer, as_bytes, pieces
+from launcher.train.healing import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
 
 #: A state is sent in tensors of so many numbers.
 ELEMENTS = 8 << 20
@@ -52,7 +52,7 @@ class BareSockets:
 
     def __init__(self, address: str, shards: list[torch.Tensor]) -> None:
         self._server = socket.create_server((address, 0))
-        self._pieces = [piece.numpy() for piece in pieces(as_bytes(shards), PIECE)]
+        self._pieces = [piece.numpy() for piece in split_chunks(as_bytes(shards), CHUNK_BYTES)]
         self._state = {"shards": shards}
 
     def metadata(self) -> str:
@@ -61,10 +61,10 @@ class BareSockets:
     def send_checkpoint(self, *_: object) -> None:
         def send() -> None:
             with self._server.accept()[0] as connection:
-                for piece in self._pieces[connection.recv(1)[0] :: STREAMS]:
+                for piece in self._pieces[connection.recv(1)[0] :: NUM_STREAMS]:
                     connection.sendall(piece)
 
-        for _stream in range(STREAMS):
+        for _stream in range(NUM_STREAMS):
             threading.Thread(target=send, daemon=True).start()
 
     def recv_checkpoint(self, rank: int, metadata: str, *_: object) -> Any:
@@ -72,11 +72,11 @@ class BareSockets:
             host, _colon, port = metadata.rpartition(":")
             with socket.create_connection((host, int(port)), 60) as connection, connection.makefile("rb") as file:
                 connection.sendall(bytes([stream]))
-                for piece in self._pieces[stream::STREAMS]:
+                for piece in self._pieces[stream::NUM_STREAMS]:
                     file.readinto(piece)
 
-        with ThreadPoolExecutor(STREAMS) as pool:
-            list(pool.map(receive, range(STREAMS)))
+        with ThreadPoolExecutor(NUM_STREAMS) as pool:
+            list(pool.map(receive, range(NUM_STREAMS)))
         return self._state
 
 
@@ -86,8 +86,8 @@ def http_transport(chunks: int, *_: object) -> Any:
 
 #: Each transport is created from a host address and that host's tensors.
 TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
-    "launcher, in place": lambda address, shards: Transfer(address, disposable_state=lambda: shards),
-    "launcher, keeping the old state": lambda address, shards: Transfer(address),
+    "launcher, in place": lambda address, shards: HealTransport(address, disposable_state=lambda: shards),
+    "launcher, keeping the old state": lambda address, shards: HealTransport(address),
     **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 4, 8)},
     "bare sockets": BareSockets,
 }

@@ -77,22 +77,22 @@ class Measured:
 def keep_lighthouse(answer: Connection) -> None:
     """In a process of its own: what the supervisor does, with the lighthouse as its child."""
     from launcher.common.events import append_events
-    from launcher.common.system import end, start_apart
+    from launcher.common.system import start_detached, terminate_processes
     from launcher.lighthouse.relay import Relay
-    from launcher.lighthouse.server_output import Listener
+    from launcher.lighthouse.server_output import ServerOutputReader
 
-    listener = Listener(print)
+    listener = ServerOutputReader(print)
     log = Path(tempfile.mkstemp()[1])
     # A simulator that is too slow for its machine must not cost anybody his place.
     flags = [f"--{name}_timeout_ms={GENEROUS_MS}" for name in ("heartbeat", "join")]
     program = str(REPOSITORY / "launcher" / "lighthouse" / "server.py")
     env = {**os.environ, "RUST_LOG": "info", "TZ": "UTC"}
-    server = start_apart([sys.executable, program, *flags], listener.output, env)
+    server = start_detached([sys.executable, program, *flags], listener.write_fd, env)
 
     try:
-        while listener.place is None:
+        while listener.endpoint is None:
             time.sleep(0.1)
-        relay = Relay(lambda: listener.place and socket.create_connection(listener.place))
+        relay = Relay(lambda: listener.endpoint and socket.create_connection(listener.endpoint))
         answer.send((server.pid, ("127.0.0.1", relay.port)))
 
         while answer.recv():
@@ -100,7 +100,7 @@ def keep_lighthouse(answer: Connection) -> None:
             append_events(log, *events)
             answer.send(log.stat().st_size)
     finally:
-        end([server], 5.0)
+        terminate_processes([server], 5.0)
         log.unlink()
 
 

@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.arena import REPOSITORY, keep
 from launcher.data.assets import debug
-from launcher.node.start import for_gpus
+from launcher.node.launch_spec import gpu_env_defaults
 from launcher.settings import Settings
 
 #: Name, replica groups, and what the ranks run (overhead_rank.py). The others with as many groups are
@@ -139,10 +139,10 @@ def trainer(training: Training, groups: int, kind: str) -> Iterator[Callable[[in
 
 def measure(device: str, training: Training, trainers: Sequence[Trainer], rounds: int, steps: int) -> list[list[Turn]]:
     """Let the trainers take turns of so many steps."""
-    os.environ.update(Settings().for_ranks(), **SETTINGS, TFT_DEVICE=device)
+    os.environ.update(Settings().rank_env(), **SETTINGS, TFT_DEVICE=device)
     if device == "cuda":
-        os.environ.update(for_gpus(os.environ, deterministic=False))
-    debug.make(LOG.parent)
+        os.environ.update(gpu_env_defaults(os.environ, deterministic=False))
+    debug.build_debug_corpus(LOG.parent)
     LOG.unlink(missing_ok=True)
     multiprocessing.set_forkserver_preload(["benchmarks.overhead_rank"])
 

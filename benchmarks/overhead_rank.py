@@ -68,14 +68,14 @@ def titan(name: str) -> None:
     from torch.distributed.fsdp import FSDPModule
     from torchtitan.protocols import train_spec
 
-    from launcher.data.samples import Samples
-    from launcher.train.titan import configuration
+    from launcher.data.samples import TokenDataset
+    from launcher.train.titan import load_config
 
     class Data:
         def __init__(self, dp_world_size: int, dp_rank: int, tokenizer: Any, job_config: Any):
             wanted = job_config.training
             path = data_path(wanted.dataset, wanted.dataset_path)
-            self._samples = Samples(path, wanted.seq_len, job_config.debug.seed)
+            self._samples = TokenDataset(path, wanted.seq_len, job_config.debug.seed)
             self._rows, self._rank, self._ranks = wanted.local_batch_size, dp_rank, dp_world_size
 
         def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
@@ -98,7 +98,7 @@ def titan(name: str) -> None:
     adapted = dataclasses.replace(spec, parallelize_fn=parallelize, build_dataloader_fn=Data)
     train_spec.register_train_spec("llama3", adapted)
     module, _, trainer_class = name.rpartition(".")
-    getattr(importlib.import_module(module), trainer_class)(configuration(sys.argv[1:])).train()
+    getattr(importlib.import_module(module), trainer_class)(load_config(sys.argv[1:])).train()
 
 
 trainer.load_torchtitan()  # once, for all ranks

@@ -100,12 +100,12 @@ class OfKit:
     def full(self) -> None:
         self.training.full(2)
         ledger = self.training.state.weights
-        if ledger.different:
-            raise SystemExit(f"weights differ: step and rank {ledger.different}")
+        if ledger.first_mismatch:
+            raise SystemExit(f"weights differ: step and rank {ledger.first_mismatch}")
 
     def came_back(self, group: int, since: float) -> float | None:
         # Slurm ends the group of a lost node a moment later: until then it commits.
-        launched = self.training.state.groups[group].start.launched_at
+        launched = self.training.state.groups[group].latest_attempt.launched_at
         if launched is None or launched < since:
             return None
         return next((t for t, committed in self.commits(group) if committed and t > launched), None)
@@ -148,12 +148,12 @@ def node_down(run: Run) -> None:
 def give_back_nodes(arena: Arena) -> None:
     slurm = arena.sandbox.slurm()
     for node in slurm.nodes():
-        if not node.up:
+        if not node.is_up:
             slurm.set_node_state(node.name, "RESUME")
 
 
 def cut(run: Run) -> None:
-    run.arena.sandbox.cut(run.node(1))
+    run.arena.sandbox.disconnect_node(run.node(1))
 
 
 def outage(seconds: float) -> Inject:
@@ -218,7 +218,7 @@ def network_cut(runs: int) -> Result:
             run.full()
             node = run.node(1)
             measure(run, cut, result)
-            arena.sandbox.heal(node)
+            arena.sandbox.reconnect_node(node)
             time.sleep(25)
             run.full()
     return result

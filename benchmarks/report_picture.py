@@ -46,7 +46,7 @@ def main() -> None:
         sys.exit("there is no chromium on the PATH: install it")
 
     with tempfile.TemporaryDirectory() as folder:
-        page = report.write(RunDir(Path(sys.argv[1]).absolute()))
+        page = report.write_report(RunDir(Path(sys.argv[1]).absolute()))
         draw(browser, page, Path(folder))
     print(f"{PICTURE}: {PICTURE.stat().st_size / 1000:.0f} kB")
 

@@ -23,14 +23,14 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks import arena
 from benchmarks.arena import REPOSITORY, Arena, keep, until
-from launcher.tools.faults import KINDS, NAMED
+from launcher.tools.faults import FAULTS, SLOW_RANK_STAGES
 
 GROUPS = 3
 #: Nodes more than the runs need: Slurm takes its time to clean one up.
 SPARE = 2
 #: Seconds for a drill: until the monitor knows the run, and until it names the cause.
 LIMIT = 1500
-CAUSES = [name for name, kind in KINDS.items() if kind.slows or kind.follows is NAMED]
+CAUSES = [name for name, kind in FAULTS.items() if kind.expected_slowdown or kind.stage_timeouts is SLOW_RANK_STAGES]
 #: It takes a processor of the machine from all ranks: one run at a time, so many times in each.
 ALONE = "busy-processor"
 AGAIN = 4
@@ -61,7 +61,7 @@ def life(place: Arena, kinds: Sequence[str], number: int) -> Iterator[Trial]:
     with place.lighthouse(), place.run(GROUPS, BUSY if ALONE in kinds else SETTINGS) as training:
         until(lambda: len(training.state.members) == GROUPS, "all groups train")
         for turn, kind in enumerate(kinds, number):
-            who = [] if KINDS[kind].of_first else [f"--replica={turn % GROUPS}"]
+            who = [] if FAULTS[kind].defaults_to_first_group else [f"--replica={turn % GROUPS}"]
             argv = [sys.executable, "-m", "launcher", "drill", kind, training.dir.name, "--yes", *who]
             done = subprocess.run(
                 argv, env=place.env, cwd=REPOSITORY, capture_output=True, text=True, timeout=LIMIT, check=False

@@ -21,14 +21,14 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.arena import keep
 from launcher.common import launcher_log
-from launcher.monitor.watcher import OFTEN_SECONDS, Watcher
+from launcher.monitor.watcher import FAST_POLL_WINDOW_SECONDS, Watcher
 from launcher.run import Manifest, Outputs
 from launcher.slurm import Slurm
 
 #: A guardian and two monitors.
 PROGRAMS = 3
 #: A minute, after that in which the start of the runs is news.
-SETTLE, MEASURED = OFTEN_SECONDS + 10, 60.0
+SETTLE, MEASURED = FAST_POLL_WINDOW_SECONDS + 10, 60.0
 EXPLANATION = f"""\
 Calls in a minute in which nothing happens, for all runs of a user. Each run has a guardian and two open monitors,
 as {PROGRAMS} watchers in one process. Stand-ins for `squeue` and `sinfo` count them."""
@@ -48,13 +48,13 @@ def calls(runs: int) -> Counter[str]:
         slurm = Slurm(env={**os.environ, "PATH": f"{place}:{os.environ['PATH']}"})
         notes, watchers = [], []
         for number in numbers:
-            run = Outputs(place).run_of_array(number)
+            run = Outputs(place).run_for_array(number)
             run.create(
                 Manifest(run=run.name, array_job_id=number, group_size=1, ranks_per_group=1, config="", python="x")
             )
-            notes.append(partial(launcher_log.note, run.events(0), replica=0, attempt=1, host=f"w{number}"))
+            notes.append(partial(launcher_log.record_event, run.events(0), replica=0, attempt=1, host=f"w{number}"))
             notes[-1]("launch")
-            watchers += [Watcher.of_run(run, slurm) for _ in range(PROGRAMS)]
+            watchers += [Watcher.for_run(run, slurm) for _ in range(PROGRAMS)]
 
         log = place / "calls"
         ends_at = time.monotonic() + SETTLE + MEASURED
@@ -66,7 +66,7 @@ def calls(runs: int) -> Counter[str]:
             for note in notes:
                 note("commit", step=step, committed=True)
             for watcher in watchers:
-                watcher.look()
+                watcher.poll()
             time.sleep(1.0)
     raise AssertionError
 

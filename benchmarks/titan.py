@@ -93,7 +93,7 @@ class Titan:
         slurm = self.arena.sandbox.slurm()
         while not self._has_ended.wait(LOOK_EVERY):
             with contextlib.suppress(KitError):
-                alive = {job.task for job in slurm.jobs(*self._arrays) if job.live}
+                alive = {job.task for job in slurm.jobs(*self._arrays) if job.is_active}
                 for group in {*range(self._groups)} - alive:
                     self._submit(f"{group}")
 
@@ -105,7 +105,7 @@ class Titan:
         slurm = self.arena.sandbox.slurm()
         for array in self._arrays:
             slurm.cancel(array)
-        until(lambda: not any(job.live for array in self._arrays for job in slurm.jobs(array)), "the run ends")
+        until(lambda: not any(job.is_active for array in self._arrays for job in slurm.jobs(array)), "the run ends")
 
     # -- how it stands, and what is broken -----------------------------------------------------
 

@@ -11,7 +11,7 @@ From Python (a notebook, a pipeline), from the repository's root::
 
 from launcher.common import startup
 
-startup.prepare()
+startup.configure_interpreter()
 
 from typing import TYPE_CHECKING, Any  # noqa: E402
 

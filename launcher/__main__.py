@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 #: Exit code, as of a command that SIGINT ends.
-ENDED_BY_CTRL_C = 130
+SIGINT_EXIT_CODE = 130
 
 
 def program() -> None:
@@ -36,7 +36,7 @@ def main() -> None:
             f".env/bin/activate`. Elsewhere: install the whole kit with pip: not `./control`, and without --no-deps"
         )
     except KeyboardInterrupt:
-        sys.exit(ENDED_BY_CTRL_C)
+        sys.exit(SIGINT_EXIT_CODE)
 
 
 if __name__ == "__main__":

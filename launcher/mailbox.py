@@ -26,16 +26,16 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from launcher.common.endings import RESTART_SECONDS
 from launcher.common.errors import KitError
-from launcher.common.files import create_once, is_there, read_json
+from launcher.common.exit_causes import RESTART_SECONDS
+from launcher.common.files import create_once, exists_in_listing, read_json
 from launcher.run import RunDir
 
-RESTART, LEAVE, QUESTION, ANSWER = "restart-", "leave", "ask-", "answer-"
+RESTART_PREFIX, LEAVE_FILE, REQUEST_PREFIX, RESPONSE_PREFIX = "restart-", "leave", "ask-", "answer-"
 #: Seconds between two looks for answers.
-LOOK_EVERY = 0.1
+POLL_INTERVAL_SECONDS = 0.1
 
-Answer = Callable[[Mapping[str, Any]], Any]
+RequestHandler = Callable[[Mapping[str, Any]], Any]
 
 
 # -- fencing -----------------------------------------------------------------------------------
@@ -44,73 +44,73 @@ Answer = Callable[[Mapping[str, Any]], Any]
 # highest number wins, and the other copies end. It is also the number of the group's attempt.
 
 
-def new_attempt(folder: Path, host: str) -> int:
+def claim_next_attempt(folder: Path, host: str) -> int:
     """Make this start the newest one; returns its number. Raises KitError or OSError if the folder cannot be read or
     written."""
     folder.mkdir(parents=True, exist_ok=True)
-    while (before := newest_attempt(folder)) is not None:
+    while (before := latest_attempt(folder)) is not None:
         if create_once(folder / str(before + 1), f"{host}\n"):
             return before + 1
     raise KitError(f"{folder} cannot be read")
 
 
-def newest_attempt(folder: Path) -> int | None:
+def latest_attempt(folder: Path) -> int | None:
     """Number of the newest start, 0 before the first; None if it cannot be seen."""
     with contextlib.suppress(OSError):
-        return _newest(os.listdir(folder))
+        return _highest_attempt(os.listdir(folder))
     return None
 
 
-def _newest(names: Iterable[str]) -> int:
+def _highest_attempt(names: Iterable[str]) -> int:
     return max((int(name) for name in names if name.isdigit()), default=0)
 
 
 # -- who tells a launcher something ------------------------------------------------------------
 
 
-def restart(folder: Path, attempt: int) -> None:
+def request_restart(folder: Path, attempt: int) -> None:
     """Have this start of a group end, because it hangs. The group then starts again."""
-    _order(folder, f"{RESTART}{attempt}-{_milliseconds()}")
+    _post_request(folder, f"{RESTART_PREFIX}{attempt}-{_now_ms()}")
 
 
-def end_run(run: RunDir, replicas: Iterable[int]) -> None:
+def request_shutdown(run: RunDir, replicas: Iterable[int]) -> None:
     """Have these replica groups finish their step, save the state of the run, and end. Raises OSError if that cannot be
     written."""
-    run.ending.touch()  # for ranks, and for groups that start only now
+    run.cancel_marker.touch()  # for ranks, and for groups that start only now
     for replica in replicas:
-        _order(run.lease(replica), LEAVE)
+        _post_request(run.lease_dir(replica), LEAVE_FILE)
 
 
-def _order(folder: Path, name: str) -> None:
+def _post_request(folder: Path, name: str) -> None:
     folder.mkdir(parents=True, exist_ok=True)  # the group may just be starting
     (folder / name).touch()
 
 
-def ask(run: RunDir, question: Mapping[str, Any], replicas: Iterable[int], seconds: float) -> dict[int, Any]:
+def query_groups(run: RunDir, question: Mapping[str, Any], replicas: Iterable[int], seconds: float) -> dict[int, Any]:
     """What the launchers of these replica groups answer within so many seconds. Those that do not are left out."""
-    number = _milliseconds()
+    number = _now_ms()
     answers = dict[int, Any]()
-    asked = {replica: run.lease(replica) for replica in replicas if run.lease(replica).is_dir()}
+    asked = {replica: run.lease_dir(replica) for replica in replicas if run.lease_dir(replica).is_dir()}
     try:
         for folder in asked.values():
-            create_once(folder / f"{QUESTION}{number}", json.dumps(question))
+            create_once(folder / f"{REQUEST_PREFIX}{number}", json.dumps(question))
 
         deadline = time.monotonic() + seconds
         while len(answers) < len(asked) and time.monotonic() < deadline:
-            time.sleep(LOOK_EVERY)
+            time.sleep(POLL_INTERVAL_SECONDS)
             for replica, folder in asked.items():
-                path = folder / f"{ANSWER}{number}"
-                if replica not in answers and is_there(path) and (reply := read_json(path)):
+                path = folder / f"{RESPONSE_PREFIX}{number}"
+                if replica not in answers and exists_in_listing(path) and (reply := read_json(path)):
                     answers[replica] = reply["answer"]
         return answers
     finally:
         for folder in asked.values():
-            for name in (QUESTION, ANSWER):
+            for name in (REQUEST_PREFIX, RESPONSE_PREFIX):
                 with contextlib.suppress(OSError):
                     (folder / f"{name}{number}").unlink(missing_ok=True)
 
 
-def _milliseconds() -> int:
+def _now_ms() -> int:
     return round(1000 * time.time())
 
 
@@ -120,51 +120,53 @@ def _milliseconds() -> int:
 class Mailbox:
     """What one start of a replica group is told."""
 
-    def __init__(self, folder: Path, attempt: int, answer: Answer) -> None:
+    def __init__(self, folder: Path, attempt: int, answer: RequestHandler) -> None:
         self.is_fenced = False
         """Whether a newer copy of the group has started."""
-        self.must_restart = False
+        self.restart_requested = False
         """Whether the guardian wants this start to end."""
-        self.run_ends = False
+        self.shutdown_requested = False
 
         self._folder = folder
         self._attempt = attempt
-        self._answer = answer
-        self._answered = set[str]()
-        self._orders = set[str]()
+        self._handler = answer
+        self._handled_requests = set[str]()
+        self._seen_restart_requests = set[str]()
         """Orders to restart that were there at the last look."""
-        self._looked_at = time.monotonic()
+        self._polled_at = time.monotonic()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Note what is new, and answer questions."""
         try:
             names = os.listdir(self._folder)
         except OSError:  # the disk is away
             return
 
-        self.is_fenced = _newest(names) > self._attempt
-        self.run_ends = LEAVE in names
-        self.must_restart |= self._finds_restart(names)
+        self.is_fenced = _highest_attempt(names) > self._attempt
+        self.shutdown_requested = LEAVE_FILE in names
+        self.restart_requested |= self._consume_restart_requests(names)
         for name in names:
-            if name.startswith(QUESTION) and name not in self._answered:
-                self._answered.add(name)
+            if name.startswith(REQUEST_PREFIX) and name not in self._handled_requests:
+                self._handled_requests.add(name)
                 # To find the answer may take a while.
-                threading.Thread(target=self._reply, args=(name.removeprefix(QUESTION),), daemon=True).start()
+                threading.Thread(target=self._respond, args=(name.removeprefix(REQUEST_PREFIX),), daemon=True).start()
 
-    def _finds_restart(self, names: Collection[str]) -> bool:
+    def _consume_restart_requests(self, names: Collection[str]) -> bool:
         """Whether there is a new order for this start. If the last look was long ago, its reason may be gone.
 
         The time in its name does not tell that: the clocks of two nodes differ.
         """
-        orders = {name for name in names if name.startswith(f"{RESTART}{self._attempt}-")}
+        orders = {name for name in names if name.startswith(f"{RESTART_PREFIX}{self._attempt}-")}
         now = time.monotonic()
-        is_new = not orders <= self._orders and now - self._looked_at < RESTART_SECONDS
+        is_new = not orders <= self._seen_restart_requests and now - self._polled_at < RESTART_SECONDS
 
-        self._orders = orders
-        self._looked_at = now
+        self._seen_restart_requests = orders
+        self._polled_at = now
         return is_new
 
-    def _reply(self, number: str) -> None:
+    def _respond(self, number: str) -> None:
         with contextlib.suppress(KitError, OSError, ValueError, LookupError):
-            if question := read_json(self._folder / f"{QUESTION}{number}"):
-                create_once(self._folder / f"{ANSWER}{number}", json.dumps({"answer": self._answer(question)}))
+            if question := read_json(self._folder / f"{REQUEST_PREFIX}{number}"):
+                create_once(
+                    self._folder / f"{RESPONSE_PREFIX}{number}", json.dumps({"answer": self._handler(question)})
+                )

@@ -13,10 +13,10 @@ import typer.core
 import typer.main
 
 from launcher.common.errors import LAUNCHER, UsageError
-from launcher.common.run_kind import ALL_KINDS, TRAINERS, describe_kinds
+from launcher.common.run_kind import ALL_KINDS, TRAINER_KINDS, describe_kinds
 
 #: Help sections for the options that apply to all kinds of runs. Other settings are grouped by their kinds.
-HEADINGS: Mapping[str, Sequence[str]] = {
+OPTION_SECTIONS: Mapping[str, Sequence[str]] = {
     "Common options": (
         *("replicas", "profile", "partition", "account", "time_limit", "on_alert", "dry_run", "explain", "deep"),
         *("no_job", "help"),
@@ -28,7 +28,9 @@ HEADINGS: Mapping[str, Sequence[str]] = {
 #: Options of `submit` that are not settings and apply only to the trainers.
 TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps")
 #: Flags of sbatch that have no option here, and that people often need.
-OF_SBATCH = re.compile(r"--(mem|gres|constraint|cpus-per-task|exclude|nodelist|reservation|dependency)(?![\w-])")
+SBATCH_FLAG_PATTERN = re.compile(
+    r"--(mem|gres|constraint|cpus-per-task|exclude|nodelist|reservation|dependency)(?![\w-])"
+)
 
 #: Sections of `launcher --help`, with the core workflow first.
 COMMAND_SECTIONS: Mapping[str, Sequence[str]] = {
@@ -49,23 +51,23 @@ class GroupedCommands(typer.core.TyperGroup):
                 formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(200)) for name in names])
 
 
-class WithSettings(typer.core.TyperCommand):
+class SettingsCommand(typer.core.TyperCommand):
     """A command that has an option for each setting. What was said is in ``context.obj``, and what follows ` -- ` in
     ``context.args``: flags of torchtitan, or of a script."""
 
     def get_params(self, ctx: Any) -> list[Any]:
         *own, help_option = super().get_params(ctx)
-        return [*own, *_of_settings(), help_option]
+        return [*own, *_settings_options(), help_option]
 
     def invoke(self, ctx: Any) -> Any:
-        ctx.obj = {option.name: ctx.params.pop(option.name) for option in _of_settings()}
+        ctx.obj = {option.name: ctx.params.pop(option.name) for option in _settings_options()}
         return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
         if titan := next((word for word in args[:end] if re.match(r"--\w+\.\w", word)), ""):
             raise UsageError(f"{titan} is a flag of torchtitan: `{LAUNCHER} {ctx.info_name} … -- {titan} …`")
-        if flag := next(filter(None, map(OF_SBATCH.match, args[:end])), None):
+        if flag := next(filter(None, map(SBATCH_FLAG_PATTERN.match, args[:end])), None):
             raise UsageError(f"{flag[0]} is a flag of sbatch: type --sbatch-flags={flag[0]}=…")
         super().parse_args(ctx, args[:end])
         ctx.args = list(args[end + 1 :])
@@ -74,7 +76,7 @@ class WithSettings(typer.core.TyperCommand):
     def format_options(self, ctx: Any, formatter: Any) -> None:
         known = {each.name: each for each in self.get_params(ctx)}
         arguments = [name for name, each in known.items() if each.param_type_name == "argument"]
-        named = {"Arguments": arguments, **HEADINGS, **_sections_by_kind()}
+        named = {"Arguments": arguments, **OPTION_SECTIONS, **_sections_by_kind()}
         others = [name for name in known if not any(name in names for names in named.values())]
         for heading, names in {**named, "Advanced options": others}.items():
             if rows := [known[name].get_help_record(ctx) for name in names if name in known]:
@@ -84,17 +86,19 @@ class WithSettings(typer.core.TyperCommand):
 
 def _sections_by_kind() -> dict[str, list[str]]:
     """Group the options that apply only to some kinds of runs, under headings that name those kinds."""
-    from launcher.settings import KINDS, OPTIONS
+    from launcher.settings import APPLICABLE_KINDS, OPTIONS
 
     sections: dict[str, list[str]] = {}
-    for name, kinds in (dict.fromkeys(TRAINER_OPTIONS, TRAINERS) | {name: KINDS[name] for name in OPTIONS}).items():
+    for name, kinds in (
+        dict.fromkeys(TRAINER_OPTIONS, TRAINER_KINDS) | {name: APPLICABLE_KINDS[name] for name in OPTIONS}
+    ).items():
         if kinds != ALL_KINDS:
             sections.setdefault(f"Options for {describe_kinds(kinds)}", []).append(name)
     return sections
 
 
 @functools.cache
-def _of_settings() -> list[Any]:
+def _settings_options() -> list[Any]:
     """As typer makes them for something that is called with all settings. They stay text, which `Settings` checks."""
     from launcher.settings import OPTIONS  # takes a quarter of a second, which other commands save
 

@@ -84,12 +84,12 @@ def main() -> None:
     except NoGpuError as error:
         parser.error(str(error))
     arena.patience_factor = options.patience
-    lighthouses.LIGHTHOUSE_START_SECONDS *= options.patience
+    lighthouses.START_TIMEOUT_SECONDS *= options.patience
     if options.answer:
         answer(machine, *options.answer)
         return
 
-    debug.make(REPOSITORY / "outputs")
+    debug.build_debug_corpus(REPOSITORY / "outputs")
     seconds = sum(part.seconds for part in options.only) * options.patience
     print(
         f"This takes {seconds / 60:.0f} minutes at most. {REPORT.relative_to(REPOSITORY)} has the answers so far.\n",

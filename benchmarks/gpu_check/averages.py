@@ -15,8 +15,8 @@ from benchmarks import arena
 from benchmarks.gpu_check.exchange import LARGE, PATIENCE, SMALL, START, Rank, repeat
 from benchmarks.gpu_check.machine import Machine
 from benchmarks.gpu_check.ranks import both_groups, last_line
-from launcher.node.start import WITHOUT_WATCHDOG
-from launcher.node.transport_choice import IN_ORDER
+from launcher.node.launch_spec import NO_WATCHDOG_ENV
+from launcher.node.transport_choice import ORDERED_LAUNCH_ENV
 
 #: Most seconds for one group: its start, the sums, and the ends of its connections.
 SECONDS = START + 70.0
@@ -25,7 +25,7 @@ SECONDS = START + 70.0
 def answers(machine: Machine) -> Iterator[str]:
     sums, aborts, width = SMALL if machine.is_small else LARGE
     is_on_gpu = machine.device == "cuda"
-    ways = {"the group of this kit": {**WITHOUT_WATCHDOG, **IN_ORDER}, "torchft's own group": {}}
+    ways = {"the group of this kit": {**NO_WATCHDOG_ENV, **ORDERED_LAUNCH_ENV}, "torchft's own group": {}}
     for name, env in ways.items() if is_on_gpu else [("gloo", {})]:
         is_ours = name != "torchft's own group"
         details = (machine.device, sums, aborts if is_on_gpu else 0, width, is_ours)

@@ -23,8 +23,8 @@ from benchmarks import arena
 from benchmarks.gpu_check.machine import Machine
 from benchmarks.gpu_check.ranks import both_groups, last_line
 from launcher.common.transport import Transport
-from launcher.node.start import WITHOUT_WATCHDOG
-from launcher.node.transport_choice import IN_ORDER, REPORT, this_node
+from launcher.node.launch_spec import NO_WATCHDOG_ENV
+from launcher.node.transport_choice import GPU_CHECK_REPORT, ORDERED_LAUNCH_ENV, node_fingerprint
 
 #: Gradients that travel in a step, and the elements of each.
 BUCKETS, SIZE = 20, 4096
@@ -50,13 +50,18 @@ def answers(machine: Machine) -> Iterator[str]:
     problem: Exception | None = None
     works = Transport.TCP
     if not machine.is_small:
-        REPORT.unlink(missing_ok=True)  # if this check is ended, an older one must not count
+        GPU_CHECK_REPORT.unlink(missing_ok=True)  # if this check is ended, an older one must not count
 
     for overlaps in (False, True):
         when = "during" if overlaps else "after"
         ends = aborts if is_on_gpu else 0
         with tempfile.TemporaryDirectory() as logs:
-            env = {**WITHOUT_WATCHDOG, **NCCL_LOG, "NCCL_DEBUG_FILE": f"{logs}/%p", **(IN_ORDER if overlaps else {})}
+            env = {
+                **NO_WATCHDOG_ENV,
+                **NCCL_LOG,
+                "NCCL_DEBUG_FILE": f"{logs}/%p",
+                **(ORDERED_LAUNCH_ENV if overlaps else {}),
+            }
             details = (machine.device, exchanges, ends, overlaps, width)
             try:
                 found = both_groups(machine, hold, *details, env=env, ranks=ranks, is_one_job=True, seconds=seconds)
@@ -81,7 +86,7 @@ def note(machine: Machine, works: Transport) -> str:
     """Write down with which transport runs on this cluster are to begin, and say it."""
     if machine.is_small:
         return "- this was a small check: no run relies on it"
-    REPORT.write_text(json.dumps({"transport": works.name, "with": this_node()}) + "\n")
+    GPU_CHECK_REPORT.write_text(json.dumps({"transport": works.name, "with": node_fingerprint()}) + "\n")
     return f"- runs on this cluster will send gradients {SENDS[works]}"
 
 
@@ -137,7 +142,7 @@ class Rank:
 
         from launcher.train.exchange import nccl
 
-        nccl.limit_connecting(timedelta(seconds=PATIENCE))
+        nccl.set_connect_timeout(timedelta(seconds=PATIENCE))
         if device == "cuda":
             torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
         dist.init_process_group("cpu:gloo,cuda:nccl" if device == "cuda" else "gloo")
@@ -149,7 +154,7 @@ class Rank:
 
         self.exchange, self.members = between(device, timedelta(seconds=PATIENCE))
         self.exchange.overlaps = overlaps
-        self.exchange.patience = timedelta(seconds=PATIENCE)
+        self.exchange.timeout = timedelta(seconds=PATIENCE)
         self.connections = 0
 
         width -= width % half  # each rank has an equal part
@@ -180,9 +185,9 @@ class Rank:
             raise RuntimeError(f"a sum is wrong: {[total.unique().tolist() for total in self.totals]}")
 
     def _exchange(self, beside: Any) -> None:
-        from launcher.train import tree
+        from launcher.train import reduction_tree
 
-        self.exchange.begin(tree.layout(2, 2), self.group, self.totals)
+        self.exchange.start_step(reduction_tree.plan_layout(2, 2), self.group, self.totals)
         for bucket, total in enumerate(self.totals):
             beside()
             self.exchange.send(bucket, total.fill_(bucket + self.group))
@@ -208,7 +213,7 @@ class Rank:
 
     def end(self) -> None:
         """End the connections, from another thread."""
-        self.members.abort_beside()
+        self.members.abort_in_background()
 
     def one_says(self, it: bool) -> bool:
         """Whether any rank says so. All of them get the same answer."""
@@ -226,12 +231,12 @@ def between(device: str, patience: timedelta) -> tuple[Any, Any]:
     from torchft.process_group import ProcessGroupGloo
 
     from launcher.train.exchange import nccl
-    from launcher.train.exchange.allreduce import Exchange
+    from launcher.train.exchange.allreduce import TreeAllReduce
 
     if device == "cuda":
-        members = nccl.group(patience)
-        return Exchange(
+        members = nccl.create_group(patience)
+        return TreeAllReduce(
             members, torch.device("cuda", torch.accelerator.current_device_index()), over_tcp=False
         ), members
     members = ProcessGroupGloo(patience)
-    return Exchange(members, torch.device("cpu"), over_tcp=False), members
+    return TreeAllReduce(members, torch.device("cpu"), over_tcp=False), members

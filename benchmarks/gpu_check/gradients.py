@@ -10,8 +10,8 @@ from typing import NamedTuple
 from benchmarks import arena
 from benchmarks.gpu_check.machine import CONFIG, Machine
 from benchmarks.gpu_check.ranks import both_groups, last_line
-from launcher.node.start import for_gpus
-from launcher.tools.probe import missing_for_compiler
+from launcher.node.launch_spec import gpu_env_defaults
+from launcher.tools.probe import missing_compile_dependencies
 
 #: How often each rank computes the same gradient.
 TIMES = {"cuda": 8, "cpu": 2}
@@ -66,7 +66,7 @@ def answers(machine: Machine) -> Iterator[str]:
     ranks = machine.ranks if on_gpu else CPU_RANKS
     is_same = {}
 
-    missing = missing_for_compiler()
+    missing = missing_compile_dependencies()
     yield "| setting | repeats in one process | same in the other replica group | seconds |"
     yield "|---|---|---|---|"
     for setting in SETTINGS:
@@ -76,7 +76,7 @@ def answers(machine: Machine) -> Iterator[str]:
             yield f"| {setting} | not tried: this node lacks {missing} | | |"
             continue
 
-        env = for_gpus({}, deterministic=DETERMINISTIC in setting.flags) if on_gpu else {}
+        env = gpu_env_defaults({}, deterministic=DETERMINISTIC in setting.flags) if on_gpu else {}
         flags = [*machine.flags("94M", ranks), *setting.flags]
         try:
             found = both_groups(
@@ -144,10 +144,10 @@ def compute(flags: list[str]) -> tuple[list[str], float]:
     # It was read when the imports were made.
     torch._inductor.config.deterministic = os.environ.get("TORCHINDUCTOR_DETERMINISTIC") == "1"
 
-    config = titan.configuration([f"--job.config_file={CONFIG}", *flags])
-    model = titan.Model(config, int(os.environ["LOCAL_RANK"]))
+    config = titan.load_config([f"--job.config_file={CONFIG}", *flags])
+    model = titan.TitanModel(config, int(os.environ["LOCAL_RANK"]))
     shape = config.training.local_batch_size, config.training.seq_len + 1
-    rows = torch.randint(model.arguments.vocab_size, shape, generator=torch.Generator().manual_seed(model.reader))
+    rows = torch.randint(model.model_args.vocab_size, shape, generator=torch.Generator().manual_seed(model.dp_rank))
 
     found = []
     took = []

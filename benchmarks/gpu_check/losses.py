@@ -82,7 +82,7 @@ def answers(machine: Machine) -> Iterator[str]:
 def story(training: Training) -> str:
     """What the newest loss has cost, and how the lost group came back."""
     loss = training.state.incidents[-1]
-    boot = ", ".join(f"{phase} {seconds:.1f} s" for phase, seconds in loss.boot.items())
+    boot = ", ".join(f"{phase} {seconds:.1f} s" for phase, seconds in loss.startup_phases.items())
     return (
         f"the other group paused {loss.others_paused_s:.1f} s in all, {loss.others_waited_s:.1f} s of that for the "
         f"transfer of the state. The return: {boot}"

@@ -213,7 +213,7 @@ def run(machine: Machine, flags: Sequence[str], pace: float = 0.2, **more: Any) 
     folder = RunDir(started.path)
     logs = [folder.log(group, stream) for group in (0, 1) for stream in ("out", "err")]
     try:
-        with last_words(*logs), Watcher.of_run(folder, Slurm()) as watcher:
+        with last_words(*logs), Watcher.for_run(folder, Slurm()) as watcher:
             yield Training(None, folder, watcher)
     finally:
         started.cancel()

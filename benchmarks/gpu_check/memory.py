@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from benchmarks.gpu_check import machine as machines
 from benchmarks.gpu_check.machine import Machine
 from benchmarks.gpu_check.ranks import PRELOAD, SETTINGS
-from launcher.node.start import for_gpus
+from launcher.node.launch_spec import gpu_env_defaults
 from launcher.settings import Settings
 
 #: Of a replica group.
@@ -31,9 +31,9 @@ MORE = (
 
 
 def answers(machine: Machine) -> Iterator[str]:
-    os.environ.update(SETTINGS, LOCAL_RANK="0", TFT_DEVICE=machine.device, **Settings().for_ranks())
+    os.environ.update(SETTINGS, LOCAL_RANK="0", TFT_DEVICE=machine.device, **Settings().rank_env())
     if machine.device == "cuda":
-        os.environ.update(for_gpus(os.environ, deterministic=False))
+        os.environ.update(gpu_env_defaults(os.environ, deterministic=False))
     importlib.import_module(PRELOAD)
     import torch
 
@@ -63,28 +63,28 @@ def learn(flags: Sequence[str]) -> tuple[float, int]:
     import torch
     import torch.distributed as dist
 
-    from launcher.train import titan, tree
+    from launcher.train import reduction_tree, titan
     from launcher.train.gradients import GradientSum
 
     dist.init_process_group("fake", rank=0, world_size=RANKS)
-    config = titan.configuration([*flags, *MORE])
-    model = titan.Model(config, 0)
+    config = titan.load_config([*flags, *MORE])
+    model = titan.TitanModel(config, 0)
     sums = GradientSum(model.parameters(), MICRO_BATCHES, exchange=None)  # type: ignore[arg-type]
     length = config.training.seq_len
-    samples = torch.randint(model.arguments.vocab_size, (config.training.local_batch_size, length + 1))
+    samples = torch.randint(model.model_args.vocab_size, (config.training.local_batch_size, length + 1))
 
     for _ in range(2):
-        sums.begin(tree.layout(MICRO_BATCHES, 1), 0)
+        sums.start_step(reduction_tree.plan_layout(MICRO_BATCHES, 1), 0)
         began = time.perf_counter()
         for number in range(MICRO_BATCHES):
-            sums.micro_batch(number)
+            sums.start_micro_batch(number)
             model.forward_backward(samples, length)
         if torch.accelerator.is_available():
             torch.accelerator.synchronize()
         seconds = (time.perf_counter() - began) / MICRO_BATCHES
 
         sums.finish()
-        sums.write()
+        sums.assign_gradients()
         model.optimizer.step()
         model.optimizer.zero_grad()
     return seconds, samples.shape[0] * length

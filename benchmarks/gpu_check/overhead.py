@@ -10,7 +10,7 @@ from benchmarks.gpu_check.exchange import note
 from benchmarks.gpu_check.losses import NETWORK
 from benchmarks.gpu_check.machine import Machine, run
 from launcher.common.transport import Transport
-from launcher.node.transport_choice import shown, this_node
+from launcher.node.transport_choice import node_fingerprint, verified_transport
 
 #: Part by which two steps may differ that take the same time.
 LEAST = 0.01
@@ -31,7 +31,7 @@ def answers(machine: Machine) -> Iterator[str]:
         yield f"- `overlap` {overlap}: a step takes {1000 * steps[overlap]:.0f} ms. Not for computing (ms): {rest}"
     saved = 1 - steps["on"] / steps["off"]
     yield f"- so the setting `overlap` makes a step {abs(saved):.0%} {'shorter' if saved > 0 else 'longer'}"
-    if saved < -LEAST and not machine.is_shared and shown(this_node()) is Transport.OVERLAP:
+    if saved < -LEAST and not machine.is_shared and verified_transport(node_fingerprint()) is Transport.OVERLAP:
         yield note(machine, Transport.NCCL)
 
 

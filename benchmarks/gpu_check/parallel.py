@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks import arena
 from benchmarks.gpu_check.machine import CONFIG, Machine
 from benchmarks.gpu_check.ranks import both_groups, last_line
-from launcher.node.start import for_gpus
+from launcher.node.launch_spec import gpu_env_defaults
 
 #: Steps that are compared.
 STEPS = 3
@@ -73,7 +73,7 @@ def rows(flags: Sequence[str]) -> list[str]:
 
 def learnt(machine: Machine, ranks: int, flags: Sequence[str], start: str) -> MetricLoggers:
     """What all GPUs learn together, as one replica group."""
-    env = for_gpus({}, deterministic=False) if machine.device == "cuda" else {}
+    env = gpu_env_defaults({}, deterministic=False) if machine.device == "cuda" else {}
     every = [*machine.flags(MODEL), *flags]
     seconds = PATIENCE * arena.patience_factor
     found = both_groups(machine, learn, every, start, env=env, ranks=ranks, is_one_job=True, seconds=seconds)
@@ -101,12 +101,12 @@ def learn(flags: list[str], start: str) -> MetricLoggers:
     import torch.distributed.checkpoint as dcp
 
     from launcher.train import titan
-    from launcher.train.messages import slot
+    from launcher.train.step_messages import one_hot_slot
     from launcher.train.validation import LOSS_SCALE
 
-    config = titan.configuration([f"--job.config_file={CONFIG}", *flags])
+    config = titan.load_config([f"--job.config_file={CONFIG}", *flags])
     samples = int(os.environ["WORLD_SIZE"])
-    model = titan.Model(config, int(os.environ["LOCAL_RANK"]))
+    model = titan.TitanModel(config, int(os.environ["LOCAL_RANK"]))
     if (Path(start) / ".metadata").exists():
         model.load(Path(start), weights_only=True)
     else:
@@ -115,14 +115,14 @@ def learn(flags: list[str], start: str) -> MetricLoggers:
     found = []
     for step in range(STEPS):
         shape = samples, config.training.seq_len + 1
-        rows = torch.randint(model.arguments.vocab_size, shape, generator=torch.Generator().manual_seed(step))
-        loss = model.forward_backward(rows.chunk(model.readers)[model.reader], samples * config.training.seq_len)
+        rows = torch.randint(model.model_args.vocab_size, shape, generator=torch.Generator().manual_seed(step))
+        loss = model.forward_backward(rows.chunk(model.dp_size)[model.dp_rank], samples * config.training.seq_len)
         total = (loss.double() * LOSS_SCALE).to(torch.int64).cpu()
         dist.all_reduce(total)
 
-        parts = slot(model.norm_part(), dist.get_rank(), of=dist.get_world_size())
+        parts = one_hot_slot(model.local_squared_norm(), dist.get_rank(), size=dist.get_world_size())
         dist.all_reduce(parts)
-        length = model.clip(parts.tolist())
+        length = model.clip_gradients(parts.tolist())
         model.set_learning_rate(step + 1)
         model.optimizer.step()
         model.optimizer.zero_grad()

@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.gpu_check.machine import Machine
 from launcher.common.network import free_ports
-from launcher.node.start import for_gpus
+from launcher.node.launch_spec import gpu_env_defaults
 
 #: Of every rank.
 SETTINGS = {"OMP_NUM_THREADS": "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
@@ -123,7 +123,7 @@ def how_to_start(machine: Machine) -> Any:
     there, each of them must make the imports itself."""
     os.environ.update(SETTINGS, TFT_DEVICE=machine.device)
     if machine.device == "cuda":  # torch may read these when it is imported
-        os.environ.update(for_gpus(os.environ, deterministic=False))
+        os.environ.update(gpu_env_defaults(os.environ, deterministic=False))
     multiprocessing.set_forkserver_preload([PRELOAD])
     context = multiprocessing.get_context("forkserver")
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from benchmarks.arena import REPOSITORY, until
 from benchmarks.gpu_check.machine import Machine, last_words
 from benchmarks.progress import SCRIPT, Progress
-from launcher.recovery.hangs.waited_for import LOOK_EVERY
+from launcher.recovery.hangs.blocking_ranks import POLL_INTERVAL_SECONDS
 
 LAUNCHER = (sys.executable, "-m", "launcher")
 #: Where the script sleeps if it is told to.
@@ -38,7 +38,7 @@ def answers(machine: Machine) -> Iterator[str]:
     with tempfile.TemporaryDirectory(prefix="gpu-check-") as folder, training(machine, ranks, Path(folder)) as progress:
         until(lambda: progress.newest > SOME, "it trains")
         yield f"- `submit -- torchrun --nproc-per-node {ranks} {SCRIPT.name}` trains"
-        time.sleep(LOOK_EVERY)  # until the launcher has looked for a slow rank
+        time.sleep(POLL_INTERVAL_SECONDS)  # until the launcher has looked for a slow rank
         yield f"- it trains on, and the monitor warns of {alarms(progress.folder) or 'nothing'}"
 
         progress.signal(ranks - 1, signal.SIGSTOP)

@@ -34,6 +34,6 @@ def answers(machine: Machine) -> Iterator[str]:
             training.rank(1).kill()
             until(lambda: [e for e in training.told(1, "heal") if e["attempt"] > 1], "it heals")
             training.full(2, more_steps=5)
-            if training.state.weights.different:
+            if training.state.weights.first_mismatch:
                 raise RuntimeError("the replica groups have other weights after the heal")
             yield f"- a rank was killed: {story(training)}. Both groups have the same weights"

@@ -47,5 +47,5 @@ def compared(machine: Machine, how: Sequence[str]) -> tuple[bool, str]:
 def fingerprint(training: Training) -> str:
     """Of the last weights."""
     until(lambda: training.state.finished, "the run finishes")
-    newest = training.state.weights.newest()
+    newest = training.state.weights.latest_fingerprint()
     return newest[0] if newest else "none"

@@ -7,7 +7,7 @@
 | a script with torchft | the script | the script |
 
 - `on_disk.py`: those of a run, as far as names and sizes tell
-- `published_model.py`: a model of Hugging Face, from which a training begins
+- `hf_model.py`: a model of Hugging Face, from which a training begins
 - `storage/`: copies in object storage
 
 `launcher/jobs/run_checkpoints.py` finds the one that a person means.

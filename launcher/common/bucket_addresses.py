@@ -9,15 +9,15 @@ from urllib.parse import urlsplit
 _SCHEME = re.compile(r"[a-z][a-z0-9+.-]*://")
 
 
-def is_address(text: object) -> bool:
+def is_storage_url(text: object) -> bool:
     """Whether a text is an address, and not a path or the name of a run."""
     return bool(_SCHEME.match(str(text)))
 
 
-def checked(address: str) -> str:
+def validate_storage_url(address: str) -> str:
     """The address without a slash at its end. Raises ValueError if it is none, or may have a password in it. The error
     does not repeat the address."""
-    if not is_address(address):
+    if not is_storage_url(address):
         raise ValueError("no address in object storage: write s3://BUCKET/FOLDER or gs://BUCKET/FOLDER")
 
     parts = urlsplit(address)

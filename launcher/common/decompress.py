@@ -11,23 +11,23 @@ from collections.abc import Callable
 from typing import Any
 
 #: A file may be packed more than once.
-LAYERS = 3
+MAX_COMPRESSION_LAYERS = 3
 #: Bytes that are unpacked at once.
-BLOCK = 1 << 16
+BLOCK_BYTES = 1 << 16
 
 
-def unpacked(file: io.BufferedReader) -> io.BufferedReader:
+def open_decompressed(file: io.BufferedReader) -> io.BufferedReader:
     """What is in an open file; the same file if it is not packed."""
-    for _ in range(LAYERS):
-        start = file.peek(BLOCK)
-        unpack = next((unpack for packed, unpack in UNPACK.items() if packed.match(start)), None)
+    for _ in range(MAX_COMPRESSION_LAYERS):
+        start = file.peek(BLOCK_BYTES)
+        unpack = next((unpack for packed, unpack in OPENERS_BY_MAGIC.items() if packed.match(start)), None)
         if unpack is None:
             break
-        file = io.BufferedReader(unpack(file), BLOCK)
+        file = io.BufferedReader(unpack(file), BLOCK_BYTES)
     return file
 
 
-class _Parts(io.RawIOBase):
+class _MultiStreamReader(io.RawIOBase):
     """What is in a file whose packed parts stand one after the other, also with zeros between them.
 
     Python's own readers of bz2 and xz take anything between two parts for the end of the file, and say nothing.
@@ -35,8 +35,8 @@ class _Parts(io.RawIOBase):
 
     def __init__(self, file: io.BufferedReader, decompressor: Callable[[], Any]) -> None:
         self._file = file
-        self._decompressor = decompressor
-        self._part = decompressor()
+        self._new_decompressor = decompressor
+        self._stream = decompressor()
 
     def readable(self) -> bool:
         return True
@@ -44,28 +44,28 @@ class _Parts(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         content = b""
         while not content:
-            if self._part.eof:
-                packed = self._next_part()
+            if self._stream.eof:
+                packed = self._read_next_stream_start()
                 if not packed:
                     return 0
-                self._part = self._decompressor()
+                self._stream = self._new_decompressor()
             else:
-                packed = self._file.read(BLOCK) if self._part.needs_input else b""
-                if self._part.needs_input and not packed:
+                packed = self._file.read(BLOCK_BYTES) if self._stream.needs_input else b""
+                if self._stream.needs_input and not packed:
                     raise EOFError("its end is missing")
-            content = self._part.decompress(packed, len(buffer))
+            content = self._stream.decompress(packed, len(buffer))
 
         buffer[: len(content)] = content
         return len(content)
 
-    def _next_part(self) -> bytes:
-        packed: bytes = self._part.unused_data.lstrip(b"\0")
-        while not packed and (block := self._file.read(BLOCK)):
+    def _read_next_stream_start(self) -> bytes:
+        packed: bytes = self._stream.unused_data.lstrip(b"\0")
+        while not packed and (block := self._file.read(BLOCK_BYTES)):
             packed = block.lstrip(b"\0")
         return packed
 
 
-def _with_arrow(compression: str) -> Callable[[Any], Any]:
+def _arrow_opener(compression: str) -> Callable[[Any], Any]:
     def unpack(file: io.BufferedReader) -> Any:
         import pyarrow
 
@@ -75,10 +75,10 @@ def _with_arrow(compression: str) -> Callable[[Any], Any]:
 
 
 #: How packed files begin.
-UNPACK: dict[re.Pattern[bytes], Callable[[Any], Any]] = {
+OPENERS_BY_MAGIC: dict[re.Pattern[bytes], Callable[[Any], Any]] = {
     re.compile(rb"\x1f\x8b"): gzip.open,
-    re.compile(rb"BZh\d1AY&SY"): lambda file: _Parts(file, bz2.BZ2Decompressor),
-    re.compile(rb"\xfd7zXZ\x00|\x5d\x00\x00"): lambda file: _Parts(file, lzma.LZMADecompressor),
-    re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18", re.DOTALL): _with_arrow("zstd"),
-    re.compile(rb"\x04\x22\x4d\x18"): _with_arrow("lz4"),
+    re.compile(rb"BZh\d1AY&SY"): lambda file: _MultiStreamReader(file, bz2.BZ2Decompressor),
+    re.compile(rb"\xfd7zXZ\x00|\x5d\x00\x00"): lambda file: _MultiStreamReader(file, lzma.LZMADecompressor),
+    re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18", re.DOTALL): _arrow_opener("zstd"),
+    re.compile(rb"\x04\x22\x4d\x18"): _arrow_opener("lz4"),
 }

@@ -96,19 +96,19 @@ class Event:
 
 
 #: Numbers that are written as text.
-_NO_NUMBERS = ("NaN", "Infinity", "-Infinity")
+_NON_FINITE_STRINGS = ("NaN", "Infinity", "-Infinity")
 
 
 def as_line(event: Event) -> str:
     """An event as a line of a file. `parse_event` reads it again."""
     raw = {"t": round(event.t, 3), "kind": event.kind, "replica": event.replica, **event.fields}
-    line = json.dumps(raw, default=_as_plain, separators=(",", ":"))
+    line = json.dumps(raw, default=_json_default, separators=(",", ":"))
     if "NaN" in line or "Infinity" in line:  # JSON has no such numbers, and no text for `float` is lost
         line = json.dumps(json.loads(line, parse_constant=str), separators=(",", ":"))
     return f"{line}\n"
 
 
-def _as_plain(value: Any) -> Any:
+def _json_default(value: Any) -> Any:
     """What JSON does not know: our own dataclasses, and whatever a script tells of itself."""
     return asdict(value) if is_dataclass(value) and not isinstance(value, type) else str(value)
 
@@ -129,41 +129,41 @@ def append_lines(path: Path | str, lines: bytes) -> int:
 
 
 #: Every event begins so. In a text of an event, quotes have backslashes.
-_BEGIN = b'{"t":'
+_EVENT_PREFIX = b'{"t":'
 #: So ends a commit that has not failed.
-_COMMITTED = b'"committed":true}'
+_COMMITTED_SUFFIX = b'"committed":true}'
 #: Samples of GPUs, and weights except those of each hundredth step, and those that say where the time goes: of these,
 #: 20 s of each 1000 s are enough.
 _STALE = re.compile(
     rb'\{"t":(?!\d{7}0[01]\d[.,].*"seconds":)[\d.]+,"kind":"(?:gpu"|weights".*"step":\d*(?:[1-9]\d|\d[1-9]),)'
 )
 #: What a replica group tells while nothing happens, beside its commits.
-_FIGURES = re.compile(rb'\{"t":[\d.]+,"kind":"(?:metrics|weights)"')
+_ROUTINE_EVENT = re.compile(rb'\{"t":[\d.]+,"kind":"(?:metrics|weights)"')
 #: Commits that are read at each end of an unbroken row, and one of so many between them. They tell how long a step
 #: takes, and how long the pause after them was.
-_FEW, _ONE_OF = 3, 20
+_EDGE_COMMITS, _COMMIT_STRIDE = 3, 20
 
 
 def read_events(block: bytes, *, is_past: bool = False) -> Iterator[Event]:
     """Events that this kit has written, in whole lines. ``is_past`` leaves out events that mean nothing any more: a
     long run has hundreds of millions of them."""
     lines = block.splitlines()
-    yield from filter(None, map(parse_event, _with_news(lines) if is_past else lines))
+    yield from filter(None, map(parse_event, _downsample_history(lines) if is_past else lines))
 
 
-def _with_news(lines: Iterable[bytes]) -> Iterator[bytes]:
+def _downsample_history(lines: Iterable[bytes]) -> Iterator[bytes]:
     """Lines without what is stale, and without commits in the middle of an unbroken row."""
     kept: list[bytes] = []
     row: list[int] = []  # where in ``kept`` the commits are since something else has happened
     for line in [*lines, b""]:
-        if _STALE.match(line) and line.rfind(_BEGIN) == 0:
+        if _STALE.match(line) and line.rfind(_EVENT_PREFIX) == 0:
             continue
 
-        if line.endswith(_COMMITTED):
+        if line.endswith(_COMMITTED_SUFFIX):
             row.append(len(kept))
-        elif not _FIGURES.match(line):
-            for number, middle in enumerate(row[_FEW:-_FEW], 1):
-                if number % _ONE_OF:
+        elif not _ROUTINE_EVENT.match(line):
+            for number, middle in enumerate(row[_EDGE_COMMITS:-_EDGE_COMMITS], 1):
+                if number % _COMMIT_STRIDE:
                     kept[middle] = b""
             row = []
         kept.append(line)
@@ -176,7 +176,7 @@ def parse_event(line: bytes) -> Event | None:
     A full disk cuts off an event in the middle. The next one, of whoever writes it, then follows on the same line.
     """
     event = _parse(line)
-    if event is None and (begin := line.rfind(_BEGIN)) > 0:
+    if event is None and (begin := line.rfind(_EVENT_PREFIX)) > 0:
         event = _parse(line[begin:])
     return event
 
@@ -189,7 +189,7 @@ def _parse(line: bytes) -> Event | None:
     except (ValueError, TypeError, KeyError, AttributeError):
         return None
     if b'"NaN"' in line or b'Infinity"' in line:  # JSON has no such numbers (`as_line`)
-        raw = {name: float(value) if value in _NO_NUMBERS else value for name, value in raw.items()}
+        raw = {name: float(value) if value in _NON_FINITE_STRINGS else value for name, value in raw.items()}
     return Event(t=t, kind=kind, replica=replica, fields=raw)
 
 
@@ -198,7 +198,7 @@ def fingerprint(hashes: Iterable[str]) -> str:
     return hashlib.blake2b(" ".join(hashes).encode(), digest_size=8).hexdigest()
 
 
-def node_events(first: Path, node: int) -> Path:
+def node_events_path(first: Path, node: int) -> Path:
     """Structured events of another node of the replica group whose first node writes ``first``."""
     if node == 0:
         return first

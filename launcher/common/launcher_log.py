@@ -11,7 +11,7 @@ from typing import IO
 from launcher.common.events import Event, append_events, read_events
 
 #: Bytes at the end of a group's events that are read.
-RECENT = 4 << 20
+RECENT_EVENTS_BYTES = 4 << 20
 
 
 def log_line(line: str, stream: IO[str] | None = None) -> None:
@@ -24,7 +24,7 @@ def log_error(line: str) -> None:
     log_line(line, sys.stderr)
 
 
-def note(path: Path, kind: str, *, replica: int, **fields: object) -> None:
+def record_event(path: Path, kind: str, *, replica: int, **fields: object) -> None:
     """Append an event."""
     try:
         append_events(path, Event(t=time.time(), kind=kind, replica=replica, fields=fields))
@@ -32,9 +32,9 @@ def note(path: Path, kind: str, *, replica: int, **fields: object) -> None:
         log_error(f"an event was lost: {error}")
 
 
-def recent(events: Path) -> list[Event]:
+def read_recent_events(events: Path) -> list[Event]:
     """The newest events of a group, of all its attempts."""
     with contextlib.suppress(OSError), events.open("rb") as file:
-        file.seek(max(0, events.stat().st_size - RECENT))
+        file.seek(max(0, events.stat().st_size - RECENT_EVENTS_BYTES))
         return list(read_events(file.read()))
     return []

@@ -12,10 +12,10 @@ from typing import IO
 #: What holds a lock as long as it is open.
 Lock = IO[str] | socket.socket
 #: Seconds between two tries to take a lock.
-LOOK_EVERY = 0.05
+POLL_INTERVAL_SECONDS = 0.05
 
 
-def acquire(path: Path, seconds: float = 0.0) -> Lock | None:
+def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
     """Take the lock at ``path``, for as long as what is returned is open.
 
     Where the file system has no locks, the lock is one of this machine only.
@@ -29,13 +29,13 @@ def acquire(path: Path, seconds: float = 0.0) -> Lock | None:
     Raises:
         OSError: the file cannot be made.
     """
-    deadline = time.monotonic() + seconds
-    while (lock := _acquire(path)) is None and time.monotonic() < deadline:
-        time.sleep(LOOK_EVERY)
+    deadline = time.monotonic() + timeout
+    while (lock := _try_acquire(path)) is None and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_SECONDS)
     return lock
 
 
-def _acquire(path: Path) -> Lock | None:
+def _try_acquire(path: Path) -> Lock | None:
     lock = path.open("a")
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -44,11 +44,11 @@ def _acquire(path: Path) -> Lock | None:
         return None
     except OSError:
         lock.close()
-        return _acquire_here(path)
+        return _acquire_socket_lock(path)
     return lock
 
 
-def is_held(path: Path) -> bool:
+def is_lock_held(path: Path) -> bool:
     """Whether a process has the lock at ``path``."""
     with path.open() as lock:
         try:
@@ -56,26 +56,26 @@ def is_held(path: Path) -> bool:
         except BlockingIOError:
             return True
         except OSError:
-            return _is_held_here(path)
+            return _is_socket_lock_held(path)
     return False
 
 
-def _acquire_here(path: Path) -> Lock | None:
+def _acquire_socket_lock(path: Path) -> Lock | None:
     """Take a lock of this machine: a name that only one socket can have."""
     lock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
-        lock.bind(_name(path))
+        lock.bind(_socket_name(path))
     except OSError:
         lock.close()
         return None
     return lock
 
 
-def _is_held_here(path: Path) -> bool:
+def _is_socket_lock_held(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asks:
-        return asks.connect_ex(_name(path)) == 0
+        return asks.connect_ex(_socket_name(path)) == 0
 
 
-def _name(path: Path) -> bytes:
+def _socket_name(path: Path) -> bytes:
     """Name of a socket that is no file (it begins with a zero)."""
     return b"\0tft-" + hashlib.sha256(bytes(path.resolve())).hexdigest().encode()

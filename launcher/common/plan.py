@@ -42,11 +42,11 @@ class Plan:
     has_only_fsdp: bool = False
     """Whether the ranks of a replica group share the model in no other way."""
 
-    def plan(self) -> dict[str, Any]:
+    def plan_fields(self) -> dict[str, Any]:
         """The fields of a plan, for another kind of plan."""
         return {field.name: getattr(self, field.name) for field in fields(Plan)}
 
 
-def fragments(config: Any) -> int:
+def count_fragments(config: Any) -> int:
     """Parts of the model that are synced one after the other."""
     return len(config.fault_tolerance.module_fqns_per_model_fragment) or int(config.fault_tolerance.num_fragments)

@@ -33,28 +33,28 @@ class RunKind(Enum):
     @property
     def is_user_code(self) -> bool:
         """Whether the user's script or command trains, as opposed to one of the two trainers."""
-        return self not in TRAINERS
+        return self not in TRAINER_KINDS
 
     @property
     def has_own_environment(self) -> bool:
         """Whether the training runs in the user's Python environment, where only the hooks can observe it."""
-        return self in COMMANDS
+        return self in COMMAND_KINDS
 
 
 ALL_KINDS = frozenset(RunKind)
-TRAINERS = frozenset({RunKind.BUILTIN_TRAINER, RunKind.TORCHTITAN_TRAINER})
-COMMANDS = frozenset({RunKind.TORCHFT_COMMAND, RunKind.PLAIN_COMMAND})
-WITH_TORCHFT = ALL_KINDS - {RunKind.PLAIN_COMMAND}
+TRAINER_KINDS = frozenset({RunKind.BUILTIN_TRAINER, RunKind.TORCHTITAN_TRAINER})
+COMMAND_KINDS = frozenset({RunKind.TORCHFT_COMMAND, RunKind.PLAIN_COMMAND})
+TORCHFT_KINDS = ALL_KINDS - {RunKind.PLAIN_COMMAND}
 
 
 def describe_kinds(kinds: frozenset[RunKind]) -> str:
     """Name a set of kinds for help text and warnings, so that the result can follow "applies to"."""
     names = {
         ALL_KINDS: "all runs",
-        TRAINERS: "the built-in and torchtitan trainers",
-        COMMANDS: "your own command",
-        ALL_KINDS - TRAINERS: "your own script or command",
-        ALL_KINDS - COMMANDS: "the trainers and torchft scripts",
-        WITH_TORCHFT: "runs with replica groups",
+        TRAINER_KINDS: "the built-in and torchtitan trainers",
+        COMMAND_KINDS: "your own command",
+        ALL_KINDS - TRAINER_KINDS: "your own script or command",
+        ALL_KINDS - COMMAND_KINDS: "the trainers and torchft scripts",
+        TORCHFT_KINDS: "runs with replica groups",
     }
     return names.get(kinds) or " and ".join(kind.value for kind in RunKind if kind in kinds)

@@ -8,11 +8,11 @@ from functools import cache
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
-_STAMP = re.compile(r"\d{4}-\d\d-\d\d[T _]\d\d:\d\d:\d\d(?:[.,]\d{3,9})?(?:Z|[+-][01]\d:?[0-5]\d)?", re.ASCII)
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T _]\d\d:\d\d:\d\d(?:[.,]\d{3,9})?(?:Z|[+-][01]\d:?[0-5]\d)?", re.ASCII)
 
 
 @cache
-def zone_of_machine() -> tzinfo | None:
+def system_timezone() -> tzinfo | None:
     """The time zone of this machine, in which Slurm's daemons write. That of a user may be another one (``TZ``)."""
     try:
         with Path("/etc/localtime").open("rb") as file:
@@ -24,7 +24,7 @@ def zone_of_machine() -> tzinfo | None:
 def time_in(text: str, *, utc: bool = False, zone: tzinfo | None = None) -> float | None:
     """Unix seconds of the first time stamp in ``text``; None without one. If it names no zone, it is in local time, in
     UTC, or in ``zone``."""
-    match = _STAMP.search(text)
+    match = _TIMESTAMP.search(text)
     if match is None:
         return None
     try:

@@ -1,6 +1,6 @@
 """What NVIDIA says about each Xid: an error that the driver of a GPU reports.
 
-The table follows the column "Immediate Action" of `CATALOG`, for A100 and newer GPUs. Nobody else has a list of these
+The table follows the column "Immediate Action" of `CATALOG_URL`, for A100 and newer GPUs. Nobody else has a list of these
 numbers.
 """
 
@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import enum
 
-CATALOG = "https://docs.nvidia.com/deploy/xid-errors/analyzing-xid-catalog.html"
+CATALOG_URL = "https://docs.nvidia.com/deploy/xid-errors/analyzing-xid-catalog.html"
 
 
-class Advice(enum.Enum):
+class XidAdvice(enum.Enum):
     """What to do, in words."""
 
     IGNORE = "ignore it"
@@ -23,27 +23,27 @@ class Advice(enum.Enum):
 
 
 #: Of what the driver clears away when a process has ended in the middle of its work: another error comes before it.
-CLEARED_AWAY = 45
+CLEANUP_XID = 45
 #: Any other number, also one that is not in the catalog yet, means `Advice.RESET`.
-_NUMBERS = {
+_XIDS_BY_ADVICE = {
     # 43 and 45 follow another error, and 154 sums up another one. With 63, memory will be remapped, which does no harm.
     # 162 and 163 tell of power smoothing.
-    Advice.IGNORE: [14, 43, CLEARED_AWAY, 63, 106, 107, 108, 154, 162, 163],
+    XidAdvice.IGNORE: [14, 43, CLEANUP_XID, 63, 106, 107, 108, 154, 162, 163],
     # "IGNORE", and then "CONTACT_SUPPORT", "INVESTIGATE_SW" and the like
-    Advice.WATCH: [37, 38, 44, 66, 67, 92, 93, 121, 137, 141, 152, 153, 157, 160, 161],
+    XidAdvice.WATCH: [37, 38, 44, 66, 67, 92, 93, 121, 137, 141, 152, 153, 157, 160, 161],
     # "RESTART_APP", and then "CHECK_APP/CUDA", or a workflow that begins with the program
-    Advice.CHECK_PROGRAM: [11, 13, 25, 31, 32, 69, 80],
+    XidAdvice.CHECK_PROGRAM: [11, 13, 25, 31, 32, 69, 80],
     # "RESTART_APP", and then "CONTACT_SUPPORT" and the like
-    Advice.RESTART: [
+    XidAdvice.RESTART: [
         *(8, 39, 40, 41, 60, 68, *range(70, 73), 75, 76, 77, *range(82, 87), 88, 89, 94),
         *(*range(96, 106), *range(126, 136), 139),
     ],
     # "RESET_GPU", while programs go on
-    Advice.LEAVE: [64],
+    XidAdvice.LEAVE: [64],
 }
-_ADVICE = {number: advice for advice, numbers in _NUMBERS.items() for number in numbers}
+_ADVICE_BY_XID = {number: advice for advice, numbers in _XIDS_BY_ADVICE.items() for number in numbers}
 
 
-def advice_on(xid: int) -> Advice:
+def xid_advice(xid: int) -> XidAdvice:
     """What to do when a GPU has reported this error."""
-    return _ADVICE.get(xid, Advice.RESET)
+    return _ADVICE_BY_XID.get(xid, XidAdvice.RESET)

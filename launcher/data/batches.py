@@ -6,15 +6,15 @@ import math
 from typing import Any
 
 #: Micro-batches of a step whose configuration names no ``training.global_batch_size``.
-MICRO_BATCHES = 8
+DEFAULT_MICRO_BATCHES = 8
 #: Ranks that share one of these compute the same samples together.
-TOGETHER = ("tensor_parallel_degree", "context_parallel_degree", "pipeline_parallel_degree")
+MODEL_PARALLEL_DEGREES = ("tensor_parallel_degree", "context_parallel_degree", "pipeline_parallel_degree")
 
 
-def readers(parallelism: Any, ranks: int) -> int:
+def data_parallel_size(parallelism: Any, ranks: int) -> int:
     """How many parts of a micro-batch the ranks of a replica group read. Raises ValueError if the ranks cannot be
     divided in this way."""
-    degrees: dict[str, int] = {name: getattr(parallelism, name) for name in TOGETHER}
+    degrees: dict[str, int] = {name: getattr(parallelism, name) for name in MODEL_PARALLEL_DEGREES}
     together = math.prod(degrees.values())
     if ranks % together:
         degrees_above_1 = " x ".join(f"{name} {degree}" for name, degree in degrees.items() if degree > 1)
@@ -24,7 +24,7 @@ def readers(parallelism: Any, ranks: int) -> int:
     return ranks // together
 
 
-def micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -> int:
+def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -> int:
     """Micro-batches of one step.
 
     Args:
@@ -36,7 +36,7 @@ def micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -
         ValueError: the sizes do not fit; says which would.
     """
     if global_batch_size < 0:
-        return MICRO_BATCHES
+        return DEFAULT_MICRO_BATCHES
     one = local_batch_size * readers
     if global_batch_size == 0 or global_batch_size % one:
         near = max(1, round(global_batch_size / one)) * one
@@ -48,16 +48,16 @@ def micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -
     return global_batch_size // one
 
 
-def batches(config: Any, ranks: int) -> tuple[int, int]:
+def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
     """Micro-batches and samples of one step, for replica groups of so many ranks. Raises ValueError if the sizes do not
     fit, and says which would."""
     training = config.training
-    each = readers(config.parallelism, ranks)
-    count = micro_batches(training.global_batch_size, training.local_batch_size, each)
+    each = data_parallel_size(config.parallelism, ranks)
+    count = count_micro_batches(training.global_batch_size, training.local_batch_size, each)
     return count, count * training.local_batch_size * each
 
 
-def cost_of_losses(count: int, groups: int) -> str:
+def describe_group_loss_slowdown(count: int, groups: int) -> str:
     """How long a step of ``count`` micro-batches takes while some of the replica groups are lost."""
     full = math.ceil(count / groups)
     factors = [math.ceil(count / (groups - lost)) / full for lost in (1, 2, 3) if lost < groups]

@@ -14,7 +14,7 @@ from launcher.data.tokens import boundary_tokens, data_path
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class MixEntry:
     """One dataset of a mix."""
 
     name: str
@@ -24,7 +24,7 @@ class Part:
     """Of all samples, from 0 to 1."""
 
 
-def parts(dataset: str, dataset_path: str | None = None) -> list[Part]:
+def parse_mix(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
     """The datasets that a configuration names, such as ``c4`` or ``c4=0.7,mine=0.3``. ``dataset_path``: folder of the
     one dataset, if it is not in ``outputs/assets``. Raises ValueError if a weight is missing, or no number above 0."""
     if dataset_path and re.search("=.*,", dataset):
@@ -33,7 +33,7 @@ def parts(dataset: str, dataset_path: str | None = None) -> list[Part]:
         equal = ",".join(f"{name.strip()}=1" for name in dataset.split(",") if name.strip())
         raise ValueError(f"say how much of each dataset is to be read: {equal}, for example")
     if dataset_path or "=" not in dataset:
-        return [Part(dataset, data_path(dataset, dataset_path), Fraction(1))]
+        return [MixEntry(dataset, data_path(dataset, dataset_path), Fraction(1))]
 
     weights: dict[str, Fraction] = {}
     for one in dataset.split(","):
@@ -45,36 +45,36 @@ def parts(dataset: str, dataset_path: str | None = None) -> list[Part]:
         weights[name] = Fraction(weight)
 
     whole = sum(weights.values())
-    return [Part(name, _folder(name), weight / whole) for name, weight in sorted(weights.items())]
+    return [MixEntry(name, _dataset_folder(name), weight / whole) for name, weight in sorted(weights.items())]
 
 
-def ends(dataset: str, dataset_path: str | None = None) -> tuple[int | None, int | None] | None:
+def boundary_token_ids(dataset: str, dataset_path: str | None = None) -> tuple[int | None, int | None] | None:
     """Tokens that begin and end each text of these datasets; None if they do not say so any more.
 
     The tokenizer may name none, as that of GPT-2, or others.
     """
-    for part in parts(dataset, dataset_path):
+    for part in parse_mix(dataset, dataset_path):
         if tokens := boundary_tokens(part.path):
             begin, end = tokens
             return (begin[0] if begin else None), (end[-1] if end else None)
     return None
 
 
-def sets(dataset: str, dataset_path: str | None = None) -> list[Part]:
+def parse_validation_sets(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
     """The datasets of a validation, such as ``c4_validation,mine_validation``. Each has a loss of its own. Raises
     ValueError if one has a weight, or is there twice."""
     names = [dataset] if dataset_path else [name.strip() for name in dataset.split(",")]
     for name in names:
         if "=" in name or not name or names.count(name) > 1:
             raise ValueError(f"{name!r} is no validation set, or there twice: write c4_validation,mine")
-    return [Part(name, _folder(name, dataset_path), Fraction(1)) for name in names]
+    return [MixEntry(name, _dataset_folder(name, dataset_path), Fraction(1)) for name in names]
 
 
-def _folder(name: str, path: str | None = None) -> str:
+def _dataset_folder(name: str, path: str | None = None) -> str:
     return path or (name if "/" in name else data_path(name, None))
 
 
-def locate(position: int, shares: Sequence[Fraction]) -> tuple[int, int]:
+def locate_sample(position: int, shares: Sequence[Fraction]) -> tuple[int, int]:
     """Which dataset has the sample at a position of the mix, and which of its samples that is.
 
     Each dataset has its samples at even distances. Among any number of samples in a row, none has two more or fewer
@@ -91,7 +91,7 @@ def locate(position: int, shares: Sequence[Fraction]) -> tuple[int, int]:
     return len(shares) - 1, position
 
 
-def counts(samples: int, shares: Sequence[Fraction]) -> list[int]:
+def samples_per_dataset(samples: int, shares: Sequence[Fraction]) -> list[int]:
     """How many of the first samples of a mix are of each dataset."""
     rest = Fraction(1)
     per_dataset = []

@@ -12,145 +12,145 @@ from typing import NamedTuple
 
 import numpy as np
 
-from launcher.data.texts import Index, spread
-from launcher.data.tokens import in_threads
+from launcher.data.document_index import DocumentIndex, sample_evenly
+from launcher.data.tokens import map_in_threads
 
 #: Texts that are looked for: each is the longest of up to so many in a row. Few others are as long.
-WANTED, IN_A_ROW = 256, 1_000
+SAMPLED_DOCUMENTS, SAMPLE_WINDOW_DOCUMENTS = 256, 1_000
 #: With fewer tokens, it is a greeting: many datasets have it twice.
-SHORT = 8
+MIN_DOCUMENT_TOKENS = 8
 #: Tokens that are compared of two texts.
-COMPARED = 256
+COMPARED_TOKENS = 256
 #: Most texts that are read, and most whose lengths are read.
-READ, LENGTHS = 4_000, 50_000_000
+MAX_DOCUMENTS_READ, MAX_LENGTHS_READ = 4_000, 50_000_000
 
 #: Share of the texts that many datasets have twice by chance.
-BY_CHANCE = 0.02
+TOLERATED_OVERLAP_FRACTION = 0.02
 #: Places at which two token files of the same length are compared.
-PLACES = 16
+FILE_SAMPLE_POINTS = 16
 
 #: Datasets with fewer tokens are read as a whole, to find parts of texts, too.
-SMALL = 1 << 24
+FULL_SCAN_MAX_TOKENS = 1 << 24
 #: Tokens of such a part.
-PART = 32
+EXCERPT_TOKENS = 32
 #: Parts that are looked for.
-PARTS = 32
+SAMPLED_EXCERPTS = 32
 
 #: A text: the index of its file, and its number there.
-Place = tuple[Index, int]
+DocumentRef = tuple[DocumentIndex, int]
 
 
 class Overlap(NamedTuple):
     """How many of the texts in a sample stand somewhere else, too."""
 
-    looked_for: int
-    found: int = 0
+    num_checked: int
+    num_matches: int = 0
     example: tuple[Path, Path] = (Path(), Path())
     """Two token files that have one of them."""
 
     @property
-    def matters(self) -> bool:
-        return self.found > BY_CHANCE * self.looked_for
+    def is_significant(self) -> bool:
+        return self.num_matches > TOLERATED_OVERLAP_FRACTION * self.num_checked
 
 
 # -- whole files -------------------------------------------------------------------------------
 
 
-def identical_files(files: Sequence[Index]) -> Iterator[tuple[Path, Path]]:
+def identical_files(files: Sequence[DocumentIndex]) -> Iterator[tuple[Path, Path]]:
     """Each token file with the same tokens as one before it, which comes first. Of large files, a sample is
     compared."""
-    by_size = defaultdict[tuple[int, int], list[Index]](list)
+    by_size = defaultdict[tuple[int, int], list[DocumentIndex]](list)
     for index in files:
-        by_size[index.file.length, index.texts].append(index)
+        by_size[index.file.length, index.num_documents].append(index)
     alike = [index for group in by_size.values() if len(group) > 1 for index in group]
 
     known: dict[tuple[int, int, bytes], Path] = {}
-    for index, sample in zip(alike, in_threads(_sample, alike), strict=True):
-        first = known.setdefault((index.file.length, index.texts, sample), index.file.path)
+    for index, sample in zip(alike, map_in_threads(_file_fingerprint, alike), strict=True):
+        first = known.setdefault((index.file.length, index.num_documents, sample), index.file.path)
         if first != index.file.path:
             yield first, index.file.path
 
 
-def _sample(index: Index) -> bytes:
+def _file_fingerprint(index: DocumentIndex) -> bytes:
     """Tokens from all parts of a file; all of them, if there are few."""
     length = index.file.length
-    if length <= PLACES * COMPARED:
-        return index.tokens(0, length).tobytes()
-    starts = ((length - COMPARED) * place // (PLACES - 1) for place in range(PLACES))
-    return b"".join(index.tokens(start, COMPARED).tobytes() for start in starts)
+    if length <= FILE_SAMPLE_POINTS * COMPARED_TOKENS:
+        return index.read_tokens(0, length).tobytes()
+    starts = ((length - COMPARED_TOKENS) * place // (FILE_SAMPLE_POINTS - 1) for place in range(FILE_SAMPLE_POINTS))
+    return b"".join(index.read_tokens(start, COMPARED_TOKENS).tobytes() for start in starts)
 
 
 # -- whole texts -------------------------------------------------------------------------------
 
 
-def repeated_texts(files: Sequence[Index]) -> Overlap:
+def find_duplicates(files: Sequence[DocumentIndex]) -> Overlap:
     """How many texts of a dataset are there more than once."""
-    return _overlap(files, files, is_one=True)
+    return _document_overlap(files, files, is_one=True)
 
 
-def shared_texts(validation: Sequence[Index], training: Sequence[Index]) -> Overlap:
+def find_validation_leakage(validation: Sequence[DocumentIndex], training: Sequence[DocumentIndex]) -> Overlap:
     """How many texts of the validation, or parts of them, the training reads, too."""
-    whole = _overlap(validation, training, is_one=False)
-    if whole.found or sum(index.file.length for index in training) > SMALL:
+    whole = _document_overlap(validation, training, is_one=False)
+    if whole.num_matches or sum(index.file.length for index in training) > FULL_SCAN_MAX_TOKENS:
         return whole
-    return _shared_parts(validation, training)
+    return _excerpt_overlap(validation, training)
 
 
-def _overlap(some: Sequence[Index], others: Sequence[Index], *, is_one: bool) -> Overlap:
+def _document_overlap(some: Sequence[DocumentIndex], others: Sequence[DocumentIndex], *, is_one: bool) -> Overlap:
     """How many of some texts are among others, too; if both are the same texts (``is_one``), at another place."""
-    wanted = defaultdict[int, list[Place]](list)
-    for place in _long_texts(some):
-        wanted[_length(place)].append(place)
+    wanted = defaultdict[int, list[DocumentRef]](list)
+    for place in _sample_long_documents(some):
+        wanted[_document_length(place)].append(place)
 
-    as_long = _rarest(_texts_of_lengths(others, list(wanted)))
+    as_long = _select_rarest_lengths(_documents_by_length(others, list(wanted)))
     looked_for = [place for length in as_long for place in wanted[length]]
     candidates = [place for places in as_long.values() for place in places]
-    known = defaultdict[tuple[int, bytes], list[Place]](list)
-    for place, beginning in zip(candidates, in_threads(_beginning, candidates), strict=True):
+    known = defaultdict[tuple[int, bytes], list[DocumentRef]](list)
+    for place, beginning in zip(candidates, map_in_threads(_document_fingerprint, candidates), strict=True):
         known[beginning].append(place)
 
     matches = []
-    for place, beginning in zip(looked_for, in_threads(_beginning, looked_for), strict=True):
+    for place, beginning in zip(looked_for, map_in_threads(_document_fingerprint, looked_for), strict=True):
         if elsewhere := [other for other in known[beginning] if not (is_one and other == place)]:
             matches.append((place[0].file.path, elsewhere[0][0].file.path))
     return Overlap(len(looked_for), len(matches), matches[0]) if matches else Overlap(len(looked_for))
 
 
-def _long_texts(files: Sequence[Index]) -> list[Place]:
+def _sample_long_documents(files: Sequence[DocumentIndex]) -> list[DocumentRef]:
     """Some long texts from all parts of the files."""
-    in_a_row = max(1, min(IN_A_ROW, sum(index.texts for index in files) // WANTED))
+    in_a_row = max(1, min(SAMPLE_WINDOW_DOCUMENTS, sum(index.num_documents for index in files) // SAMPLED_DOCUMENTS))
 
-    def longest(place: Place) -> Place:
+    def longest(place: DocumentRef) -> DocumentRef:
         index, number = place
-        return index, number + int(index.lengths(number, in_a_row).argmax())
+        return index, number + int(index.read_lengths(number, in_a_row).argmax())
 
-    chosen = dict.fromkeys(in_threads(longest, spread(files, WANTED)))
-    return [place for place in chosen if _length(place) >= SHORT]
+    chosen = dict.fromkeys(map_in_threads(longest, sample_evenly(files, SAMPLED_DOCUMENTS)))
+    return [place for place in chosen if _document_length(place) >= MIN_DOCUMENT_TOKENS]
 
 
-def _length(place: Place) -> int:
+def _document_length(place: DocumentRef) -> int:
     index, number = place
-    return int(index.lengths(number, 1)[0])
+    return int(index.read_lengths(number, 1)[0])
 
 
-def _beginning(place: Place) -> tuple[int, bytes]:
+def _document_fingerprint(place: DocumentRef) -> tuple[int, bytes]:
     """The length of a text, and its first tokens."""
     index, number = place
-    length = _length(place)
-    tokens = index.tokens(index.start(number), min(length, COMPARED))
+    length = _document_length(place)
+    tokens = index.read_tokens(index.token_offset(number), min(length, COMPARED_TOKENS))
     return length, tokens.astype("<i4").tobytes()  # files may have tokens of several types
 
 
-def _texts_of_lengths(files: Sequence[Index], lengths: Sequence[int]) -> dict[int, list[Place]]:
+def _documents_by_length(files: Sequence[DocumentIndex], lengths: Sequence[int]) -> dict[int, list[DocumentRef]]:
     """The texts that have one of these lengths, by length; none of a length that too many have."""
-    by_length: dict[int, list[Place]] = {length: [] for length in lengths}
-    left = LENGTHS
+    by_length: dict[int, list[DocumentRef]] = {length: [] for length in lengths}
+    left = MAX_LENGTHS_READ
     for index in files:
-        known = index.lengths(most=left)
+        known = index.read_lengths(limit=left)
         left -= len(known)
         numbers = np.flatnonzero(np.isin(known, [*by_length]))
         for length, count in zip(*np.unique(known[numbers], return_counts=True), strict=True):
-            if len(by_length[length]) + count > READ:
+            if len(by_length[length]) + count > MAX_DOCUMENTS_READ:
                 del by_length[length]
         for number in numbers.tolist():
             if (length := int(known[number])) in by_length:
@@ -158,10 +158,10 @@ def _texts_of_lengths(files: Sequence[Index], lengths: Sequence[int]) -> dict[in
     return by_length
 
 
-def _rarest(by_length: dict[int, list[Place]]) -> dict[int, list[Place]]:
+def _select_rarest_lengths(by_length: dict[int, list[DocumentRef]]) -> dict[int, list[DocumentRef]]:
     """As many of them as can be read soon: those of lengths that few have."""
     chosen = {}
-    left = READ
+    left = MAX_DOCUMENTS_READ
     for length, places in sorted(by_length.items(), key=lambda each: len(each[1])):
         left -= len(places)
         if left < 0:
@@ -173,16 +173,18 @@ def _rarest(by_length: dict[int, list[Place]]) -> dict[int, list[Place]]:
 # -- parts of texts ----------------------------------------------------------------------------
 
 
-def _shared_parts(some: Sequence[Index], others: Sequence[Index]) -> Overlap:
+def _excerpt_overlap(some: Sequence[DocumentIndex], others: Sequence[DocumentIndex]) -> Overlap:
     """Parts from the middle of texts that the others have, too: they are looked for in all their tokens."""
     wanted = []
-    for index, number in spread(some, PARTS):
-        length = _length((index, number))
-        if length >= PART:
-            wanted.append((index, index.tokens(index.start(number) + (length - PART) // 2, PART)))
+    for index, number in sample_evenly(some, SAMPLED_EXCERPTS):
+        length = _document_length((index, number))
+        if length >= EXCERPT_TOKENS:
+            wanted.append(
+                (index, index.read_tokens(index.token_offset(number) + (length - EXCERPT_TOKENS) // 2, EXCERPT_TOKENS))
+            )
 
     repeated_parts = []
-    read = [(index, index.tokens(0, index.file.length)) for index in others]
+    read = [(index, index.read_tokens(0, index.file.length)) for index in others]
     for index, part in wanted:
         place = next((other.file.path for other, tokens in read if _contains(tokens, part)), None)
         if place is not None:

@@ -11,35 +11,35 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from launcher.common.errors import UsageError
-from launcher.data import overlap, texts
+from launcher.data import document_index, overlap
 from launcher.data.tokens import boundary_tokens
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
 #: Texts of a dataset that are shown.
-SHOWN = 3
+PREVIEW_DOCUMENTS = 3
 #: Characters that are shown of each.
-MOST = 160
+PREVIEW_CHARS = 160
 #: Tokens that have as many characters, in nearly all languages.
-ENOUGH = 2 * MOST
+PREVIEW_TOKENS = 2 * PREVIEW_CHARS
 
 #: Signs for characters that cannot be seen.
-SIGNS = {number: 0x2400 + number for number in range(32)} | {ord("\n"): "↵", ord("\t"): "⇥", 0x7F: "␡"}
+CONTROL_CHAR_SYMBOLS = {number: 0x2400 + number for number in range(32)} | {ord("\n"): "↵", ord("\t"): "⇥", 0x7F: "␡"}
 LEGEND = "(↵ is a line end, ⇥ a tab, and « » has tokens that are no text.)"
 #: What looks like a line end or a tab, and is two characters.
-ESCAPES = re.compile(r"\\[nt]")
-OF_ESCAPES = (
+ESCAPE_PATTERN = re.compile(r"\\[nt]")
+ESCAPES_HINT = (
     r"(\n and \t are two characters each. If they should be line ends and tabs, import the text with --unescape.)"
 )
 #: How a record begins that a program has written as a text, or a list of them.
-RECORD = re.compile(r"""(«[^»]*»)?\s*\[?\s*\{['"]\w+['"]: """)
-OF_RECORDS = (
+RECORD_PATTERN = re.compile(r"""(«[^»]*»)?\s*\[?\s*\{['"]\w+['"]: """)
+RECORDS_HINT = (
     "(These texts are records, with all their signs. If the model should read one field of them, name it, too: "
     "--field NAME.PART, as in messages.content.)"
 )
 #: What some tokenizers cannot write, with an example of each.
-EXAMPLES = {
+ROUND_TRIP_EXAMPLES = {
     "capital letters": "The River",
     "line ends": "one\ntwo",
     "tabs": "one\ttwo",
@@ -49,34 +49,37 @@ EXAMPLES = {
 }
 
 
-def dataset(name: str, assets: Path) -> Path | None:
+def find_dataset(name: str, assets: Path) -> Path | None:
     """The folder with the token files of a dataset, which is named as in ``training.dataset``, or by its path."""
     places = (assets / name, Path(name)) if name else ()
     return next((place for place in places if any(place.glob("*.idx"))), None)
 
 
-def lines(folder: Path) -> Iterator[str]:
+def preview_lines(folder: Path) -> Iterator[str]:
     """What a person should see of a dataset: how many texts it has, the beginning of some, and what its tokenizer has
     lost. Raises ValueError if there are no token files."""
-    indexes = texts.indexes(str(folder))
+    indexes = document_index.load_indexes(str(folder))
     yield f"{folder.name} has {_describe_size(indexes)}. The model reads:"
-    decoder = Decoder(folder / "tokenizer", folder)
-    shown = [_beginning(decoder, index, number) for index, number in texts.spread(indexes, SHOWN)]
+    decoder = TokenDecoder(folder / "tokenizer", folder)
+    shown = [
+        _preview_document(decoder, index, number)
+        for index, number in document_index.sample_evenly(indexes, PREVIEW_DOCUMENTS)
+    ]
     yield from (f"    {text}" for text in shown)
     yield f"    {LEGEND}"
-    if any(map(ESCAPES.search, shown)):
-        yield f"    {OF_ESCAPES}"
-    if all(map(RECORD.match, shown)):
-        yield f"    {OF_RECORDS}"
-    yield from _describe_repeated(indexes)
-    if warning := decoder.warning():
+    if any(map(ESCAPE_PATTERN.search, shown)):
+        yield f"    {ESCAPES_HINT}"
+    if all(map(RECORD_PATTERN.match, shown)):
+        yield f"    {RECORDS_HINT}"
+    yield from _describe_duplicates(indexes)
+    if warning := decoder.round_trip_warning():
         yield warning
 
 
 # -- texts -------------------------------------------------------------------------------------
 
 
-class Decoder:
+class TokenDecoder:
     """Makes texts of tokens again."""
 
     def __init__(self, tokenizer: Path, data: str | Path) -> None:
@@ -91,31 +94,33 @@ class Decoder:
         self._tokenizer.no_truncation()  # a tokenizer is saved with what was set for its last batch
         self._tokenizer.no_padding()
         added = self._tokenizer.get_added_tokens_decoder().items()
-        self._special = {number for number, token in added if token.special}
-        self._special.update(*(boundary_tokens(str(data)) or ()))
+        self._special_ids = {number for number, token in added if token.special}
+        self._special_ids.update(*(boundary_tokens(str(data)) or ()))
 
-    def whole(self, tokens: Sequence[int]) -> str:
+    def decode(self, tokens: Sequence[int]) -> str:
         """The text as it is."""
         return self._tokenizer.decode(tokens, skip_special_tokens=False)
 
-    def line(self, tokens: Iterable[int]) -> str:
+    def format_line(self, tokens: Iterable[int]) -> str:
         """The text on one line, in which one can see what cannot be seen, and which tokens are no text."""
         parts = []
-        for is_special, group in itertools.groupby(tokens, self._special.__contains__):
+        for is_special, group in itertools.groupby(tokens, self._special_ids.__contains__):
             numbers = list(group)
             if is_special:
                 parts.append(f"«{''.join(self._tokenizer.id_to_token(number) or '?' for number in numbers)}»")
             else:
-                parts.append(self.whole(numbers).translate(SIGNS))
+                parts.append(self.decode(numbers).translate(CONTROL_CHAR_SYMBOLS))
         return "".join(parts)
 
-    def beginning(self, tokens: Sequence[int]) -> str:
+    def format_prefix(self, tokens: Sequence[int]) -> str:
         """The first characters of that."""
-        return self.line(tokens[:ENOUGH])[:MOST].rstrip("\N{REPLACEMENT CHARACTER}")  # half of a character
+        return self.format_line(tokens[:PREVIEW_TOKENS])[:PREVIEW_CHARS].rstrip(
+            "\N{REPLACEMENT CHARACTER}"
+        )  # half of a character
 
-    def warning(self) -> str:
+    def round_trip_warning(self) -> str:
         """What a text loses with this tokenizer; empty if it keeps all."""
-        lost = [name for name, example in EXAMPLES.items() if not self._keeps(example)]
+        lost = [name for name, example in ROUND_TRIP_EXAMPLES.items() if not self._round_trips(example)]
         if not lost:
             return ""
         return (
@@ -123,27 +128,27 @@ class Decoder:
             "--tokenizer"
         )
 
-    def _keeps(self, text: str) -> bool:
+    def _round_trips(self, text: str) -> bool:
         tokens = self._tokenizer.encode(text, add_special_tokens=False).ids
-        again = self.whole(tokens).removeprefix(" ")  # some tokenizers begin each text with a space
+        again = self.decode(tokens).removeprefix(" ")  # some tokenizers begin each text with a space
         return unicodedata.normalize("NFC", again) == text
 
 
-def _beginning(decoder: Decoder, index: texts.Index, number: int) -> str:
+def _preview_document(decoder: TokenDecoder, index: document_index.DocumentIndex, number: int) -> str:
     """The beginning of a text, and the token that ends it."""
-    (length,) = index.lengths(number, 1).tolist()
-    start = index.start(number)
-    tokens = index.tokens(start, min(length, ENOUGH)).tolist()
-    whole = decoder.line(tokens)
-    if length <= ENOUGH and len(whole) <= MOST:
+    (length,) = index.read_lengths(number, 1).tolist()
+    start = index.token_offset(number)
+    tokens = index.read_tokens(start, min(length, PREVIEW_TOKENS)).tolist()
+    whole = decoder.format_line(tokens)
+    if length <= PREVIEW_TOKENS and len(whole) <= PREVIEW_CHARS:
         return whole
-    last = decoder.line(index.tokens(start + length - 1, 1).tolist())
-    return f"{decoder.beginning(tokens)}…{last if last.startswith('«') else ''}"
+    last = decoder.format_line(index.read_tokens(start + length - 1, 1).tolist())
+    return f"{decoder.format_prefix(tokens)}…{last if last.startswith('«') else ''}"
 
 
-def _describe_size(indexes: Sequence[texts.Index]) -> str:
+def _describe_size(indexes: Sequence[document_index.DocumentIndex]) -> str:
     """How many texts there are, and how long they are."""
-    count = sum(index.texts for index in indexes)
+    count = sum(index.num_documents for index in indexes)
     total = sum(index.file.length for index in indexes)
     if count == 1:
         return f"1 text of {total:,} tokens"
@@ -151,7 +156,7 @@ def _describe_size(indexes: Sequence[texts.Index]) -> str:
     return f"{count:,} texts with {total:,} tokens, {round(total / count):,} each on average"
 
 
-def _describe_repeated(indexes: Sequence[texts.Index]) -> Iterator[str]:
+def _describe_duplicates(indexes: Sequence[document_index.DocumentIndex]) -> Iterator[str]:
     """What a person is told of texts that are there more than once."""
     if same := [*overlap.identical_files(indexes)]:
         first, second = same[0]
@@ -161,9 +166,9 @@ def _describe_repeated(indexes: Sequence[texts.Index]) -> Iterator[str]:
             "out, name only the others, with --replace"
         )
         return
-    seen = overlap.repeated_texts(indexes)
-    if seen.matters:
+    seen = overlap.find_duplicates(indexes)
+    if seen.is_significant:
         yield (
-            f"of {seen.looked_for:,} texts that were compared, {seen.found:,} are there more than once, such as one of "
+            f"of {seen.num_checked:,} texts that were compared, {seen.num_matches:,} are there more than once, such as one of "
             f"{seen.example[0].stem} in {seen.example[1].stem}: the model reads them more often than the others"
         )

@@ -26,30 +26,30 @@ from launcher.common.errors import LAUNCHER
 HEADER = struct.Struct("<9sQBQQ")
 MAGIC = b"MMIDIDX\x00\x00"
 #: Megatron-LM's numbers for types of tokens: their name in numpy, and their size in bytes.
-TYPES = {4: ("int32", 4), 5: ("int64", 8), 8: ("uint16", 2)}
+TOKEN_DTYPES = {4: ("int32", 4), 5: ("int64", 8), 8: ("uint16", 2)}
 
 #: In a folder while its token files are put there or replaced.
-INCOMPLETE = ".incomplete"
+INCOMPLETE_MARKER = ".incomplete"
 
 #: Files that are read at the same time. A network disk takes a while for each answer, and there may be 50,000 files.
-AT_ONCE = 32
+IO_THREADS = 32
 
 #: File of a tokenizer that decides which tokens a text has.
-TOKENIZER = "tokenizer.json"
+TOKENIZER_FILE = "tokenizer.json"
 #: Files of tokenizers in formats that came before tokenizer.json.
-OLDER = ("tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json", "vocab.txt")
+LEGACY_TOKENIZER_FILES = ("tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json", "vocab.txt")
 
 #: What a tokenizer.json says of a batch, and of the tokens around a text. Those in it are the same without that.
-AROUND = ("truncation", "padding", "post_processor")
+IGNORED_TOKENIZER_KEYS = ("truncation", "padding", "post_processor")
 
-One = TypeVar("One")
-Found = TypeVar("Found")
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 
-class Tokens(NamedTuple):
+class TokenFileInfo(NamedTuple):
     path: Path
     """Of NAME.bin."""
-    type: str
+    dtype: str
     """What numpy calls the type of its tokens."""
     length: int
     """Number of its tokens."""
@@ -60,7 +60,7 @@ def data_path(dataset: object, dataset_path: object) -> str:
     return str(dataset_path or f"./outputs/assets/{dataset}")
 
 
-def token_files(path: str) -> list[Tokens]:
+def token_files(path: str) -> list[TokenFileInfo]:
     """The token files of a folder, sorted by name; or the one file NAME, NAME.bin or NAME.idx. Raises ValueError if
     there is none, or one is not whole."""
     place = Path(path)
@@ -71,7 +71,7 @@ def token_files(path: str) -> list[Tokens]:
         indexes = [index for index in [Path(f"{name}.idx")] if index.is_file()]
     if not indexes:
         raise ValueError(f"no token files (*.bin with *.idx) in {path}")
-    return in_threads(_token_file, indexes)
+    return map_in_threads(_inspect_token_file, indexes)
 
 
 def count_tokens(path: str) -> int:
@@ -79,24 +79,24 @@ def count_tokens(path: str) -> int:
     return sum(file.length for file in token_files(path))
 
 
-def in_threads(read: Callable[[One], Found], files: Iterable[One]) -> list[Found]:
+def map_in_threads(read: Callable[[Item], Result], files: Iterable[Item]) -> list[Result]:
     """What ``read`` returns for each file. It is called in several threads."""
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    with ThreadPoolExecutor(IO_THREADS) as pool:
         return list(pool.map(read, files))
 
 
-def _token_file(index: Path) -> Tokens:
+def _inspect_token_file(index: Path) -> TokenFileInfo:
     tokens = index.with_suffix(".bin")
     try:
-        dtype, size = _indexed(index)
+        dtype, size = _read_dtype_and_size(index)
         if (actual_size := tokens.stat().st_size) != size:
             raise ValueError(f"{tokens.name} has {actual_size} bytes, not {size}")
     except (OSError, ValueError, KeyError, struct.error) as error:
         raise ValueError(f"{index} cannot be used ({error}): delete it and make it again") from error
-    return Tokens(tokens, dtype, size // dict(TYPES.values())[dtype])
+    return TokenFileInfo(tokens, dtype, size // dict(TOKEN_DTYPES.values())[dtype])
 
 
-def _indexed(index: Path) -> tuple[str, int]:
+def _read_dtype_and_size(index: Path) -> tuple[str, int]:
     """The type of the tokens that an index describes, and the size of their file: it ends with the last sequence."""
     # With a buffer, 4 MB would be read at each of these places on Lustre.
     with index.open("rb", buffering=0) as file:
@@ -109,12 +109,12 @@ def _indexed(index: Path) -> tuple[str, int]:
         file.seek(8 * (count - 1), os.SEEK_CUR)
         (start,) = struct.unpack("<q", file.read(8))
 
-    dtype, size = TYPES[code]
+    dtype, size = TOKEN_DTYPES[code]
     return dtype, start + length * size
 
 
 def read_source(tokens: Path) -> dict[str, Any]:
-    """What `launcher assets` knew of a token file when it made that, as in `launcher.data.assets.sources.Source`.
+    """What `launcher assets` knew of a token file when it made that, as in `launcher.data.assets.sources.SourceRecord`.
     Version 1.0.0 has written only the path of the text, and other programs write nothing."""
     with contextlib.suppress(OSError, ValueError):
         text = tokens.with_suffix(".source").read_text(encoding="utf-8", errors="surrogateescape")
@@ -134,13 +134,13 @@ def find_tokenizer(folder: Path) -> Path:
     """The folder in which a tokenizer is looked for: if it has none, the one of the same name in which torchtitan and
     its guides put tokenizers."""
     other = Path("assets/hf", folder.name)
-    return other if not (folder / TOKENIZER).is_file() and (other / TOKENIZER).is_file() else folder
+    return other if not (folder / TOKENIZER_FILE).is_file() and (other / TOKENIZER_FILE).is_file() else folder
 
 
-def to_convert(files: Collection[str], model: object, folder: Path) -> str:
+def tokenizer_conversion_hint(files: Collection[str], model: object, folder: Path) -> str:
     """How to make a ``tokenizer.json`` in a folder, for a model (its name on Hugging Face, or its folder) that has
     files with these names. Empty: there is no tokenizer in an older format, either."""
-    older = next((name for name in OLDER if name in files), "")
+    older = next((name for name in LEGACY_TOKENIZER_FILES if name in files), "")
     if not older:
         return ""
     if (folder / older).is_file() and re.match(rb"[\w+/]+=* \d+\s", (folder / older).read_bytes()[:99]):
@@ -155,7 +155,7 @@ def to_convert(files: Collection[str], model: object, folder: Path) -> str:
     )
 
 
-def same_tokenizer(one: Path, other: Path) -> bool:
+def is_same_tokenizer(one: Path, other: Path) -> bool:
     """Whether two files ``tokenizer.json`` make the same tokens.
 
     transformers writes such a file anew, with merges in another form, and adds how the last batch was cut and filled
@@ -165,7 +165,7 @@ def same_tokenizer(one: Path, other: Path) -> bool:
         return True
     try:
         contents = [json.loads(path.read_text(encoding="utf-8")) for path in (one, other)]
-        parts = [{name: part for name, part in each.items() if name not in AROUND} for each in contents]
+        parts = [{name: part for name, part in each.items() if name not in IGNORED_TOKENIZER_KEYS} for each in contents]
         for part in parts:
             merges = [" ".join(pair) if isinstance(pair, list) else pair for pair in part["model"].get("merges") or ()]
             # Dropout is off here, see `launcher.data.assets.token_writer`.

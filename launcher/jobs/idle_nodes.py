@@ -17,10 +17,10 @@ from launcher.settings import Settings
 from launcher.slurm import Slurm
 
 #: Other jobs of the same priority go first.
-LAST = "--nice=1000000"
+LOW_PRIORITY_FLAG = "--nice=1000000"
 
 
-def check(settings: Settings) -> None:
+def check_idle_settings(settings: Settings) -> None:
     if not settings.up_to:
         if settings.idle_flags:
             raise UsageError("--idle-flags are for replica groups on idle nodes: say how many with --up-to")
@@ -36,23 +36,23 @@ def check(settings: Settings) -> None:
         raise UsageError(f"with {what}, replica groups share the data, and none can join later: leave out --up-to")
 
 
-def more_flags(settings: Settings) -> list[str]:
+def extra_sbatch_flags(settings: Settings) -> list[str]:
     """What sbatch is told of such groups only. It takes the last one of two equal flags."""
-    return [LAST, *settings.idle_flags] if settings.up_to else []
+    return [LOW_PRIORITY_FLAG, *settings.idle_flags] if settings.up_to else []
 
 
-def flags_of(settings: Settings, usual: Sequence[str]) -> list[str]:
+def idle_array_flags(settings: Settings, usual: Sequence[str]) -> list[str]:
     """All flags of sbatch for such groups. ``usual``: those of the others."""
     kept = [flag for flag in usual if not flag.startswith("--array=")]
-    return [*kept, *more_flags(settings), f"--array={settings.replicas}-{settings.up_to - 1}"]
+    return [*kept, *extra_sbatch_flags(settings), f"--array={settings.replicas}-{settings.up_to - 1}"]
 
 
-def advice(settings: Settings, slurm: Slurm) -> Iterator[str]:
+def preemption_warnings(settings: Settings, slurm: Slurm) -> Iterator[str]:
     """What a person should know before others have to wait for their nodes."""
     yield (f"replica groups {settings.replicas} to {settings.up_to - 1} use idle nodes, and can be preempted")
 
     try:
-        takes_back = slurm.takes_nodes_back()
+        takes_back = slurm.has_preemption()
     except KitError:
         return
 

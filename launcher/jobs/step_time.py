@@ -8,97 +8,110 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 #: Seconds of each step for all else that the groups do together.
-TOGETHER = 0.03
+SYNC_OVERHEAD_SECONDS = 0.03
 #: Part of a micro-batch that is its backward pass. TCP already sends during the last one.
-BACKWARD = 2 / 3
+BACKWARD_FRACTION = 2 / 3
 #: Part of a step for which the groups may wait before somebody is told what helps.
-CHEAP = 0.03
+MAX_WAIT_FRACTION = 0.03
 #: How much larger steps may be made, and groups, to come below that.
-FACTORS = (2, 4, 8)
+SCALE_FACTORS = (2, 4, 8)
 #: Groups that should stay: of fewer, a lost one is missed too much.
-FEWEST = 4
+MIN_GROUPS = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Network:
+class NetworkModel:
     name: str
-    speed: float
+    bandwidth: float
     """Bytes a second that each node sends."""
-    hidden: float = 0.0
+    overlap_fraction: float = 0.0
     """Part of a micro-batch during which it already sends."""
-    may_hide: float = 0.0
+    potential_overlap: float = 0.0
     """Part of a micro-batch during which it sends, if `make gpu-check` shows that NCCL can do it, too."""
-    joins_nodes: bool = False
+    allows_multi_node_groups: bool = False
     """Whether it is fast enough for the GPUs of several nodes to share a model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
+class StepCostModel:
     groups: int
     micro_batches: int
     """Which the groups share. 0: each has an equal part of the step."""
-    computing: float
+    total_compute_seconds: float
     """Seconds that one group alone would compute."""
-    sent: float
+    gradient_bytes: float
     """Bytes of the gradients of one node."""
     sync_every: int = 1
     """Steps between two exchanges."""
 
     @property
-    def busy(self) -> float:
+    def compute_seconds(self) -> float:
         if not self.micro_batches:
-            return self.computing / self.groups
-        return self.computing * math.ceil(self.micro_batches / self.groups) / self.micro_batches
+            return self.total_compute_seconds / self.groups
+        return self.total_compute_seconds * math.ceil(self.micro_batches / self.groups) / self.micro_batches
 
-    def waiting(self, network: Network) -> float:
+    def wait_seconds(self, network: NetworkModel) -> float:
         """Seconds for which the groups do not compute."""
         if self.groups == 1:
             return 0.0
-        sending = 2 * (self.groups - 1) / self.groups * self.sent / network.speed
-        hidden = network.hidden * self.computing / self.micro_batches if self.micro_batches else 0.0
-        return (max(0.0, sending - hidden) + TOGETHER) / self.sync_every
+        sending = 2 * (self.groups - 1) / self.groups * self.gradient_bytes / network.bandwidth
+        hidden = (
+            network.overlap_fraction * self.total_compute_seconds / self.micro_batches if self.micro_batches else 0.0
+        )
+        return (max(0.0, sending - hidden) + SYNC_OVERHEAD_SECONDS) / self.sync_every
 
-    def seconds(self, network: Network) -> float:
-        return self.busy + self.waiting(network)
+    def seconds(self, network: NetworkModel) -> float:
+        return self.compute_seconds + self.wait_seconds(network)
 
-    def price(self, network: Network) -> float:
+    def wait_fraction(self, network: NetworkModel) -> float:
         """Part of the time that the groups wait."""
-        return self.waiting(network) / self.seconds(network)
+        return self.wait_seconds(network) / self.seconds(network)
 
-    def larger(self, factor: int) -> Step:
+    def with_larger_batch(self, factor: int) -> StepCostModel:
         """A step with so many times as much text."""
-        return replace(self, micro_batches=self.micro_batches * factor, computing=self.computing * factor)
+        return replace(
+            self, micro_batches=self.micro_batches * factor, total_compute_seconds=self.total_compute_seconds * factor
+        )
 
-    def joined(self, factor: int) -> Step:
+    def with_larger_groups(self, factor: int) -> StepCostModel:
         """This step on the same nodes, with so many times as many of them in each group."""
         return replace(
             self,
             groups=self.groups // factor,
             micro_batches=self.micro_batches // factor,
-            computing=self.computing / factor,
-            sent=self.sent / factor,
+            total_compute_seconds=self.total_compute_seconds / factor,
+            gradient_bytes=self.gradient_bytes / factor,
         )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Remedy:
+class SpeedupOption:
     """What makes a step cheaper: so many times as much text in it, or as many nodes in each group."""
 
     factor: int
-    joins_nodes: bool
-    price: float
+    merges_groups: bool
+    wait_fraction: float
     """Price that is left."""
 
 
-def remedies(step: Step, network: Network) -> Iterator[Remedy]:
+def speedup_options(step: StepCostModel, network: NetworkModel) -> Iterator[SpeedupOption]:
     """What helps if a step is not cheap: the least change of each kind that is enough, or else the largest."""
-    if step.price(network) <= CHEAP or not step.micro_batches:
+    if step.wait_fraction(network) <= MAX_WAIT_FRACTION or not step.micro_batches:
         return
-    larger = [Remedy(factor=each, joins_nodes=False, price=step.larger(each).price(network)) for each in FACTORS]
+    larger = [
+        SpeedupOption(
+            factor=each, merges_groups=False, wait_fraction=step.with_larger_batch(each).wait_fraction(network)
+        )
+        for each in SCALE_FACTORS
+    ]
     joined = [
-        Remedy(factor=each, joins_nodes=True, price=step.joined(each).price(network))
-        for each in FACTORS
-        if network.joins_nodes and step.groups >= FEWEST * each and step.groups % each == step.micro_batches % each == 0
+        SpeedupOption(
+            factor=each, merges_groups=True, wait_fraction=step.with_larger_groups(each).wait_fraction(network)
+        )
+        for each in SCALE_FACTORS
+        if network.allows_multi_node_groups
+        and step.groups >= MIN_GROUPS * each
+        and step.groups % each == step.micro_batches % each == 0
     ]
     for kind in filter(None, (larger, joined)):
-        yield next((each for each in kind if each.price <= CHEAP), kind[-1])
+        yield next((each for each in kind if each.wait_fraction <= MAX_WAIT_FRACTION), kind[-1])

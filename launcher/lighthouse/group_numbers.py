@@ -13,7 +13,7 @@ _NUMBER = re.compile(r"(?<!\d)\d{1,6}$", re.ASCII)
 
 
 @functools.lru_cache(10_000)
-def number_of(full: str) -> int | None:
+def parse_group_number(full: str) -> int | None:
     """The number of a replica group: the digits (six at most) at the end of its name. torchft's id of a copy of it,
     ``full``, is ``name:uuid``; the name alone; until 2025-03 the name with the uuid at its end; or a bare uuid."""
     name = full.partition(":")[0]
@@ -21,7 +21,7 @@ def number_of(full: str) -> int | None:
     return int(number[0]) if number else None
 
 
-class Names:
+class GroupNumbering:
     """Numbers of replica groups, by the ids in the quorums of one run.
 
     The digits at the end of a name are the number. Without them, or where groups share them, a new copy takes the
@@ -29,26 +29,26 @@ class Names:
     """
 
     def __init__(self) -> None:
-        self._copies: dict[str, int] = {}
+        self._assigned: dict[str, int] = {}
         """Numbers of the copies that have got one here."""
-        self._shared: set[int | None] = {None}
+        self._ambiguous: set[int | None] = {None}
         """Digits at the end of several names."""
 
-    def of_quorum(self, ids: Sequence[str]) -> list[int]:
+    def assign_numbers(self, ids: Sequence[str]) -> list[int]:
         # A group of this kit may be there twice, when its old copy has just asked for the quorum and died.
-        count = Counter(number_of(full) for full in ids if not full.startswith("replica_"))
-        self._shared |= {number for number in count if count[number] > 1}
+        count = Counter(parse_group_number(full) for full in ids if not full.startswith("replica_"))
+        self._ambiguous |= {number for number in count if count[number] > 1}
 
-        taken = set(map(self.known, ids))
+        taken = set(map(self.lookup, ids))
         free = (number for number in itertools.count() if number not in taken)
         for full in ids:
-            if self.known(full) is None:
-                self._copies[full] = next(free)
-        return [self.known(full) or 0 for full in ids]
+            if self.lookup(full) is None:
+                self._assigned[full] = next(free)
+        return [self.lookup(full) or 0 for full in ids]
 
-    def known(self, full: str) -> int | None:
+    def lookup(self, full: str) -> int | None:
         """The number of an id, or of a name, if it has one already."""
-        if full in self._copies:
-            return self._copies[full]
-        number = number_of(full)
-        return None if number in self._shared else number
+        if full in self._assigned:
+            return self._assigned[full]
+        number = parse_group_number(full)
+        return None if number in self._ambiguous else number

@@ -13,25 +13,25 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from launcher.common.system import end, start_apart
+from launcher.common.system import start_detached, terminate_processes
 from launcher.run import Outputs, RunDir
 
 #: Exit codes of a guardian whose run has ended.
-RUN_IS_OVER = (0, 3)
+RUN_OVER_EXIT_CODES = (0, 3)
 #: Seconds after which such a guardian is started again, because a task may be put back into the queue. (Sooner, the
 #: guardian would send its last alerts again.)
-AGAIN_AFTER_RUN = 900.0
+RESTART_AFTER_RUN_SECONDS = 900.0
 #: Seconds after which a guardian with any other exit code is started again.
-AGAIN = 5.0
+RESTART_DELAY_SECONDS = 5.0
 #: Seconds for a child process to end.
-STOP_SECONDS = 5.0
+STOP_TIMEOUT_SECONDS = 5.0
 
 
 #: Seconds between two looks at it.
-LOOK_EVERY = 1.0
+POLL_INTERVAL_SECONDS = 1.0
 
 
-def command(outputs: Outputs) -> list[str]:
+def guardian_argv(outputs: Outputs) -> list[str]:
     """Looks after a run, given its name, until that or this process ends."""
     until_this_ends = ["--with-parent", f"--parent={os.getpid()}"]
     return [sys.executable, "-m", "launcher", "monitor", f"--outputs={outputs.root}", "--act", *until_this_ends]
@@ -47,47 +47,49 @@ class GuardianProcess:
         """When to start it (again), by the monotonic clock."""
         self._command = [*command, run.name]
         self._run = run
-        self._log = log
+        self._log_path = log
         self._process: subprocess.Popen[bytes] | None = None
 
-    def look(self) -> None:
+    def ensure_running(self) -> None:
         if self._process is not None and (code := self._process.poll()) is not None:
             self._process = None
-            self.run_is_over = code in RUN_IS_OVER
-            self.start_at = time.monotonic() + (AGAIN_AFTER_RUN if self.run_is_over else AGAIN)
+            self.run_is_over = code in RUN_OVER_EXIT_CODES
+            self.start_at = time.monotonic() + (
+                RESTART_AFTER_RUN_SECONDS if self.run_is_over else RESTART_DELAY_SECONDS
+            )
 
         has_finished = self.run_is_over and self._run.finished.exists()  # such a run needs no guardian
         if self._process is None and not has_finished and time.monotonic() >= self.start_at:
-            with self._log.open("ab") as log:
-                self._process = start_apart(self._command, log)
+            with self._log_path.open("ab") as log:
+                self._process = start_detached(self._command, log)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         if self._process is not None:
-            end([self._process], STOP_SECONDS)
+            terminate_processes([self._process], STOP_TIMEOUT_SECONDS)
 
 
 # -- without a lighthouse ------------------------------------------------------------------------
 
 
-def start(run: RunDir, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
+def start_standalone(run: RunDir, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
     """Look after a run in the background, until it is over."""
-    with log_of(run).open("ab") as log:
-        return start_apart([sys.executable, "-m", __name__, str(run.path)], log, env)
+    with guardian_log_path(run).open("ab") as log:
+        return start_detached([sys.executable, "-m", __name__, str(run.path)], log, env)
 
 
-def of_run(run: RunDir) -> GuardianProcess:
-    return GuardianProcess(command(Outputs(run.path.parent.parent)), run, log_of(run))
+def guardian_for_run(run: RunDir) -> GuardianProcess:
+    return GuardianProcess(guardian_argv(Outputs(run.path.parent.parent)), run, guardian_log_path(run))
 
 
-def log_of(run: RunDir) -> Path:
+def guardian_log_path(run: RunDir) -> Path:
     return run.path / "guardian.log"
 
 
 def main(folder: str) -> None:
-    guardian = of_run(RunDir(Path(folder)))
+    guardian = guardian_for_run(RunDir(Path(folder)))
     while not guardian.run_is_over:
-        guardian.look()
-        time.sleep(LOOK_EVERY)
+        guardian.ensure_running()
+        time.sleep(POLL_INTERVAL_SECONDS)
 
 
 if __name__ == "__main__":

@@ -10,17 +10,17 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from launcher.common.system import beside, wait_until
-from launcher.common.xids import CLEARED_AWAY
+from launcher.common.system import background_thread, wait_until
+from launcher.common.xids import CLEANUP_XID
 
 #: Seconds between two samples.
-SAMPLE_SECONDS = 15.0
+SAMPLE_INTERVAL_SECONDS = 15.0
 #: Seconds for ranks that were killed to give back the memory of each GPU.
-FREE_SECONDS = 5.0
+MEMORY_RELEASE_TIMEOUT_SECONDS = 5.0
 #: Seconds for the last look at them. A driver that has failed may not answer.
-LAST_LOOK_SECONDS = 2.0
+FINAL_SAMPLE_TIMEOUT_SECONDS = 2.0
 #: Reasons of NVML for which a GPU is slower than it could be, by their bits.
-SLOWED = {
+THROTTLE_REASONS = {
     0x08: "hardware slowdown",
     0x20: "software thermal slowdown",
     0x40: "hardware thermal slowdown",
@@ -28,14 +28,14 @@ SLOWED = {
 }
 #: NVML's number for the question what a GPU needs before programs can use it again, and for the answers. (Images may
 #: have an older pynvml, without names for them.)
-RECOVERY_ACTION = 230
-REPAIRS = {1: "a reset", 2: "a reboot of the node", 6: "a reset of its bus", 7: "a reboot of the node"}
+RECOVERY_ACTION_FIELD = 230
+RECOVERY_ACTIONS = {1: "a reset", 2: "a reboot of the node", 6: "a reset of its bus", 7: "a reboot of the node"}
 
 
-def visible(nvml: Any) -> list[int]:
+def visible_gpus(nvml: Any) -> list[int]:
     """Numbers of the whole GPUs that this task may use. They may be named by a number, or by the begin of their
     UUID."""
-    named = _named()
+    named = _cuda_visible_devices()
     if named and all(name.isdecimal() for name in named):
         return [int(name) for name in named]
     numbers = range(nvml.nvmlDeviceGetCount())
@@ -43,19 +43,19 @@ def visible(nvml: Any) -> list[int]:
     return [number for number in numbers if not named or uuids[number].startswith(tuple(named))]
 
 
-def _named() -> list[str]:
+def _cuda_visible_devices() -> list[str]:
     return [name for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if name]
 
 
-def slices() -> int:
+def count_mig_slices() -> int:
     """How many slices of GPUs (MIG) this task may use. NVML tells their users little."""
-    return sum(name.startswith("MIG-") for name in _named())
+    return sum(name.startswith("MIG-") for name in _cuda_visible_devices())
 
 
 # -- before the ranks start ----------------------------------------------------------------------
 
 
-def problem(nvml: Any, ranks: int) -> str:
+def health_problem(nvml: Any, ranks: int) -> str:
     """Why the GPUs cannot run so many ranks; empty if they can. With 0 ranks, check only for faulty hardware."""
     try:
         nvml.nvmlInit()
@@ -63,19 +63,19 @@ def problem(nvml: Any, ranks: int) -> str:
         if ranks or not isinstance(error, nvml.NVMLError_LibraryNotFound):
             raise
         return ""
-    numbers = visible(nvml)
-    problems = [_problem_of(nvml, number, needs_memory=ranks > 0) for number in numbers]
-    count = len(numbers) + slices()
+    numbers = visible_gpus(nvml)
+    problems = [_gpu_problem(nvml, number, needs_memory=ranks > 0) for number in numbers]
+    count = len(numbers) + count_mig_slices()
     if count < ranks:
         problems.append(f"{count} GPUs are seen, and {ranks} are needed")
 
-    links = {number: sum(_links(nvml, number)) for number in numbers}
+    links = {number: sum(_nvlink_states(nvml, number)) for number in numbers}
     most = max(links.values(), default=0)
     problems += [f"GPU {number} has {count} of {most} NVLinks" for number, count in links.items() if 0 < count < most]
     return "; ".join(filter(None, problems))
 
 
-def _problem_of(nvml: Any, number: int, *, needs_memory: bool) -> str:
+def _gpu_problem(nvml: Any, number: int, *, needs_memory: bool) -> str:
     """What is wrong with one GPU."""
     with contextlib.suppress(nvml.NVMLError):  # older GPUs cannot be sliced
         is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(number))
@@ -88,16 +88,18 @@ def _problem_of(nvml: Any, number: int, *, needs_memory: bool) -> str:
     except nvml.NVMLError as error:
         return f"GPU {number} does not answer ({error})"
     if needs_memory and not wait_until(
-        lambda: nvml.nvmlDeviceGetMemoryInfo(device).free >= memory.total / 2, FREE_SECONDS, every=0.5
+        lambda: nvml.nvmlDeviceGetMemoryInfo(device).free >= memory.total / 2,
+        MEMORY_RELEASE_TIMEOUT_SECONDS,
+        interval=0.5,
     ):
         free = memory.free / 2**30
         total = memory.total / 2**30
         return f"GPU {number} has {free:.0f} of {total:.0f} GiB free: another process uses it"
 
     with contextlib.suppress(nvml.NVMLError):  # older drivers do not say it
-        (needed,) = nvml.nvmlDeviceGetFieldValues(device, [RECOVERY_ACTION])
-        if not needed.nvmlReturn and needed.value.uiVal in REPAIRS:
-            return f"GPU {number} needs {REPAIRS[needed.value.uiVal]}, says its driver"
+        (needed,) = nvml.nvmlDeviceGetFieldValues(device, [RECOVERY_ACTION_FIELD])
+        if not needed.nvmlReturn and needed.value.uiVal in RECOVERY_ACTIONS:
+            return f"GPU {number} needs {RECOVERY_ACTIONS[needed.value.uiVal]}, says its driver"
 
     with contextlib.suppress(nvml.NVMLError):  # older GPUs do not remap rows
         # Rows that wait for a reset to be remapped do no harm: the driver uses them no more.
@@ -107,7 +109,7 @@ def _problem_of(nvml: Any, number: int, *, needs_memory: bool) -> str:
     return ""
 
 
-def _links(nvml: Any, number: int) -> Iterator[int]:
+def _nvlink_states(nvml: Any, number: int) -> Iterator[int]:
     """For each NVLink of a GPU whether it is up: 1 or 0."""
     with contextlib.suppress(nvml.NVMLError):  # it has no more
         for link in range(nvml.NVML_NVLINK_MAX_LINKS):
@@ -117,46 +119,50 @@ def _links(nvml: Any, number: int) -> Iterator[int]:
 # -- while they run ------------------------------------------------------------------------------
 
 
-def sampled(device: str, note: Callable[..., None]) -> contextlib.AbstractContextManager[None]:
+def sample_in_background(device: str, note: Callable[..., None]) -> contextlib.AbstractContextManager[None]:
     """Record what the GPUs of this node do: events ``gpu`` and ``xid``."""
-    return beside(partial(_sample, note), LAST_LOOK_SECONDS) if device == "cuda" else contextlib.nullcontext()
+    return (
+        background_thread(partial(_sample_loop, note), FINAL_SAMPLE_TIMEOUT_SECONDS)
+        if device == "cuda"
+        else contextlib.nullcontext()
+    )
 
 
-def _sample(note: Callable[..., None], over: threading.Event) -> None:
+def _sample_loop(note: Callable[..., None], over: threading.Event) -> None:
     """Ask all GPUs again and again, and once more at the end: an error of a GPU soon ends its rank."""
     import pynvml as nvml
 
     with contextlib.suppress(nvml.NVMLError):  # the health check says what is wrong
         nvml.nvmlInit()
-        devices = {number: nvml.nvmlDeviceGetHandleByIndex(number) for number in visible(nvml)}
-        errors = {number: _errors_of(nvml, device) for number, device in devices.items()}
+        devices = {number: nvml.nvmlDeviceGetHandleByIndex(number) for number in visible_gpus(nvml)}
+        errors = {number: _register_xid_events(nvml, device) for number, device in devices.items()}
         while True:
             is_last = over.is_set()
             for number in devices:  # first of all, because a broken GPU may not answer other questions
-                _tell_of_errors(nvml, number, errors[number], note)
+                _emit_xid_errors(nvml, number, errors[number], note)
             for number, device in devices.items():
-                _tell_what_slows_it(nvml, number, device, note)
+                _emit_throttle_reasons(nvml, number, device, note)
             if is_last:
                 return
-            over.wait(SAMPLE_SECONDS)
+            over.wait(SAMPLE_INTERVAL_SECONDS)
 
 
-def _errors_of(nvml: Any, device: Any) -> Any:
+def _register_xid_events(nvml: Any, device: Any) -> Any:
     """Where NVML puts the critical errors (Xid) of a GPU from now on."""
     errors = nvml.nvmlEventSetCreate()
     nvml.nvmlDeviceRegisterEvents(device, nvml.nvmlEventTypeXidCriticalError, errors)
     return errors
 
 
-def _tell_what_slows_it(nvml: Any, number: int, device: Any, note: Callable[..., None]) -> None:
+def _emit_throttle_reasons(nvml: Any, number: int, device: Any, note: Callable[..., None]) -> None:
     with contextlib.suppress(nvml.NVMLError):  # not every GPU and driver says it
         reasons = nvml.nvmlDeviceGetCurrentClocksEventReasons(device)
-        note("gpu", gpu=number, slowed=[name for bit, name in SLOWED.items() if reasons & bit])
+        note("gpu", gpu=number, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit])
 
 
-def _tell_of_errors(nvml: Any, number: int, errors: Any, note: Callable[..., None]) -> None:
+def _emit_xid_errors(nvml: Any, number: int, errors: Any, note: Callable[..., None]) -> None:
     with contextlib.suppress(nvml.NVMLError):  # there is no other one
         while True:
             error = int(nvml.nvmlEventSetWait_v2(errors, 0).eventData)
-            if error != CLEARED_AWAY:
+            if error != CLEANUP_XID:
                 note("xid", gpu=number, xid=error)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NoReturn
 
 #: Packages that ranks need, by their modules. (The others in requirements.txt are for the login node.)
-NEEDED = {
+REQUIRED_PACKAGES = {
     "torchft": "torchft-nightly",
     "torchtitan": "torchtitan",
     "grain": "grain",
@@ -32,38 +32,40 @@ NEEDED = {
     "pydantic": "pydantic",
 }
 #: Of these, only the version that requirements.txt names will do. Of the others, the image may have another one.
-EXACT = ("torchft-nightly", "torchtitan", "opentelemetry-sdk")
+PINNED_PACKAGES = ("torchft-nightly", "torchtitan", "opentelemetry-sdk")
 #: The release of torchtitan that works. NVIDIA's images from 26.07 on have ``0.2.2+git…``, a later state of it.
-TORCHTITAN = "0.2.2"
+TORCHTITAN_VERSION = "0.2.2"
 #: What is built for each other: the image keeps its own.
-KEPT = ("torch", "numpy", "triton")
+PRESERVED_PACKAGES = ("torch", "numpy", "triton")
 #: The first version of torch with which this kit works, and the first one with which it does not, as in pyproject.toml.
-TORCH = (2, 13), (2, 17)
+TORCH_VERSION_RANGE = (2, 13), (2, 17)
 #: An image with such a torch.
-EXAMPLE = "nvcr.io#nvidia/pytorch:26.07-py3"
+EXAMPLE_IMAGE = "nvcr.io#nvidia/pytorch:26.07-py3"
 
 
-def missing() -> list[str]:
+def missing_packages() -> list[str]:
     """Packages that this image lacks."""
-    return [name for module, name in {"torch": "torch", **NEEDED}.items() if find_spec(module) is None]
+    return [name for module, name in {"torch": "torch", **REQUIRED_PACKAGES}.items() if find_spec(module) is None]
 
 
 def check_torch() -> None:
     """Refuse an image with a torch that does not fit: the ranks would fail with an error that does not say why."""
-    version = version_of("torch")
-    first, too_new = TORCH
+    version = installed_version("torch")
+    first, too_new = TORCH_VERSION_RANGE
     if version and not first <= tuple(map(int, version.split(".")[:2])) < too_new:
-        fail(f"this image has torch {version}, and this kit needs 2.13 to 2.16: choose another one, such as {EXAMPLE}")
+        fail(
+            f"this image has torch {version}, and this kit needs 2.13 to 2.16: choose another one, such as {EXAMPLE_IMAGE}"
+        )
 
 
-def run(module: str, words: list[str]) -> None:
+def exec_module(module: str, words: list[str]) -> None:
     """Run a module in place of this one."""
     check_torch()
-    if names := missing():
+    if names := missing_packages():
         fail(f"the image lacks {', '.join(names)}: run `make setup` in it (docs/containers.md)")
-    if (version := version_of("torchtitan")) != TORCHTITAN:
+    if (version := installed_version("torchtitan")) != TORCHTITAN_VERSION:
         fail(
-            f"the image has torchtitan {version}, and this kit needs {TORCHTITAN}: run `make setup` in it "
+            f"the image has torchtitan {version}, and this kit needs {TORCHTITAN_VERSION}: run `make setup` in it "
             "(docs/containers.md)"
         )
     os.environ["PYTHONNOUSERSITE"] = "1"  # packages in the home folder are for the Python of the node
@@ -79,12 +81,12 @@ def fail(why: str) -> NoReturn:
 # -- make setup ----------------------------------------------------------------------------------
 
 
-def setup() -> None:
+def create_venv() -> None:
     """Make an environment beside that of the node. It has what this image lacks, and all else comes from the image."""
     if platform.machine() != "x86_64":
         fail(f"there is no torchft for the processors of this node ({platform.machine()}): take nodes with x86-64")
     if find_spec("torch") is None:
-        fail(f"this image has no torch: choose another one, such as {EXAMPLE}")
+        fail(f"this image has no torch: choose another one, such as {EXAMPLE_IMAGE}")
     check_torch()
 
     folder = Path(f"{os.environ.get('TFT_ENV') or '.env'}-image")
@@ -96,30 +98,34 @@ def setup() -> None:
     )
 
     kept = folder / "kept.txt"
-    kept.write_text("".join(f"{name}=={version}\n" for name in KEPT if (version := version_of(name))))
+    kept.write_text(
+        "".join(f"{name}=={version}\n" for name in PRESERVED_PACKAGES if (version := installed_version(name)))
+    )
     pip = [str(folder / "bin" / "python"), "-s", "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
     # NVIDIA's images name in PIP_CONSTRAINT the version of each package that they have.
     env = {name: text for name, text in os.environ.items() if name != "PIP_CONSTRAINT"}
-    done = subprocess.run([*pip, "--constraint", str(kept), *wanted(Path("requirements.txt").read_text())], env=env)
+    done = subprocess.run(
+        [*pip, "--constraint", str(kept), *requirements_to_install(Path("requirements.txt").read_text())], env=env
+    )
     if done.returncode:
         sys.exit(done.returncode)
 
     print(f"All is installed in {folder}. Runs with this image use it by themselves.")
 
 
-def wanted(requirements: str) -> list[str]:
+def requirements_to_install(requirements: str) -> list[str]:
     """What pip is to install, out of the lines of requirements.txt."""
     found = []
     for line in requirements.splitlines():
         name = re.split(r"[=<>]", line)[0].strip()
-        if name in NEEDED.values():
+        if name in REQUIRED_PACKAGES.values():
             # For pip, 0.2.2+git… is 0.2.2, unless one writes three of these signs.
-            exact = line.strip().replace("==", "===") if name in EXACT else line.strip()
-            found.append(name if version_of(name) and name not in EXACT else exact)
+            exact = line.strip().replace("==", "===") if name in PINNED_PACKAGES else line.strip()
+            found.append(name if installed_version(name) and name not in PINNED_PACKAGES else exact)
     return found
 
 
-def version_of(name: str) -> str:
+def installed_version(name: str) -> str:
     """Version of a package that is installed; empty: it is not."""
     try:
         return importlib.metadata.version(name)
@@ -129,6 +135,6 @@ def version_of(name: str) -> str:
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["setup"]:
-        setup()
+        create_venv()
     else:
-        run(sys.argv[1], sys.argv[2:])
+        exec_module(sys.argv[1], sys.argv[2:])

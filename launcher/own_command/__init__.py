@@ -6,16 +6,16 @@ the folder of the run, and this folder reads them there.
 
 Before it starts:
 
-- `typed_command.py`: how many nodes and ranks it wants, as typed
+- `command_parser.py`: how many nodes and ranks it wants, as typed
 - `shell_script.py`: the script that it runs; `script_copy.py`: a copy of it, which nobody edits
 - `command_check.py`: whether it can start; `torchtitan_command.py`: guards against known bugs of torchtitan's trainer
 
 On each node:
 
 - `argv_and_env.py`: the words and variables that it gets
-- `running_command.py`: its process; `spare_torchrun.py`: makes its next start faster
+- `command_process.py`: its process; `standby_torchrun.py`: makes its next start faster
 - `elastic_nodes.py`: goes on with fewer nodes, and takes more once they are free
-- `streams_and_signals.py`: the same of one that stands in a job script (`launcher run`)
+- `foreground_command.py`: the same of one that stands in a job script (`launcher run`)
 - `remote_nodes.py`: inspects the ranks that it started on other nodes
 - `rank_exits.py`, `srun_exits.py`: which ranks failed, and on which nodes
 - `run_identity.py`: finds the run of a `launcher run` line; `shell_words.py`: makes its words executable
@@ -25,7 +25,7 @@ On each node:
 - `loss_in_log.py`: its loss, from its log
 - `saved_checkpoints.py`: which of its checkpoints is the newest
 - `missing_files.py`: whether a save wrote only a part of a checkpoint
-- `interrupted_save.py`, `leftovers.py`: what killed ranks have left half-written, or in the way
+- `interrupted_save.py`, `stale_files.py`: what killed ranks have left half-written, or in the way
 
 What differs from other runs while it trains is in `launcher/replica_group/training_kinds.py`.
 """

@@ -11,32 +11,32 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from launcher.common.errors import LAUNCHER, BlindError, KitError
-from launcher.common.files import is_there
+from launcher.common.files import exists_in_listing
 from launcher.common.launcher_log import log_error
 from launcher.common.system import signals_ignored
-from launcher.lighthouse.guardian_process import log_of
-from launcher.node.place import Place
-from launcher.own_command.elastic_nodes import is_like
-from launcher.slurm import JobStatus, helper_step
+from launcher.lighthouse.guardian_process import guardian_log_path
+from launcher.node.task_context import TaskContext
+from launcher.own_command.elastic_nodes import is_compatible_node
+from launcher.slurm import JobStatus, helper_step_argv
 
 #: Delay before a requeued job may start, on sites with and without an Epilog. If the delay has passed by the time the
 #: Epilog finishes, Slurm replaces it with its own, which is 121 s by default.
-EPILOG_DELAY_SECONDS, DELAY_SECONDS = 30, 10
+EPILOG_DELAY_SECONDS, REQUEUE_DELAY_SECONDS = 30, 10
 #: Initial interval between queries while slurmctld is unreachable, and how long a requeue is retried.
-RETRY_INTERVAL_SECONDS, RETRY_SECONDS = 5.0, 300.0
+RETRY_INTERVAL_SECONDS, RETRY_TIMEOUT_SECONDS = 5.0, 300.0
 #: How long the command's start waits for the initial job check, which then continues in the background.
-CHECK_SECONDS = 3.0
+CHECK_TIMEOUT_SECONDS = 3.0
 
 
 class JobRequeue:
     """Requeues the job in which this process runs."""
 
-    def __init__(self, place: Place, env: Mapping[str, str]) -> None:
-        self._place = place
+    def __init__(self, place: TaskContext, env: Mapping[str, str]) -> None:
+        self._context = place
         self._slurm = place.slurm
-        self._step = helper_step(env.get("SLURM_JOB_ID", ""), env.get("SLURMD_NODENAME") or place.nodes[0])
+        self._helper_step = helper_step_argv(env.get("SLURM_JOB_ID", ""), env.get("SLURMD_NODENAME") or place.nodes[0])
         self._script_pid = int(env.get("SLURM_TASK_PID") or os.getppid())
-        self.is_possible = bool(place.task)
+        self.is_possible = bool(place.task_id)
         """Whether Slurm would requeue the job. This is assumed until slurmctld responds."""
 
     def check_job(self, *, is_requested: bool) -> None:
@@ -51,10 +51,10 @@ class JobRequeue:
         if self.is_possible:
             thread = threading.Thread(target=check, daemon=True)
             thread.start()
-            thread.join(CHECK_SECONDS)
+            thread.join(CHECK_TIMEOUT_SECONDS)
 
     def _check_job(self, is_requested: bool) -> None:
-        slurm, task = self._slurm, self._place.task
+        slurm, task = self._slurm, self._context.task_id
         status = slurm.job_status(task)
         if not status.is_batch:
             self.is_possible = False
@@ -72,25 +72,25 @@ class JobRequeue:
             )
 
     def _warn_of_prolog_hold(self) -> None:
-        slurm, run = self._slurm, self._place.run
-        if is_there(log_of(run)) or not slurm.runs_script("Prolog"):
+        slurm, run = self._slurm, self._context.run
+        if exists_in_listing(guardian_log_path(run)) or not slurm.has_site_script("Prolog"):
             return
         if "nohold_on_prolog_fail" not in slurm.config("SchedulerParameters"):
             log_error(
                 f"note: if a Prolog fails after a requeue, Slurm holds this job; run `scontrol release "
-                f"{self._place.task}` then, or keep `{LAUNCHER} monitor --act {run.name}` running to release it"
+                f"{self._context.task_id}` then, or keep `{LAUNCHER} monitor --act {run.name}` running to release it"
             )
 
     def status(self) -> JobStatus | None:
         """Return the job's status, or None if there is no job or Slurm does not respond."""
         with contextlib.suppress(KitError):
-            return self._slurm.job_status(self._place.task) if self._place.task else None
+            return self._slurm.job_status(self._context.task_id) if self._context.task_id else None
         return None
 
     def requeue(self, bad_node: str = "") -> bool:
         """Requeue the job now, and keep it off ``bad_node`` if enough nodes remain. Return False if that failed."""
         try:
-            retry_while_unreachable(lambda: self._requeue(self._exclusions(bad_node)), RETRY_SECONDS)
+            retry_while_unreachable(lambda: self._requeue(self._exclusions(bad_node)), RETRY_TIMEOUT_SECONDS)
         except KitError as error:
             log_error(f"could not requeue the job, so it stays on its nodes: {error}")
             self.is_possible = isinstance(error, BlindError)
@@ -98,11 +98,11 @@ class JobRequeue:
         return True
 
     def _requeue(self, exclude: Sequence[str] | None) -> None:
-        slurm, task, delay = self._slurm, self._place.task, self._delay()
+        slurm, task, delay = self._slurm, self._context.task_id, self._requeue_delay()
         if not slurm.job_status(task).is_running:  # A requeue would revive a job that was just cancelled.
             return
         with signals_ignored():
-            for step in (self._step, []):  # A faulty node may be unable to start a step.
+            for step in (self._helper_step, []):  # A faulty node may be unable to start a step.
                 try:
                     slurm.requeue_own_job(task, step, delay, exclude)
                 except KitError:
@@ -118,30 +118,32 @@ class JobRequeue:
 
         Slurm 24.05 and later do this for a job that exits during a GraceTime. Earlier versions let the job end.
         """
-        slurm, task = self._slurm, self._place.task
+        slurm, task = self._slurm, self._context.task_id
         try:
             if not self.is_possible or re.search(r"(?m)^[^#\n]*\bsbatch\b", slurm.batch_script(task)):
                 return False
-            slurm.requeue_own_job(task, self._step, self._delay(), None, after_pid=self._script_pid)
+            slurm.requeue_own_job(task, self._helper_step, self._requeue_delay(), None, after_pid=self._script_pid)
         except KitError as error:
             log_error(f"could not arrange to requeue the preempted job: {error}")
             return False
         return True
 
-    def _delay(self) -> int:
-        return EPILOG_DELAY_SECONDS if self._slurm.runs_script("Epilog") else DELAY_SECONDS
+    def _requeue_delay(self) -> int:
+        return EPILOG_DELAY_SECONDS if self._slurm.has_site_script("Epilog") else REQUEUE_DELAY_SECONDS
 
     def _exclusions(self, bad_node: str) -> list[str] | None:
         """Return the job's new list of excluded nodes, or None to leave the list unchanged."""
         if not bad_node:
             return None
-        excluded = sorted({*self._slurm.excluded_nodes(self._place.task), bad_node})
+        excluded = sorted({*self._slurm.excluded_nodes(self._context.task_id), bad_node})
         nodes = self._slurm.nodes()
         if not nodes:  # With PrivateData=nodes, the remaining nodes cannot be counted.
             return excluded
-        similar = [node for node in nodes if any(own.name == bad_node and is_like(node, own) for own in nodes)]
-        usable = [node for node in similar if node.up and node.name not in excluded]
-        return excluded if len(usable) >= len(self._place.nodes) else None
+        similar = [
+            node for node in nodes if any(own.name == bad_node and is_compatible_node(node, own) for own in nodes)
+        ]
+        usable = [node for node in similar if node.is_up and node.name not in excluded]
+        return excluded if len(usable) >= len(self._context.nodes) else None
 
 
 def retry_while_unreachable(action: Callable[[], None], seconds: float) -> None:

@@ -9,10 +9,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from launcher.common.endings import Ending
+from launcher.common.exit_causes import ExitInfo
 from launcher.common.launcher_log import log_error
 from launcher.recovery.failures import Failure
-from launcher.recovery.hangs.rank_stacks import last_output
+from launcher.recovery.hangs.rank_stacks import read_log_tail
 
 #: A line of a shell script that checks the exit code of Python.
 CHECKED_PYTHON = re.compile(r"\s*(?:if|elif|while|until)\b.*\bpython|[^#]*\bpython.*\|\|")
@@ -25,7 +25,7 @@ FATAL_OUTPUT = re.compile(
 AFTERMATH_SECONDS, AFTERMATH_LINES = 60.0, 5
 
 
-def masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:
+def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:
     """Return the crash that kept a command from training, although its shell script exited with 0.
 
     A crash is only logged if a restart could repeat finished work, or if the script may have expected the crash, as in
@@ -46,14 +46,14 @@ def masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | 
     return None
 
 
-def _crashes(ranks_dir: Path) -> Iterator[tuple[str, float, Ending]]:
+def _crashes(ranks_dir: Path) -> Iterator[tuple[str, float, ExitInfo]]:
     """Yield the message, time and classification of each crash that the hooks recorded or the log ends with."""
     for path in sorted(ranks_dir.glob("*.error")):
         with contextlib.suppress(OSError, ValueError, KeyError):
             error = json.loads(path.read_text())
             if not re.search(r" at <(string|stdin)>:", error["error"]):
-                yield error["message"], error["t"], Ending.of_event(error)
+                yield error["message"], error["t"], ExitInfo.from_event(error)
     log = ranks_dir / "0.log"
     with contextlib.suppress(OSError):
-        for line in filter(FATAL_OUTPUT.search, last_output(log).splitlines()[-AFTERMATH_LINES:]):
-            yield line[:300], log.stat().st_mtime, Ending()
+        for line in filter(FATAL_OUTPUT.search, read_log_tail(log).splitlines()[-AFTERMATH_LINES:]):
+            yield line[:300], log.stat().st_mtime, ExitInfo()

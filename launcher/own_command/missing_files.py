@@ -1,6 +1,6 @@
 """Decide whether a save wrote only some of the files that a checkpoint needs, by comparing it with the previous one.
 
-A save is given as a mapping from each file to its role (see `launcher.train.hooks.saved_files.roles_of`). Files of
+A save is given as a mapping from each file to its role (see `launcher.train.hooks.saved_files.classify_files`). Files of
 different saves correspond if their paths differ only in numbers.
 """
 
@@ -16,13 +16,13 @@ from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIG
 Roles = Mapping[str, str]
 
 
-def pattern_of(path: str) -> str:
+def path_pattern(path: str) -> str:
     return re.sub(r"\d+", "#", path)
 
 
 def main_patterns(save: Roles) -> set[str]:
     """Return the patterns of the files that hold weights or optimizer state."""
-    return {pattern_of(path) for path, role in save.items() if role not in (SMALL, PLAIN)}
+    return {path_pattern(path) for path, role in save.items() if role not in (SMALL, PLAIN)}
 
 
 def is_best_copy(path: str) -> bool:
@@ -42,9 +42,9 @@ def is_same_series(written: Roles, previous: Roles) -> bool:
     folders = {*map(os.path.dirname, previous)}
     # In a directory of its own, even a small tensor file identifies the checkpoint.
     moved = {
-        pattern_of(path) for path, role in written.items() if role == SMALL and os.path.dirname(path) not in folders
+        path_pattern(path) for path, role in written.items() if role == SMALL and os.path.dirname(path) not in folders
     }
-    return bool(main_patterns(written) & main_patterns(previous) or moved & {*map(pattern_of, previous)})
+    return bool(main_patterns(written) & main_patterns(previous) or moved & {*map(path_pattern, previous)})
 
 
 def lacks_files(written: Roles, previous: Roles) -> bool:
@@ -53,18 +53,18 @@ def lacks_files(written: Roles, previous: Roles) -> bool:
     Logs, metrics and additional copies of the model are not needed: a script may write them much later, or not at all.
     """
     written, previous = without_best(written), without_best(previous)
-    have, want = (Counter(map(pattern_of, save)) for save in (written, previous))
+    have, want = (Counter(map(path_pattern, save)) for save in (written, previous))
     roles = {*written.values()} - {SMALL, PLAIN}
     folders = {os.path.dirname(path) for path in written}
-    folder_patterns = {*map(pattern_of, folders)}
+    folder_patterns = {*map(path_pattern, folders)}
 
     def is_needed(path: str, role: str) -> bool:
         folder, name = os.path.split(path)
-        if folder not in folders and pattern_of(folder) in folder_patterns:
+        if folder not in folders and path_pattern(folder) in folder_patterns:
             return True  # Each checkpoint has its own directory.
         if role == PLAIN:
             return "latest" in name
-        if have[pattern_of(path)]:
+        if have[path_pattern(path)]:
             return True  # Another shard of this file was written.
         if role == WEIGHTS:
             return FULL not in roles and roles != {WEIGHTS, OPTIMIZER}
@@ -73,4 +73,4 @@ def lacks_files(written: Roles, previous: Roles) -> bool:
         return role == OPTIMIZER and roles != {FULL}
 
     lacking = want - have
-    return any(pattern_of(path) in lacking and is_needed(path, role) for path, role in previous.items())
+    return any(path_pattern(path) in lacking and is_needed(path, role) for path, role in previous.items())

@@ -16,31 +16,31 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from launcher.node.start import Start
-from launcher.own_command.srun_exits import Exit, SrunLog
+from launcher.node.launch_spec import LaunchSpec
+from launcher.own_command.srun_exits import ProcessExit, SrunLog
 from launcher.train.hooks.rank_records import RankRecord
 
 #: If a shell script fails and none of its processes is a rank, the tasks that failed within this time are the suspects.
-RECENT_SECONDS = 60.0
+SUSPECT_WINDOW_SECONDS = 60.0
 
 
 class RankExits:
     """The abnormal exits of one attempt. Methods return them by rank number."""
 
-    def __init__(self, start: Start, log: Path, records: Callable[[], Mapping[int, RankRecord]]) -> None:
+    def __init__(self, start: LaunchSpec, log: Path, records: Callable[[], Mapping[int, RankRecord]]) -> None:
         """
         Args:
             log: The file that receives the command's output.
             records: Returns the ranks that have registered so far, on all nodes.
         """
-        self._start = start
+        self._spec = start
         self._node = start.nodes[start.node]
         self._folder = Path(start.folder)
         self._records = records
         self._log = SrunLog(log)
         self._lock = threading.Lock()
-        self._tasks = dict[int, Exit]()
-        self._other_tasks = dict[int, Exit]()
+        self._rank_exits = dict[int, ProcessExit]()
+        self._non_rank_exits = dict[int, ProcessExit]()
         """The latest failure of each task of a shell script that contained no rank."""
         self.is_srun_command = "srun" in map(os.path.basename, start.flags)
         """Whether the command itself is an srun, so that every failed task makes it fail. A shell script may tolerate
@@ -50,43 +50,45 @@ class RankExits:
     def log_size(self) -> int:
         return self._log.bytes_read
 
-    def reported_by_torchrun(self) -> dict[int, Exit]:
+    def reported_by_torchrun(self) -> dict[int, ProcessExit]:
         exits = {}
-        prefix = f"node-{self._start.node}."
+        prefix = f"node-{self._spec.node}."
         for path in self._folder.glob(f"{prefix}*failed"):
             node = path.name.removeprefix(prefix).removesuffix("failed").removesuffix(".") or self._node
             with contextlib.suppress(OSError, ValueError):
                 for rank, (t, pid, status) in json.loads(path.read_text()).items():
-                    exits[int(rank)] = Exit(t=t, node=node, status=status, pid=pid)
+                    exits[int(rank)] = ProcessExit(t=t, node=node, status=status, pid=pid)
         return exits
 
-    def reported_by_srun(self) -> dict[int, Exit]:
+    def reported_by_srun(self) -> dict[int, ProcessExit]:
         """Return an exit for each rank of each failed task, except for ranks that a later step has started again."""
         with self._lock:
-            new = self._log.new_exits() if "SLURM_JOB_ID" in self._start.env else []
-            if not (new or self._tasks):
+            new = self._log.read_new_exits() if "SLURM_JOB_ID" in self._spec.env else []
+            if not (new or self._rank_exits):
                 return {}
             records = self._records()
             for task, ended in new:
                 ranks = [rank for rank, record in records.items() if (record.node, record.task) == (ended.node, task)]
                 for rank in ranks:
-                    self._tasks[rank] = replace(ended, pid=records[rank].pid)
+                    self._rank_exits[rank] = replace(ended, pid=records[rank].pid)
                 if not ranks and task not in records:
-                    (self._tasks if self.is_srun_command else self._other_tasks)[task] = ended
-            self._tasks = {
+                    (self._rank_exits if self.is_srun_command else self._non_rank_exits)[task] = ended
+            self._rank_exits = {
                 rank: ended
-                for rank, ended in self._tasks.items()
+                for rank, ended in self._rank_exits.items()
                 if rank not in records or records[rank].pid == ended.pid
             }
-            return dict(self._tasks)
+            return dict(self._rank_exits)
 
-    def of_all_nodes(self, code: int) -> dict[int, Exit]:
+    def merged_exits(self, code: int) -> dict[int, ProcessExit]:
         """Merge all sources, preferring torchrun's report for each node. ``code`` is the command's exit code."""
         records = self._records()
         by_torchrun = self.reported_by_torchrun()
         by_srun = self.reported_by_srun()
         if not (records or by_srun):
-            by_srun = {task: e for task, e in [*self._other_tasks.items()] if time.time() - e.t < RECENT_SECONDS}
+            by_srun = {
+                task: e for task, e in [*self._non_rank_exits.items()] if time.time() - e.t < SUSPECT_WINDOW_SECONDS
+            }
         exits = {
             rank: ended
             for rank, ended in by_srun.items()
@@ -97,7 +99,7 @@ class RankExits:
             # A task that fails before it registers does not know its rank, and writes the error file of rank 0.
             unregistered = [task for task, ended in exits.items() if ended.node == node and task not in records]
             if rank in records and records[rank].node in ("", node):
-                exits.setdefault(rank, Exit(t=time.time(), node=node, status=code))
+                exits.setdefault(rank, ProcessExit(t=time.time(), node=node, status=code))
             elif unregistered:
                 exits[rank] = exits.pop(unregistered[0])
         explained = {ended.node for ended in by_torchrun.values()}

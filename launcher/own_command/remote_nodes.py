@@ -15,21 +15,21 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common.errors import KitError
-from launcher.common.files import is_there
+from launcher.common.files import exists_in_listing
 from launcher.recovery.hangs import node_watcher
-from launcher.recovery.hangs.blamed_rank import SILENT, Rank
-from launcher.recovery.hangs.rank_stacks import WRITE_FACTOR, WRITE_SECONDS
-from launcher.train.hooks.rank_records import ENDED_SUFFIX, NODES, RankRecord, read_records
+from launcher.recovery.hangs.blamed_rank import UNRESPONSIVE, RankSnapshot
+from launcher.recovery.hangs.rank_stacks import PROFILE_TIMEOUT_BASE_SECONDS, PROFILE_TIMEOUT_FACTOR
+from launcher.train.hooks.rank_records import ENDED_SUFFIX, NODES_DIR, RankRecord, read_records
 
 #: Timeout for a node watcher's response. It must be below the 15 s for which `launcher stacks` waits.
-RESPONSE_SECONDS = 12.0
+RESPONSE_TIMEOUT_SECONDS = 12.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReport:
     """What the ranks of one node are doing."""
 
-    ranks: list[Rank] = field(default_factory=list)
+    ranks: list[RankSnapshot] = field(default_factory=list)
     cpu_seconds: float = 0.0
     """CPU time used by the child processes of the ranks."""
     is_unknown: bool = False
@@ -44,13 +44,13 @@ class RemoteNodes:
         Args:
             only: Ignore all nodes but this one, because each node runs its own copy of the command.
         """
-        self._root = ranks_folder / NODES
-        self._only = only
+        self._root = ranks_folder / NODES_DIR
+        self._only_node = only
 
     def folders(self) -> list[Path]:
         """Return the directory of each node on which a remote rank has registered."""
-        found = sorted(self._root.glob("*")) if is_there(self._root) else []
-        return [folder for folder in found if self._only in ("", folder.name)]
+        found = sorted(self._root.glob("*")) if exists_in_listing(self._root) else []
+        return [folder for folder in found if self._only_node in ("", folder.name)]
 
     def records(self) -> dict[int, RankRecord]:
         """Return the records of all remote ranks, including those that have exited."""
@@ -76,7 +76,9 @@ class RemoteNodes:
         if folder is None:
             return None
         request = {"do": "profile", "rank": number, "seconds": seconds}
-        response = node_watcher.send(folder, request, WRITE_FACTOR * seconds + WRITE_SECONDS + RESPONSE_SECONDS)
+        response = node_watcher.send_request(
+            folder, request, PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS + RESPONSE_TIMEOUT_SECONDS
+        )
         if response is None:
             return f"rank {number} wrote no profile: {folder.name} did not respond"
         problem: str | None = response["problem"]
@@ -93,17 +95,20 @@ def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tup
             for number, record in read_records(folder).items()
             if (folder.name, record.pid) not in dead and f"{record.pid}{ENDED_SUFFIX}" not in names
         }
-        if not running or node_watcher.STARTED not in names:
+        if not running or node_watcher.STARTED_MARKER not in names:
             return NodeReport(is_unknown=bool(running))
-        response = node_watcher.send(folder, request, RESPONSE_SECONDS)
+        response = node_watcher.send_request(folder, request, RESPONSE_TIMEOUT_SECONDS)
     except (KitError, OSError, ValueError):  # The file system is full or unavailable.
         return NodeReport(is_unknown=True)
     if response is None:
-        silent = [Rank(rank=n, node=folder.name, gpu=record.local, trouble=SILENT) for n, record in running.items()]
+        silent = [
+            RankSnapshot(rank=n, node=folder.name, gpu=record.local, trouble=UNRESPONSIVE)
+            for n, record in running.items()
+        ]
         return NodeReport(ranks=silent)
-    return NodeReport(ranks=[*map(Rank.from_json, response["ranks"])], cpu_seconds=response["cpu_seconds"])
+    return NodeReport(ranks=[*map(RankSnapshot.from_json, response["ranks"])], cpu_seconds=response["cpu_seconds"])
 
 
 def _terminate_node(folder: Path) -> None:
     with contextlib.suppress(KitError, OSError, ValueError):  # The ranks are then killed after the timeout.
-        node_watcher.send(folder, {"do": "terminate"}, RESPONSE_SECONDS)
+        node_watcher.send_request(folder, {"do": "terminate"}, RESPONSE_TIMEOUT_SECONDS)

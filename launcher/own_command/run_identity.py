@@ -14,7 +14,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from launcher.common.files import create_once, is_there, read_json
+from launcher.common.files import create_once, exists_in_listing, read_json
 from launcher.run import Outputs, RunDir
 
 
@@ -25,7 +25,12 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
     or if the command was typed in an interactive allocation.
     """
     here, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
-    if env.get("TFT_OUTPUTS") or not (job and submit_dir) or os.isatty(0) or is_there(_numbered(here, job, 1).typed):
+    if (
+        env.get("TFT_OUTPUTS")
+        or not (job and submit_dir)
+        or os.isatty(0)
+        or exists_in_listing(_numbered_run(here, job, 1).command_file)
+    ):
         return here
     there = Path(submit_dir, configured)
     return Outputs(there) if os.access(there if there.exists() else submit_dir, os.W_OK) else here
@@ -38,24 +43,24 @@ def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count:
         job: The job ID, or ``<array job>_<index>`` for an array task.
         restart_count: The number of times Slurm has requeued the job.
     """
-    runs = (_numbered(outputs, job, number) for number in itertools.count(1))
+    runs = (_numbered_run(outputs, job, number) for number in itertools.count(1))
     earlier = [
-        (run, (read_json(run.typed) or {}).get("words", []))
-        for run in itertools.takewhile(lambda run: is_there(run.typed), runs)
+        (run, (read_json(run.command_file) or {}).get("words", []))
+        for run in itertools.takewhile(lambda run: exists_in_listing(run.command_file), runs)
     ]
     # The sort is stable, so position decides between equally similar commands.
     earlier.sort(key=lambda entry: -_similarity(entry[1], command))
     candidates = [run for run, original in earlier if not _runs_other_script(original, command)]
-    unused = (_numbered(outputs, job, number) for number in itertools.count(len(earlier) + 1))
+    unused = (_numbered_run(outputs, job, number) for number in itertools.count(len(earlier) + 1))
     for run in itertools.chain(candidates, unused):
         run.groups.mkdir(parents=True, exist_ok=True)
         if create_once(run.groups / f"start-{restart_count}", ""):
-            create_once(run.typed, json.dumps({"words": command}))
+            create_once(run.command_file, json.dumps({"words": command}))
             return run
     raise AssertionError
 
 
-def _numbered(outputs: Outputs, job: str, number: int) -> RunDir:
+def _numbered_run(outputs: Outputs, job: str, number: int) -> RunDir:
     return RunDir(outputs.torchft / f"tft-{job}{f'-{number}' if number > 1 else ''}")
 
 

@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 #: Builtins and keywords of bash that run their arguments as a command.
 BUILTINS = ("eval", "exec", "command", "time", "source", ".")
 #: The script that bash runs for ``eval``.
-EVAL = 'eval "$@"'
+EVAL_SCRIPT = 'eval "$@"'
 
 
-def executable(words: Sequence[str], env: Mapping[str, str]) -> list[str]:
+def executable_argv(words: Sequence[str], env: Mapping[str, str]) -> list[str]:
     """Return a command that `os.execvp` can start and that does what ``words`` do in bash."""
     assignments = [*itertools.takewhile(lambda word: re.match(r"[A-Za-z_]\w*=", word), words)]
     command = [*words[len(assignments) :]]

@@ -18,16 +18,16 @@ TASK_FAILED = re.compile(r"srun: error: ([^\s:]+): tasks? ([\d,-]+): (.+?)(?: \(
 #: Matches the messages with which srun starts to kill the remaining tasks of a step.
 TEARDOWN = re.compile(r"srun: (?:.*Terminating (?:StepId|job step)|forcing job termination|Job step aborted)")
 #: Exits within this time after such a message are attributed to the teardown. Slurm's default KillWait is 30 s.
-TEARDOWN_SECONDS = 35.0
-EXIT_CODE, OUT_OF_MEMORY = "Exited with exit code ", "Out Of Memory"
-STATUSES = {signal.strsignal(number): -number for number in signal.Signals} | {OUT_OF_MEMORY: -signal.SIGKILL}
+TEARDOWN_WINDOW_SECONDS = 35.0
+EXIT_CODE_PREFIX, OUT_OF_MEMORY = "Exited with exit code ", "Out Of Memory"
+STATUS_BY_MESSAGE = {signal.strsignal(number): -number for number in signal.Signals} | {OUT_OF_MEMORY: -signal.SIGKILL}
 #: Longest partial line that is kept between reads. A progress bar may never end its line.
 MAX_LINE_BYTES = 4096
 CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Exit:
+class ProcessExit:
     """The abnormal exit of a process, as reported by srun or torchrun."""
 
     t: float
@@ -49,7 +49,7 @@ class SrunLog:
         self._partial = b""
         self._teardown_until = 0.0
 
-    def new_exits(self) -> list[tuple[int, Exit]]:
+    def read_new_exits(self) -> list[tuple[int, ProcessExit]]:
         """Return the task index and exit of each failure that was logged since the previous call."""
         lines: list[bytes] = []
         with contextlib.suppress(OSError), self._path.open("rb") as file:
@@ -61,17 +61,17 @@ class SrunLog:
                 lines += [line for line in complete if b"srun: " in line]
         return [found for line in lines for found in self._parse(line.decode(errors="replace"))]
 
-    def _parse(self, line: str) -> list[tuple[int, Exit]]:
+    def _parse(self, line: str) -> list[tuple[int, ProcessExit]]:
         if TEARDOWN.search(line):
-            self._teardown_until = time.monotonic() + TEARDOWN_SECONDS
+            self._teardown_until = time.monotonic() + TEARDOWN_WINDOW_SECONDS
         if not (match := TASK_FAILED.search(line)):
             return []
         node, tasks, how = match.groups()
-        code = how.removeprefix(EXIT_CODE)
-        ended = Exit(
+        code = how.removeprefix(EXIT_CODE_PREFIX)
+        ended = ProcessExit(
             t=time.time(),
             node=node,
-            status=int(code) if code.isdecimal() else STATUSES.get(how, 1),
+            status=int(code) if code.isdecimal() else STATUS_BY_MESSAGE.get(how, 1),
             is_out_of_memory=how == OUT_OF_MEMORY,
             is_in_teardown=time.monotonic() < self._teardown_until,
         )

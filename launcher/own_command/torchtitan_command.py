@@ -18,18 +18,18 @@ from launcher.common.errors import LAUNCHER, UsageError
 from launcher.settings import Settings
 
 #: torchtitan's trainer, given as a module or a file.
-PROGRAM = r"\btorchtitan[./](\w+[./])*train(\.py)?(?![\w./-])"
+PROGRAM_PATTERN = r"\btorchtitan[./](\w+[./])*train(\.py)?(?![\w./-])"
 #: Matches that trainer or one of its fault tolerance flags.
-TRAINER = re.compile(rf"{PROGRAM}|--fault[_-]tolerance\.")
+TRAINER_PATTERN = re.compile(rf"{PROGRAM_PATTERN}|--fault[_-]tolerance\.")
 #: Matches the flag that selects a recipe. Since torchtitan 0.4, recipes replace the TOML file and its flags.
-RECIPE_FLAG = re.compile(rf"{PROGRAM}.* --config[ =]")
+RECIPE_FLAG = re.compile(rf"{PROGRAM_PATTERN}.* --config[ =]")
 #: Matches ``--section.key``, ``--section.key=value`` and ``--section.no-key``.
 CONFIG_FLAG = re.compile(r"--(?P<section>[\w-]+)\.(?P<negated>no[-_])?(?P<key>[\w.-]+)(?:=(?P<value>.*))?")
 #: Parallelism degrees that take ranks away from FSDP.
 NON_FSDP_DEGREES = ("data_parallel_replicate_degree", "tensor_parallel_degree", "pipeline_parallel_degree")
 
 
-def check(settings: Settings) -> list[str]:
+def check_torchtitan_command(settings: Settings) -> list[str]:
     """Return warnings about the command, or none if it does not run torchtitan's trainer.
 
     Raises:
@@ -37,7 +37,7 @@ def check(settings: Settings) -> list[str]:
     """
     words = [settings.script, *settings.flags]
     command = " ".join(words)
-    if not settings.replicas or not TRAINER.search(command) or RECIPE_FLAG.search(command):
+    if not settings.replicas or not TRAINER_PATTERN.search(command) or RECIPE_FLAG.search(command):
         return []
 
     alternative = f"`{LAUNCHER} submit FILE.toml --replicas {settings.replicas} --trainer torchtitan`"
@@ -84,7 +84,7 @@ def ranks_per_group(settings: Settings) -> int | None:
         uses_torchrun = any(os.path.basename(word) == "torchrun" for word in words)
         sets_count = "PET_NPROC_PER_NODE" in os.environ or any(word.startswith("--nproc") for word in words)
         return settings.nodes_per_replica if uses_torchrun and not sets_count else None  # torchrun defaults to 1
-    return settings.ranks * settings.nodes_per_replica
+    return settings.local_world_size * settings.nodes_per_replica
 
 
 def trains_without_exchange(config: dict[str, Any], ranks: int | None) -> bool:

@@ -15,7 +15,7 @@ from launcher.preflight import field_errors
 
 
 @dataclass
-class Sizes:
+class ModelSizes:
     """Sizes of a Llama that differ from those of ``model.flavor``."""
 
     dim: int | None = None
@@ -49,30 +49,30 @@ class Sizes:
 
 
 @dataclass
-class Model:
-    sizes: Sizes = field(default_factory=Sizes)
+class ExtraModelFields:
+    sizes: ModelSizes = field(default_factory=ModelSizes)
 
 
 @dataclass
-class Training:
+class ExtraTrainingFields:
     phases: str = ""
     """Phases that are over. `submit --resume` writes this"""
 
 
 @dataclass
-class Debug:
+class ExtraDebugFields:
     ordered_sums: bool = False
     """Whether FSDP adds gradients in the order of the ranks, and not in that of NCCL"""
 
 
 @dataclass
-class JobConfig:
-    model: Model = field(default_factory=Model)
-    training: Training = field(default_factory=Training)
-    debug: Debug = field(default_factory=Debug)
+class ExtraJobConfig:
+    model: ExtraModelFields = field(default_factory=ExtraModelFields)
+    training: ExtraTrainingFields = field(default_factory=ExtraTrainingFields)
+    debug: ExtraDebugFields = field(default_factory=ExtraDebugFields)
 
 
-def with_own_fields(manager: type[Any]) -> type[Any]:
+def with_extra_fields(manager: type[Any]) -> type[Any]:
     """torchtitan's ``ConfigManager``, which then knows these settings, too."""
 
     class Manager(manager):  # type: ignore[misc]
@@ -90,8 +90,8 @@ def with_own_fields(manager: type[Any]) -> type[Any]:
 
         def _maybe_add_custom_config(self, args: list[str], values: dict[str, Any] | None) -> type[Any]:
             config: type[Any] = super()._maybe_add_custom_config(args, values)
-            known: type[Any] = self._merge_configs(config, JobConfig)
-            field_errors.check(known, values or {})
+            known: type[Any] = self._merge_configs(config, ExtraJobConfig)
+            field_errors.check_fields(known, values or {})
             self.known = known
             return known
 

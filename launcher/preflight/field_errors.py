@@ -11,7 +11,7 @@ from dataclasses import Field, fields, is_dataclass
 from typing import Any
 
 #: Types of fields, which values they can have in a config file, and what a person calls these.
-KINDS: Mapping[str, tuple[tuple[type, ...], str]] = {
+ACCEPTED_TYPES: Mapping[str, tuple[tuple[type, ...], str]] = {
     "int": ((int,), "a whole number"),
     "float": ((int, float), "a number"),
     "str": ((str,), "a text"),
@@ -43,66 +43,68 @@ RENAMED: Mapping[str, str] = {
     "validation.enabled": "validation.enable",
 }
 #: How much two names must be alike for one to be a mistake in typing the other.
-ALIKE = 0.85
+TYPO_SIMILARITY_CUTOFF = 0.85
 
 
-class MistakesError(ValueError):
+class ConfigFieldsError(ValueError):
     """What is wrong with a config file, one line for each field."""
 
     def __init__(self, problems: Mapping[str, str]) -> None:
         """``problems``: the field or the section, and what is wrong with it."""
         super().__init__("\n".join(problems.values()))
-        self.found = problems
+        self.problems = problems
 
 
-def names(section: type[Any], before: str = "") -> Iterator[str]:
+def field_names(section: type[Any], before: str = "") -> Iterator[str]:
     """All fields of a configuration, such as ``training.steps``."""
     for each in fields(section):
         if _is_section(each):
-            yield from names(each.type, f"{before}{each.name}.")  # type: ignore[arg-type]
+            yield from field_names(each.type, f"{before}{each.name}.")  # type: ignore[arg-type]
         else:
             yield f"{before}{each.name}"
 
 
-def check(config: type[Any], values: Mapping[str, Any]) -> None:
+def check_fields(config: type[Any], values: Mapping[str, Any]) -> None:
     """Check what a config file says against the configuration, with all fields that there are. Raises MistakesError if
     something is wrong."""
-    problems = dict(_sections(config, values))
-    for name, value, field in _values(config, {key: part for key, part in values.items() if key not in problems}):
-        if problem := _problem(config, name, value, field):
+    problems = dict(_misspelled_sections(config, values))
+    for name, value, field in _iter_values(config, {key: part for key, part in values.items() if key not in problems}):
+        if problem := _field_problem(config, name, value, field):
             problems[name] = problem
     if problems:
-        raise MistakesError(problems)
+        raise ConfigFieldsError(problems)
 
 
-def _sections(config: type[Any], values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _misspelled_sections(config: type[Any], values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Sections whose name has a mistake. Otherwise, each of their fields would be told."""
     known = [each.name for each in fields(config)]
     for name in values.keys() - set(known):
-        if near := difflib.get_close_matches(name, known, n=1, cutoff=ALIKE):
+        if near := difflib.get_close_matches(name, known, n=1, cutoff=TYPO_SIMILARITY_CUTOFF):
             yield name, f"[{name}] is no section of torchtitan 0.2.2: did you mean [{near[0]}]?"
 
 
-def _values(section: Any, values: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Any, Field[Any] | None]]:
+def _iter_values(
+    section: Any, values: Mapping[str, Any], before: str = ""
+) -> Iterator[tuple[str, Any, Field[Any] | None]]:
     """Each value of a config file with its name, and its field. None: there is no such field."""
     known = {each.name: each for each in fields(section)} if section else {}
     for key, value in values.items():
         each = known.get(key)
         if isinstance(value, Mapping) and (each is None or _is_section(each)):
-            yield from _values(each and each.type, value, f"{before}{key}.")
+            yield from _iter_values(each and each.type, value, f"{before}{key}.")
         else:
             yield f"{before}{key}", value, each
 
 
-def _problem(config: type[Any], name: str, value: Any, field: Field[Any] | None) -> str:
+def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] | None) -> str:
     """What is wrong with a value; empty if it is right."""
     if field is None:
-        return unknown(name, [*names(config)])
+        return unknown_field_message(name, [*field_names(config)])
     if _is_section(field):
         return f"{name} must be a table, such as [{name}] with values below it"
 
     declared = field.type.__name__ if isinstance(field.type, type) else str(field.type)
-    types, words = KINDS.get(declared.removesuffix(" | None"), ((type(value),), ""))
+    types, words = ACCEPTED_TYPES.get(declared.removesuffix(" | None"), ((type(value),), ""))
     is_right = type(value) in types or value == field.default
     return "" if is_right else f"{name} must be {words}, and not {value!r}"
 
@@ -111,15 +113,15 @@ def _is_section(field: Field[Any]) -> bool:
     return isinstance(field.type, type) and is_dataclass(field.type)
 
 
-def unknown(name: str, known: Collection[str]) -> str:
+def unknown_field_message(name: str, known: Collection[str]) -> str:
     """What a person is told of a field that torchtitan 0.2.2 does not have."""
-    if now := RENAMED.get(name) or _in_another_section(name, known):
+    if now := RENAMED.get(name) or _find_in_other_section(name, known):
         return f"{name} is now {now}"
-    near = difflib.get_close_matches(name, known, n=1, cutoff=ALIKE)
+    near = difflib.get_close_matches(name, known, n=1, cutoff=TYPO_SIMILARITY_CUTOFF)
     return f"{name} is not a setting of torchtitan 0.2.2" + (f": did you mean {near[0]}?" if near else "")
 
 
-def _in_another_section(name: str, known: Collection[str]) -> str:
+def _find_in_other_section(name: str, known: Collection[str]) -> str:
     for end in (name, name.partition(".")[2]):
         matches = [each for each in known if each.endswith(f".{end}")]
         if len(matches) == 1:

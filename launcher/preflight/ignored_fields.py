@@ -11,7 +11,7 @@ from launcher.common.errors import LAUNCHER
 from launcher.settings import Settings
 
 #: Fields of the methods whose groups train by themselves between two syncs. Other methods have no use for them.
-OF_SYNCS = tuple(
+SEMI_SYNC_FIELDS = tuple(
     f"fault_tolerance.{name}"
     for name in (
         "sync_steps",
@@ -24,7 +24,7 @@ OF_SYNCS = tuple(
 )
 
 #: Fields that ask for what this kit cannot do, and what to do instead.
-REFUSED: Mapping[str, str] = {
+UNSUPPORTED_FIELDS: Mapping[str, str] = {
     "parallelism.pipeline_parallel_schedule_csv": (
         "name one of torch's schedules in parallelism.pipeline_parallel_schedule"
     ),
@@ -40,9 +40,9 @@ REFUSED: Mapping[str, str] = {
     "memory_estimation.enable": "leave it out: torchtitan's own trainer estimates the memory",
 }
 
-_LOADER = "samples are read from memory-mapped files"
+_DATALOADER_REASON = "samples are read from memory-mapped files"
 #: Fields that change nothing here, and why if that is not obvious. The user is told of them.
-WITHOUT_EFFECT: Mapping[str, str] = {
+INEFFECTIVE_FIELDS: Mapping[str, str] = {
     "job.dump_folder": "runs are in the folder of --outputs",
     "checkpoint.enable_first_step_checkpoint": "",
     "checkpoint.last_save_in_hf": f"`{LAUNCHER} export` writes a Hugging Face model",
@@ -66,52 +66,52 @@ WITHOUT_EFFECT: Mapping[str, str] = {
     "profiling.save_memory_snapshot_folder": "",
     "training.gc_freq": "",
     "training.gc_debug": "",
-    "training.dataloader.num_workers": _LOADER,
-    "training.dataloader.persistent_workers": _LOADER,
-    "training.dataloader.pin_memory": _LOADER,
-    "training.dataloader.prefetch_factor": _LOADER,
-    "validation.dataloader.num_workers": _LOADER,
-    "validation.dataloader.persistent_workers": _LOADER,
-    "validation.dataloader.pin_memory": _LOADER,
-    "validation.dataloader.prefetch_factor": _LOADER,
+    "training.dataloader.num_workers": _DATALOADER_REASON,
+    "training.dataloader.persistent_workers": _DATALOADER_REASON,
+    "training.dataloader.pin_memory": _DATALOADER_REASON,
+    "training.dataloader.prefetch_factor": _DATALOADER_REASON,
+    "validation.dataloader.num_workers": _DATALOADER_REASON,
+    "validation.dataloader.persistent_workers": _DATALOADER_REASON,
+    "validation.dataloader.pin_memory": _DATALOADER_REASON,
+    "validation.dataloader.prefetch_factor": _DATALOADER_REASON,
 }
 
 #: Flags that the kit gives to its trainer itself, and what a person types instead.
-FLAGS_OF_THE_KIT: Mapping[str, str] = {
+RESERVED_FLAGS: Mapping[str, str] = {
     "job.config_file": "give the file as an argument of `submit`, before ` -- `, or in TFT_CONFIG",
     "job.dump_folder": "say --outputs before ` -- `, or TFT_OUTPUTS",
     "fault_tolerance.no_enable": "for a job without replica groups: `sbatch llama3.1-8b-pretraining.sh`",
 }
 
 
-def changed(config: Any, names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def non_default_fields(config: Any, names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Fields that have another value than usual, with what is said of them."""
     usual = type(config)()
     for name, words in names.items():
-        if _value(config, name) != _value(usual, name):
+        if _field_value(config, name) != _field_value(usual, name):
             yield name, words
 
 
-def _value(config: Any, name: str) -> Any:
+def _field_value(config: Any, name: str) -> Any:
     """A field; None if this configuration has no such field."""
     for part in name.split("."):
         config = getattr(config, part, None)
     return config
 
 
-def set_by(flags: Sequence[str]) -> list[str]:
+def fields_set_by(flags: Sequence[str]) -> list[str]:
     """The field that each of these flags sets. Empty for a word that is none: the value of the flag before it."""
     names = (flag.partition("=")[0].removeprefix("--").replace("-", "_") for flag in flags)
     return [name if flag.startswith("--") else "" for flag, name in zip(flags, names, strict=True)]
 
 
-def flags_of_the_kit(flags: Sequence[str]) -> Iterator[tuple[str, str]]:
+def find_reserved_flags(flags: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Flags that only the kit may set, with what a person types instead."""
-    for name in set_by(flags):
-        if name in FLAGS_OF_THE_KIT:
-            yield name, FLAGS_OF_THE_KIT[name]
+    for name in fields_set_by(flags):
+        if name in RESERVED_FLAGS:
+            yield name, RESERVED_FLAGS[name]
 
 
-def place(settings: Settings, name: str) -> str:
+def field_source(settings: Settings, name: str) -> str:
     """Where the user has set a field of torchtitan's configuration: as a flag, or in the config file."""
-    return f"--{name}" if name in set_by(settings.flags) else f"{name} in {settings.config}"
+    return f"--{name}" if name in fields_set_by(settings.flags) else f"{name} in {settings.config}"

@@ -19,26 +19,26 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from launcher.common import places, text_files
+from launcher.common import project_paths, text_files
 from launcher.common.errors import UsageError
-from launcher.common.output import without_colours
+from launcher.common.output import strip_ansi
 from launcher.preflight import field_errors, toml_errors
-from launcher.preflight.extra_fields import with_own_fields
+from launcher.preflight.extra_fields import with_extra_fields
 
 #: Packages whose own code is left out: it loads torch.
-PACKAGES = ("torchtitan", "torchtitan.config", "torchtitan.components", "torchtitan.components.ft")
+STUBBED_PACKAGES = ("torchtitan", "torchtitan.config", "torchtitan.components", "torchtitan.components.ft")
 #: Modules of torchtitan that were imported without them.
-_modules: dict[str, ModuleType] = {}
+_cached_modules: dict[str, ModuleType] = {}
 
 
-def load(file: Path) -> dict[str, Any]:
+def load_toml(file: Path) -> dict[str, Any]:
     """What a config file itself says."""
     text = ""
     try:
         text = text_files.read(file)
         config = tomllib.loads(text)
     except FileNotFoundError:
-        known = ", ".join(f"configs/{name}" for name in places.names("configs", "*.toml"))
+        known = ", ".join(f"configs/{name}" for name in project_paths.list_files("configs", "*.toml"))
         raise UsageError(f"config file {file} does not exist; there are {known}") from None
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{file}, {toml_errors.explain(text, error)}") from None
@@ -47,33 +47,33 @@ def load(file: Path) -> dict[str, Any]:
     if alone := [name for name, part in config.items() if not isinstance(part, dict)]:
         raise UsageError(f"{file}: {alone[0]} is in no section, such as [training]")
     if lost := [
-        f"{file}, line {toml_errors.line_of(text, name)}: {reason}"
-        for name, reason in toml_errors.lost_backslashes(config)
+        f"{file}, line {toml_errors.field_line_number(text, name)}: {reason}"
+        for name, reason in toml_errors.find_misescaped_paths(config)
     ]:
         raise UsageError("\n".join(lost))
     return config
 
 
-def configuration(file: Path, flags: Sequence[str]) -> Any:
+def parse_job_config(file: Path, flags: Sequence[str]) -> Any:
     """torchtitan's ``JobConfig``, from a config file and flags that win over it."""
     output = io.StringIO()
     try:
-        with _manager() as manager, warnings.catch_warnings(), contextlib.redirect_stderr(output):
+        with _config_manager_without_torch() as manager, warnings.catch_warnings(), contextlib.redirect_stderr(output):
             warnings.simplefilter("error", UserWarning)  # the file has a value of the wrong type
-            reader = with_own_fields(manager)()
+            reader = with_extra_fields(manager)()
             return reader.parse_args([f"--job.config_file={file}", *flags])
     except SystemExit:
         raise UsageError(
-            f"torchtitan refuses the flags: {_explain_refusal(output.getvalue(), reader.known, flags)}"
+            f"torchtitan refuses the flags: {_explain_flag_error(output.getvalue(), reader.known, flags)}"
         ) from None
     except ImportError as error:
         advice = "correct job.custom_config_module, or run `make setup`"
         raise UsageError(f"torchtitan's settings cannot be imported ({error}): {advice}") from error
-    except field_errors.MistakesError as error:
+    except field_errors.ConfigFieldsError as error:
         text = text_files.read(file)
         problems = []
-        for name, words in error.found.items():
-            line = toml_errors.line_of(text, name)
+        for name, words in error.problems.items():
+            line = toml_errors.field_line_number(text, name)
             problems.append(f"{file}, line {line}: {words}" if line else f"{file}: {words}")
         raise UsageError("\n".join(problems)) from None
     except Exception as error:  # torchtitan has no errors of its own
@@ -81,19 +81,22 @@ def configuration(file: Path, flags: Sequence[str]) -> Any:
         raise UsageError(f"{file}: {first_sentence}") from None
 
 
-def _explain_refusal(output: str, known: type[Any], flags: Sequence[str]) -> str:
+def _explain_flag_error(output: str, known: type[Any], flags: Sequence[str]) -> str:
     """What tyro, which reads torchtitan's flags, says of a mistake in them, on one line. ``known`` is the
     configuration, with all fields that there are."""
-    output = without_colours(output)
+    output = strip_ansi(output)
     lines = [line.strip("│ ") for line in output.splitlines() if line.startswith("│")]
     words = " ".join(itertools.takewhile(lambda line: not line.startswith("─"), lines)) or output
     unknown = re.findall(r"--([\w.-]+)", words) if words.startswith("Unrecognized") else []
     if unknown:
-        return "\n".join(field_errors.unknown(name.replace("-", "_"), [*field_errors.names(known)]) for name in unknown)
-    return _advice_for_word(words.removeprefix("Unrecognized options: ").partition(",")[0], flags) or words
+        return "\n".join(
+            field_errors.unknown_field_message(name.replace("-", "_"), [*field_errors.field_names(known)])
+            for name in unknown
+        )
+    return _stray_argument_advice(words.removeprefix("Unrecognized options: ").partition(",")[0], flags) or words
 
 
-def _advice_for_word(word: str, flags: Sequence[str]) -> str:
+def _stray_argument_advice(word: str, flags: Sequence[str]) -> str:
     """What to do about a word that belongs to no flag, such as ``true`` after a switch. Empty: nobody knows."""
     if re.fullmatch(r"[a-z]\w*(\.\w+)+=.*", word):
         return f"write --{word}"
@@ -107,7 +110,7 @@ def _advice_for_word(word: str, flags: Sequence[str]) -> str:
 
 
 @contextlib.contextmanager
-def _manager() -> Iterator[Any]:
+def _config_manager_without_torch() -> Iterator[Any]:
     """torchtitan's ``ConfigManager``, without the packages around it."""
     if "torchtitan" in sys.modules:
         from torchtitan.config import ConfigManager
@@ -115,22 +118,22 @@ def _manager() -> Iterator[Any]:
         yield ConfigManager
         return
 
-    sys.modules |= _modules
+    sys.modules |= _cached_modules
     try:
-        if not _modules:
-            _leave_out_packages()
+        if not _cached_modules:
+            _stub_packages()
         yield _import_manager()
     finally:
         ours = [name for name in sys.modules if name.partition(".")[0] == "torchtitan"]
-        _modules.update({name: sys.modules.pop(name) for name in ours})
+        _cached_modules.update({name: sys.modules.pop(name) for name in ours})
 
 
-def _leave_out_packages() -> None:
-    """Put empty packages in the place of `PACKAGES`: their modules can be imported all the same."""
+def _stub_packages() -> None:
+    """Put empty packages in the place of `STUBBED_PACKAGES`: their modules can be imported all the same."""
     package = importlib.util.find_spec("torchtitan")
     if package is None or package.origin is None:
         raise ImportError("it is not installed")
-    for name in PACKAGES:
+    for name in STUBBED_PACKAGES:
         sys.modules[name] = ModuleType(name)
         sys.modules[name].__path__ = [str(Path(package.origin).parent.joinpath(*name.split(".")[1:]))]
 

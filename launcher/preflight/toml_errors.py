@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 #: What people type who know Python, YAML or Windows better, and what TOML wants. The first that fits a line counts.
-REASONS = {
+SYNTAX_HINTS = {
     r"^\s*(```|~~~)": "this mark is of a text around the file: delete it",
     r"[\u00a0\u2007\u202f\u200b\ufeff]": (
         "it has a space that is no usual one, as copied from a web page: type the line again"
@@ -36,9 +36,9 @@ REASONS = {
     r"=\s*[^\s\"[{]\S*\s+\S": "nothing may follow a value but a comment, which begins with #",
 }
 #: A whole text in its quotes.
-TEXT = re.compile(r"""\"(?:[^"\\]|\\.)*\"|'[^']*'""")
+QUOTED_STRING = re.compile(r"""\"(?:[^"\\]|\\.)*\"|'[^']*'""")
 #: Fields whose texts are paths end so.
-PATHS = ("path", "folder", "dataset")
+PATH_KEY_SUFFIXES = ("path", "folder", "dataset")
 
 
 def explain(text: str, error: tomllib.TOMLDecodeError) -> str:
@@ -48,7 +48,7 @@ def explain(text: str, error: tomllib.TOMLDecodeError) -> str:
     place = re.search(r"\(at line (\d+),", str(error))
     number = min(int(place[1]) if place else len(lines), len(lines))
     if place is None:  # the library has looked for the end of a text until the end of the file
-        number = next((number for number, line in enumerate(lines, 1) if lacks_quote(line)), number)
+        number = next((number for number, line in enumerate(lines, 1) if has_unmatched_quote(line)), number)
     if words == "Unclosed array":  # that is seen in a line after it
         number = max(number for number, line in enumerate(lines[:number], 1) if "[" in line)
     line = lines[number - 1].strip() if lines else ""
@@ -57,24 +57,28 @@ def explain(text: str, error: tomllib.TOMLDecodeError) -> str:
         reason = "this name was there before: each may be there once"
     else:
         usual = (
-            "a quotation mark is missing: a text has one before it, and one after it" if lacks_quote(line) else words
+            "a quotation mark is missing: a text has one before it, and one after it"
+            if has_unmatched_quote(line)
+            else words
         )
-        reason = next((reason for form, reason in REASONS.items() if re.search(form, lines[number - 1])), usual)
+        reason = next((reason for form, reason in SYNTAX_HINTS.items() if re.search(form, lines[number - 1])), usual)
     return f"line {number}: {line[:100]}  <- {reason}"
 
 
-def lacks_quote(line: str) -> bool:
+def has_unmatched_quote(line: str) -> bool:
     """Whether a text in a line has only one of its two quotes."""
-    rest = TEXT.sub("", line).partition("#")[0]
+    rest = QUOTED_STRING.sub("", line).partition("#")[0]
     return '"' in rest or "'" in rest
 
 
-def lost_backslashes(values: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, str]]:
+def find_misescaped_paths(values: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, str]]:
     """Fields with a path such as "D:\\texts", in which TOML reads a tab, and what to do."""
     for key, value in values.items():
         if isinstance(value, Mapping):
-            yield from lost_backslashes(value, f"{before}{key}.")
-        elif isinstance(value, str) and key.endswith(PATHS) and (special := re.search(r"[\x00-\x1f]", value)):
+            yield from find_misescaped_paths(value, f"{before}{key}.")
+        elif (
+            isinstance(value, str) and key.endswith(PATH_KEY_SUFFIXES) and (special := re.search(r"[\x00-\x1f]", value))
+        ):
             reason = (
                 f"{key} has the special character {special[0]!r}, because of double quotes: write the path in "
                 "'single quotes'"
@@ -82,7 +86,7 @@ def lost_backslashes(values: Mapping[str, Any], before: str = "") -> Iterator[tu
             yield f"{before}{key}", reason
 
 
-def line_of(text: str, name: str) -> int:
+def field_line_number(text: str, name: str) -> int:
     """Number of the line that sets a field, such as ``training.steps``; 0 if that is not known."""
     section = ""
     for number, line in enumerate(text.splitlines(), 1):

@@ -15,12 +15,12 @@ from typing import NamedTuple
 from launcher.settings import Settings
 
 #: Type of the GPUs if nobody names one.
-USUAL_GPU = "h100"
+DEFAULT_GPU_TYPE = "h100"
 #: Seconds for it. A shared disk may need a minute to read torch for the first time.
-LONGEST = 300.0
+CHECK_TIMEOUT_SECONDS = 300.0
 
 
-class Rehearsal(NamedTuple):
+class ModelCheckResult(NamedTuple):
     """What the process has found."""
 
     problems: tuple[str, ...] = ()
@@ -38,10 +38,10 @@ class Rehearsal(NamedTuple):
     """Whether the configuration and the user's own modules could be loaded."""
 
 
-def rehearse(settings: Settings, flags: Sequence[str], ranks: int) -> Rehearsal:
+def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> ModelCheckResult:
     """Build the model as one of so many ranks would, with flags of torchtitan, which win over the config file."""
     command = [sys.executable, "-m", "launcher.train.model_check", str(ranks)]
-    command.append("cpu" if settings.device == "cpu" else settings.gpu_type or USUAL_GPU)
+    command.append("cpu" if settings.device == "cpu" else settings.gpu_type or DEFAULT_GPU_TYPE)
     more = ["--fault_tolerance.enable"] if settings.replicas else []  # as the tasks get it
     try:
         done = subprocess.run(
@@ -51,19 +51,19 @@ def rehearse(settings: Settings, flags: Sequence[str], ranks: int) -> Rehearsal:
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=LONGEST,
+            timeout=CHECK_TIMEOUT_SECONDS,
             check=False,
         )
         result = json.loads(done.stdout.rstrip().rpartition("\n")[2])
     except subprocess.TimeoutExpired:
-        return _unchecked(f"torch was not loaded within {LONGEST:.0f} s")
+        return _skipped_result(f"torch was not loaded within {CHECK_TIMEOUT_SECONDS:.0f} s")
     except ValueError:  # the process has ended before it could say anything
         last = done.stderr.strip().splitlines()[-1:] or [f"exit code {done.returncode}"]
-        return _unchecked(last[0])
-    return Rehearsal(**{**result, "problems": tuple(result["problems"])})
+        return _skipped_result(last[0])
+    return ModelCheckResult(**{**result, "problems": tuple(result["problems"])})
 
 
-def _unchecked(reason: str) -> Rehearsal:
-    return Rehearsal(
+def _skipped_result(reason: str) -> ModelCheckResult:
+    return ModelCheckResult(
         note=f"torchtitan has not checked the configuration, because it could not be loaded here ({reason})"
     )

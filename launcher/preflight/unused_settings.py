@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from launcher.common.run_kind import RunKind, describe_kinds
-from launcher.settings import KINDS, SBATCH, TERMINAL, Settings
+from launcher.settings import APPLICABLE_KINDS, COMMAND_LINE_LAYER, SBATCH_FLAGS, Settings
 
 #: Settings that only affect what is requested from Slurm.
-SLURM_SETTINGS = (*SBATCH, "sbatch_flags", "gpu_type", "spare_nodes")
+SLURM_SETTINGS = (*SBATCH_FLAGS, "sbatch_flags", "gpu_type", "spare_nodes")
 #: Settings that only act on checkpoints.
 CHECKPOINT_SETTINGS = ("keep_every", "storage", "after_checkpoint")
 
@@ -19,11 +19,11 @@ CHECKPOINT_SETTINGS = ("keep_every", "storage", "after_checkpoint")
 def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
     """Yield one warning per command-line option that does not apply to ``kind``, and one for all other sources."""
     inherited: dict[str, list[str]] = {}
-    for name, kinds in KINDS.items():
+    for name, kinds in APPLICABLE_KINDS.items():
         source = settings.source_of(name)
         if kind in kinds or name not in settings.model_fields_set or source == "default":
             continue
-        if source.endswith(TERMINAL):
+        if source.endswith(COMMAND_LINE_LAYER):
             yield f"warning: {_option(name)} has no effect on {kind.value}; it applies only to {describe_kinds(kinds)}"
         elif _differs_from_default(settings, name):
             inherited.setdefault(source, []).append(name)
@@ -36,7 +36,7 @@ def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
 def warn_without_slurm(settings: Settings) -> Iterator[str]:
     """Yield a warning for each Slurm option on the command line of a local run."""
     for name in SLURM_SETTINGS:
-        if name in settings.model_fields_set and settings.source_of(name).endswith(TERMINAL):
+        if name in settings.model_fields_set and settings.source_of(name).endswith(COMMAND_LINE_LAYER):
             yield f"warning: {_option(name)} has no effect with --cluster local, which does not use Slurm"
 
 

@@ -20,38 +20,43 @@ from collections.abc import Iterable, Iterator
 
 from launcher.common.timestamps import time_in
 from launcher.monitor.diagnosis.exclusions import nodes_to_avoid
-from launcher.monitor.state.group_state import IN_QUORUM, Group, GroupState
-from launcher.monitor.state.guardian_actions import Action
+from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
+from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.slurm import Job, first_host
 
 #: Seconds that a group must be silent and out of the quorum before its launcher is probed.
 PROBE_AFTER_SECONDS = 20.0
 #: Seconds that a requeued task may stay ``COMPLETING`` before it is replaced. This is Slurm's default ``KillWait``.
-COMPLETING_SECONDS = 30.0
+COMPLETING_TIMEOUT_SECONDS = 30.0
 #: Tolerated difference between the clocks of slurmctld and the guardian, in seconds.
 CLOCK_SKEW_SECONDS = 10.0
 
 
-def replacement_actions(seen: Snapshot, job: Job, group: Group) -> Iterator[Action]:
+def replacement_actions(seen: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
     """Yield the next step toward replacing ``job``, the task of ``group``, if it is unreachable or stuck."""
     state = seen.state
-    is_wanted = not (state.has_trained or group.start.failure or group.start.ended_well or state.is_surplus(group))
-    if not state.manifest.uses_torchft or not is_wanted or not job.node or _viable(seen, job.duplicates):
+    is_wanted = not (
+        state.reached_last_step
+        or group.latest_attempt.fatal_error
+        or group.latest_attempt.ended_cleanly
+        or state.is_surplus(group)
+    )
+    if not state.manifest.uses_torchft or not is_wanted or not job.node or _viable_tasks(seen, job.duplicates):
         return
 
     if job.state == "COMPLETING" and _is_requeued(seen, job):
-        seconds = seen.now - max(group.since, group.requeue_asked_at)
-        if group.state not in IN_QUORUM and seconds > COMPLETING_SECONDS:
+        seconds = seen.now - max(group.since, group.requeue_requested_at)
+        if group.state not in IN_QUORUM and seconds > COMPLETING_TIMEOUT_SECONDS:
             why = f"its task is still COMPLETING on {job.node} after {seconds:.0f} s"
-            yield Action("replace", group.replica, why, nodes_to_avoid(seen, group))
+            yield GuardianAction("replace", group.replica, why, nodes_to_avoid(seen, group))
 
     elif job.state == "RUNNING" and _is_silent(seen, job, group):
-        if group.start.acted.get("probe", 0.0) > group.since:
+        if group.latest_attempt.action_times.get("probe", 0.0) > group.since:
             exclude = sorted({group.host, *nodes_to_avoid(seen, group)})
-            yield Action("replace", group.replica, f"{group.host} is unreachable", exclude)
+            yield GuardianAction("replace", group.replica, f"{group.host} is unreachable", exclude)
         elif healthy_peer(seen) is not None:
-            yield Action("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")
+            yield GuardianAction("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")
 
 
 def healthy_peer(seen: Snapshot) -> int | None:
@@ -59,7 +64,7 @@ def healthy_peer(seen: Snapshot) -> int | None:
     return min((each for each in seen.state.members if seen.state.group(each).state in IN_QUORUM), default=None)
 
 
-def _viable(seen: Snapshot, tasks: Iterable[Job]) -> list[Job]:
+def _viable_tasks(seen: Snapshot, tasks: Iterable[Job]) -> list[Job]:
     """Return the live tasks that run or will run. A cancelled task can stay ``COMPLETING`` for minutes."""
     return [task for task in tasks if task.state != "COMPLETING" or _is_requeued(seen, task)]
 
@@ -69,22 +74,22 @@ def _is_requeued(seen: Snapshot, job: Job) -> bool:
 
     squeue prints the same state for both, but it shows an expected start time only for a task that will run again.
     """
-    return (time_in(job.start) or 0.0) > seen.slurm.asked - CLOCK_SKEW_SECONDS
+    return (time_in(job.start) or 0.0) > seen.slurm.queried_at - CLOCK_SKEW_SECONDS
 
 
-def _is_silent(seen: Snapshot, job: Job, group: Group) -> bool:
+def _is_silent(seen: Snapshot, job: Job, group: GroupStatus) -> bool:
     """Return whether the attempt that ``job`` is running has disappeared without reporting its end."""
-    has_launched = (time_in(job.start) or 0.0) < group.start.launched_at + CLOCK_SKEW_SECONDS
-    if group.start.has_ended or not has_launched or first_host(job.node) != group.host:
+    has_launched = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at + CLOCK_SKEW_SECONDS
+    if group.latest_attempt.has_ended or not has_launched or first_host(job.node) != group.host:
         return False
     if group.state is GroupState.STARTING:  # it has not joined a quorum, so only Slurm can detect the loss
         node = seen.slurm.nodes.get(group.host)
-        return node is not None and not node.responds
+        return node is not None and not node.is_responding
     is_missing = group.state is GroupState.LOST and group.replica not in seen.state.waiting.requested
     return is_missing and seen.now - group.since > PROBE_AFTER_SECONDS
 
 
-def redundant_tasks(seen: Snapshot, job: Job, group: Group) -> Iterator[Action]:
+def redundant_task_actions(seen: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
     """Yield a ``cancel`` for each task of ``group`` that is no longer needed. ``job`` is its most advanced task."""
     tasks = [job, *job.duplicates]
     pending = [task for task in tasks if task.state == "PENDING"]
@@ -93,29 +98,32 @@ def redundant_tasks(seen: Snapshot, job: Job, group: Group) -> Iterator[Action]:
     latest = max(running, key=lambda task: (task.start, task.array_job_id), default=None)
     # The old task may restart the group on a node that is still cut off, so it counts only once it is in the quorum.
     is_newest = latest is max(tasks, key=lambda task: task.array_job_id)
-    is_active = group.state in IN_QUORUM or (group.runs and is_newest)
+    is_active = group.state in IN_QUORUM or (group.is_running and is_newest)
 
-    if seen.state.has_trained:
+    if seen.state.reached_last_step:
         redundant, why = pending, "the run has finished"
     elif latest is not None and first_host(latest.node) == group.host and is_active:
-        redundant, why = [task for task in _viable(seen, tasks) if task is not latest], f"{latest.name} runs the group"
+        redundant, why = (
+            [task for task in _viable_tasks(seen, tasks) if task is not latest],
+            f"{latest.name} runs the group",
+        )
     elif job.state == "RUNNING" and _is_fenced(job, group):
         redundant, why = [job], "a newer task has taken over"
     else:  # keep the oldest: it has been in the queue longest
         redundant, why = sorted(pending, key=lambda task: task.array_job_id)[1:], "an older task is in the queue"
 
     if job.duplicates and redundant:
-        yield _cancel(group, redundant, why)
+        yield _cancel_action(group, redundant, why)
 
 
-def _is_fenced(job: Job, group: Group) -> bool:
+def _is_fenced(job: Job, group: GroupStatus) -> bool:
     """Return whether a replacement for ``job`` has launched the group, even if it has been requeued since."""
     has_successor = any(other.array_job_id > job.array_job_id for other in job.duplicates)
-    started_before = (time_in(job.start) or 0.0) < group.start.launched_at
+    started_before = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at
     return has_successor and started_before and first_host(job.node) != group.host
 
 
-def orphaned_replacements(seen: Snapshot) -> Iterator[Action]:
+def orphaned_replacement_actions(seen: Snapshot) -> Iterator[GuardianAction]:
     """Yield a ``cancel`` for each replacement task if the user has cancelled the run with ``scancel ARRAY``.
 
     Replacements have job IDs of their own, so that command misses them.
@@ -124,13 +132,13 @@ def orphaned_replacements(seen: Snapshot) -> Iterator[Action]:
     array = state.manifest.array_job_id
     jobs = [(job, state.groups[job.task]) for job in seen.slurm.jobs if job.task in state.groups]
     originals = [job for job, group in jobs if job.array_job_id == array and not state.is_surplus(group)]
-    live = [(job, group) for job, group in jobs if job.live]
+    live = [(job, group) for job, group in jobs if job.is_active]
     is_cancelled = bool(originals) and all(job.state == "CANCELLED" for job in originals)
     if is_cancelled and all(group.was_replaced for _, group in live):
         for job, group in live:
             if job.state != "COMPLETING":
-                yield _cancel(group, [job], f"job {array} was cancelled")
+                yield _cancel_action(group, [job], f"job {array} was cancelled")
 
 
-def _cancel(group: Group, tasks: list[Job], why: str) -> Action:
-    return Action("cancel", group.replica, f"{', '.join(task.name for task in tasks)}: {why}", tasks=tasks)
+def _cancel_action(group: GroupStatus, tasks: list[Job], why: str) -> GuardianAction:
+    return GuardianAction("cancel", group.replica, f"{', '.join(task.name for task in tasks)}: {why}", tasks=tasks)

@@ -5,7 +5,7 @@
 - `attempt.py`: one start, from the check of the node to the end of the ranks
 - `training_kinds.py`: what differs for a script or a command of the user's own
 - `all_ranks.py`: the ranks of all its nodes; `remote_ranks.py`: those that srun starts
-- `leaving.py`: when it must leave its node, and how long it may take
+- `leave_requests.py`: when it must leave its node, and how long it may take
 - `guardian_requests.py`: responds to the guardian's probe, and submits a replacement task for another group
 - `classic.py`: a job without replica groups
 - `in_job_script.py`: `launcher run`, a command in a job script of the user's own

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from launcher.common.errors import UsageError
 from launcher.common.launcher_log import log_error, log_line
 from launcher.common.network import free_port
-from launcher.node.start import TRAINER, Start, common_environment, trainer_flags, wandb_flags
+from launcher.node.launch_spec import TRAINER_MODULE, LaunchSpec, common_environment, trainer_flags, wandb_flags
 from launcher.preflight import checks
-from launcher.preflight.checks import Training
-from launcher.replica_group.all_ranks import outcome, running
-from launcher.replica_group.join import nodes_of_job
+from launcher.preflight.checks import PreflightResult
+from launcher.replica_group.all_ranks import launch_ranks, poll_failures
+from launcher.replica_group.join import job_node_names
 from launcher.settings import Settings
 from launcher.slurm import Slurm
 
@@ -20,15 +20,15 @@ def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
     """Run the job from its first node; returns its exit code."""
     if "SLURM_JOB_ID" not in env:
         raise UsageError("not in a Slurm job: submit with `sbatch -N 2 llama3.1-8b-pretraining.sh`")
-    site = Settings.of_task({**env, "TFT_METHOD": ""})
-    nodes = nodes_of_job(env, slurm)
-    training = checks.check(site.model_copy(update={"nodes_per_replica": len(nodes)}))
+    site = Settings.from_task_env({**env, "TFT_METHOD": ""})
+    nodes = job_node_names(env, slurm)
+    training = checks.check_training(site.model_copy(update={"nodes_per_replica": len(nodes)}))
     log_line(f"launching on {', '.join(nodes)}")
-    for line in training.lines:
+    for line in training.messages:
         log_line(line)
 
-    with running(_start(site, training, nodes, env)) as parts:
-        while (failures := outcome(parts, 1.0)) is None:
+    with launch_ranks(_build_launch_spec(site, training, nodes, env)) as parts:
+        while (failures := poll_failures(parts, 1.0)) is None:
             pass
 
     if failures:
@@ -38,7 +38,9 @@ def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
     return 0
 
 
-def _start(site: Settings, training: Training, nodes: Sequence[str], env: Mapping[str, str]) -> Start:
+def _build_launch_spec(
+    site: Settings, training: PreflightResult, nodes: Sequence[str], env: Mapping[str, str]
+) -> LaunchSpec:
     """The start of the ranks on all nodes."""
     folder = site.outputs.absolute() / "classic" / env["SLURM_JOB_ID"]
     attempt = str(int(env.get("SLURM_RESTART_COUNT") or "0") + 1)
@@ -48,13 +50,13 @@ def _start(site: Settings, training: Training, nodes: Sequence[str], env: Mappin
         "TFT_ATTEMPT": attempt,
         "TFT_EVENTS": str(folder / "classic.events.jsonl"),
     }
-    wandb = wandb_flags(env, training.file)
-    return Start(
-        entry=TRAINER,
+    wandb = wandb_flags(env, training.file_values)
+    return LaunchSpec(
+        entry=TRAINER_MODULE,
         flags=trainer_flags(site.config, folder, *wandb, *training.flags, "--fault_tolerance.no_enable"),
         env={**common_environment(env, site, deterministic=training.deterministic), **own},
         folder=str(folder / "ranks" / attempt),
-        ranks=site.ranks,
+        ranks=site.local_world_size,
         master=f"{site.node_address}:{free_port()}",
         nodes=nodes,
     )

@@ -11,12 +11,12 @@ from typing import Any
 
 from launcher.common.errors import KitError
 from launcher.lighthouse import LighthouseDir
-from launcher.node.place import Place
-from launcher.settings import shell
+from launcher.node.task_context import TaskContext
+from launcher.settings import without_job_variables
 from launcher.slurm import Slurm
 
 #: Fields of ``scontrol show job``, and the sbatch flags that set them.
-FLAGS = {
+SBATCH_FLAG_BY_FIELD = {
     "JobName": "--job-name",
     "Partition": "--partition",
     "Account": "--account",
@@ -32,16 +32,21 @@ FLAGS = {
     "MinMemoryCPU": "--mem-per-cpu",
 }
 #: Values of the field ``OverSubscribe``, and the flags that set them.
-SHARING = {"NO": "--exclusive", "YES": "--oversubscribe", "USER": "--exclusive=user", "MCS": "--exclusive=mcs"}
+OVERSUBSCRIBE_FLAGS = {
+    "NO": "--exclusive",
+    "YES": "--oversubscribe",
+    "USER": "--exclusive=user",
+    "MCS": "--exclusive=mcs",
+}
 
 
-def ping(place: Place, request: Mapping[str, Any]) -> bool:
+def ping(place: TaskContext, request: Mapping[str, Any]) -> bool:
     """Return whether this node can reach the lighthouse. It may have lost its network but not the file system."""
-    _, problem = LighthouseDir.of_run(place.run, place.manifest).find(place.manifest.lighthouse)
+    _, problem = LighthouseDir.for_run(place.run, place.manifest).locate(place.manifest.lighthouse)
     return not problem
 
 
-def resubmit(place: Place, request: Mapping[str, Any]) -> dict[str, str]:
+def resubmit(place: TaskContext, request: Mapping[str, Any]) -> dict[str, str]:
     """Submit a copy of this task for another replica group. The reply's ``error`` is empty on success.
 
     A run that was submitted with plain ``sbatch`` has no record of its flags and environment, and the environment may
@@ -54,19 +59,21 @@ def resubmit(place: Place, request: Mapping[str, Any]) -> dict[str, str]:
     return {"error": ""}
 
 
-def _submit_copy(place: Place, replica: int, exclude: list[str]) -> None:
-    job = place.slurm.job_fields(place.task)
+def _submit_copy(place: TaskContext, replica: int, exclude: list[str]) -> None:
+    job = place.slurm.job_fields(place.task_id)
     flags = [*sbatch_flags(job), f"--nodes={place.manifest.nodes_per_group}", f"--array={replica}", "--export=ALL"]
     if exclude:
         flags.append(f"--exclude={','.join(exclude)}")
     arguments = [place.manifest.script, *place.manifest.script_args] if place.manifest.script else []
 
-    slurm = Slurm(env={**shell(os.environ), "TFT_RUN": place.run.name}, folder=os.environ.get("SLURM_SUBMIT_DIR"))
+    slurm = Slurm(
+        env={**without_job_variables(os.environ), "TFT_RUN": place.run.name}, folder=os.environ.get("SLURM_SUBMIT_DIR")
+    )
     with tempfile.TemporaryDirectory(prefix="tft-job-") as directory:
         # Use Slurm's copy of the job script, because the original may have been edited since.
         script = Path(directory, Path(job.get("Command", "job.sh").split()[0]).name)
-        script.write_text(place.slurm.batch_script(place.task), encoding="utf-8")
-        slurm.submit_to(place.run, flags, str(script), arguments)
+        script.write_text(place.slurm.batch_script(place.task_id), encoding="utf-8")
+        slurm.submit_to_run(place.run, flags, str(script), arguments)
 
 
 def sbatch_flags(job: Mapping[str, str]) -> list[str]:
@@ -75,8 +82,8 @@ def sbatch_flags(job: Mapping[str, str]) -> list[str]:
         raise KitError(f"the run is restricted to {nodes} (--nodelist)")
 
     # Slurm marks a default WCKey with an asterisk.
-    flags = [f"{flag}={job[field]}" for field, flag in FLAGS.items() if job.get(field, "*")[0] != "*"]
-    if sharing := SHARING.get(job.get("OverSubscribe", "")):
+    flags = [f"{flag}={job[field]}" for field, flag in SBATCH_FLAG_BY_FIELD.items() if job.get(field, "*")[0] != "*"]
+    if sharing := OVERSUBSCRIBE_FLAGS.get(job.get("OverSubscribe", "")):
         flags.append(sharing)
     if job.get("CPUs/Task", "1") != "1":  # an explicit 1 would also restrict srun
         flags.append(f"--cpus-per-task={job['CPUs/Task']}")

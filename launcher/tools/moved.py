@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 #: The first line of a program of the environment, for every path: the kernel takes none with a space.
-START = "#!/bin/sh\n'''exec' \"{}\" \"$0\" \"$@\"\n' '''"
+SHEBANG_TEMPLATE = "#!/bin/sh\n'''exec' \"{}\" \"$0\" \"$@\"\n' '''"
 
 
 def old_path(environment: Path) -> Path:
@@ -24,7 +24,7 @@ def old_path(environment: Path) -> Path:
     return Path(subprocess.run(words, capture_output=True, text=True, check=True).stdout.strip())
 
 
-def files(environment: Path) -> Iterator[Path]:
+def files_to_rewrite(environment: Path) -> Iterator[Path]:
     """Files of the environment that have its path, or that of the clone."""
     yield environment / "pyvenv.cfg"
     yield from (environment / "bin").iterdir()
@@ -34,13 +34,13 @@ def files(environment: Path) -> Iterator[Path]:
         yield from packages.glob("*.dist-info/direct_url.json")
 
 
-def move(environment: Path) -> bool:
+def relocate_environment(environment: Path) -> bool:
     """Give the environment its new path; returns whether it had another one."""
     old = old_path(environment)
     if old.exists() and old.samefile(environment):
         return False
 
-    for file in files(environment):
+    for file in files_to_rewrite(environment):
         if file.is_symlink() or not file.is_file():
             continue
         try:
@@ -56,7 +56,7 @@ def move(environment: Path) -> bool:
 def with_new_path(text: str, old: Path, environment: Path, *, is_activation: bool) -> str:
     """The text of a file, with the new paths of the environment and of the clone in which it is."""
     program = re.compile(rf"\A#!{re.escape(str(old))}/bin/(\S+)$", re.MULTILINE)
-    text = program.sub(lambda match: START.format(environment / "bin" / match[1]), text)
+    text = program.sub(lambda match: SHEBANG_TEMPLATE.format(environment / "bin" / match[1]), text)
     if is_activation:
         unquoted = re.compile(rf"(?<=[= ]){re.escape(str(old))}(?=$|\))", re.MULTILINE)
         text = unquoted.sub(lambda match: shlex.quote(str(environment)), text)
@@ -64,5 +64,5 @@ def with_new_path(text: str, old: Path, environment: Path, *, is_activation: boo
     return clone.sub(lambda match: str(environment.parent), text)
 
 
-if __name__ == "__main__" and move(Path(sys.prefix)):
+if __name__ == "__main__" and relocate_environment(Path(sys.prefix)):
     print("This clone was moved: its environment has the new path now.")

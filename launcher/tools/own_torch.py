@@ -14,10 +14,10 @@ from datetime import timedelta
 from typing import Any
 
 #: Time for all ranks to meet, and for a sum.
-PATIENCE = timedelta(minutes=3)
+PROCESS_GROUP_TIMEOUT = timedelta(minutes=3)
 #: Bytes that ranks sum over each backend, and how often.
-SUM = {"nccl": 1 << 30, "gloo": 16 << 20}
-TIMES = 5
+ALLREDUCE_BYTES = {"nccl": 1 << 30, "gloo": 16 << 20}
+REPETITIONS = 5
 
 
 def main(backends: str, ranks: int, nodes: int, node: int) -> None:
@@ -29,14 +29,14 @@ def main(backends: str, ranks: int, nodes: int, node: int) -> None:
     if nodes * ranks > 1:
         from torch.multiprocessing import spawn
 
-        spawn(measure, (backends, ranks, nodes, node), ranks)
+        spawn(measure_bandwidth, (backends, ranks, nodes, node), ranks)
 
 
 def emit(**facts: Any) -> None:
     print(json.dumps(facts), flush=True)
 
 
-def measure(local: int, backends: str, ranks: int, nodes: int, node: int) -> None:
+def measure_bandwidth(local: int, backends: str, ranks: int, nodes: int, node: int) -> None:
     """One rank. All of them meet, and sum at the same time: each with its likes on the other nodes, as replica groups
     do."""
     import torch
@@ -49,24 +49,24 @@ def measure(local: int, backends: str, ranks: int, nodes: int, node: int) -> Non
         os.environ["GLOO_SOCKET_IFNAME"] = names[local % len(names)]
     if "nccl" in backends:
         torch.cuda.set_device(local)
-    dist.init_process_group(backends, timeout=PATIENCE)
+    dist.init_process_group(backends, timeout=PROCESS_GROUP_TIMEOUT)
     peers = None
     if nodes > 1:
         peers, _ = dist.new_subgroups_by_enumeration([[*range(first, count, ranks)] for first in range(ranks)])
 
     speeds = {}
-    for backend in filter(backends.__contains__, SUM):
-        numbers = torch.zeros(SUM[backend] // 4, device="cuda" if backend == "nccl" else "cpu")
-        seconds = [seconds_to_sum(numbers, peers) for _ in range(1 + TIMES)][1:]  # the first one connects
+    for backend in filter(backends.__contains__, ALLREDUCE_BYTES):
+        numbers = torch.zeros(ALLREDUCE_BYTES[backend] // 4, device="cuda" if backend == "nccl" else "cpu")
+        seconds = [time_allreduce(numbers, peers) for _ in range(1 + REPETITIONS)][1:]  # the first one connects
         # Each rank sends so many bytes, whichever way a sum takes.
-        speeds[backend] = SUM[backend] * 2 * (1 - 1 / dist.get_world_size(peers)) / min(seconds)
+        speeds[backend] = ALLREDUCE_BYTES[backend] * 2 * (1 - 1 / dist.get_world_size(peers)) / min(seconds)
     if dist.get_rank() == 0:
         emit(ranks=count, bytes_per_second=speeds)
     dist.barrier()  # nobody leaves before the others have finished
     dist.destroy_process_group()
 
 
-def seconds_to_sum(numbers: Any, peers: Any) -> float:
+def time_allreduce(numbers: Any, peers: Any) -> float:
     import torch.distributed as dist
 
     began = time.monotonic()

@@ -16,16 +16,16 @@ from queue import SimpleQueue
 from typing import Any
 
 from launcher.common.events import append_lines
-from launcher.common.files import anchor
+from launcher.common.files import track_folder
 
 #: Seconds between two tries to write to a disk that fails, or is full, and bytes that wait for it. Further lines are
 #: lost.
-AGAIN_SECONDS, MOST_BYTES = 1.0, 200_000_000
+RETRY_INTERVAL_SECONDS, MAX_BUFFER_BYTES = 1.0, 200_000_000
 #: Seconds for a disk that hangs, at the end of the process, and for one that fails. What is not written then is lost.
-LAST_PATIENCE, FAILING_PATIENCE = 30.0, 3.0
+FLUSH_TIMEOUT_SECONDS, FAILING_DISK_TIMEOUT_SECONDS = 30.0, 3.0
 
 
-def log_beside_training() -> None:
+def enable_async_logging() -> None:
     """Have a thread write what is logged from now on. torchft and torchtitan log a line in each step."""
     root = logging.getLogger()
     records = SimpleQueue[Any]()
@@ -35,59 +35,59 @@ def log_beside_training() -> None:
     atexit.register(writer.stop)
 
 
-class Appender:
+class AsyncAppender:
     """A file to which lines are appended, in the order in which it gets them."""
 
     def __init__(self, path: str) -> None:
         path = os.path.abspath(path)  # a script may change its folder
-        self._folder = anchor(Path(path).parent)
+        self._folder = track_folder(Path(path).parent)
         self._name = os.path.basename(path)
-        self._lines = bytearray()
+        self._pending = bytearray()
         """Lines that are not written yet."""
         self._changed = threading.Condition()
         """Guards them, and tells of each change."""
-        self._fails = False
+        self._is_failing = False
         """Whether the disk takes nothing."""
 
-        self._writer = threading.Thread(target=self._write_all, daemon=True)
+        self._writer = threading.Thread(target=self._writer_loop, daemon=True)
         self._writer.start()
         atexit.register(self.flush)
 
     def append(self, line: bytes) -> None:
         """Have a line written soon. A process that is killed loses its last lines."""
         with self._changed:
-            if len(self._lines) < MOST_BYTES:
-                self._lines += line
+            if len(self._pending) < MAX_BUFFER_BYTES:
+                self._pending += line
                 self._changed.notify_all()
         if not self._writer.is_alive():  # a fork has no threads
-            self._write()
+            self._write_pending()
 
-    def flush(self, patience: float = LAST_PATIENCE) -> None:
+    def flush(self, timeout: float = FLUSH_TIMEOUT_SECONDS) -> None:
         """Wait until all lines are written, but not for ever."""
         with self._changed:
             self._changed.wait_for(
-                lambda: not self._lines, min(patience, FAILING_PATIENCE) if self._fails else patience
+                lambda: not self._pending, min(timeout, FAILING_DISK_TIMEOUT_SECONDS) if self._is_failing else timeout
             )
 
-    def _write_all(self) -> None:
+    def _writer_loop(self) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._lines)
-            self._write()
-            if self._fails:
-                time.sleep(AGAIN_SECONDS)
+                self._changed.wait_for(lambda: self._pending)
+            self._write_pending()
+            if self._is_failing:
+                time.sleep(RETRY_INTERVAL_SECONDS)
 
-    def _write(self) -> None:
+    def _write_pending(self) -> None:
         """Write as much as the disk takes."""
-        lines = bytes(self._lines)
+        lines = bytes(self._pending)
         written = 0
         try:
             written = append_lines(self._folder.path / self._name, lines)
         except OSError as error:
-            if not self._fails:
+            if not self._is_failing:
                 logging.getLogger(__name__).warning(f"events wait until they can be written: {error}")
 
         with self._changed:
-            self._fails = written < len(lines)
-            del self._lines[:written]
+            self._is_failing = written < len(lines)
+            del self._pending[:written]
             self._changed.notify_all()

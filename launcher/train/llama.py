@@ -15,10 +15,17 @@ import numpy as np
 import torch
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from launcher.checkpoints.published_model import EMBEDDINGS, HEAD, TYPES, Sizes, Weight, weights
+from launcher.checkpoints.hf_model import (
+    EMBEDDINGS_KEY,
+    LM_HEAD_KEY,
+    TORCH_DTYPES,
+    Sizes,
+    TensorEntry,
+    read_tensor_entries,
+)
 
 #: What torchtitan calls the sizes of a Llama, by their names in ``[model.sizes]``.
-OF_TORCHTITAN = {
+TORCHTITAN_SIZE_NAMES = {
     "dim": "dim",
     "n_layers": "n_layers",
     "n_heads": "n_heads",
@@ -36,7 +43,7 @@ OF_TORCHTITAN = {
 def with_sizes(arguments: Any, sizes: Any) -> Any:
     """The ``arguments`` of ``model.flavor``, with sizes of the user's own: ``model.sizes`` of the configuration."""
     own = copy.deepcopy(arguments)
-    for name, titan_name in OF_TORCHTITAN.items():
+    for name, titan_name in TORCHTITAN_SIZE_NAMES.items():
         value = getattr(sizes, name)
         if value is not None:
             place = own.rope_scaling_args if hasattr(own.rope_scaling_args, titan_name) else own
@@ -65,12 +72,12 @@ def _check_sizes(arguments: Any) -> None:
         raise ValueError(f"model.sizes: n_heads ({heads}) must be a multiple of n_kv_heads ({keys})")
 
 
-def sizes_of(arguments: Any, module: Any) -> Sizes:
+def model_sizes(arguments: Any, module: Any) -> Sizes:
     """The sizes of a model, by their names in ``[model.sizes]``."""
     scaling = arguments.rope_scaling_args
     sizes = {
         name: getattr(scaling if hasattr(scaling, titan_name) else arguments, titan_name)
-        for name, titan_name in OF_TORCHTITAN.items()
+        for name, titan_name in TORCHTITAN_SIZE_NAMES.items()
     }
     return {
         **sizes,
@@ -80,13 +87,13 @@ def sizes_of(arguments: Any, module: Any) -> Sizes:
     }
 
 
-def tie(module: Any) -> None:
+def tie_embeddings(module: Any) -> None:
     """Give the last layer the weights of the embeddings."""
     module.output.weight = module.tok_embeddings.weight
 
 
 @contextlib.contextmanager
-def kept_tied(parallelize: Callable[..., Any], module: Any) -> Iterator[None]:
+def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterator[None]:
     """Works around: torchtitan 0.2.2 makes the embeddings and the last layer two units of FSDP, and then each of them
     has weights of its own. Here they are one unit."""
     names = parallelize.__globals__
@@ -98,7 +105,7 @@ def kept_tied(parallelize: Callable[..., Any], module: Any) -> Iterator[None]:
         if part is module.tok_embeddings:
             return part  # with the last layer, below
         if isinstance(part, list) and module.output in part:
-            tie(module)
+            tie_embeddings(module)
             part = [module.tok_embeddings, *part]
         return fully_shard(part, **options)
 
@@ -110,7 +117,7 @@ def kept_tied(parallelize: Callable[..., Any], module: Any) -> Iterator[None]:
 
 
 @torch.no_grad()
-def load_published(
+def load_hf_weights(
     parameters: Mapping[str, torch.Tensor], adapter: Any, folder: Path, *, is_tied: bool = False
 ) -> None:
     """Give a model the weights in safetensors. Each rank takes its part of them.
@@ -123,20 +130,20 @@ def load_published(
     """
     wanted = dict(parameters)
     unused = torch.empty(0)
-    for layer in by_layer(weights(folder)):
-        given = {name: read(weight) for name, weight in layer.items()}
-        if is_tied and EMBEDDINGS not in given:
-            given.setdefault(HEAD, unused)
+    for layer in group_by_layer(read_tensor_entries(folder)):
+        given = {name: read_weight(weight) for name, weight in layer.items()}
+        if is_tied and EMBEDDINGS_KEY not in given:
+            given.setdefault(LM_HEAD_KEY, unused)
         # Less, if torchtitan calculates something: Llama 2 has the frequencies of its positions in its files.
         for name, value in adapter.from_hf(given).items():
             if name in wanted and value is not unused:  # not the last layer, if it is that of the embeddings
-                copy_part(wanted.pop(name), value)
+                copy_local_shard(wanted.pop(name), value)
 
     if wanted:
         raise ValueError(f"{folder} has no weights for {', '.join(wanted)}")
 
 
-def by_layer(by_name: Mapping[str, Weight]) -> Iterator[dict[str, Weight]]:
+def group_by_layer(by_name: Mapping[str, TensorEntry]) -> Iterator[dict[str, TensorEntry]]:
     """The weights of one layer after the other: torchtitan puts several of them into one."""
 
     def layer(name: str) -> str:
@@ -146,20 +153,20 @@ def by_layer(by_name: Mapping[str, Weight]) -> Iterator[dict[str, Weight]]:
         yield {name: by_name[name] for name in names}
 
 
-def read(weight: Weight) -> torch.Tensor:
+def read_weight(weight: TensorEntry) -> torch.Tensor:
     """Read one weight.
 
     Not with the library safetensors, which maps its files into memory: Lustre and NFS are then asked for a few pages at
     a time.
     """
-    dtype: torch.dtype = getattr(torch, TYPES[weight.type])
+    dtype: torch.dtype = getattr(torch, TORCH_DTYPES[weight.dtype])
     size = math.prod(weight.shape) * dtype.itemsize
-    content = np.fromfile(weight.file, dtype=np.uint8, count=size, offset=weight.start)
+    content = np.fromfile(weight.file, dtype=np.uint8, count=size, offset=weight.offset)
     return torch.from_numpy(content).view(dtype).view(weight.shape)
 
 
 @torch.no_grad()
-def copy_part(parameter: torch.Tensor, value: torch.Tensor) -> None:
+def copy_local_shard(parameter: torch.Tensor, value: torch.Tensor) -> None:
     """Give a rank its part of a weight."""
     if not isinstance(parameter, DTensor):
         parameter.copy_(value)

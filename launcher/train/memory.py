@@ -16,33 +16,39 @@ from typing import Any
 import psutil
 import torch
 
-from launcher.common.endings import Cause, Stop
-from launcher.train import eight_bits
-from launcher.train.gradients import SMALL, large_sums, most_parts, rounding, small_sums
+from launcher.common.exit_causes import Cause, RankExit
+from launcher.train import float8_blocks
+from launcher.train.gradients import (
+    OFFLOAD_THRESHOLD,
+    max_subtrees_per_group,
+    num_device_sums,
+    num_host_sums,
+    sum_dtype,
+)
 
 #: Bytes of a parameter in float32: its weight, and two moments of the optimizer.
-STATE = 12
+STATE_BYTES_PER_PARAM = 12
 #: Bytes of it in DiLoCo's copy of the global weights, in host memory. The outer optimizer has as much, on the GPU.
-OUTER = 4
+OUTER_BYTES_PER_PARAM = 4
 #: Bytes of its gradient in a sum that is in host memory, and in one that travels, by the type to which sums are
 #: rounded.
-SUM = {
+SUM_BYTES_PER_PARAM = {
     torch.float32: (4.0, 4.0),
     torch.bfloat16: (2.0, 2.0),
-    eight_bits.NUMBER: (2.0, eight_bits.BYTES / eight_bits.BLOCK),
+    float8_blocks.VALUE_DTYPE: (2.0, float8_blocks.PACKED_BLOCK_BYTES / float8_blocks.BLOCK_SIZE),
 }
 #: Bytes of its gradient, and of sums that wait for others. On a GPU they are not in host memory.
-GRADIENTS = 16
+GRADIENT_BYTES_PER_PARAM = 16
 #: Bytes that each rank needs at least for Python and torch.
-RANK = 1 << 30
-#: By how much torch's allocator takes more than the activations have. With this, `on_gpu` gives what torchtitan has
+RANK_OVERHEAD_BYTES = 1 << 30
+#: By how much torch's allocator takes more than the activations have. With this, `estimate_gpu_memory` gives what torchtitan has
 #: published of Llama 3.1 8B on H100: 82 GiB on 8 GPUs, and 67 GiB on 128, with two samples of 8,192 tokens.
-SCATTERED = 1.25
+FRAGMENTATION_FACTOR = 1.25
 #: Bytes of GPU memory for CUDA, for NCCL, and for buffers of the exchange.
-LIBRARIES, BUFFERS = 3 << 30, 2 << 30
+GPU_LIBRARY_BYTES, EXCHANGE_BUFFER_BYTES = 3 << 30, 2 << 30
 
 
-def on_node(
+def estimate_host_memory(
     parameters: int,
     config: Any,
     *,
@@ -71,33 +77,35 @@ def on_node(
     width = 0.5 if config.training.dtype == "bfloat16" else 1.0
 
     own_parameters = parameters / nodes
-    of_sum, of_sent = SUM[sums if shares_steps else torch.float32]
+    of_sum, of_sent = SUM_BYTES_PER_PARAM[sums if shares_steps else torch.float32]
 
     def buffers(size: float) -> float:
         """Host memory for buffers of this size, from which a GPU reads."""
-        return ranks * pinned(size / ranks) if on_gpu else size
+        return ranks * pinned_block_bytes(size / ranks) if on_gpu else size
 
     needs: dict[str, float] = {}
     if not on_gpu:
-        needs["the training"] = (STATE * width + GRADIENTS) * own_parameters
+        needs["the training"] = (STATE_BYTES_PER_PARAM * width + GRADIENT_BYTES_PER_PARAM) * own_parameters
     sent = of_sent * own_parameters
     if shares_steps:  # parts that are complete early wait for the last one
-        exchanged = buffers(sent) * (most_parts(micro_batches, groups) - 1)
+        exchanged = buffers(sent) * (max_subtrees_per_group(micro_batches, groups) - 1)
     else:  # over TCP, a sync sends all gradients, and receives as many
         exchanged = (buffers(sent) + sent) * (exchange.enable and exchange.process_group != "nccl")
     if exchanged:
         needs["the exchange of gradients"] = exchanged
 
-    if count := large_sums(micro_batches):
-        needs[f"sums of {SMALL} and more micro-batches"] = buffers(of_sum * own_parameters) * count
+    if count := num_host_sums(micro_batches):
+        needs[f"sums of {OFFLOAD_THRESHOLD} and more micro-batches"] = buffers(of_sum * own_parameters) * count
     if has_outer:
-        needs["the global weights"] = OUTER * width * own_parameters
+        needs["the global weights"] = OUTER_BYTES_PER_PARAM * width * own_parameters
     if config.checkpoint.enable:
-        needs["a copy for checkpoints"] = (STATE + OUTER * has_outer) * width * own_parameters
-    return needs | {"processes": ranks * RANK}
+        needs["a copy for checkpoints"] = (
+            (STATE_BYTES_PER_PARAM + OUTER_BYTES_PER_PARAM * has_outer) * width * own_parameters
+        )
+    return needs | {"processes": ranks * RANK_OVERHEAD_BYTES}
 
 
-def on_gpu(
+def estimate_gpu_memory(
     parameters: int, config: Any, activations: int, *, ranks: int, micro_batches: int, sums: torch.dtype = torch.float32
 ) -> dict[str, float]:
     """Bytes of memory that a training needs on each GPU, by what they are for (calculated).
@@ -112,27 +120,31 @@ def on_gpu(
     shares_steps = exchange.enable and not exchange.semi_sync_method
     width = 0.5 if config.training.dtype == "bfloat16" else 1.0
     own_parameters = parameters / ranks
-    of_sum, _ = SUM[sums if shares_steps else torch.float32]
+    of_sum, _ = SUM_BYTES_PER_PARAM[sums if shares_steps else torch.float32]
     return {
-        "weights and optimizer": (STATE + OUTER * (exchange.semi_sync_method == "diloco")) * width * own_parameters,
-        "sums of gradients": of_sum * own_parameters * (small_sums(micro_batches) if shares_steps else 1),
-        "activations": SCATTERED * activations,
-        "libraries": float(LIBRARIES + BUFFERS * exchange.enable),
+        "weights and optimizer": (
+            STATE_BYTES_PER_PARAM + OUTER_BYTES_PER_PARAM * (exchange.semi_sync_method == "diloco")
+        )
+        * width
+        * own_parameters,
+        "sums of gradients": of_sum * own_parameters * (num_device_sums(micro_batches) if shares_steps else 1),
+        "activations": FRAGMENTATION_FACTOR * activations,
+        "libraries": float(GPU_LIBRARY_BYTES + EXCHANGE_BUFFER_BYTES * exchange.enable),
     }
 
 
-def pinned(size: float) -> int:
+def pinned_block_bytes(size: float) -> int:
     """Bytes that torch takes for a block of pinned memory: it rounds up to a power of two."""
     return 1 << (math.ceil(size) - 1).bit_length()
 
 
-def check_node(parameters: int, config: Any, *, on_gpu: bool, micro_batches: int) -> None:
+def require_host_memory(parameters: int, config: Any, *, on_gpu: bool, micro_batches: int) -> None:
     """End this rank if its node has too little memory for the model, before anything is allocated."""
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or "1")
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or "1")
     groups = int(os.environ.get("NUM_REPLICA_GROUPS") or "1")
 
-    needs = on_node(
+    needs = estimate_host_memory(
         parameters,
         config,
         ranks=ranks,
@@ -140,24 +152,24 @@ def check_node(parameters: int, config: Any, *, on_gpu: bool, micro_batches: int
         on_gpu=on_gpu,
         micro_batches=micro_batches,
         groups=groups,
-        sums=rounding(os.environ.get("TFT_SUMS", "")),
+        sums=sum_dtype(os.environ.get("TFT_SUMS", "")),
     )
 
     needed = sum(needs.values())
-    available = of_this_node()
+    available = host_memory_limit()
     if needed <= available:
         return
 
     parts = ", ".join(f"{what} {size / 2**30:.0f}" for what, size in needs.items())
-    raise too_little(
+    raise out_of_memory_error(
         f"this model needs {needed / 2**30:.0f} GiB of memory on each node ({parts}), and {socket.gethostname()} has "
         f"{available / 2**30:.0f}",
         "--checkpoint.no-enable" if config.checkpoint.enable else "",
-        "a larger --training.local_batch_size" if large_sums(micro_batches) else "",
+        "a larger --training.local_batch_size" if num_host_sums(micro_batches) else "",
     )
 
 
-def of_this_node() -> int:
+def host_memory_limit() -> int:
     """Bytes of memory that this job may use here.
 
     Slurm says it in this limit, which Linux ignores. SLURM_MEM_PER_NODE may be that of another job, in which somebody
@@ -169,7 +181,7 @@ def of_this_node() -> int:
 
 
 @contextlib.contextmanager
-def of_gpu(config: Any) -> Iterator[None]:
+def explain_gpu_oom(config: Any) -> Iterator[None]:
     """Say what to change if the model does not fit into the GPU."""
     try:
         yield
@@ -180,13 +192,13 @@ def of_gpu(config: Any) -> Iterator[None]:
         flags = ["--activation_checkpoint.mode=full"] if config.activation_checkpoint.mode != "full" else []
         if config.training.local_batch_size > 1:
             flags.append("a smaller --training.local_batch_size")
-        raise too_little(f"the model does not fit into the memory{whole} of a GPU", *flags) from error
+        raise out_of_memory_error(f"the model does not fit into the memory{whole} of a GPU", *flags) from error
 
 
-def too_little(what: str, *flags: str) -> Stop:
+def out_of_memory_error(what: str, *flags: str) -> RankExit:
     """The end of a rank, which comes again wherever it starts."""
     more = "more nodes for each replica group (--nodes-per-replica)"
     if os.environ.get("TFT_METHOD") == "ddp":  # there a group is always one GPU
         more = "--method hsdp"
     advice = ", or ".join(filter(None, [more, *flags]))
-    return Stop(f"error: {what}: take {advice}", Cause.OUT_OF_MEMORY)
+    return RankExit(f"error: {what}: take {advice}", Cause.OUT_OF_MEMORY)

@@ -16,15 +16,15 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 
 
-def add_in_order(module: nn.Module) -> None:
+def use_ordered_reduce_scatter(module: nn.Module) -> None:
     """Have FSDP add all gradients of this model so."""
     for part in module.modules():
         if isinstance(part, FSDPModule):
             part.set_force_sum_reduction_for_comms(True)
-            part.set_custom_reduce_scatter(InOrder())
+            part.set_custom_reduce_scatter(OrderedReduceScatter())
 
 
-class InOrder(ReduceScatter):
+class OrderedReduceScatter(ReduceScatter):
     """Takes the place of NCCL's reduce-scatter."""
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:

@@ -16,14 +16,16 @@ from torch.distributed.pipelining import PipelineStage
 from torch.distributed.pipelining.schedules import ScheduleGPipe, ScheduleLoopedBFS, ScheduleZBVZeroBubble
 
 #: What torch calls the parts of a forward pass.
-ONLY_FORWARD = ("F", "SEND_F", "RECV_F", "UNSHARD", "RESHARD")
-Loss = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+FORWARD_ACTIONS = ("F", "SEND_F", "RECV_F", "UNSHARD", "RESHARD")
+LossFn = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
 
 class Pipeline:
     """The stages of this rank."""
 
-    def __init__(self, build: Callable[[Loss], tuple[Any, list[nn.Module], bool, bool]], loss: Loss, rows: int) -> None:
+    def __init__(
+        self, build: Callable[[LossFn], tuple[Any, list[nn.Module], bool, bool]], loss: LossFn, rows: int
+    ) -> None:
         """
         Args:
             build: torchtitan's, which divides the model.
@@ -31,31 +33,31 @@ class Pipeline:
             rows: samples that go through the stages at once.
         """
         self._loss = loss
-        self._rows = rows
-        self._tokens = 1
+        self._micro_batch_size = rows
+        self._loss_divisor = 1
         """By which the summed loss is divided now."""
         self._schedule, self.parts, self._is_first, self._is_last = build(self._mean_loss)
-        self._schedules: dict[int, Any] = {}
+        self._eval_schedules: dict[int, Any] = {}
         """Schedules that only evaluate, by their number of parts."""
 
     def _mean_loss(self, predicted: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        return self._loss(predicted, labels) / self._tokens
+        return self._loss(predicted, labels) / self._loss_divisor
 
     def forward_backward(
         self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any], tokens: int
     ) -> torch.Tensor:
         """Forward and backward pass of a micro-batch, whose summed loss is divided by ``tokens``. Returns the loss; 0
         if another rank has it."""
-        self._tokens = tokens
+        self._loss_divisor = tokens
         return self._run(self._schedule.step, inputs, labels, extra)
 
     def evaluate(self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]) -> torch.Tensor:
         """The summed loss of a micro-batch; 0 if another rank has it."""
-        self._tokens = 1
-        count = len(inputs) // math.gcd(len(inputs), self._rows)
-        if count not in self._schedules:
-            self._schedules[count] = self._only_forward(count)
-        return self._run(self._schedules[count].eval, inputs, labels, extra)
+        self._loss_divisor = 1
+        count = len(inputs) // math.gcd(len(inputs), self._micro_batch_size)
+        if count not in self._eval_schedules:
+            self._eval_schedules[count] = self._build_eval_schedule(count)
+        return self._run(self._eval_schedules[count].eval, inputs, labels, extra)
 
     def _run(
         self, go_through: Callable[..., object], inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]
@@ -68,7 +70,7 @@ class Pipeline:
             return torch.zeros((), device=inputs.device)
         return torch.stack([loss.detach() for loss in losses]).sum()
 
-    def _only_forward(self, count: int) -> Any:
+    def _build_eval_schedule(self, count: int) -> Any:
         """A schedule without backward passes, for ``count`` parts.
 
         Works around: torch 2.13 can evaluate with the schedule that trains. But then it prepares all stages again after
@@ -88,7 +90,7 @@ class Pipeline:
 
         schedule = kind(stages, count, self._mean_loss, scale_grads=False)
         schedule.pipeline_order_with_comms = {
-            rank: [action for action in actions if action.computation_type in ONLY_FORWARD]
+            rank: [action for action in actions if action.computation_type in FORWARD_ACTIONS]
             for rank, actions in schedule.pipeline_order_with_comms.items()
         }
         return schedule

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 
 #: Seconds at the end for which rank 0 waits for the others.
-OTHERS_SECONDS = 300.0
+EXIT_BARRIER_TIMEOUT_SECONDS = 300.0
 
 
 @contextlib.contextmanager
@@ -26,7 +26,7 @@ def serve_store(env: Mapping[str, str] = os.environ) -> Iterator[None]:
         ended = (served or connect(is_master=False)).add("tft/ended", 1)
     except RuntimeError:  # rank 0 has ended long ago, and this rank has done its work, too
         return
-    deadline = time.monotonic() + OTHERS_SECONDS
+    deadline = time.monotonic() + EXIT_BARRIER_TIMEOUT_SECONDS
     while served and ended < int(env["WORLD_SIZE"]) and time.monotonic() < deadline:
         time.sleep(0.05)
         ended = served.add("tft/ended", 0)

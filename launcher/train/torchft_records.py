@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from launcher.train.torchtitan_program import running_trainer
+from launcher.train.torchtitan_program import find_running_trainer
 
 #: Loggers to which torchft writes them, and the events that they become.
 LOGGERS = {"torchft_errors": "error", "torchft_quorums": "quorum", "torchft_commits": "commit"}
@@ -30,23 +30,23 @@ class StepOffset:
         if "step" not in fields:
             return fields
         # Only a commit gives a reliable offset: before it, the group may still have to heal.
-        if kind == "commit" and (trainer := running_trainer()):
+        if kind == "commit" and (trainer := find_running_trainer()):
             self._offset = trainer.completed_commits - fields["step"]
         return (
             {**fields, "step": fields["step"] + self._offset, "step_offset": self._offset} if self._offset else fields
         )
 
 
-def forward(write: Callable[..., None], *, is_first_rank: bool) -> None:
+def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> None:
     """Have them told from now on."""
     offset = StepOffset()
     for name, kind in LOGGERS.items():
         logger = logging.getLogger(name)
-        logger.addFilter(partial(_take, write, kind, is_first_rank, offset))
+        logger.addFilter(partial(_emit_event, write, kind, is_first_rank, offset))
         logger.setLevel(logging.INFO)  # a script may have left that of all loggers at WARNING
 
 
-def _take(
+def _emit_event(
     write: Callable[..., None], kind: str, is_first_rank: bool, offset: StepOffset, record: logging.LogRecord
 ) -> bool:
     """Tell of one. It does not go to the text log, where it would be an empty line."""

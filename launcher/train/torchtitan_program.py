@@ -45,7 +45,7 @@ class RunningTrainer:
         return not any(hasattr(module, "set_all_reduce_hook") for part in self.model_parts for module in part.modules())
 
 
-def running_trainer() -> RunningTrainer | None:
+def find_running_trainer() -> RunningTrainer | None:
     """Return the trainer whose loop runs in the main thread, or None if there is none or its version is unknown."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     while frame and not (frame.f_code.co_name == "train" and frame.f_code.co_filename.endswith(TRAINER_FILES)):

@@ -16,21 +16,23 @@ def weight_hash(weights: Iterable[torch.Tensor]) -> str:
     has the same exclusive-or over its elements' bits (``torch.hash_tensor``), which
     any single differing weight changes. Runs on the device; one small copy to the host.
     """
-    return str(WeightHash(weights))
+    return str(AsyncWeightHash(weights))
 
 
-class WeightHash:
+class AsyncWeightHash:
     """A hash of weights that the device computes while this process goes on."""
 
     @torch.no_grad()
     def __init__(self, weights: Iterable[torch.Tensor]) -> None:
         shards = (weight.to_local() if isinstance(weight, DTensor) else weight for weight in weights)
         hashes = [torch.hash_tensor(shard.detach()).view(torch.int64) for shard in shards if shard.numel()]
-        self._found = torch.stack(hashes).to("cpu", non_blocking=True) if hashes else torch.zeros(0, dtype=torch.int64)
+        self._shard_hashes = (
+            torch.stack(hashes).to("cpu", non_blocking=True) if hashes else torch.zeros(0, dtype=torch.int64)
+        )
         self._ready = torch.accelerator.current_stream().record_event() if torch.accelerator.is_available() else None
 
     def __str__(self) -> str:
         """Waits for it."""
         if self._ready is not None:
             self._ready.synchronize()
-        return hashlib.blake2b(repr(self._found.tolist()).encode(), digest_size=8).hexdigest()
+        return hashlib.blake2b(repr(self._shard_hashes.tolist()).encode(), digest_size=8).hexdigest()

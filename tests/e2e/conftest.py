@@ -80,8 +80,8 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, wandb_isolation: dict[st
         (root / script.name).write_bytes(script.read_bytes())
     (root / "outputs" / "torchft" / ".slurm").mkdir(parents=True)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(debug, "CORPUS", debug.CORPUS // 10)
-        debug.make(root / "outputs")
+        patch.setattr(debug, "CORPUS_CHARS", debug.CORPUS_CHARS // 10)
+        debug.build_debug_corpus(root / "outputs")
     kept = {k: os.environ[k] for k in ("PATH", "HOME", "LANG", "TZ") if k in os.environ}
     binaries = Path(sys.executable).parent
     kept["PATH"] = f"{binaries}:{kept.get('PATH', '')}"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.recovery.failures import NO_IMAGE
+from launcher.recovery.failures import IMAGE_ERROR_PATTERN
 from launcher.tools.sandbox import Sandbox
 from tests import image
 from tests.conftest import REPOSITORY
@@ -75,7 +75,7 @@ def test_a_command_comes_back_in_an_image_that_hides_all_it_can(shell: Workspace
 
 def test_a_wrong_image_is_known_by_what_apptainer_says(shell: Workspace, tmp_path: Path) -> None:
     said = shell.sh("apptainer", "exec", str(tmp_path / "away.sif"), "torchrun", code=255)
-    assert NO_IMAGE.search(said)
+    assert IMAGE_ERROR_PATTERN.search(said)
 
 
 @pytest.mark.release
@@ -129,7 +129,7 @@ def test_make_setup_installs_what_an_image_lacks(shell: Workspace, folder: Path,
 
     said = in_job.sh(*run, "make", "setup", timeout=800)
     assert "All is installed in .env-image" in said
-    ask = "import torch; from launcher.node.image_setup import missing; print(torch.__file__, missing())"
+    ask = "import torch; from launcher.node.image_setup import missing_packages as missing; print(torch.__file__, missing())"
     python = tmp_path / ".env-image/bin/python"
     told = in_job.sh(*run, str(python), "-s", "-c", ask).splitlines()[-1]
     assert re.fullmatch(r"/usr/lib/\S+ \[\]", told), "the image keeps its torch"

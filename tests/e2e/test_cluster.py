@@ -27,7 +27,7 @@ def lighthouse(cluster: Workspace) -> Iterator[None]:
 
 def final_state(sandbox: Sandbox, job: int, task: int | None = None) -> str:
     jobs = [j for j in sandbox.slurm().jobs(job) if task is None or j.task == task]
-    return jobs[0].state if jobs and not any(j.live for j in jobs) else ""
+    return jobs[0].state if jobs and not any(j.is_active for j in jobs) else ""
 
 
 def test_the_sandbox_starts_without_a_cgroup_file_system(cluster: Workspace) -> None:
@@ -35,7 +35,7 @@ def test_the_sandbox_starts_without_a_cgroup_file_system(cluster: Workspace) -> 
     up = f"mount --bind /sys /sys && exec {sys.executable} -m launcher sandbox up --dir {folder}"
     try:
         cluster.sh("unshare", "--mount", "sh", "-c", up)
-        assert Sandbox(Path(folder)).running()
+        assert Sandbox(Path(folder)).is_running()
     finally:
         Sandbox(Path(folder)).down()
 
@@ -59,21 +59,21 @@ def test_one_rank_a_group_stays_identical_and_a_killed_rank_is_never_silent(
     )
     flags = ["--gpus-per-node=1", "--exclusive=oversubscribe", "--cpus-per-task=8", "--mem=64G", "--nodelist=worker-1"]
     job = int(cluster.sh("sbatch", "--parsable", "--array=0-1", *flags, SCRIPT))
-    run = cluster.outputs.run_of_array(job)
+    run = cluster.outputs.run_for_array(job)
     eventually(run.manifest_path.is_file, 90, "the run starts")
     assert run.manifest().ranks_per_group == 1
     try:
-        with Watcher.of_run(run) as watcher:
+        with Watcher.for_run(run) as watcher:
 
             def steps(replica: int) -> int:
-                watcher.look()
+                watcher.poll()
                 return watcher.state.groups[replica].step
 
             eventually(lambda: min(steps(0), steps(1)) >= 8, 90, "both groups train")
             # A second run on the same lighthouse is refused while the first lives.
             other = int(cluster.sh("sbatch", "--parsable", "--array=0-0", SCRIPT))
             eventually(lambda: final_state(sandbox, other), 90, "the second run is refused")
-            refused = cluster.outputs.run_of_array(other).log(0, "err").read_text()
+            refused = cluster.outputs.run_for_array(other).log(0, "err").read_text()
             assert final_state(sandbox, other) == "FAILED"
             assert f"already serves run tft-{job}" in refused
             rank = rank_of(run, 1)
@@ -91,7 +91,7 @@ def test_one_rank_a_group_stays_identical_and_a_killed_rank_is_never_silent(
     why = run.log(1, "err").read_text().splitlines()[-2]
     assert f"replica 1 (attempt 1) on worker-1 failed: rank 0 (pid {rank.pid}) was killed by SIGKILL" in why
     assert weights.compared >= 8
-    assert not weights.different
+    assert not weights.first_mismatch
     eventually(lambda: final_state(sandbox, job, task=0), 60, "the cancelled task ends")
 
 

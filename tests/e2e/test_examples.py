@@ -36,7 +36,7 @@ def shell(cluster: Workspace) -> Iterator[Workspace]:
 
 def submit(shell: Workspace, groups: int, *words: str) -> RunDir:
     job = int(shell.sh("sbatch", "--parsable", f"--array=0-{groups - 1}", JOB, *words))
-    run = shell.outputs.run_of_array(job)
+    run = shell.outputs.run_for_array(job)
     eventually(run.manifest_path.is_file, 90, "the run starts")
     return run
 
@@ -86,20 +86,20 @@ def test_a_script_survives_the_loss_of_a_rank(shell: Workspace, sandbox: Sandbox
     shell = shell.having({"TFT_MIN_STEP_SECONDS": "0.3"})
     script = ("--script=examples/train_local_sgd.py", "--replicas=2")
     job = submitted(shell, *script, "--", "--syncs", "50", "--every", "5")
-    run = shell.outputs.run_of_array(job)
+    run = shell.outputs.run_for_array(job)
     try:
-        with Watcher.of_run(run, sandbox.slurm()) as watcher:
+        with Watcher.for_run(run, sandbox.slurm()) as watcher:
             state = watcher.state
 
             def seen(*steps: int) -> bool:
-                watcher.look()
+                watcher.poll()
                 return len(state.members) == 2 and min(g.step for g in state.groups.values()) > 5
 
             eventually(seen, 90, "both train")
             rank_of(run, 1).kill()
 
             def recovered() -> bool:
-                watcher.look()
+                watcher.poll()
                 return any(i.recovered_at is not None for i in state.incidents)
 
             eventually(recovered, 60, "the lost group is back")
@@ -109,17 +109,17 @@ def test_a_script_survives_the_loss_of_a_rank(shell: Workspace, sandbox: Sandbox
             assert (state.groups[1].attempt, state.groups[0].attempt) == (2, 1)
 
             def ended() -> bool:
-                watcher.look()
+                watcher.poll()
                 return state.finished
 
             eventually(ended, 90, "both are done")
-            watcher.look(final=True)
+            watcher.poll(final=True)
             assert state.incidents == [incident], "leaving at the end is no loss"
             assert state.groups[0].failed_commits <= 1
             assert [group.state for group in state.groups.values()] == [GroupState.DONE] * 2
-            assert state.weights.compared > incident.compared_before
-            assert not state.weights.different
-            assert all(group.start.loss is not None for group in state.groups.values())
+            assert state.weights.compared > incident.comparisons_at_recovery
+            assert not state.weights.first_mismatch
+            assert all(group.latest_attempt.loss is not None for group in state.groups.values())
     finally:
         sandbox.slurm().cancel(int(run.name.removeprefix("tft-")))
     assert run.finished.exists()
@@ -142,7 +142,7 @@ def test_arguments_reach_a_script_unchanged(shell: Workspace, sandbox: Sandbox, 
     (hostile / "beside.py").write_text("here = True\n")
     run = submit(shell, 1, str(script), *ARGUMENTS)
     # The launcher tells of the end after it has noted that the run has finished.
-    eventually(lambda: not any(job.live for job in sandbox.slurm().jobs(run.number)), 90, "it is done")
+    eventually(lambda: not any(job.is_active for job in sandbox.slurm().jobs(run.array_job_id)), 90, "it is done")
     assert run.finished.exists()
     got = shell.root / "0.json"
     assert json.loads(got.read_text()) == [str(script), *ARGUMENTS]

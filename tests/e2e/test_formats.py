@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.own_command.saved_checkpoints import newest_save
+from launcher.own_command.saved_checkpoints import latest_save
 from tests.conftest import REPOSITORY, unpack
 from tests.e2e.conftest import Terminal, Workspace
 
@@ -61,9 +61,9 @@ def test_a_checkpoint_that_an_earlier_version_has_kept_is_found(old: Workspace) 
     (run,) = [old.outputs.find(path.name) for path in old.outputs.torchft.glob("tft-*")]
     assert old.launcher("report", run.name).strip().endswith("report.html")
 
-    record = run.ranks(0, 1) / "0.saved"
+    record = run.rank_log_dir(0, 1) / "0.saved"
     record.write_text(record.read_text().replace("/home/me/project/outputs", str(old.root / "outputs")))
-    newest = newest_save(run, 0, 3)
+    newest = latest_save(run, 0, 3)
     assert (newest.step, Path(newest.checkpoint).name) == (60, "ckpt.pt")
     assert run.path / "kept" in Path(newest.checkpoint).parents
 

@@ -39,7 +39,7 @@ def test_a_command_in_a_job_script_comes_back(cluster: Workspace, sandbox: Sandb
     assert f"tft-{array}_0" in shell.launcher("list")
     node = next(job.node for job in slurm.jobs(array) if job.task == 0)
     slurm.set_node_state(node, "DOWN", "test")
-    eventually(lambda: not any(job.live for job in slurm.jobs(array)), 60, "both tasks end")
+    eventually(lambda: not any(job.is_active for job in slurm.jobs(array)), 60, "both tasks end")
     slurm.set_node_state(node, "RESUME")
 
     start, end = ["started", "its input"], ["its exit code: 0"]

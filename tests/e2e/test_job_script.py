@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.files import is_there
+from launcher.common.files import exists_in_listing
 from launcher.tools.sandbox import Sandbox
 from tests.e2e.conftest import Workspace, eventually
 from tests.e2e.test_command import SCRIPT, hit, steps
@@ -34,9 +34,9 @@ def test_a_job_script_for_two_nodes_comes_back(cluster: Workspace, sandbox: Sand
     job = tmp_path / "job.sh"
     job.write_text(JOB.format(torchrun=with_torch(tmp_path / "env"), script=SCRIPT, folder=tmp_path))
     hit(tmp_path, 25, 1, signal.SIGKILL)
-    run = cluster.outputs.run_of_array(submitted(cluster, "--device=cpu", "--", "bash", str(job)))
+    run = cluster.outputs.run_for_array(submitted(cluster, "--device=cpu", "--", "bash", str(job)))
 
-    eventually(lambda: is_there(run.finished), 200, "it trains to its end")
+    eventually(lambda: exists_in_listing(run.finished), 200, "it trains to its end")
     assert [(numbers[0], numbers[-1]) for numbers in steps(run).values()] == [(0, 24), (20, 59)]
     manifest = run.manifest()
     assert manifest.nodes_per_group == 2

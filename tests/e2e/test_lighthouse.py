@@ -20,12 +20,12 @@ import psutil
 import pytest
 
 from launcher.common.events import read_events
-from launcher.common.network import free_port, new_key
+from launcher.common.network import free_port, new_tcp_md5_key
 from launcher.lighthouse import LighthouseDir
-from launcher.lighthouse.client import no_connection
-from launcher.lighthouse.registry import alive
+from launcher.lighthouse.client import connection_problem
+from launcher.lighthouse.registry import is_supervisor_alive
 from launcher.lighthouse.relay import Relay
-from launcher.lighthouse.server import native_module
+from launcher.lighthouse.server import load_native_module
 from launcher.run import Manifest, Outputs
 from tests.e2e.conftest import Workspace, eventually
 
@@ -41,7 +41,7 @@ def port() -> str:
 @pytest.fixture
 def folder(workspace: Workspace, port: str) -> LighthouseDir:
     shutil.rmtree(workspace.outputs.lighthouses, ignore_errors=True)  # other tests kill theirs
-    return LighthouseDir.of(workspace.outputs, f"http://127.0.0.1:{port}")
+    return LighthouseDir.for_url(workspace.outputs, f"http://127.0.0.1:{port}")
 
 
 def test_up_status_down(workspace: Workspace, port: str, folder: LighthouseDir) -> None:
@@ -65,8 +65,8 @@ def test_up_status_down(workspace: Workspace, port: str, folder: LighthouseDir) 
         assert listening == ["127.0.0.1"] * 2
     finally:
         assert "lighthouse down" in workspace.launcher("lighthouse", "down", *where)
-    assert no_connection(address.url)
-    assert not alive(address)
+    assert connection_problem(address.url)
+    assert not is_supervisor_alive(address)
     assert "no lighthouse is up" in workspace.launcher("lighthouse", "down", *where)
 
 
@@ -107,7 +107,7 @@ class Group:
         self, number: int, folder: LighthouseDir, connect: Callable[[], socket.socket | None] | None = None
     ) -> None:
         """``connect``: how it reaches the lighthouse. Default: as the replica groups of this kit."""
-        native = native_module()
+        native = load_native_module()
         self.quorums: list[tuple[int, int]] = []
         """Id and size of each."""
         self.late = 0.0
@@ -170,7 +170,7 @@ def test_after_a_restart_all_groups_go_on_together(workspace: Workspace, port: s
     try:
         groups += [Group(number, folder) for number in range(3)]
         eventually(lambda: all(g.quorums and g.quorums[-1][1] == 3 for g in groups), 20, "all meet")
-        eventually(lambda: (folder.quorum().members or [""])[-1] == "t_2:u2", 20, "it is kept")
+        eventually(lambda: (folder.load_quorum().members or [""])[-1] == "t_2:u2", 20, "it is kept")
         newest = groups[0].quorums[-1][0]
         # One is late, as when it still looks for the lighthouse on a lost node.
         groups[2].late = 2.0
@@ -198,9 +198,9 @@ def test_after_a_restart_all_groups_go_on_together(workspace: Workspace, port: s
 
 def serve(folder: LighthouseDir, number: int, **more: Any) -> None:
     """Have a lighthouse serve a run that has just begun."""
-    run = Outputs(folder.path.parent.parent.parent).run_of_array(number)
+    run = Outputs(folder.path.parent.parent.parent).run_for_array(number)
     run.create(Manifest(run=run.name, array_job_id=number, group_size=2, ranks_per_group=1, config="", **more))
-    folder._create("claim", number, {"run": number, "method": "hsdp"})
+    folder._create_record("claim", number, {"run": number, "method": "hsdp"})
 
 
 def test_who_does_not_know_the_secret_is_kept_out_of_a_run(
@@ -233,7 +233,7 @@ def test_who_does_not_know_the_secret_is_kept_out_of_a_run(
         children = psutil.Process(address.pid).children()
         (server,) = [child for child in children if child.cmdline()[1].endswith("server.py")]
         (own,) = [each.laddr for each in server.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
-        if new_key():
+        if new_tcp_md5_key():
             with pytest.raises(TimeoutError):
                 socket.create_connection(own, 0.5)
 

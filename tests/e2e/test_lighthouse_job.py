@@ -88,5 +88,5 @@ def test_groups_train_on_while_slurm_starts_the_lighthouse_elsewhere(cluster: Wo
             moves(lambda: shell.sh("scancel", "--batch", "--signal=USR2", str(job)))
     finally:
         sandbox.slurm().cancel(job)
-        eventually(lambda: not any(j.live for j in sandbox.slurm().jobs(job)), 60, "it ends")
+        eventually(lambda: not any(j.is_active for j in sandbox.slurm().jobs(job)), 60, "it ends")
     assert folder.address() is None, "it has ended in order"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from launcher.checkpoints.on_disk import complete
+from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
 from tests.e2e.conftest import Workspace, eventually
 from tests.e2e.training import submitted, training
@@ -44,21 +44,21 @@ def test_groups_that_train_by_themselves(shell: Workspace, sandbox: Sandbox) -> 
         assert going.state.groups[0].attempt == 1
 
         # All groups are lost at once: they go on from the newest checkpoint.
-        eventually(lambda: complete(going.run.checkpoints), 60, "one is saved")
+        eventually(lambda: list_checkpoints(going.run.checkpoints), 60, "one is saved")
         for rank in [going.rank(0), going.rank(1)]:
             rank.kill()
         eventually(lambda: [group.attempt for group in going.state.groups.values()] == [2, 3], 60, "both start again")
         going.full()
         logs = [going.run.log(group, "out").read_text() for group in (0, 1)]
         assert [len(re.findall(r" step: +1 ", log)) for log in logs] == [1, 1], "they do not begin again"
-        assert not going.state.weights.different
+        assert not going.state.weights.first_mismatch
 
         # What they have learnt since then is saved, too, when the run is cancelled.
         shell.launcher("cancel", going.run.name, timeout=120)
-    step = complete(going.run.checkpoints)[-1][0]
+    step = list_checkpoints(going.run.checkpoints)[-1][0]
     last = step - step % 6 + 6
     resume = ("--resume", going.run.name, "--replicas=1", "--", f"--training.steps={last}")
-    new = shell.outputs.run_of_array(submitted(shell, *resume))
+    new = shell.outputs.run_for_array(submitted(shell, *resume))
     eventually(new.finished.exists, 90, "a new run goes on")
     assert re.findall(r" step: +(\d+) ", new.log(0, "out").read_text()) == [str(n) for n in range(step + 1, last + 1)]
     shell.launcher("export", new.name)

@@ -47,7 +47,7 @@ def test_groups_of_two_nodes_survive_a_stopped_rank_and_make_room(signals: Works
 
         # Slurm wants the nodes for another job: both nodes finish the step, and group 0 repeats none.
         failed = going.state.groups[0].failed_commits
-        going.after(lambda: signals.sh("scontrol", "requeue", f"{going.run.number}_1"))
+        going.after(lambda: signals.sh("scontrol", "requeue", f"{going.run.array_job_id}_1"))
         assert going.state.groups[0].failed_commits == failed
         assert going.state.groups[0].attempt == 1, "the survivor is the same all along"
 

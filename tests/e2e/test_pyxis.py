@@ -70,7 +70,7 @@ def test_a_command_comes_back_on_two_nodes_and_leaves_no_image(
     flags = [f"--out_dir={tmp_path}", "--eval_interval=20", "--max_iters=300", "--pause=0.05"]
     command = ["torchrun", "--nnodes=2", "--nproc-per-node=1", str(SCRIPT), *flags]
     array = submitted(shell, f"--container={packed}", "--resume-args=--init_from=resume", "--", *command)
-    run = shell.outputs.run_of_array(array)
+    run = shell.outputs.run_for_array(array)
 
     eventually(lambda: len(steps(run).get(1, ())) > 25, 200, "it trains")
     assert len(list(unpacked.iterdir())) == 2
@@ -120,9 +120,9 @@ def test_replica_groups_train_in_the_image_and_come_back(clone: Workspace, sandb
         copies = [*unpacked.iterdir()]
 
         def requeue() -> None:
-            clone.sh("scontrol", "requeue", f"{going.run.number}_1")
+            clone.sh("scontrol", "requeue", f"{going.run.array_job_id}_1")
             eventually(
-                lambda: "PENDING" in [job.state for job in sandbox.slurm().jobs(going.run.number)], 60, "it waits"
+                lambda: "PENDING" in [job.state for job in sandbox.slurm().jobs(going.run.array_job_id)], 60, "it waits"
             )
             for copy in copies:  # Slurm may have killed pyxis before it had removed its own
                 copy.mkdir(exist_ok=True)

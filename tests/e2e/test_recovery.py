@@ -19,9 +19,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from launcher.checkpoints.on_disk import complete
-from launcher.common.endings import Cause
+from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.events import read_events
+from launcher.common.exit_causes import Cause
 from launcher.monitor.state.group_state import GroupState
 from launcher.run import Outputs
 from launcher.tools.sandbox import Sandbox
@@ -104,7 +104,7 @@ def test_nothing_that_was_said_is_changed_or_told_to_others(going: Training, fol
     ):  # not `glob`: a checkpoint that is being written may get its name meanwhile
         assert not [place for place, folders, files in os.walk(top) if "oops" in (*folders, *files)]
 
-    job = going.workspace.sh("scontrol", "show", "job", str(run.number))
+    job = going.workspace.sh("scontrol", "show", "job", str(run.array_job_id))
     assert NASTY[:5] in job
     lines = [" ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])]
     assert not [line for line in (job, *lines) if SECRET in line]
@@ -164,7 +164,7 @@ def test_a_hung_rank_is_killed_and_its_stacks_are_kept(going: Training) -> None:
     attempt = going.state.groups[1].attempt
     hang = going.after(lambda: going.rank(1).send_signal(HANG))
     assert re.fullmatch(r"hang: rank 0 on worker-\d is in \w+\.py:\d+", hang.why)
-    assert "train/injected_faults.py" in (going.run.ranks(1, attempt) / "stacks.0.txt").read_text()
+    assert "train/injected_faults.py" in (going.run.rank_log_dir(1, attempt) / "stacks.0.txt").read_text()
     assert hang.survivor_stall_s < 40
 
 
@@ -178,7 +178,7 @@ def test_a_stopped_rank_is_named_though_it_says_nothing(going: Training) -> None
 def test_near_its_time_limit_a_group_leaves_between_two_steps(going: Training) -> None:
     going.full()
     failed = going.failed_commits
-    near = ("scancel", "--batch", "--signal=USR2", f"{going.run.number}_1")  # as Slurm itself would
+    near = ("scancel", "--batch", "--signal=USR2", f"{going.run.array_job_id}_1")  # as Slurm itself would
     limit = going.after(lambda: going.workspace.sh(*near))
     assert limit.why.startswith("time limit")
     assert going.failed_commits == failed
@@ -223,7 +223,7 @@ def test_a_node_that_computes_wrongly_is_found_and_left(going: Training) -> None
 
 
 def test_if_all_groups_are_lost_they_go_on_from_the_newest_checkpoint(going: Training) -> None:
-    eventually(lambda: complete(going.run.checkpoints), 60, "one is saved")
+    eventually(lambda: list_checkpoints(going.run.checkpoints), 60, "one is saved")
     going.full()
     step, attempts = going.state.step, [group.attempt for group in going.state.groups.values()]
     for rank in [going.rank(replica) for replica in range(3)]:
@@ -256,7 +256,7 @@ def test_it_ends_with_a_model_that_shows_no_trace_of_all_that(
     eventually(lambda: not processes_mentioning(shell.env["TFT_OUTPUTS"]), 60, "nothing of it is left")
     shell.launcher("lighthouse", "status", code=1)
 
-    last = complete(run.checkpoints)[-1][0]
+    last = list_checkpoints(run.checkpoints)[-1][0]
     words = ("configs/debug-cpu.toml", "--replicas=1", "--", *FLAGS, f"--training.steps={last}")
     alone = Terminal(workspace.having({"TFT_DEVICE": "cpu", "TFT_RANKS_PER_NODE": "1"}), tmp_path / "terminal", *words)
     assert alone.process.wait(240) == 0, alone.text

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.train.hooks.saved_files import PARTS, SAVED, read
+from launcher.train.hooks.saved_files import SAVED_SUFFIX, TEMP_LIST_SUFFIX, read_record
 from tests.conftest import REPOSITORY
 from tests.e2e.conftest import Terminal, Workspace, eventually
 
@@ -72,7 +72,7 @@ def test_observing_hooks_find_the_checkpoint_without_linking_it(workspace: Works
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--hooks=observe", "--", *command)
     assert terminal.process.wait(200) == 0, terminal.text
     assert began(tmp_path) == [1, 11]
-    records = [read(path) for path in terminal.run().path.glob(f"ranks/*/*{SAVED}")]
+    records = [read_record(path) for path in terminal.run().path.glob(f"ranks/*/*{SAVED_SUFFIX}")]
     assert records
     assert all(record.read_only for record in records)
-    assert not [*terminal.run().path.glob(f"ranks/*/*{PARTS}")], "no file was replaced"
+    assert not [*terminal.run().path.glob(f"ranks/*/*{TEMP_LIST_SUFFIX}")], "no file was replaced"

@@ -16,9 +16,9 @@ POISON = """
 import os, pathlib, time
 import torch
 import tiny_llama
-from launcher.train.micro_batches import Batches
+from launcher.train.micro_batches import MicroBatchLoader
 
-original_each, steps = Batches.each, []
+original_each, steps = MicroBatchLoader.iter_step, []
 
 def each(batches, step, numbers):
     steps.append(step + 1)
@@ -34,7 +34,7 @@ def poison(module, inputs, output):
     if isinstance(module, torch.nn.RMSNorm) and steps and steps[-1] in (4, 5):
         return output * float("nan")
 
-Batches.each = each
+MicroBatchLoader.iter_step = each
 torch.nn.modules.module.register_module_forward_hook(poison)
 """
 

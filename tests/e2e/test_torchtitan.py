@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from launcher.checkpoints.on_disk import complete
+from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
 from launcher.train.injected_faults import HANG
 from tests.e2e.conftest import Workspace, eventually
@@ -33,10 +33,10 @@ def test_lost_groups_come_back_and_nothing_is_lost_if_all_must_leave(going: Trai
     assert lost.why == "node down"
 
     going.full()
-    tasks = [f"{going.run.number}_{replica}" for replica in (0, 1)]
+    tasks = [f"{going.run.array_job_id}_{replica}" for replica in (0, 1)]
     going.workspace.sh("scancel", "--batch", "--signal=USR2", *tasks)  # as Slurm near a time limit
-    eventually(lambda: complete(going.run.checkpoints), 60, "the state is saved")
-    ((step, _),) = complete(going.run.checkpoints)
+    eventually(lambda: list_checkpoints(going.run.checkpoints), 60, "the state is saved")
+    ((step, _),) = list_checkpoints(going.run.checkpoints)
     eventually(lambda: going.state.step > step, 90, "they go on")
     trained = [log.read_text().count(f" step: {step:2} ") for log in map(going.run.log, (0, 1), ("out", "out"))]
     assert max(trained) == 1, "no step is done again"
@@ -48,7 +48,7 @@ def test_groups_of_two_nodes_validate_and_save(shell: Workspace, sandbox: Sandbo
     words = ("--nodes-per-replica=2", "--trainer=torchtitan", "--", *validates.split(), *steps)
     with training(shell, sandbox, submit=words) as going:
         going.after(lambda: going.rank(1, node=1).kill())
-        eventually(lambda: complete(going.run.checkpoints), 60, "the state is saved")
+        eventually(lambda: list_checkpoints(going.run.checkpoints), 60, "the state is saved")
         losses = results(going.run)["loss"]
     assert all(len(found) == 1 for found in losses.values())
     assert "validation loss of debug after step 5: " in going.run.log(0, "out").read_text()

@@ -29,11 +29,11 @@ class Training:
     def __init__(self, workspace: Workspace, sandbox: Sandbox, run: RunDir, groups: int) -> None:
         self.workspace, self.sandbox, self.run, self.groups = workspace, sandbox, run, groups
         eventually(run.manifest_path.is_file, 90, "the run starts")
-        self.watcher = Watcher.of_run(run, sandbox.slurm())
+        self.watcher = Watcher.for_run(run, sandbox.slurm())
 
     @property
     def state(self) -> RunState:
-        self.watcher.look()
+        self.watcher.poll()
         return self.watcher.state
 
     @property
@@ -62,8 +62,8 @@ class Training:
         eventually(back, 120, "the lost group is back")
         (incident,) = back()
         weights = self.state.weights
-        eventually(lambda: self.state.weights.compared > incident.compared_before + 2, 60, "compared")
-        assert not weights.different
+        eventually(lambda: self.state.weights.compared > incident.comparisons_at_recovery + 2, 60, "compared")
+        assert not weights.first_mismatch
         return incident
 
 
@@ -98,13 +98,13 @@ def training(cluster: Workspace, sandbox: Sandbox, tasks: int = 2, submit: Seque
         job = submitted(cluster, "configs/debug-cpu.toml", f"--replicas={tasks}", *submit)
     else:
         job = int(cluster.sh("sbatch", "--parsable", f"--array=0-{tasks - 1}", SCRIPT))
-    going = Training(cluster, sandbox, cluster.outputs.run_of_array(job), tasks)
+    going = Training(cluster, sandbox, cluster.outputs.run_for_array(job), tasks)
     try:
         with going.watcher:
             yield going
     finally:
         sandbox.slurm().cancel(job)
-        eventually(lambda: not any(j.live for j in sandbox.slurm().jobs(job)), 60, "it ends")
+        eventually(lambda: not any(j.is_active for j in sandbox.slurm().jobs(job)), 60, "it ends")
 
 
 def results(run: RunDir) -> dict[str, dict[int, set[object]]]:

@@ -98,10 +98,10 @@ def test_the_host_cannot_read_its_memory() -> None:
 
 def test_a_state_arrives_whole_at_a_group_that_heals() -> None:
     """torchft receives it in a stream of its own. There, the memory for it may still be in use."""
-    from launcher.train.healing import Transfer
+    from launcher.train.healing import HealTransport
 
     patience = timedelta(seconds=10)
-    sender, receiver = (Transfer("127.0.0.1") for _ in range(2))
+    sender, receiver = (HealTransport("127.0.0.1") for _ in range(2))
     state = [torch.arange(300_000.0, device=GPU), torch.full((7, 5), 2.0, device=GPU)]
     sender.send_checkpoint([1], 3, {"shards": state}, patience)
 
@@ -117,11 +117,11 @@ def test_a_state_arrives_whole_at_a_group_that_heals() -> None:
 
 
 def test_a_heal_in_place_waits_for_earlier_kernels() -> None:
-    from launcher.train.healing import Transfer
+    from launcher.train.healing import HealTransport
 
     patience = timedelta(seconds=10)
     state, own = torch.arange(300_000.0, device=GPU), torch.empty(300_000, device=GPU)
-    sender, receiver = Transfer("127.0.0.1"), Transfer("127.0.0.1", disposable_state=lambda: [own])
+    sender, receiver = HealTransport("127.0.0.1"), HealTransport("127.0.0.1", disposable_state=lambda: [own])
     sender.send_checkpoint([1], 3, [state], patience)
 
     own.fill_(5.0)  # Still queued on the default stream when the transfer starts.

@@ -268,9 +268,9 @@ def replace_kernels() -> None:
     """torchtitan imports its kernels for experts with every model, and they need triton."""
 
     def generate_permute_indices(*arguments: Any, **options: Any) -> Any:
-        from launcher.train.trainer import kernels_for_cpu
+        from launcher.train.trainer import load_cpu_moe_kernels
 
-        return kernels_for_cpu().generate_permute_indices(*arguments, **options)
+        return load_cpu_moe_kernels().generate_permute_indices(*arguments, **options)
 
     kernels = types.ModuleType("torchtitan.models.moe.kernels")
     vars(kernels)["generate_permute_indices"] = generate_permute_indices

@@ -22,12 +22,12 @@ import pytest
 from huggingface_hub import constants, errors, hf_api
 from tokenizers import Tokenizer
 
-from launcher.checkpoints.published_model import ORIGIN, what_instead
+from launcher.checkpoints.hf_model import ORIGIN_FILE, weights_path_hint
 from launcher.common.errors import KitError, UsageError
 from launcher.data.assets import command, convert, debug, publish, text_folder
-from launcher.data.assets.documents import Reading
-from launcher.data.assets.hub import model_name, readable_errors
-from launcher.data.tokens import INCOMPLETE, boundary_tokens
+from launcher.data.assets.documents import ReadOptions
+from launcher.data.assets.hub import parse_model_name, translate_hub_errors
+from launcher.data.tokens import INCOMPLETE_MARKER, boundary_tokens
 from tests.parts.fake_hub import FakeHub, serving
 
 C4 = "datasets/allenai/c4/resolve/main/en"
@@ -55,8 +55,8 @@ def documents(name: Path) -> list[list[int]]:
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A part of the debug corpus, with its tokenizer."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(debug, "CORPUS", debug.CORPUS // 5)
-        return debug.make(tmp_path_factory.mktemp("built"))
+        patch.setattr(debug, "CORPUS_CHARS", debug.CORPUS_CHARS // 5)
+        return debug.build_debug_corpus(tmp_path_factory.mktemp("built"))
 
 
 @pytest.fixture
@@ -150,7 +150,7 @@ def test_a_published_model_is_downloaded_without_its_second_copy(tmp_path: Path,
     assert done.stdout == "done: outputs/assets/Llama-9\n", done.stderr
 
     place = tmp_path / "outputs" / "assets" / "Llama-9"
-    found = {path.name for path in place.iterdir()} - {".cache", ORIGIN}
+    found = {path.name for path in place.iterdir()} - {".cache", ORIGIN_FILE}
     assert found == (of_tokenizer | of_weights if weights else of_tokenizer)
 
 
@@ -167,19 +167,19 @@ def test_models_with_the_same_name_get_separate_folders(
     outputs = Path("outputs")
     offer(hub, "alice/Llama", SINGLE_FILE, " alice")
     offer(hub, "bob/Llama", names, " bob")
-    alice = command.published(outputs, "alice/Llama", weights=True)
+    alice = command.download_model_assets(outputs, "alice/Llama", weights=True)
     if is_legacy:
-        (alice / ORIGIN).unlink()
+        (alice / ORIGIN_FILE).unlink()
 
     for _ in range(2):
-        bob = command.published(outputs, "bob/Llama", weights=True)
-        assert command.published(outputs, "alice/Llama", weights=True) == alice
+        bob = command.download_model_assets(outputs, "bob/Llama", weights=True)
+        assert command.download_model_assets(outputs, "alice/Llama", weights=True) == alice
     assert (alice.name, bob.name) == ("Llama", "bob--Llama")
     for place, owner, expected in (alice, "alice", SINGLE_FILE), (bob, "bob", names):
         assert {file.name: file.read_text() for file in place.glob("[!.]*")} == {
             name: f"{name} {owner}" for name in expected
         }
-        assert what_instead(f"{owner}/Llama").endswith(f"--from {place}")
+        assert weights_path_hint(f"{owner}/Llama").endswith(f"--from {place}")
     assert hub.served["tokenizer.json"] == 2, "existing files are not downloaded again"
 
 
@@ -187,30 +187,30 @@ def test_a_failed_download_does_not_claim_the_folder(tmp_path: Path, hub: FakeHu
     offer(hub, "gated/Llama", ["tokenizer.json"])
     del hub.files[f"gated/Llama/resolve/{'0' * 40}/tokenizer.json"]
     with pytest.raises(UsageError):
-        command.published(tmp_path, "gated/Llama", weights=False)
+        command.download_model_assets(tmp_path, "gated/Llama", weights=False)
     offer(hub, "mirror/Llama", ["tokenizer.json"])
-    assert command.published(tmp_path, "mirror/Llama", weights=False).name == "Llama"
+    assert command.download_model_assets(tmp_path, "mirror/Llama", weights=False).name == "Llama"
 
 
 def test_weights_of_an_earlier_revision_are_reported(tmp_path: Path, hub: FakeHub) -> None:
     offer(hub, "alice/Llama", SINGLE_FILE)
-    command.published(tmp_path, "alice/Llama", weights=True)
+    command.download_model_assets(tmp_path, "alice/Llama", weights=True)
     offer(hub, "alice/Llama", SHARDED)
     with pytest.raises(UsageError, match=r"contains model\.safetensors, which is not part of alice/Llama"):
-        command.published(tmp_path, "alice/Llama", weights=True)
+        command.download_model_assets(tmp_path, "alice/Llama", weights=True)
 
 
 def test_an_existing_folder_is_usable_offline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("launcher.data.assets.hub.files_of", lambda model: None)
+    monkeypatch.setattr("launcher.data.assets.hub.list_repo_files", lambda model: None)
     place = tmp_path / "assets" / "Llama"
     place.mkdir(parents=True)
     (place / "tokenizer.json").touch()
-    assert command.published(tmp_path, "alice/Llama", weights=False) == place
+    assert command.download_model_assets(tmp_path, "alice/Llama", weights=False) == place
     assert "unknown whether" in capsys.readouterr().err
     with pytest.raises(KitError, match="files are missing"):
-        command.published(tmp_path, "alice/Llama", weights=True)
+        command.download_model_assets(tmp_path, "alice/Llama", weights=True)
 
 
 @pytest.mark.parametrize(
@@ -224,21 +224,21 @@ def test_an_existing_folder_is_usable_offline(
     ],
 )
 def test_the_address_of_a_model_is_its_name(said: str) -> None:
-    assert model_name(said) == "a/Llama-9"
+    assert parse_model_name(said) == "a/Llama-9"
 
 
 def test_an_address_of_something_else_is_refused() -> None:
     with pytest.raises(UsageError, match="a dataset: get it by `hf download`"):
-        model_name("https://huggingface.co/datasets/allenai/c4")
+        parse_model_name("https://huggingface.co/datasets/allenai/c4")
     with pytest.raises(UsageError, match="another branch than main"):
-        model_name("https://huggingface.co/a/Llama-9/tree/v2")
-    assert model_name("https://huggingface.co/gpt2") == "gpt2"
+        parse_model_name("https://huggingface.co/a/Llama-9/tree/v2")
+    assert parse_model_name("https://huggingface.co/gpt2") == "gpt2"
 
 
 def test_a_model_that_cannot_be_used_is_named(tmp_path: Path, hub: FakeHub) -> None:
     def refusal(model: str, *, weights: bool = False) -> str:
         with pytest.raises(UsageError) as caught:
-            command.published(tmp_path, model, weights=weights)
+            command.download_model_assets(tmp_path, model, weights=weights)
         return str(caught.value)
 
     place = tmp_path / "assets" / "Lama-9"
@@ -261,22 +261,22 @@ def test_a_model_that_cannot_be_used_is_named(tmp_path: Path, hub: FakeHub) -> N
     assert not hub.served["model.safetensors"]
 
     with pytest.raises(UsageError, match=r"choose c4 or .* `hf download a/web .* assets --text web --name web`"):
-        command.dataset(tmp_path, "https://huggingface.co/datasets/a/web", 1, place, print)
+        command.import_c4(tmp_path, "https://huggingface.co/datasets/a/web", 1, place, print)
 
 
 @pytest.mark.timeout(600)  # the network may be slow
 @pytest.mark.usefixtures("internet")
 def test_a_real_model_gives_the_tokens_of_its_texts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """GPT-2 does not say which token ends a text."""
-    monkeypatch.setattr(convert, "workers", ThreadPoolExecutor)
+    monkeypatch.setattr(convert, "worker_pool", ThreadPoolExecutor)
     try:
-        model = command.published(tmp_path, "https://huggingface.co/openai-community/gpt2", weights=False)
+        model = command.download_model_assets(tmp_path, "https://huggingface.co/openai-community/gpt2", weights=False)
     except KitError as error:
         pytest.skip(f"this machine does not reach the hub: {error}")
 
     text = tmp_path / "a.txt"
     text.write_text("The river runs.")
-    place = command.text(tmp_path, "mine", [text], model, print)
+    place = command.import_text(tmp_path, "mine", [text], model, print)
     assert documents(place / "a") == [[464, 7850, 4539, 13, 50256]]
     assert boundary_tokens(str(place)) == ([], [50256])
 
@@ -290,11 +290,11 @@ def test_a_damaged_shard_is_downloaded_again(
     whole = hub.files[name]
     hub.files[name] = whole[:-9]
     with pytest.raises(KitError, match=r"00000-of-01024\.json\.gz is damaged"):
-        command.dataset(outputs, "c4", 1, built / "tokenizer", print)
+        command.import_c4(outputs, "c4", 1, built / "tokenizer", print)
     assert list(outputs.rglob("*.gz")) == []
 
     hub.files[name] = whole
-    place = command.dataset(outputs, "c4", 1, built / "tokenizer", print)
+    place = command.import_c4(outputs, "c4", 1, built / "tokenizer", print)
     assert len(documents(place / "c4-train.00000-of-01024")) == 1
 
 
@@ -302,13 +302,15 @@ def test_a_damaged_shard_is_downloaded_again(
 def imported(hostile: Path, built: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, list[str]]]:
     """Imports texts, as `launcher assets --text` does; returns the documents of each token file."""
     decoder = Tokenizer.from_file(str(built / "tokenizer" / "tokenizer.json"))
-    monkeypatch.setattr(convert, "workers", ThreadPoolExecutor)  # processes take a second each time
+    monkeypatch.setattr(convert, "worker_pool", ThreadPoolExecutor)  # processes take a second each time
 
     def run(
         *files: Path, tokenizer: Path = built / "tokenizer", alone: bool = False, **how: Any
     ) -> dict[str, list[str]]:
         said.clear()
-        place = command.text(hostile, "mine", files, tokenizer, said.append, Reading(**how), alone=alone)
+        place = command.import_text(
+            hostile, "mine", files, tokenizer, said.append, ReadOptions(**how), remove_others=alone
+        )
         assert not (place / ".unfinished").exists()
         names = sorted(index.stem for index in place.glob("*.idx"))
         return {
@@ -347,20 +349,20 @@ def test_a_dataset_is_incomplete_until_it_has_all_its_files(
     texts = [hostile / "a.txt", hostile / "b.txt"]
     for text in texts:
         text.write_text("one")
-    move = publish.move
+    move = publish.move_token_file
 
     def only_the_first(index: Path, folder: Path) -> None:
         if index.stem == "b":
             raise KeyboardInterrupt
         move(index, folder)
 
-    monkeypatch.setattr(publish, "move", only_the_first)
+    monkeypatch.setattr(publish, "move_token_file", only_the_first)
     with pytest.raises(KeyboardInterrupt):
         imported(*texts)
-    mark = hostile / "assets" / "mine" / INCOMPLETE
+    mark = hostile / "assets" / "mine" / INCOMPLETE_MARKER
     assert mark.exists()
 
-    monkeypatch.setattr(publish, "move", move)
+    monkeypatch.setattr(publish, "move_token_file", move)
     assert imported(*texts) == {"a": [as_one("one")], "b": [as_one("one")]}
     assert not mark.exists()
 
@@ -404,7 +406,7 @@ def test_two_texts_of_one_name_are_both_kept(hostile: Path, imported: Callable[.
     second.write_text("zwei")
 
     imported(first)
-    with publish.locked(hostile / "assets" / "mine"), pytest.raises(UsageError, match="wait for its end"):
+    with publish.dataset_lock(hostile / "assets" / "mine"), pytest.raises(UsageError, match="wait for its end"):
         imported(second)
     assert imported(second) == {"p": [as_one("one")], "de-p": [as_one("zwei")]}, "the refusal has left no trace"
 
@@ -418,7 +420,7 @@ def test_special_tokens_in_a_text_are_text_unless_told_otherwise(
     imported(text)
     assert [each in documents(tokens)[0][1:-1] for each in (0, 1)] == [False, False], "they are text"
 
-    imported(text, special=True)
+    imported(text, parse_special_tokens=True)
     assert documents(tokens)[0].count(0) == 1, "it begins once"
     assert documents(tokens)[0].count(1) == 1
 
@@ -446,7 +448,7 @@ def test_a_folder_is_read_with_all_that_is_in_it(
     imported(shared)
     assert not any("to convert" in line for line in said[before:]), "nothing has changed"
 
-    monkeypatch.setattr(text_folder, "SMALL", 1000)
+    monkeypatch.setattr(text_folder, "SMALL_FILE_BYTES", 1000)
     assert {name: len(texts) for name, texts in imported(shared).items()} == {"data": 3, "load.py": 1}
 
 
@@ -457,7 +459,7 @@ def test_the_parts_of_a_dataset_for_validation_are_named(tmp_path: Path) -> None
             (place / name).parent.mkdir(parents=True, exist_ok=True)
             (place / name).write_text("one")
         said: list[str] = []
-        assert list(text_folder.text_files([place], said.append)) == [place]
+        assert list(text_folder.resolve_inputs([place], said.append)) == [place]
         return said
 
     assert (
@@ -473,7 +475,7 @@ def test_the_parts_of_a_dataset_for_validation_are_named(tmp_path: Path) -> None
             place = file if file.suffix else file / "1.txt"
             place.parent.mkdir(parents=True, exist_ok=True)
             place.write_text("one")
-        assert text_folder.text_files(files, said.append) == files
+        assert text_folder.resolve_inputs(files, said.append) == files
     assert [line.partition(". The")[0] for line in said] == [
         "1 of 2 files seem to be texts for validation or tests, such as wiki.test.txt",
         "1 of 2 files seem to be texts for validation or tests, such as held-out/1.txt",
@@ -484,10 +486,10 @@ def test_a_folder_without_some_of_its_files_is_refused(tmp_path: Path) -> None:
     """As after `git clone` of a dataset whose files are kept elsewhere."""
     (tmp_path / "a.txt").write_text("one")
     os.mkfifo(tmp_path / "pipe")
-    assert list(text_folder.text_files([tmp_path], print)) == [tmp_path], "nobody waits for the pipe"
+    assert list(text_folder.resolve_inputs([tmp_path], print)) == [tmp_path], "nobody waits for the pipe"
     (tmp_path / "b.txt").symlink_to(".git/annex/objects/b")
     with pytest.raises(UsageError, match=r"b.txt is a link to .*, which is not there"):
-        list(text_folder.text_files([tmp_path], print))
+        list(text_folder.resolve_inputs([tmp_path], print))
 
 
 def test_what_cannot_be_used_in_a_folder_is_left_out(
@@ -554,19 +556,19 @@ def test_code_is_read_whatever_lies_beside_it(
         json.dumps({"packages": {"a": {"version": "1.0"} | dict.fromkeys("bcdef")}})
     )
     (shop / "guide.md").write_text("How to use it. " * 9)
-    monkeypatch.setattr(text_folder, "SMALL", 20)
+    monkeypatch.setattr(text_folder, "SMALL_FILE_BYTES", 20)
     assert imported(shop) == {"guide": [as_one("How to use it. " * 9)], "shop": [as_one("export")] * 2}
     assert "Left out are those that seem to be no texts, such as" in said[0]
 
     (shop / "texts.jsonl").write_text('{"text": "one"}\n' * 9)
-    assert "a.ts" in "".join(map(str, text_folder.texts_in(shop)[1])), "now it is a dataset with its scripts"
+    assert "a.ts" in "".join(map(str, text_folder.classify_files(shop)[1])), "now it is a dataset with its scripts"
 
 
 def test_a_pattern_in_quotes_is_that_of_a_shell(tmp_path: Path) -> None:
     for name in ("a1.txt", "a2.txt", "a[1].txt"):
         (tmp_path / name).write_text("one")
-    assert text_folder.text_files([tmp_path / "a?.txt"], print) == [tmp_path / "a1.txt", tmp_path / "a2.txt"]
-    assert text_folder.text_files([tmp_path / "a[1].txt"], print) == [tmp_path / "a[1].txt"]
+    assert text_folder.resolve_inputs([tmp_path / "a?.txt"], print) == [tmp_path / "a1.txt", tmp_path / "a2.txt"]
+    assert text_folder.resolve_inputs([tmp_path / "a[1].txt"], print) == [tmp_path / "a[1].txt"]
 
 
 def test_a_pointer_among_many_texts_is_found_before_the_work(
@@ -601,7 +603,7 @@ def test_bad_files_do_not_end_an_import(hostile: Path, imported: Callable[..., d
     assert said == [], "what was finished is kept"
 
     with pytest.raises(UsageError, match="6 of 9 files"):
-        command.text(hostile, "new", texts, Path("gone"), said.append, new_tokenizer=270)
+        command.import_text(hostile, "new", texts, Path("gone"), said.append, new_tokenizer=270)
 
 
 def test_another_separator_makes_other_documents(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
@@ -656,7 +658,7 @@ def test_a_tokenizer_is_made_from_the_text(tmp_path: Path) -> None:
 
     def make(size: int) -> Path:
         said.clear()
-        return command.text(tmp_path, "mine", [text], Path("gone"), said.append, new_tokenizer=size)
+        return command.import_text(tmp_path, "mine", [text], Path("gone"), said.append, new_tokenizer=size)
 
     place = make(270)
     tokenizer = Tokenizer.from_file(str(place / "tokenizer" / "tokenizer.json"))
@@ -674,7 +676,7 @@ def test_a_tokenizer_is_made_from_the_text(tmp_path: Path) -> None:
 def test_what_cannot_be_imported_is_refused(tmp_path: Path, built: Path) -> None:
     def refusal(tokenizer: Path = built / "tokenizer", name: str = "mine") -> str:
         with pytest.raises(UsageError) as caught:
-            command.text(tmp_path, name, [text], tokenizer, print)
+            command.import_text(tmp_path, name, [text], tokenizer, print)
         return str(caught.value)
 
     text = Path("https://a.invalid/a.txt")
@@ -686,14 +688,14 @@ def test_what_cannot_be_imported_is_refused(tmp_path: Path, built: Path) -> None
     text.write_text("one")
     assert "a name is letters" in refusal(name="../mine")
     assert "no tokenizer/tokenizer.json: run" in refusal(Path("tokenizer"))
-    command.text(tmp_path, "mine", [text], built / "tokenizer", print)
+    command.import_text(tmp_path, "mine", [text], built / "tokenizer", print)
 
     other = tmp_path / "other"
     shutil.copytree(built / "tokenizer", other)
     saved = Tokenizer.from_file(str(other / "tokenizer.json"))
     saved.enable_truncation(2)
     saved.save(str(other / "tokenizer.json"))
-    command.text(tmp_path, "mine", [text], other, print)  # it makes the same tokens
+    command.import_text(tmp_path, "mine", [text], other, print)  # it makes the same tokens
 
     saved.add_tokens(["one"])
     saved.save(str(other / "tokenizer.json"))
@@ -724,7 +726,7 @@ def refused(status: int, kind: type[errors.HfHubHTTPError] = errors.HfHubHTTPErr
     ],
 )
 def test_a_download_that_fails_says_what_to_do(problem: Exception, kind: type[KitError], says: str) -> None:
-    with pytest.raises(kind, match=says) as caught, readable_errors("meta-llama/Llama-3.1-8B"):
+    with pytest.raises(kind, match=says) as caught, translate_hub_errors("meta-llama/Llama-3.1-8B"):
         raise problem
     assert type(caught.value) is kind
     assert "\n" not in str(caught.value)

@@ -24,7 +24,7 @@ from benchmarks.gpu_check.__main__ import Part, check, chosen
 from benchmarks.gpu_check.gradients import need_of_order
 from benchmarks.gpu_check.machine import Machine, NoGpuError, last_words, memory_of_job, require_torch
 from benchmarks.gpu_check.ranks import heard_all
-from launcher.common.system import identity
+from launcher.common.system import process_identity
 from launcher.common.transport import Transport
 from launcher.data.assets import debug
 from launcher.node import transport_choice
@@ -103,7 +103,7 @@ def test_later_runs_begin_with_the_fastest_transport_that_holds(
     said = []
     with pytest.raises(RuntimeError) if fails else contextlib.nullcontext():
         said.extend(exchange.answers(replace(GPUS, is_small=False)))
-    assert transport_choice.shown(transport_choice.this_node()) is runs_begin
+    assert transport_choice.verified_transport(transport_choice.node_fingerprint()) is runs_begin
 
 
 def test_the_documents_say_how_long_it_takes() -> None:
@@ -116,7 +116,7 @@ def test_the_documents_say_how_long_it_takes() -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("_simulated")
 def test_other_parts_answer() -> None:
-    debug.make(REPOSITORY / "outputs")
+    debug.build_debug_corpus(REPOSITORY / "outputs")
     said: list[str] = []
     assert check(chosen("trainers,overhead,losses,gradients,hang,health"), GPUS, PATIENCE, said.append) == [], said
     text = "\n".join(said)
@@ -166,7 +166,7 @@ def test_a_part_that_fails_or_hangs_does_not_cost_the_others(tmp_path: Path, mon
     assert "it ended with code 1" in text
     assert "RuntimeError: no such device" in text
     assert "--patience 2" in text
-    assert not identity(int(Impatient.child.read_text())), "what it had started lives on"
+    assert not process_identity(int(Impatient.child.read_text())), "what it had started lives on"
 
 
 def test_parts_are_chosen_by_name() -> None:

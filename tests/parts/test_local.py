@@ -15,15 +15,15 @@ from typing import Any
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.common.launcher_log import note
-from launcher.common.locks import acquire
-from launcher.common.system import identity
+from launcher.common.launcher_log import record_event
+from launcher.common.locks import acquire_lock
+from launcher.common.system import process_identity
 from launcher.jobs import local, runs, scale
 from launcher.jobs.cancel import cancel
-from launcher.jobs.local import share_machine
-from launcher.monitor.state.requeues import MOST_REQUEUES
+from launcher.jobs.local import resolve_local_settings
+from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.run import Outputs, RunDir
-from launcher.settings import resolve
+from launcher.settings import resolve_settings
 from launcher.slurm import Slurm
 from tests.conftest import REPOSITORY, FakeRun
 from tests.unit.conftest import MANIFEST
@@ -31,7 +31,7 @@ from tests.unit.conftest import MANIFEST
 
 @pytest.fixture
 def run(hostile: Path) -> RunDir:
-    run = Outputs(hostile).run_of_array(50)
+    run = Outputs(hostile).run_for_array(50)
     run.create(MANIFEST)
     return run
 
@@ -39,14 +39,14 @@ def run(hostile: Path) -> RunDir:
 def start(run: RunDir, *texts: str) -> Thread:
     """Start a run whose replica groups are texts of the shell."""
     held = contextlib.ExitStack()
-    lock = acquire(run.local_lock)
+    lock = acquire_lock(run.local_lock)
     assert lock is not None
     held.enter_context(lock)
     environments = [
         {"PATH": os.environ["PATH"], "TEXT": text, "ONCE": str(run.path / f"once-{replica}")}
         for replica, text in enumerate(texts)
     ]
-    thread = Thread(target=local.keep_going, args=(run, ["/bin/sh", "-c", 'eval "$TEXT"'], environments, held))
+    thread = Thread(target=local.supervise_groups, args=(run, ["/bin/sh", "-c", 'eval "$TEXT"'], environments, held))
     thread.start()
     return thread
 
@@ -61,7 +61,7 @@ def states(run: RunDir) -> set[str]:
 
 def test_groups_are_started_again_as_slurm_requeues_them(run: RunDir) -> None:
     again = '[ -e "$ONCE" ] && echo again && exit 0; touch "$ONCE"; '
-    note(run.events(1), "launch", replica=1, attempt=1, nodes=["here"])
+    record_event(run.events(1), "launch", replica=1, attempt=1, nodes=["here"])
     started = start(run, "echo here", again + "kill -9 $$", again + "exit 75", "exit 3; echo no")
     started.join()
 
@@ -76,22 +76,22 @@ def test_groups_are_started_again_as_slurm_requeues_them(run: RunDir) -> None:
 
 
 def test_a_launcher_that_is_always_killed_is_given_up(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local, "LOOK_EVERY", 0.01)
-    note(run.events(0), "launch", replica=0, attempt=1, nodes=["here"])
+    monkeypatch.setattr(local, "POLL_INTERVAL_SECONDS", 0.01)
+    record_event(run.events(0), "launch", replica=0, attempt=1, nodes=["here"])
     start(run, "kill -9 $$").join()
     ends = [event["next"] for event in events(run, 0) if event["kind"] == "exit"]
-    assert ends == ["requeued"] * MOST_REQUEUES + ["given up"]
+    assert ends == ["requeued"] * MAX_REQUEUES + ["given up"]
 
 
 def test_a_cancelled_run_ends_though_a_group_does_not_want_to(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local, "KILL_SECONDS", 0.2)
+    monkeypatch.setattr(local, "KILL_TIMEOUT_SECONDS", 0.2)
     stubborn = "trap '' TERM; touch \"$ONCE\"; while :; do sleep 0.05; done"
     started = start(run, "exec sleep 60", stubborn)
     while not (run.path / "once-1").exists():
         time.sleep(0.01)
 
     assert states(run) == {"RUNNING"}
-    assert runs.live(Outputs(run.path.parent.parent), Slurm(FakeRun())) == [run]
+    assert runs.active_runs(Outputs(run.path.parent.parent), Slurm(FakeRun())) == [run]
     with pytest.raises(UsageError, match="tft-50 runs without Slurm"):
         scale.scale(run, 3, Slurm(FakeRun()), {}, print)
 
@@ -104,9 +104,9 @@ def test_a_cancelled_run_ends_though_a_group_does_not_want_to(run: RunDir, monke
 
 def test_nothing_survives_the_process_that_was_started(run: RunDir) -> None:
     code = (
-        "import contextlib, pathlib, sys; from launcher.jobs.local import RunDir, keep_going\n"
+        "import contextlib, pathlib, sys; from launcher.jobs.local import RunDir, supervise_groups\n"
         "folder, undo = RunDir(pathlib.Path(sys.argv[1])), contextlib.ExitStack()\n"
-        "keep_going(folder, ['/bin/sh', '-c', 'echo $$; exec sleep 60'], [{}], undo)"
+        "supervise_groups(folder, ['/bin/sh', '-c', 'echo $$; exec sleep 60'], [{}], undo)"
     )
 
     parent = subprocess.Popen([sys.executable, "-c", code, run.path], cwd=REPOSITORY)
@@ -116,26 +116,28 @@ def test_nothing_survives_the_process_that_was_started(run: RunDir) -> None:
         time.sleep(0.05)
 
     group = int(log.read_text())
-    assert identity(group)
+    assert process_identity(group)
 
     parent.kill()
     parent.wait()
     deadline = time.monotonic() + 5.0
-    while identity(group):
+    while process_identity(group):
         assert time.monotonic() < deadline
         time.sleep(0.05)
 
 
 def test_a_machine_is_shared_by_the_groups() -> None:
-    settings = resolve({"replicas": 2}, {})
-    shared, gpus = share_machine(settings, {"CUDA_VISIBLE_DEVICES": "0,2,4,6,GPU-x"})
-    assert (shared.ranks, shared.interface, shared.node_address) == (2, "lo", "127.0.0.1")
+    settings = resolve_settings({"replicas": 2}, {})
+    shared, gpus = resolve_local_settings(settings, {"CUDA_VISIBLE_DEVICES": "0,2,4,6,GPU-x"})
+    assert (shared.local_world_size, shared.interface, shared.node_address) == (2, "lo", "127.0.0.1")
     assert gpus == ["0", "2", "4", "6", "GPU-x"]
-    assert share_machine(resolve({"replicas": 9, "device": "cpu"}, {}), {})[0].ranks == 2
+    assert resolve_local_settings(resolve_settings({"replicas": 9, "device": "cpu"}, {}), {})[0].local_world_size == 2
 
 
 def test_more_groups_than_gpus_are_refused() -> None:
     with pytest.raises(UsageError, match="3 replica groups of 2 ranks need 6 GPUs"):
-        share_machine(resolve({"replicas": 3, "ranks_per_node": 2}, {}), {"CUDA_VISIBLE_DEVICES": "0,1,2,3"})
+        resolve_local_settings(
+            resolve_settings({"replicas": 3, "ranks_per_node": 2}, {}), {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+        )
     with pytest.raises(UsageError, match="need 2 GPUs, and this machine has 0"):
-        share_machine(resolve({"replicas": 2}, {}), {"CUDA_VISIBLE_DEVICES": ""})
+        resolve_local_settings(resolve_settings({"replicas": 2}, {}), {"CUDA_VISIBLE_DEVICES": ""})

@@ -13,18 +13,18 @@ from typer.testing import CliRunner
 
 from launcher.cli import app
 from launcher.data import preview
-from launcher.data.assets import command, convert, vocabulary
+from launcher.data.assets import command, convert, tokenizer_training
 
 STORY = 'def greet(name):\n\tprint("Hello, Zürich")\nENDS HERE in 北京'
 
 
 @pytest.fixture(autouse=True)
 def _in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(convert, "workers", ThreadPoolExecutor)  # processes take a second each time
+    monkeypatch.setattr(convert, "worker_pool", ThreadPoolExecutor)  # processes take a second each time
 
 
 def keeps_all(folder: Path) -> Path:
-    vocabulary.make([STORY], 300, folder)
+    tokenizer_training.train_tokenizer([STORY], 300, folder)
     return folder
 
 
@@ -43,7 +43,7 @@ def like_bert(folder: Path) -> Path:
 
 def shown(tmp_path: Path, tokenizer: Path, *texts: str) -> list[str]:
     (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps({'text': text})}\n" for text in texts))
-    return [*preview.lines(command.text(tmp_path, "mine", [tmp_path / "a.jsonl"], tokenizer, print))]
+    return [*preview.preview_lines(command.import_text(tmp_path, "mine", [tmp_path / "a.jsonl"], tokenizer, print))]
 
 
 def test_texts_are_shown_as_their_tokens_say_them(tmp_path: Path) -> None:
@@ -79,7 +79,9 @@ def test_texts_that_are_there_twice_are_named(tmp_path: Path) -> None:
     copy = tmp_path / "copy of a.txt"
     for file in (copy, tmp_path / "b.txt"):
         file.write_text(STORY)
-    *_, last = preview.lines(command.text(tmp_path, "mine", [copy, tmp_path / "b.txt"], tokenizer, print))
+    *_, last = preview.preview_lines(
+        command.import_text(tmp_path, "mine", [copy, tmp_path / "b.txt"], tokenizer, print)
+    )
     assert last.startswith("copy of a has the same text as b, and the model reads it twice")
 
 

@@ -20,8 +20,8 @@ import boto3
 import pytest
 from werkzeug.serving import make_server
 
-from launcher.checkpoints.storage import access, folder
-from launcher.checkpoints.storage.folder import Folder
+from launcher.checkpoints.storage import access, remote_folder
+from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.common.errors import UsageError
 from tests.bucket import NAME, Bucket, bucket
 
@@ -59,8 +59,8 @@ def reject(bucket: Bucket, rule: Callable[[Request], object], message: str = "de
 def assert_both_clients_work() -> None:
     client = boto3.Session().client("s3")
     client.put_object(Bucket=NAME, Key="team/llama/from-boto3", Body=b"one")
-    access.check(ADDRESS)
-    storage = Folder(ADDRESS)
+    access.check_writable(ADDRESS)
+    storage = RemoteFolder(ADDRESS)
     storage.write("from-launcher", b"two")
     assert storage.read("from-boto3") == b"one"
     assert storage.list()["from-boto3"] == 3
@@ -93,8 +93,8 @@ def test_region_from_the_config_file(bucket: Bucket, config: Path, monkeypatch: 
 def test_region_from_the_variable_of_the_aws_cli(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     reject(bucket, lambda request: "/eu-north1/" not in request["HTTP_AUTHORIZATION"])
     monkeypatch.setenv("AWS_REGION", "eu-north1")
-    Folder(ADDRESS).write("file", b"one")
-    assert Folder(ADDRESS).read("file") == b"one"
+    RemoteFolder(ADDRESS).write("file", b"one")
+    assert RemoteFolder(ADDRESS).read("file") == b"one"
 
 
 def test_bucket_in_another_region(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,15 +139,15 @@ def certificate(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 def test_private_ca_bundle(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UsageError, match="CERTIFICATE_VERIFY_FAILED"):
-        access.check(ADDRESS)
+        access.check_writable(ADDRESS)
     monkeypatch.setenv("AWS_CA_BUNDLE", certificate)
     assert_both_clients_work()
 
 
 def test_private_ca_in_the_system_store(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", certificate)
-    Folder(ADDRESS).write("file", b"one")
-    assert Folder(ADDRESS).read("file") == b"one"
+    RemoteFolder(ADDRESS).write("file", b"one")
+    assert RemoteFolder(ADDRESS).read("file") == b"one"
 
 
 def test_temporary_credentials_are_renewed(bucket: Bucket, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -165,7 +165,7 @@ def test_temporary_credentials_are_renewed(bucket: Bucket, config: Path, monkeyp
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
     issue("first")
-    storage = Folder(ADDRESS)
+    storage = RemoteFolder(ADDRESS)
     storage.write("file", b"one")
     issue("second")
     assert storage.read("file") == b"one"
@@ -175,7 +175,7 @@ def test_temporary_credentials_are_renewed(bucket: Bucket, config: Path, monkeyp
 def large_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a file of 21 parts."""
     monkeypatch.setattr("moto.s3.models.S3_UPLOAD_PART_MIN_SIZE", 1)
-    monkeypatch.setattr(folder, "BLOCK", 1000)
+    monkeypatch.setattr(remote_folder, "BLOCK_BYTES", 1000)
     (tmp_path / "large").write_bytes(random.Random(0).randbytes(20_500))
     return tmp_path / "large"
 
@@ -190,22 +190,22 @@ def test_multipart_round_trip(bucket: Bucket, large_file: Path, requires_md5: bo
 
     reject(bucket, lacks_checksum, "Content-MD5 OR x-amz-checksum- HTTP header is required", 400)
     progress: list[int] = []
-    Folder(ADDRESS).send(large_file, "a b+c", progress.append)
+    RemoteFolder(ADDRESS).upload(large_file, "a b+c", progress.append)
     assert sorted(progress) == [500] + [1000] * 20
-    Folder(ADDRESS).fetch("a b+c", 20_500, large_file.with_name("copy"), progress.append)
+    RemoteFolder(ADDRESS).download("a b+c", 20_500, large_file.with_name("copy"), progress.append)
     assert large_file.with_name("copy").read_bytes() == large_file.read_bytes()
 
 
 def test_failed_upload_leaves_no_object_or_parts(bucket: Bucket, large_file: Path) -> None:
     reject(bucket, lambda request: "3" in parse_qs(request["QUERY_STRING"]).get("partNumber", ()))
     with pytest.raises(access.StorageError, match=r"denied \(Rejected\)"):
-        access.ask(ADDRESS, lambda storage, on_progress: storage.send(large_file, "file", on_progress))
+        access.run_with_timeout(ADDRESS, lambda storage, on_progress: storage.upload(large_file, "file", on_progress))
     assert bucket.files() == {}
     assert "Uploads" not in bucket._client.list_multipart_uploads(Bucket=NAME)
 
 
 def test_truncated_download_is_retried(bucket: Bucket) -> None:
-    Folder(ADDRESS).write("file", b"complete")
+    RemoteFolder(ADDRESS).write("file", b"complete")
     app = bucket._app
 
     def truncate_once(request: Request, start: Any) -> Any:
@@ -213,12 +213,12 @@ def test_truncated_download_is_retried(bucket: Bucket) -> None:
         return [b"".join(app(request, start))[:3]]
 
     bucket._app = truncate_once
-    assert Folder(ADDRESS).read("file") == b"complete"
+    assert RemoteFolder(ADDRESS).read("file") == b"complete"
 
 
 def test_listing_spans_pages(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MOTO_S3_DEFAULT_MAX_KEYS", "2")
-    storage = Folder(ADDRESS)
+    storage = RemoteFolder(ADDRESS)
     for name in "a", "b", "c/d", "e", "f":
         storage.write(name, b"")
     assert storage.list() == {"a": 0, "b": 0, "c": None, "e": 0, "f": 0}

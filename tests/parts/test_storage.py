@@ -16,14 +16,14 @@ from urllib.parse import parse_qs
 import pytest
 from werkzeug.serving import make_server
 
-from launcher.checkpoints.on_disk import problem
-from launcher.checkpoints.storage import access, copier, download, folder, transfer
-from launcher.checkpoints.storage.access import StorageError, in_words
-from launcher.checkpoints.storage.copier import Copier, CopyNotes, Keeper, stored
-from launcher.checkpoints.storage.folder import Folder
+from launcher.checkpoints.on_disk import checkpoint_problem
+from launcher.checkpoints.storage import access, copier, download, remote_folder, transfer
+from launcher.checkpoints.storage.access import StorageError, format_storage_error
+from launcher.checkpoints.storage.copier import CheckpointUploader, UploadRecords, UploadSupervisor, uploaded_steps
+from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.common.errors import UsageError
 from launcher.run import Outputs, RunDir
-from launcher.settings import resolve
+from launcher.settings import resolve_settings
 from tests.bucket import NAME, Bucket, bucket
 from tests.unit.conftest import MANIFEST
 
@@ -67,14 +67,14 @@ def test_old_checkpoints_leave_the_disk_when_the_bucket_has_them(bucket: Bucket,
     for step in 5, 10, 15:
         save(run, step)
     bucket.refuses = "QuotaExceeded"
-    assert not Copier(run, ADDRESS).run()
+    assert not CheckpointUploader(run, ADDRESS).run()
     assert on_disk(run) == ["step-10", "step-15", "step-5"], "none has left before its copy is there"
     (event,) = [json.loads(line) for line in next(run.path.glob("copies.*.jsonl")).read_text().splitlines()]
     assert (event["kind"], event["step"]) == ("copying", 5)
     assert event["problem"] == "no room is left (QuotaExceeded)"
 
     bucket.refuses = ""
-    assert Copier(run, ADDRESS).run()
+    assert CheckpointUploader(run, ADDRESS).run()
     assert on_disk(run) == ["step-10", "step-15"]
     assert whole(bucket) == ["step-10", "step-15", "step-5"]
     assert "llama/tft-50/run.json" in bucket.files()
@@ -82,7 +82,7 @@ def test_old_checkpoints_leave_the_disk_when_the_bucket_has_them(bucket: Bucket,
 
 def test_a_copy_that_was_cut_does_not_look_whole_and_goes_on(bucket: Bucket, run: RunDir) -> None:
     checkpoint = save(run, 5, parts=4)
-    storage = Folder(ADDRESS)
+    storage = RemoteFolder(ADDRESS)
     sent: list[str] = []
 
     def on_progress(count: int) -> None:
@@ -91,14 +91,14 @@ def test_a_copy_that_was_cut_does_not_look_whole_and_goes_on(bucket: Bucket, run
             raise RuntimeError("it is killed")
 
     with pytest.raises(RuntimeError, match="killed"):
-        transfer.send(checkpoint, storage, "checkpoint/step-5", on_progress)
+        transfer.upload_checkpoint(checkpoint, storage, "checkpoint/step-5", on_progress)
     assert whole(bucket) == []
     parts = {name for name in bucket.files() if name.endswith("distcp")}
     assert len(parts) == 2
 
     written: list[str] = []
     bucket.after = lambda method, path: written.append(path) if method == "PUT" else None
-    transfer.send(checkpoint, storage, "checkpoint/step-5", lambda count: None)
+    transfer.upload_checkpoint(checkpoint, storage, "checkpoint/step-5", lambda count: None)
     assert whole(bucket) == ["step-5"]
     assert len(written) == 3, "two parts, and last of all what makes it whole"
     assert written[-1].endswith("/.metadata")
@@ -111,12 +111,12 @@ def test_a_checkpoint_comes_back_as_it_was(
     target = tmp_path / "here"
     told: list[int] = []
     for address in ADDRESS, f"file://{tmp_path}/archive":
-        storage = Folder(address)
-        transfer.send(checkpoint, storage, "checkpoint/step-5", told.append)
-        monkeypatch.setattr(folder, "BLOCK", 700)
-        there = Folder(f"{address}/checkpoint/step-5")
+        storage = RemoteFolder(address)
+        transfer.upload_checkpoint(checkpoint, storage, "checkpoint/step-5", told.append)
+        monkeypatch.setattr(remote_folder, "BLOCK_BYTES", 700)
+        there = RemoteFolder(f"{address}/checkpoint/step-5")
         (target / "of another save").mkdir(parents=True, exist_ok=True)
-        transfer.fetch(there, target, told.append)
+        transfer.download_files(there, target, told.append)
         assert {path.name for path in target.iterdir()} > {path.name for path in checkpoint.iterdir()}
         assert all((target / path.name).read_bytes() == path.read_bytes() for path in checkpoint.iterdir())
         assert sum(told) >= 2 * 2 * 3000
@@ -124,18 +124,18 @@ def test_a_checkpoint_comes_back_as_it_was(
 
         (target / "__1_0.distcp").unlink()
         (target / ".metadata").unlink()
-        transfer.fetch(there, target, told.append)
+        transfer.download_files(there, target, told.append)
         assert told[0] > 3000, "what is here already"
-        assert problem(target) == ""
+        assert checkpoint_problem(target) == ""
         told.clear()
         shutil.rmtree(target)
 
 
 def test_another_save_of_the_same_step_takes_the_place_of_the_first(bucket: Bucket, run: RunDir) -> None:
     """All replica groups were lost, the newest checkpoint was damaged, and the run has trained that step again."""
-    storage = Folder(ADDRESS)
-    transfer.send(save(run, 5, b"one"), storage, "checkpoint/step-5", lambda count: None)
-    assert CopyNotes(run, ADDRESS).missing()
+    storage = RemoteFolder(ADDRESS)
+    transfer.upload_checkpoint(save(run, 5, b"one"), storage, "checkpoint/step-5", lambda count: None)
+    assert UploadRecords(run, ADDRESS).pending_checkpoints()
     other = save(run, 5, b"two")
 
     was_whole = []
@@ -145,19 +145,19 @@ def test_another_save_of_the_same_step_takes_the_place_of_the_first(bucket: Buck
             was_whole.append(whole(bucket))
 
     bucket.after = look
-    transfer.send(other, storage, "checkpoint/step-5", lambda count: None)
+    transfer.upload_checkpoint(other, storage, "checkpoint/step-5", lambda count: None)
     assert was_whole == [[]] * 6, "two parts are written when all four objects are removed"
     assert storage.read("checkpoint/step-5/__0_0.distcp") == b"two" * 1000
 
 
 def test_a_run_is_refused_whose_bucket_does_not_take_its_checkpoints(bucket: Bucket) -> None:
-    access.check(f"s3://{NAME}/llama")
+    access.check_writable(f"s3://{NAME}/llama")
     with pytest.raises(UsageError, match=r"s3://nobody/llama: .*bucket does not exist"):
-        access.check("s3://nobody/llama")
-    access.require_free(ADDRESS)
-    Folder(ADDRESS).write("run.json", b"{}")
+        access.check_writable("s3://nobody/llama")
+    access.require_unused_address(ADDRESS)
+    RemoteFolder(ADDRESS).write("run.json", b"{}")
     with pytest.raises(UsageError, match=f"{ADDRESS} has the checkpoints of another run"):
-        access.require_free(ADDRESS)
+        access.require_unused_address(ADDRESS)
 
 
 def test_a_run_is_refused_that_may_not_list_its_bucket(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +171,7 @@ def test_a_run_is_refused_that_may_not_list_its_bucket(bucket: Bucket, monkeypat
 
     monkeypatch.setattr(bucket, "_app", refuse)
     with pytest.raises(UsageError, match=f"s3://{NAME}/llama: Access Denied"):
-        access.check(f"s3://{NAME}/llama")
+        access.check_writable(f"s3://{NAME}/llama")
 
 
 def test_servers_that_are_not_amazons_get_no_checksums(
@@ -187,7 +187,7 @@ def test_servers_that_are_not_amazons_get_no_checksums(
         return answer(environment, start)
 
     monkeypatch.setattr(bucket, "_app", look)
-    transfer.send(save(run, 5), Folder(ADDRESS), "checkpoint/step-5", lambda count: None)
+    transfer.upload_checkpoint(save(run, 5), RemoteFolder(ADDRESS), "checkpoint/step-5", lambda count: None)
     assert headers == [set()] * 4, "two parts, the mark of the save, and .metadata"
 
 
@@ -215,7 +215,7 @@ def test_a_server_behind_a_proxy_gets_the_bucket_where_it_wants_it(
         f"[profile mine]\nservices = mine\naws_access_key_id = known\naws_secret_access_key = hush-hush\n"
         f"s3 =\n    addressing_style = {style}\n[services mine]\ns3 =\n    endpoint_url = http://localhost\n"
     )
-    assert Folder(f"s3://{NAME}").read("run.json") == b"{}"
+    assert RemoteFolder(f"s3://{NAME}").read("run.json") == b"{}"
     server.shutdown()
     (said,) = asked
     assert said["PATH_INFO"] == place
@@ -249,9 +249,9 @@ def test_checkpoints_are_found_at_google(monkeypatch: pytest.MonkeyPatch) -> Non
     key |= dict.fromkeys(("client_email", "private_key", "private_key_id"), "")
     monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(key))
 
-    run = Folder("gs://lake/llama")
+    run = RemoteFolder("gs://lake/llama")
     assert run.list() == {"run.json": 3, "checkpoint": None}
-    assert transfer.newest(run) == (5, [10])
+    assert transfer.latest_complete_step(run) == (5, [10])
     server.shutdown()
 
 
@@ -265,16 +265,16 @@ def test_a_bucket_that_replaces_no_object_can_be_used_twice() -> None:
         there[name] = content
 
     stand_in = SimpleNamespace(list=lambda name="": there, write=write, read=there.__getitem__)
-    access.attempt(stand_in, print)  # type: ignore[arg-type]
-    access.attempt(stand_in, print)  # type: ignore[arg-type]
+    access.probe_access(stand_in, print)  # type: ignore[arg-type]
+    access.probe_access(stand_in, print)  # type: ignore[arg-type]
     with pytest.raises(PermissionError):
-        access.attempt(stand_in, print)  # type: ignore[arg-type]
+        access.probe_access(stand_in, print)  # type: ignore[arg-type]
 
 
 def test_a_file_of_azure_is_the_same_after_it_was_read() -> None:
     about = {"name": "a", "etag": "1", "last_accessed_on": 1}
-    azure = Folder("memory://lake")
-    azure._files = SimpleNamespace(info=lambda path: about)
+    azure = RemoteFolder("memory://lake")
+    azure._fs = SimpleNamespace(info=lambda path: about)
     before = azure.version("a")
     about["last_accessed_on"] = 2
     assert azure.version("a") == before
@@ -284,17 +284,17 @@ def test_a_file_of_azure_is_the_same_after_it_was_read() -> None:
 
 def test_a_slow_bucket_is_waited_for_but_not_for_ever(bucket: Bucket) -> None:
     bucket.seconds = 4.0  # pyarrow would give up after three
-    access.check(f"s3://{NAME}/llama")
+    access.check_writable(f"s3://{NAME}/llama")
     with pytest.raises(StorageError, match="no answer"):
-        access.ask(f"s3://{NAME}/llama", access.attempt, patience=1.0)
+        access.run_with_timeout(f"s3://{NAME}/llama", access.probe_access, idle_timeout=1.0)
 
 
 def test_a_copy_that_hangs_is_given_up(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copier, "COPY_SECONDS", 0.3)
+    monkeypatch.setattr(copier, "TRANSFER_IDLE_TIMEOUT_SECONDS", 0.3)
     bucket.seconds = 1.0
     save(run, 5)
     told: list[str] = []
-    assert not Copier(run, ADDRESS, told.append).run()
+    assert not CheckpointUploader(run, ADDRESS, told.append).run()
     assert told == ["step 5 is not copied: no answer for 0.3 s"]
 
 
@@ -316,7 +316,7 @@ def test_keys_that_have_ended_make_room_for_new_ones(
     monkeypatch.setenv("AWS_SESSION_TOKEN", "old")
     save(run, 5)
 
-    copies = Copier(run, ADDRESS)
+    copies = CheckpointUploader(run, ADDRESS)
     assert not copies.run()
     assert copies.run()
     assert whole(bucket) == ["step-5"]
@@ -327,34 +327,36 @@ def test_the_guardian_has_the_checkpoints_copied(run: RunDir, tmp_path: Path) ->
     address = f"file://{tmp_path}/archive/tft-50"
     run.manifest_path.unlink()
     run.create(replace(MANIFEST, storage=address, keep_latest=1))
-    keepers = Keeper(run), Keeper(run)
+    keepers = UploadSupervisor(run), UploadSupervisor(run)
     for step in 5, 10:
         save(run, step)
     for keeper in keepers:
-        keeper.tend([5, 10])
+        keeper.start_if_needed([5, 10])
     for keeper in keepers:
-        keeper.finish()
+        keeper.wait_for_uploads()
 
     assert on_disk(run) == ["step-10"]
 
     save(run, 15)
-    keepers[0].finish()
-    assert stored(run) == {address: [5, 10, 15]}, "the last one, of which the guardian has not heard"
-    assert problem(tmp_path / "archive/tft-50/checkpoint/step-5") == ""
+    keepers[0].wait_for_uploads()
+    assert uploaded_steps(run) == {address: [5, 10, 15]}, "the last one, of which the guardian has not heard"
+    assert checkpoint_problem(tmp_path / "archive/tft-50/checkpoint/step-5") == ""
 
 
 def test_a_copy_that_is_not_complete_is_passed_over(bucket: Bucket, run: RunDir, tmp_path: Path) -> None:
     for step in 5, 10:
-        transfer.send(save(run, step), Folder(ADDRESS), f"checkpoint/step-{step}", lambda count: None)
-    Folder(ADDRESS).remove("checkpoint/step-10/.metadata")
+        transfer.upload_checkpoint(
+            save(run, step), RemoteFolder(ADDRESS), f"checkpoint/step-{step}", lambda count: None
+        )
+    RemoteFolder(ADDRESS).remove("checkpoint/step-10/.metadata")
     outputs = Outputs(tmp_path / "outputs")
     told: list[str] = []
 
     with pytest.raises(UsageError, match=f"{ADDRESS} is no run: it has checkpoint"):
-        download.run(outputs, ADDRESS, told.append)
+        download.download_run(outputs, ADDRESS, told.append)
 
-    Folder(ADDRESS).write("run.json", run.manifest_path.read_bytes())
-    there, step = download.run(outputs, ADDRESS, told.append)
+    RemoteFolder(ADDRESS).write("run.json", run.manifest_path.read_bytes())
+    there, step = download.download_run(outputs, ADDRESS, told.append)
     assert told[0] == f"the copy of step 10 in {ADDRESS} is not complete"
     assert (there.manifest(), step, on_disk(there)) == (run.manifest(), 5, [".step-5.lock", "step-5"])
 
@@ -363,7 +365,7 @@ def test_a_copy_that_is_not_complete_is_passed_over(bucket: Bucket, run: RunDir,
     "address", ["s3://AKIA:hush@lake/llama", "s3://hush@lake/llama", "s3://lake/llama?token=hush", "hush", "s3://"]
 )
 def test_an_address_with_a_password_is_refused_and_not_shown(address: str) -> None:
-    for use in lambda: resolve({"storage": address}, {}), lambda: download.checked(address):
+    for use in lambda: resolve_settings({"storage": address}, {}), lambda: download.validate_address(address):
         with pytest.raises(UsageError, match="s3://BUCKET/FOLDER") as refused:
             use()
         assert "hush" not in str(refused.value)
@@ -372,4 +374,4 @@ def test_an_address_with_a_password_is_refused_and_not_shown(address: str) -> No
 def test_no_secret_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MY_SECRET", "hush-hush")
     error = OSError("GET /lake?X-Amz-Signature=abc123&x=1 by hush-hush: refused")
-    assert in_words(error) == "GET /lake?X-Amz-Signature=…&x=1 by …: refused"
+    assert format_storage_error(error) == "GET /lake?X-Amz-Signature=…&x=1 by …: refused"

@@ -11,9 +11,9 @@ from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processor
 
 from launcher.common.errors import KitError, UsageError
 from launcher.data.assets import documents, token_writer
-from launcher.data.assets.documents import cut
-from launcher.data.assets.token_writer import Encoder
-from launcher.data.tokens import find_tokenizer, same_tokenizer, token_files
+from launcher.data.assets.documents import split_chunks
+from launcher.data.assets.token_writer import DocumentEncoder
+from launcher.data.tokens import find_tokenizer, is_same_tokenizer, token_files
 
 TEXT = "Some words of a text, and more of them: don't stop. 1,000 times </s> is enough!\n" * 30
 
@@ -49,8 +49,8 @@ def learnt(kind: str) -> Tokenizer:
     return made
 
 
-def encoded(encoder: Encoder, text: str) -> list[int]:
-    return [token for found, _ in encoder.encode(cut([text])) for token in found]
+def encoded(encoder: DocumentEncoder, text: str) -> list[int]:
+    return [token for found, _ in encoder.encode(split_chunks([text])) for token in found]
 
 
 def test_a_tokenizer_is_found_where_the_guides_of_torchtitan_put_it(
@@ -68,15 +68,15 @@ def test_a_tokenizer_is_found_where_the_guides_of_torchtitan_put_it(
 @pytest.mark.parametrize("kind", ["gpt 2", "roberta", "llama 2", "unigram"])
 def test_a_text_that_is_cut_has_the_same_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     tokenizer = learnt(kind)
-    encoder = Encoder(saved(tmp_path, tokenizer, eos_token="</s>"), special=True)
-    monkeypatch.setattr(documents, "PIECE", 100)
+    encoder = DocumentEncoder(saved(tmp_path, tokenizer, eos_token="</s>"), parse_special_tokens=True)
+    monkeypatch.setattr(documents, "MAX_CHUNK_CHARS", 100)
     found = encoded(encoder, TEXT)
     assert found == [*tokenizer.encode(TEXT).ids, 2]
 
 
 @pytest.mark.parametrize("kind", ["gpt 2", "llama 2", "unigram"])
 def test_special_tokens_stay_text(tmp_path: Path, kind: str) -> None:
-    encoder = Encoder(saved(tmp_path, learnt(kind), eos_token="</s>"))
+    encoder = DocumentEncoder(saved(tmp_path, learnt(kind), eos_token="</s>"))
     found = encoded(encoder, TEXT)
     assert found.count(2) == 1
     assert found[-1] == 2
@@ -86,14 +86,14 @@ def test_the_tokenizer_says_what_stands_between_texts(tmp_path: Path) -> None:
     tokenizer = learnt("gpt 2")
 
     def around(end: str | None = None) -> list[int]:
-        return encoded(Encoder(tmp_path, end=end), "")
+        return encoded(DocumentEncoder(tmp_path, end_token=end), "")
 
     saved(tmp_path, tokenizer, bos_token="<s>", eos_token={"content": "</s>"})
     assert around() == [1, 2]
     assert around("<unk>") == [1, 0]
 
     saved(tmp_path, tokenizer)
-    assert encoded(Encoder(tmp_path), "") == [2], "by its usual name"
+    assert encoded(DocumentEncoder(tmp_path), "") == [2], "by its usual name"
 
     saved(tmp_path, tokenizer, bos_token="<start>", eos_token="<stop>")
     assert around() == [2], "the tokenizer has none of them, so the model has no room for them"
@@ -117,15 +117,15 @@ def test_a_token_for_begin_and_end_stands_once_between_two_texts(tmp_path: Path,
     if adds != "nothing":
         template = "</s> $A" if adds == "the begin" else "$A </s>"
         tokenizer.post_processor = processors.TemplateProcessing(single=template, special_tokens=[("</s>", 2)])
-    encoder = Encoder(saved(tmp_path, tokenizer, bos_token="</s>", eos_token="</s>"))
-    assert (encoder.begin, encoder.end) == ([], [2])
+    encoder = DocumentEncoder(saved(tmp_path, tokenizer, bos_token="</s>", eos_token="</s>"))
+    assert (encoder.bos_ids, encoder.eos_ids) == ([], [2])
 
 
 def test_a_tokenizer_that_names_no_end_is_refused(tmp_path: Path) -> None:
     saved(tmp_path, Tokenizer(models.WordLevel({"a": 0, "b": 1})))
     with pytest.raises(UsageError, match=r"does not say which token stands between two texts.*--end-token ''"):
-        Encoder(tmp_path)
-    encoder = Encoder(tmp_path, end="")
+        DocumentEncoder(tmp_path)
+    encoder = DocumentEncoder(tmp_path, end_token="")
     assert encoded(encoder, "a") == [0]
     with pytest.raises(KitError, match=r"the tokenizer cannot write this text \(WordLevel error"):
         encoded(encoder, "c")
@@ -135,17 +135,17 @@ def test_a_tokenizer_of_meta_lacks_special_tokens(tmp_path: Path) -> None:
     """It is a file of tiktoken. What transformers makes of it has none, either."""
     (tmp_path / "tokenizer.model").write_text("AA== 0\nAQ== 1\n")
     with pytest.raises(UsageError, match=r"Meta's own download, which lacks the special tokens: get that of Llama"):
-        Encoder(tmp_path)
+        DocumentEncoder(tmp_path)
     (tmp_path / "tokenizer.model").write_bytes(b"\n\x0e\n\x05<unk>")  # of SentencePiece
     with pytest.raises(UsageError, match=r"T\.from_pretrained"):
-        Encoder(tmp_path)
+        DocumentEncoder(tmp_path)
 
 
 def test_a_damaged_tokenizer_is_named(tmp_path: Path) -> None:
     saved(tmp_path, learnt("gpt 2"))
     (tmp_path / "tokenizer_config.json").write_text('{"eos_token": "</')
     with pytest.raises(UsageError, match=r"tokenizer_config\.json cannot be read .*get the tokenizer again"):
-        Encoder(tmp_path)
+        DocumentEncoder(tmp_path)
     for content, says in (
         ('{"vocab": 5}', r"tokenizer\.json is no tokenizer"),
         ("version https://git-lfs.github.com/spec/v1\n", "is a pointer of Git LFS"),
@@ -153,11 +153,11 @@ def test_a_damaged_tokenizer_is_named(tmp_path: Path) -> None:
     ):
         (tmp_path / "tokenizer.json").write_text(content)
         with pytest.raises(UsageError, match=says):
-            Encoder(tmp_path)
+            DocumentEncoder(tmp_path)
 
     (tmp_path / "tokenizer.json").rename(tmp_path / "tokenizer.model")
     with pytest.raises(UsageError, match=r"it only has tokenizer\.model.*save_pretrained"):
-        Encoder(tmp_path)
+        DocumentEncoder(tmp_path)
 
 
 def test_a_batch_of_the_past_is_forgotten(tmp_path: Path) -> None:
@@ -166,7 +166,10 @@ def test_a_batch_of_the_past_is_forgotten(tmp_path: Path) -> None:
     whole = tokenizer.encode(TEXT).ids
     tokenizer.enable_truncation(8)
     tokenizer.enable_padding(length=9000)
-    assert encoded(Encoder(saved(tmp_path, tokenizer, eos_token="</s>"), special=True), TEXT) == [*whole, 2]
+    assert encoded(DocumentEncoder(saved(tmp_path, tokenizer, eos_token="</s>"), parse_special_tokens=True), TEXT) == [
+        *whole,
+        2,
+    ]
 
 
 def test_a_text_has_the_same_tokens_each_time(tmp_path: Path) -> None:
@@ -176,24 +179,26 @@ def test_a_text_has_the_same_tokens_each_time(tmp_path: Path) -> None:
     places = [saved(tmp_path / "without", tokenizer, eos_token="</s>")]
     tokenizer.model.dropout = 0.5
     places.append(saved(tmp_path / "with", tokenizer, eos_token="</s>"))
-    assert [encoded(Encoder(place, special=True), TEXT) for place in places] == [[*whole, 2]] * 2
+    assert [encoded(DocumentEncoder(place, parse_special_tokens=True), TEXT) for place in places] == [[*whole, 2]] * 2
 
     files = [place / "tokenizer.json" for place in places]
     said = json.loads(files[0].read_text())
     said["model"]["merges"] = [" ".join(pair) for pair in said["model"]["merges"]]  # as older versions write it
     files[0].write_text(json.dumps(said))
-    assert same_tokenizer(*files)
+    assert is_same_tokenizer(*files)
 
 
 def test_a_document_that_is_too_long_for_the_index_loses_no_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(token_writer, "LONGEST", 100)
-    monkeypatch.setattr(documents, "PIECE", 100)
-    file = token_writer.TokenFile(tmp_path / "x", Encoder(saved(tmp_path, learnt("gpt 2"), eos_token="</s>")))
-    count = file.write(cut([TEXT]))
+    monkeypatch.setattr(token_writer, "MAX_DOCUMENT_TOKENS", 100)
+    monkeypatch.setattr(documents, "MAX_CHUNK_CHARS", 100)
+    file = token_writer.TokenFileWriter(
+        tmp_path / "x", DocumentEncoder(saved(tmp_path, learnt("gpt 2"), eos_token="</s>"))
+    )
+    count = file.write(split_chunks([TEXT]))
     file.close()
 
-    assert file.largest > 2
+    assert file.max_token_id > 2
     (found,) = token_files(str(tmp_path))
     assert found[0].stat().st_size == 2 * count

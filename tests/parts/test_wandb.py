@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 import wandb
 
-from launcher.monitor.exporters.alerts import exporters
+from launcher.monitor.exporters.alerts import open_exporters
 from launcher.monitor.watcher import Watcher
-from launcher.node.place import Place
-from launcher.node.start import replica_start
+from launcher.node.launch_spec import build_launch_spec
+from launcher.node.task_context import TaskContext
 from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
@@ -32,7 +32,7 @@ from tests.wandb_file import records
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, W&B needs long to start and to end."""
-    monkeypatch.setattr("launcher.wandb_run.CLOSE_SECONDS", 60.0)
+    monkeypatch.setattr("launcher.wandb_run.CLOSE_TIMEOUT_SECONDS", 60.0)
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def away(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
-    run = Outputs(tmp_path).run_of_array(5183502)
+    run = Outputs(tmp_path).run_for_array(5183502)
     shutil.copytree(unpacked("node-down"), run.path)
     return run
 
@@ -84,10 +84,10 @@ def test_each_start_of_a_replica_group_has_a_run_of_its_own_on_the_disk(
     monkeypatch.chdir(tmp_path)
     if is_typed:
         subprocess.run([Path(sys.executable).parent / "wandb", "offline"], check=True)
-    site = Settings.of_task(base)
+    site = Settings.from_task_env(base)
     manifest = run.manifest()
-    place = Place(site, run, manifest, 1, ("worker-1",), "50_1", Slurm())
-    env = replica_start(place, 1, base, "http://l:1", "h:1").env
+    place = TaskContext(site, run, manifest, 1, ("worker-1",), "50_1", Slurm())
+    env = build_launch_spec(place, 1, base, "http://l:1", "h:1").env
     for name in env:
         if name.startswith("WANDB_"):
             monkeypatch.setenv(name, env[name])
@@ -122,9 +122,9 @@ def test_the_first_monitor_writes_a_run_beside_those_of_the_groups(
     run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
-    with Watcher.of_run(run) as watcher:
-        watcher.look(final=True)
-    with exporters(run, "", print) as tell, exporters(run, "", print) as second:
+    with Watcher.for_run(run) as watcher:
+        watcher.poll(final=True)
+    with open_exporters(run, "", print) as tell, open_exporters(run, "", print) as second:
         for send in (tell, second):
             send(watcher.state, [])
 
@@ -161,16 +161,16 @@ def test_without_its_server_nobody_waits_and_the_data_stays_on_disk(
 @pytest.mark.usefixtures("away")
 def test_a_monitor_tries_again_to_reach_the_server(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else there would be no alerts until the end of a long run."""
-    monkeypatch.setattr("launcher.wandb_run.AGAIN_SECONDS", 0.0)
-    usual = WandbRun._start_again
+    monkeypatch.setattr("launcher.wandb_run.RECONNECT_BACKOFF_SECONDS", 0.0)
+    usual = WandbRun._reconnect
 
     def start_again(monitor: WandbRun) -> None:
-        monitor._pause = 1000.0  # once is enough here
+        monitor._backoff_seconds = 1000.0  # once is enough here
         usual(monitor)
 
-    monkeypatch.setattr(WandbRun, "_start_again", start_again)
+    monkeypatch.setattr(WandbRun, "_reconnect", start_again)
     monitor = WandbRun(lambda line: None, str(run.path), id="monitor")
     monitor.log({"step": 5}, 1)
-    eventually(lambda: monitor._pause >= 1000.0, 60, "the second attempt starts")
+    eventually(lambda: monitor._backoff_seconds >= 1000.0, 60, "the second attempt starts")
     monitor.close()
     assert len({start.run_id for start, _ in stored(run)}) >= 2

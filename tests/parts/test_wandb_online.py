@@ -19,11 +19,11 @@ import wandb
 from launcher import wandb_run
 from launcher.common.errors import KitError
 from launcher.monitor.diagnosis.findings import critical
-from launcher.monitor.exporters.alerts import exporters
+from launcher.monitor.exporters.alerts import open_exporters
 from launcher.monitor.report import dashboard
 from launcher.monitor.watcher import Watcher
-from launcher.node.place import Place
-from launcher.node.start import replica_start
+from launcher.node.launch_spec import build_launch_spec
+from launcher.node.task_context import TaskContext
 from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[WandbServer]:
-    monkeypatch.setattr(wandb_run, "CLOSE_SECONDS", 60.0)  # The client is slow on a busy machine.
+    monkeypatch.setattr(wandb_run, "CLOSE_TIMEOUT_SECONDS", 60.0)  # The client is slow on a busy machine.
     monkeypatch.chdir(tmp_path)
     with WandbServer() as server:
         for name, value in {**server.environment, "HOME": str(tmp_path), "WANDB_RUN_ID": "rank"}.items():
@@ -52,7 +52,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[WandbSer
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
-    run = Outputs(tmp_path / "it's outputs").run_of_array(5183502)
+    run = Outputs(tmp_path / "it's outputs").run_for_array(5183502)
     shutil.copytree(unpacked("node-down"), run.path)
     run.finished.unlink(missing_ok=True)
     return run
@@ -105,7 +105,7 @@ def test_rejection_is_reported_with_its_cause(
 def test_rank_that_starts_during_an_outage_goes_online_later(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wandb_run, "AGAIN_SECONDS", 0.5)
+    monkeypatch.setattr(wandb_run, "RECONNECT_BACKOFF_SECONDS", 0.5)
     monkeypatch.setenv("WANDB_INIT_TIMEOUT", "3")
     server.is_down = True
     messages: list[str] = []
@@ -159,7 +159,7 @@ def test_sync_command_uploads_everything_after_an_outage_at_the_end(
 def test_rows_survive_a_close_during_a_connection_attempt(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wandb_run, "CLOSE_SECONDS", 6.0)
+    monkeypatch.setattr(wandb_run, "CLOSE_TIMEOUT_SECONDS", 6.0)
     monkeypatch.setenv("WANDB_INIT_TIMEOUT", "8")
     server.status = 500
     messages: list[str] = []
@@ -175,10 +175,10 @@ def test_rows_survive_a_close_during_a_connection_attempt(
 def test_unsent_alert_does_not_block_the_exit(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("WANDB_FINISH_TIMEOUT", wandb_run.LIMITS["WANDB_FINISH_TIMEOUT"])
+    monkeypatch.setenv("WANDB_FINISH_TIMEOUT", wandb_run.TIMEOUT_ENV["WANDB_FINISH_TIMEOUT"])
     messages: list[str] = []
     monitor = WandbRun(messages.append, str(run.path))
-    eventually(monitor._is_started.is_set, 60, "the run is online")
+    eventually(monitor._connect_done.is_set, 60, "the run is online")
     server.status = 500
     monitor.alert("replica 1 is lost", "node down")
     log_steps(monitor, 1, 60)
@@ -202,35 +202,35 @@ def test_repeated_steps_are_reported_once(server: WandbServer, run: RunDir) -> N
 
 @pytest.mark.release
 def test_stop_button_cancels_the_run(server: WandbServer, run: RunDir) -> None:
-    run.lease(1).mkdir(parents=True, exist_ok=True)
+    run.lease_dir(1).mkdir(parents=True, exist_ok=True)
     server.stopped.add("rank")
     rank = WandbRun(print, str(run.path))
     log_steps(rank, 1, 2)
-    eventually((run.lease(1) / "leave").exists, 90, "the replica groups are asked to leave")
+    eventually((run.lease_dir(1) / "leave").exists, 90, "the replica groups are asked to leave")
     rank.close()
-    with Watcher.of_run(run) as watcher:
-        watcher.look(final=True)
+    with Watcher.for_run(run) as watcher:
+        watcher.poll(final=True)
     assert watcher.state.cancelled
 
 
 def test_hook_works_in_the_environment_of_a_torchft_script(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = Place(Settings.of_task({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
+    place = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
     monkeypatch.setattr(wandb, "init", wandb.init)  # This restores the original afterwards.
     monkeypatch.setenv("WANDB_FINISH_TIMEOUT", "60")
-    WandbInit(replica_start(place, 1, {}, "", "h:1").env).on_import(wandb)
+    WandbInit(build_launch_spec(place, 1, {}, "", "h:1").env).on_import(wandb)
     with wandb.init() as started:
         started.settings.stop_fn()
     assert [*server.runs] == ["rank"]
-    assert run.ending.exists()
+    assert run.cancel_marker.exists()
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
 def test_monitor_reports_whether_the_run_failed(server: WandbServer, run: RunDir, has_failed: bool) -> None:
-    with Watcher.of_run(run) as watcher:
-        watcher.look(final=True)
-    with exporters(run, "", print) as publish:
+    with Watcher.for_run(run) as watcher:
+        watcher.poll(final=True)
+    with open_exporters(run, "", print) as publish:
         publish(watcher.state, [critical(kind="ended_early", message="no task is left")] if has_failed else [])
     (monitor,) = server.runs_of_type("controller")
     assert monitor.exit_codes == [int(has_failed)]
@@ -258,7 +258,10 @@ rank.run("__main__", [])
 @pytest.mark.parametrize("is_outage", [False, True], ids=["online", "outage"])
 @pytest.mark.parametrize(
     "start",
-    ["wandb_run.WandbRun(print, '.')._is_started.wait()", "import wandb; wandb.init(settings=wandb_run.PROMPT_FLUSH)"],
+    [
+        "wandb_run.WandbRun(print, '.')._connect_done.wait()",
+        "import wandb; wandb.init(settings=wandb_run.FAST_FLUSH_SETTINGS)",
+    ],
     ids=["trainer", "script"],
 )
 def test_failed_rank_is_marked_as_failed_and_exits_promptly(
@@ -286,8 +289,8 @@ def test_dashboard_finds_a_run_with_a_custom_group_and_tags(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     chosen = {"WANDB_RUN_GROUP": "ablation", "WANDB_TAGS": "small"}
-    place = Place(Settings.of_task({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
-    for name, value in replica_start(place, 1, chosen, "", "h:1").env.items():
+    place = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
+    for name, value in build_launch_spec(place, 1, chosen, "", "h:1").env.items():
         if name.startswith("WANDB_"):
             monkeypatch.setenv(name, value)
     monkeypatch.setenv("WANDB_APP_URL", f"{server.url}/wandb")
@@ -297,25 +300,25 @@ def test_dashboard_finds_a_run_with_a_custom_group_and_tags(
     (replica,) = server.runs.values()
     assert (replica.group, replica.tags) == ("ablation", ["small", run.name])
 
-    link = dashboard.make("5183502", ENTITY, "", Outputs(Path("elsewhere")))
+    link = dashboard.create_dashboard("5183502", ENTITY, "", Outputs(Path("elsewhere")))
     assert server.panels()["Loss"]
     assert link.startswith(f"{server.url}/wandb/{ENTITY}/torchtitan?nw=")
     assert "?nw=" not in capfd.readouterr().err, "the library's own link lacks the path"
-    dashboard.make("tft-1", ENTITY, "", Outputs(Path("elsewhere")))
+    dashboard.create_dashboard("tft-1", ENTITY, "", Outputs(Path("elsewhere")))
     assert not any(server.panels().values())
 
 
 def test_dashboard_of_all_runs_draws_the_latest_first(server: WandbServer) -> None:
-    dashboard.make("", ENTITY, "", Outputs(Path("outputs")))
+    dashboard.create_dashboard("", ENTITY, "", Outputs(Path("outputs")))
     (order,) = json.loads(server.views[0]["spec"])["section"]["runSets"][0]["sort"]["keys"]
     assert (order["key"]["name"], order["ascending"]) == ("createdAt", False)
 
 
 def test_missing_client_is_reported_with_the_fix(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not wandb_run.missing_client({"WANDB_API_KEY": API_KEY})
+    assert not wandb_run.missing_client_warning({"WANDB_API_KEY": API_KEY})
     monkeypatch.setitem(sys.modules, "wandb", None)
-    assert not wandb_run.missing_client({})
-    assert "pip install wandb" in wandb_run.missing_client({"WANDB_API_KEY": API_KEY})
+    assert not wandb_run.missing_client_warning({})
+    assert "pip install wandb" in wandb_run.missing_client_warning({"WANDB_API_KEY": API_KEY})
 
     messages: list[str] = []
     monitor = WandbRun(messages.append, str(run.path))
@@ -323,7 +326,7 @@ def test_missing_client_is_reported_with_the_fix(run: RunDir, monkeypatch: pytes
     monitor.close()
     assert messages == [f"W&B {wandb_run.NOT_INSTALLED}"]
     with pytest.raises(KitError, match="pip install wandb wandb-workspaces"):
-        dashboard.make("", ENTITY, "", Outputs(Path("outputs")))
+        dashboard.create_dashboard("", ENTITY, "", Outputs(Path("outputs")))
 
 
 def test_login_of_the_installed_client_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -332,7 +335,7 @@ def test_login_of_the_installed_client_is_detected(tmp_path: Path, monkeypatch: 
     env = {"NETRC": str(tmp_path / "netrc"), "WANDB_CONFIG_DIR": str(tmp_path)}
     monkeypatch.setenv("NETRC", env["NETRC"])
     wbnetrc.write_netrc_auth(host=wandb.Settings().base_url, api_key=API_KEY)  # This only writes the file.
-    assert "does not log to W&B" in wandb_run.login_without_use(env, is_said=False)
+    assert "does not log to W&B" in wandb_run.unused_login_warning(env, is_configured=False)
 
 
 def test_tests_are_isolated_from_real_services() -> None:

@@ -47,8 +47,8 @@ def test_every_field_of_a_recipe_is_followed_refused_or_named(titan: Any) -> Non
     """If this fails after a new version of torchtitan: see whether `launcher/train/titan4/` follows the new field."""
     from torchtitan.trainer import Trainer
 
-    from launcher.train.titan4.fields import IN_BOTH, REFUSED, WITHOUT_EFFECT
+    from launcher.train.titan4.fields import IGNORED_FIELDS, MIRRORED_FIELDS, UNSUPPORTED_FIELDS
 
     followed = [f"{section}.{name}".lstrip(".") for section, text in FOLLOWED.items() for name in text.split()]
     known = names(Trainer.Config, FOLLOWED.keys())
-    assert sorted([*followed, *IN_BOTH, *REFUSED, *WITHOUT_EFFECT, *OF_ITS_TRAINER]) == sorted(known)
+    assert sorted([*followed, *MIRRORED_FIELDS, *UNSUPPORTED_FIELDS, *IGNORED_FIELDS, *OF_ITS_TRAINER]) == sorted(known)

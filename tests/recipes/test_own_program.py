@@ -21,10 +21,14 @@ __all__ = ["workspace"]
 
 
 def test_a_killed_group_rejoins_with_the_same_weights(workspace: Workspace, tmp_path: Path) -> None:
-    texts = (json.dumps({"text": text}) for text in debug.source_code()[:50])
+    texts = (json.dumps({"text": text}) for text in debug.stdlib_documents()[:50])
     (workspace.root / "texts.json").write_text("\n".join(texts))
     shell = workspace.having(
-        {"PYTHONPATH": f"{recipes.FOLDER}:{REPOSITORY}", "HF_HOME": str(tmp_path / "cache"), "TORCHDYNAMO_DISABLE": "1"}
+        {
+            "PYTHONPATH": f"{recipes.TITAN4_DIR}:{REPOSITORY}",
+            "HF_HOME": str(tmp_path / "cache"),
+            "TORCHDYNAMO_DISABLE": "1",
+        }
     )
     command = f"""--replicas=2 --device=cpu -- torchrun --nproc-per-node=1 -m tests.recipes.train_on_cpu
         --module tests.recipes.train_on_cpu --config tiny_llama --output-dir {tmp_path}"""
@@ -63,7 +67,7 @@ def test_torch_has_no_legacy_nccl_backend(titan: object) -> None:
 
 
 def test_the_requirements_of_torchtitan_are_satisfied() -> None:
-    (package,) = distributions(path=[str(recipes.FOLDER)])
+    (package,) = distributions(path=[str(recipes.TITAN4_DIR)])
     required = [each for each in map(Requirement, package.requires or ()) if not each.marker]
     assert required
     assert [str(each) for each in required if version(each.name) not in each.specifier] == []

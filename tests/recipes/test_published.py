@@ -22,9 +22,9 @@ def exact(titan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
     from torchtitan.models.common.attention import attention
 
-    from launcher.train.titan4 import on_cpu
+    from launcher.train.titan4 import cpu_fallbacks
 
-    monkeypatch.setattr(attention, "torch", on_cpu.IN_FLOAT32)
+    monkeypatch.setattr(attention, "torch", cpu_fallbacks.FLOAT32_TORCH)
     monkeypatch.setattr(torch.Tensor, "bfloat16", torch.Tensor.float)
 
 
@@ -32,7 +32,7 @@ def logits(model: Any, samples: Any) -> Any:
     """What a model of torchtitan computes for each token."""
     module = model.module.eval()
     with model.dims.activate_spmd():
-        given = model._micro_batch(samples).to_input_dict("cpu")
+        given = model._pack_micro_batch(samples).to_input_dict("cpu")
         inputs, _, extra, _ = module.preprocess_inputs(
             given,
             parallelism_context=model.dims,
@@ -62,47 +62,49 @@ def test_a_model_goes_to_transformers_and_back(titan: Any, recipe: str, tmp_path
     from huggingface_hub import save_torch_state_dict
     from transformers import AutoModelForCausalLM
 
-    from launcher.train.gradients import local
-    from launcher.train.titan4 import published_weights
+    from launcher.train.gradients import local_shard
+    from launcher.train.titan4 import hf_weights
 
     write_tokens(tmp_path / "tokens", range(200))
     more = [f"--training.dataset_path={tmp_path / 'tokens'}", f"--training.seq_len={LENGTH}"]
-    config = titan.configuration(flags(f"{RECIPES}.{recipe}", *more))
-    model = titan.Model(config, 0)
+    config = titan.load_config(flags(f"{RECIPES}.{recipe}", *more))
+    model = titan.TitanModel(config, 0)
     said = config.recipe.model
-    before = {name: local(tensor).detach().clone() for name, tensor in published_weights.own(model.module).items()}
+    before = {
+        name: local_shard(tensor).detach().clone() for name, tensor in hf_weights.unique_weights(model.module).items()
+    }
 
     folder = tmp_path / "published"
     folder.mkdir()
-    save_torch_state_dict(published_weights.renamed(said, model.module, dict(before)), folder)
-    (folder / "config.json").write_text(json.dumps(published_weights.described(said)))
-    assert published_weights.problem(folder, said) == ""
+    save_torch_state_dict(hf_weights.move_to_hf_names(said, model.module, dict(before)), folder)
+    (folder / "config.json").write_text(json.dumps(hf_weights.build_hf_config(said)))
+    assert hf_weights.find_mismatch(folder, said) == ""
 
     samples = torch.randint(0, 2000, (1, LENGTH + 1))
     with torch.no_grad():
         other = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
         expected = other(samples[:, :-1]).logits[0]
         assert (logits(model, samples) - expected).norm() < 1e-4 * expected.norm()
-        for tensor in published_weights.own(model.module).values():
-            local(tensor).zero_()
+        for tensor in hf_weights.unique_weights(model.module).values():
+            local_shard(tensor).zero_()
     model.load(folder, weights_only=True)
-    after = published_weights.own(model.module)
-    assert all(torch.equal(local(after[name]), tensor) for name, tensor in before.items())
+    after = hf_weights.unique_weights(model.module)
+    assert all(torch.equal(local_shard(after[name]), tensor) for name, tensor in before.items())
 
 
 def test_other_families_are_refused_by_name(titan: Any, tmp_path: Path) -> None:
-    config = titan.configuration(flags(f"{RECIPES}.muse_glimmer:muse_glimmer_debugmodel"))
+    config = titan.load_config(flags(f"{RECIPES}.muse_glimmer:muse_glimmer_debugmodel"))
     with pytest.raises(
         ValueError, match=r"MuseGlimmerModel cannot be exported.* as Llama3Model, .*: transformers has it only"
     ):
-        titan.for_transformers(config, tmp_path)
+        titan.convert_to_hf(config, tmp_path)
 
 
 def test_each_converter_of_torchtitan_is_known(titan: Any) -> None:
     """A new one may be of use."""
     from torchtitan import models
 
-    from launcher.train.titan4.families import FAMILIES
+    from launcher.train.titan4.hf_configs import FAMILIES
 
     found = {
         name

@@ -24,7 +24,7 @@ def tiny_llama() -> Any:
     from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
     from examples.torchft_recipes import fault_tolerant
-    from launcher.train.titan4 import on_cpu
+    from launcher.train.titan4 import cpu_fallbacks
 
     recipe = llama3_debugmodel(32)
     recipe.model.layers = recipe.model.layers[:1]
@@ -33,8 +33,8 @@ def tiny_llama() -> Any:
     recipe.training.steps = 100_000
     DATASETS["c4_test"].source.load_dataset_kwargs["data_files"] = "texts.json"
     recipe.dataloader.dataset = ConcatThenSplitPackingConfig(dataset=DATASETS["c4_test"])
-    on_cpu.adapt(recipe)
-    trainer.build_device_memory_monitor = on_cpu.training_engine.build_device_memory_monitor
+    cpu_fallbacks.patch_for_cpu(recipe)
+    trainer.build_device_memory_monitor = cpu_fallbacks.training_engine.build_device_memory_monitor
     return fault_tolerant(recipe)
 
 

@@ -54,7 +54,7 @@ class Job:
     def failures(self) -> list[FailureRecord]:
         """Return the failures that the launcher recorded. The job must be a single run below its submit directory."""
         (run,) = Outputs(self.folder / "outputs").runs()
-        return load_failures(run.lease(0))
+        return load_failures(run.lease_dir(0))
 
 
 def submit_pair(cluster: Cluster, script: Path, trigger: str = "") -> tuple[Job, Job]:

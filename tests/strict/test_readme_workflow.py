@@ -23,7 +23,7 @@ def test_replica_group_recovers_after_its_node_is_marked_down(start_cluster: Sta
     )
     cluster.run("launcher monitor >~/monitor.log 2>&1 &", on="login-1")
     monitor = cluster.home / "monitor.log"
-    run = cluster.outputs.run_of_array(int(job))
+    run = cluster.outputs.run_for_array(int(job))
     wait_until(lambda: all(count_lines(COMMIT, run.events(group)) >= 3 for group in (0, 1)), 240, "both groups train")
 
     lost_node = cluster.job(f"{job}_1", "%N")

@@ -31,7 +31,7 @@ else:
 
 def blamed_nodes(cluster: Cluster) -> list[str]:
     (run,) = Outputs(cluster.home / "outputs").runs()
-    return [failure.host for failure in load_failures(run.lease(0))]
+    return [failure.host for failure in load_failures(run.lease_dir(0))]
 
 
 @pytest.mark.parametrize(

@@ -33,14 +33,14 @@ class Run:
         self.cluster = cluster
         cluster.run("launcher lighthouse up --detach")
         cluster.run(f"MY_TOKEN={SECRET} TFT_MIN_STEP_SECONDS=2 SBATCH_ARRAY_INX=0-1 {SBATCH}")
-        self.directory = cluster.outputs.run_of_array(1)
+        self.directory = cluster.outputs.run_for_array(1)
         wait_until(self.directory.manifest_path.exists, 180, "the run starts")
-        self._watcher = Watcher.of_run(self.directory)
+        self._watcher = Watcher.for_run(self.directory)
         self.wait_until_healthy()
 
     @property
     def state(self) -> RunState:
-        self._watcher.look()
+        self._watcher.poll()
         return self._watcher.state
 
     @property
@@ -73,7 +73,7 @@ class Run:
         """Check that the run's weights equal those of an undisturbed run. The queue must have room for that run."""
         actual = results(self.directory)["hash"]
         job = self.cluster.run(f"SBATCH_ARRAY_INX=0 {SBATCH}").split()[-1]
-        reference = self.cluster.outputs.run_of_array(int(job))
+        reference = self.cluster.outputs.run_for_array(int(job))
         wait_until(lambda: max(actual) in results(reference)["hash"], 400, "the undisturbed run catches up", 2.0)
         expected = results(reference)["hash"]
         assert max(actual) > 10
@@ -174,7 +174,7 @@ def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluste
         time.sleep(90)
     run.directory.groups.chmod(mode)
     run.wait_until_healthy()
-    assert run.directory.arrays() == [1], "none of these faults needs a replacement"
+    assert run.directory.array_job_ids() == [1], "none of these faults needs a replacement"
 
     # The user is at the submit limit.
     cluster.root("sacctmgr --immediate modify qos low set MaxSubmitJobsPerUser=2")

@@ -43,4 +43,4 @@ def test_copied_flags_and_start_time_of_a_completing_task(start_cluster: StartCl
 def test_hidden_partitions_may_have_a_grace_time(start_cluster: StartCluster) -> None:
     preemption = {"PreemptType": "preempt/partition_prio", "PreemptMode": "REQUEUE"}
     cluster = start_cluster(nodes=1, accounting=False, PrivateData="partitions", **preemption)
-    assert evaluate(cluster, "Slurm().gives_grace_time(), Slurm().nodes()") == "True []"
+    assert evaluate(cluster, "Slurm().may_give_grace_time(), Slurm().nodes()") == "True []"

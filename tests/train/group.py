@@ -74,7 +74,7 @@ def group(folder: Path) -> Iterator[Group]:
 def serve(line: Connection, folder: Path) -> None:
     """Train as often as the test wants it."""
     os.chdir(REPOSITORY)
-    os.environ.update({**Settings(compare_every=0).for_ranks(), "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1"})
+    os.environ.update({**Settings(compare_every=0).rank_env(), "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1"})
     from launcher.train import trainer
 
     trainer.load_torchtitan()
@@ -89,7 +89,7 @@ def serve(line: Connection, folder: Path) -> None:
     while True:
         name, ranks, flags = line.recv()
         (folder / name).mkdir()  # as submit does: ranks never make the folder of a run
-        config = titan.configuration([*own, f"--job.dump_folder={folder / name}", *SHORT, *flags])
+        config = titan.load_config([*own, f"--job.dump_folder={folder / name}", *SHORT, *flags])
         port = free_port()  # none that a connection may get before rank 0 listens there
 
         pipes = []

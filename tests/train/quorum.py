@@ -85,7 +85,7 @@ class Quorum:
 class Others:
     """The same rank of the other groups, which answers with what this one says, or with more."""
 
-    count = 1
+    num_members = 1
     """As if there were none, when it comes to the network for gradients."""
 
     def __init__(self) -> None:
@@ -93,7 +93,7 @@ class Others:
         self.are_lost = False
         self.settings: list[int] = []
 
-    def largest(self, said: Any, patience: object) -> None:
+    def allreduce_max(self, said: Any, patience: object) -> None:
         import torch
 
         del patience
@@ -114,10 +114,10 @@ def lighthouse(**options: Any) -> Iterator[str]:
     Args:
         options: other than those for groups that never are slow.
     """
-    from launcher.lighthouse.server import native_module
+    from launcher.lighthouse.server import load_native_module
 
     usual = {"min_replicas": 1, "heartbeat_timeout_ms": 60_000, "join_timeout_ms": 60_000, "quorum_tick_ms": 50}
-    server = native_module().LighthouseServer(bind="127.0.0.1:0", **{**usual, **options})
+    server = load_native_module().LighthouseServer(bind="127.0.0.1:0", **{**usual, **options})
     try:
         yield f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
     finally:

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from launcher.train import clock
-from launcher.train.clock import Clock
+from launcher.train import step_timer
+from launcher.train.step_timer import StepTimer
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
@@ -28,26 +28,28 @@ def test_the_time_of_a_step_is_divided(monkeypatch: pytest.MonkeyPatch) -> None:
             passes(1.0)
             yield number
 
-    monkeypatch.setattr(clock, "time", SimpleNamespace(perf_counter=read_the_time, monotonic=read_the_time))
-    measured = Clock()
+    monkeypatch.setattr(step_timer, "time", SimpleNamespace(perf_counter=read_the_time, monotonic=read_the_time))
+    measured = StepTimer()
     for step in range(3):
         began = now
         passes(4.0)  # a checkpoint
-        measured.add("save", began)
+        measured.add_elapsed("save", began)
         passes(0.5)  # the optimizer
 
-        measured.begin()
-        for _ in measured.reading(from_disk()):
+        measured.start_compute()
+        for _ in measured.time_reads(from_disk()):
             passes(10.0)
-        measured.computed(2)
+        measured.end_compute(2)
         passes(5.0)  # the slowest group comes 3 s later, and then all exchange their gradients
-        measured.summed()
-        ready = measured.ready_after()
+        measured.end_reduce()
+        ready = measured.measure_ready_us()
         passes(0.25)
         measured.end_step([ready - 7_000_000, ready, ready + 3_000_000])
 
         expected = {"read": 2.0, "compute": 20.0, "exchange": 2.25, "wait": 3.0, "save": 4.0, "other": 0.5}
-        assert measured.newest.seconds == pytest.approx(expected)
+        assert measured.latest.seconds == pytest.approx(expected)
         if step != 1:
-            assert measured.report()["seconds"] == pytest.approx(expected), "the mean of the steps since the last time"
-            assert measured.report() == {}, "a moment later"
+            assert measured.take_report()["seconds"] == pytest.approx(expected), (
+                "the mean of the steps since the last time"
+            )
+            assert measured.take_report() == {}, "a moment later"

@@ -47,11 +47,11 @@ def comparison(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]
     import torch
 
     from launcher.train.injected_faults import WRONG_GRADIENTS
-    from launcher.train.sdc_check import Comparison
+    from launcher.train.sdc_check import SdcCheck
 
     monkeypatch.setenv("TFT_COMPARE_EVERY", "4")
     before = signal.getsignal(WRONG_GRADIENTS)
-    yield Comparison(torch.device("cpu"), recorder(tmp_path / "events.jsonl", replica=1), is_deterministic=False)
+    yield SdcCheck(torch.device("cpu"), recorder(tmp_path / "events.jsonl", replica=1), is_deterministic=False)
     signal.signal(WRONG_GRADIENTS, before)
 
 
@@ -104,7 +104,7 @@ def test_a_group_that_agrees_on_another_node_may_be_wrong_again_later(comparison
     manager = ThreeGroups()
     manager.past = 2, 0
     comparison.run_if_due(manager, 0, right)
-    assert comparison._past.moved == -1
+    assert comparison._history.moved_replica == -1
 
 
 def test_all_ranks_go_on_in_the_same_way_if_one_cannot_reach_the_others(comparison: Any) -> None:
@@ -122,8 +122,8 @@ def test_all_ranks_go_on_in_the_same_way_if_one_cannot_reach_the_others(comparis
 def test_gpus_are_compared_only_if_their_kernels_are_deterministic(comparison: Any) -> None:
     import torch
 
-    from launcher.train.sdc_check import Comparison
+    from launcher.train.sdc_check import SdcCheck
 
     device, recorder = torch.device("cuda"), comparison._recorder
-    found = [Comparison(device, recorder, is_deterministic=known)._every for known in (False, True)]
+    found = [SdcCheck(device, recorder, is_deterministic=known)._interval_steps for known in (False, True)]
     assert found == [0, 4]

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from launcher.common.events import read_events
-from launcher.own_command import leftovers
+from launcher.own_command import stale_files
 from launcher.own_command.missing_files import lacks_files
 from launcher.train.hooks import backups
-from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS, identity, roles_of
+from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS, classify_files, file_identity
 from tests.train.test_kept_checkpoint import ALL, TRAINS, Script
 
 MODEL = '{"weight": torch.Weight(step)}'
@@ -35,7 +35,7 @@ def saving(*lines: str) -> str:
 def user_files(script: Script) -> dict[str, tuple[str, int]]:
     """Return the identity and link count of everything outside the run directory."""
     paths = [path for path in script.folder.rglob("*") if path.relative_to(script.folder).parts[0] != "run"]
-    return {str(path): (identity(str(path)), path.lstat().st_nlink) for path in paths}
+    return {str(path): (file_identity(str(path)), path.lstat().st_nlink) for path in paths}
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_a_second_save_after_the_same_step_falls_back_on_the_first(script: Scrip
 def test_an_open_save_of_the_previous_version_is_compared_with_its_records(script: Script) -> None:
     code = saving(f"torch.save({MODEL}, 'model.pt')", "dies(step)", f"torch.save({MOMENTS}, 'optimizer.pt')")
     assert script.start(code) == -9, script.output
-    for record in script.run.ranks(0, 1).glob("*.sav*"):
+    for record in script.run.rank_log_dir(0, 1).glob("*.sav*"):
         values = json.loads(record.read_text())
         released = {name: values[name] for name in values.keys() - {"roles", "loaded", "read_only", "rolls_back"}}
         record.write_text(json.dumps(released | {"pause": 0.1}))
@@ -152,7 +152,7 @@ def test_roles_of_files_that_torch_writes(tmp_path: Path) -> None:
     }
     for role, state in states.items():
         torch.save(state, tmp_path / role)
-    assert roles_of(map(str, tmp_path.iterdir()), 4 * 65 * 64) == {str(tmp_path / role): role for role in states}
+    assert classify_files(map(str, tmp_path.iterdir()), 4 * 65 * 64) == {str(tmp_path / role): role for role in states}
 
 
 # -- Metadata ----------------------------------------------------------------------------------------
@@ -228,7 +228,7 @@ def test_observing_hooks_detect_checkpoints_but_modify_nothing(script: Script) -
     before = user_files(script)
     assert {"out.lock", "model-4.pt", "rest-4.pt"} <= {*map(os.path.basename, before)}
     script.mend()
-    leftovers.clear_before(script.run.ranks(0, 2))
+    stale_files.remove_from_earlier_attempts(script.run.rank_log_dir(0, 2))
     assert user_files(script) == before
     assert script.newest().step == 2
     events = read_events((script.folder / "events.jsonl").read_bytes())

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from launcher.data.assets import debug
-from launcher.data.assets.token_writer import Encoder, TokenFile
-from launcher.data.samples import Samples
+from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
+from launcher.data.samples import TokenDataset
 from tests.conftest import write_tokens
 from tests.train.ranks import answers
 
@@ -23,7 +23,7 @@ def first_sample(folder: str, rank: int) -> object:
     if rank != 0:
         vars(micro_batches)["token_files"] = None
     try:
-        return Samples(folder, 4, None, micro_batches.find_files).batch(0, 1).tolist()
+        return TokenDataset(folder, 4, None, micro_batches.find_token_files).batch(0, 1).tolist()
     except ValueError as error:
         return str(error)
 
@@ -40,7 +40,7 @@ def test_one_rank_looks_for_the_files_and_tells_the_others(tmp_path: Path) -> No
 
 def test_documents_have_the_tokens_that_torchtitan_gives_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where the tokenizer adds the first token by itself, as that of Llama 3.1 does."""
-    monkeypatch.setattr(debug, "CORPUS", debug.CORPUS // 10)
+    monkeypatch.setattr(debug, "CORPUS_CHARS", debug.CORPUS_CHARS // 10)
     from tokenizers import Tokenizer, processors
 
     from launcher.train.trainer import prepare_device
@@ -48,14 +48,14 @@ def test_documents_have_the_tokens_that_torchtitan_gives_them(tmp_path: Path, mo
     prepare_device("cpu")
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-    place = debug.make(tmp_path) / "tokenizer"
+    place = debug.build_debug_corpus(tmp_path) / "tokenizer"
 
     def compare() -> None:
         texts = ["import os\n", "", "naïve <|end|> text"]
-        file = TokenFile(tmp_path / "x", Encoder(place, special=True))
+        file = TokenFileWriter(tmp_path / "x", DocumentEncoder(place, parse_special_tokens=True))
         count = file.write((text, True) for text in texts)
         file.close()
-        ours = Samples(str(tmp_path / "x"), count - 1, None).batch(0, 1)[0].tolist()
+        ours = TokenDataset(str(tmp_path / "x"), count - 1, None).batch(0, 1)[0].tolist()
         theirs = HuggingFaceTokenizer(str(place))
         encoded = [theirs.encode(text, add_bos=True, add_eos=True) for text in texts]
         assert ours == [token for one in encoded for token in one]

@@ -10,13 +10,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from launcher.common.endings import Cause
 from launcher.common.events import read_events
+from launcher.common.exit_causes import Cause
 from launcher.common.network import free_port
 from launcher.common.system import wait_until
-from launcher.node.start import TRAINER, Start, trainer_flags
+from launcher.node.launch_spec import TRAINER_MODULE, LaunchSpec, trainer_flags
 from launcher.recovery.hangs import blamed_rank
-from launcher.replica_group.all_ranks import Part, look, outcome, running
+from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks, poll_failures
 from launcher.settings import Settings
 from launcher.train import injected_faults
 from tests.conftest import REPOSITORY, write_tokens
@@ -37,7 +37,7 @@ FLAGS = (
 class Training:
     """A replica group of two ranks that trains alone."""
 
-    def __init__(self, folder: Path, parts: list[Part]) -> None:
+    def __init__(self, folder: Path, parts: list[NodeRanks]) -> None:
         self._events = folder / "events.jsonl"
         self.parts = parts
         self.trains_on()
@@ -45,8 +45,8 @@ class Training:
     def trains_on(self) -> None:
         """Wait for some more steps."""
         before = self._steps()
-        assert wait_until(lambda: self._steps() > before + 1 or outcome(self.parts, 0.0), PATIENCE)
-        assert outcome(self.parts, 0.0) is None, "the ranks have ended"
+        assert wait_until(lambda: self._steps() > before + 1 or poll_failures(self.parts, 0.0), PATIENCE)
+        assert poll_failures(self.parts, 0.0) is None, "the ranks have ended"
 
     def send(self, number: int, rank: int = 1) -> None:
         os.kill(self.pid(rank), number)
@@ -59,10 +59,10 @@ class Training:
         """Whether rank 1 is in these functions at any of many looks."""
 
         def found() -> bool:
-            text = next(rank.stacks for rank in look(self.parts) if rank.rank == 1)
+            text = next(rank.stacks for rank in inspect_all_ranks(self.parts) if rank.rank == 1)
             return all(f" in {name}\n" in text for name in functions)
 
-        return wait_until(found, PATIENCE, every=0.05)
+        return wait_until(found, PATIENCE, interval=0.05)
 
     def _steps(self) -> int:
         events = read_events(self._events.read_bytes()) if self._events.exists() else ()
@@ -75,13 +75,13 @@ def training(folder: Path) -> Iterator[Training]:
     (folder / "run").mkdir()
     flags = (*FLAGS, f"--training.dataset_path={folder / 'data'}")
     own = {
-        **Settings(compare_every=0).for_ranks(),
+        **Settings(compare_every=0).rank_env(),
         "TFT_DEVICE": "cpu",
         "TFT_EVENTS": str(folder / "events.jsonl"),
         "OMP_NUM_THREADS": "1",
     }
-    start = Start(
-        entry=TRAINER,
+    start = LaunchSpec(
+        entry=TRAINER_MODULE,
         flags=trainer_flags(REPOSITORY / "configs" / "debug-cpu.toml", folder / "run", *flags),
         env={**os.environ, **own},
         folder=str(folder),
@@ -89,40 +89,40 @@ def training(folder: Path) -> Iterator[Training]:
         master=f"127.0.0.1:{free_port()}",
         nodes=["w0"],
     )
-    with running(start) as parts:
+    with launch_ranks(start) as parts:
         yield Training(folder, parts)
 
 
 def test_a_rank_is_slow_and_hangs_where_the_drill_says(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         for number, function in (
-            (injected_faults.SLOW, "_compute"),
-            (injected_faults.SLOW_DISK, "each"),
+            (injected_faults.SLOW, "_compute_share"),
+            (injected_faults.SLOW_DISK, "iter_step"),
             (injected_faults.SLOW_SAVE, "save"),
         ):
             ranks.send(number)
-            assert ranks.is_in("_wait", function), function
-            ranks.send(injected_faults.NO_LONGER_SLOW)
+            assert ranks.is_in("_sleep", function), function
+            ranks.send(injected_faults.END_SLOWDOWNS)
             ranks.trains_on()
 
-        ranks.send(injected_faults.BUSY)
+        ranks.send(injected_faults.CPU_CONTENTION)
         rank = psutil.Process(ranks.pid(1))
-        assert wait_until(lambda: len(rank.children()) == injected_faults.CROWD, PATIENCE)
-        ranks.send(injected_faults.NO_LONGER_SLOW)
+        assert wait_until(lambda: len(rank.children()) == injected_faults.NUM_CPU_HOGS, PATIENCE)
+        ranks.send(injected_faults.END_SLOWDOWNS)
         assert wait_until(lambda: not rank.children(), PATIENCE)
         ranks.trains_on()
 
         ranks.send(injected_faults.HANG_IN_DATA)
-        assert ranks.is_in("hang", "each")
+        assert ranks.is_in("hang", "iter_step")
 
 
 def test_a_rank_that_leaves_out_a_collective_is_named(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
-        ranks.send(injected_faults.LEAVE_OUT)
+        ranks.send(injected_faults.SKIP_COLLECTIVE)
 
         def is_named() -> bool:
-            found = blamed_rank.blame(look(ranks.parts))
-            return found is not None and found.sentence.startswith("rank 1 on w0 entered all_gather")
+            found = blamed_rank.find_culprit(inspect_all_ranks(ranks.parts))
+            return found is not None and found.message.startswith("rank 1 on w0 entered all_gather")
 
         assert wait_until(is_named, PATIENCE)
 
@@ -130,6 +130,6 @@ def test_a_rank_that_leaves_out_a_collective_is_named(tmp_path: Path) -> None:
 def test_a_rank_without_memory_says_so(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         ranks.send(injected_faults.OUT_OF_MEMORY)
-        assert wait_until(lambda: bool(outcome(ranks.parts, 0.0)), PATIENCE)
-        (cause, *_) = outcome(ranks.parts, 0.0) or ()
-        assert cause.ending.cause is Cause.OUT_OF_MEMORY
+        assert wait_until(lambda: bool(poll_failures(ranks.parts, 0.0)), PATIENCE)
+        (cause, *_) = poll_failures(ranks.parts, 0.0) or ()
+        assert cause.exit_info.cause is Cause.OUT_OF_MEMORY

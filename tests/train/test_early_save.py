@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from launcher.train.hooks import early_save
-from launcher.train.hooks.early_save import ASKED, NO, YES, EarlySave
+from launcher.train.hooks.early_save import NOT_SAVED_FILE, REQUEST_FILE, SAVED_FILE, EarlySave
 
 
 class Store:
@@ -39,58 +39,58 @@ class Rank:
         local = folder / f"node{number}"
         local.mkdir()
         env = {"RANK": str(number), "TFT_RANKS": str(folder), "TFT_SOCKETS": str(local)}
-        self.steps = SimpleNamespace(own=0, after_step=[])
+        self.steps = SimpleNamespace(local_step=0, after_step=[])
         self.early = EarlySave(env, self.steps, lambda: saves)  # type: ignore[arg-type]
         self.saved: list[int] = []
 
     def step(self) -> None:
         self.early.before_step()
-        self.steps.own += 1
+        self.steps.local_step += 1
         self.early.after_step()
-        if Path(self.early._file).exists():
-            self.saved.append(self.steps.own)
+        if Path(self.early._flag_file).exists():
+            self.saved.append(self.steps.local_step)
 
 
 @pytest.fixture(autouse=True)
 def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(early_save, "LOOK_EVERY", 0.0)
-    monkeypatch.setattr(early_save, "WAIT_SECONDS", 0.0)
-    monkeypatch.setattr(EarlySave, "_wait_for_launcher", lambda self: None)
+    monkeypatch.setattr(early_save, "POLL_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr(early_save, "POST_SAVE_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(EarlySave, "_wait_for_request", lambda self: None)
 
 
 @pytest.mark.parametrize("late", [0, 6])
 def test_all_ranks_save_after_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, late: int) -> None:
     store = Store()
-    monkeypatch.setattr(early_save, "shared_store", lambda: (store, 3))
+    monkeypatch.setattr(early_save, "default_store_and_size", lambda: (store, 3))
     ranks = [Rank(tmp_path, number) for number in range(3)]
-    ranks[0].early._is_wanted = True
+    ranks[0].early._is_requested = True
     for step in range(40):
-        monkeypatch.setattr(ranks[2].early, "_looked", 0.0 if step >= late else float("inf"))
+        monkeypatch.setattr(ranks[2].early, "_last_poll_at", 0.0 if step >= late else float("inf"))
         for rank in ranks:
             rank.step()
 
     (first,) = ranks[0].saved
     assert [rank.saved for rank in ranks] == [[first]] * 3
     assert (first > 1 + early_save.STEPS_AHEAD) is bool(late), "the first try fails if one has not heard of it"
-    assert (tmp_path / YES).exists()
+    assert (tmp_path / SAVED_FILE).exists()
 
 
 def test_a_script_that_does_not_save_says_so_at_once(tmp_path: Path) -> None:
     alone = Rank(tmp_path, 0, saves=False)
-    alone.early._is_wanted = True
+    alone.early._is_requested = True
     for _ in range(3):
         alone.step()
     assert alone.saved == [2]
-    assert (tmp_path / NO).exists()
+    assert (tmp_path / NOT_SAVED_FILE).exists()
 
 
 def test_the_first_rank_hears_the_wish_of_the_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    monkeypatch.setattr(early_save, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(early_save, "POLL_INTERVAL_SECONDS", 0.01)
     alone = Rank(tmp_path, 0)
-    (tmp_path / ASKED).touch()
-    alone.early._wait_for_launcher()
-    assert alone.early._is_wanted
+    (tmp_path / REQUEST_FILE).touch()
+    alone.early._wait_for_request()
+    assert alone.early._is_requested
 
 
 def test_the_trainer_of_transformers_saves_by_itself(tmp_path: Path) -> None:

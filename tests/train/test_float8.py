@@ -41,21 +41,21 @@ def ways(folder: Path, rank: int) -> dict[str, Any]:
     Returns:
         The hash of the weights, and the loss of the same text, after each.
     """
-    os.environ.update(Settings().for_ranks(), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(Settings().rank_env(), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     import torch
 
     from launcher.train import titan
-    from launcher.train.checkpoint import Checkpoints
-    from launcher.train.gradients import local
+    from launcher.train.checkpoint import AsyncCheckpointer
+    from launcher.train.gradients import local_shard
     from launcher.train.membership import Membership
     from launcher.train.weight_hash import weight_hash
 
     def model(seed: int) -> Any:
         flags = [f"--job.config_file={CONFIG}", f"--debug.seed={seed}", *SMALL, *FLOAT8]
-        return titan.Model(titan.configuration(flags), rank)
+        return titan.TitanModel(titan.load_config(flags), rank)
 
     def state(one: Any) -> tuple[str, float]:
-        return weight_hash(map(local, one.parameters())), one.evaluate(samples).item()
+        return weight_hash(map(local_shard, one.parameters())), one.evaluate(samples).item()
 
     samples = torch.arange(34).view(2, 17)
     first, second, third = map(model, (1, 2, 2))
@@ -65,21 +65,23 @@ def ways(folder: Path, rank: int) -> dict[str, Any]:
     first.forward_backward(samples, 1)
     first.optimizer.step()
     found["trained"] = state(first)
-    found["wrapped"] = any(local(weight) is not weight.to_local() for weight in first.parameters())
+    found["wrapped"] = any(local_shard(weight) is not weight.to_local() for weight in first.parameters())
 
-    checkpoints = Checkpoints(folder, 1, first.named_state(0, 0))
+    checkpoints = AsyncCheckpointer(folder, 1, first.named_state(0, 0))
     checkpoints.save(1, first.named_state(1, 0), is_last=True)
     checkpoints.wait(60)
     second.load(folder / "step-1")
     found["loaded"] = state(second)
 
-    sent = Membership._send(SimpleNamespace(_model=first, _recorder=SimpleNamespace(replica=0), _settings=""))  # type: ignore[arg-type]
+    sent = Membership._state_for_heal(
+        SimpleNamespace(_model=first, _recorder=SimpleNamespace(replica=0), _settings_digest="")
+    )  # type: ignore[arg-type]
     with torch.no_grad():
-        Membership._take(SimpleNamespace(_model=third), sent)  # type: ignore[arg-type]
-    third.weights_changed()
+        Membership._copy_state(SimpleNamespace(_model=third), sent)  # type: ignore[arg-type]
+    third.on_weights_changed()
     found["healed"] = state(third)
 
-    exported, _ = titan.for_transformers(first.config, folder / "step-1")
+    exported, _ = titan.convert_to_hf(first.config, folder / "step-1")
     of_rank = exported["model.layers.0.mlp.down_proj.weight"].chunk(2)[rank]
-    found["exported"] = of_rank.equal(local(first.module.layers["0"].feed_forward.w2.weight.detach()))
+    found["exported"] = of_rank.equal(local_shard(first.module.layers["0"].feed_forward.w2.weight.detach()))
     return found

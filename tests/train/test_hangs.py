@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.endings import Cause
+from launcher.common.exit_causes import Cause
 from launcher.common.network import free_port
 from launcher.common.system import wait_until
-from launcher.node.start import SCRIPT, Start
+from launcher.node.launch_spec import SCRIPT_MODULE, LaunchSpec
 from launcher.recovery.hangs import blamed_rank
-from launcher.replica_group.all_ranks import Part, look, outcome, profile, running
+from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks, poll_failures, profile_rank
 from tests.conftest import REPOSITORY
 from tests.train.quorum import lighthouse
 
@@ -27,17 +27,17 @@ RANKS = 4
 
 
 @contextlib.contextmanager
-def training(folder: Path, script: str, ranks: int = RANKS) -> Iterator[list[Part]]:
+def training(folder: Path, script: str, ranks: int = RANKS) -> Iterator[list[NodeRanks]]:
     """Ranks that run a script."""
     path = folder / "my_train.py"
     path.write_text(textwrap.dedent(script))
     env = {**os.environ, "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(REPOSITORY)}
     master = f"127.0.0.1:{free_port()}"
-    start = Start(
-        entry=SCRIPT, flags=[str(path)], env=env, folder=str(folder), ranks=ranks, master=master, nodes=["w0"]
+    start = LaunchSpec(
+        entry=SCRIPT_MODULE, flags=[str(path)], env=env, folder=str(folder), ranks=ranks, master=master, nodes=["w0"]
     )
     before = dict(os.environ)
-    with running(start) as parts:
+    with launch_ranks(start) as parts:
         assert os.environ == before, "what the ranks need is not for the health check of the next start"
         yield parts
 
@@ -51,14 +51,14 @@ def blamed(folder: Path, script: str, says: str) -> str:
     with training(folder, script) as parts:
 
         def ranks_hang() -> bool:
-            found = blamed_rank.blame(look(parts, with_stacks=False))
-            return found is not None and found.sentence == says
+            found = blamed_rank.find_culprit(inspect_all_ranks(parts, with_stacks=False))
+            return found is not None and found.message == says
 
         wait_until(ranks_hang, 90)
-        found = blamed_rank.blame(look(parts, is_last=True))
+        found = blamed_rank.find_culprit(inspect_all_ranks(parts, is_last=True))
     assert found is not None
     assert "my_train.py" in (folder / f"stacks.{found.ranks[0].rank}.txt").read_text()
-    return found.sentence
+    return found.message
 
 
 def test_a_rank_that_hangs_in_c_and_holds_the_gil_is_named(tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ def test_a_rank_that_hangs_in_c_and_holds_the_gil_is_named(tmp_path: Path) -> No
 def test_a_profile_is_written_whatever_the_folder_is_called(tmp_path: Path, hostile: Path) -> None:
     with training(tmp_path, "import time; time.sleep(600)", ranks=1) as parts:
         path = hostile / "profile.json"
-        assert wait_until(lambda: not profile(parts, 0, 0.1, str(path)), 90)
+        assert wait_until(lambda: not profile_rank(parts, 0, 0.1, str(path)), 90)
     assert json.loads(path.read_text())["traceEvents"]
 
 
@@ -110,15 +110,15 @@ def test_the_others_may_reach_their_time_limit_first(tmp_path: Path) -> None:
     """
 
     with training(tmp_path, script) as parts:
-        assert wait_until(lambda: len(outcome(parts, 0.0) or ()) == RANKS - 1, 90)
-        failures = outcome(parts, 0.0)
-        found = blamed_rank.blame(look(parts, is_last=True))
+        assert wait_until(lambda: len(poll_failures(parts, 0.0) or ()) == RANKS - 1, 90)
+        failures = poll_failures(parts, 0.0)
+        found = blamed_rank.find_culprit(inspect_all_ranks(parts, is_last=True))
 
     # The first one that reaches its limit ends its connections, so that others may fail without having reached theirs.
     assert failures
     assert Cause.HANG in {failure.ending.cause for failure in failures}, failures
     assert found is not None
-    assert found.sentence == "rank 3 on w0 is in my_train.py:7"
+    assert found.message == "rank 3 on w0 is in my_train.py:7"
 
 
 def test_ranks_that_torch_aborts_because_they_wait_in_nccl_are_not_to_blame(tmp_path: Path) -> None:
@@ -137,14 +137,14 @@ def test_ranks_that_torch_aborts_because_they_wait_in_nccl_are_not_to_blame(tmp_
     """
 
     with training(tmp_path, script) as parts:
-        assert wait_until(lambda: len(outcome(parts, 0.0) or ()) == RANKS - 1, 90)
-        failures = outcome(parts, 0.0)
-        found = blamed_rank.blame(look(parts, is_last=True))
+        assert wait_until(lambda: len(poll_failures(parts, 0.0) or ()) == RANKS - 1, 90)
+        failures = poll_failures(parts, 0.0)
+        found = blamed_rank.find_culprit(inspect_all_ranks(parts, is_last=True))
 
     assert failures
     assert {failure.ending.cause for failure in failures} == {Cause.HANG}, failures
     assert found is not None
-    assert found.sentence == "rank 3 on w0 is in my_train.py:5"
+    assert found.message == "rank 3 on w0 is in my_train.py:5"
 
 
 def test_who_waits_for_another_rank_is_not_to_blame_in_whatever_call(
@@ -181,9 +181,9 @@ def test_who_waits_for_another_rank_is_not_to_blame_in_whatever_call(
 
     def all_are_there() -> bool:
         """Ask for each of them as if there were no others."""
-        *others, sleeps = look(parts)
+        *others, sleeps = inspect_all_ranks(parts)
         for waiting in (*([rank] for rank in others), others):
-            blame = blamed_rank.blame([*waiting, sleeps])
+            blame = blamed_rank.find_culprit([*waiting, sleeps])
             assert blame is not None
             found[tuple(rank.rank for rank in waiting)] = str(([rank.rank for rank in blame.ranks], str(blame.line)))
         return set(found.values()) == {"([7], 'my_train.py:7')"}
@@ -195,8 +195,8 @@ def test_who_waits_for_another_rank_is_not_to_blame_in_whatever_call(
 
             # The data loader of rank 6 waits for a process of its own. So ranks 0 to 4 wait for rank 6.
             def rank_6_is_to_blame() -> bool:
-                *others, _, loads, _ = look(parts)
-                blames = [blamed_rank.blame([waits, loads]) for waits in others]
+                *others, _, loads, _ = inspect_all_ranks(parts)
+                blames = [blamed_rank.find_culprit([waits, loads]) for waits in others]
                 return all(blame is not None and blame.ranks == [loads] for blame in blames)
 
             assert wait_until(rank_6_is_to_blame, 30)
@@ -215,11 +215,11 @@ def test_a_rank_that_ends_at_once_does_end(tmp_path: Path, missing: Sequence[str
     """The server that answers for it may not have begun."""
     code = f"""\
     import os
-    from launcher.train.diagnostics import answering
+    from launcher.train.debug_server import serve_debug_requests
     from torch._C import _distributed_c10d
     for name in {missing}:
         delattr(_distributed_c10d, name)
-    with answering():
+    with serve_debug_requests():
         assert [name for name in os.environ if name.endswith("_BUFFER_SIZE")] == ["{size}"]
     """
     environment = {**os.environ, "TFT_SOCKETS": str(tmp_path), "RANK": "0"}
@@ -235,8 +235,8 @@ def test_a_question_about_nccl_takes_no_memory_of_another_rank(tmp_path: Path) -
     import torch
     from pathlib import Path
     from torch._C import _distributed_c10d
-    from launcher.recovery.hangs.rank_stacks import ask_nccl
-    from launcher.train.diagnostics import answering
+    from launcher.recovery.hangs.rank_stacks import query_nccl_recorder
+    from launcher.train.debug_server import serve_debug_requests
     chosen = []
     torch.accelerator.is_available, torch.accelerator.device_count = lambda: True, lambda: 8
     torch.accelerator.set_device_index = chosen.append
@@ -244,8 +244,8 @@ def test_a_question_about_nccl_takes_no_memory_of_another_rank(tmp_path: Path) -
         response.set_content(f"{chosen} {request.get_param('onlyactive')}", "text/plain")
         response.set_status(200)
     _distributed_c10d._register_handler("dump_nccl_trace_json", answer)
-    with answering():
-        assert ask_nccl(Path("0")) == b"[3] false"
+    with serve_debug_requests():
+        assert query_nccl_recorder(Path("0")) == b"[3] false"
     """
     environment = {**os.environ, "PYTHONPATH": str(REPOSITORY), "TFT_SOCKETS": str(tmp_path)}
     environment |= {"RANK": "0", "LOCAL_RANK": "3"}

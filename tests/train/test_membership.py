@@ -18,7 +18,7 @@ def member(trainer: Any, others: Others, manager: Quorum) -> Any:
     """The membership of a trainer, in a quorum."""
     membership = trainer._membership
     membership.manager = manager
-    membership._members = membership._network.members = others
+    membership._process_group = membership._network.gloo_group = others
     return membership
 
 
@@ -26,28 +26,28 @@ def test_a_group_with_other_settings_ends_and_the_others_train_on(trainer: Make)
     others = Others()
     old = member(trainer(), others, Quorum(2, step=7))
     new = member(trainer("--optimizer.lr=1e-3", name="new"), others, Quorum(2, step=7))
-    old.quorum = 0
-    others.settings = [old._settings, new._settings]
+    old.quorum_id = 0
+    others.settings = [old._settings_digest, new._settings_digest]
 
-    assert not old._agree(), "it asks for another quorum"
+    assert not old._confirm_quorum(), "it asks for another quorum"
     with pytest.raises(SystemExit, match="other training data or settings than another one"):
-        new._agree()
+        new._confirm_quorum()
     with pytest.raises(SystemExit, match="other training data or settings than another one"):
-        new._receive(old._send())
-    others.settings = [old._settings]
-    assert old._agree()
+        new._load_healed_state(old._state_for_heal())
+    others.settings = [old._settings_digest]
+    assert old._confirm_quorum()
 
 
 def test_a_group_with_another_kind_of_gpu_ends(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """It would begin with other random weights, or compute other gradients."""
     others = Others()
-    others.settings = [trainer()._membership._settings]
-    assert member(trainer(name="same"), others, Quorum(2))._agree()
+    others.settings = [trainer()._membership._settings_digest]
+    assert member(trainer(name="same"), others, Quorum(2))._confirm_quorum()
 
-    monkeypatch.setattr("launcher.train.membership.kind_of_gpu", lambda device, is_compared: "114 multiprocessors")
+    monkeypatch.setattr("launcher.train.membership.gpu_signature", lambda device, is_compared: "114 multiprocessors")
     new = member(trainer(name="new"), others, Quorum(2))
     with pytest.raises(SystemExit, match=r"another kind of GPU.* \(here: 114 multiprocessors\)"):
-        new._agree()
+        new._confirm_quorum()
 
 
 def test_if_another_group_is_lost_while_it_heals_nobody_begins_the_step(trainer: Make) -> None:
@@ -57,47 +57,47 @@ def test_if_another_group_is_lost_while_it_heals_nobody_begins_the_step(trainer:
     others.are_lost = True
     membership = member(trainer(), others, Quorum(2))
     with pytest.raises(StepFailedError):
-        membership.begin_step(lambda: 0)
+        membership.try_start_step(lambda: 0)
     assert membership.needs_quorum
 
 
 def test_all_ranks_of_a_group_decide_the_same(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first step waits for groups in Slurm's queue. Rank 0 has waited long enough, and rank 1 not yet."""
     membership = member(trainer(), Others(), Quorum(1))
-    membership._wanted, membership._start_by = 2, 0.0
-    assert membership._agree()
+    membership._expected_groups, membership._start_deadline = 2, 0.0
+    assert membership._confirm_quorum()
 
     membership.has_trained = False
     monkeypatch.setattr("launcher.train.membership.max_over_ranks", lambda waits: [1])
-    assert not membership._agree()
+    assert not membership._confirm_quorum()
 
     monkeypatch.setattr("launcher.train.membership.max_over_ranks", lambda step, least: [7, least])
     with pytest.raises(RuntimeError, match="only some ranks of this replica group could heal"):
-        membership.begin_step(lambda: 0)
+        membership.try_start_step(lambda: 0)
 
 
 def test_the_first_step_waits_for_all_groups_or_later_for_some(trainer: Make) -> None:
     membership = member(trainer(), Others(), Quorum())
-    membership._wanted, membership._enough = 4, 2
+    membership._expected_groups, membership._min_groups = 4, 2
     for groups, has_waited, begins in ((4, False, True), (3, False, False), (2, True, True), (1, True, False)):
-        membership.quorum = -1
+        membership.quorum_id = -1
         membership.manager.groups = groups
-        membership._start_by = time.monotonic() + (0 if has_waited else 99)
-        assert membership._agree() is begins
+        membership._start_deadline = time.monotonic() + (0 if has_waited else 99)
+        assert membership._confirm_quorum() is begins
 
 
 def test_no_group_waits_for_others_once_one_trains(trainer: Make) -> None:
     """It has begun from a checkpoint, or joins a run that has lost a group."""
     others = Others()
     membership = member(trainer(), others, Quorum(3, step=50))
-    membership._wanted = 4
-    assert not membership._agree()
+    membership._expected_groups = 4
+    assert not membership._confirm_quorum()
     others.are_under_way = True
-    assert membership._agree()
+    assert membership._confirm_quorum()
 
 
 def test_the_groups_connect_once_in_a_quorum(trainer: Make) -> None:
-    from launcher.train.messages import Wishes
+    from launcher.train.step_messages import StepRequests
 
     membership = member(trainer(), Others(), Quorum(2, step=7))
     met = []
@@ -107,9 +107,9 @@ def test_the_groups_connect_once_in_a_quorum(trainer: Make) -> None:
         return True
 
     membership._network.connect = connect
-    assert membership._agree()
-    membership.on_step_committed(Wishes(quorum=3))
-    assert membership._agree()
+    assert membership._confirm_quorum()
+    membership.on_step_committed(StepRequests(quorum=3))
+    assert membership._confirm_quorum()
     assert len(met) == 1
 
 
@@ -120,11 +120,11 @@ def test_a_group_that_starts_again_reads_a_checkpoint_only_if_it_cannot_heal(tra
     membership = made._membership
     membership.manager.load_state_dict({"step": 0})
     membership.needs_state = True
-    assert not membership._has_state(made._saves.load), "it asks for another quorum"
+    assert not membership._ensure_state(made._saves.load), "it asks for another quorum"
     assert membership.manager.current_step() == 2
 
     membership.needs_state = True
-    assert membership._has_state(lambda: pytest.fail("it has healed"))
+    assert membership._ensure_state(lambda: pytest.fail("it has healed"))
 
 
 @pytest.mark.parametrize(("others", "error", "all_go"), [(1, None, True), (0, None, False), (1, OSError(), False)])
@@ -132,7 +132,7 @@ def test_groups_find_out_whether_all_of_them_leave(
     trainer: Make, others: int, error: Exception | None, all_go: bool
 ) -> None:
     from launcher.train.membership import Departure
-    from launcher.train.messages import Wishes
+    from launcher.train.step_messages import StepRequests
 
     class Two(Quorum):
         def add_others(self, total: Any, operation: Any) -> None:
@@ -140,9 +140,9 @@ def test_groups_find_out_whether_all_of_them_leave(
             self.error = error
 
     membership = member(trainer(), Others(), Two(2))
-    membership.on_step_committed(Wishes(leave=1))
-    membership._notice.is_given = True
-    assert (membership.departure() is Departure.LEAVES_LAST) is all_go
+    membership.on_step_committed(StepRequests(leave=1))
+    membership._stop_request.is_set = True
+    assert (membership.decide_departure() is Departure.LEAVES_LAST) is all_go
 
 
 def test_if_the_run_ends_just_after_a_failure_its_state_is_saved(
@@ -150,20 +150,20 @@ def test_if_the_run_ends_just_after_a_failure_its_state_is_saved(
 ) -> None:
     """The groups cannot ask each other who saves it."""
     from launcher.train.membership import Departure
-    from launcher.train.messages import Wishes
+    from launcher.train.step_messages import StepRequests
 
     membership = member(trainer(), Others(), Quorum(3))
-    membership.quorum = 1
-    membership.on_step_committed(Wishes())
-    membership.needs_quorum = membership._notice.is_given = True  # the next step has failed
-    assert membership.departure() is Departure.STAYS, (
+    membership.quorum_id = 1
+    membership.on_step_committed(StepRequests())
+    membership.needs_quorum = membership._stop_request.is_set = True  # the next step has failed
+    assert membership.decide_departure() is Departure.STAYS, (
         "only this group must leave: the next quorum tells whether it is the last one"
     )
 
     monkeypatch.setattr("launcher.train.membership.run_is_cancelled", lambda: True)
-    assert membership.departure() is Departure.LEAVES_LAST
+    assert membership.decide_departure() is Departure.LEAVES_LAST
     membership.has_trained = False
-    assert membership.departure() is Departure.LEAVES, "it has learnt nothing"
+    assert membership.decide_departure() is Departure.LEAVES, "it has learnt nothing"
 
 
 def test_a_group_that_must_leave_and_gets_no_quorum_saves_its_state(trainer: Make) -> None:
@@ -178,8 +178,8 @@ def test_a_group_that_must_leave_and_gets_no_quorum_saves_its_state(trainer: Mak
     for has_trained, departure in ((True, Departure.LEAVES_LAST), (False, Departure.LEAVES)):
         membership = member(trainer(name=str(has_trained)), Others(), Waits(3))
         membership.has_trained = has_trained
-        assert not membership.begin_step(lambda: 0)
-        assert membership.departure() is departure
+        assert not membership.try_start_step(lambda: 0)
+        assert membership.decide_departure() is departure
 
 
 def test_a_group_that_comes_after_the_end_leaves(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,6 +187,6 @@ def test_a_group_that_comes_after_the_end_leaves(trainer: Make, monkeypatch: pyt
     from launcher.train.membership import Departure
 
     membership = member(trainer(), Others(), Quorum(1, step=500))
-    assert membership.departure() is Departure.STAYS
+    assert membership.decide_departure() is Departure.STAYS
     monkeypatch.setattr("launcher.train.membership.run_has_finished", lambda: True)
-    assert membership.departure() is Departure.LEAVES
+    assert membership.decide_departure() is Departure.LEAVES

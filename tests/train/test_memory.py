@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from launcher.common.endings import Cause
+from launcher.common.exit_causes import Cause
 from tests.conftest import REPOSITORY
 from tests.train.conftest import CONFIG
 
@@ -40,18 +40,18 @@ def config(
 def test_the_memory_that_a_node_needs_is_known() -> None:
     from launcher.train import memory
 
-    one = memory.on_node(LLAMA_8B, config(), ranks=8, nodes=1, on_gpu=True)
+    one = memory.estimate_host_memory(LLAMA_8B, config(), ranks=8, nodes=1, on_gpu=True)
     assert sum(one.values()) / GIB == pytest.approx(98, abs=1)
 
-    half = memory.on_node(LLAMA_8B, config(), ranks=8, nodes=2, on_gpu=True)
+    half = memory.estimate_host_memory(LLAMA_8B, config(), ranks=8, nodes=2, on_gpu=True)
     assert half["a copy for checkpoints"] == one["a copy for checkpoints"] / 2
 
-    on_cpu = memory.on_node(LLAMA_8B, config(saves=False), ranks=8, nodes=1, on_gpu=False)
+    on_cpu = memory.estimate_host_memory(LLAMA_8B, config(saves=False), ranks=8, nodes=1, on_gpu=False)
     assert on_cpu["the training"] / LLAMA_8B == 28
     assert "a copy for checkpoints" not in on_cpu
 
     local_sgd, diloco = (
-        sum(memory.on_node(LLAMA_8B, config(method=method), ranks=8, nodes=1, on_gpu=True).values())
+        sum(memory.estimate_host_memory(LLAMA_8B, config(method=method), ranks=8, nodes=1, on_gpu=True).values())
         for method in ("local_sgd", "diloco")
     )
     assert (diloco - local_sgd) / LLAMA_8B == 8
@@ -62,7 +62,9 @@ def test_the_documents_say_what_a_node_needs() -> None:
 
     def needed(groups: int) -> int:
         """GB, as the documents round them."""
-        needs = memory.on_node(LLAMA_8B, config(), ranks=8, nodes=1, on_gpu=True, micro_batches=8, groups=groups)
+        needs = memory.estimate_host_memory(
+            LLAMA_8B, config(), ranks=8, nodes=1, on_gpu=True, micro_batches=8, groups=groups
+        )
         return math.ceil(sum(needs.values()) / 1e9)
 
     assert [needed(groups) for groups in (2, 3, 4, 8)] == [105, 140, 140, 105]
@@ -74,11 +76,11 @@ def test_the_documents_say_what_a_node_needs() -> None:
 def test_only_what_is_used_counts() -> None:
     """A node with enough memory must not be refused."""
     from launcher.train import memory
-    from launcher.train.gradients import rounding
+    from launcher.train.gradients import sum_dtype
 
     def needs(part: str, *, sums: str = "exact", count: int = 8, **said: Any) -> float:
-        found = memory.on_node(
-            1 << 33, config(**said), ranks=8, nodes=1, on_gpu=True, micro_batches=count, groups=3, sums=rounding(sums)
+        found = memory.estimate_host_memory(
+            1 << 33, config(**said), ranks=8, nodes=1, on_gpu=True, micro_batches=count, groups=3, sums=sum_dtype(sums)
         )
         return found[part] / (1 << 33)
 
@@ -101,7 +103,9 @@ def test_pinned_memory_counts_as_torch_takes_it() -> None:
     from launcher.train import memory
 
     def exchange(on_gpu: bool) -> float:
-        needs = memory.on_node(9 << 30, config(), ranks=8, nodes=1, on_gpu=on_gpu, micro_batches=8, groups=3)
+        needs = memory.estimate_host_memory(
+            9 << 30, config(), ranks=8, nodes=1, on_gpu=on_gpu, micro_batches=8, groups=3
+        )
         return needs["the exchange of gradients"] / GIB
 
     assert exchange(on_gpu=True) == 8 * 8
@@ -117,7 +121,7 @@ def test_sums_that_wait_in_host_memory_count(monkeypatch: pytest.MonkeyPatch) ->
 
     def needed(micro_batches: int, groups: int) -> float:
         parameters = 1 << 33
-        each = memory.on_node(
+        each = memory.estimate_host_memory(
             parameters, config(saves=False), ranks=8, nodes=1, on_gpu=True, micro_batches=micro_batches, groups=groups
         )
         return (sum(each.values()) - each["processes"]) / parameters
@@ -127,32 +131,32 @@ def test_sums_that_wait_in_host_memory_count(monkeypatch: pytest.MonkeyPatch) ->
 
     weight = nn.Parameter(torch.zeros(100))
     made = []
-    usual = gradients.host_buffers
+    usual = gradients.allocate_host_buffers
 
     def count(like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         made.append(like)
         return usual(like)
 
-    monkeypatch.setattr(gradients, "host_buffers", count)
-    exchange: Any = types.SimpleNamespace(prepare=lambda *_: None)
-    gradients.GradientSum([weight], 64, exchange).prepare(1)
+    monkeypatch.setattr(gradients, "allocate_host_buffers", count)
+    exchange: Any = types.SimpleNamespace(warm_up=lambda *_: None)
+    gradients.GradientSum([weight], 64, exchange).warm_up(1)
     assert 4 * len(made) == needed(64, 1) - needed(8, 1)
 
 
 def test_a_node_with_too_little_memory_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train import memory
 
-    monkeypatch.setattr(memory, "of_this_node", lambda: 64 * GIB)
+    monkeypatch.setattr(memory, "host_memory_limit", lambda: 64 * GIB)
     monkeypatch.setitem(os.environ, "LOCAL_WORLD_SIZE", "8")
     with pytest.raises(
         SystemExit, match=r"needs 98 GiB .* has 64: .*--nodes-per-replica.*--checkpoint.no-enable"
     ) as end:
-        memory.check_node(LLAMA_8B, config(), on_gpu=True, micro_batches=8)
+        memory.require_host_memory(LLAMA_8B, config(), on_gpu=True, micro_batches=8)
     assert end.value.ending.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
-    memory.check_node(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=8)
+    memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=8)
     with pytest.raises(SystemExit, match=r"sums of 8 and more micro-batches 96.*larger --training.local_batch_size"):
-        memory.check_node(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=64)
+        memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=64)
 
 
 def test_a_job_may_have_a_part_of_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,7 +164,7 @@ def test_a_job_may_have_a_part_of_the_memory(monkeypatch: pytest.MonkeyPatch) ->
 
     def given(limit: int) -> int:
         monkeypatch.setattr(resource, "getrlimit", lambda kind: (limit, limit))
-        return memory.of_this_node()
+        return memory.host_memory_limit()
 
     whole = given(resource.RLIM_INFINITY)
     assert whole > GIB
@@ -174,7 +178,7 @@ def test_the_memory_of_another_job_does_not_count(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setenv("SLURM_MEM_PER_NODE", "16")
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
-    assert memory.of_this_node() > GIB
+    assert memory.host_memory_limit() > GIB
 
 
 def test_a_model_that_is_too_large_for_its_gpu_says_what_to_do() -> None:
@@ -183,7 +187,7 @@ def test_a_model_that_is_too_large_for_its_gpu_says_what_to_do() -> None:
     from launcher.train import memory
 
     advice = r"does not fit .* of a GPU: take more nodes .*activation_checkpoint.mode=full, or a smaller .*batch_size$"
-    with pytest.raises(SystemExit, match=advice) as end, memory.of_gpu(config(rows=2)):
+    with pytest.raises(SystemExit, match=advice) as end, memory.explain_gpu_oom(config(rows=2)):
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
     assert end.value.ending.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
@@ -196,7 +200,7 @@ def test_method_ddp_has_no_more_nodes_for_a_group(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setenv("TFT_METHOD", "ddp")
     advice = r"of a GPU: take --method hsdp, or --activation_checkpoint.mode=full$"
-    with pytest.raises(SystemExit, match=advice), memory.of_gpu(config()):
+    with pytest.raises(SystemExit, match=advice), memory.explain_gpu_oom(config()):
         raise torch.OutOfMemoryError
 
 

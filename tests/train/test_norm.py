@@ -35,11 +35,13 @@ def clip(parameters: list[Any], most: float) -> float:
     from torch import distributed
 
     from launcher.train import gradient_clipping
-    from launcher.train.messages import slot
+    from launcher.train.step_messages import one_hot_slot
 
-    parts = slot(gradient_clipping.norm_part(parameters), distributed.get_rank(), of=distributed.get_world_size())
+    parts = one_hot_slot(
+        gradient_clipping.local_squared_norm(parameters), distributed.get_rank(), size=distributed.get_world_size()
+    )
     distributed.all_reduce(parts)
-    length: float = gradient_clipping.clip(parameters, most, parts.tolist())
+    length: float = gradient_clipping.clip_gradients(parameters, most, parts.tolist())
     return length
 
 

@@ -18,7 +18,7 @@ def has_their_order(rank: int) -> tuple[bool, bool]:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 
-    from launcher.train.ordered_fsdp import add_in_order
+    from launcher.train.ordered_fsdp import use_ordered_reduce_scatter
 
     def samples(of_rank: int) -> torch.Tensor:
         return torch.randn(7, ROWS, generator=torch.Generator().manual_seed(of_rank))
@@ -40,7 +40,7 @@ def has_their_order(rank: int) -> tuple[bool, bool]:
     module.set_gradient_divide_factor(1.0)  # as torchtitan
     module.set_force_sum_reduction_for_comms(True)  # as gloo needs it
     usual = gradient(module, rank).full_tensor()
-    add_in_order(module)
+    use_ordered_reduce_scatter(module)
     ordered = gradient(module, rank).full_tensor()
 
     torch.testing.assert_close(usual, total)

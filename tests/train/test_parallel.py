@@ -98,12 +98,12 @@ def test_ranks_that_share_tensors_asynchronously_reach_the_memory_of_each_other(
     import torch.distributed as dist
     from torch.distributed import _symmetric_memory
 
-    from launcher.train.titan.device_mesh import share_memory
+    from launcher.train.titan.device_mesh import enable_symmetric_memory
 
     monkeypatch.setattr(_symmetric_memory, "_group_name_to_store", {})
     group = dist.group.WORLD
     assert group is not None
-    assert not _symmetric_memory.is_symm_mem_enabled_for_group(group.group_name), "`share_memory` can go"
+    assert not _symmetric_memory.is_symm_mem_enabled_for_group(group.group_name), "`enable_symmetric_memory` can go"
 
-    share_memory(group)
+    enable_symmetric_memory(group)
     assert _symmetric_memory.is_symm_mem_enabled_for_group(group.group_name)

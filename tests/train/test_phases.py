@@ -27,7 +27,9 @@ def test_another_phase_keeps_the_step_and_the_optimizer(trainer: Make, tmp_path:
         trainer(*other, name="by accident")
 
     data = str(tmp_path / "data")
-    over = phases.as_text([phases.Phase(dataset="debug", dataset_path=data, seq_len=16, samples=6, last=STEPS)])
+    over = phases.serialize_phases(
+        [phases.Phase(dataset="debug", dataset_path=data, seq_len=16, samples=6, last=STEPS)]
+    )
     second = trainer(*other, f"--training.phases={over}", name="second")
     assert second._manager.current_step() == STEPS
     for mine, theirs in zip(second._model.state(), first._model.state(), strict=True):
@@ -41,14 +43,19 @@ def test_another_phase_keeps_the_step_and_the_optimizer(trainer: Make, tmp_path:
 
 
 def test_a_phase_reads_on_where_the_one_before_has_ended(tmp_path: Path) -> None:
-    from launcher.data.mix import parts
-    from launcher.data.samples import Mixture, Samples
+    from launcher.data.mix import parse_mix
+    from launcher.data.samples import MixedDataset, TokenDataset
 
     for name in "a", "b":
         write_tokens(tmp_path / name / "tokens", range(1000))
-    whole = Samples(str(tmp_path / "a"), 5, 1).batch(0, 50).tolist()
+    whole = TokenDataset(str(tmp_path / "a"), 5, 1).batch(0, 50).tolist()
     over = [phases.Phase(dataset="a", dataset_path=f"{tmp_path}/a", seq_len=5, samples=4, last=5, skipped=1)]
     read = phases.tokens_read(over)
-    assert Mixture(parts("a", f"{tmp_path}/a"), 5, 1, begin=5 * 6, read=read).batch(5 * 6, 26).tolist() == whole[24:]
-    mix = Mixture(parts(f"{tmp_path}/a=1,{tmp_path}/b=1"), 5, 1, begin=5 * 6, read=read)
+    assert (
+        MixedDataset(parse_mix("a", f"{tmp_path}/a"), 5, 1, start_position=5 * 6, tokens_read=read)
+        .batch(5 * 6, 26)
+        .tolist()
+        == whole[24:]
+    )
+    mix = MixedDataset(parse_mix(f"{tmp_path}/a=1,{tmp_path}/b=1"), 5, 1, start_position=5 * 6, tokens_read=read)
     assert mix.batch(5 * 6 + 1, 1).tolist()[0] == whole[24]

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from launcher.checkpoints import published_model
-from launcher.jobs.resume import settings_for
+from launcher.checkpoints import hf_model
+from launcher.jobs.resume import resolve_run_settings
 from launcher.run import RunDir
 from tests.train.conftest import CONFIG, STEPS, result
 from tests.unit.conftest import MANIFEST
@@ -51,7 +51,7 @@ def test_the_first_loss_is_that_of_transformers(
     import torch
     from transformers import AutoModelForCausalLM
 
-    from launcher.train.export import write
+    from launcher.train.export import export_model
 
     theirs = publish(tmp_path / "model", tied=tied, **options)
     assert (len([*(tmp_path / "model").glob("*.safetensors")]) > 1) != tied
@@ -68,12 +68,15 @@ def test_the_first_loss_is_that_of_transformers(
     assert loss > 8, "the weights are large, so that it matters"
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    write(made._config, saved, tmp_path / "half", "bfloat16")
-    assert published_model.weights(tmp_path / "half").keys() == published_model.weights(tmp_path / "model").keys()
+    export_model(made._config, saved, tmp_path / "half", "bfloat16")
+    assert (
+        hf_model.read_tensor_entries(tmp_path / "half").keys()
+        == hf_model.read_tensor_entries(tmp_path / "model").keys()
+    )
     half, whole = (sum(file.stat().st_size for file in (tmp_path / name).glob("*.safe*")) for name in ("half", "model"))
     assert half == pytest.approx(whole / 2, rel=0.05)
 
-    write(made._config, saved, tmp_path / "export")
+    export_model(made._config, saved, tmp_path / "export")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
     assert model.config.tie_word_embeddings is tied
     assert model.config.max_position_embeddings == theirs.config.max_position_embeddings
@@ -87,7 +90,7 @@ def test_a_last_layer_of_its_own_is_kept(trainer: Make, tmp_path: Path) -> None:
     import torch
     from transformers import AutoModelForCausalLM
 
-    from launcher.train.export import write
+    from launcher.train.export import export_model
 
     folder = tmp_path / "model"
     publish(folder, tied=False)
@@ -100,13 +103,13 @@ def test_a_last_layer_of_its_own_is_kept(trainer: Make, tmp_path: Path) -> None:
     rope = ["--model.sizes.rope_theta=10000", "--model.sizes.rope_factor=1"]
     flags = [*FLAGS, *rope, "--model.sizes.tied_embeddings", "--checkpoint.enable", "--optimizer.lr=1e-30"]
     said_of_it: list[str] = []
-    begun = settings_for({"config": CONFIG, "flags": flags}, {}, "", weights=folder, echo=said_of_it.append)
+    begun = resolve_run_settings({"config": CONFIG, "flags": flags}, {}, "", weights=folder, echo=said_of_it.append)
     assert "the last layer in" in said_of_it[0]
     made = trainer(*begun.flags)
     made.run()
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    write(made._config, saved, tmp_path / "export")
+    export_model(made._config, saved, tmp_path / "export")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
     assert model.config.pad_token_id == model.generation_config.pad_token_id == 6
     samples = torch.arange(60).view(3, 20)
@@ -115,7 +118,7 @@ def test_a_last_layer_of_its_own_is_kept(trainer: Make, tmp_path: Path) -> None:
     writes = model.generation_config
     assert (writes.eos_token_id[:2], writes.temperature) == ([5, 7], 0.6), "it stops as before"
 
-    further = settings_for({"config": CONFIG, "flags": flags}, {}, "", weights=saved)
+    further = resolve_run_settings({"config": CONFIG, "flags": flags}, {}, "", weights=saved)
     assert further.flags[-1] == "--model.sizes.no_tied_embeddings"
 
 
@@ -124,10 +127,10 @@ def test_an_export_in_half_the_size_keeps_small_changes(dtype: str) -> None:
     import numpy as np
     import torch
 
-    from launcher.train.export import rounded
+    from launcher.train.export import stochastic_round
 
     def exported(values: torch.Tensor) -> torch.Tensor:
-        return rounded(values, getattr(torch, dtype), np.random.default_rng(0)).float()
+        return stochastic_round(values, getattr(torch, dtype), np.random.default_rng(0)).float()
 
     published = torch.tensor([1.0, -0.75, 3e-3, 0.0, torch.inf]).to(getattr(torch, dtype)).float().repeat(20_000, 1)
     assert exported(published).equal(published), "what was not trained stays"
@@ -146,11 +149,11 @@ def test_weights_are_read_and_not_mapped(tmp_path: Path, dtype: str) -> None:
     import torch
     from safetensors.torch import save_file
 
-    from launcher.train.llama import read
+    from launcher.train.llama import read_weight
 
     weight = torch.arange(6).to(getattr(torch, dtype)).view(2, 3)
-    save_file({published_model.HEAD: torch.ones(3), published_model.EMBEDDINGS: weight}, tmp_path / "model.safetensors")
-    found = read(published_model.weights(tmp_path)[published_model.EMBEDDINGS])
+    save_file({hf_model.LM_HEAD_KEY: torch.ones(3), hf_model.EMBEDDINGS_KEY: weight}, tmp_path / "model.safetensors")
+    found = read_weight(hf_model.read_tensor_entries(tmp_path)[hf_model.EMBEDDINGS_KEY])
     assert found.dtype == weight.dtype
     assert found.equal(weight)
     assert str(tmp_path) not in Path("/proc/self/maps").read_text()
@@ -163,7 +166,7 @@ def test_what_torchtitan_calculates_is_left_out(tmp_path: Path) -> None:
     from torchtitan.models.llama3.model.args import TransformerModelArgs
     from torchtitan.models.llama3.model.state_dict_adapter import Llama3StateDictAdapter
 
-    from launcher.train.llama import load_published
+    from launcher.train.llama import load_hf_weights
 
     weights = {
         "model.norm.weight": torch.full((3,), 2.0),
@@ -171,21 +174,21 @@ def test_what_torchtitan_calculates_is_left_out(tmp_path: Path) -> None:
     }
     save_file(weights, tmp_path / "model.safetensors")
     model = torch.nn.ModuleDict({"norm": torch.nn.RMSNorm(3)})
-    load_published(dict(model.named_parameters()), Llama3StateDictAdapter(TransformerModelArgs(), None), tmp_path)
+    load_hf_weights(dict(model.named_parameters()), Llama3StateDictAdapter(TransformerModelArgs(), None), tmp_path)
     assert model["norm"].weight.tolist() == [2.0, 2.0, 2.0]
 
 
 def test_a_model_that_is_trained_further_still_takes_long_texts(tmp_path: Path) -> None:
     from launcher.train import titan
-    from launcher.train.export import descriptions
+    from launcher.train.export import inherited_configs
 
     (tmp_path / "config.json").write_text('{"max_position_embeddings": 131072}')
     first = f"--checkpoint.initial_load_path={tmp_path}"
     resumed = f"--checkpoint.initial_load_path={tmp_path / 'step-5'}"
 
     def longest(*flags: str) -> int:
-        config = titan.configuration([f"--job.config_file={CONFIG}", "--training.seq_len=8192", *flags])
-        return max(about["max_position_embeddings"] for _, about in descriptions(config, flags))
+        config = titan.load_config([f"--job.config_file={CONFIG}", "--training.seq_len=8192", *flags])
+        return max(about["max_position_embeddings"] for _, about in inherited_configs(config, flags))
 
     assert longest() == longest(resumed) == 8192
     assert longest(first) == longest(first, resumed) == 131072
@@ -201,9 +204,9 @@ def test_a_model_that_is_trained_further_still_takes_long_texts(tmp_path: Path) 
     ids=["chat", "turn", "base", "none"],
 )
 def test_a_chat_model_that_is_trained_further_still_stops(tmp_path: Path, published_stops: Any, expected: Any) -> None:
-    from launcher.train.export import stops
+    from launcher.train.export import eos_token_ids
 
-    assert stops([{"max_position_embeddings": 512}, {"eos_token_id": published_stops}], 1) == expected
+    assert eos_token_ids([{"max_position_embeddings": 512}, {"eos_token_id": published_stops}], 1) == expected
 
 
 def test_all_files_of_a_tokenizer_are_exported(tmp_path: Path) -> None:
@@ -228,13 +231,13 @@ def test_an_export_says_whether_a_prompt_begins_with_a_token(tmp_path: Path, add
     """Ollama asks only that, and not what the tokenizer does."""
     from tokenizers import Tokenizer, models, processors
 
-    from launcher.train.export import describe_tokenizer
+    from launcher.train.export import write_tokenizer_config
 
     tokenizer = Tokenizer(models.WordLevel({"<s>": 0, "a": 1}, "a"))
     if adds:
         tokenizer.post_processor = processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 0)])
     tokenizer.save(str(tmp_path / "tokenizer.json"))
-    describe_tokenizer(tmp_path, (0, None))
+    write_tokenizer_config(tmp_path, (0, None))
     assert ("add_bos_token" in json.loads((tmp_path / "tokenizer_config.json").read_text())) is adds
 
 
@@ -250,13 +253,13 @@ def test_one_token_may_begin_and_end_a_text(tmp_path: Path) -> None:
     (tmp_path / "tokenizer_config.json").write_text(json.dumps(ends))
     assert HuggingFaceTokenizer(str(tmp_path)).eos_id is None
 
-    config = titan.configuration([f"--job.config_file={CONFIG}", f"--model.hf_assets_path={tmp_path}"])
-    assert (titan.tokenizer(config).bos_id, titan.tokenizer(config).eos_id) == (1, 1)
+    config = titan.load_config([f"--job.config_file={CONFIG}", f"--model.hf_assets_path={tmp_path}"])
+    assert (titan.build_tokenizer(config).bos_id, titan.build_tokenizer(config).eos_id) == (1, 1)
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_embeddings_stay_tied_when_they_are_sharded(trainer: Make, is_kept: bool) -> None:
-    """torchtitan alone gives the last layer weights of its own. If it does not any more, `kept_tied` can go."""
+    """torchtitan alone gives the last layer weights of its own. If it does not any more, `keep_embeddings_tied` can go."""
     import torch
     import torch.distributed as dist
     from torch.distributed.fsdp import FSDPModule
@@ -266,10 +269,10 @@ def test_embeddings_stay_tied_when_they_are_sharded(trainer: Make, is_kept: bool
 
     made = trainer("--model.sizes.tied_embeddings")
     samples = torch.from_numpy(made._batches._samples.batch(0, 2))
-    made._gradients.begin_alone()
+    made._gradients.start_local_step()
     made._model.forward_backward(samples, 100)  # here the gradients are taken away at once, and summed
     module = made._model.module
-    around = llama.kept_tied(parallelize.parallelize_llama, module) if is_kept else contextlib.nullcontext()
+    around = llama.keep_embeddings_tied(parallelize.parallelize_llama, module) if is_kept else contextlib.nullcontext()
 
     with around:
         mesh = dist.init_device_mesh("cpu", (1,))

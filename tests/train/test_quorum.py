@@ -20,12 +20,12 @@ from torchft import Manager
 from torchft.process_group import ProcessGroupWrapper
 
 from launcher.common.system import wait_until
-from launcher.lighthouse.server import native_module
+from launcher.lighthouse.server import load_native_module
 from launcher.train import quorum
-from launcher.train.exchange.gloo import Members
-from launcher.train.healing import Transfer
-from launcher.train.messages import Message, Wishes
-from launcher.train.quorum import Lighthouse, PromptManager, TrainerManager, commit
+from launcher.train.exchange.gloo import WatchedGlooGroup
+from launcher.train.healing import HealTransport
+from launcher.train.quorum import FailFastManager, LighthouseWatcher, TrainerManager, commit
+from launcher.train.step_messages import StepMessage, StepRequests
 from tests.train.quorum import ONLY_RANK, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 def test_a_step_that_has_failed_here_fails_for_all_groups() -> None:
     """This one ends its connections, so that the others do not wait for it."""
     ended: list[bool] = []
-    manager = object.__new__(PromptManager)
+    manager = object.__new__(FailFastManager)
     manager._pg = ProcessGroupWrapper()
     manager._pg.abort = lambda: ended.append(True)
     for committed in (True, False):
@@ -48,7 +48,7 @@ def only_rank(address: str, **more: Any) -> Iterator[TrainerManager]:
     """The manager of a replica group, and the store that it needs."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     yield TrainerManager(
-        pg=Members(timedelta(seconds=20)),
+        pg=WatchedGlooGroup(timedelta(seconds=20)),
         load_state_dict=lambda state: None,
         state_dict=dict,
         min_replica_size=1,
@@ -56,7 +56,7 @@ def only_rank(address: str, **more: Any) -> Iterator[TrainerManager]:
         store_port=store.port,
         lighthouse_addr=address,
         replica_id="replica_0",
-        checkpoint_transport=Transfer("127.0.0.1"),
+        checkpoint_transport=HealTransport("127.0.0.1"),
         **more,
     )
 
@@ -65,7 +65,7 @@ def only_rank(address: str, **more: Any) -> Iterator[TrainerManager]:
 def test_a_group_that_must_leave_does_not_wait_for_a_lighthouse(monkeypatch: pytest.MonkeyPatch) -> None:
     """It has a state to save. Its process ends only when no thread waits any more."""
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(quorum, "LAST_WAIT", 0.0)
+    monkeypatch.setattr(quorum, "LEAVE_TIMEOUT_SECONDS", 0.0)
     with lighthouse(min_replicas=2) as address, only_rank(address, must_leave=lambda: True) as manager:
         with pytest.raises(quorum.NoQuorumError):
             manager.start_quorum()
@@ -81,7 +81,7 @@ def test_a_rank_whose_quorum_fails_alone_does_not_wait_for_the_others(monkeypatc
         raise OSError("the connection is lost")
 
     with lighthouse() as address, only_rank(address) as manager:
-        manager._ask_lighthouse = fail
+        manager._quorum_rpc = fail
         monkeypatch.setattr(quorum, "max_over_ranks", lambda *values: [1, 0, 0])
         with pytest.raises(OSError, match="the connection is lost"):
             manager.start_quorum()
@@ -89,9 +89,9 @@ def test_a_rank_whose_quorum_fails_alone_does_not_wait_for_the_others(monkeypatc
 
 
 @dataclass(frozen=True)
-class Said(Message):
+class Said(StepMessage):
     number: int
-    wishes: Wishes
+    wishes: StepRequests
 
 
 def test_the_votes_of_the_ranks_carry_what_else_they_say(one_rank: None, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +101,7 @@ def test_the_votes_of_the_ranks_carry_what_else_they_say(one_rank: None, monkeyp
             manager.start_quorum()
             if error:
                 manager.report_error(error)
-            said = Said(5, Wishes(quorum=7))
+            said = Said(5, StepRequests(quorum=7))
             assert commit(manager, said) == (error is None, said), "the sums over one rank"
         assert manager.current_step() == 1
         manager.shutdown()
@@ -117,14 +117,14 @@ def test_a_step_fails_while_its_state_is_still_read_for_another_group(monkeypatc
 
     manager._checkpoint_transport = SimpleNamespace(disallow_checkpoint=disallow_checkpoint)
     monkeypatch.setattr(manager, "report_error", errors.append)
-    monkeypatch.setattr(PromptManager, "should_commit", lambda self, timeout: not errors)
+    monkeypatch.setattr(FailFastManager, "should_commit", lambda self, timeout: not errors)
     assert not manager.should_commit()
 
 
 def test_the_others_know_when_a_group_waits_for_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quorum, "ANSWER_SECONDS", 1.0)
-    monkeypatch.setattr(quorum, "LOOK_EVERY", 0.1)
-    native = native_module()
+    monkeypatch.setattr(quorum, "STATUS_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr(quorum, "POLL_INTERVAL_SECONDS", 0.1)
+    native = load_native_module()
     seconds = timedelta(seconds=8)
 
     def ask(number: int) -> int:
@@ -140,24 +140,24 @@ def test_the_others_know_when_a_group_waits_for_a_quorum(monkeypatch: pytest.Mon
 
     server = contextlib.ExitStack()
     address = server.enter_context(lighthouse())
-    watch = Lighthouse(address)
+    watch = LighthouseWatcher(address)
     ask(0)
 
     def soon(group_waits: bool) -> bool:
         deadline = time.monotonic() + 20
-        while watch.group_waits is not group_waits and time.monotonic() < deadline:
+        while watch.has_waiting_group is not group_waits and time.monotonic() < deadline:
             time.sleep(0.01)
-        time.sleep(2 * quorum.LOOK_EVERY)
-        return watch.group_waits is group_waits
+        time.sleep(2 * quorum.POLL_INTERVAL_SECONDS)
+        return watch.has_waiting_group is group_waits
 
-    watch.watch(True)
+    watch.reset(True)
     assert soon(False), "it is as it was"
     with ThreadPoolExecutor() as pool:
         pool.submit(ask, 1)  # waits for the first one
         assert soon(True)
-        watch.watch(False)
+        watch.reset(False)
         assert soon(False), "others watch"
-        watch.watch(True)
+        watch.reset(True)
         assert soon(True)
         server.close()
         assert soon(False), "nobody can give a quorum"
@@ -165,7 +165,7 @@ def test_the_others_know_when_a_group_waits_for_a_quorum(monkeypatch: pytest.Mon
 
 def test_a_new_quorum_makes_no_folder_on_the_shared_disk(tmp_path: Path) -> None:
     manager: Any = SimpleNamespace(_original_fr_dump_temp_file=f"{tmp_path}/trace", _quorum_id=1, _global_rank=0)
-    PromptManager._update_fr_path(manager)
+    FailFastManager._update_fr_path(manager)
     assert not list(tmp_path.iterdir())
     with patch.dict(os.environ):
         Manager._update_fr_path(manager)
@@ -175,8 +175,8 @@ def test_a_new_quorum_makes_no_folder_on_the_shared_disk(tmp_path: Path) -> None
 def test_a_slow_group_asks_after_others_have_got_a_quorum_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[bool] = []
 
-    class Watched(Lighthouse):  # those of other tests look on
-        def _look(self) -> bool:
+    class Watched(LighthouseWatcher):  # those of other tests look on
+        def _query_waiting(self) -> bool:
             looks.append(not looks)  # a group waits at the first look only
             return looks[-1]
 
@@ -184,12 +184,12 @@ def test_a_slow_group_asks_after_others_have_got_a_quorum_without_it(monkeypatch
         before = len(looks)
         assert wait_until(lambda: len(looks) > before + 2, 20)
 
-    monkeypatch.setattr(quorum, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(quorum, "POLL_INTERVAL_SECONDS", 0.01)
     lighthouse = Watched("http://127.0.0.1:1")
-    lighthouse.watch(True)
+    lighthouse.reset(True)
     look_again()
-    assert lighthouse.group_waits
+    assert lighthouse.has_waiting_group
 
-    lighthouse.watch(True)
+    lighthouse.reset(True)
     look_again()
-    assert not lighthouse.group_waits
+    assert not lighthouse.has_waiting_group

@@ -22,12 +22,12 @@ import pytest
 import torch
 
 from launcher.common import events
-from launcher.common.endings import Stop
+from launcher.common.exit_causes import RankExit
 from launcher.common.network import free_port
 from launcher.train import appender, telemetry
-from launcher.train.diagnostics import write_profile
+from launcher.train.debug_server import handle_profile_request
 from launcher.train.recorder import Recorder
-from launcher.train.trainer import prepare_device, require_code_for_gpu, require_driver, without_compiler
+from launcher.train.trainer import prepare_device, require_driver, require_supported_gpu, skip_compile_on_cpu
 from launcher.train.weight_hash import weight_hash
 from tests.conftest import REPOSITORY
 
@@ -70,7 +70,7 @@ class TestDevice:
         notes = SimpleNamespace(export_chrome_trace=did.append)
         monkeypatch.setattr(torch.profiler, "profile", lambda **options: contextlib.nullcontext(notes))
         request = SimpleNamespace(get_param={"seconds": "0", "path": str(tmp_path / "x.json")}.get)
-        write_profile(request, SimpleNamespace(set_content=lambda *_: None, set_status=lambda _: None))
+        handle_profile_request(request, SimpleNamespace(set_content=lambda *_: None, set_status=lambda _: None))
         gpu, path = did
         assert gpu == 3
         assert str(path).endswith("/x.json")
@@ -101,7 +101,7 @@ class TestDevice:
         monkeypatch.setattr(torch.cuda, "get_device_capability", lambda gpu: capability)
         monkeypatch.setattr(torch.cuda, "get_device_name", lambda gpu: "NVIDIA B200")
         with contextlib.nullcontext() if fits else pytest.raises(SystemExit, match="is not for NVIDIA B200: install"):
-            require_code_for_gpu(3)
+            require_supported_gpu(3)
 
     @pytest.mark.parametrize(("driver", "fits"), [(12020, False), (13000, True), (13010, True)])
     def test_a_driver_that_is_too_old_for_torch_is_named(
@@ -110,7 +110,7 @@ class TestDevice:
         monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
         monkeypatch.setattr(pynvml, "nvmlSystemGetCudaDriverVersion_v2", lambda: driver)
         why = "is for CUDA 12.2, and this torch needs 13.0: type `make setup TORCH_CUDA=cu126`"
-        with contextlib.nullcontext() if fits else pytest.raises(Stop, match=why):
+        with contextlib.nullcontext() if fits else pytest.raises(RankExit, match=why):
             require_driver("13.0")
 
     def test_who_trains_on_a_cpu_sees_no_gpu(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,7 +121,7 @@ class TestDevice:
     def test_nothing_is_compiled_on_a_cpu_while_torchtitan_is_imported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("TFT_DEVICE", "cpu")
         compiles = torch.compile
-        with without_compiler():
+        with skip_compile_on_cpu():
             assert torch.compile(len, mode="max-autotune") is len
         assert torch.compile is compiles
 
@@ -148,7 +148,7 @@ def test_a_disk_that_hangs_holds_up_nobody_who_logs(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(logging.getLogger(), "handlers", [File()])
     at_the_end: list[Callable[[], None]] = []
     monkeypatch.setattr("atexit.register", at_the_end.append)
-    appender.log_beside_training()
+    appender.enable_async_logging()
 
     logging.getLogger("torchft.manager").warning("step %d", 3)
     assert not written
@@ -160,10 +160,10 @@ def test_a_disk_that_hangs_holds_up_nobody_who_logs(monkeypatch: pytest.MonkeyPa
 
 class TestRecorder:
     def test_events_wait_for_room_on_a_full_disk(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(appender, "AGAIN_SECONDS", 0.01)
+        monkeypatch.setattr(appender, "RETRY_INTERVAL_SECONDS", 0.01)
         path = tmp_path / "events.jsonl"
         path.symlink_to("/dev/full")
-        file = appender.Appender(str(path))
+        file = appender.AsyncAppender(str(path))
         for number in range(3):
             file.append(b"%d\n" % number)
         time.sleep(0.1)
@@ -174,7 +174,7 @@ class TestRecorder:
 
     def test_events_go_where_the_run_is_after_it_was_renamed(self, tmp_path: Path) -> None:
         (tmp_path / "run").mkdir()
-        file = appender.Appender(str(tmp_path / "run" / "events.jsonl"))
+        file = appender.AsyncAppender(str(tmp_path / "run" / "events.jsonl"))
         (tmp_path / "run").rename(tmp_path / "renamed")
         file.append(b"1\n")
         file.flush()
@@ -197,7 +197,7 @@ class TestRecorder:
                     os.truncate(path, 0)
                     raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
-        monkeypatch.setattr(appender, "AGAIN_SECONDS", 0.01)
+        monkeypatch.setattr(appender, "RETRY_INTERVAL_SECONDS", 0.01)
         monkeypatch.setattr(events, "open", lambda path, mode, buffering: File(path, "a+"), raising=False)
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=0, rank=0, attempt=1)
@@ -207,8 +207,8 @@ class TestRecorder:
 
     def test_a_disk_that_hangs_holds_up_nobody(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         hangs = threading.Event()
-        write = appender.Appender._write
-        monkeypatch.setattr(appender.Appender, "_write", lambda file: hangs.wait(60) and write(file))
+        write = appender.AsyncAppender._write_pending
+        monkeypatch.setattr(appender.AsyncAppender, "_write_pending", lambda file: hangs.wait(60) and write(file))
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=0, rank=0, attempt=1)
 

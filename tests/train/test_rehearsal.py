@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from launcher.preflight import torchtitan_check
-from launcher.settings import resolve
+from launcher.settings import resolve_settings
 from tests.conftest import REPOSITORY
 from tests.unit.test_published import SMALL, write_model
 
@@ -26,13 +26,13 @@ def found(cpu: None) -> Iterator[Callable[..., dict[str, Any]]]:
     """What a rank of eight finds."""
     import torch.distributed as dist
 
-    from launcher.train.titan.model_rules import rehearse
+    from launcher.train.titan.model_rules import check_model
 
     dist.init_process_group("fake", rank=0, world_size=8)
 
     def find(*flags: str, config: str = "llama3.1-8b.toml", gpu: str = "h100") -> dict[str, Any]:
         file = f"--job.config_file={REPOSITORY / 'configs' / config}"
-        return rehearse([file, "--debug.seed=0", *flags], gpu=gpu)
+        return check_model([file, "--debug.seed=0", *flags], gpu=gpu)
 
     yield find
     dist.destroy_process_group()
@@ -61,10 +61,10 @@ def test_a_usual_speed_is_told(found: Callable[..., Any]) -> None:
 
 def test_the_memory_of_a_gpu_is_near_what_was_measured_on_h100(found: Callable[..., Any]) -> None:
     """torchtitan's developers have published 82.4 GiB for this. Their figure leaves out what CUDA and NCCL take."""
-    from launcher.train.memory import LIBRARIES
+    from launcher.train.memory import GPU_LIBRARY_BYTES
 
     published = ("--training.local_batch_size=2", "--training.global_batch_size=16")
-    assert (found(*published)["gpu_memory"] - LIBRARIES) / 2**30 == pytest.approx(82.4, rel=0.03)
+    assert (found(*published)["gpu_memory"] - GPU_LIBRARY_BYTES) / 2**30 == pytest.approx(82.4, rel=0.03)
     assert found("--activation_checkpoint.mode=full")["gpu_memory"] < found()["gpu_memory"] < 79 * 2**30
     assert found(TENSOR)["gpu_memory"] == found(gpu="")["gpu_memory"] == 0, "that is not known"
 
@@ -155,11 +155,11 @@ def test_whether_a_module_could_be_loaded_is_told(found: Callable[..., dict[str,
 
 
 def test_a_process_beside_the_launcher_does_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    settings = resolve({"config": str(REPOSITORY / "configs" / "debug-cpu.toml"), "device": "cpu"}, {})
-    (problem,) = torchtitan_check.rehearse(settings, ["--model.flavor=9B"], 2).problems
+    settings = resolve_settings({"config": str(REPOSITORY / "configs" / "debug-cpu.toml"), "device": "cpu"}, {})
+    (problem,) = torchtitan_check.run_model_check(settings, ["--model.flavor=9B"], 2).problems
     assert "choose one of" in problem
 
     (tmp_path / "torch").mkdir()
     (tmp_path / "torch" / "__init__.py").write_text("raise ModuleNotFoundError('there is no torch')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    assert "there is no torch" in torchtitan_check.rehearse(settings, [], 2).note
+    assert "there is no torch" in torchtitan_check.run_model_check(settings, [], 2).note

@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 
 from launcher.common.events import parse_event
-from launcher.common.system import identity, wait_until
-from launcher.monitor.state.event_handlers import apply
+from launcher.common.system import process_identity, wait_until
+from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import RunState
 from launcher.train import injected_faults, rank
 from tests.conftest import REPOSITORY
@@ -73,7 +73,7 @@ def test_a_rank_stays_near_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOCAL_RANK", "3")
     monkeypatch.setattr(os, "sched_setaffinity", lambda *details: bound.append(details))
     monkeypatch.setattr(binding, "_node_get_logical_cpus_to_bind_to", lambda gpu_index: {gpu_index})
-    rank.stay_near_gpu()
+    rank.bind_to_gpu_numa_node()
     assert bound == [(0, {3})]
 
 
@@ -87,16 +87,16 @@ def address() -> Iterator[str]:
 #: Stands in for the launcher: starts the ranks, again and again until they end well or for the last time.
 LAUNCHER = """
 import os, sys
-from launcher.replica_group.all_ranks import outcome, running
+from launcher.replica_group.all_ranks import launch_ranks, poll_failures
 from launcher.common.network import free_port
-from launcher.node.start import SCRIPT, Start
+from launcher.node.launch_spec import SCRIPT_MODULE, LaunchSpec
 (logs, starts, *flags), shell = sys.argv[1:], dict(os.environ)
 for attempt in range(1, int(starts) + 1):
     env = {"TFT_ATTEMPT": str(attempt), **shell}
-    start = Start(entry=SCRIPT, flags=flags, env=env, folder=f"{logs}/{attempt}", ranks=1, nodes=["here"],
+    start = LaunchSpec(entry=SCRIPT_MODULE, flags=flags, env=env, folder=f"{logs}/{attempt}", ranks=1, nodes=["here"],
                   master=f"localhost:{free_port()}")
-    with running(start) as parts:
-        while (failures := outcome(parts, 1.0)) is None: pass
+    with launch_ranks(start) as parts:
+        while (failures := poll_failures(parts, 1.0)) is None: pass
     if not failures: sys.exit()
     print(failures[0].reason, file=sys.stderr)
 sys.exit(1)
@@ -174,8 +174,8 @@ def test_a_script_is_followed_like_the_trainer(address: str, tmp_path: Path) -> 
     for line in group.events_file.read_bytes().splitlines():
         event = parse_event(line)
         assert event is not None
-        apply(state, event)
-    assert state.groups[1].start.ended_well
+        apply_event(state, event)
+    assert state.groups[1].latest_attempt.ended_cleanly
 
 
 def test_what_a_script_with_diloco_gets_from_this_kit(address: str, tmp_path: Path) -> None:
@@ -196,27 +196,27 @@ def test_a_group_of_which_only_some_ranks_have_healed_ends() -> None:
     """torchft takes the step of one rank for that of all. The others would train on with their old weights."""
     from torch.distributed import HashStore
 
-    from launcher.train.script import ReplicaManager
+    from launcher.train.script import ScriptManager
 
     store = HashStore()
 
-    def rank_at(step: int, number: int) -> ReplicaManager:
-        manager = ReplicaManager.__new__(ReplicaManager)
+    def rank_at(step: int, number: int) -> ScriptManager:
+        manager = ScriptManager.__new__(ScriptManager)
         manager.__dict__.update(
             _group_rank=number,
             _step=step,
             _store=store,
             _quorum_timeout=timedelta(seconds=5),
-            _quorums=0,
-            _may_be_too_late=False,
-            _notice=SimpleNamespace(is_given=False),
+            _quorum_count=0,
+            _run_may_have_finished=False,
+            _stop_request=SimpleNamespace(is_set=False),
         )
         return manager
 
-    assert not rank_at(7, number=0)._all_leave()
-    assert not rank_at(7, number=1)._all_leave()
+    assert not rank_at(7, number=0)._agree_on_leaving()
+    assert not rank_at(7, number=1)._agree_on_leaving()
     with pytest.raises(RuntimeError, match="only some ranks"):
-        rank_at(0, number=2)._all_leave()
+        rank_at(0, number=2)._agree_on_leaving()
 
 
 ENDINGS = {
@@ -327,6 +327,6 @@ def test_a_script_hangs_for_a_drill_shows_its_stacks_and_ends_with_its_launcher(
             launcher.kill()
 
     deadline = time.monotonic() + 10
-    while identity(start["pid"]):
+    while process_identity(start["pid"]):
         assert time.monotonic() < deadline, "a rank outlives its launcher"
         time.sleep(0.1)

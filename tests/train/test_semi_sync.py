@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from launcher.common.endings import Cause
+from launcher.common.exit_causes import Cause
 from launcher.common.system import wait_until
 from tests.train.quorum import Others, Quorum, lighthouse
 
@@ -91,11 +91,11 @@ def _step(model: Any, optimizer: Any) -> None:
 
 def syncs_of(method: Any) -> Any:
     """The kit's view of a method."""
-    from launcher.train.semi_sync import Syncs
+    from launcher.train.semi_sync import WeightSynchronizer
 
     named = {f"model.{name}": weight for name, weight in method._model.named_parameters()}
     model: Any = types.SimpleNamespace(module=method._model, named_state=lambda *_: named, add_state=lambda *_: None)
-    return Syncs(method, model, method._manager.start_quorum, lambda: None)
+    return WeightSynchronizer(method, model, method._manager.start_quorum, lambda: None)
 
 
 class TestSyncs:
@@ -115,18 +115,18 @@ class TestSyncs:
     def test_a_group_that_joins_takes_part_in_the_sync_of_the_others(self, make: Any) -> None:
         manager = Peers()
         syncs = syncs_of(make(manager)[0])
-        syncs.begin()
-        assert syncs.go_on(4)
+        syncs.start_sync()
+        assert syncs.advance(4)
         assert manager.calls == ["commit"]
-        assert [syncs.go_on(step) for step in range(5, 9)] == [False, False, False, True]
+        assert [syncs.advance(step) for step in range(5, 9)] == [False, False, False, True]
         assert manager.calls == ["commit", "quorum", "commit"]
 
     def test_in_an_overlapped_sync_it_takes_the_result_with_them(self) -> None:
         """They have sent a fragment, and take it after two more steps."""
         manager = Peers()
         syncs = syncs_of(diloco(manager, fragment_sync_delay=2)[0])
-        syncs.begin()
-        assert [syncs.go_on(step) for step in range(2, 9)] == [False, False, True, False, False, False, True]
+        syncs.start_sync()
+        assert [syncs.advance(step) for step in range(2, 9)] == [False, False, True, False, False, False, True]
         assert manager.calls == ["commit", "quorum", "commit"]
 
     @pytest.mark.parametrize(("delay", "done"), [(0, 8), (0, 11), (1, 10), (1, 11), (2, 9), (2, 11)])
@@ -134,12 +134,14 @@ class TestSyncs:
         """Otherwise what is learnt after the last sync would be lost. A fragment must be sent before it is taken."""
         manager = Peers()
         syncs = syncs_of(diloco(manager, fragment_sync_delay=delay)[0])
-        assert [step for step in range(done + 1, 17) if syncs.go_on(step)] == [step for step in (12, 16) if step > done]
+        assert [step for step in range(done + 1, 17) if syncs.advance(step)] == [
+            step for step in (12, 16) if step > done
+        ]
         assert manager.calls == ["quorum", "commit"] * (2 if done < 12 else 1)
 
     def test_the_weights_in_common_of_local_sgd_are_the_models(self) -> None:
         method, _ = local_sgd(Peers())
-        found = syncs_of(method).weights()
+        found = syncs_of(method).global_weight_tensors()
         assert [id(weight) for weight in found] == [id(weight) for weight in method._model.parameters()]
 
     def test_those_of_diloco_are_beside_what_a_group_has_learnt_by_itself(self) -> None:
@@ -160,12 +162,12 @@ class TestSyncs:
 
             for step in range(1, 5):
                 train()
-                syncs.go_on(step)
+                syncs.advance(step)
             assert manager.current_step() == 1
             before = [weight.detach().clone() for weight in method._model.parameters()]
-            with syncs.global_weights():
-                assert all(map(torch.equal, syncs.weights(), method._model.parameters()))
-                hashes.append(weight_hash(syncs.weights()))
+            with syncs.use_global_weights():
+                assert all(map(torch.equal, syncs.global_weight_tensors(), method._model.parameters()))
+                hashes.append(weight_hash(syncs.global_weight_tensors()))
 
             own.append(weight_hash(method._model.parameters()))
             assert all(map(torch.equal, before, method._model.parameters()))
@@ -190,10 +192,10 @@ class TestTrainer:
         from launcher.train.semi_sync import SemiSyncMembership, SemiSyncTrainer
 
         def group(*flags: str, name: str = "run", manager: Quorum | None = None) -> Any:
-            monkeypatch.setattr(SemiSyncMembership, "_connect", lambda self: manager or Peers())
+            monkeypatch.setattr(SemiSyncMembership, "_create_manager", lambda self: manager or Peers())
             enabled = ("--fault_tolerance.enable", "--fault_tolerance.group_size=1")
             made = trainer(*enabled, *flags, name=name, kind=SemiSyncTrainer)
-            made._membership._members = Others()
+            made._membership._process_group = Others()
             return made
 
         return group
@@ -229,7 +231,7 @@ class TestTrainer:
         (samples,) = made._validation._sets.values()
         weights = list(made._model.module.parameters())
         own = [weight.detach().clone() for weight in weights]
-        with made._syncs.global_weights():
+        with made._synchronizer.use_global_weights():
             common = [weight.detach().clone() for weight in weights]
             loss = made._model.evaluate(torch.from_numpy(samples.batch(0, 2))).item() / 32
             fingerprint = weight_hash(weights)
@@ -352,19 +354,19 @@ class TestTrainer:
 
         def send() -> None:
             if peers.current_step() == 2:
-                state = sender._membership._send()
+                state = sender._membership._state_for_heal()
                 sent.update({**state, "shards": [tensor.clone() for tensor in state["shards"]]})
 
         def heal() -> None:
             if not receiver._manager.current_step():
                 healed.load_state_dict({"step": 2})
-                receiver._membership._receive(sent)
+                receiver._membership._load_healed_state(sent)
 
         sent: dict[str, Any] = {}
         peers.on_quorum = send
         sender.run()
         healed.on_quorum = heal
-        receiver._membership._members.are_under_way = True
+        receiver._membership._process_group.are_under_way = True
         receiver.run()
         assert healed.calls == ["quorum", "commit", "quorum", "commit"]
         assert all(map(torch.equal, sender._model.state(), receiver._model.state()))
@@ -374,7 +376,7 @@ class TestTrainer:
         import torch
 
         made = group(*DILOCO, manager=Peers())
-        state = made._membership._send()
+        state = made._membership._state_for_heal()
         received = [tensor.clone() for tensor in state["shards"]]
         alive = [weakref.ref(tensor) for tensor in received]
         assert alive
@@ -387,7 +389,7 @@ class TestTrainer:
         monkeypatch.setattr(
             torch.accelerator, "empty_cache", lambda: left.append(sum(one() is not None for one in alive))
         )
-        made._membership._receive(state)
+        made._membership._load_healed_state(state)
         assert left == [0]
 
     def test_of_groups_that_have_read_other_checkpoints_one_heals_from_the_other(
@@ -398,11 +400,11 @@ class TestTrainer:
         late, made = (group(*LOCAL_SGD, name=name, manager=manager) for name, manager in (("a", behind), ("b", ahead)))
         for trainer, step in ((late, 2), (made, 3)):
             monkeypatch.setattr(trainer._saves, "load", lambda step=step: step)
-            assert not trainer._meet(), "it asks for another quorum"
+            assert not trainer._try_join_quorum(), "it asks for another quorum"
         assert behind.current_step() == 1
         assert ahead.current_step() == 2
 
-        late._membership._receive(made._membership._send())
+        late._membership._load_healed_state(made._membership._state_for_heal())
         assert late._manager.current_step() == 3, "its first sync is that of the others"
 
 
@@ -413,7 +415,7 @@ def test_the_transfer_takes_no_sharded_state_of_diloco() -> None:
     import torch.distributed as dist
     from torch.distributed.fsdp import fully_shard
 
-    from launcher.train.healing import Offer
+    from launcher.train.healing import StateOffer
 
     model = torch.nn.Linear(2, 2)
     fully_shard(model, mesh=dist.init_device_mesh("cpu", (1,)))
@@ -422,9 +424,9 @@ def test_the_transfer_takes_no_sharded_state_of_diloco() -> None:
         weight.grad = torch.ones_like(weight)
     outer.step()
 
-    offer = Offer(1, outer.state_dict())
+    offer = StateOffer(1, outer.state_dict())
     with pytest.raises(RuntimeError, match=r"mixed torch\.Tensor and DTensor"):
-        offer.read(offer.content[0], torch.empty(100, dtype=torch.uint8))
+        offer.read_chunk(offer.content[0], torch.empty(100, dtype=torch.uint8))
 
 
 class TestPatience:

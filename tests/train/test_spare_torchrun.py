@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from launcher.common.network import free_port
-from launcher.own_command.argv_and_env import HOOKS, VARIABLE
-from launcher.own_command.spare_torchrun import SpareTorchrun
+from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
+from launcher.own_command.standby_torchrun import StandbyTorchrun
 
 pytestmark = pytest.mark.torch
 
@@ -36,17 +36,22 @@ def test_it_starts_the_ranks_with_what_is_new(tmp_path: Path) -> None:
             "TFT_NODES": "1",
             "TFT_MASTER": f"localhost:{free_port()}",
         }
-        return {**os.environ, "PYTHONPATH": str(HOOKS), VARIABLE: json.dumps(hook_env), "TRY": str(number)}
+        return {
+            **os.environ,
+            "PYTHONPATH": str(HOOKS_SITE_DIR),
+            HOOKS_VARIABLE: json.dumps(hook_env),
+            "TRY": str(number),
+        }
 
-    spare = SpareTorchrun(start, env(1))  # type: ignore[arg-type]
+    spare = StandbyTorchrun(start, env(1))  # type: ignore[arg-type]
     start.resume_flags = ["--resume"]
     log = tmp_path / "2.log"
-    process = spare.begin(start, env(2), log)  # type: ignore[arg-type]
+    process = spare.activate(start, env(2), log)  # type: ignore[arg-type]
     assert process is not None
     assert process.wait(100) == 0, log.read_text()
     assert log.read_text().splitlines().count("['--lr=1', '--resume'] 2") == 2
 
-    spare = SpareTorchrun(start, env(3))  # type: ignore[arg-type]
+    spare = StandbyTorchrun(start, env(3))  # type: ignore[arg-type]
     start.flags = [*words, "--another"]
-    assert spare.begin(start, env(4), log) is None  # type: ignore[arg-type]
+    assert spare.activate(start, env(4), log) is None  # type: ignore[arg-type]
     assert spare._process.wait(100) == 0, "it ends when nobody needs it"

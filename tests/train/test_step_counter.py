@@ -10,9 +10,9 @@ import pytest
 
 from launcher.train.hooks import step_counter
 from launcher.train.hooks.step_counter import StepCounter
-from launcher.train.hooks.torchft_manager import TorchftManager
+from launcher.train.hooks.torchft_manager import TorchftManagerHook
 
-ALONE = TorchftManager(lambda kind, **fields: None, {})
+ALONE = TorchftManagerHook(lambda kind, **fields: None, {})
 
 
 @pytest.fixture
@@ -49,8 +49,8 @@ def test_deepspeed_calls_the_optimizer_once_for_each_part_of_a_step(counter: Ste
             optimizer.param_groups = [group]
             optimizer.step()
         optimizer.param_groups = whole
-    assert (counter.own, counter.done) == (4, 4)
-    assert counter.bytes_of_weights == 4 * 5
+    assert (counter.local_step, counter.global_step) == (4, 4)
+    assert counter.weight_bytes == 4 * 5
 
 
 def test_nothing_is_read_from_a_gpu_while_its_work_is_recorded(
@@ -60,10 +60,12 @@ def test_nothing_is_read_from_a_gpu_while_its_work_is_recorded(
 
     weight = torch.nn.Parameter(torch.ones(2))
     optimizer = torch.optim.SGD([weight])
-    monkeypatch.setattr(counter, "_is_captured", lambda: True)
-    monkeypatch.setattr(step_counter, "steps_in", lambda optimizer: pytest.fail("a CUDA graph may not be read from"))
+    monkeypatch.setattr(counter, "_is_capturing_graph", lambda: True)
+    monkeypatch.setattr(
+        step_counter, "optimizer_step_count", lambda optimizer: pytest.fail("a CUDA graph may not be read from")
+    )
     optimizer.step()
-    assert counter.own == 0
+    assert counter.local_step == 0
 
 
 def test_a_script_that_updates_its_weights_itself_has_steps(
@@ -75,10 +77,10 @@ def test_a_script_that_updates_its_weights_itself_has_steps(
     monkeypatch.setattr(step_counter, "has_instances", lambda kind: False)
     weight = torch.nn.Parameter(torch.ones(2))
     weight.sum().backward()
-    assert counter.done == 1
+    assert counter.global_step == 1
     assert not recorded, "an optimizer may make a step after several backward passes"
 
-    monkeypatch.setattr(step_counter, "PASSES_SECONDS", 0.0)
+    monkeypatch.setattr(step_counter, "NO_OPTIMIZER_TIMEOUT_SECONDS", 0.0)
     weight.sum().backward()
     assert [event["step"] for event in recorded if event["kind"] == "commit"] == [1]
 
@@ -93,7 +95,7 @@ def test_with_an_optimizer_backward_passes_are_no_steps(counter: StepCounter) ->
         weight.sum().backward()
         weight.sum().backward()
         optimizer.step()
-    assert (counter.done, counter.own) == (3, 3)
+    assert (counter.global_step, counter.local_step) == (3, 3)
     assert torch.autograd.backward is usual
 
 
@@ -103,12 +105,12 @@ def test_micro_batches_before_the_first_step_are_no_steps(
     """They may take longer than any time limit."""
     import torch
 
-    monkeypatch.setattr(step_counter, "PASSES_SECONDS", 0.0)
+    monkeypatch.setattr(step_counter, "NO_OPTIMIZER_TIMEOUT_SECONDS", 0.0)
     weight = torch.nn.Parameter(torch.ones(2))
     optimizer = torch.optim.SGD([weight])
     for _ in range(3):
         weight.sum().backward()
-    assert (counter.done, recorded) == (0, [])
+    assert (counter.global_step, recorded) == (0, [])
     optimizer.step()
     assert [event["step"] for event in recorded if event["kind"] == "commit"] == [0]
 
@@ -135,9 +137,9 @@ def test_adam_knows_its_steps_also_after_a_checkpoint(counter: StepCounter, reco
     model = torch.nn.Linear(2, 2)
     before = torch.optim.AdamW(model.parameters())
     get_optimizer_state_dict(model, before)  # makes a step that learns nothing
-    assert counter.own == 0
+    assert counter.local_step == 0
     trained(before, 3)
-    assert (counter.own, counter.done) == (3, 4)  # Adam has counted the empty one, too
+    assert (counter.local_step, counter.global_step) == (3, 4)  # Adam has counted the empty one, too
 
     later = StepCounter(
         lambda kind, **fields: recorded.append(fields),
@@ -148,14 +150,14 @@ def test_adam_knows_its_steps_also_after_a_checkpoint(counter: StepCounter, reco
     optimizer.load_state_dict(before.state_dict())
     optimizer.register_step_post_hook(later.on_optimizer_step)
     trained(optimizer, 2)
-    assert later.done == 6
+    assert later.global_step == 6
 
 
 def test_sgd_does_not_know_them(counter: StepCounter) -> None:
     import torch
 
     trained(torch.optim.SGD([torch.nn.Parameter(torch.ones(2))]), 2)
-    assert counter.done == 2
+    assert counter.global_step == 2
 
 
 def test_one_of_several_optimizers_counts(counter: StepCounter) -> None:
@@ -165,9 +167,9 @@ def test_one_of_several_optimizers_counts(counter: StepCounter) -> None:
     for _ in range(4):
         trained(first, 1)
         trained(second, 1)
-    assert counter.done == 4
-    trained(second, step_counter.OTHERS_STEPS - 1)  # the first one has nothing to learn any more
-    assert counter.done == 5
+    assert counter.global_step == 4
+    trained(second, step_counter.OPTIMIZER_SWITCH_STEPS - 1)  # the first one has nothing to learn any more
+    assert counter.global_step == 5
 
 
 def test_a_strange_optimizer_trains_on(counter: StepCounter, capfd: pytest.CaptureFixture[str]) -> None:

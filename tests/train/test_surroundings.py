@@ -35,7 +35,7 @@ def test_it_is_known_for_how_long_others_had_the_processor() -> None:
         be_busy(processor, 0.5)
     finally:
         os.sched_setaffinity(0, before)
-    assert 0.02 < around.report(5)["delayed"] < (time.monotonic() - began) / 5, "of each of five steps"
+    assert 0.02 < around.take_report(5)["delayed"] < (time.monotonic() - began) / 5, "of each of five steps"
     for other in others:
         other.join()
 
@@ -47,16 +47,16 @@ def test_the_speed_of_connections_to_other_nodes_is_known() -> None:
             one = socket.create_connection(door.getsockname(), source_address=(source, 0))
             other = door.accept()[0]
             with one, other:
-                data = bytes(64 * node_load.LEAST_BYTES)
+                data = bytes(64 * node_load.MIN_SAMPLE_BYTES)
                 sender = threading.Thread(target=one.sendall, args=(data,))
                 sender.start()
                 left = len(data)
                 while left:
-                    left -= len(other.recv(node_load.LEAST_BYTES))
+                    left -= len(other.recv(node_load.MIN_SAMPLE_BYTES))
                 sender.join()
                 assert one.fileno() > 0, "still ours"
 
-                found = around.report(1)
+                found = around.take_report(1)
                 assert ("sends" in found) is is_other_node
                 assert found.get("sends", 1e8) > 1e6
-                assert "sends" not in around.report(1), "nothing more was sent"
+                assert "sends" not in around.take_report(1), "nothing more was sent"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from launcher.checkpoints.on_disk import is_of_torchtitan
+from launcher.checkpoints.on_disk import is_torchtitan_checkpoint
 from tests.train.conftest import STEPS, result
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
@@ -17,9 +17,9 @@ pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mar
 @pytest.fixture
 def own(trainer: Callable[..., Any]) -> Callable[..., Any]:
     """Makes trainers of short runs whose steps torchtitan's own trainer computes."""
-    from launcher.train.trainer import without_compiler, without_needless_packages
+    from launcher.train.trainer import skip_compile_on_cpu, stub_unused_packages
 
-    with without_needless_packages(), without_compiler():
+    with stub_unused_packages(), skip_compile_on_cpu():
         from launcher.train.torchtitan_trainer import TorchtitanTrainer
 
     return lambda *flags, **more: trainer(*flags, kind=TorchtitanTrainer, **more)
@@ -94,7 +94,7 @@ def saved(own: Callable[..., Any], tmp_path: Path) -> Path:
 def test_a_training_of_torchtitan_goes_on_with_its_optimizer(
     trainer: Callable[..., Any], own: Callable[..., Any], saved: Path, tmp_path: Path, kit: bool
 ) -> None:
-    assert is_of_torchtitan(saved)
+    assert is_torchtitan_checkpoint(saved)
     own(name="whole").run()
     load = f"--checkpoint.initial_load_path={saved}"
     following = (trainer if kit else own)(load, "--checkpoint.no_initial_load_model_only")

@@ -7,14 +7,14 @@ import random
 import pytest
 import torch
 
-from launcher.train import tree
-from launcher.train.tree import Part
+from launcher.train import reduction_tree
+from launcher.train.reduction_tree import Subtree
 
 pytestmark = pytest.mark.torch
 
 
 def as_text(share: range, count: int) -> str:
-    return " ".join(f"{first}+{size}" for first, size in tree.parts_of(share, count))
+    return " ".join(f"{first}+{size}" for first, size in reduction_tree.subtrees_in(share, count))
 
 
 def test_a_share_has_the_largest_parts_of_the_tree() -> None:
@@ -41,30 +41,32 @@ def test_every_way_to_share_a_step_gives_the_same_sum() -> None:
 
 def test_a_level_of_the_tree_is_added_at_once() -> None:
     """With 512 groups, a GPU needs 9 operations for a bucket, and not 511."""
-    assert len(tree.additions(tree.layout(512, 512))) == 9
-    assert len(tree.additions(tree.layout(500, 500))) == 9
-    assert len(tree.additions(tree.layout(64, 3))) <= 6, "parts of different sizes"
+    assert len(reduction_tree.merge_plan(reduction_tree.plan_layout(512, 512))) == 9
+    assert len(reduction_tree.merge_plan(reduction_tree.plan_layout(500, 500))) == 9
+    assert len(reduction_tree.merge_plan(reduction_tree.plan_layout(64, 3))) <= 6, "parts of different sizes"
 
 
 def added(values: torch.Tensor, shares: list[range]) -> torch.Tensor:
     """What groups with these shares sum together."""
-    layout = tree.Layout(len(values), tuple(shares))
-    return tree.finish([whole(values, part) for parts in layout.parts for part in parts], tree.additions(layout))
+    layout = reduction_tree.StepLayout(len(values), tuple(shares))
+    return reduction_tree.reduce_rows(
+        [whole(values, part) for parts in layout.parts for part in parts], reduction_tree.merge_plan(layout)
+    )
 
 
-def whole(values: torch.Tensor, part: Part) -> torch.Tensor:
+def whole(values: torch.Tensor, part: Subtree) -> torch.Tensor:
     """A part of the tree, by its definition."""
     first, size = part
     if size == 1:
         return values[first].clone()
-    left = whole(values, Part(first, size // 2))
+    left = whole(values, Subtree(first, size // 2))
     middle = first + size // 2
-    return left if middle >= len(values) else left + whole(values, Part(middle, size // 2))
+    return left if middle >= len(values) else left + whole(values, Subtree(middle, size // 2))
 
 
 def test_how_many_sums_follow_from_a_micro_batch() -> None:
-    assert [tree.merges(number, is_last=False) for number in range(8)] == [0, 1, 0, 2, 0, 1, 0, 3]
-    assert tree.merges(5, is_last=True) == 2, "of four micro-batches, and of one"
+    assert [reduction_tree.num_merges(number, is_last=False) for number in range(8)] == [0, 1, 0, 2, 0, 1, 0, 3]
+    assert reduction_tree.num_merges(5, is_last=True) == 2, "of four micro-batches, and of one"
 
 
 @pytest.mark.parametrize(
@@ -83,7 +85,7 @@ def test_how_many_sums_follow_from_a_micro_batch() -> None:
 def test_shares_are_chosen_by_work_and_bytes(
     count: int, groups: int, exchange: float, largest: int, parts: int
 ) -> None:
-    layout = tree.layout(count, groups, exchange)
+    layout = reduction_tree.plan_layout(count, groups, exchange)
     assert len(layout.shares) == groups
     assert [number for share in layout.shares for number in share] == [*range(count)]
     assert max(map(len, layout.shares)) == largest
@@ -93,5 +95,5 @@ def test_shares_are_chosen_by_work_and_bytes(
 def test_no_share_is_much_larger_than_the_others() -> None:
     for count in (8, 24, 60, 64, 128, 1000, 4096):
         for groups in (*range(1, 9), 100):
-            largest = max(map(len, tree.layout(count, groups).shares))
+            largest = max(map(len, reduction_tree.plan_layout(count, groups).shares))
             assert largest <= max(1.2 * count / groups, -(-count // groups))

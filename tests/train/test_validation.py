@@ -38,7 +38,7 @@ class Groups(Quorum):
 @pytest.fixture
 def validation(trainer: Make, tmp_path: Path) -> Callable[[], Any]:
     """Makes the validation of a trainer, with two sets."""
-    from launcher.train.validation import Validation
+    from launcher.train.validation import Validator
 
     for name, start in ("a", 1), ("b", 7):
         write_tokens(tmp_path / name / "tokens", [n * n * start % 2048 for n in range(120)])
@@ -47,7 +47,7 @@ def validation(trainer: Make, tmp_path: Path) -> Callable[[], Any]:
     made = trainer("--validation.enable", sets, *sizes)
 
     def make() -> Any:
-        return Validation(made._config, made._model, recorder(tmp_path / "told.jsonl"), made._metrics)
+        return Validator(made._config, made._model, recorder(tmp_path / "told.jsonl"), made._metrics)
 
     return make
 
@@ -85,7 +85,7 @@ def test_in_a_long_validation_the_groups_meet_now_and_then(
     sums: list[Any] = []
     alone = Quorum(1)
     monkeypatch.setattr(alone, "add_others", lambda total, operation: sums.append(total))
-    monkeypatch.setattr("launcher.train.validation.MEET_EVERY", 2)
+    monkeypatch.setattr("launcher.train.validation.REDUCE_EVERY_MICRO_BATCHES", 2)
     validation().run_if_due(alone, 2)
     assert told(tmp_path) == at_once
     assert len(sums) == 4, "for eight micro-batches"
@@ -94,12 +94,12 @@ def test_in_a_long_validation_the_groups_meet_now_and_then(
 def test_all_samples_count_once_whatever_the_size_of_a_micro_batch(
     validation: Callable[[], Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("launcher.train.validation.MEET_EVERY", 99)
+    monkeypatch.setattr("launcher.train.validation.REDUCE_EVERY_MICRO_BATCHES", 99)
     validation().run_if_due(Groups([], 0, 1), 2)
     usual = [loss for _, loss in told(tmp_path)]
     for size in 1, 5, 9:  # of seven samples
         other = validation()
-        other._batch_size, other._wanted = size, replace(other._wanted, local_batch_size=size)
+        other._batch_size, other._config = size, replace(other._config, local_batch_size=size)
         other.run_if_due(Groups([], 0, 1), 2)
         assert [loss for _, loss in told(tmp_path)] == pytest.approx(usual, abs=1e-5)
 
@@ -110,13 +110,13 @@ def test_a_lost_group_costs_nothing_that_was_computed(validation: Callable[[], A
     from launcher.train.quorum import StepFailedError
 
     one, computed = validation(), []
-    usual = one._compute
+    usual = one._evaluate_micro_batch
 
     def compute(samples: Any, number: int) -> int:
         computed.append(number)
         return int(usual(samples, number))
 
-    one._compute = compute
+    one._evaluate_micro_batch = compute
     with pytest.raises(StepFailedError):  # the step that follows must fail
         one.run_if_due(Groups([], 0, 2, fails=True), 2)
     assert told(tmp_path) == []

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from launcher.lighthouse.client import split
-from launcher.lighthouse.server import native_module
+from launcher.lighthouse.client import parse_url
+from launcher.lighthouse.server import load_native_module
 from launcher.preflight import checks
-from launcher.preflight.torchtitan_check import Rehearsal
+from launcher.preflight.torchtitan_check import ModelCheckResult
 from launcher.run import Manifest, Outputs, RunDir
 from tests.conftest import FIXTURES, unpacked
 
@@ -30,21 +30,21 @@ def scene(request: pytest.FixtureRequest) -> Path:
 @pytest.fixture(autouse=True)
 def _rehearsed(monkeypatch: pytest.MonkeyPatch) -> None:
     """To load torch takes seconds. tests/train/test_rehearsal.py does it."""
-    monkeypatch.setattr(checks, "rehearse", lambda *details: Rehearsal(vocabulary=2048))
+    monkeypatch.setattr(checks, "run_model_check", lambda *details: ModelCheckResult(vocabulary=2048))
 
 
 @pytest.fixture(scope="session")
 def lighthouse_url() -> Iterator[str]:
     """The address of a lighthouse that answers."""
-    server = native_module().LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
-    yield f"http://127.0.0.1:{split(server.address())[1]}"
+    server = load_native_module().LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
+    yield f"http://127.0.0.1:{parse_url(server.address())[1]}"
     server.shutdown()
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
     """As those find it that keep a run going."""
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(MANIFEST)
     return run
 
@@ -55,8 +55,8 @@ def recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
 
     Its lighthouse has ended. Another program may have the port now, and is not asked.
     """
-    monkeypatch.setattr("launcher.lighthouse.registry.no_connection", lambda url: "Connection refused")
-    run = Outputs(tmp_path).run_of_array(5183502)
+    monkeypatch.setattr("launcher.lighthouse.registry.connection_problem", lambda url: "Connection refused")
+    run = Outputs(tmp_path).run_for_array(5183502)
     shutil.copytree(unpacked("node-down"), run.path)
     return run
 

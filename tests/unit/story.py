@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from launcher.common.events import Event
-from launcher.monitor.state.event_handlers import apply
+from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import RunState
 from launcher.slurm import Job, Node
 
@@ -21,7 +21,7 @@ def planned(state: RunState, **fields: Any) -> RunState:
 def happen(state: RunState, t: float, kind: str, replica: int | None = None, **fields: Any) -> str:
     """Tell of one event; returns what a person hears of it."""
     event = Event(t=t, kind=kind, replica=replica, fields=fields)
-    return "".join(notice.text for notice in apply(state, event))
+    return "".join(notice.text for notice in apply_event(state, event))
 
 
 def quorum(state: RunState, t: float, *members: int | str, step: int = 0, **more: Any) -> str:

@@ -18,7 +18,7 @@ import pytest
 from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.findings import Finding, warning
 from launcher.monitor.exporters import alert_queue
-from launcher.monitor.exporters.event_commands import OnAlert
+from launcher.monitor.exporters.event_commands import AlertHook
 from launcher.run import Outputs
 from tests.unit.conftest import MANIFEST
 
@@ -65,13 +65,13 @@ def webhook() -> Iterator[Webhook]:
         server.shutdown()
 
 
-@pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")  # The queue outlives `OnAlert`.
+@pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")  # The queue outlives `AlertHook`.
 @pytest.mark.parametrize(("curl", "count"), [(CURL_WITHOUT_FAIL, 3), pytest.param(CURL, 16, marks=pytest.mark.release)])
 def test_simultaneous_alerts_all_arrive(tmp_path: Path, webhook: Webhook, curl: str, count: int) -> None:
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert=f"{curl} {webhook.url}"))
     first, *others = [warning(kind="replica_lost", replica=n, message=f"lost {n}") for n in range(count - 1)]
-    with contextlib.closing(OnAlert(run)) as alerts:
+    with contextlib.closing(AlertHook(run)) as alerts:
         alerts.start([first, Finding(kind="disk_full", severity="critical", message="full")])
         alerts.start(others)
 
@@ -86,7 +86,7 @@ def test_simultaneous_alerts_all_arrive(tmp_path: Path, webhook: Webhook, curl: 
 def test_only_rate_limited_alerts_are_retried(
     webhook: Webhook, monkeypatch: pytest.MonkeyPatch, statuses: list[int], messages: list[str], exit_code: int
 ) -> None:
-    monkeypatch.setattr(alert_queue, "RETRY_SECONDS", (0.0,))
+    monkeypatch.setattr(alert_queue, "RETRY_DELAYS_SECONDS", (0.0,))
     monkeypatch.setattr(alert_queue, "SLOW_COMMAND_SECONDS", 120)
     webhook.forced_statuses = list(statuses)
     with ThreadPoolExecutor() as pool:

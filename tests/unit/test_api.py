@@ -21,8 +21,8 @@ from tests.unit.test_runs import answer
 
 @pytest.fixture
 def two(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setattr(api, "ASK_EVERY", 0.001)
-    monkeypatch.setattr(api, "QUIET_SECONDS", 0.003)
+    monkeypatch.setattr(api, "SLURM_POLL_INTERVAL_SECONDS", 0.001)
+    monkeypatch.setattr(api, "REQUEUE_GRACE_SECONDS", 0.003)
     monkeypatch.setattr(api, "Slurm", lambda: Slurm(fake_run))
     monkeypatch.setattr(time, "sleep", lambda seconds: None)
     answer(fake_run, "RUNNING", "PENDING")
@@ -100,8 +100,8 @@ def test_a_run_that_the_guardian_requeues_is_not_over(
     two: Run, run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It asks Slurm every five seconds."""
-    monkeypatch.setattr(api, "ASK_EVERY", 5)
-    monkeypatch.setattr(api, "QUIET_SECONDS", 10)
+    monkeypatch.setattr(api, "SLURM_POLL_INTERVAL_SECONDS", 5)
+    monkeypatch.setattr(api, "REQUEUE_GRACE_SECONDS", 10)
     answer(fake_run, "FAILED", "FAILED")
     slept: list[float] = []
 

@@ -7,12 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.endings import Cause
+from launcher.common.exit_causes import Cause
 from launcher.jobs import cluster
-from launcher.monitor.diagnosis.bad_nodes import DAY, BadNode, Record, bad_nodes, failures_of
+from launcher.monitor.diagnosis.bad_nodes import (
+    DAY_SECONDS,
+    BadNode,
+    NodeFailureLog,
+    collect_node_failures,
+    find_bad_nodes,
+)
 from launcher.monitor.state.run_state import NodeFailure, RunState
 from launcher.run import Outputs
-from launcher.settings import resolve
+from launcher.settings import resolve_settings
 from tests.unit.story import commit, happen, nodes, planned, quorum, training
 
 NOW = 1_800_000_000.0
@@ -41,7 +47,7 @@ def alone(*endings: str) -> RunState:
 
 
 def blamed(state: RunState) -> list[tuple[str, str]]:
-    return [(failure.node, failure.why) for failure in failures_of(state)]
+    return [(failure.node, failure.why) for failure in collect_node_failures(state)]
 
 
 @pytest.mark.parametrize(
@@ -85,12 +91,12 @@ def remembered(tmp_path: Path) -> Outputs:
     for run, names in {7: ["w1"], 8: ["w1", "w1", "w2", "w2"], 9: ["w1"]}.items():
         state = RunState(1)
         for hour, node in enumerate(names):
-            t = NOW - DAY * (10 - run) + 60 * hour
+            t = NOW - DAY_SECONDS * (10 - run) + 60 * hour
             state.node_failures.append(
                 NodeFailure(node=node, t=t, why=f"Xid 79 on GPU {hour}", replica=0, is_certain=True)
             )
-        outputs.run_of_array(run).path.mkdir(parents=True)
-        Record(outputs.run_of_array(run)).tend(state)
+        outputs.run_for_array(run).path.mkdir(parents=True)
+        NodeFailureLog(outputs.run_for_array(run)).run_once(state)
     return outputs
 
 
@@ -99,28 +105,28 @@ def names(found: list[BadNode]) -> list[str]:
 
 
 def test_nodes_are_remembered_over_runs_and_for_a_while(remembered: Outputs) -> None:
-    (node,) = bad_nodes(remembered, NOW)
+    (node,) = find_bad_nodes(remembered, NOW)
     assert node.name == "w1"
-    assert len(node.proof) == 4
-    assert "Xid 79 on GPU 0 (tft-9)" in node.proof[-1]
-    assert names(bad_nodes(remembered, NOW + 10 * DAY)) == ["w1"]
-    assert bad_nodes(remembered, NOW + 30 * DAY) == []
+    assert len(node.recent_failures) == 4
+    assert "Xid 79 on GPU 0 (tft-9)" in node.recent_failures[-1]
+    assert names(find_bad_nodes(remembered, NOW + 10 * DAY_SECONDS)) == ["w1"]
+    assert find_bad_nodes(remembered, NOW + 30 * DAY_SECONDS) == []
 
-    node.repaired.touch()
-    os.utime(node.repaired, (NOW, NOW))
-    assert bad_nodes(remembered, NOW) == []
+    node.repair_marker.touch()
+    os.utime(node.repair_marker, (NOW, NOW))
+    assert find_bad_nodes(remembered, NOW) == []
 
 
 def test_what_was_proven_stays(tmp_path: Path) -> None:
-    run = Outputs(tmp_path).run_of_array(7)
+    run = Outputs(tmp_path).run_for_array(7)
     run.path.mkdir(parents=True)
     state = alone("unfit node: GPU 3")
     happen(state, 200.0, "launch", 0, attempt=2, host="w1", nodes=["w1"])
     commit(state, 210.0, 5, 0)
-    Record(run).tend(state)
+    NodeFailureLog(run).run_once(state)
     told = run.node_failures.read_text()
     happen(state, 300.0, "launch", 0, attempt=3, host="w0", nodes=["w0"])
-    Record(run).tend(state)
+    NodeFailureLog(run).run_once(state)
     assert '"w0"' in told
     assert run.node_failures.read_text() == told
 
@@ -128,15 +134,17 @@ def test_what_was_proven_stays(tmp_path: Path) -> None:
 def test_a_file_of_a_run_that_cannot_be_read_hides_no_other(remembered: Outputs) -> None:
     (remembered.nodes / "tft-1.json").write_text('{"failures": [{"node": 1}]}')
     (remembered.nodes / "tft-2.json").write_text("[")
-    assert names(bad_nodes(remembered, NOW)) == ["w1"]
+    assert names(find_bad_nodes(remembered, NOW)) == ["w1"]
 
 
 def test_a_run_leaves_out_the_worst_node_if_it_can(remembered: Outputs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("launcher.monitor.diagnosis.bad_nodes.time.time", lambda: NOW)
 
     def left_out(replicas: int, *flags: str) -> list[str]:
-        settings = resolve({"replicas": replicas, "outputs": str(remembered.root), "sbatch_flags": [*flags]}, {})
-        return names(cluster.nodes_to_leave_out(settings, [*nodes(3).values()]))
+        settings = resolve_settings(
+            {"replicas": replicas, "outputs": str(remembered.root), "sbatch_flags": [*flags]}, {}
+        )
+        return names(cluster.nodes_to_exclude(settings, [*nodes(3).values()]))
 
     assert left_out(2) == ["w1"]
     assert left_out(3) == [], "it would wait"

@@ -10,11 +10,11 @@ import pytest
 
 from launcher.common.errors import BlindError, UsageError
 from launcher.jobs import cluster
-from launcher.monitor.diagnosis.findings import judge
-from launcher.monitor.diagnosis.pending_tasks import obstacle, waits_for_own_jobs
-from launcher.monitor.state.snapshot import Answer, Snapshot
-from launcher.settings import resolve
-from launcher.slurm import Slurm, minutes
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.diagnosis.pending_tasks import find_blocker, is_aggregate_limit
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.settings import resolve_settings
+from launcher.slurm import Slurm, time_limit_minutes
 from tests.conftest import FakeRun
 from tests.unit.story import job, training
 
@@ -27,7 +27,7 @@ def slurm(fake_run: FakeRun) -> Slurm:
 
 
 def check(slurm: Slurm, **said: object) -> None:
-    cluster.check(resolve(said, {}), {}, slurm)
+    cluster.check_cluster(resolve_settings(said, {}), {}, slurm)
 
 
 def test_a_site_may_choose_the_partition(slurm: Slurm) -> None:
@@ -52,8 +52,8 @@ def test_what_the_cluster_has_not_is_named(slurm: Slurm, said: dict[str, object]
 
 def test_a_cluster_whose_slurm_knows_no_gpus_can_be_used(slurm: Slurm, fake_run: FakeRun) -> None:
     fake_run.on("sinfo", out="main*|n0|idle|(null)\nmain*|n1|idle|(null)\n")
-    settings = resolve({"replicas": 2}, {})
-    said = [*cluster.advice(settings, cluster.check(settings, {}, slurm), slurm)]
+    settings = resolve_settings({"replicas": 2}, {})
+    said = [*cluster.cluster_warnings(settings, cluster.check_cluster(settings, {}, slurm), slurm)]
     assert said == ["Slurm knows no GPUs here: the replica groups ask for whole nodes, and count on 8 GPUs on each"]
     with pytest.raises(UsageError, match="have at most 0 GPUs"):
         check(slurm, method="ddp")  # the groups on a node could not share its GPUs
@@ -63,9 +63,9 @@ def test_more_processes_than_gpus_are_refused_with_the_place_that_says_so(slurm:
     """Otherwise each replica group would call one node after the other unfit. `--dry-run` prints this variable."""
     env = {"TFT_RANKS_PER_NODE": "8"}
     with pytest.raises(UsageError, match=r"is 8 \(\$TFT_RANKS_PER_NODE\), and the run takes 4 GPUs"):
-        cluster.check(resolve({"gpus_per_node": 4}, env), {}, slurm)
-    cluster.check(resolve({"device": "cpu"}, env), {}, slurm)
-    cluster.check(resolve({"method": "ddp", "gpus_per_node": 4}, env), {}, slurm)
+        cluster.check_cluster(resolve_settings({"gpus_per_node": 4}, env), {}, slurm)
+    cluster.check_cluster(resolve_settings({"device": "cpu"}, env), {}, slurm)
+    cluster.check_cluster(resolve_settings({"method": "ddp", "gpus_per_node": 4}, env), {}, slurm)
 
 
 def test_a_plugin_of_the_site_may_know_other_names(slurm: Slurm, fake_run: FakeRun) -> None:
@@ -75,7 +75,7 @@ def test_a_plugin_of_the_site_may_know_other_names(slurm: Slurm, fake_run: FakeR
 
 def test_a_slurm_that_cannot_be_asked_is_no_empty_cluster(slurm: Slurm, fake_run: FakeRun) -> None:
     with pytest.raises(UsageError, match="unset SLURM_CLUSTERS"):
-        cluster.check(resolve({}, {}), {"SLURM_CLUSTERS": "gpu"}, slurm)
+        cluster.check_cluster(resolve_settings({}, {}), {"SLURM_CLUSTERS": "gpu"}, slurm)
     fake_run.on("sinfo", err="sinfo: fatal: Could not establish a configuration source", code=1)
     with pytest.raises(BlindError, match="in the shell of your sandbox"):
         check(slurm)
@@ -101,8 +101,8 @@ def test_a_wrong_account_or_qos_is_named_with_the_right_ones(
 
 
 def advice(slurm: Slurm, **said: object) -> str:
-    settings = resolve({"partition": "gpu", "replicas": 1, **said}, {})
-    return "; ".join(cluster.advice(settings, cluster.nodes_for(settings, slurm), slurm))
+    settings = resolve_settings({"partition": "gpu", "replicas": 1, **said}, {})
+    return "; ".join(cluster.cluster_warnings(settings, cluster.eligible_nodes(settings, slurm), slurm))
 
 
 def test_more_groups_than_nodes_are_named(slurm: Slurm) -> None:
@@ -125,7 +125,7 @@ def test_a_short_time_limit_is_named_also_if_it_is_that_of_the_partition(slurm: 
     + [(wrong, None) for wrong in ("1day", "", "24h", "1:2:3:4")],
 )
 def test_a_time_limit_is_read_as_slurm_reads_it(limit: str, expected: float | None) -> None:
-    assert minutes(limit) == expected
+    assert time_limit_minutes(limit) == expected
 
 
 @pytest.mark.parametrize(
@@ -151,9 +151,9 @@ def test_a_time_limit_is_read_as_slurm_reads_it(limit: str, expected: float | No
     ],
 )
 def test_a_reason_that_does_not_pass_comes_with_what_helps(reason: str, is_final: bool, word: str) -> None:
-    found = obstacle(reason)
+    found = find_blocker(reason)
     assert found is not None
-    assert (found.is_final, word in found.advice) == (is_final, True)
+    assert (found.is_permanent, word in found.advice) == (is_final, True)
 
 
 @pytest.mark.parametrize(
@@ -161,8 +161,8 @@ def test_a_reason_that_does_not_pass_comes_with_what_helps(reason: str, is_final
     ["None", "Priority", "Resources", "BeginTime", "Licenses", "ReqNodeNotAvail, UnavailableNodes:w1", "Prolog"],
 )
 def test_other_reasons_pass(reason: str) -> None:
-    assert obstacle(reason) is None
-    assert not waits_for_own_jobs(reason)
+    assert find_blocker(reason) is None
+    assert not is_aggregate_limit(reason)
 
 
 @pytest.mark.parametrize(
@@ -171,13 +171,13 @@ def test_other_reasons_pass(reason: str) -> None:
 )
 def test_a_group_may_wait_for_the_end_of_its_own_run(reason: str) -> None:
     jobs = [job(0, "RUNNING"), job(1, "PENDING", reason)]
-    (finding,) = judge(Snapshot(state=training(), now=111.0, slurm=Answer(1.0, jobs)))
+    (finding,) = diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, jobs)))
     assert "until this run ends" in finding.message
-    assert judge(Snapshot(state=training(), now=111.0, slurm=Answer(1.0, jobs[1:]))) == []
+    assert diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, jobs[1:]))) == []
 
 
 def test_a_reason_of_one_partition_says_nothing_of_the_others(fake_run: FakeRun) -> None:
     fake_run.on("squeue", out="60|60|0|PENDING||N/A|(null)|h100,short|PartitionTimeLimit\n")
     slurm = Slurm(fake_run)
-    cluster.require_start(slurm, 60, print)
-    assert judge(Snapshot(state=training(), now=111.0, slurm=Answer(1.0, slurm.jobs(60)))) == []
+    cluster.check_pending_reasons(slurm, 60, print)
+    assert diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, slurm.jobs(60)))) == []

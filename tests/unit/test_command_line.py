@@ -10,10 +10,15 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.common.job_script import excluded
+from launcher.common.job_script import conflicting_flags
 from launcher.own_command import command_check
-from launcher.own_command.typed_command import advice, interpreter_of, python_in_image, settings_of
-from launcher.settings import Settings, merged
+from launcher.own_command.command_parser import (
+    container_python_argv,
+    gpu_usage_hints,
+    guess_interpreter,
+    settings_from_command,
+)
+from launcher.settings import Settings, merge_layers
 
 
 @pytest.fixture(autouse=True)
@@ -70,7 +75,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_slurm_gives_what_the_command_needs(line: str, nodes: int, ranks: int | None) -> None:
     Path("fsdp.yaml").write_text("num_machines: 4\nnum_processes: 32\n")
     words = shlex.split(line)
-    found = settings_of(words, {})
+    found = settings_from_command(words, {})
 
     assert (found["nodes_per_replica"], found.get("ranks_per_node")) == (str(nodes), ranks and str(ranks))
     runs = [Path(found["script"]).name, *found["flags"]]
@@ -88,7 +93,7 @@ def test_what_accelerate_config_has_written_counts() -> None:
         "--cpu": ("1", None),
     }
     for flags, expected in sizes.items():
-        found = settings_of(["accelerate", "launch", *flags.split(), "train.py"], {"HF_HOME": "hf"})
+        found = settings_from_command(["accelerate", "launch", *flags.split(), "train.py"], {"HF_HOME": "hf"})
         assert (found["nodes_per_replica"], found.get("ranks_per_node")) == expected, flags
 
 
@@ -113,7 +118,7 @@ def test_what_accelerate_config_has_written_counts() -> None:
 def test_the_image_of_the_run_comes_before_the_command(runner: tuple[str, ...], line: str, runs: str) -> None:
     """Its programs are there, and not here."""
     Path("torchrun").unlink()
-    found = settings_of(line.split(), {}, runner)
+    found = settings_from_command(line.split(), {}, runner)
     assert shlex.join([found["script"], *found["flags"]]) == (runs or line)
 
 
@@ -127,11 +132,11 @@ def test_the_image_of_the_run_comes_before_the_command(runner: tuple[str, ...], 
     ],
 )
 def test_the_python_of_an_image_can_be_asked(line: str, python: str) -> None:
-    assert shlex.join(python_in_image(line.split())) == python
+    assert shlex.join(container_python_argv(line.split())) == python
 
 
 def test_torchrun_takes_its_flags_from_variables_too() -> None:
-    found = settings_of(["torchrun", "train.py"], {"PET_NNODES": "2", "PET_NPROC_PER_NODE": "4"})
+    found = settings_from_command(["torchrun", "train.py"], {"PET_NNODES": "2", "PET_NPROC_PER_NODE": "4"})
     assert (found["nodes_per_replica"], found["ranks_per_node"]) == ("2", "4")
 
 
@@ -158,34 +163,36 @@ def test_torchrun_takes_its_flags_from_variables_too() -> None:
 )
 def test_what_cannot_run_gets_one_clear_line(line: str, told: str) -> None:
     with pytest.raises(UsageError) as error:
-        settings_of(shlex.split(line), {})
+        settings_from_command(shlex.split(line), {})
     assert told in str(error.value)
     assert "\n" not in str(error.value)
 
 
 def test_flags_of_torchtitan_are_no_command() -> None:
-    assert settings_of(["--training.steps", "5"]) == {}
+    assert settings_from_command(["--training.steps", "5"]) == {}
 
 
 def test_checks_ask_the_python_that_probably_trains(programs: Path) -> None:
     program = programs / "torchrun"
     python = programs / "python3"
     program.write_text(f"#!{python}\nimport sys\n")
-    assert interpreter_of(program) == str(python)
+    assert guess_interpreter(program) == str(python)
     # Of a path that is too long for its first line, pip makes three lines, and uv others.
     program.write_text(f"#!/bin/sh\n'''exec' \"{python}\" \"$0\" \"$@\"\n' '''\n")
-    assert interpreter_of(program) == str(python)
+    assert guess_interpreter(program) == str(python)
     program.write_text(
         "#!/bin/sh\n'''exec' \"$(dirname -- \"$(realpath -- \"$0\")\")\"/'python' \"$0\" \"$@\"\n' '''\n"
     )
-    assert interpreter_of(program) == str(python), "the first one in PATH"
+    assert guess_interpreter(program) == str(python), "the first one in PATH"
     (programs / "python").touch()
-    assert interpreter_of(program) == str(programs / "python"), "that beside it"
+    assert guess_interpreter(program) == str(programs / "python"), "that beside it"
 
 
 def test_a_job_takes_as_many_gpus_as_the_command_has_ranks() -> None:
     def flags(line: str, **more: str) -> list[str]:
-        return merged(("command line", {**settings_of(shlex.split(line), {}), **more})).for_sbatch()
+        return merge_layers(
+            ("command line", {**settings_from_command(shlex.split(line), {}), **more})
+        ).to_sbatch_flags()
 
     assert {"--gpus-per-node=2", "--cpus-per-task=16", "--mem=128G"} < {*flags("torchrun --nproc-per-node 2 train.py")}
     assert "--gpus-per-node=8" in flags("torchrun --nproc-per-node 8 train.py")
@@ -198,48 +205,50 @@ def test_a_job_takes_as_many_gpus_as_the_command_has_ranks() -> None:
 def test_a_range_of_nodes_means_what_torchrun_means(monkeypatch: pytest.MonkeyPatch) -> None:
     def found(nnodes: str, **more: str) -> Settings:
         words = ["torchrun", "--nnodes", nnodes, "--nproc-per-node", "8", "train.py"]
-        return merged(("command line", {**settings_of(words, {}), **more}))
+        return merge_layers(("command line", {**settings_from_command(words, {}), **more}))
 
-    flags = found("6:8").for_sbatch()
+    flags = found("6:8").to_sbatch_flags()
     assert {"--nodes=6-8", "--no-kill"} < {*flags}
-    assert "--ntasks-per-node" in excluded(flags, {}), "with a number of tasks, Slurm gives six of eight free nodes"
+    assert "--ntasks-per-node" in conflicting_flags(flags, {}), (
+        "with a number of tasks, Slurm gives six of eight free nodes"
+    )
     for nnodes in ("8", "8:8"):
-        assert "--nodes=8" in found(nnodes).for_sbatch()
-        assert "--ntasks-per-node" not in excluded(found(nnodes).for_sbatch(), {})
-        assert "--no-kill" not in found(nnodes).for_sbatch()
-        assert {"--nodes=8-9", "--no-kill"} < {*found(nnodes, spare_nodes="1").for_sbatch()}
-    assert "--nodes=8" in found("6:8", replicas="2").for_sbatch(), "ranks of two groups train in pairs"
+        assert "--nodes=8" in found(nnodes).to_sbatch_flags()
+        assert "--ntasks-per-node" not in conflicting_flags(found(nnodes).to_sbatch_flags(), {})
+        assert "--no-kill" not in found(nnodes).to_sbatch_flags()
+        assert {"--nodes=8-9", "--no-kill"} < {*found(nnodes, spare_nodes="1").to_sbatch_flags()}
+    assert "--nodes=8" in found("6:8", replicas="2").to_sbatch_flags(), "ranks of two groups train in pairs"
 
-    monkeypatch.setattr(command_check, "check_own", lambda python, **_: "")
-    told = ["\n".join(command_check.check_script(found("6:8", **more)).lines) for more in ({}, {"replicas": "2"})]
+    monkeypatch.setattr(command_check, "check_user_python", lambda python, **_: "")
+    told = ["\n".join(command_check.check_script(found("6:8", **more)).messages) for more in ({}, {"replicas": "2"})]
     assert "trains on 6 to 8 nodes" in told[0]
     assert "a step has fewer samples" in told[0]
     assert "each replica group has 8 nodes" in told[1]
-    assert not [line for line in command_check.check_script(found("8")).lines if "nodes" in line]
+    assert not [line for line in command_check.check_script(found("8")).messages if "nodes" in line]
 
 
 def test_a_script_whose_srun_wants_more_nodes_than_the_job_has_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(command_check, "check_own", lambda python, **_: "")
+    monkeypatch.setattr(command_check, "check_user_python", lambda python, **_: "")
     Path("slurm_train.sh").write_text("#!/bin/sh\nsrun --ntasks=4 --ntasks-per-node=2 python train.py\n")
     Path("slurm_train.sh").chmod(0o755)
     words = ["./slurm_train.sh"]
     for more, is_told in ({}, True), ({"nodes_per_replica": "2"}, False):
-        settings = merged(("command line", {**settings_of(words, {}), **more}))
-        assert ("--nodes-per-replica 2" in " ".join(command_check.check_script(settings).lines)) is is_told
+        settings = merge_layers(("command line", {**settings_from_command(words, {}), **more}))
+        assert ("--nodes-per-replica 2" in " ".join(command_check.check_script(settings).messages)) is is_told
 
 
 def test_who_does_not_say_how_many_ranks_learns_what_the_job_takes() -> None:
-    told = "\n".join(advice(["/env/bin/torchrun", "train.py"], 8, None))
+    told = "\n".join(gpu_usage_hints(["/env/bin/torchrun", "train.py"], 8, None))
     assert "--nproc-per-node gpu" in told
     assert "--gpus-per-node 1" in told
-    assert not list(advice(["torchrun", "--nproc-per-node", "2", "train.py"], 2, 2))
-    assert not list(advice(["torchrun", "--nproc_per_node=gpu", "train.py"], 8, None))
+    assert not list(gpu_usage_hints(["torchrun", "--nproc-per-node", "2", "train.py"], 2, 2))
+    assert not list(gpu_usage_hints(["torchrun", "--nproc_per_node=gpu", "train.py"], 8, None))
 
 
 def test_a_command_gets_no_flags_of_a_profile() -> None:
     """They are for torchtitan."""
     profile = ("mine.yaml", {"flags": "--training.steps 5", "partition": "h100"})
-    found = merged(
+    found = merge_layers(
         profile, ("command line", {"python": "/env/bin/python", "script": "train.py", "flags": ["--lr", "1"]})
     )
     assert (found.flags, found.partition) == (["--lr", "1"], "h100")
@@ -247,10 +256,10 @@ def test_a_command_gets_no_flags_of_a_profile() -> None:
 
 def test_a_project_may_have_a_module_called_launcher() -> None:
     """The tasks must find that of this kit, and the command its own."""
-    own = merged(("command line", {"python": sys.executable, "script": "train.py"}))
-    assert "PYTHONSAFEPATH" not in own.for_tasks({})
+    own = merge_layers(("command line", {"python": sys.executable, "script": "train.py"}))
+    assert "PYTHONSAFEPATH" not in own.task_env({})
     Path("launcher.py").touch()
-    handed = own.for_tasks({})
+    handed = own.task_env({})
     assert handed["PYTHONSAFEPATH"] == "1"
     assert json.loads(handed["TFT_SHELL"])["PYTHONSAFEPATH"] is None
 
@@ -258,11 +267,11 @@ def test_a_project_may_have_a_module_called_launcher() -> None:
 @pytest.mark.parametrize("program", ["-m torchtitan.experiments.ft.train", "my_titan.py --fault_tolerance.enable"])
 def test_torchtitans_own_trainer_must_know_its_replica_group(monkeypatch: pytest.MonkeyPatch, program: str) -> None:
     Path("my_titan.py").touch()
-    monkeypatch.setattr(command_check, "check_own", lambda python, **_: "")
+    monkeypatch.setattr(command_check, "check_user_python", lambda python, **_: "")
 
     def check(more: str = "", **options: str) -> None:
         words = shlex.split(f"torchrun --nproc-per-node 8 {program} {more}")
-        command_check.check_script(merged(("command line", {**settings_of(words, {}), **options})))
+        command_check.check_script(merge_layers(("command line", {**settings_from_command(words, {}), **options})))
 
     with pytest.raises(UsageError, match=r"--replicas 2 --trainer torchtitan`, or add .*replica_id=\{replica\}"):
         check(replicas="2")

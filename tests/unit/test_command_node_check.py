@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from launcher.node import start_check
+from launcher.node import health_check
 from tests.unit.test_health import nvml  # noqa: F401
 
 
 @pytest.mark.usefixtures("nvml")
 def test_gpu_in_use_is_accepted_but_a_faulty_one_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
-    assert "another process uses it" in start_check.problem("cuda", 1)
-    assert start_check.problems_for_command("cuda") == ("", "")
+    assert "another process uses it" in health_check.check_node("cuda", 1)
+    assert health_check.check_node_for_user_command("cuda") == ("", "")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
-    assert start_check.problems_for_command("cuda") == ("", "GPU 5 does not answer (GPU is lost)")
+    assert health_check.check_node_for_user_command("cuda") == ("", "GPU 5 does not answer (GPU is lost)")
 
 
 def test_missing_nvidia_library_is_accepted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -27,5 +27,5 @@ def test_missing_nvidia_library_is_accepted(monkeypatch: pytest.MonkeyPatch, tmp
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(pynvml, "nvmlInit", fail)
-    assert start_check.problem("cuda", 1)
-    assert start_check.problems_for_command("cuda") == ("", "")
+    assert health_check.check_node("cuda", 1)
+    assert health_check.check_node_for_user_command("cuda") == ("", "")

@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from launcher.lighthouse.client import no_connection, split
-from launcher.preflight.checks import Training
-from launcher.settings import Settings, resolve
+from launcher.lighthouse.client import connection_problem, parse_url
+from launcher.preflight.checks import PreflightResult
+from launcher.settings import Settings, resolve_settings
 from launcher.slurm import Node, Slurm
 from launcher.tools import doctor, probe
-from launcher.tools.doctor import FAILED, OK, UNKNOWN, WARNING, Finding
+from launcher.tools.doctor import FAILED, OK, UNKNOWN, WARNING, CheckResult
 from tests.conftest import REPOSITORY, FakeRun
 
 ENDED = "77|77|N/A|COMPLETED|worker-0|2026-11-20T15:00:00|(null)|main|None\n"
@@ -34,20 +34,20 @@ NODE: dict[str, Any] = {
 }  # fmt: skip
 MEASURED: dict[str, Any] = {"ranks": 16, "bytes_per_second": {"nccl": 3.2e10, "gloo": 9e8}}
 #: What the run trains.
-TRAINING = Training(
+TRAINING = PreflightResult(
     steps=20_000,
     tokens_per_step=524_288,
-    samples=64,
+    samples_per_step=64,
     micro_batches=8,
     parameters=NODE["parameters"],
-    usual_speed=6000.0,
+    typical_tokens_per_second=6000.0,
 )
 
 
 @pytest.fixture
 def settings(tmp_path: Path) -> Settings:
     said = {"replicas": 4, "outputs": tmp_path}
-    return resolve({**said, "sbatch_flags": "--signal=B:USR2@900"}, {})
+    return resolve_settings({**said, "sbatch_flags": "--signal=B:USR2@900"}, {})
 
 
 class Cluster(FakeRun):
@@ -75,31 +75,31 @@ class Cluster(FakeRun):
         return CompletedProcess(tuple(argv), 0, "77\n", "")
 
 
-def found(settings: Settings, run: FakeRun, count: int = 1, wait: float = 60) -> dict[str, Finding]:
+def found(settings: Settings, run: FakeRun, count: int = 1, wait: float = 60) -> dict[str, CheckResult]:
     """Findings of Slurm and nodes by name."""
-    findings = doctor.answers("Slurm", lambda: doctor.slurm_findings(settings, Slurm(run), count, wait))
+    findings = doctor.run_check("Slurm", lambda: doctor.check_slurm(settings, Slurm(run), count, wait))
     return {finding.check: finding for finding in findings}
 
 
 def output(*facts: dict[str, Any]) -> str:
-    return "".join(f"{probe.MARK}{json.dumps(each)}\n" for each in facts)
+    return "".join(f"{probe.FACTS_PREFIX}{json.dumps(each)}\n" for each in facts)
 
 
 def test_all_is_well_on_two_nodes(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "check", lambda *_, **more: TRAINING)
+    monkeypatch.setattr(doctor, "check_settings", lambda *_, **more: TRAINING)
     run = Cluster(output(NODE, {**NODE, "node": "worker-1"}, {"node": "worker-0", **MEASURED}))
     findings = found(settings, run, count=2)
 
     waits = findings.pop("a node")
     assert "60 s" in str(waits)
-    assert {finding.grade for finding in findings.values()} == {OK}
+    assert {finding.status for finding in findings.values()} == {OK}
 
     assert [*findings] == ["nodes", "submission", "worker-0", "worker-1", "network", "speed"]
-    assert findings["network"].found == (
+    assert findings["network"].message == (
         "16 ranks reach each other, and each sends 32 GB/s over NCCL, and 0.9 GB/s over TCP while they sum; a group "
         "heals in about 1 s, and all groups wait for it"
     )
-    assert findings["speed"].found.startswith("the exchange of gradients is ")
+    assert findings["speed"].message.startswith("the exchange of gradients is ")
 
     assert run.flags[:3] == ["--export=ALL", "--gpus-per-node=8", "--nodes=2"], "no array"
     assert run.calls[-1][0] == "scancel"
@@ -121,29 +121,29 @@ def test_all_is_well_on_two_nodes(settings: Settings, monkeypatch: pytest.Monkey
 )
 def test_a_problem_of_a_node_is_found_with_advice(settings: Settings, facts: dict[str, Any], says: str) -> None:
     finding = found(settings, Cluster(output({**NODE, **facts})))["worker-0"]
-    assert finding.grade == FAILED
-    assert re.search(says, finding.found)
+    assert finding.status == FAILED
+    assert re.search(says, finding.message)
     assert f"-> {finding.advice}" in str(finding)
 
 
 def test_a_compiler_is_looked_for_as_triton_does(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probe.shutil, "which", lambda name: None)
     monkeypatch.delenv("CC", raising=False)
-    assert probe.missing_for_compiler().startswith("gcc")
+    assert probe.missing_compile_dependencies().startswith("gcc")
     monkeypatch.setenv("CC", "/opt/cc")
-    assert "gcc" not in probe.missing_for_compiler()
+    assert "gcc" not in probe.missing_compile_dependencies()
 
 
 def test_a_test_alert_is_sent(settings: Settings, tmp_path: Path) -> None:
-    assert list(doctor.alerts(settings)) == []
+    assert list(doctor.check_alert_delivery(settings)) == []
 
     sends = f'echo "$ALERT_TEXT" > {tmp_path}/told'
-    (sent,) = doctor.alerts(settings.model_copy(update={"on_alert": sends}))
-    assert sent.grade == OK
+    (sent,) = doctor.check_alert_delivery(settings.model_copy(update={"on_alert": sends}))
+    assert sent.status == OK
     assert "this is a test" in (tmp_path / "told").read_text()
 
-    (failed,) = doctor.alerts(settings.model_copy(update={"on_alert": "echo no_text; exit 22"}))
-    assert (failed.grade, failed.found) == (FAILED, "exit code 22: no_text")
+    (failed,) = doctor.check_alert_delivery(settings.model_copy(update={"on_alert": "echo no_text; exit 22"}))
+    assert (failed.status, failed.message) == (FAILED, "exit code 22: no_text")
 
 
 def test_a_command_of_torchrun_needs_only_torch(settings: Settings) -> None:
@@ -156,14 +156,14 @@ def test_a_command_of_torchrun_needs_only_torch(settings: Settings) -> None:
 
     findings = found(chosen, run, count=2)
     assert run.arguments[0] == ""
-    assert {finding.grade for finding in findings.values()} == {OK, doctor.WAIT}
-    assert findings["nodes"].found == "4 of 4 are up and have 8 GPUs, and the run needs 2 nodes"
-    assert findings["worker-1"].found == "torch 2.9.1+cu128 sees 8 GPUs"
-    assert findings["network"].found == "16 ranks reach each other, and each sends 40.2 GB/s over NCCL while they sum"
+    assert {finding.status for finding in findings.values()} == {OK, doctor.WAIT}
+    assert findings["nodes"].message == "4 of 4 are up and have 8 GPUs, and the run needs 2 nodes"
+    assert findings["worker-1"].message == "torch 2.9.1+cu128 sees 8 GPUs"
+    assert findings["network"].message == "16 ranks reach each other, and each sends 40.2 GB/s over NCCL while they sum"
 
     silent = Cluster(output(*nodes) + "torch.distributed.DistNetworkError: The client socket has timed out\n")
     assert "interface" in found(chosen, silent, count=2)["network"].advice
-    words = " ".join(map(str, [*findings.values(), doctor.this_machine(chosen)]))
+    words = " ".join(map(str, [*findings.values(), doctor.check_submit_host(chosen)]))
     assert not re.search("lighthouse|quorum|replica", words)
 
 
@@ -171,7 +171,7 @@ def test_a_script_needs_no_configuration(settings: Settings, tmp_path: Path) -> 
     script = tmp_path / "my_train.py"
     script.touch()
     chosen = settings.model_copy(update={"script": str(script), "config": Path("/nowhere"), "sbatch_flags": []})
-    assert [*map(str, doctor.training(chosen))] == [f"ok       training: {script}"]
+    assert [*map(str, doctor.check_training_config(chosen))] == [f"ok       training: {script}"]
 
 
 def test_a_script_is_not_judged_by_the_model_of_the_config_file(settings: Settings) -> None:
@@ -180,7 +180,7 @@ def test_a_script_is_not_judged_by_the_model_of_the_config_file(settings: Settin
     assert probe.model_flags(chosen) == []
 
     run = Cluster(output(NODE, {**NODE, "node": "worker-1"}, {"node": "worker-0", **MEASURED}))
-    assert found(chosen, run, count=2)["network"].found.startswith("16 ranks reach each other")
+    assert found(chosen, run, count=2)["network"].message.startswith("16 ranks reach each other")
     assert run.arguments[1:] == ["my_train.py"]
 
 
@@ -200,13 +200,13 @@ def test_a_training_that_cannot_start_says_why(settings: Settings, error: str, a
     text = output(seen) + f"Traceback (most recent call last):\nRuntimeError: {error}\nsrun: error: Exited with 1\n"
 
     finding = found(settings, Cluster(text))["worker-0"]
-    assert finding.found == f"training cannot start: RuntimeError: {error}"
+    assert finding.message == f"training cannot start: RuntimeError: {error}"
     assert finding.advice.partition(",")[0] == advice
 
 
 def test_a_job_that_ends_before_it_looks_says_why(settings: Settings) -> None:
     text = "[2026-12-17 12:00:00] error: no virtual environment at .env: run 'make setup'\n"
-    assert "no virtual environment at .env" in found(settings, Cluster(text))["a node"].found
+    assert "no virtual environment at .env" in found(settings, Cluster(text))["a node"].message
 
 
 @pytest.mark.parametrize(
@@ -220,7 +220,7 @@ def test_a_job_that_ends_before_it_looks_says_why(settings: Settings) -> None:
 def test_a_network_that_does_not_work_says_why(settings: Settings, error: str, advice: str) -> None:
     text = output(NODE, {**NODE, "node": "worker-1"}) + f"{error}\n"
     finding = found(settings, Cluster(text), count=2)["network"]
-    assert (finding.grade, finding.found) == (FAILED, error)
+    assert (finding.status, finding.message) == (FAILED, error)
     assert advice in finding.advice
     assert bool(advice) == bool(finding.advice)
 
@@ -231,13 +231,13 @@ def test_a_broken_node_says_nothing_of_the_other_one(settings: Settings) -> None
     late = "torch.distributed.DistNetworkError: The client socket has timed out\n"
 
     findings = found(settings, Cluster(output(NODE, {**seen, "node": "worker-1"}) + error + late), count=2)
-    grades = {name: finding.grade for name, finding in findings.items() if name.startswith(("worker", "network"))}
+    grades = {name: finding.status for name, finding in findings.items() if name.startswith(("worker", "network"))}
     assert grades == {"worker-0": OK, "worker-1": FAILED}
 
     error = "[2026-12-17 12:00:00] error: no virtual environment at .env: run 'make setup'\n"
     findings = found(settings, Cluster(error + output(NODE)), count=2)
-    assert findings["worker-0"].grade == OK
-    assert findings["a node"].found.startswith("the environment does not start on the other node: ")
+    assert findings["worker-0"].status == OK
+    assert findings["a node"].message.startswith("the environment does not start on the other node: ")
 
 
 def test_slurm_does_not_end_a_node_because_the_other_one_is_broken(tmp_path: Path) -> None:
@@ -251,54 +251,54 @@ def test_slurm_does_not_end_a_node_because_the_other_one_is_broken(tmp_path: Pat
 
 
 def test_a_folder_that_is_not_shared_is_found(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "APPEAR_SECONDS", 0.0)
+    monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
     finding = found(settings, Cluster(None))["a node"]
-    assert finding.grade == FAILED
-    assert "worker-0 does not write to" in finding.found
+    assert finding.status == FAILED
+    assert "worker-0 does not write to" in finding.message
 
 
 def test_a_node_that_does_not_start_is_not_taken_for_a_folder_that_is_not_shared(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(doctor, "APPEAR_SECONDS", 0.0)
+    monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
     finding = found(settings, Cluster(None, ENDED.replace("COMPLETED", "NODE_FAIL")))["a node"]
-    assert finding.grade == FAILED
-    assert finding.found.startswith("worker-0 was lost or did not start (NODE_FAIL)")
+    assert finding.status == FAILED
+    assert finding.message.startswith("worker-0 was lost or did not start (NODE_FAIL)")
 
 
 def test_a_job_that_only_waits_has_not_failed(settings: Settings) -> None:
     busy = found(settings, Cluster(None, PENDING.format("Resources")), wait=0)["a node"]
-    assert (busy.grade, busy.found[:20]) == (UNKNOWN, "the job got no place")
+    assert (busy.status, busy.message[:20]) == (UNKNOWN, "the job got no place")
     never = found(settings, Cluster(None, PENDING.format("PartitionTimeLimit")))["a node"]
-    assert never.grade == FAILED
-    assert "PartitionTimeLimit" in never.found
+    assert never.status == FAILED
+    assert "PartitionTimeLimit" in never.message
 
 
 def test_a_slurm_that_does_not_answer_is_never_well(settings: Settings) -> None:
     run = Cluster(None)
     run.on("sinfo", code=1, err="slurm_load_node error: Unable to contact slurm controller")
-    assert [finding.grade for finding in found(settings, run).values()] == [UNKNOWN]
+    assert [finding.status for finding in found(settings, run).values()] == [UNKNOWN]
 
 
 def test_a_start_far_away_is_not_well() -> None:
     tomorrow = datetime.now() + timedelta(hours=20)
-    assert doctor.start_time(f"Job 7 to start at {tomorrow:%Y-%m-%dT%H:%M:%S} using 2 processors").grade == OK
-    assert doctor.start_time("Job 7 to start at 2099-01-01T00:00:00 using 2 processors").grade == WARNING
+    assert doctor.check_start_time(f"Job 7 to start at {tomorrow:%Y-%m-%dT%H:%M:%S} using 2 processors").status == OK
+    assert doctor.check_start_time("Job 7 to start at 2099-01-01T00:00:00 using 2 processors").status == WARNING
 
 
 def test_there_must_be_free_nodes_for_the_groups(settings: Settings) -> None:
     nodes = [Node(name=str(n), state="idle", gpus=8) for n in range(4)]
-    assert doctor.free_nodes(settings, nodes).grade == OK
+    assert doctor.check_node_capacity(settings, nodes).status == OK
     large = settings.model_copy(update={"nodes_per_replica": 2})
-    assert "room for 2 replica groups" in str(doctor.free_nodes(large, nodes))
+    assert "room for 2 replica groups" in str(doctor.check_node_capacity(large, nodes))
     down = [dataclasses.replace(node, state="drain") for node in nodes]
-    assert doctor.free_nodes(settings, down).grade == FAILED
+    assert doctor.check_node_capacity(settings, down).status == FAILED
 
 
 def test_a_limit_below_the_wanted_groups_is_found(settings: Settings, fake_run: FakeRun) -> None:
     fake_run.on("sacctmgr", out="normal|cpu=900,gres/gpu=16,node=9||\n")
-    finding = doctor.limits(settings, Slurm(fake_run))
-    assert (finding.grade, finding.found) == (
+    finding = doctor.check_qos_limits(settings, Slurm(fake_run))
+    assert (finding.status, finding.message) == (
         WARNING,
         "QOS normal (if yours is another one, set `qos`) lets you run 2 of 4 replica groups",
     )
@@ -308,29 +308,29 @@ def test_a_limit_below_the_wanted_groups_is_found(settings: Settings, fake_run: 
 def test_a_port_is_open_in_place_of_a_lighthouse(tmp_path: Path, host: str) -> None:
     if host == "::1" and not has_ipv6():
         pytest.skip("this machine has no IPv6")
-    settings = resolve({"lighthouse_host": host, "outputs": str(tmp_path)}, {})
-    with doctor.lighthouse_address(settings) as url:
-        assert split(url)[0] == host
-        assert no_connection(url) == ""
+    settings = resolve_settings({"lighthouse_host": host, "outputs": str(tmp_path)}, {})
+    with doctor.lighthouse_or_placeholder(settings) as url:
+        assert parse_url(url)[0] == host
+        assert connection_problem(url) == ""
 
 
 def test_a_lighthouse_in_the_internet_is_a_warning(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "public_address", lambda host: "93.184.1.1")
-    monkeypatch.setattr(doctor, "new_key", lambda: b"key")
-    (finding,) = doctor.lighthouse(settings)
-    assert (finding.grade, "93.184.1.1" in finding.found) == (WARNING, True)
-    assert not [*doctor.lighthouse(settings.model_copy(update={"lighthouse": "http://10.0.0.1:1"}))]
+    monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
+    (finding,) = doctor.check_lighthouse_exposure(settings)
+    assert (finding.status, "93.184.1.1" in finding.message) == (WARNING, True)
+    assert not [*doctor.check_lighthouse_exposure(settings.model_copy(update={"lighthouse": "http://10.0.0.1:1"}))]
 
 
 def test_a_kernel_that_does_not_guard_the_lighthouse_is_a_warning(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "public_address", lambda host: "")
-    monkeypatch.setattr(doctor, "new_key", lambda: b"key")
-    assert not [*doctor.lighthouse(settings)]
-    monkeypatch.setattr(doctor, "new_key", lambda: b"")
-    (finding,) = doctor.lighthouse(settings)
-    assert (finding.grade, "TCP_MD5SIG" in finding.found) == (WARNING, True)
+    monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
+    assert not [*doctor.check_lighthouse_exposure(settings)]
+    monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"")
+    (finding,) = doctor.check_lighthouse_exposure(settings)
+    assert (finding.status, "TCP_MD5SIG" in finding.message) == (WARNING, True)
 
 
 def has_ipv6() -> bool:

@@ -23,9 +23,16 @@ from launcher.monitor.watcher import Watcher
 from launcher.run import RunDir
 from launcher.slurm import Job, Slurm
 from launcher.tools import drills
-from launcher.tools.drills import Story
-from launcher.tools.faults import KINDS, Target, for_torchrun
-from launcher.train.injected_faults import BUSY, CROWD, NO_LONGER_SLOW, OUT_OF_MEMORY, Slowness, end_slowness
+from launcher.tools.drills import DrillProgress
+from launcher.tools.faults import FAULTS, DrillTarget, adapt_to_plain_command
+from launcher.train.injected_faults import (
+    CPU_CONTENTION,
+    END_SLOWDOWNS,
+    NUM_CPU_HOGS,
+    OUT_OF_MEMORY,
+    InjectedDelay,
+    end_slowdowns,
+)
 from tests.conftest import REPOSITORY, FakeRun, apply_all, unpacked
 from tests.unit.story import commit, happen, planned, quorum, training
 
@@ -42,59 +49,59 @@ from tests.unit.story import commit, happen, planned, quorum, training
 )
 def test_a_recorded_recovery_passes(scene: str, kind: str, times: list[float]) -> None:
     replica = None if kind == "lighthouse" else 1
-    story = Story(kind=KINDS[kind], replica=replica, t=0.0)
+    story = DrillProgress(fault=FAULTS[kind], replica=replica, t=0.0)
     logs = sorted(unpacked(scene).glob("tft-*"))
 
-    with Watcher.of_files(unpacked(scene) / "lighthouse.log", logs) as watcher:
-        watcher.on_event = lambda state, event: drills.note_stages(story, state)
-        watcher.look(final=True)
+    with Watcher.for_log_files(unpacked(scene) / "lighthouse.log", logs) as watcher:
+        watcher.on_event = lambda state, event: drills.record_stages(story, state)
+        watcher.poll(final=True)
         (incident,) = watcher.state.incidents
-        assert drills.judge(story, watcher.state, 0.0) == []
+        assert drills.find_problems(story, watcher.state, 0.0) == []
 
-    assert [round(t - incident.first_sign, 1) for t in story.seconds.values()] == times
-    assert list(story.seconds) == list(KINDS[kind].follows)
-    assert drills.verdict(story)[0] == "verdict: PASSED"
+    assert [round(t - incident.first_sign, 1) for t in story.stage_seconds.values()] == times
+    assert list(story.stage_seconds) == list(FAULTS[kind].stage_timeouts)
+    assert drills.format_verdict(story)[0] == "verdict: PASSED"
 
 
 def test_what_does_not_follow_fails_the_drill() -> None:
     state = training(3)
-    story = Story(kind=KINDS["hang"], replica=1, t=110.0)
+    story = DrillProgress(fault=FAULTS["hang"], replica=1, t=110.0)
     happen(state, 110.5, "exit", 1, code=1, reason="rank 0 was killed by SIGKILL")
-    drills.note_stages(story, state)
-    assert not story.seconds, "the others do not know of it yet"
+    drills.record_stages(story, state)
+    assert not story.stage_seconds, "the others do not know of it yet"
 
     quorum(state, 112.0, 0, step=20)
     commit(state, 112.5, 20, 0)
-    drills.note_stages(story, state)
-    assert story.seconds == {"failure noticed": 2.0, "training goes on": 2.5}
+    drills.record_stages(story, state)
+    assert story.stage_seconds == {"failure noticed": 2.0, "training goes on": 2.5}
 
-    missing, cause, other = drills.judge(story, state, 700.0)
+    missing, cause, other = drills.find_problems(story, state, 700.0)
     assert "commits again, weights equal" in missing
     assert "SIGKILL" in cause
     assert other.startswith("replica 2 was lost, too")
 
 
 def test_weights_of_which_a_script_does_not_tell_are_not_waited_for() -> None:
-    story = Story(kind=KINDS["kill-rank"], replica=1, t=0.0, reports_weights=False)
-    assert list(story.missing()) == list(KINDS["kill-rank"].follows)[:-1]
+    story = DrillProgress(fault=FAULTS["kill-rank"], replica=1, t=0.0, reports_weights=False)
+    assert list(story.pending_stages()) == list(FAULTS["kill-rank"].stage_timeouts)[:-1]
 
 
 @pytest.mark.parametrize(("step", "problems"), [(15, 0), (0, 1)])
 def test_a_torchrun_command_trains_again_though_no_other_group_goes_on(step: int, problems: int) -> None:
-    kind = for_torchrun(KINDS["kill-rank"])
+    kind = adapt_to_plain_command(FAULTS["kill-rank"])
     state = planned(RunState(1), python="/mine/bin/python", script="train.py")
     happen(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     commit(state, 100.0, 20, 0)
-    story = Story(kind=kind, replica=0, t=110.0)
+    story = DrillProgress(fault=kind, replica=0, t=110.0)
 
     happen(state, 110.5, "exit", 0, attempt=1, code=1, reason="rank 0 was killed by SIGKILL", cause="CRASH")
     happen(state, 111.0, "launch", 0, attempt=2, host="w0", nodes=["w0"])
-    drills.note_stages(story, state)
-    assert list(story.missing()) == ["trains again"]
+    drills.record_stages(story, state)
+    assert list(story.pending_stages()) == ["trains again"]
     commit(state, 120.0, step, 0)
-    drills.note_stages(story, state)
-    assert story.seconds == {"failure noticed": 0.5, "trains again": 10.0}
-    found = drills.judge(story, state, 121.0)
+    drills.record_stages(story, state)
+    assert story.stage_seconds == {"failure noticed": 0.5, "trains again": 10.0}
+    found = drills.find_problems(story, state, 121.0)
     assert len(found) == problems
     assert all("has begun anew: the script had not saved a checkpoint yet" in problem for problem in found)
 
@@ -103,26 +110,26 @@ def test_a_hang_is_noticed_when_somebody_tells_of_it_and_not_after_the_last_step
     state = planned(RunState(1), python="/mine/bin/python", script="train.py")
     happen(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     commit(state, 109.9, 20, 0)
-    story = Story(kind=for_torchrun(KINDS["hang"]), replica=0, t=110.0)
+    story = DrillProgress(fault=adapt_to_plain_command(FAULTS["hang"]), replica=0, t=110.0)
 
     happen(state, 138.0, "exit", 0, attempt=1, code=1, reason="hung: rank 0 did not enter all_gather 7", cause="HANG")
-    drills.note_stages(story, state)
-    assert story.seconds == {"failure noticed": 28.0}
+    drills.record_stages(story, state)
+    assert story.stage_seconds == {"failure noticed": 28.0}
 
 
 def test_a_torchrun_command_has_drills_of_its_own() -> None:
-    kind = for_torchrun(KINDS["kill-rank"])
-    limits = for_torchrun(KINDS["hang"]).follows
-    assert limits["failure noticed"] > kind.follows["failure noticed"], "it may stand still for a while"
+    kind = adapt_to_plain_command(FAULTS["kill-rank"])
+    limits = adapt_to_plain_command(FAULTS["hang"]).stage_timeouts
+    assert limits["failure noticed"] > kind.stage_timeouts["failure noticed"], "it may stand still for a while"
     with pytest.raises(UsageError, match=r"choose one of node-down, kill-rank, .*"):
-        for_torchrun(KINDS["lighthouse"])
+        adapt_to_plain_command(FAULTS["lighthouse"])
 
 
 def test_a_slow_rank_that_nobody_would_name_is_no_drill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     manifest = planned(RunState(1), script="train.py", hardware={"device": "cuda"}).manifest
     monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
     with pytest.raises(UsageError, match="no slow rank is named"):
-        drills.command("slow", RunDir(tmp_path), None, print, yes=True, patience=1.0)
+        drills.drill_command("slow", RunDir(tmp_path), None, print, yes=True, patience=1.0)
 
 
 # -- doing it --------------------------------------------------------------------------------
@@ -136,7 +143,7 @@ class Watched:
         self.blind: dict[str, str] = {}
         self.live_tasks = 2
 
-    def look(self, *, final: bool = False) -> list[Any]:
+    def poll(self, *, final: bool = False) -> list[Any]:
         return []
 
 
@@ -152,8 +159,8 @@ def commands(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) ->
     return fake_run
 
 
-def aimed(run: RunDir, commands: FakeRun, replica: int | None = None) -> Target:
-    return drills.aim(run, training(), Slurm(commands), replica)
+def aimed(run: RunDir, commands: FakeRun, replica: int | None = None) -> DrillTarget:
+    return drills.select_target(run, training(), Slurm(commands), replica)
 
 
 def test_commands_are_those_that_a_person_would_type(run: RunDir, commands: FakeRun) -> None:
@@ -161,7 +168,7 @@ def test_commands_are_those_that_a_person_would_type(run: RunDir, commands: Fake
     told = [
         text.strip()
         for kind in ("node-down", "kill-rank", "hang", "out-of-memory", "network-cut")
-        for text in drills.plan(KINDS[kind], target, 1.0)
+        for text in drills.describe_drill(FAULTS[kind], target, 1.0)
         if text.startswith("  $ ")
     ]
 
@@ -180,24 +187,24 @@ def test_commands_are_those_that_a_person_would_type(run: RunDir, commands: Fake
 def test_without_slurm_no_srun_leads_to_a_rank(run: RunDir, commands: FakeRun) -> None:
     run.local_lock.touch()
     job = Job(job_id=50, array_job_id=50, task=1, state="RUNNING", node="vm", reason="")
-    found = drills.victim(run, job, 1, ["vm"], 0, first=True)
-    assert found.signalled("KILL") == ("kill", "-KILL", "4000002")
+    found = drills.find_target_rank(run, job, 1, ["vm"], 0, first=True)
+    assert found.signal_command("KILL") == ("kill", "-KILL", "4000002")
 
 
 def test_what_is_not_there_cannot_be_broken(run: RunDir, commands: FakeRun) -> None:
     with pytest.raises(UsageError, match="groups 0 to 1"):
         aimed(run, commands, 2)
     with pytest.raises(UsageError, match="no second replica group"):
-        drills.aim(run, training(1), Slurm(commands), None)
+        drills.select_target(run, training(1), Slurm(commands), None)
     with pytest.raises(UsageError, match="the lighthouse of tft-50 does not run"):
-        drills.plan(KINDS["lighthouse"], aimed(run, commands), 1.0)
+        drills.describe_drill(FAULTS["lighthouse"], aimed(run, commands), 1.0)
 
 
 def test_a_drill_begins_when_all_groups_train() -> None:
     watcher: Any = Watched(training())
     drills.await_training(watcher, pytest.fail)
 
-    watcher.state.group(0).start.has_trained = False
+    watcher.state.group(0).latest_attempt.has_trained = False
     with pytest.raises(UsageError, match="replica 0 has not finished a step yet"):
         drills.await_training(watcher, print, seconds=0)
 
@@ -214,11 +221,11 @@ def test_a_run_that_is_over_cannot_be_broken() -> None:
 
 
 @pytest.fixture
-def take_node_down(run: RunDir, commands: FakeRun) -> Callable[..., Story]:
+def take_node_down(run: RunDir, commands: FakeRun) -> Callable[..., DrillProgress]:
     """The drill, for node w1 of a run that does not change."""
     commands.on("scontrol")
     watcher: Any = Watched(training())
-    return partial(drills.drill, KINDS["node-down"], aimed(run, commands), watcher, Slurm(commands), print)
+    return partial(drills.run_drill, FAULTS["node-down"], aimed(run, commands), watcher, Slurm(commands), print)
 
 
 def changes(commands: FakeRun) -> list[str]:
@@ -227,7 +234,7 @@ def changes(commands: FakeRun) -> list[str]:
 
 
 def test_a_node_is_put_back_if_the_run_does_not_recover(
-    take_node_down: Callable[..., Story], commands: FakeRun
+    take_node_down: Callable[..., DrillProgress], commands: FakeRun
 ) -> None:
     story = take_node_down(patience=0.0)
     assert [problem.partition(":")[0] for problem in story.problems] == ["not reached after 0 s"]
@@ -241,9 +248,9 @@ def test_only_a_loss_that_a_drill_has_made_is_no_fault_of_the_node(
     run: RunDir, commands: FakeRun, name: str, refuses: int, is_lost: bool
 ) -> None:
     commands.on("srun", code=refuses)
-    story = Story(kind=KINDS[name], replica=1, t=time.time())
+    story = DrillProgress(fault=FAULTS[name], replica=1, t=time.time())
     with contextlib.suppress(UsageError):
-        drills.make_failure(story, aimed(run, commands), print)
+        drills.inject_fault(story, aimed(run, commands), print)
 
     state = training()
     for path in sorted(run.path.glob("command.*.jsonl")):
@@ -253,7 +260,7 @@ def test_only_a_loss_that_a_drill_has_made_is_no_fault_of_the_node(
 
 
 def test_a_node_is_put_back_if_slurm_refuses_to_take_it_down(
-    take_node_down: Callable[..., Story], commands: FakeRun
+    take_node_down: Callable[..., DrillProgress], commands: FakeRun
 ) -> None:
     commands.on("scontrol", "update", "NodeName=w1", "State=DOWN", code=1, err="Access denied")
     with pytest.raises(UsageError, match=r"nothing was broken: .* Access denied"):
@@ -262,7 +269,7 @@ def test_a_node_is_put_back_if_slurm_refuses_to_take_it_down(
 
 
 def test_a_node_is_put_back_if_the_drill_is_interrupted(
-    take_node_down: Callable[..., Story], commands: FakeRun, monkeypatch: pytest.MonkeyPatch
+    take_node_down: Callable[..., DrillProgress], commands: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(seconds: float) -> None:
         raise KeyboardInterrupt
@@ -281,9 +288,9 @@ def test_a_node_is_put_back_if_nobody_reads_the_output_any_more(tmp_path: Path) 
         "from launcher import cli\n"
         "from launcher.common import system\n"
         "from launcher.tools import drills\n"
-        "cli._live = lambda *chosen: chosen\n"
-        "system.ok = lambda *command: Path(sys.argv[1]).touch()\n"
-        "drills.command = lambda *_, **options: drills.execute(('scontrol',), cli.echo)\n"
+        "cli._find_active_run = lambda *chosen: chosen\n"
+        "system.run_checked = lambda *command: Path(sys.argv[1]).touch()\n"
+        "drills.drill_command = lambda *_, **options: drills.echo_and_run(('scontrol',), cli.echo)\n"
         "cli.drill('node-down')\n"
     )
     reader, writer = os.pipe()
@@ -296,7 +303,7 @@ def test_a_node_is_put_back_if_nobody_reads_the_output_any_more(tmp_path: Path) 
 
 @pytest.mark.parametrize(("state", "problems"), [("idle", 1), ("down", 2)])
 def test_slurm_may_have_taken_the_node_back_by_itself(
-    take_node_down: Callable[..., Story], commands: FakeRun, state: str, problems: int
+    take_node_down: Callable[..., DrillProgress], commands: FakeRun, state: str, problems: int
 ) -> None:
     commands.on("scontrol", "update", "NodeName=w1", "State=RESUME", code=1, err="Invalid state")
     commands.on("sinfo", out=f"main*|w1|{state}|gpu:8\n")
@@ -313,17 +320,17 @@ def test_a_rank_is_never_left_slow_in_silence(run: RunDir, commands: FakeRun, na
     commands.on("sinfo", out="main*|w1|idle|gpu:8\n")
     commands.on("srun", code=1, err="srun: error: Socket timed out")
     target = aimed(run, commands)
-    (begins,), (ends,) = KINDS[name].breaks(target), KINDS[name].mends(target)
+    (begins,), (ends,) = FAULTS[name].inject_commands(target), FAULTS[name].revert_commands(target)
     watcher: Any = Watched(training())
 
     # The signal that begins it may have arrived nevertheless. Another one of the same kind must not follow.
     with pytest.raises(UsageError, match="Socket timed out"):
-        drills.drill(KINDS[name], target, watcher, Slurm(commands), print)
+        drills.run_drill(FAULTS[name], target, watcher, Slurm(commands), print)
     assert [call for call in commands.calls if call[0] == "srun"] == [begins, ends]
-    assert ends[-2:] == (f"-{NO_LONGER_SLOW}", begins[-1])
+    assert ends[-2:] == (f"-{END_SLOWDOWNS}", begins[-1])
 
-    story = Story(kind=KINDS[name], replica=1, t=0.0)
-    drills.put_back(story, target, Slurm(commands), print)
+    story = DrillProgress(fault=FAULTS[name], replica=1, t=0.0)
+    drills.revert_fault(story, target, Slurm(commands), print)
     assert story.problems[0].startswith("NOT put back"), "although the node is up"
 
 
@@ -331,15 +338,15 @@ def test_a_rank_is_slow_until_the_signal_that_ends_it(monkeypatch: pytest.Monkey
     waits: list[float] = []
     monkeypatch.setattr("time.sleep", waits.append)
     begun: list[Callable[[], None]] = []
-    Slowness(begun.append)
-    Slowness(begun.append)
+    InjectedDelay(begun.append)
+    InjectedDelay(begun.append)
     for do in begun:
         do()
     assert min(waits) > 0
 
     waits.clear()
-    end_slowness()
-    end_slowness()
+    end_slowdowns()
+    end_slowdowns()
     for do in begun:
         do()
     assert max(waits) == 0
@@ -347,7 +354,7 @@ def test_a_rank_is_slow_until_the_signal_that_ends_it(monkeypatch: pytest.Monkey
 
 def test_other_processes_use_the_processor_of_a_rank_until_the_drill_is_over() -> None:
     code = (
-        "import time\nfrom launcher.train import injected_faults\ninjected_faults.listen()\nprint('up', "
+        "import time\nfrom launcher.train import injected_faults\ninjected_faults.install_signal_handlers()\nprint('up', "
         "flush=True)\ntime.sleep(60)\n"
     )
     with subprocess.Popen([sys.executable, "-c", code], cwd=REPOSITORY, text=True, stdout=subprocess.PIPE) as process:
@@ -356,21 +363,21 @@ def test_other_processes_use_the_processor_of_a_rank_until_the_drill_is_over() -
         rank = psutil.Process(process.pid)
         usual = rank.cpu_affinity()
 
-        process.send_signal(BUSY)
-        assert wait_until(lambda: len(rank.children()) == CROWD, 20)
+        process.send_signal(CPU_CONTENTION)
+        assert wait_until(lambda: len(rank.children()) == NUM_CPU_HOGS, 20)
         others = rank.children()
         assert {tuple(each.cpu_affinity()) for each in (rank, *others)} == {(max(usual),)}
 
         def is_over() -> bool:
             if not rank.children() and rank.cpu_affinity() == usual:
                 return True
-            process.send_signal(NO_LONGER_SLOW)  # one may come while the last of the others is being started
+            process.send_signal(END_SLOWDOWNS)  # one may come while the last of the others is being started
             return False
 
         assert wait_until(is_over, 20)
 
-        process.send_signal(BUSY)
-        assert wait_until(lambda: len(rank.children()) == CROWD, 20)
+        process.send_signal(CPU_CONTENTION)
+        assert wait_until(lambda: len(rank.children()) == NUM_CPU_HOGS, 20)
         others = rank.children()
         process.kill()
     assert wait_until(lambda: not any(each.is_running() for each in others), 20), "they end with the rank"
@@ -380,7 +387,7 @@ def test_a_rank_runs_out_of_memory_until_that_ends_it() -> None:
     code = (
         "import time\n"
         "from launcher.train import injected_faults\n"
-        "injected_faults.listen()\n"
+        "injected_faults.install_signal_handlers()\n"
         # As torchft does while it waits for a collective.
         "try:\n    print('up', flush=True)\n    time.sleep(60)\n"
         "except MemoryError:\n    time.sleep(60)\n"

@@ -10,28 +10,28 @@ from typing import Any
 import pytest
 
 from launcher.common.events import Event, append_events
-from launcher.jobs.duration import how_long
-from launcher.preflight.checks import Training
+from launcher.jobs.duration import describe_duration
+from launcher.preflight.checks import PreflightResult
 from launcher.run import Outputs
-from launcher.settings import resolve
+from launcher.settings import resolve_settings
 from tests.conftest import REPOSITORY
 from tests.unit.conftest import MANIFEST
 
 LLAMA = {"model": {"name": "llama3", "flavor": "8B"}}
-TRAINING = Training(
-    file=LLAMA,
+TRAINING = PreflightResult(
+    file_values=LLAMA,
     steps=20_000,
     tokens_per_step=524_288,
-    samples=64,
+    samples_per_step=64,
     micro_batches=8,
     parameters=8_030_261_248,
-    usual_speed=6000.0,
+    typical_tokens_per_second=6000.0,
     has_only_fsdp=True,
 )
 
 
-def said(outputs: Path, training: Training = TRAINING, **more: Any) -> list[str]:
-    return list(how_long(resolve({"outputs": str(outputs), "replicas": 8, **more}, {}), training))
+def said(outputs: Path, training: PreflightResult = TRAINING, **more: Any) -> list[str]:
+    return list(describe_duration(resolve_settings({"outputs": str(outputs), "replicas": 8, **more}, {}), training))
 
 
 def hours(line: str) -> list[float]:
@@ -52,9 +52,9 @@ def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None
     assert "InfiniBand: 2% with" in said(tmp_path, overlap="off")[1]
     assert "--nodes-per-replica" not in advice[1], "no model can be shared over Ethernet"
 
-    assert hours(said(tmp_path, replace(TRAINING, done=10_000))[0])[0] == pytest.approx(8.73 / 2, abs=0.02)
+    assert hours(said(tmp_path, replace(TRAINING, initial_step=10_000))[0])[0] == pytest.approx(8.73 / 2, abs=0.02)
     assert "InfiniBand" not in said(tmp_path, replace(TRAINING, transport="gloo"))[0]
-    assert said(tmp_path, replace(TRAINING, usual_speed=0.0)) == [], "nobody knows"
+    assert said(tmp_path, replace(TRAINING, typical_tokens_per_second=0.0)) == [], "nobody knows"
     assert len(said(tmp_path, replicas=1)) == 1, "one group exchanges nothing"
 
 
@@ -76,7 +76,7 @@ def test_it_is_the_formula_of_the_documents(tmp_path: Path, row: str, place: int
 
 def run_of(outputs: Path, number: int, *, settings: Any = LLAMA, groups: int = 8, **more: Any) -> None:
     """An earlier run on InfiniBand."""
-    run = Outputs(outputs).run_of_array(number)
+    run = Outputs(outputs).run_for_array(number)
     run.create(
         replace(
             MANIFEST,

@@ -8,15 +8,15 @@ from collections.abc import Callable
 
 import pytest
 
-from launcher.common.endings import Cause, Ending, Stop
-from launcher.train.failure import ending_of
+from launcher.common.exit_causes import Cause, ExitInfo, RankExit
+from launcher.train.failure import classify_error
 
 
-def ending(do: Callable[[], object]) -> Ending:
+def ending(do: Callable[[], object]) -> ExitInfo:
     try:
         do()
     except BaseException as error:
-        return ending_of(error)
+        return classify_error(error)
     raise AssertionError("nothing was raised")
 
 
@@ -76,21 +76,21 @@ def test_the_same_error_has_the_same_name() -> None:
 
 def test_a_known_cause_is_kept() -> None:
     def fail() -> None:
-        raise Stop("error: the node is broken", Cause.UNFIT_NODE)
+        raise RankExit("error: the node is broken", Cause.UNFIT_NODE)
 
-    assert ending(fail) == Ending(cause=Cause.UNFIT_NODE, error="UNFIT_NODE")
+    assert ending(fail) == ExitInfo(cause=Cause.UNFIT_NODE, error="UNFIT_NODE")
 
 
 def test_a_stop_ends_a_process_with_its_line() -> None:
-    code = "from launcher.common.endings import *; raise Stop('error: x', Cause.DIVERGES)"
+    code = "from launcher.common.exit_causes import *; raise RankExit('error: x', Cause.DIVERGES)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
     assert (done.returncode, done.stderr) == (1, "error: x\n")
 
 
 def test_fields_come_back_as_they_were() -> None:
-    one = Ending(cause=Cause.HANG, error="x", is_mistake=True)
-    assert Ending.of_event(one.as_fields()) == one
-    assert Ending.of_event({"cause": "OF_A_LATER_VERSION"}).cause is Cause.UNKNOWN
+    one = ExitInfo(cause=Cause.HANG, error="x", is_mistake=True)
+    assert ExitInfo.from_event(one.as_fields()) == one
+    assert ExitInfo.from_event({"cause": "OF_A_LATER_VERSION"}).cause is Cause.UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -105,4 +105,4 @@ def test_fields_come_back_as_they_were() -> None:
     ],
 )
 def test_version_1_0_wrote_a_sentence_alone(reason: str, cause: Cause) -> None:
-    assert Ending.of_event({"reason": reason}).cause is cause
+    assert ExitInfo.from_event({"reason": reason}).cause is cause

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from launcher.common.endings import Cause
 from launcher.common.errors import BlindError
 from launcher.common.events import Event
-from launcher.monitor.display.follow import look_once
-from launcher.monitor.logs import lines
-from launcher.monitor.logs.text_logs import OUTSIDE, TRAINING, TextReader
-from launcher.monitor.state.incidents import sign_of
+from launcher.common.exit_causes import Cause
+from launcher.monitor.display.follow import print_status
+from launcher.monitor.logs import line_reader
+from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TRAINING_PATTERNS, TextLogParser
+from launcher.monitor.state.incidents import evidence_from_event
 from launcher.monitor.watcher import Watcher
 
 STAMP = "[titan] 2026-11-20 14:31:46,890 - torchft.manager - INFO - "
@@ -75,7 +75,7 @@ LINES: list[tuple[str, str, dict[str, Any], Cause | None]] = [
 
 
 def read(text: str) -> list[Event]:
-    return list(TextReader(3, OUTSIDE | TRAINING).read(text.encode()))
+    return list(TextLogParser(3, EXTERNAL_PATTERNS | TRAINING_PATTERNS).read(text.encode()))
 
 
 def test_the_times_of_slurms_daemons_do_not_follow_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +95,7 @@ def test_every_kind_of_line_becomes_its_event(
     (event,) = read(f"2026-11-20 14:31:46 hello\n{label}{line}\n")
     assert (event.kind, event.replica, int(event.t)) == (kind, 3, 1795185106)
     assert fields.items() <= event.fields.items()
-    sign = sign_of(event)
+    sign = evidence_from_event(event)
     assert (sign and sign.cause) is cause
 
 
@@ -127,46 +127,46 @@ def test_a_line_without_a_time_happened_with_the_one_before() -> None:
 @pytest.fixture
 def growing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A file of events, of which less than a line is read in one go."""
-    monkeypatch.setattr(lines, "CHUNK", 16)
+    monkeypatch.setattr(line_reader, "CHUNK_BYTES", 16)
     return tmp_path / "a_0.events.jsonl"
 
 
 def test_a_file_that_is_missing_is_told_of_until_it_is_there(growing: Path) -> None:
-    with Watcher.of_files(None, [growing]) as watcher:
-        watcher.look(final=True)
-        assert watcher.blind == {str(growing): "No such file or directory"}
+    with Watcher.for_log_files(None, [growing]) as watcher:
+        watcher.poll(final=True)
+        assert watcher.read_errors == {str(growing): "No such file or directory"}
         growing.touch()
-        watcher.look(final=True)
-        assert watcher.blind == {}
+        watcher.poll(final=True)
+        assert watcher.read_errors == {}
 
 
 def test_a_file_that_grows_is_read_in_whole_lines(growing: Path) -> None:
     event = json.dumps({"t": 5.0, "kind": "launch", "replica": 0, "attempt": 1, "host": "w"})
     growing.write_text(event[:40])
-    with Watcher.of_files(None, [growing]) as watcher:
-        assert watcher.look(final=True) == []
+    with Watcher.for_log_files(None, [growing]) as watcher:
+        assert watcher.poll(final=True) == []
         with growing.open("a") as file:
             file.write(f"{event[40:]}\n")
-        assert len(watcher.look(final=True)) == 1
+        assert len(watcher.poll(final=True)) == 1
 
 
 def test_lines_that_are_no_events_are_left_out(growing: Path) -> None:
     growing.write_text('not an event\n{"t": 6, "kind": "commit", "replica": 0}\n')  # the second one has no step
-    with Watcher.of_files(None, [growing]) as watcher:
-        assert watcher.look(final=True) == []
-        assert watcher.blind == {}
+    with Watcher.for_log_files(None, [growing]) as watcher:
+        assert watcher.poll(final=True) == []
+        assert watcher.read_errors == {}
 
 
 def test_the_newest_weights_of_a_long_run_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lines, "CHUNK", 4096)
+    monkeypatch.setattr(line_reader, "CHUNK_BYTES", 4096)
     read = []
     path = tmp_path / "a_0.events.jsonl"
     line = '{"t":5.0,"kind":"weights","replica":0,"rank":0,"step":%d,"hash":"a"}\n'
     path.write_text("".join(line % step for step in range(1, 1001)))
 
-    with Watcher.of_files(None, [path]) as watcher:
+    with Watcher.for_log_files(None, [path]) as watcher:
         watcher.on_event = lambda state, event: read.append(event.get("step"))
-        watcher.look(final=True)
+        watcher.poll(final=True)
 
     past = [step for step in read if step < 800]
     assert past == [*range(1, 10), *range(100, 800, 100)]
@@ -178,8 +178,8 @@ def test_the_log_of_another_program_does_not_look_healthy(tmp_path: Path, is_of_
     log = tmp_path / "some.log"
     log.write_text("hello\n" * 6)
     said: list[str] = []
-    with Watcher.of_files(log, []) if is_of_lighthouse else Watcher.of_files(None, [log]) as watcher:
-        assert look_once(watcher, echo=said.append) == BlindError.exit_code
+    with Watcher.for_log_files(log, []) if is_of_lighthouse else Watcher.for_log_files(None, [log]) as watcher:
+        assert print_status(watcher, echo=said.append) == BlindError.exit_code
     assert "nothing in it is of torchft" in "\n".join(said)
 
 
@@ -188,5 +188,5 @@ def test_a_log_of_errors_may_have_nothing_of_torchft(tmp_path: Path) -> None:
     log.write_text("INFO torchft.manager: starting\n")
     errors = tmp_path / "errors.log"
     errors.write_text("a warning\n")
-    with Watcher.of_files(None, [log, errors]) as watcher:
-        assert look_once(watcher, echo=lambda line: None) == 0
+    with Watcher.for_log_files(None, [log, errors]) as watcher:
+        assert print_status(watcher, echo=lambda line: None) == 0

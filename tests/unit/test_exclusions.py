@@ -8,14 +8,14 @@ import pytest
 
 from launcher.monitor.diagnosis.exclusions import losses_by_node, nodes_to_avoid
 from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Answer, Snapshot
-from launcher.recovery.guardian_rules import needed
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.recovery.guardian_rules import required_actions
 from launcher.slurm import Node
 from tests.unit.story import commit, ended, happen, job, nodes, planned, quorum, training
 
 
 def avoided(state: RunState, now: float, known: dict[str, Node], replica: int = 1) -> list[str]:
-    seen = Snapshot(state=state, now=now, slurm=Answer(now, nodes=known))
+    seen = Snapshot(state=state, now=now, slurm=ClusterStatus(now, nodes=known))
     return nodes_to_avoid(seen, state.groups[replica])
 
 
@@ -26,7 +26,7 @@ def test_unfit_nodes_are_avoided() -> None:
 def test_the_run_always_keeps_enough_nodes() -> None:
     """The last node of the group is left out first."""
     state = ended("unfit node: the fan is off")
-    state.unfit_nodes["w9"] = 111.0
+    state.avoided_nodes["w9"] = 111.0
     assert [avoided(state, 116.0, nodes(count)) for count in (4, 3, 2)] == [["w1", "w9"], ["w1"], []]
 
 
@@ -45,8 +45,8 @@ def test_only_nodes_count_on_which_the_run_could_be() -> None:
 )
 def test_a_reservation_has_nodes_of_its_own(is_reserved: bool, free: str, expected: list[str]) -> None:
     state = ended("unfit node: the fan is off")
-    task = replace(job(0, "RUNNING"), is_reserved=is_reserved)
-    seen = Snapshot(state=state, now=116.0, slurm=Answer(116.0, [task], nodes(3, w2=free)))
+    task = replace(job(0, "RUNNING"), uses_reservation=is_reserved)
+    seen = Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [task], nodes(3, w2=free)))
     assert nodes_to_avoid(seen, state.groups[1]) == expected
 
 
@@ -68,8 +68,8 @@ def test_a_task_may_use_an_avoided_node_again_if_it_is_all_there_is() -> None:
     state = ended("unfit node: the fan is off")
     happen(state, 113.0, "action", 1, attempt=1, action="start_now", why="x", exclude=["w1"])
     waits = job(1, "PENDING", "Resources")
-    (action,) = needed(Snapshot(state=state, now=116.0, slurm=Answer(116.0, [waits], nodes(2))))
-    assert (action.do, action.exclude) == ("start_now", [])
+    (action,) = required_actions(Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [waits], nodes(2))))
+    assert (action.kind, action.exclude) == ("start_now", [])
 
 
 @pytest.mark.parametrize(("drill", "expected"), [("", ["w1"]), ("kill a rank", [])])
@@ -94,7 +94,9 @@ def test_nodes_are_not_to_blame_if_no_group_trains() -> None:
     state = training()
     for replica in (0, 1):
         happen(state, 111.0, "exit", replica, attempt=1, code=1, reason="CUDA out of memory", next="requeued")
-    assert [list(group.left_nodes) for group in state.groups.values()] == [["w0"], []], "group 1 still trained at first"
+    assert [list(group.vacated_nodes) for group in state.groups.values()] == [["w0"], []], (
+        "group 1 still trained at first"
+    )
 
 
 def test_a_node_on_which_no_launcher_starts_is_avoided() -> None:
@@ -104,8 +106,8 @@ def test_a_node_on_which_no_launcher_starts_is_avoided() -> None:
         happen(state, 100.0, "launch", replica, attempt=1, host=f"w{replica}")
     quorum(state, 110.0, 0, 1)
     failed = replace(job(2, "FAILED"), node="w[2-3]")
-    (action,) = needed(Snapshot(state=state, now=111.0, slurm=Answer(111.0, [failed], nodes(5))))
-    assert (action.do, action.exclude) == ("requeue", ["w2"])
+    (action,) = required_actions(Snapshot(state=state, now=111.0, slurm=ClusterStatus(111.0, [failed], nodes(5))))
+    assert (action.kind, action.exclude) == ("requeue", ["w2"])
 
     happen(state, 111.5, "action", 2, attempt=0, action="requeue", why="x", exclude=["w2"])
     assert avoided(state, 113.0, nodes(5), replica=2) == ["w2"]

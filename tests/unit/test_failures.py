@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.endings import Cause
-from launcher.recovery.failures import Failure, last_words, of_rank, own_status
+from launcher.common.exit_causes import Cause
+from launcher.recovery.failures import Failure, diagnose_rank_failure, read_last_error, unwrap_exit_code
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 4, in <module>\n    raise error\n'
 #: What torchrun adds at the end of the same log.
@@ -26,7 +26,7 @@ torch.distributed.elastic.multiprocessing.errors.ChildFailedError:
 def failure(folder: Path, said: str, code: int) -> Failure:
     log = folder / "0.log"
     log.write_text(said)
-    return of_rank(log, 7, code, "", kills_before=0)
+    return diagnose_rank_failure(log, 7, code, "", kills_before=0)
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def failure(folder: Path, said: str, code: int) -> Failure:
 def test_the_reason_is_the_exception_or_else_the_last_line(tmp_path: Path, said: str, reason: str) -> None:
     log = tmp_path / "0.log"
     log.write_text(said)
-    assert last_words(log) == reason
+    assert read_last_error(log) == reason
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_who_has_started_a_rank_does_not_hide_what_has_killed_it(
         (tmp_path / "0.log").write_text(said)
     elif said:
         error.write_text(json.dumps({"message": "CalledProcessError", **said}))
-    assert own_status(error, 7, code) == status
+    assert unwrap_exit_code(error, 7, code) == status
 
 
 def test_a_script_that_refuses_its_arguments_is_no_crash(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from launcher.common.endings import Cause
-from launcher.monitor.diagnosis.fallbacks import next_rung
+from launcher.common.exit_causes import Cause
+from launcher.monitor.diagnosis.fallbacks import suggest_fallback
 from tests.unit.conftest import MANIFEST
 
 
@@ -23,9 +23,9 @@ from tests.unit.conftest import MANIFEST
     ],
 )
 def test_each_rung_needs_less(run: dict[str, Any], rung: str) -> None:
-    assert rung in next_rung(replace(MANIFEST, **run), Cause.HANG)
+    assert rung in suggest_fallback(replace(MANIFEST, **run), Cause.HANG)
 
 
 def test_an_error_that_says_what_to_do_is_enough() -> None:
-    assert next_rung(MANIFEST, Cause.OUT_OF_MEMORY) == next_rung(MANIFEST, Cause.ENVIRONMENT) == ""
-    assert next_rung(replace(MANIFEST, script="train.py"), Cause.CRASH) == ""
+    assert suggest_fallback(MANIFEST, Cause.OUT_OF_MEMORY) == suggest_fallback(MANIFEST, Cause.ENVIRONMENT) == ""
+    assert suggest_fallback(replace(MANIFEST, script="train.py"), Cause.CRASH) == ""

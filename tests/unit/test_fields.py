@@ -8,7 +8,13 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.preflight import field_errors, titan_config
-from launcher.preflight.ignored_fields import OF_SYNCS, REFUSED, WITHOUT_EFFECT, changed, flags_of_the_kit
+from launcher.preflight.ignored_fields import (
+    INEFFECTIVE_FIELDS,
+    SEMI_SYNC_FIELDS,
+    UNSUPPORTED_FIELDS,
+    find_reserved_flags,
+    non_default_fields,
+)
 
 MODULE = "--job.custom_config_module=torchtitan.components.ft.config"
 
@@ -45,28 +51,28 @@ FOLLOWED = {
     "validation": "enable dataset dataset_path local_batch_size seq_len freq steps",
     "debug": "seed deterministic deterministic_warn_only ordered_sums moe_force_load_balance",
 }
-KNOWN = [*field_errors.names(type(titan_config.configuration(Path("/dev/null"), [MODULE])))]
+KNOWN = [*field_errors.field_names(type(titan_config.parse_job_config(Path("/dev/null"), [MODULE])))]
 
 
 def test_every_field_of_torchtitan_is_followed_refused_or_named() -> None:
     """If this fails after a new version of torchtitan: see whether the trainer follows the new field."""
     followed = [f"{section}.{name}" for section, names in FOLLOWED.items() for name in names.split()]
-    assert sorted([*followed, *OF_SYNCS, *REFUSED, *WITHOUT_EFFECT]) == sorted(KNOWN)
+    assert sorted([*followed, *SEMI_SYNC_FIELDS, *UNSUPPORTED_FIELDS, *INEFFECTIVE_FIELDS]) == sorted(KNOWN)
 
 
 def test_what_is_changed_is_found() -> None:
     flags = [MODULE, "--training.gc_freq=5", "--training.dataloader.num_workers=4", "--checkpoint.load_step=5"]
-    config = titan_config.configuration(Path("/dev/null"), flags)
-    assert [name for name, _ in changed(config, WITHOUT_EFFECT)] == [
+    config = titan_config.parse_job_config(Path("/dev/null"), flags)
+    assert [name for name, _ in non_default_fields(config, INEFFECTIVE_FIELDS)] == [
         "training.gc_freq",
         "training.dataloader.num_workers",
     ]
-    assert dict(changed(config, REFUSED)).keys() == {"checkpoint.load_step"}
+    assert dict(non_default_fields(config, UNSUPPORTED_FIELDS)).keys() == {"checkpoint.load_step"}
 
 
 def test_flags_of_the_kit_are_found_as_people_write_them() -> None:
     flags = ["--job.dump-folder=x", "--job.config_file", "--training.steps", "5", "--fault_tolerance.no-enable"]
-    assert [name for name, _ in flags_of_the_kit(flags)] == [
+    assert [name for name, _ in find_reserved_flags(flags)] == [
         "job.dump_folder",
         "job.config_file",
         "fault_tolerance.no_enable",
@@ -85,14 +91,14 @@ def test_flags_of_the_kit_are_found_as_people_write_them() -> None:
     ],
 )
 def test_what_became_of_a_name(name: str, words: str) -> None:
-    assert field_errors.unknown(name, KNOWN) == f"{name} {words}"
+    assert field_errors.unknown_field_message(name, KNOWN) == f"{name} {words}"
 
 
 def test_all_mistakes_of_a_file_are_told_at_once(tmp_path: Path) -> None:
     path = tmp_path / "old.toml"
     path.write_text("[training]\nbatch_size = 1\nsteps = 'x'\n[checkpoint]\nenable_checkpoint = true\n[mx]\nx = 1\n")
     with pytest.raises(UsageError) as caught:
-        titan_config.configuration(path, [])
+        titan_config.parse_job_config(path, [])
     assert str(caught.value) == (
         f"{path}, line 2: training.batch_size is now training.local_batch_size\n"
         f"{path}, line 3: training.steps must be a whole number, and not 'x'\n"
@@ -103,4 +109,4 @@ def test_all_mistakes_of_a_file_are_told_at_once(tmp_path: Path) -> None:
 
 def test_an_old_name_in_a_flag_is_told() -> None:
     with pytest.raises(UsageError, match=r"flags: training.compile is now compile.enable$"):
-        titan_config.configuration(Path("/dev/null"), ["--training.compile"])
+        titan_config.parse_job_config(Path("/dev/null"), ["--training.compile"])

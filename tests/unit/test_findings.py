@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from launcher.common.endings import Cause
-from launcher.monitor.diagnosis.findings import UNSEEN_SECONDS, judge
-from launcher.monitor.state.incidents import Sign, Weight
+from launcher.common.exit_causes import Cause
+from launcher.monitor.diagnosis.findings import FIRST_STEP_WARNING_SECONDS, diagnose
+from launcher.monitor.state.incidents import Evidence, EvidenceWeight
 from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Answer, Snapshot
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.slurm import Node
 from tests.conftest import REPOSITORY
 from tests.unit.story import commit, happen, job, others_wait, planned, quorum, training
@@ -70,7 +70,7 @@ def lost_three_times() -> Snapshot:
         quorum(state, t, 0, step=20 + number)
         quorum(state, t + 1, 0, 1, step=20 + number)
         commit(state, t + 1.5, 20 + number, 0, 1)
-    return seen(state, slurm=Answer(1.0, nodes={"w1": Node(name="w1", state="mix")}))
+    return seen(state, slurm=ClusterStatus(1.0, nodes={"w1": Node(name="w1", state="mix")}))
 
 
 def stuck() -> Snapshot:
@@ -94,7 +94,7 @@ def stuck() -> Snapshot:
         quorum(state, t + 0.2, 0, 1, step=18)
         commit(state, t + 0.3, 18, 0, 1)
         commit(state, t + 0.4, 19, 0, 1)
-    return seen(state, slurm=Answer(1.0, nodes={name: Node(name=name, state="mix") for name in ("w0", "w1")}))
+    return seen(state, slurm=ClusterStatus(1.0, nodes={name: Node(name=name, state="mix") for name in ("w0", "w1")}))
 
 
 def still() -> Snapshot:
@@ -144,20 +144,22 @@ def unseen() -> Snapshot:
     state = planned(RunState(1), python="/mine/bin/python", lighthouse="")
     happen(state, 100.0, "launch", 0, attempt=1, host="w0")
     happen(state, 200.0, "metrics", 0, step=0, loss=2.5)
-    return Snapshot(state=state, now=100.0 + UNSEEN_SECONDS + 1)
+    return Snapshot(state=state, now=100.0 + FIRST_STEP_WARNING_SECONDS + 1)
 
 
 SCENES: dict[str, Callable[[], Snapshot]] = {
-    "monitor_blind": lambda: seen(training(), blind={"Slurm": "timeout"}),
+    "monitor_blind": lambda: seen(training(), read_errors={"Slurm": "timeout"}),
     "step_fails": stuck,
-    "ended_early": lambda: seen(training(), over=True),
+    "ended_early": lambda: seen(training(), has_ended=True),
     "checkpoint_failed": lambda: told("checkpoint", step=500, problem="[Errno 122] Disk quota exceeded"),
     "copies_late": late,
-    "folder_moved": lambda: seen(training(), slurm=Answer(1.0, moved_from="/home/me/old/outputs/torchft/tft-50")),
-    "disk_full": lambda: seen(training(), slurm=Answer(1.0, disk="Disk quota exceeded")),
-    "lighthouse_lost": lambda: seen(training(), lighthouse="Connection refused"),
+    "folder_moved": lambda: seen(
+        training(), slurm=ClusterStatus(1.0, moved_from="/home/me/old/outputs/torchft/tft-50")
+    ),
+    "disk_full": lambda: seen(training(), slurm=ClusterStatus(1.0, disk_error="Disk quota exceeded")),
+    "lighthouse_lost": lambda: seen(training(), lighthouse_error="Connection refused"),
     "replica_stalled": lambda: seen(others_wait(training(), 110.0, 0)),
-    "replica_missing": lambda: Snapshot(state=training(), now=300.0, slurm=Answer(1.0, [job(0, "RUNNING")])),
+    "replica_missing": lambda: Snapshot(state=training(), now=300.0, slurm=ClusterStatus(1.0, [job(0, "RUNNING")])),
     "quorum_stalled": still,
     "no_steps": silent,
     "steps_unknown": unseen,
@@ -178,14 +180,14 @@ SCENES: dict[str, Callable[[], Snapshot]] = {
     "gpu_xid": lambda: told("xid", host="w1", gpu=3, xid=79),
     "gpu_throttled": lambda: told("gpu", host="w1", gpu=3, slowed=["hardware slowdown"]),
     "bad_node": lost_three_times,
-    "clock_differs": lambda: seen(training(), ahead={"a.log": 14400.0, "b.log": 14400.3}),
+    "clock_differs": lambda: seen(training(), clock_offsets={"a.log": 14400.0, "b.log": 14400.3}),
     "alerts_lost": lambda: told("on_alert", problem="exit code 22: see alerts.log"),
-    "log_silent": lambda: seen(training(), silent=["a.log"]),
-    "losses_unknown": lambda: seen(RunState(is_of_single_logs=True)),
+    "log_silent": lambda: seen(training(), logs_without_events=["a.log"]),
+    "losses_unknown": lambda: seen(RunState(from_standalone_logs=True)),
     "loss_jump": jumping,
     "many_epochs": read_often,
-    "never_starts": lambda: seen(training(), slurm=Answer(1.0, [job(1, "PENDING", "PartitionTimeLimit")])),
-    "held_by_slurm": lambda: seen(training(), slurm=Answer(1.0, [job(1, "PENDING", "JobHeldUser")])),
+    "never_starts": lambda: seen(training(), slurm=ClusterStatus(1.0, [job(1, "PENDING", "PartitionTimeLimit")])),
+    "held_by_slurm": lambda: seen(training(), slurm=ClusterStatus(1.0, [job(1, "PENDING", "JobHeldUser")])),
 }
 
 
@@ -195,7 +197,7 @@ def test_it_is_found_with_the_severity_that_is_documented(kind: str) -> None:
     lists = re.findall(r"(?m)^- \*\*(critical|warning):\*\* (.*(?:\n  .*)*)", text.partition("\n## ")[0])
     documented = {name: severity for severity, names in lists for name in re.findall(r"`(\w+)`", names)}
     assert set(documented) == set(SCENES)
-    (finding,) = [finding for finding in judge(SCENES[kind]()) if finding.kind == kind]
+    (finding,) = [finding for finding in diagnose(SCENES[kind]()) if finding.kind == kind]
     assert finding.severity == documented[kind]
 
 
@@ -209,48 +211,50 @@ def test_groups_that_cannot_reach_each_other_are_named() -> None:
             happen(state, t, "error", replica, error="process_group_abort", host=f"w{replica}")
             happen(state, t, "commit", replica, rank=0, step=20, committed=False)
         quorum(state, t + 1, 0, 1, step=20)
-        found = [finding.message for finding in judge(Snapshot(state=state, now=t + 2))]
+        found = [finding.message for finding in diagnose(Snapshot(state=state, now=t + 2))]
         assert bool(found) == (number > 5), number
 
     assert found[0].endswith("72 s: replica 1 on w1: 10.0.0.1:29500 cannot be reached (timed out)")
     commit(state, t + 3, 20, 0, 1)
-    assert not state.groups[1].start.problem
+    assert not state.groups[1].latest_attempt.problem
 
 
 def test_a_full_disk_hides_how_the_groups_stand() -> None:
-    assert [finding.kind for finding in judge(still())] == ["quorum_stalled"]
-    full = replace(still(), slurm=Answer(1.0, disk="No space left on device"), misses_events=True)
-    assert [finding.kind for finding in judge(full)] == ["disk_full"]
+    assert [finding.kind for finding in diagnose(still())] == ["quorum_stalled"]
+    full = replace(still(), slurm=ClusterStatus(1.0, disk_error="No space left on device"), may_lack_events=True)
+    assert [finding.kind for finding in diagnose(full)] == ["disk_full"]
 
 
 def test_what_the_guardian_does_for_a_hung_group_is_said_as_it_is() -> None:
     scene = SCENES["replica_stalled"]()
-    (finding,) = judge(scene)
+    (finding,) = diagnose(scene)
     assert finding.message.endswith("the guardian restarts it")
-    (_, finding) = judge(replace(scene, blind={"a log": "Permission denied"}))
+    (_, finding) = diagnose(replace(scene, read_errors={"a log": "Permission denied"}))
     assert finding.message.endswith("the guardian restarts it as soon as all logs can be read")
-    assert judge(replace(scene, slurm=Answer(1.0, lighthouse="Connection refused"))) == [], "no group can go on"
+    assert diagnose(replace(scene, slurm=ClusterStatus(1.0, lighthouse_error="Connection refused"))) == [], (
+        "no group can go on"
+    )
 
 
 def test_a_lighthouse_is_missed_only_by_a_run_that_goes_on() -> None:
-    scene = replace(SCENES["lighthouse_lost"](), slurm=Answer(1.0, problem="timeout"))
-    assert [finding.kind for finding in judge(scene)] == ["lighthouse_lost"]
+    scene = replace(SCENES["lighthouse_lost"](), slurm=ClusterStatus(1.0, problem="timeout"))
+    assert [finding.kind for finding in diagnose(scene)] == ["lighthouse_lost"]
 
     for replica in (0, 1):
         happen(scene.state, NOW, "exit", replica, attempt=1, code=143, reason="was stopped by SIGTERM")
-    assert judge(scene) == [], "Slurm does not say whether it has tasks"
+    assert diagnose(scene) == [], "Slurm does not say whether it has tasks"
 
 
 def test_a_step_that_always_fails_is_no_fault_of_the_nodes() -> None:
     scene = stuck()
-    (finding,) = judge(scene)
+    (finding,) = diagnose(scene)
     assert "4 times after step 20" in finding.message
     assert "ValueError: token 99" in finding.message
     assert "submit --resume tft-77`" in finding.message
     assert "--skip-steps 3`" in finding.message
 
     commit(scene.state, 116.0, 20, 0, 1)
-    assert judge(scene) == [], "that was mended"
+    assert diagnose(scene) == [], "that was mended"
 
 
 @pytest.mark.parametrize(
@@ -270,7 +274,7 @@ def test_a_step_that_always_fails_is_no_fault_of_the_nodes() -> None:
     ],
 )
 def test_not_every_xid_is_an_error_of_a_gpu(xid: int, severities: list[str]) -> None:
-    found = judge(told("xid", host="w1", gpu=3, xid=xid))
+    found = diagnose(told("xid", host="w1", gpu=3, xid=xid))
     assert [finding.severity for finding in found] == severities
 
 
@@ -279,7 +283,7 @@ def test_an_error_of_a_gpu_is_hidden_neither_by_another_one_nor_by_a_restart() -
     for xid in (94, 63):
         happen(scene.state, NOW, "xid", 1, host="w1", gpu=3, xid=xid)
     happen(scene.state, NOW, "launch", 1, attempt=2, host="w2")
-    found = {finding.key: finding.message for finding in judge(scene) if finding.kind == "gpu_xid"}
+    found = {finding.key: finding.message for finding in diagnose(scene) if finding.kind == "gpu_xid"}
     assert [text.partition(":")[0] for text in found.values()] == [
         f"GPU 3 of w1 reported Xid {xid}" for xid in (48, 94)
     ]
@@ -290,9 +294,9 @@ def test_an_error_of_a_gpu_is_over_when_its_group_trains_again() -> None:
     happen(scene.state, NOW, "exit", 1, attempt=1, code=1, reason="Xid 94 on GPU 3")
     happen(scene.state, NOW + 1, "launch", 1, attempt=2, host="w1")
     quorum(scene.state, NOW + 2, 0, "1b", step=20)
-    assert [finding.kind for finding in judge(scene)] == ["gpu_xid"]
+    assert [finding.kind for finding in diagnose(scene)] == ["gpu_xid"]
     commit(scene.state, NOW + 3, 20, 0, 1)
-    assert judge(scene) == []
+    assert diagnose(scene) == []
 
 
 def test_an_error_of_a_gpu_is_over_when_the_run_has_finished() -> None:
@@ -300,14 +304,14 @@ def test_an_error_of_a_gpu_is_over_when_the_run_has_finished() -> None:
     scene = told("xid", host="w1", gpu=3, xid=94)
     for replica in (0, 1):
         happen(scene.state, NOW, "exit", replica, attempt=1, code=0, reason="finished", finished=True)
-    assert judge(scene) == []
+    assert diagnose(scene) == []
 
 
 @pytest.mark.parametrize("kind", ["slow_rank", "gpu_throttled"])
 def test_a_group_whose_node_has_died_holds_up_nobody(kind: str) -> None:
     scene = SCENES[kind]()
     quorum(scene.state, NOW, 0, step=20)
-    assert judge(scene) == []
+    assert diagnose(scene) == []
 
 
 def test_the_rank_that_hangs_is_named_also_when_the_others_go_on_without_its_group() -> None:
@@ -315,9 +319,9 @@ def test_the_rank_that_hangs_is_named_also_when_the_others_go_on_without_its_gro
     scene = seen(training())
     quorum(scene.state, NOW - 2, 0, step=20)
     happen(scene.state, NOW - 1, "held_up", 1, text="rank 5 did not enter all_gather 812", fault="ABSENT")
-    assert [finding.kind for finding in judge(scene)] == ["hung_rank"]
+    assert [finding.kind for finding in diagnose(scene)] == ["hung_rank"]
     happen(scene.state, NOW, "queued", 1, reason="BeginTime")
-    assert judge(scene) == []
+    assert diagnose(scene) == []
 
 
 def test_if_all_groups_start_again_they_compare_gpus_again() -> None:
@@ -325,73 +329,73 @@ def test_if_all_groups_start_again_they_compare_gpus_again() -> None:
     for replica in (0, 1):
         happen(scene.state, NOW, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
     quorum(scene.state, NOW, "0b", "1b")
-    assert judge(scene) == []
+    assert diagnose(scene) == []
 
 
 def test_copies_are_late_after_a_while() -> None:
     scene = late()
-    (finding,) = judge(scene)
+    (finding,) = diagnose(scene)
     assert "of all steps yet (10): no room is left. It is tried again" in finding.message
-    assert judge(replace(scene, now=100.0)) == [], "one failure is no news"
-    assert judge(replace(scene, now=100.0, clock=200.0)) == [finding], "the run has ended, and the copy goes on"
-    assert "nobody copies them any more (no room is left)" in judge(replace(scene, clock=4000.0))[-1].message
+    assert diagnose(replace(scene, now=100.0)) == [], "one failure is no news"
+    assert diagnose(replace(scene, now=100.0, wall_time=200.0)) == [finding], "the run has ended, and the copy goes on"
+    assert "nobody copies them any more (no room is left)" in diagnose(replace(scene, wall_time=4000.0))[-1].message
 
 
 def test_a_copy_that_goes_on_may_take_longer() -> None:
     scene = late()
     happen(scene.state, 115.0, "copying", None, step=10, part=0.4)
-    assert judge(scene) == []
+    assert diagnose(scene) == []
 
     happen(scene.state, 3900.0, "copying", None, step=10, part=0.6)
-    assert judge(replace(scene, clock=4000.0)) == []
+    assert diagnose(replace(scene, wall_time=4000.0)) == []
 
     happen(scene.state, 3950.0, "checkpoint", 0, step=20)
-    assert "more slowly than they are written" in judge(replace(scene, clock=4000.0))[-1].message
+    assert "more slowly than they are written" in diagnose(replace(scene, wall_time=4000.0))[-1].message
 
 
 def test_a_copy_at_another_address_does_not_count() -> None:
     scene = late()
     happen(scene.state, 116.0, "copied", None, step=10, address="s3://other/tft-77")
-    assert judge(replace(scene, clock=4000.0))
+    assert diagnose(replace(scene, wall_time=4000.0))
 
     happen(scene.state, 117.0, "copied", None, step=10, address="s3://lake/tft-77")
-    assert judge(replace(scene, clock=4000.0)) == []
+    assert diagnose(replace(scene, wall_time=4000.0)) == []
 
 
 def test_nothing_is_wrong_with_a_run_that_trains() -> None:
-    assert judge(seen(training())) == []
-    assert judge(seen(RunState())) == []
-    assert judge(slow(ratio=1.4)) == []
-    assert judge(slow(usual=0.01)) == [], "a few milliseconds"
+    assert diagnose(seen(training())) == []
+    assert diagnose(seen(RunState())) == []
+    assert diagnose(slow(ratio=1.4)) == []
+    assert diagnose(slow(usual=0.01)) == [], "a few milliseconds"
 
 
 def test_a_run_has_finished_if_some_groups_have_trained_to_the_last_step() -> None:
     state = training(3)
     happen(state, 111.0, "exit", 2, attempt=1, code=143, reason="was stopped by SIGTERM")
-    assert [finding.kind for finding in judge(seen(state, over=True))] == ["ended_early"]
+    assert [finding.kind for finding in diagnose(seen(state, has_ended=True))] == ["ended_early"]
     for replica in (0, 1):
         happen(state, 112.0, "exit", replica, attempt=1, code=0, reason="finished")
-    assert judge(seen(state, over=True)) == []
+    assert diagnose(seen(state, has_ended=True)) == []
 
 
 def test_a_run_whose_tasks_the_guardian_starts_again_has_not_ended() -> None:
     state = training()
-    failed = Answer(1.0, [job(0, "FAILED"), job(1, "FAILED")])
+    failed = ClusterStatus(1.0, [job(0, "FAILED"), job(1, "FAILED")])
     since = max(group.since for group in state.groups.values())
-    assert judge(seen(state, over=True, slurm=failed, clock=since + 5)) == []
-    late = judge(seen(state, over=True, slurm=failed, clock=since + 60))
+    assert diagnose(seen(state, has_ended=True, slurm=failed, wall_time=since + 5)) == []
+    late = diagnose(seen(state, has_ended=True, slurm=failed, wall_time=since + 60))
     assert [finding.kind for finding in late] == ["ended_early"], "there may be no guardian"
 
 
 def test_a_run_that_slurm_has_ended_at_its_time_limit_needs_a_longer_one() -> None:
-    over = Answer(1.0, [job(0, "TIMEOUT", "TimeLimit"), job(1, "TIMEOUT", "TimeLimit")])
-    (finding,) = judge(seen(training(), over=True, slurm=over, clock=1000.0))
+    over = ClusterStatus(1.0, [job(0, "TIMEOUT", "TimeLimit"), job(1, "TIMEOUT", "TimeLimit")])
+    (finding,) = diagnose(seen(training(), has_ended=True, slurm=over, wall_time=1000.0))
     assert "longer `--time-limit`" in finding.message
 
 
 def test_a_run_that_was_cancelled_before_its_start_has_no_logs_to_read() -> None:
-    over = Answer(1.0, [job(0, "CANCELLED"), job(1, "CANCELLED")])
-    (finding,) = judge(seen(RunState(2), over=True, slurm=over, clock=1000.0))
+    over = ClusterStatus(1.0, [job(0, "CANCELLED"), job(1, "CANCELLED")])
+    (finding,) = diagnose(seen(RunState(2), has_ended=True, slurm=over, wall_time=1000.0))
     assert "its tasks were cancelled in Slurm" in finding.message
 
 
@@ -400,8 +404,8 @@ def test_a_run_whose_groups_all_wait_is_stalled_after_a_while() -> None:
     for replica in (0, 1):
         happen(state, 111.0, "exit", replica, attempt=1, code=143, reason="was stopped by SIGTERM")
         happen(state, 112.0, "queued", replica, reason="Resources")
-    assert judge(Snapshot(state=state, now=200.0)) == []
-    assert [finding.kind for finding in judge(Snapshot(state=state, now=4000.0))] == ["quorum_stalled"]
+    assert diagnose(Snapshot(state=state, now=200.0)) == []
+    assert [finding.kind for finding in diagnose(Snapshot(state=state, now=4000.0))] == ["quorum_stalled"]
 
 
 def test_groups_that_do_not_come_to_a_quorum_are_stalled_after_a_while() -> None:
@@ -409,12 +413,12 @@ def test_groups_that_do_not_come_to_a_quorum_are_stalled_after_a_while() -> None
     state = RunState(2)
     for replica in (0, 1):
         happen(state, 100.0, "launch", replica, attempt=1, host="w0")
-    assert judge(Snapshot(state=state, now=600.0)) == []
-    assert [finding.kind for finding in judge(Snapshot(state=state, now=800.0))] == ["quorum_stalled"]
+    assert diagnose(Snapshot(state=state, now=600.0)) == []
+    assert [finding.kind for finding in diagnose(Snapshot(state=state, now=800.0))] == ["quorum_stalled"]
 
     for replica in (0, 1):
         happen(state, 110.0, "busy", replica, what="checkpoint")
-    assert judge(Snapshot(state=state, now=800.0)) == [], "they read a large one"
+    assert diagnose(Snapshot(state=state, now=800.0)) == [], "they read a large one"
 
 
 def test_a_run_whose_last_group_was_lost_while_it_saved_has_ended_early() -> None:
@@ -422,16 +426,16 @@ def test_a_run_whose_last_group_was_lost_while_it_saved_has_ended_early() -> Non
     state.last_step = 20
     happen(state, 111.0, "exit", 1, attempt=1, code=0, reason="finished")
     happen(state, 112.0, "exit", 0, attempt=1, code=143, reason="was stopped by SIGTERM")
-    assert [finding.kind for finding in judge(seen(state, over=True))] == ["ended_early"]
+    assert [finding.kind for finding in diagnose(seen(state, has_ended=True))] == ["ended_early"]
 
 
 def test_a_run_that_waits_for_its_first_step_does_not_stand_still() -> None:
     state = RunState(3, 1000)
     quorum(state, 100.0, 0, 1)
-    assert judge(Snapshot(state=state, now=500.0)) == []
+    assert diagnose(Snapshot(state=state, now=500.0)) == []
     happen(state, 501.0, "gathered", 0, seconds=400.0)
     happen(state, 501.0, "gathered", 1, seconds=400.0)
-    assert [finding.kind for finding in judge(Snapshot(state=state, now=900.0))] == ["quorum_stalled"]
+    assert [finding.kind for finding in diagnose(Snapshot(state=state, now=900.0))] == ["quorum_stalled"]
 
 
 def test_a_run_does_not_stand_still_in_its_second_step() -> None:
@@ -439,15 +443,15 @@ def test_a_run_does_not_stand_still_in_its_second_step() -> None:
     state = RunState(2, 1000)
     quorum(state, 100.0, 0, 1)
     commit(state, 340.0, 0, 0, 1)
-    assert judge(Snapshot(state=state, now=340.0 + 240)) == []
-    assert [finding.kind for finding in judge(Snapshot(state=state, now=340.0 + 310))] == ["quorum_stalled"]
+    assert diagnose(Snapshot(state=state, now=340.0 + 240)) == []
+    assert [finding.kind for finding in diagnose(Snapshot(state=state, now=340.0 + 310))] == ["quorum_stalled"]
 
 
 def test_a_node_is_not_to_blame_for_what_slurm_or_a_person_did() -> None:
     snapshot = lost_three_times()
-    preempted = Sign(t=NOW, weight=Weight.SLURM, cause=Cause.PREEMPTED, text="Slurm: due to preemption")
-    snapshot.state.incidents[0].explain(preempted)
-    assert [finding.kind for finding in judge(snapshot)] == []
+    preempted = Evidence(t=NOW, weight=EvidenceWeight.SLURM, cause=Cause.PREEMPTED, text="Slurm: due to preemption")
+    snapshot.state.incidents[0].add_evidence(preempted)
+    assert [finding.kind for finding in diagnose(snapshot)] == []
 
 
 def test_one_finding_names_the_gpu_and_says_how_much_slower_the_run_is() -> None:
@@ -457,13 +461,13 @@ def test_one_finding_names_the_gpu_and_says_how_much_slower_the_run_is() -> None
         for replica, seconds in ((0, 0.2), (1, 0.9)):
             happen(snapshot.state, NOW, "metrics", replica, busy_seconds=seconds)
 
-    (finding,) = judge(snapshot)
+    (finding,) = diagnose(snapshot)
     assert finding.kind == "gpu_throttled"
     assert "% slower since" in finding.message
 
     snapshot = slow()
     happen(snapshot.state, NOW, "held_up", 1, text="rank 5 on w1 is slow", fault="SLOW", rank=5, node="w1", gpu=5)
-    assert [finding.kind for finding in judge(snapshot)] == ["slow_rank"]
+    assert [finding.kind for finding in diagnose(snapshot)] == ["slow_rank"]
 
 
 def test_a_slow_group_that_waits_for_the_others_holds_up_nobody() -> None:
@@ -473,11 +477,11 @@ def test_a_slow_group_that_waits_for_the_others_holds_up_nobody() -> None:
         for replica, wait in enumerate(waits):
             seconds = dict.fromkeys(("read", "compute", "exchange", "save", "other"), 0.1) | {"wait": wait}
             happen(snapshot.state, NOW, "weights", replica, step=1, rank=0, hash="a", seconds=seconds)
-        assert [finding.kind for finding in judge(snapshot)] == found
+        assert [finding.kind for finding in diagnose(snapshot)] == found
 
 
 def test_the_worst_comes_first() -> None:
     snapshot = lost_three_times()
     happen(snapshot.state, NOW, "metrics", 0, loss=float("inf"))
-    found = [finding.severity for finding in judge(snapshot)]
+    found = [finding.severity for finding in diagnose(snapshot)]
     assert found == ["critical", "warning"]

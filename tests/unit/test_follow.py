@@ -12,10 +12,10 @@ import pytest
 from rich.console import Console
 
 from launcher.common.errors import CriticalError
-from launcher.common.places import TORCHTITAN_JOB
+from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.jobs import runs
 from launcher.monitor.display import follow as monitor
-from launcher.monitor.display.screen import view
+from launcher.monitor.display.screen import render_screen
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs, RunDir
@@ -27,7 +27,7 @@ from tests.unit.story import queue
 def follow(run: RunDir, fake_run: FakeRun) -> tuple[int, str]:
     """The exit code, and what is printed."""
     said: list[str] = []
-    return monitor.follow(run, echo=said.append, slurm=Slurm(fake_run)), "\n".join(said)
+    return monitor.follow_run(run, echo=said.append, slurm=Slurm(fake_run)), "\n".join(said)
 
 
 # -- until the end of a run ------------------------------------------------------------------
@@ -53,8 +53,8 @@ def test_a_run_is_followed_to_its_end(recorded: RunDir, fake_run: FakeRun) -> No
 @pytest.fixture
 def over(lost: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     """Slurm has no task of this run any more, which has not finished."""
-    monkeypatch.setattr(monitor, "QUIET_SECONDS", 0.0)
-    monkeypatch.setattr(monitor, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_SECONDS", 0.01)
     fake_run.on("squeue", out=queue("CANCELLED"))
     lines = lost.events(0).read_text().splitlines(keepends=True)
     lost.events(0).write_text("".join(line for line in lines if '"exit"' not in line))
@@ -70,7 +70,7 @@ def test_a_run_that_ends_early_is_a_critical_problem(over: RunDir, fake_run: Fak
 def test_without_slurm_a_run_is_over_when_its_processes_are(
     over: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitor, "QUIET_SECONDS", math.inf)  # in which Slurm might start it again
+    monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", math.inf)  # in which Slurm might start it again
     over.local_lock.touch()
     assert follow(over, fake_run)[0] == CriticalError.exit_code
 
@@ -87,8 +87,8 @@ def test_a_run_that_ends_early_is_told_also_if_nothing_was_heard_of_it_for_long(
 
     monkeypatch.setattr("time.sleep", sleep)
     fake_run.on("squeue", out=queue("PENDING"))
-    monkeypatch.setattr(monitor, "QUIET_SECONDS", 0.5)
-    monitor.follow(
+    monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", 0.5)
+    monitor.follow_run(
         over,
         echo=print,
         slurm=Slurm(fake_run),
@@ -114,7 +114,7 @@ def queued(recorded: RunDir, fake_run: FakeRun) -> RunDir:
     mine = f"76|{Path.cwd()}|/a/{TORCHTITAN_JOB}\n77|{Path.cwd()}|slurm/replica-group.sbatch a/b.py\n"
     fake_run.on("squeue", "--noheader", out="77|77|0|PENDING||2026-11-20T15:00:00|(null)|main|Resources\n")
     fake_run.on("squeue", "--all", "--me", out=f"{mine}78|/x|/spool/y\n")
-    return Outputs(recorded.path.parent.parent).run_of_array(77)
+    return Outputs(recorded.path.parent.parent).run_for_array(77)
 
 
 def outputs(run: RunDir) -> Outputs:
@@ -122,34 +122,34 @@ def outputs(run: RunDir) -> Outputs:
 
 
 def test_the_newest_run_in_the_queue_is_followed(queued: RunDir, fake_run: FakeRun) -> None:
-    assert runs.newest(outputs(queued), "", Slurm(fake_run)) == queued
+    assert runs.find_run_or_latest(outputs(queued), "", Slurm(fake_run)) == queued
 
 
 def test_a_run_in_the_queue_is_found_by_its_number(queued: RunDir, fake_run: FakeRun) -> None:
-    assert runs.newest(outputs(queued), "77", Slurm(fake_run)) == queued
+    assert runs.find_run_or_latest(outputs(queued), "77", Slurm(fake_run)) == queued
 
 
 def test_without_slurm_the_newest_run_with_files_is_chosen(queued: RunDir, recorded: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("squeue", "--all", "--me", code=1, err="Unable to contact slurm controller")
-    assert runs.newest(outputs(queued), "", Slurm(fake_run)) == recorded
+    assert runs.find_run_or_latest(outputs(queued), "", Slurm(fake_run)) == recorded
 
 
 def test_a_run_that_does_not_start_says_why(queued: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     queued.path.mkdir()
     queued.log(0, "err").write_text("error: no lighthouse is published: do this\n")
-    monkeypatch.setattr(monitor, "ASK_EVERY", 0.01)
+    monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
     # A second later, Slurm has given up on it.
     monkeypatch.setattr("time.sleep", lambda seconds: fake_run.on("squeue", "--noheader", out=""))
     said: list[str] = []
     with pytest.raises(CriticalError, match="no lighthouse is published"):
-        monitor.await_start(queued, echo=said.append, slurm=Slurm(fake_run))
+        monitor.wait_for_run_start(queued, echo=said.append, slurm=Slurm(fake_run))
     assert "has not started yet: PENDING (Resources)" in said[0]
 
 
 def test_a_run_that_was_cancelled_in_the_queue_says_so(queued: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("squeue", "--noheader", out="77|77|0|CANCELLED||N/A|(null)|main|None\n")
     with pytest.raises(CriticalError, match="did not start: it was cancelled in Slurm"):
-        monitor.await_start(queued, echo=print, slurm=Slurm(fake_run))
+        monitor.wait_for_run_start(queued, echo=print, slurm=Slurm(fake_run))
 
 
 def test_a_task_that_waits_for_a_lighthouse_says_so(
@@ -158,10 +158,10 @@ def test_a_task_that_waits_for_a_lighthouse_says_so(
     fake_run.on("squeue", "--noheader", out="77|77|0|RUNNING|worker-0|2026-11-20T15:00:00|(null)|main|None\n")
     queued.path.mkdir()
     queued.log(0, "err").write_text("[2026-11-20 15:00:02] no lighthouse is published. This replica group waits\n")
-    monkeypatch.setattr(monitor, "ASK_EVERY", 0.01)
+    monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr("time.sleep", lambda seconds: queued.manifest_path.touch())
     said: list[str] = []
-    monitor.await_start(queued, echo=said.append, slurm=Slurm(fake_run))
+    monitor.wait_for_run_start(queued, echo=said.append, slurm=Slurm(fake_run))
     assert "no lighthouse is published" in said[0]
     assert "was deleted" not in said[0]
 
@@ -172,10 +172,10 @@ def test_a_run_whose_tasks_have_just_begun_is_starting(
     began = time.strftime("%Y-%m-%dT%H:%M:%S")
     fake_run.on("squeue", "--noheader", out=f"77|77|0|RUNNING|worker-0|{began}|(null)|main|None\n")
     queued.path.mkdir()
-    monkeypatch.setattr(monitor, "ASK_EVERY", 0.01)
+    monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr("time.sleep", lambda seconds: queued.manifest_path.touch())
     said: list[str] = []
-    monitor.await_start(queued, echo=said.append, slurm=Slurm(fake_run))
+    monitor.wait_for_run_start(queued, echo=said.append, slurm=Slurm(fake_run))
     assert said[0].endswith("run tft-77 is starting: Slurm runs 1 task")
 
 
@@ -185,14 +185,14 @@ def test_a_run_whose_tasks_have_just_begun_is_starting(
 @pytest.mark.parametrize(("width", "height"), [(120, 24), (200, 50)])
 def test_the_screen_fits_the_terminal(recorded: RunDir, width: int, height: int) -> None:
     """Of many groups those that train are left out."""
-    with Watcher.of_run(recorded) as watcher:
-        watcher.look(final=True)
+    with Watcher.for_run(recorded) as watcher:
+        watcher.poll(final=True)
         for replica in range(2, 64):
             watcher.state.group(replica).state = GroupState.TRAINING
         watcher.state.group(40).state = GroupState.LOST
 
         screen = io.StringIO()
-        shown = view(watcher.snapshot(), [], height)
+        shown = render_screen(watcher.snapshot(), [], height)
         Console(file=screen, width=width, highlight=False).print(shown)
 
     text = screen.getvalue()

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.monitor.diagnosis.findings import judge
-from launcher.monitor.display.screen import _incident
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.display.screen import _render_incident
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
 
@@ -39,8 +39,8 @@ REQUEST = line(50, "Received quorum request for replica ft_0:a")
 
 def watch(log: Path, text: str, *replica_logs: Path, final: bool = True) -> Watcher:
     log.write_text(text)
-    with Watcher.of_files(log, replica_logs) as watcher:
-        watcher.look(final=final)
+    with Watcher.for_log_files(log, replica_logs) as watcher:
+        watcher.poll(final=final)
         return watcher
 
 
@@ -68,7 +68,7 @@ def test_the_finding_ends_when_the_missing_group_joins(tmp_path: Path) -> None:
     watcher = watch(tmp_path / "log", START + TRAINING + REQUEST + below_minimum(55, 1, 1), final=False)
     with (tmp_path / "log").open("a") as log:
         log.write(quorum(90, 2, {"ft_0:a": 10, "ft_1:c": 0}) + quorum(95, 2, {"ft_0:a": 11, "ft_1:c": 11}))
-    watcher.look(final=True)
+    watcher.poll(final=True)
     assert watcher.findings() == []
     assert {group.state for group in watcher.state.groups.values()} == {GroupState.TRAINING}
 
@@ -88,11 +88,11 @@ def test_a_slow_heal_counts_as_a_pause_of_the_other_groups(tmp_path: Path, heal_
     watcher = watch(tmp_path / "log", START + TRAINING + ALONE + REJOIN + healed, survivor)
     (incident,) = watcher.state.incidents
     assert incident.others_paused_s == pytest.approx(21 + heal_seconds)
-    text = _incident(watcher.snapshot(), 1, incident).plain
+    text = _render_incident(watcher.snapshot(), 1, incident).plain
     assert text.endswith("15 min 21 s, including 15 min 00 s while it healed" if heal_seconds else "paused 21.0 s")
 
 
 def test_a_heal_in_progress_is_named_as_the_cause_of_a_stall(tmp_path: Path) -> None:
     snapshot = watch(tmp_path / "log", START + TRAINING + ALONE + REJOIN).snapshot()
-    (finding,) = judge(replace(snapshot, now=snapshot.now + 600))
+    (finding,) = diagnose(replace(snapshot, now=snapshot.now + 600))
     assert "all groups are waiting for replica 1 to heal" in finding.message

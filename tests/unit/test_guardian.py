@@ -13,9 +13,9 @@ import pytest
 from launcher import mailbox
 from launcher.common.errors import UsageError
 from launcher.common.events import read_events
-from launcher.monitor.logs.event_stream import Sources
+from launcher.monitor.logs.event_stream import EventSource
 from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Answer
+from launcher.monitor.state.snapshot import ClusterStatus
 from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
 from launcher.run import Outputs, RunDir
@@ -26,7 +26,7 @@ from tests.unit.story import DELAYED, ended, job, nodes, quorum, training
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
-    run = Outputs(tmp_path).run_of_array(5188040)
+    run = Outputs(tmp_path).run_for_array(5188040)
     shutil.copytree(unpacked("hang"), run.path)
     return run
 
@@ -38,24 +38,24 @@ def no_task(replica: int, exclude: list[str]) -> None:
 @contextmanager
 def watching(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
     """A watcher of a run that has this state, and of which Slurm has this task."""
-    with Watcher(Sources(), state, ask=lambda seconds: Answer(time.time(), [task], nodes(4))) as watcher:
-        watcher.record = run.guardian_events
-        watcher.look(final=True)
-        watcher.look()
+    with Watcher(EventSource(), state, ask=lambda seconds: ClusterStatus(time.time(), [task], nodes(4))) as watcher:
+        watcher.event_log_path = run.guardian_events
+        watcher.poll(final=True)
+        watcher.poll()
         yield watcher
 
 
 def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now+1")
     with watching(run, ended(), DELAYED) as watcher:
-        with Guardian.of(run, Slurm(fake_run), no_task) as guardian:
-            (notice,) = guardian.tend(watcher)
+        with Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
+            (notice,) = guardian.run_once(watcher)
             assert notice.text == "guardian: replica 1 starts now (Slurm's requeue delay is cut short)"
-            watcher.look(final=True)
-            assert guardian.tend(watcher) == []
+            watcher.poll(final=True)
+            assert guardian.run_once(watcher) == []
 
-        with Guardian.of(run, Slurm(fake_run), no_task) as guardian:
-            assert guardian.tend(watcher) == []
+        with Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
+            assert guardian.run_once(watcher) == []
 
     assert len(fake_run.calls) == 1
     kinds = [event.kind for event in read_events(run.guardian_events.read_bytes())]
@@ -68,16 +68,19 @@ def test_everybody_hears_of_a_command_that_has_failed(
     problem = "the command after the checkpoint of step 5 has failed (exit code 1)"
     with (
         watching(run, training(), job(1, "RUNNING")) as watcher,
-        Guardian.of(run, Slurm(fake_run), no_task) as guardian,
+        Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
     ):
-        monkeypatch.setattr(guardian._after_checkpoint, "tend", lambda saved: iter([problem]))
-        assert problem not in [notice.text for notice in guardian.tend(watcher)], "it is read from the file, once"
+        monkeypatch.setattr(guardian._after_checkpoint, "run_once", lambda saved: iter([problem]))
+        assert problem not in [notice.text for notice in guardian.run_once(watcher)], "it is read from the file, once"
     assert problem in [event.get("problem") for event in read_events(run.guardian_events.read_bytes())]
 
 
 def test_a_run_has_one_guardian(run: RunDir, fake_run: FakeRun) -> None:
-    second = Guardian.of(run, Slurm(fake_run), no_task)
-    with Guardian.of(run, Slurm(fake_run), no_task), pytest.raises(UsageError, match="another guardian looks after"):
+    second = Guardian.acquire_for_run(run, Slurm(fake_run), no_task)
+    with (
+        Guardian.acquire_for_run(run, Slurm(fake_run), no_task),
+        pytest.raises(UsageError, match="another guardian looks after"),
+    ):
         second.__enter__()
 
 
@@ -90,10 +93,10 @@ def test_a_group_gets_a_new_task(run: RunDir, fake_run: FakeRun) -> None:
     held = job(1, "PENDING", "JobHoldMaxRequeue")
     with (
         watching(run, ended(), held) as watcher,
-        Guardian.of(run, Slurm(fake_run), lambda *of: renewed.append(of)) as guardian,
+        Guardian.acquire_for_run(run, Slurm(fake_run), lambda *of: renewed.append(of)) as guardian,
     ):
-        (notice,) = guardian.tend(watcher)
-        assert guardian.tend(watcher) == []
+        (notice,) = guardian.run_once(watcher)
+        assert guardian.run_once(watcher) == []
 
     assert renewed == [(1, ["w3"])]
     assert fake_run.calls[-1] == ("scancel", held.name)
@@ -103,14 +106,17 @@ def test_a_group_gets_a_new_task(run: RunDir, fake_run: FakeRun) -> None:
 def test_the_launcher_of_a_hung_group_is_told(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     state = training()
     quorum(state, 112.0, 0, step=20)
-    with watching(run, state, job(1, "RUNNING")) as watcher, Guardian.of(run, Slurm(fake_run), no_task) as guardian:
-        (notice,) = guardian.tend(watcher)
+    with (
+        watching(run, state, job(1, "RUNNING")) as watcher,
+        Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
+    ):
+        (notice,) = guardian.run_once(watcher)
     assert "stopped: silent for " in notice.text
 
     def must_restart(attempt: int) -> bool:
-        start = mailbox.Mailbox(run.lease(1), attempt, lambda question: None)
-        start.look()
-        return start.must_restart
+        start = mailbox.Mailbox(run.lease_dir(1), attempt, lambda question: None)
+        start.poll()
+        return start.restart_requested
 
     assert must_restart(1)
     assert not must_restart(2), "it is for one start"
@@ -124,14 +130,17 @@ def test_a_guardian_that_was_held_up_first_reads_what_is_new(
     """It was stopped, a disk hung, or it got no CPU. The groups went on meanwhile."""
     state = training()
     quorum(state, 112.0, 0, step=20)
-    with watching(run, state, job(1, "RUNNING")) as watcher, Guardian.of(run, Slurm(fake_run), no_task) as guardian:
+    with (
+        watching(run, state, job(1, "RUNNING")) as watcher,
+        Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
+    ):
         began = time.time()
         monkeypatch.setattr(time, "time", lambda: began + 60)
-        assert guardian.tend(watcher) == []
+        assert guardian.run_once(watcher) == []
         for seconds in range(61, 95, 5):
             monkeypatch.setattr(time, "time", lambda now=began + seconds: now)
-            watcher.look()
-        assert [notice.text[:32] for notice in guardian.tend(watcher)] == ["guardian: replica 1 is restarted"]
+            watcher.poll()
+        assert [notice.text[:32] for notice in guardian.run_once(watcher)] == ["guardian: replica 1 is restarted"]
 
 
 def test_nodes_that_the_owner_has_left_out_stay_so(run: RunDir, fake_run: FakeRun) -> None:
@@ -139,16 +148,19 @@ def test_nodes_that_the_owner_has_left_out_stay_so(run: RunDir, fake_run: FakeRu
     fake_run.on("scontrol", "show", "hostnames", out="bad-1\n")
     fake_run.on("scontrol", "update")
     state = ended("unfit node: x")
-    state.unfit_nodes["w1"] = time.time()
-    with watching(run, state, DELAYED) as watcher, Guardian.of(run, Slurm(fake_run), no_task) as guardian:
-        guardian.tend(watcher)
+    state.avoided_nodes["w1"] = time.time()
+    with watching(run, state, DELAYED) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
+        guardian.run_once(watcher)
     assert fake_run.calls[-1][-1] == "ExcNodeList=bad-1,w1"
 
 
 def test_a_slurm_that_refuses_is_told_of_once(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", err="Access/permission denied", code=1)
-    with watching(run, ended(), DELAYED) as watcher, Guardian.of(run, Slurm(fake_run), no_task) as guardian:
-        (notice,) = guardian.tend(watcher)
+    with (
+        watching(run, ended(), DELAYED) as watcher,
+        Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
+    ):
+        (notice,) = guardian.run_once(watcher)
         assert "cannot be helped (start_now)" in notice.text
-        watcher.state.groups[1].start.acted.clear()
-        assert guardian.tend(watcher) == []
+        watcher.state.groups[1].latest_attempt.action_times.clear()
+        assert guardian.run_once(watcher) == []

@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from launcher.lighthouse.log import Waiting
-from launcher.monitor.state.late_groups import FIRST_STEP_SECONDS
-from launcher.monitor.state.requeues import MOST_REQUEUES
+from launcher.lighthouse.log_parser import QuorumWait
+from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS
+from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Answer, Snapshot
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.recovery.guardian_rules import (
-    GONE_SECONDS,
-    GROUP_START_SECONDS,
-    HELD_AFTER_FAILURE,
-    OBEY_SECONDS,
-    REFUSED,
-    SILENT_SECONDS,
-    needed,
+    GROUP_START_TIMEOUT_SECONDS,
+    LAUNCH_FAILED_REASONS,
+    REQUEUE_HELD_REASON,
+    RESTART_TIMEOUT_SECONDS,
+    SILENCE_TIMEOUT_SECONDS,
+    STALE_TASK_TIMEOUT_SECONDS,
+    required_actions,
 )
 from launcher.slurm import Job
 from tests.unit.story import DELAYED, commit, ended, happen, job, nodes, others_wait, planned, quorum, training
@@ -29,10 +29,10 @@ RUNS = job(0, "RUNNING"), job(1, "RUNNING")
 
 
 def actions(state: RunState, now: float, *jobs: Job, **more: Any) -> list[tuple[str, int]]:
-    slurm = Answer(asked=now, jobs=jobs, nodes=more.pop("nodes", nodes(3)))
-    state.waiting = more.pop("waiting", Waiting())
+    slurm = ClusterStatus(queried_at=now, jobs=jobs, nodes=more.pop("nodes", nodes(3)))
+    state.waiting = more.pop("waiting", QuorumWait())
     seen = Snapshot(state=state, now=now, slurm=slurm, **more)
-    return [(action.do, action.replica) for action in needed(seen)]
+    return [(action.kind, action.replica) for action in required_actions(seen)]
 
 
 def silent() -> RunState:
@@ -85,12 +85,12 @@ def test_the_first_start_waits_as_slurm_wants() -> None:
 
 
 def test_a_task_that_a_node_refused_is_released() -> None:
-    assert actions(ended(), 112.5, job(1, "PENDING", REFUSED[0])) == [("release", 1)]
+    assert actions(ended(), 112.5, job(1, "PENDING", LAUNCH_FAILED_REASONS[0])) == [("release", 1)]
 
 
 def test_a_task_that_slurm_holds_because_it_has_failed_is_released() -> None:
     """Slurm does so with one that was to start again with priority."""
-    held = job(1, "PENDING", HELD_AFTER_FAILURE)
+    held = job(1, "PENDING", REQUEUE_HELD_REASON)
     assert actions(silent(), 112.5, held) == [("release", 1)], "its launcher was killed"
     assert actions(ended(next="requeued"), 112.5, held) == [("release", 1)], "Slurm could not be asked for a requeue"
     assert actions(ended(), 112.5, held) == [], "a person has held it, and so stopped it"
@@ -112,7 +112,7 @@ def test_a_task_whose_launcher_was_killed_is_requeued() -> None:
 def test_a_launcher_that_is_always_killed_in_the_same_step_is_not_requeued_for_ever() -> None:
     """Steps that are trained again after a checkpoint are no progress."""
     state = training()
-    for number in range(MOST_REQUEUES):
+    for number in range(MAX_REQUEUES):
         t = 112.0 + 10 * number
         happen(state, t, "action", 1, attempt=number + 1, action="requeue", why="x")
         happen(state, t + 1, "launch", 1, attempt=number + 2, host="w1")
@@ -197,7 +197,7 @@ def test_what_slurm_said_before_the_last_start_is_out_of_date() -> None:
 
 def test_a_silent_group_is_restarted() -> None:
     assert actions(silent(), 113.0, RUNS[1]) == []
-    assert actions(silent(), 113.0 + SILENT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert actions(silent(), 113.0 + SILENCE_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
 
 
 def test_a_group_that_is_left_behind_in_its_first_step_may_finish_it() -> None:
@@ -207,8 +207,8 @@ def test_a_group_that_is_left_behind_in_its_first_step_may_finish_it() -> None:
         happen(state, 90.0, "launch", replica, attempt=1, host=f"w{replica}")
     quorum(state, 100.0, 0, 1, 2)
     quorum(state, 200.0, 0, 2)
-    assert actions(state, 200.0 + FIRST_STEP_SECONDS, RUNS[1]) == []
-    assert actions(state, 201.0 + FIRST_STEP_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert actions(state, 200.0 + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == []
+    assert actions(state, 201.0 + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
 
 
 def test_a_group_that_has_started_again_may_finish_its_first_step_too() -> None:
@@ -217,40 +217,40 @@ def test_a_group_that_has_started_again_may_finish_its_first_step_too() -> None:
     happen(state, 111.0, "launch", 1, attempt=2, host="w1")
     quorum(state, 120.0, 0, "1b", step=20)
     quorum(state, 180.0, 0, step=21)
-    assert actions(state, 180.0 + FIRST_STEP_SECONDS, RUNS[1]) == []
-    assert actions(state, 181.0 + FIRST_STEP_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert actions(state, 180.0 + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == []
+    assert actions(state, 181.0 + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
 
 
 def test_a_group_whose_node_is_silent_too_cannot_be_told_to_restart() -> None:
-    assert actions(silent(), 113.0 + SILENT_SECONDS, RUNS[1], nodes=nodes(3, w1="mix*")) == []
+    assert actions(silent(), 113.0 + SILENCE_TIMEOUT_SECONDS, RUNS[1], nodes=nodes(3, w1="mix*")) == []
 
 
 def test_a_group_may_have_spoken_in_a_log_that_cannot_be_read() -> None:
-    assert actions(silent(), 113.0 + SILENT_SECONDS, RUNS[1], blind={"a log": "gone"}) == []
+    assert actions(silent(), 113.0 + SILENCE_TIMEOUT_SECONDS, RUNS[1], read_errors={"a log": "gone"}) == []
 
 
 def test_a_group_that_its_launcher_restarts_is_left_alone() -> None:
-    assert actions(ended(), 113.0 + SILENT_SECONDS, RUNS[1]) == []
+    assert actions(ended(), 113.0 + SILENCE_TIMEOUT_SECONDS, RUNS[1]) == []
 
 
 def test_a_task_that_slurm_has_lost_is_requeued() -> None:
     """Slurm says that it runs, and nothing of it does."""
-    assert actions(ended(), 112.0 + GONE_SECONDS, RUNS[1]) == [("requeue", 1)]
+    assert actions(ended(), 112.0 + STALE_TASK_TIMEOUT_SECONDS, RUNS[1]) == [("requeue", 1)]
 
 
 def test_a_node_may_take_long_until_a_task_begins() -> None:
     """Slurm says that the task runs while its Prolog does."""
     has_begun = replace(RUNS[1], start=local(120.0))
-    assert actions(ended(), 120.0 + GROUP_START_SECONDS, has_begun) == []
-    assert actions(ended(), 121.0 + GROUP_START_SECONDS, has_begun) == [("requeue", 1)]
+    assert actions(ended(), 120.0 + GROUP_START_TIMEOUT_SECONDS, has_begun) == []
+    assert actions(ended(), 121.0 + GROUP_START_TIMEOUT_SECONDS, has_begun) == [("requeue", 1)]
 
 
 def test_without_a_lighthouse_no_group_is_taken_for_hung() -> None:
     """None of them can get a quorum."""
-    waiting = Waiting(since=110.0, requested=[0])
-    away = Answer(150.0, RUNS, nodes(3), lighthouse="Connection refused")
+    waiting = QuorumWait(since=110.0, requested=[0])
+    away = ClusterStatus(150.0, RUNS, nodes(3), lighthouse_error="Connection refused")
     seen = Snapshot(state=others_wait(training(), 110.0, 0), now=150.0, slurm=away)
-    assert [*needed(seen)] == []
+    assert [*required_actions(seen)] == []
     assert actions(training(), 150.0, *RUNS, waiting=waiting) == [("restart", 1)]
 
 
@@ -259,16 +259,16 @@ def test_a_group_that_hangs_is_restarted_also_while_slurm_does_not_answer() -> N
     seen = Snapshot(
         state=others_wait(training(), 110.0, 0),
         now=150.0,
-        slurm=Answer(150.0, problem="timeout"),
-        blind={"Slurm": "timeout"},
+        slurm=ClusterStatus(150.0, problem="timeout"),
+        read_errors={"Slurm": "timeout"},
     )
-    assert [(action.do, action.replica) for action in needed(seen)] == [("restart", 1)]
-    assert [*needed(replace(seen, slurm=seen.slurm._replace(lighthouse="Connection refused")))] == []
-    assert [*needed(replace(seen, blind={"a log": "gone"}))] == []
+    assert [(action.kind, action.replica) for action in required_actions(seen)] == [("restart", 1)]
+    assert [*required_actions(replace(seen, slurm=seen.slurm._replace(lighthouse_error="Connection refused")))] == []
+    assert [*required_actions(replace(seen, read_errors={"a log": "gone"}))] == []
 
 
 #: The others wait for group 1.
-MISSES_1 = Waiting(since=110.0, requested=[0])
+MISSES_1 = QuorumWait(since=110.0, requested=[0])
 
 
 def told_to_restart(*times: float) -> RunState:
@@ -283,15 +283,19 @@ def test_slurm_ends_a_hung_group_whose_launcher_does_not_obey() -> None:
     """Its node has lost the shared disk, for example, and the order is a file there."""
     on_node = replace(RUNS[1], node="w[1-2]")
     state = told_to_restart(120.0, 180.0, 400.0)
-    assert actions(state, 120.0 + OBEY_SECONDS, on_node, waiting=MISSES_1) == [("restart", 1)], "it may be slow to end"
+    assert actions(state, 120.0 + RESTART_TIMEOUT_SECONDS, on_node, waiting=MISSES_1) == [("restart", 1)], (
+        "it may be slow to end"
+    )
 
-    late = 121.0 + OBEY_SECONDS
-    (action,) = needed(Snapshot(state=others_wait(state, 110.0, 0), now=late, slurm=Answer(late, [on_node])))
-    assert (action.do, action.exclude) == ("requeue", ["w1"])
+    late = 121.0 + RESTART_TIMEOUT_SECONDS
+    (action,) = required_actions(
+        Snapshot(state=others_wait(state, 110.0, 0), now=late, slurm=ClusterStatus(late, [on_node]))
+    )
+    assert (action.kind, action.exclude) == ("requeue", ["w1"])
     assert actions(state, late, waiting=MISSES_1) == [("restart", 1)], "Slurm does not answer"
     assert actions(state, late, RUNS[1], waiting=MISSES_1) == [("restart", 1)], "a run without Slurm"
 
-    state.groups[1].start.acted["requeue"] = late
+    state.groups[1].latest_attempt.action_times["requeue"] = late
     assert actions(state, late - 1, on_node, waiting=MISSES_1) == [], "Slurm is about to end it"
     assert actions(state, late + 9, on_node, waiting=MISSES_1) == [("restart", 1)], "Slurm has refused"
 
@@ -304,7 +308,7 @@ def test_slurm_ends_the_next_such_group_when_the_one_before_is_back() -> None:
     tasks = [replace(job(replica, "RUNNING"), node=f"w{replica}") for replica in range(3)]
 
     def ends(now: float, *waiting: int) -> list[tuple[str, int]]:
-        return actions(state, now, *tasks, waiting=Waiting(since=110.0, requested=[*waiting]))
+        return actions(state, now, *tasks, waiting=QuorumWait(since=110.0, requested=[*waiting]))
 
     assert ends(500.0, 0) == [("restart", 1), ("requeue", 2)]
     happen(state, 500.0, "action", 2, attempt=1, action="requeue", why="hung: x", exclude=["w2"], cause="HANG")
@@ -323,7 +327,7 @@ def test_a_group_that_waits_for_a_free_node_does_not_keep_slurm_from_ending_anot
 
     tasks = [replace(job(replica, "RUNNING"), node=f"w{replica}") for replica in (0, 1)]
     tasks.append(job(2, "PENDING", "Resources"))
-    assert ("requeue", 1) in actions(state, 4500.0, *tasks, waiting=Waiting(since=3990.0, requested=[0]))
+    assert ("requeue", 1) in actions(state, 4500.0, *tasks, waiting=QuorumWait(since=3990.0, requested=[0]))
 
 
 @pytest.mark.parametrize(
@@ -346,8 +350,8 @@ def test_a_silent_group_whose_launcher_does_not_obey_is_requeued_too() -> None:
     state = told_to_restart(120.0)
     quorum(state, 125.0, 0, step=20)
     on_node = replace(RUNS[1], node="w1")
-    assert actions(state, 119.0 + OBEY_SECONDS, on_node) == [("probe", 1), ("restart", 1)]
-    assert actions(state, 121.0 + OBEY_SECONDS, on_node) == [("probe", 1), ("requeue", 1)]
+    assert actions(state, 119.0 + RESTART_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("restart", 1)]
+    assert actions(state, 121.0 + RESTART_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("requeue", 1)]
 
 
 def test_a_group_that_has_trained_since_is_first_told_again() -> None:
@@ -369,7 +373,7 @@ def test_the_last_group_has_time_to_compute_the_whole_step() -> None:
     state = training(8, step_seconds=2.0)
     quorum(state, 112.0, 0, step=5)
     commit(state, 128.0, 5, 0)
-    waiting = Waiting(since=129.0, requested=[1, 2, 3, 4, 5, 6, 7])
+    waiting = QuorumWait(since=129.0, requested=[1, 2, 3, 4, 5, 6, 7])
     assert actions(state, 144.0, waiting=waiting) == []
     assert actions(state, 250.0, waiting=waiting) == [("restart", 0)]
 
@@ -380,13 +384,13 @@ def test_a_group_that_heals_is_not_restarted() -> None:
     happen(state, 111.0, "busy", 1, what="heal", seconds=660.0)
     quorum(state, 112.0, 0, step=20)
     assert actions(state, 111.0 + 660, RUNS[1]) == []
-    assert actions(state, 111.0 + 661 + SILENT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert actions(state, 111.0 + 661 + SILENCE_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
 
 
 def test_a_group_that_starts_may_load_a_large_checkpoint() -> None:
     state = silent()
     happen(state, 800.0, "launch", 1, attempt=2, host="w1")
-    late = 800.0 + GROUP_START_SECONDS + 1
+    late = 800.0 + GROUP_START_TIMEOUT_SECONDS + 1
     assert actions(state, late, RUNS[1]) == [("restart", 1)]
     happen(state, 830.0, "busy", 1, what="checkpoint")
     assert actions(state, late, RUNS[1]) == []
@@ -395,7 +399,7 @@ def test_a_group_that_starts_may_load_a_large_checkpoint() -> None:
 def test_a_script_that_trains_without_torchft_is_not_taken_for_stuck() -> None:
     state = planned(RunState(1), script="my_train.py")
     happen(state, 100.0, "launch", 0, attempt=1, host="w1")
-    late = 100.0 + GROUP_START_SECONDS + 1
+    late = 100.0 + GROUP_START_TIMEOUT_SECONDS + 1
     assert actions(state, late, RUNS[0]) == []
     planned(state, script="")
     assert actions(state, late, RUNS[0]) == [("restart", 0)]
@@ -430,7 +434,7 @@ def test_the_last_group_stays_on_a_drained_node() -> None:
 
 
 def test_a_run_in_a_reservation_for_maintenance_leaves_only_drained_nodes() -> None:
-    reserved = [replace(task, is_reserved=True) for task in RUNS]
+    reserved = [replace(task, uses_reservation=True) for task in RUNS]
     assert actions(training(), 111.0, *reserved, nodes=nodes(3, w0="alloc$", w1="alloc$")) == []
     assert actions(training(), 111.0, *reserved, nodes=nodes(3, w0="alloc$", w1="drng$")) == [("move", 1)]
 

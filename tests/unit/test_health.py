@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from launcher.common.system import wait_until
-from launcher.node import gpus, start_check
+from launcher.node import gpus, health_check
 
 
 class Nvml(types.ModuleType):
@@ -84,13 +84,13 @@ def nvml(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Nvml:
     monkeypatch.chdir(tmp_path)
     nvml = Nvml()
     monkeypatch.setitem(sys.modules, "pynvml", nvml)
-    monkeypatch.setattr(gpus, "FREE_SECONDS", 0.0)
+    monkeypatch.setattr(gpus, "MEMORY_RELEASE_TIMEOUT_SECONDS", 0.0)
     return nvml
 
 
 def test_a_fit_node_passes(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
-    assert start_check.problem("cuda", 3) == ""
+    assert health_check.check_node("cuda", 3) == ""
 
 
 @pytest.mark.parametrize("names", ["GPU-0abcdef0-1111,GPU-2abcdef0-1111", "GPU-0,GPU-2", "MIG-1,MIG-2"])
@@ -98,14 +98,14 @@ def test_gpus_may_be_named_by_their_uuids_and_be_slices(
     nvml: Nvml, monkeypatch: pytest.MonkeyPatch, names: str
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", names)
-    assert start_check.problem("cuda", 2) == ""
-    assert start_check.problem("cuda", 3) == "2 GPUs are seen, and 3 are needed"
+    assert health_check.check_node("cuda", 2) == ""
+    assert health_check.check_node("cuda", 3) == "2 GPUs are seen, and 3 are needed"
 
 
 def test_a_gpu_in_slices_keeps_its_memory_secret(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
     nvml.sliced.add(5)
-    assert start_check.problem("cuda", 1) == ""
+    assert health_check.check_node("cuda", 1) == ""
 
 
 def infiniband(folder: Path, **ports: tuple[str, str, int]) -> Path:
@@ -122,7 +122,7 @@ def infiniband(folder: Path, **ports: tuple[str, str, int]) -> Path:
 def test_a_port_of_infiniband_that_loses_its_link_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(start_check, "LINKED", set())
+    monkeypatch.setattr(health_check, "PORTS_SEEN_ACTIVE", set())
     up, down = "4: ACTIVE", "1: DOWN"
     folder = infiniband(
         tmp_path,
@@ -132,28 +132,28 @@ def test_a_port_of_infiniband_that_loses_its_link_is_named(
         mlx5_3=(up, "InfiniBand", 0),
         mlx5_4=(down, "InfiniBand", 1),  # somebody has unplugged it, perhaps a year ago
     )
-    monkeypatch.setattr(start_check, "INFINIBAND", folder)
-    assert start_check.problem("cpu", 1) == ""
+    monkeypatch.setattr(health_check, "INFINIBAND_SYSFS", folder)
+    assert health_check.check_node("cpu", 1) == ""
     assert "no link at mlx5_4, " in capsys.readouterr().err
 
     infiniband(tmp_path, mlx5_3=(down, "InfiniBand", 1))
-    assert start_check.problem("cpu", 1) == "InfiniBand has lost its link at mlx5_3"
+    assert health_check.check_node("cpu", 1) == "InfiniBand has lost its link at mlx5_3"
 
     infiniband(tmp_path, mlx5_0=(down, "InfiniBand", 3))
-    assert start_check.problem("cpu", 1) == "", "the whole network is down, and another node would not help"
+    assert health_check.check_node("cpu", 1) == "", "the whole network is down, and another node would not help"
 
 
 def test_ranks_that_were_killed_may_hold_their_gpus_for_a_moment(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
-    monkeypatch.setattr(gpus, "FREE_SECONDS", 60.0)
+    monkeypatch.setattr(gpus, "MEMORY_RELEASE_TIMEOUT_SECONDS", 60.0)
     monkeypatch.setattr("time.sleep", lambda seconds: nvml.free.clear())
-    assert start_check.problem("cuda", 1) == ""
+    assert health_check.check_node("cuda", 1) == ""
 
 
 def test_a_gpu_that_needs_a_reset_is_named(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.needs[2] = 1
-    assert start_check.problem("cuda", 3) == "GPU 2 needs a reset, says its driver"
+    assert health_check.check_node("cuda", 3) == "GPU 2 needs a reset, says its driver"
 
 
 def test_a_gpu_trains_on_though_it_will_remap_memory_at_its_next_reset(
@@ -161,26 +161,26 @@ def test_a_gpu_trains_on_though_it_will_remap_memory_at_its_next_reset(
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.rows[2] = 0, 1, 1, 0
-    assert start_check.problem("cuda", 3) == ""
+    assert health_check.check_node("cuda", 3) == ""
 
 
 def test_a_broken_nvlink_is_named(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.broken_link = 3, 7
-    assert start_check.problem("cuda", 3) == "GPU 3 has 17 of 18 NVLinks"
+    assert health_check.check_node("cuda", 3) == "GPU 3 has 17 of 18 NVLinks"
 
 
 def give_up_soon(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
     """Wait only a moment for these checks. The others keep their time: a busy machine may need it."""
-    usual = start_check._limited
+    usual = health_check._run_with_timeout
 
     def limited(name: str, check: Callable[[], str]) -> str:
         with pytest.MonkeyPatch.context() as patch:
             if name in names:
-                patch.setattr(start_check, "CHECK_SECONDS", 0.3)
+                patch.setattr(health_check, "CHECK_TIMEOUT_SECONDS", 0.3)
             return usual(name, check)
 
-    monkeypatch.setattr(start_check, "_limited", limited)
+    monkeypatch.setattr(health_check, "_run_with_timeout", limited)
 
 
 def test_a_shared_file_system_that_hangs_is_not_the_nodes_fault(
@@ -192,7 +192,7 @@ def test_a_shared_file_system_that_hangs_is_not_the_nodes_fault(
     Path("slurm/node-check.sh").write_text("exec sleep 5\n")
     hangs = threading.Event()
     monkeypatch.setattr("tempfile.TemporaryFile", lambda: hangs.wait(10))
-    assert start_check.problem("cpu", 1) == ""
+    assert health_check.check_node("cpu", 1) == ""
     hangs.set()
 
 
@@ -201,10 +201,10 @@ def test_a_long_check_of_the_site_ends_with_all_that_it_has_started(
 ) -> None:
     """That may use the GPUs."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(start_check, "CHECK_SECONDS", 1.0)
+    monkeypatch.setattr(health_check, "CHECK_TIMEOUT_SECONDS", 1.0)
     Path("slurm").mkdir()
     Path("slurm/node-check.sh").write_text("sleep 7.25 & sleep 7.25\n")
-    assert start_check.problem("cpu", 1) == ""
+    assert health_check.check_node("cpu", 1) == ""
 
     def are_gone() -> bool:
         return not [each for each in psutil.process_iter(["cmdline"]) if each.info["cmdline"] == ["sleep", "7.25"]]
@@ -215,7 +215,7 @@ def test_a_long_check_of_the_site_ends_with_all_that_it_has_started(
 def test_everything_wrong_with_a_node_is_named(nvml: Nvml) -> None:
     Path("slurm").mkdir()
     Path("slurm/node-check.sh").write_text('echo "the fan is off"; exit 1\n')
-    found = start_check.problem("cuda", 8)
+    found = health_check.check_node("cuda", 8)
     for part in (
         "6 GPUs are seen, and 8 are needed",
         "GPU 1 has 12 of 80 GiB free: another process uses it",
@@ -227,14 +227,14 @@ def test_everything_wrong_with_a_node_is_named(nvml: Nvml) -> None:
 
 
 def test_a_node_with_too_little_memory_is_unfit() -> None:
-    assert "GiB of memory are free, and 1000000 ranks need" in start_check.problem("cpu", 1_000_000)
+    assert "GiB of memory are free, and 1000000 ranks need" in health_check.check_node("cpu", 1_000_000)
 
 
 def test_a_driver_that_hangs_is_not_waited_for(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     give_up_soon(monkeypatch, "the NVIDIA driver")
     hangs = threading.Event()
     monkeypatch.setattr(nvml, "nvmlInit", lambda: hangs.wait(10), raising=False)
-    assert start_check.problem("cuda", 1) == "the NVIDIA driver did not answer in time"
+    assert health_check.check_node("cuda", 1) == "the NVIDIA driver did not answer in time"
     hangs.set()
 
 
@@ -247,7 +247,7 @@ def test_what_the_gpus_do_reaches_the_one_who_watches(nvml: Nvml) -> None:
         if fields["gpu"] == 5:
             done.set()
 
-    with gpus.sampled("cuda", note):
+    with gpus.sample_in_background("cuda", note):
         assert done.wait(5)
     assert told["gpu", 2] == {"gpu": 2, "slowed": ["hardware thermal slowdown"]}
     assert told["xid", 2] == {"gpu": 2, "xid": 79}
@@ -270,7 +270,7 @@ def test_an_error_of_a_gpu_is_told_though_it_ends_the_ranks_at_once(nvml: Nvml) 
             all_were_asked.set()
 
     nvml.nvmlEventSetWait_v2 = wait  # type: ignore[method-assign]
-    with gpus.sampled("cuda", note):
+    with gpus.sample_in_background("cuda", note):
         assert all_were_asked.wait(5)
         errors += [45, 94]  # 45: then the driver has cleared away what the rank was doing
     assert told == [94]

@@ -8,7 +8,7 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.jobs import idle_nodes
-from launcher.settings import resolve
+from launcher.settings import resolve_settings
 from launcher.slurm import Slurm
 from tests.conftest import FakeRun
 
@@ -16,9 +16,9 @@ USUAL = {"replicas": 2, "up_to": 5}
 
 
 def test_groups_on_idle_nodes_are_an_array_of_their_own_and_let_others_go_first() -> None:
-    settings = resolve({**USUAL, "idle_flags": "--partition=low --qos=spare"}, {})
-    flags = idle_nodes.flags_of(settings, ["--array=0-1", "--partition=main"])
-    assert flags == ["--partition=main", idle_nodes.LAST, "--partition=low", "--qos=spare", "--array=2-4"]
+    settings = resolve_settings({**USUAL, "idle_flags": "--partition=low --qos=spare"}, {})
+    flags = idle_nodes.idle_array_flags(settings, ["--array=0-1", "--partition=main"])
+    assert flags == ["--partition=main", idle_nodes.LOW_PRIORITY_FLAG, "--partition=low", "--qos=spare", "--array=2-4"]
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_groups_on_idle_nodes_are_an_array_of_their_own_and_let_others_go_first(
 )
 def test_what_cannot_be_is_refused(said: dict[str, Any], words: str) -> None:
     with pytest.raises(UsageError, match=words):
-        idle_nodes.check(resolve({**USUAL, **said}, {}))
+        idle_nodes.check_idle_settings(resolve_settings({**USUAL, **said}, {}))
 
 
 @pytest.mark.parametrize(
@@ -46,5 +46,5 @@ def test_what_cannot_be_is_refused(said: dict[str, Any], words: str) -> None:
 )
 def test_without_preemption_a_time_limit_is_needed(fake_run: FakeRun, kind: str, flags: str, *, is_told: bool) -> None:
     fake_run.on("scontrol", "show", "config", out=f"PreemptMode = REQUEUE\nPreemptType             = {kind}\n")
-    lines = list(idle_nodes.advice(resolve({**USUAL, "idle_flags": flags}, {}), Slurm(fake_run)))
+    lines = list(idle_nodes.preemption_warnings(resolve_settings({**USUAL, "idle_flags": flags}, {}), Slurm(fake_run)))
     assert ("has no preemption" in lines[-1]) is is_told

@@ -11,9 +11,9 @@ import pytest
 
 from launcher.common.events import Event, append_events
 from launcher.common.timestamps import time_in
-from launcher.lighthouse.log import TorchftReader
+from launcher.lighthouse.log_parser import LighthouseLogParser
 from launcher.lighthouse.registry import Quorum
-from launcher.monitor.display.figures import as_data
+from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.watcher import Watcher
 
 NOW = "2026-11-20T14:31:46.888 [INFO] [torchft::lighthouse] - "
@@ -21,9 +21,9 @@ MEMBER = 'QuorumMember { replica_id: "torchtitan_ft_1:3f-a", address: "http://w-
 QUORUM = f"Quorum! Quorum {{ quorum_id: 4, participants: [{MEMBER}"
 
 
-def read(*texts: str) -> tuple[TorchftReader, list[Event]]:
+def read(*texts: str) -> tuple[LighthouseLogParser, list[Event]]:
     """What is found in these lines, but for the steps that every quorum names."""
-    reader = TorchftReader()
+    reader = LighthouseLogParser()
     found = list(reader.read("".join(f"{text}\n" for text in texts).encode()))
     return reader, [event for event in found if event.kind != "steps"]
 
@@ -67,7 +67,7 @@ def test_the_log_tells_who_waits_and_why(asks: str) -> None:
 def in_blocks(data: bytes, chance: float) -> list[Event]:
     """The events of a log that is read in random runs of whole lines."""
     chances = random.Random(1)
-    reader = TorchftReader()
+    reader = LighthouseLogParser()
     found: list[Event] = []
     block = b""
     for line in data.splitlines(keepends=True):
@@ -88,9 +88,9 @@ def test_however_it_is_cut_and_as_events_too_it_says_the_same(scene: Path, tmp_p
     append_events(events, *whole)
 
     def told(lighthouse: Path) -> dict[str, Any]:
-        with Watcher.of_files(lighthouse, sorted(scene.glob("tft-*"))) as watcher:
-            watcher.look(final=True)
-            return as_data(watcher.state, watcher.findings())
+        with Watcher.for_log_files(lighthouse, sorted(scene.glob("tft-*"))) as watcher:
+            watcher.poll(final=True)
+            return run_to_json(watcher.state, watcher.findings())
 
     assert told(events) == told(log)
 
@@ -119,7 +119,7 @@ def test_a_line_without_a_time_has_that_of_the_line_before() -> None:
 def test_only_the_times_that_matter_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """They would take half of the time in which a long log is read."""
     read_times = Mock(wraps=time_in)
-    monkeypatch.setattr("launcher.lighthouse.log.time_in", read_times)
+    monkeypatch.setattr("launcher.lighthouse.log_parser.time_in", read_times)
     asked = [f"{NOW}Received quorum request for replica torchtitan_ft_{number}:u" for number in range(64)]
     reader, _ = read(*asked)
     assert len(reader.waiting.requested) == 64

@@ -12,47 +12,47 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.lighthouse import Address, LighthouseDir, process
-from launcher.lighthouse.process import ENDS_WITH_USER, ends_early, require_own_name
+from launcher.lighthouse.process import KILL_USER_PROCESSES_QUERY, check_name_ownership, early_exit_risk
 from launcher.lighthouse.relay import Relay
 from tests.conftest import FakeRun
 
 
 @pytest.fixture(autouse=True)
 def _no_limits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fake_run: FakeRun) -> None:
-    monkeypatch.setattr(process, "LINGER", tmp_path)
-    monkeypatch.setattr(process, "CGROUP", tmp_path / "cgroup")
+    monkeypatch.setattr(process, "LINGER_DIR", tmp_path)
+    monkeypatch.setattr(process, "CGROUP_FILE", tmp_path / "cgroup")
     monkeypatch.setattr(resource, "getrlimit", lambda _: (resource.RLIM_INFINITY, 0))
-    fake_run.on(*ENDS_WITH_USER, err="Failed to connect to bus", code=1)
+    fake_run.on(*KILL_USER_PROCESSES_QUERY, err="Failed to connect to bus", code=1)
 
 
 def test_most_machines_let_it_run(fake_run: FakeRun) -> None:
-    assert ends_early(fake_run) == ""
+    assert early_exit_risk(fake_run) == ""
 
 
 def test_a_machine_may_end_it_at_logout(fake_run: FakeRun, tmp_path: Path) -> None:
     """What belongs to the session of a login ends with it, also if the user lingers."""
-    fake_run.on(*ENDS_WITH_USER, out="b true\n")
+    fake_run.on(*KILL_USER_PROCESSES_QUERY, out="b true\n")
     session = "0::/user.slice/user-1000.slice/session-3.scope\n"
     outside = "0::/user.slice/user-1000.slice/user@1000.service/app.slice/run-r7.scope\n"
 
     for place in (session, outside):
         (tmp_path / "cgroup").write_text(place)
-        assert "when you log out" in ends_early(fake_run)
+        assert "when you log out" in early_exit_risk(fake_run)
 
     (tmp_path / getpass.getuser()).touch()
-    assert ends_early(fake_run) == ""
+    assert early_exit_risk(fake_run) == ""
     (tmp_path / "cgroup").write_text(session)
-    assert "when you log out" in ends_early(fake_run)
+    assert "when you log out" in early_exit_risk(fake_run)
 
 
 def test_a_machine_may_limit_its_time(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (3600, 3600))
-    assert "may use the CPU for 60 min only" in ends_early(fake_run)
+    assert "may use the CPU for 60 min only" in early_exit_risk(fake_run)
 
 
 def test_in_a_job_it_ends_with_the_job(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SLURMD_NODENAME", "w1")
-    assert "is a job of Slurm" in ends_early(fake_run)
+    assert "is a job of Slurm" in early_exit_risk(fake_run)
 
 
 def test_a_lighthouse_with_the_address_of_another_machine_is_explained(tmp_path: Path) -> None:
@@ -62,22 +62,24 @@ def test_a_lighthouse_with_the_address_of_another_machine_is_explained(tmp_path:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     folder.publish(Address(url=f"http://127.0.0.1:{port}", host="a", pid=7, identity="", user="me"), "")
-    assert "if `lighthouse_host` is set, it must be an address of this machine" in process._problem_here(folder, 7)
-    assert process._problem_here(folder, 8) == ""
+    assert "if `lighthouse_host` is set, it must be an address of this machine" in process._unreachable_reason(
+        folder, 7
+    )
+    assert process._unreachable_reason(folder, 8) == ""
 
 
 def test_a_lighthouse_does_not_take_the_name_of_another_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each job of `slurm/lighthouse.sbatch` has the same name, unless a person gives it another one."""
     folder = LighthouseDir(tmp_path / "job")
-    require_own_name(folder)
+    check_name_ownership(folder)
     url = f"http://127.0.0.1:{Relay(lambda: None, name='of alice').port}"
     of_alice = Address(url=url, host="a", pid=1, identity="", user="alice")
     folder.publish(of_alice, "of alice")
     with pytest.raises(UsageError, match="--name"):
-        require_own_name(folder)
+        check_name_ownership(folder)
 
     folder.publish(of_alice, "killed")
-    require_own_name(folder)  # it was lost, and somebody helps
+    check_name_ownership(folder)  # it was lost, and somebody helps
     monkeypatch.setattr(os, "access", lambda path, mode: False)
     with pytest.raises(UsageError, match="another user has a lighthouse"):
-        require_own_name(folder)
+        check_name_ownership(folder)

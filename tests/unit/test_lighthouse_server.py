@@ -39,7 +39,7 @@ import server
 
 native = types.ModuleType("torchft")
 exec({TORCHFT!r}, native.__dict__)
-server.native_module = lambda: native
+server.load_native_module = lambda: native
 server.signal.pause = lambda: sys.exit(native.thread.join())
 server.main()
 """

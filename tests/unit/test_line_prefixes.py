@@ -17,10 +17,10 @@ import pytest
 
 from launcher.common.errors import BlindError
 from launcher.common.timestamps import time_in
-from launcher.monitor.display.figures import as_data
-from launcher.monitor.display.follow import look_once
-from launcher.monitor.logs import line_prefixes, lines
-from launcher.monitor.logs.line_prefixes import Unwrapper
+from launcher.monitor.display.follow import print_status
+from launcher.monitor.display.run_metrics import run_to_json
+from launcher.monitor.logs import line_prefixes, line_reader
+from launcher.monitor.logs.line_prefixes import PrefixStripper
 from launcher.monitor.watcher import Watcher
 from tests.conftest import unpacked
 
@@ -30,9 +30,9 @@ NOW = 1795185106.0  # 2026-11-20 14:31:46
 
 
 def seen(lighthouse: Path | None, *others: Path) -> dict[str, Any]:
-    with Watcher.of_files(lighthouse, others) as watcher:
-        watcher.look(final=True)
-        return as_data(watcher.state, watcher.findings())
+    with Watcher.for_log_files(lighthouse, others) as watcher:
+        watcher.poll(final=True)
+        return run_to_json(watcher.state, watcher.findings())
 
 
 def without_findings(found: dict[str, Any]) -> dict[str, Any]:
@@ -83,10 +83,10 @@ def test_what_others_put_before_a_line_changes_nothing(kind: str, right: dict[st
 
 
 def test_a_line_without_a_time_gets_that_of_its_container() -> None:
-    unwrap = Unwrapper(NOW)
+    unwrap = PrefixStripper(NOW)
     assert unwrap(b"2026-05-18T16:04:20.500Z stderr F MemoryError\n") == b"2026-05-18T16:04:20.500Z MemoryError\n"
-    assert Unwrapper(NOW)(b"Nov  2 15:20:41 w app[1]: x\n") == b"2026-11-02T15:20:41 x\n"
-    assert Unwrapper(NOW)(b"Dec 24 15:20:41 w app[1]: x\n") == b"2025-12-24T15:20:41 x\n", "of last year"
+    assert PrefixStripper(NOW)(b"Nov  2 15:20:41 w app[1]: x\n") == b"2026-11-02T15:20:41 x\n"
+    assert PrefixStripper(NOW)(b"Dec 24 15:20:41 w app[1]: x\n") == b"2025-12-24T15:20:41 x\n", "of last year"
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_line_without_a_time_gets_that_of_its_container() -> None:
     ],
 )
 def test_an_exception_is_known_behind_the_name_of_its_process(name: str) -> None:
-    unwrap = Unwrapper(NOW)
+    unwrap = PrefixStripper(NOW)
     log = [b"2026-05-18 16:04:20,500 - INFO - a", b"[2026-05-18 16:04:20,501] b", b"RuntimeError: CUDA error"]
     assert unwrap(b"".join(name.encode() + line + b"\n" for line in log)).splitlines() == log
     later = name.replace("2345", "99").encode()  # the process was started again
@@ -111,12 +111,12 @@ def test_an_exception_is_known_behind_the_name_of_its_process(name: str) -> None
 
 def test_a_word_before_a_time_is_not_always_a_name() -> None:
     log = b"TimeoutError: 2026-05-18 16:04:20 is over\n[titan] 2026-05-18 16:04:20,500 - root - INFO - step: 1\n"
-    assert Unwrapper(NOW)(log) == log
+    assert PrefixStripper(NOW)(log) == log
 
 
 def test_a_long_line_in_parts_is_one_line() -> None:
     """A container runtime cuts lines after 16 KB."""
-    unwrap, head = Unwrapper(NOW), b"2026-05-18T16:04:20.500Z stderr "
+    unwrap, head = PrefixStripper(NOW), b"2026-05-18T16:04:20.500Z stderr "
     first = unwrap(head + b"P 2026-05-18T16:04:20 Quor\n" + head + b"P um! \n")
     assert first == b""
     assert unwrap(head + b"F Quorum\n" + head + b"F next\n").splitlines() == [
@@ -129,7 +129,7 @@ def test_a_long_line_in_parts_is_one_line() -> None:
 def test_packed_logs_tell_the_same(
     packs: Callable[[bytes], bytes], ending: str, right: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lines, "CHUNK", 1 << 12)
+    monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 12)
     copies = []
     for path in (LIGHTHOUSE, *GROUPS):
         copies.append(tmp_path / f"{path.name}.1.{ending}")
@@ -161,7 +161,7 @@ def test_a_saved_log_tells_the_same(kind: str, tmp_path: Path, monkeypatch: pyte
     copy.write_bytes(SAVED[kind](LIGHTHOUSE.read_text()))
     expected = seen(LIGHTHOUSE)
     assert seen(copy) == expected
-    monkeypatch.setattr(lines, "CHUNK", 1 << 14)
+    monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
     assert seen(copy) == expected
 
 
@@ -169,7 +169,7 @@ def test_a_saved_log_tells_the_same(kind: str, tmp_path: Path, monkeypatch: pyte
 def test_a_log_with_its_newest_line_first_is_not_kept_in_memory(
     tmp_path: Path, pack: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lines, "CHUNK", 1 << 14)
+    monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
     log = [f"{time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(t))} {'x' * (t % 99)}\n" for t in range(30_000)]
     log[5] = f"{log[5][:-1]}{'y' * 40_000}\n"
     path = tmp_path / "a.log"
@@ -177,7 +177,7 @@ def test_a_log_with_its_newest_line_first_is_not_kept_in_memory(
 
     tracemalloc.start()
     number = 0
-    for block, _ in lines.Lines(path, is_saved=True).blocks():
+    for block, _ in line_reader.LineReader(path, is_static=True).read_blocks():
         for line in block.decode().splitlines(keepends=True):
             assert line == log[number]
             number += 1
@@ -190,7 +190,7 @@ def test_an_hour_that_comes_twice_is_no_loss(tmp_path: Path, monkeypatch: pytest
     """Summer time ends at 3, and the clock goes back to 2."""
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()
-    line_prefixes._offset.cache_clear()
+    line_prefixes._utc_offset.cache_clear()
     try:
         begin = 1792889940.0  # 2026-10-25 02:59, in summer time
         copy = tmp_path / "lighthouse.log"
@@ -206,7 +206,7 @@ def test_an_hour_that_comes_twice_is_no_loss(tmp_path: Path, monkeypatch: pytest
     finally:
         monkeypatch.undo()
         time.tzset()
-        line_prefixes._offset.cache_clear()
+        line_prefixes._utc_offset.cache_clear()
 
 
 def test_a_log_that_cannot_be_unpacked_is_named(tmp_path: Path) -> None:
@@ -215,8 +215,8 @@ def test_a_log_that_cannot_be_unpacked_is_named(tmp_path: Path) -> None:
     other.write_bytes(b"\x28\xb5\x2f\xfd\x00")
     said: list[str] = []
 
-    with Watcher.of_files(half, [other]) as watcher:
-        assert look_once(watcher, echo=said.append) == BlindError.exit_code
+    with Watcher.for_log_files(half, [other]) as watcher:
+        assert print_status(watcher, echo=said.append) == BlindError.exit_code
 
     text = "\n".join(said)
     assert "half.log.gz cannot be read" in text

@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from launcher.mailbox import Mailbox, new_attempt, newest_attempt, restart
+from launcher.mailbox import Mailbox, claim_next_attempt, latest_attempt, request_restart
 
 
 def test_every_start_is_newer_than_those_before(hostile: Path) -> None:
     folder = hostile / "0.lease"
-    assert newest_attempt(folder) is None, "it cannot be seen"
-    assert [new_attempt(folder, "a"), new_attempt(folder, "b" * 200)] == [1, 2]
-    assert newest_attempt(folder) == 2
+    assert latest_attempt(folder) is None, "it cannot be seen"
+    assert [claim_next_attempt(folder, "a"), claim_next_attempt(folder, "b" * 200)] == [1, 2]
+    assert latest_attempt(folder) == 2
 
 
 def test_two_that_start_at_once_get_two_numbers(tmp_path: Path) -> None:
     with ThreadPoolExecutor(4) as pool:
-        got = list(pool.map(lambda _: new_attempt(tmp_path, "h"), range(80)))
+        got = list(pool.map(lambda _: claim_next_attempt(tmp_path, "h"), range(80)))
     assert sorted(got) == list(range(1, 81))
 
 
@@ -31,14 +31,14 @@ def test_an_order_to_restart_counts_whatever_the_clock_of_the_node_says(
     now = [time.monotonic()]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     told = Mailbox(tmp_path, 1, lambda question: None)
-    restart(tmp_path, 1)
+    request_restart(tmp_path, 1)
     for seconds, must_restart in (100, False), (1, False):
         now[0] += seconds
-        told.look()
-        assert told.must_restart is must_restart
+        told.poll()
+        assert told.restart_requested is must_restart
 
     monkeypatch.setattr(time, "time", lambda: 1000.0)
-    restart(tmp_path, 1)
+    request_restart(tmp_path, 1)
     monkeypatch.setattr(time, "time", lambda: 2000.0)
-    told.look()
-    assert told.must_restart
+    told.poll()
+    assert told.restart_requested

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.preflight.titan_config import configuration, load
+from launcher.preflight.titan_config import load_toml, parse_job_config
 
 BEFORE = "[training]\nseq_len = 16\n"
 
@@ -53,21 +53,21 @@ def test_the_line_and_the_usual_reason_are_told(tmp_path: Path, line: str, reaso
     path = tmp_path / "c.toml"
     path.write_text(f"{BEFORE}{line}\nmore = 5\n")
     with pytest.raises(UsageError, match=rf"c\.toml, line 3: .*{reason}"):
-        load(path)
+        load_toml(path)
 
 
 def test_a_path_does_not_lose_its_backslashes_in_silence(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text(f'{BEFORE}dataset_path = "D:\\texts\\new"\n')
     with pytest.raises(UsageError, match=r"line 3: dataset_path has the special character '\\t'.* 'single quotes'"):
-        load(path)
+        load_toml(path)
 
 
 def test_several_mistakes_are_several_lines(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text(f"{BEFORE}stpes = 5\n\n[optimizer]\nlr = 'fast'\n[chekpoint]\nenable = true\nfolder = 'x'\n")
     with pytest.raises(UsageError) as refused:
-        configuration(path, [])
+        parse_job_config(path, [])
     assert [line.partition("c.toml, ")[2] for line in sorted(str(refused.value).splitlines())] == [
         "line 3: training.stpes is not a setting of torchtitan 0.2.2: did you mean training.steps?",
         "line 6: optimizer.lr must be a number, and not 'fast'",

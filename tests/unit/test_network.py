@@ -26,11 +26,11 @@ def _machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     def fail(*details: object) -> None:
         raise socket.gaierror(-2, "Name or service not known")
 
-    monkeypatch.setattr(network, "_addresses", lambda: MACHINE)
+    monkeypatch.setattr(network, "_interface_addresses", lambda: MACHINE)
     monkeypatch.setattr("socket.getaddrinfo", fail)
-    network.name_for_others.cache_clear()
+    network.advertised_host.cache_clear()
     yield
-    network.name_for_others.cache_clear()
+    network.advertised_host.cache_clear()
 
 
 @pytest.mark.parametrize(
@@ -46,30 +46,30 @@ def _machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ],
 )
 def test_gloo_gets_the_interfaces_that_a_pattern_for_nccl_means(pattern: str, names: str) -> None:
-    assert network.for_gloo(pattern) == names
+    assert network.gloo_interfaces(pattern) == names
 
 
 def test_an_interface_that_is_not_there_is_named_with_those_that_are() -> None:
     with pytest.raises(UsageError, match=r"bond0 .*eth1, ib0"):
-        network.for_gloo("bond0")
+        network.gloo_interfaces("bond0")
 
 
 def test_a_machine_whose_name_nobody_knows_is_reached_by_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert network.name_for_others() == "10.0.0.5"
-    assert network.name_for_others("ib") == "10.1.0.5"
-    network.name_for_others.cache_clear()
-    monkeypatch.setattr(network, "_addresses", lambda: {"lo": "127.0.0.1"})
+    assert network.advertised_host() == "10.0.0.5"
+    assert network.advertised_host("ib") == "10.1.0.5"
+    network.advertised_host.cache_clear()
+    monkeypatch.setattr(network, "_interface_addresses", lambda: {"lo": "127.0.0.1"})
     with pytest.raises(KitError, match="stands for no address: add it to /etc/hosts"):
-        network.name_for_others()
+        network.advertised_host()
 
 
 def test_a_name_that_is_known_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.getaddrinfo", lambda *details: [])
-    assert network.name_for_others() == socket.gethostname()
+    assert network.advertised_host() == socket.gethostname()
 
 
 def test_free_ports_differ_and_nobody_listens_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "PORTS", range(20_000, 20_040))
+    monkeypatch.setattr(network, "PORT_RANGE", range(20_000, 20_040))
     with socket.socket() as other:
         other.bind(("", free_port()))
         taken = other.getsockname()[1]
@@ -78,7 +78,7 @@ def test_free_ports_differ_and_nobody_listens_there(monkeypatch: pytest.MonkeyPa
 
 
 def test_there_may_be_too_few_free_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "PORTS", range(20_000, 20_040))
+    monkeypatch.setattr(network, "PORT_RANGE", range(20_000, 20_040))
     with pytest.raises(KitError, match="no 41 free ports from 20000 to 20039"):
         free_ports(41)
 
@@ -115,17 +115,17 @@ class TestAddressOfThisMachineOnly:
         return known
 
     def test_gloo_gets_the_interface_that_leads_to_the_others(self, dns: dict[str, str]) -> None:
-        assert network.interface_towards("login") == "eth1"
+        assert network.gloo_interface_override("login") == "eth1"
         del dns[socket.gethostname()]
-        assert network.interface_towards("login") == "eth1", "without a name, gloo listens at 127.0.0.1"
+        assert network.gloo_interface_override("login") == "eth1", "without a name, gloo listens at 127.0.0.1"
 
     def test_gloo_chooses_by_itself_if_it_can(self, dns: dict[str, str]) -> None:
-        assert network.interface_towards("") == "", "all is on this machine"
-        assert network.interface_towards(socket.gethostname()) == "", "the same"
-        assert network.interface_towards("unknown") == ""
+        assert network.gloo_interface_override("") == "", "all is on this machine"
+        assert network.gloo_interface_override(socket.gethostname()) == "", "the same"
+        assert network.gloo_interface_override("unknown") == ""
 
         dns[socket.gethostname()] = MACHINE["eth0"]
-        assert network.interface_towards("login") == ""
+        assert network.gloo_interface_override("login") == ""
 
 
 def test_a_kernel_without_ipv6_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,10 +143,10 @@ def test_a_kernel_without_ipv6_is_known(monkeypatch: pytest.MonkeyPatch) -> None
 #: A connection whose other side cannot answer any more.
 CUT = """
 import socket, subprocess
-from launcher.common.network import end_when_silent
+from launcher.common.network import enable_keepalive
 with socket.create_server(("127.0.0.1", 0)) as door:
     here, there = socket.create_connection(door.getsockname()), door.accept()[0]
-end_when_silent(here, 1.0)
+enable_keepalive(here, 1.0)
 subprocess.run(["ip", "link", "set", "lo", "down"], check=True)
 here.recv(1)
 """

@@ -10,7 +10,7 @@ PRINTS = """if True:
     import sys
     from launcher.common import output
 
-    output.never_fail()
+    output.ignore_write_errors()
     for number in range(3):
         print("step", number, "ä" * 70_000)
     print("an error", file=sys.stderr, flush=True)

@@ -13,8 +13,8 @@ import pytest
 from launcher.checkpoints import on_disk
 from launcher.common.errors import UsageError
 from launcher.data import phases
-from launcher.jobs.resume import settings_for
-from launcher.jobs.submit import keep_checkpoint
+from launcher.jobs.resume import resolve_run_settings
+from launcher.jobs.submit import pin_initial_checkpoint
 from launcher.preflight import titan_config
 from launcher.run import Outputs, RunDir
 from tests.conftest import write_checkpoint, write_tokens
@@ -31,7 +31,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
         usual: dict[str, Any] = {"dataset_path": None, "phases": "", "seed": 42, "initial_load_path": None}
         usual |= {"semi_sync_method": None, "sync_steps": 0, "num_fragments": 1, "module_fqns_per_model_fragment": []}
 
-        said = usual | titan_config.load(file)["training"] | {"initial_load_model_only": True}
+        said = usual | titan_config.load_toml(file)["training"] | {"initial_load_model_only": True}
         for flag in flags:
             name, has_value, value = flag.partition(".")[2].partition("=")
             key = name.removeprefix("no_").replace("-", "_")
@@ -43,11 +43,11 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
         parts = dict.fromkeys(("training", "checkpoint", "debug", "fault_tolerance"), part)
         return SimpleNamespace(**parts, validation=validation, model=model)
 
-    monkeypatch.setattr(titan_config, "configuration", configuration)
+    monkeypatch.setattr(titan_config, "parse_job_config", configuration)
     monkeypatch.chdir(tmp_path)
     Path("c.toml").write_text(CONFIG)
 
-    run = Outputs(tmp_path / "outputs").run_of_array(50)
+    run = Outputs(tmp_path / "outputs").run_for_array(50)
     run.create(replace(MANIFEST, run="tft-50", micro_batches=4, tokens_per_step=800, extra_args=()), Path("c.toml"))
     for step in 100, 200:
         write_checkpoint(run.path / "checkpoint" / f"step-{step}")
@@ -57,8 +57,8 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
 def resumed(*flags: str, skip: int = 0, name: str = "50") -> list[phases.Phase]:
     """Phases that are over when a run goes on with these flags."""
     env = {"TFT_OUTPUTS": "outputs"}
-    found = settings_for({"flags": list(flags)}, env, "", name, skip_steps=skip)
-    return phases.parse(titan_config.configuration(found.config, found.flags).training.phases)
+    found = resolve_run_settings({"flags": list(flags)}, env, "", name, skip_steps=skip)
+    return phases.parse_phases(titan_config.parse_job_config(found.config, found.flags).training.phases)
 
 
 def test_a_run_that_goes_on_as_before_has_one_phase(run: RunDir) -> None:
@@ -83,8 +83,8 @@ def test_another_dataset_takes_the_place_of_an_old_folder(run: RunDir) -> None:
     assert resumed("--training.dataset=b")[0].dataset_path == "old"
 
     def path(typed: str = "", exported: str = "") -> str:
-        found = settings_for({"flags": typed}, {"TFT_OUTPUTS": "outputs", "TFT_EXTRA_ARGS": exported}, "", "50")
-        return str(titan_config.configuration(found.config, found.flags).training.dataset_path)
+        found = resolve_run_settings({"flags": typed}, {"TFT_OUTPUTS": "outputs", "TFT_EXTRA_ARGS": exported}, "", "50")
+        return str(titan_config.parse_job_config(found.config, found.flags).training.dataset_path)
 
     assert path("--training.dataset=b") == path("--training.dataset=a") == path("", "--training.dataset=b") == ""
     assert path("", "--training.dataset=a") == "old", "the old run had both, too"
@@ -96,7 +96,7 @@ def test_what_was_calculated_for_the_old_run_is_calculated_anew(run: RunDir) -> 
     run.create(replace(known, extra_args=("--validation.seq_len=100", "--validation.local_batch_size=4")))
 
     def is_kept() -> bool:
-        found = settings_for({"flags": ["--training.seq_len=50"]}, {"TFT_OUTPUTS": "outputs"}, "", "50")
+        found = resolve_run_settings({"flags": ["--training.seq_len=50"]}, {"TFT_OUTPUTS": "outputs"}, "", "50")
         return "--validation.seq_len=100" in found.flags
 
     assert not is_kept()
@@ -124,8 +124,8 @@ def test_a_dataset_is_known_though_its_folder_has_moved(run: RunDir) -> None:
 
 def test_what_was_read_is_known_from_the_run_that_has_saved_the_checkpoint(run: RunDir) -> None:
     over = phases.Phase(dataset="a", seq_len=100, samples=8, last=200)
-    second = Outputs(run.path.parents[1]).run_of_array(60)
-    flags = ("--training.dataset=b", f"--training.phases={phases.as_text([over])}")
+    second = Outputs(run.path.parents[1]).run_for_array(60)
+    flags = ("--training.dataset=b", f"--training.phases={phases.serialize_phases([over])}")
     second.create(replace(run.manifest(), run="tft-60", extra_args=flags), Path("c.toml"))
     write_checkpoint(second.path / "checkpoint/step-300")
 
@@ -154,7 +154,7 @@ def test_a_run_whose_groups_train_alone_goes_on_too_also_with_another_method(run
     assert resumed("--training.dataset=b") == [phases.Phase(dataset="a", seq_len=50, samples=16, last=200)]
 
     def kept(**said: Any) -> set[str]:
-        return set(flags).intersection(settings_for(said, {"TFT_OUTPUTS": "outputs"}, "", "50").flags)
+        return set(flags).intersection(resolve_run_settings(said, {"TFT_OUTPUTS": "outputs"}, "", "50").flags)
 
     assert kept() == {*flags[1:]}, "the method is known"
     assert kept(method="hsdp") == {"--training.seq_len=50"}
@@ -169,10 +169,10 @@ def test_a_bad_stretch_of_text_can_be_left_out(run: RunDir) -> None:
 
 def test_a_checkpoint_with_which_a_run_begins_is_kept(run: RunDir) -> None:
     """The run that has saved it may still train, and save more."""
-    needed = run.path / "checkpoint" / "step-200" / on_disk.NEEDED
-    found = settings_for({}, {"TFT_OUTPUTS": "outputs"}, "", "50")
+    needed = run.path / "checkpoint" / "step-200" / on_disk.PIN_MARKER
+    found = resolve_run_settings({}, {"TFT_OUTPUTS": "outputs"}, "", "50")
     assert not needed.exists(), "nothing was submitted"
-    keep_checkpoint(found)
+    pin_initial_checkpoint(found)
     assert needed.exists()
 
 
@@ -193,16 +193,16 @@ def test_mistakes_of_a_run_that_goes_on_are_named(run: RunDir) -> None:
 
 def test_only_a_run_that_goes_on_can_leave_text_out() -> None:
     with pytest.raises(UsageError, match="add --resume RUN"):
-        settings_for({}, {}, "", skip_steps=7)
+        resolve_run_settings({}, {}, "", skip_steps=7)
 
 
 def test_what_a_phase_reads_is_known(run: RunDir) -> None:
     for name in "a", "b":
         write_tokens(Path("outputs/assets") / name / "tokens", [1] * 40_000)
-    over = phases.as_text([phases.Phase(dataset="a", seq_len=100, samples=8, last=200)])
-    config = titan_config.configuration(run.config, ["--training.dataset=a=1,b=3", f"--training.phases={over}"])
+    over = phases.serialize_phases([phases.Phase(dataset="a", seq_len=100, samples=8, last=200)])
+    config = titan_config.parse_job_config(run.config, ["--training.dataset=a=1,b=3", f"--training.phases={over}"])
 
-    reads, lines = phases.reading(config, 4)
+    reads, lines = phases.plan_data(config, 4)
 
     assert [(one["name"], one["read"]) for one in reads["datasets"]] == [("a", 160_000), ("b", 0)]
     assert [(phase["first"], phase["last"], phase["tokens"]) for phase in reads["phases"]] == [
@@ -217,4 +217,4 @@ def test_what_a_phase_reads_is_known(run: RunDir) -> None:
 
 def test_phases_are_not_written_by_hand() -> None:
     with pytest.raises(ValueError, match="is written by `submit --resume`"):
-        phases.parse("[3]")
+        phases.parse_phases("[3]")

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from launcher.common import places
+from launcher.common import project_paths
 from launcher.common.errors import UsageError
-from launcher.common.places import TORCHTITAN_JOB
+from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.preflight import packages
-from launcher.preflight.packages import check_own, check_packages
-from launcher.settings import Settings, resolve
+from launcher.preflight.packages import check_packages, check_user_python
+from launcher.settings import Settings, resolve_settings
 from tests.conftest import REPOSITORY
 
 
@@ -43,8 +43,8 @@ def test_a_file_of_this_folder_wins_over_the_one_of_the_package() -> None:
     config, script = "configs/debug-cpu.toml", "examples/same_weights.py"
     said = {"config": config, "script": script}
 
-    for folder in (f"{places.PACKAGED}/", ""):
-        found = resolve(said, {}, "h100")
+    for folder in (f"{project_paths.PACKAGED_DIR}/", ""):
+        found = resolve_settings(said, {}, "h100")
         assert told(found, "config") == (f"{folder}{config}", "command line")
         assert told(found, "script") == (f"{folder}{script}", "command line")
         assert told(found, "partition") == ("h100" if folder else "mine", f"{folder}configs/clusters/h100.yaml")
@@ -56,56 +56,56 @@ def test_a_file_of_this_folder_wins_over_the_one_of_the_package() -> None:
 
 def test_the_usual_configuration_does_not_count_as_chosen() -> None:
     """A run that goes on takes the configuration of the old one, unless another one is chosen."""
-    found = resolve({}, {})
-    assert found.config == places.PACKAGED / "configs/llama3.1-8b.toml"
+    found = resolve_settings({}, {})
+    assert found.config == project_paths.PACKAGED_DIR / "configs/llama3.1-8b.toml"
     assert "config" not in found.model_fields_set
 
 
 def test_tasks_use_the_environment_of_the_submission_unless_the_folder_has_one() -> None:
-    found = resolve({}, {})
+    found = resolve_settings({}, {})
     assert told(found, "environment") == (sys.prefix, "this command")
-    assert found.for_tasks({})["TFT_ENV"] == sys.prefix
-    assert resolve({"environment": "other"}, {}).environment == Path("other")
-    assert resolve({"container": "x.sif"}, {}).environment == Path(".env")
+    assert found.task_env({})["TFT_ENV"] == sys.prefix
+    assert resolve_settings({"environment": "other"}, {}).environment == Path("other")
+    assert resolve_settings({"container": "x.sif"}, {}).environment == Path(".env")
 
     write(".env", "SECRET=1\n")
-    assert resolve({}, {}).environment == Path(sys.prefix), "many projects have a file of that name"
+    assert resolve_settings({}, {}).environment == Path(sys.prefix), "many projects have a file of that name"
     Path(".env").unlink()
     write(".env/bin/activate")
-    assert resolve({}, {}).environment == Path(".env")
+    assert resolve_settings({}, {}).environment == Path(".env")
 
 
 def test_job_scripts_find_their_functions() -> None:
-    assert resolve({}, {}).for_tasks({})["TFT_KIT"] == str(places.PACKAGED)
-    write(places.COMMON)
-    assert "TFT_KIT" not in resolve({}, {}).for_tasks({})
-    assert resolve({}, {}).for_tasks({"TFT_KIT": "of another job"})["TFT_KIT"] == ""
+    assert resolve_settings({}, {}).task_env({})["TFT_KIT"] == str(project_paths.PACKAGED_DIR)
+    write(project_paths.COMMON_SCRIPT)
+    assert "TFT_KIT" not in resolve_settings({}, {}).task_env({})
+    assert resolve_settings({}, {}).task_env({"TFT_KIT": "of another job"})["TFT_KIT"] == ""
 
 
 def test_init_writes_what_is_not_there() -> None:
     write("configs/llama3.1-8b.toml", "mine")
-    written = list(places.write(places.USUAL))
-    assert {TORCHTITAN_JOB, places.COMMON, "configs/clusters/h100.yaml"} <= set(written)
+    written = list(project_paths.copy_packaged_files(project_paths.DEFAULT_INIT_FILES))
+    assert {TORCHTITAN_JOB, project_paths.COMMON_SCRIPT, "configs/clusters/h100.yaml"} <= set(written)
     assert Path("configs/llama3.1-8b.toml").read_text() == "mine"
-    assert Path(places.COMMON).read_bytes() == (REPOSITORY / places.COMMON).read_bytes()
-    assert not list(places.write(places.USUAL))
+    assert Path(project_paths.COMMON_SCRIPT).read_bytes() == (REPOSITORY / project_paths.COMMON_SCRIPT).read_bytes()
+    assert not list(project_paths.copy_packaged_files(project_paths.DEFAULT_INIT_FILES))
 
 
 def test_init_names_what_there_is() -> None:
     with pytest.raises(UsageError, match=r"nothing.* configs, docs, examples, "):
-        list(places.write(["nothing"]))
+        list(project_paths.copy_packaged_files(["nothing"]))
 
 
 def test_a_module_that_python_would_take_for_the_launcher_is_found() -> None:
-    assert places.namesake() == ""
+    assert project_paths.shadowing_module() == ""
     write("launcher/notes.txt")
-    assert places.namesake() == "", "no module"
+    assert project_paths.shadowing_module() == "", "no module"
     write("launcher.py")
-    assert places.namesake().endswith("/launcher.py")
+    assert project_paths.shadowing_module().endswith("/launcher.py")
     write("launcher/__init__.py")
-    assert places.namesake().endswith("/launcher")
+    assert project_paths.shadowing_module().endswith("/launcher")
     write("launcher/task.py")
-    assert places.namesake() == "", "a clone"
+    assert project_paths.shadowing_module() == "", "a clone"
 
 
 def install(environment: Path, name: str, version: str) -> None:
@@ -164,5 +164,5 @@ def test_an_environment_of_ones_own_in_which_no_rank_starts_is_refused(project: 
     python.write_text(f"#!/bin/sh\necho 'libpython3.12.so.1.0: cannot open' >&2; printf '{prints}'\n")
     python.chmod(0o755)
     with pytest.raises(UsageError, match=re.escape(says)):
-        check_own(str(python))
-    assert check_own(sys.executable).endswith(f"with torch {version('torch')}")
+        check_user_python(str(python))
+    assert check_user_python(sys.executable).endswith(f"with torch {version('torch')}")

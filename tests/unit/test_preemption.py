@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from launcher.common.system import wait_until
-from launcher.replica_group.leaving import Orders, listen_for_preemption, stay_ended
+from launcher.replica_group.leave_requests import LeaveRequests, listen_for_preemption, prevent_requeue
 from launcher.slurm import Slurm
 from tests.conftest import FakeRun
 
@@ -65,7 +65,7 @@ def test_a_task_that_ends_does_not_start_again_unless_others_wait_for_its_succes
 ) -> None:
     fake_run.on("squeue", out=f"{others}\n")
     fake_run.on("scontrol", "update")
-    stay_ended(Slurm(fake_run), "50_1")
+    prevent_requeue(Slurm(fake_run), "50_1")
     assert (("scontrol", "update", "JobId=50_1", "Requeue=0") in fake_run.calls) == stays
 
 
@@ -77,7 +77,7 @@ def test_the_signal_of_the_time_limit_may_mean_that_the_node_is_wanted(seconds: 
         asked.set()
         return None if seconds is None else time.time() + seconds
 
-    orders = Orders(1, 600.0, end)
-    orders._near_time_limit(signal.SIGUSR2, None)
+    orders = LeaveRequests(1, 600.0, end)
+    orders._on_time_limit_signal(signal.SIGUSR2, None)
     assert asked.wait(10.0)
-    assert wait_until(lambda: bool(orders.why_leave()), 5.0 if leaves else 0.2) == leaves
+    assert wait_until(lambda: bool(orders.leave_reason()), 5.0 if leaves else 0.2) == leaves

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from launcher.common.errors import LAUNCHER, UsageError
-from launcher.common.text_files import refuse_empty
-from launcher.data.batches import cost_of_losses, micro_batches
-from launcher.data.tokens import INCOMPLETE
+from launcher.common.text_files import reject_empty_config
+from launcher.data.batches import count_micro_batches, describe_group_loss_slowdown
+from launcher.data.tokens import INCOMPLETE_MARKER
 from launcher.preflight import checks, data_rules, titan_config
-from launcher.preflight.checks import Training, check
-from launcher.preflight.torchtitan_check import Rehearsal
-from launcher.settings import resolve
+from launcher.preflight.checks import PreflightResult, check_training
+from launcher.preflight.torchtitan_check import ModelCheckResult
+from launcher.settings import resolve_settings
 from tests.conftest import write_checkpoint, write_tokens
 
 
@@ -29,7 +29,7 @@ from tests.conftest import write_checkpoint, write_tokens
 def usual() -> Any:
     """torchtitan's defaults. To read flags takes it 0.2 s, which is too long for so many tests."""
     flags = ["--job.custom_config_module=torchtitan.components.ft.config"]
-    return titan_config.configuration(Path("/dev/null"), flags)
+    return titan_config.parse_job_config(Path("/dev/null"), flags)
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +38,7 @@ def _place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, usual: Any) -> None:
 
     def configuration(file: Path, flags: Sequence[str]) -> Any:
         config = copy.deepcopy(usual)
-        parts = titan_config.load(file).items()
+        parts = titan_config.load_toml(file).items()
         said = {f"{name}.{key}": value for name, part in parts for key, value in part.items()}
         said |= {flag[2:].partition("=")[0]: flag.partition("=")[2] or True for flag in flags}
 
@@ -53,7 +53,7 @@ def _place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, usual: Any) -> None:
             setattr(place, key, new)
         return config
 
-    monkeypatch.setattr(titan_config, "configuration", configuration)
+    monkeypatch.setattr(titan_config, "parse_job_config", configuration)
     monkeypatch.chdir(tmp_path)
     Path("c.toml").write_text(
         '[model]\nhf_assets_path = "tokenizer"\n'
@@ -64,26 +64,28 @@ def _place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, usual: Any) -> None:
     write_tokens(Path("outputs/assets/mine/a"), range(1025))
 
 
-def checked(*flags: str, groups: int = 4, **said: object) -> Training:
-    return check(resolve({"config": "c.toml", "flags": list(flags), "replicas": groups, **said}, {}))
+def checked(*flags: str, groups: int = 4, **said: object) -> PreflightResult:
+    return check_training(resolve_settings({"config": "c.toml", "flags": list(flags), "replicas": groups, **said}, {}))
 
 
 def test_a_look_ahead_needs_neither_tokenizer_nor_data() -> None:
     shutil.rmtree("tokenizer")
     shutil.rmtree("outputs")
-    settings = resolve({"config": "c.toml", "replicas": 4}, {})
+    settings = resolve_settings({"config": "c.toml", "replicas": 4}, {})
     with pytest.raises(UsageError, match=r"no tokenizer in tokenizer .*\nno token files"):
-        check(settings)
+        check_training(settings)
 
-    training = check(settings, needs_data=False)
-    assert training.lines[0].endswith("65,536 tokens a step, in 8 micro-batches on 4 replica groups")
-    assert [line[:14] for line in training.missing] == ["no tokenizer i", "no token files"]
+    training = check_training(settings, needs_data=False)
+    assert training.messages[0].endswith("65,536 tokens a step, in 8 micro-batches on 4 replica groups")
+    assert [line[:14] for line in training.data_problems] == ["no tokenizer i", "no token files"]
 
 
 def test_a_model_that_is_too_large_for_its_gpus_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     def told(gibibytes: int, **said: object) -> str:
-        monkeypatch.setattr(checks, "rehearse", lambda *details: Rehearsal(gpu_memory=gibibytes * 2.0**30))
-        return next(line for line in checked(**said).lines if "GPU's memory" in line)
+        monkeypatch.setattr(
+            checks, "run_model_check", lambda *details: ModelCheckResult(gpu_memory=gibibytes * 2.0**30)
+        )
+        return next(line for line in checked(**said).messages if "GPU's memory" in line)
 
     assert told(62) == "the training takes about 62 of the 79 GiB of a GPU's memory (calculated)"
     assert "100 of the 140 GiB" in told(100, gpu_type="nvidia_h200")
@@ -94,7 +96,7 @@ def test_a_model_that_is_too_large_for_its_gpus_is_told(monkeypatch: pytest.Monk
 def test_what_a_run_is_about_to_do_is_said() -> None:
     training = checked("--profiling.enable_profiling", "--training.steps=7", "--lr_scheduler.warmup_steps=1")
     assert (training.method, training.steps, training.tokens_per_step) == ("hsdp", 7, 65_536)
-    assert training.lines == (
+    assert training.messages == (
         "method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches on 4 replica groups",
         "7 steps read 458,752 tokens. At the end, the model has read the dataset mine 448 times",
         "if a replica group is lost, a step takes 1.5 times as long until it is back (2 lost: 2, 3 lost: 4)",
@@ -104,7 +106,7 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
         ),
         "checkpoints are off: the weights are gone when the run ends. To keep them: --checkpoint.enable",
     )
-    assert checked(groups=0).lines == ()
+    assert checked(groups=0).messages == ()
 
 
 @pytest.mark.parametrize(
@@ -179,17 +181,17 @@ def test_an_empty_config_file_is_refused_unless_a_flag_names_a_model() -> None:
     Path("empty.toml").touch()
     with pytest.raises(UsageError, match=r"empty.toml is empty: write it again"):
         checked(config="empty.toml")
-    refuse_empty("empty.toml", {}, ["--model.flavor=debugmodel"])
+    reject_empty_config("empty.toml", {}, ["--model.flavor=debugmodel"])
 
 
 def test_a_lowest_learning_rate_that_is_no_part_of_the_highest_is_told() -> None:
-    assert any("write 0.037" in line for line in checked("--lr_scheduler.min_lr_factor=3e-5").lines)
-    assert not any("min_lr_factor" in line for line in checked("--lr_scheduler.min_lr_factor=0.1").lines)
+    assert any("write 0.037" in line for line in checked("--lr_scheduler.min_lr_factor=3e-5").messages)
+    assert not any("min_lr_factor" in line for line in checked("--lr_scheduler.min_lr_factor=0.1").messages)
 
 
 def test_weights_that_the_run_does_not_begin_with_are_told() -> None:
     def told(*flags: str) -> list[str]:
-        return [line.rpartition(". ")[2] for line in checked(*flags).lines if "has weights" in line]
+        return [line.rpartition(". ")[2] for line in checked(*flags).messages if "has weights" in line]
 
     assert told() == []
     Path("tokenizer/model.safetensors").touch()
@@ -199,13 +201,13 @@ def test_weights_that_the_run_does_not_begin_with_are_told() -> None:
 
 
 def test_a_module_of_ones_own_may_need_what_only_the_nodes_have(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = Rehearsal(problems=("ImportError: libcuda.so.1: no such file",), is_loaded=False)
-    monkeypatch.setattr(checks, "rehearse", lambda *details: found)
-    assert found.problems[0] in checked("--experimental.custom_import=mine").lines
+    found = ModelCheckResult(problems=("ImportError: libcuda.so.1: no such file",), is_loaded=False)
+    monkeypatch.setattr(checks, "run_model_check", lambda *details: found)
+    assert found.problems[0] in checked("--experimental.custom_import=mine").messages
     with pytest.raises(UsageError, match="libcuda"):
         checked()
 
-    monkeypatch.setattr(checks, "rehearse", lambda *details: found._replace(is_loaded=True))
+    monkeypatch.setattr(checks, "run_model_check", lambda *details: found._replace(is_loaded=True))
     with pytest.raises(UsageError, match="libcuda"):
         checked("--experimental.custom_import=mine")
 
@@ -228,16 +230,18 @@ def test_a_tokenizer_is_found_where_the_guides_of_torchtitan_put_it() -> None:
 def test_settings_without_effect_are_named() -> None:
     with Path("c.toml").open("a") as file:
         file.write('[job]\ndump_folder = "mine"\n')
-    lines = checked("--fault_tolerance.sync_steps=7", "--training.gc_freq=5").lines
+    lines = checked("--fault_tolerance.sync_steps=7", "--training.gc_freq=5").messages
     assert (
         "without effect in this kit's trainer: job.dump_folder (runs are in the folder of --outputs), "
         "training.gc_freq, fault_tolerance.sync_steps (not with method hsdp)"
     ) in lines
 
-    (line,) = [line for line in checked("--checkpoint.last_save_in_hf").lines if "last_save_in_hf" in line]
+    (line,) = [line for line in checked("--checkpoint.last_save_in_hf").messages if "last_save_in_hf" in line]
     assert "export` writes a Hugging Face model" in line, "the run is as good without it"
 
-    assert not any("sync_steps" in line for line in checked("--fault_tolerance.sync_steps=100", method="diloco").lines)
+    assert not any(
+        "sync_steps" in line for line in checked("--fault_tolerance.sync_steps=100", method="diloco").messages
+    )
 
 
 @pytest.mark.parametrize("home", ["~", "$HOME", "${HOME}"])
@@ -256,7 +260,7 @@ def test_a_validation_has_the_sizes_of_the_training_if_nobody_chooses_others() -
 def test_a_validation_with_texts_of_the_training_is_named() -> None:
     def lines(*sets: str) -> list[str]:
         flags = ("--validation.enable", f"--validation.dataset={','.join(sets)}")
-        return [line for line in checked(*flags).lines if "validation set" in line]
+        return [line for line in checked(*flags).messages if "validation set" in line]
 
     write_tokens(Path("outputs/assets/copy/b"), range(1025))
     write_tokens(Path("outputs/assets/new/c"), range(1025, 0, -1))
@@ -320,7 +324,7 @@ def test_torchtitans_own_trainer_is_told_what_it_can_do() -> None:
             checked(*flags, trainer="torchtitan", **more)
         return str(caught.value)
 
-    assert "while a replica group is lost, a step has fewer samples" in checked(trainer="torchtitan").lines[2]
+    assert "while a replica group is lost, a step has fewer samples" in checked(trainer="torchtitan").messages[2]
     assert "`-- --training.global_batch_size=72`" in said(groups=3)
     assert "diloco does not: leave one of them out" in said(method="diloco")
     assert "leave out --up-to" in said(up_to=8)
@@ -363,8 +367,8 @@ def test_float8_has_recipes_that_fsdp_cannot_send() -> None:
         "--quantize.linear.float8.recipe_name=rowwise",
     )
     hint = "float8 and mxfp8 make only a compiled model faster: add --compile.enable"
-    assert hint in checked(fsdp, container="image.sif").lines
-    assert hint not in checked(recipe, "--compile.enable", container="image.sif").lines
+    assert hint in checked(fsdp, container="image.sif").messages
+    assert hint not in checked(recipe, "--compile.enable", container="image.sif").messages
     with pytest.raises(UsageError, match="all_gather cannot be used with a recipe_name"):
         checked(fsdp, recipe, container="image.sif")
     with pytest.raises(UsageError, match="all_gather cannot be used with method diloco"):
@@ -377,7 +381,7 @@ def test_a_new_model_has_the_tokenizer_of_its_data_unless_another_one_is_chosen(
     made_with.write_text("[]")
     training = checked()
     assert training.flags[-1] == "--model.hf_assets_path=outputs/assets/mine/tokenizer"
-    assert "the tokenizer is that of the data: outputs/assets/mine/tokenizer" in training.lines
+    assert "the tokenizer is that of the data: outputs/assets/mine/tokenizer" in training.messages
 
     with pytest.raises(UsageError, match="made with another tokenizer than tokenizer/tok"):
         checked("--model.hf_assets_path=tokenizer")
@@ -387,7 +391,7 @@ def test_a_new_model_has_the_tokenizer_of_its_data_unless_another_one_is_chosen(
 
 
 def test_a_dataset_must_have_all_its_files() -> None:
-    mark = Path("outputs/assets/mine") / INCOMPLETE
+    mark = Path("outputs/assets/mine") / INCOMPLETE_MARKER
     mark.touch()
     with pytest.raises(UsageError, match="mine is not complete: wait for the end of"):
         checked()
@@ -422,7 +426,7 @@ def test_tokens_that_the_model_does_not_know_are_refused(monkeypatch: pytest.Mon
     with pytest.raises(UsageError, match="tokens up to number 2,048, and the model knows only 2,048 tokens: import"):
         checked()
 
-    monkeypatch.setattr(data_rules, "PART", 10)
+    monkeypatch.setattr(data_rules, "SCAN_WINDOW_TOKENS", 10)
     assert checked(), "too much to read it all"
     Path("outputs/assets/mine/b.source").write_text('{"largest": 2049}')
     with pytest.raises(UsageError, match="up to number 2,049"):
@@ -430,14 +434,16 @@ def test_tokens_that_the_model_does_not_know_are_refused(monkeypatch: pytest.Mon
 
 
 def test_a_user_of_gloo_learns_what_may_be_faster() -> None:
-    assert not any("over TCP" in line for line in checked().lines)
-    assert any("over TCP" in line for line in checked("--fault_tolerance.process_group=gloo").lines)
-    assert not any("over TCP" in line for line in checked("--fault_tolerance.process_group=gloo", device="cpu").lines)
+    assert not any("over TCP" in line for line in checked().messages)
+    assert any("over TCP" in line for line in checked("--fault_tolerance.process_group=gloo").messages)
+    assert not any(
+        "over TCP" in line for line in checked("--fault_tolerance.process_group=gloo", device="cpu").messages
+    )
 
 
 def test_the_ranks_of_a_pipeline_read_the_same_samples() -> None:
     flags = ("--parallelism.pipeline_parallel_degree=2", "--training.local_batch_size=2")
-    assert checked(*flags).lines[0].startswith("method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches")
+    assert checked(*flags).messages[0].startswith("method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches")
     with pytest.raises(UsageError, match="method diloco cannot be used in a pipeline: take hsdp"):
         checked(*flags, method="diloco")
 
@@ -452,7 +458,7 @@ class TestMethods:
             "--fault_tolerance.sync_steps=20",
             "--fault_tolerance.semi_sync_method=diloco",
         )
-        assert (training.sync_every, len(training.lines)) == (20, 4)
+        assert (training.sync_every, len(training.messages)) == (20, 4)
 
     def test_the_file_may_name_the_method(self) -> None:
         with Path("c.toml").open("a") as file:
@@ -492,16 +498,16 @@ class TestMethods:
 
 
 def test_micro_batches_do_not_depend_on_the_number_of_groups() -> None:
-    assert micro_batches(192, 2, 8) == 12
-    assert micro_batches(-1, 2, 8) == 8
+    assert count_micro_batches(192, 2, 8) == 12
+    assert count_micro_batches(-1, 2, 8) == 8
     with pytest.raises(ValueError, match=r"2 x 8 data-parallel ranks = 16 samples; \d+") as no:
-        micro_batches(100, 2, 8)
+        count_micro_batches(100, 2, 8)
 
     (better,) = re.findall(r"(\d+), for example", str(no.value))
-    assert micro_batches(int(better), 2, 8)
+    assert count_micro_batches(int(better), 2, 8)
 
 
 def test_the_loss_of_a_group_that_is_alone_has_no_cost() -> None:
-    assert cost_of_losses(8, 1) == ""
-    assert "steps take as long as before" in cost_of_losses(1, 4)
-    assert cost_of_losses(8, 8).endswith("2 times as long until it is back"), "two more change nothing"
+    assert describe_group_loss_slowdown(8, 1) == ""
+    assert "steps take as long as before" in describe_group_loss_slowdown(1, 4)
+    assert describe_group_loss_slowdown(8, 8).endswith("2 times as long until it is back"), "two more change nothing"

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common import shared_answers
+from launcher.common import command_cache
 from launcher.common.errors import UsageError
 from launcher.jobs import cluster
-from launcher.lighthouse import Address, LighthouseDir, registry, team_lighthouse
+from launcher.lighthouse import Address, LighthouseDir, lighthouse_defaults, registry
 from launcher.monitor.diagnosis.exclusions import nodes_to_avoid
-from launcher.monitor.diagnosis.findings import judge
-from launcher.monitor.state.snapshot import Answer, Snapshot
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run import Outputs
 from launcher.settings import Settings
 from launcher.slurm import Node, Slurm
@@ -29,15 +29,15 @@ def test_invalid_account_is_final_only_if_associations_are_enforced(fake_run: Fa
     fake_run.on("scontrol", "show", "config", out=f"AccountingStorageEnforce = {enforced}\n")
     messages: list[str] = []
     if enforced == "none":
-        cluster.require_start(Slurm(fake_run), 1, messages.append)
+        cluster.check_pending_reasons(Slurm(fake_run), 1, messages.append)
         assert "InvalidAccount" in messages[0]
     else:
         with pytest.raises(UsageError, match="would never start"):
-            cluster.require_start(Slurm(fake_run), 1, messages.append)
+            cluster.check_pending_reasons(Slurm(fake_run), 1, messages.append)
 
 
 def test_new_run_waits_for_a_slow_epilog(tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    lighthouse = LighthouseDir.of(Outputs(tmp_path), "http://127.0.0.1:1")
+    lighthouse = LighthouseDir.for_url(Outputs(tmp_path), "http://127.0.0.1:1")
     fake_run.on("scontrol", "show", "config", out="ClusterName = here\n")
     lighthouse.claim(1, "hsdp", Slurm(fake_run))
     clock = [0.0]
@@ -50,24 +50,24 @@ def test_new_run_waits_for_a_slow_epilog(tmp_path: Path, fake_run: FakeRun, monk
     monkeypatch.setattr(registry.time, "sleep", sleep)
     sleep(0)
     lighthouse.claim(2, "hsdp", Slurm(fake_run))
-    assert lighthouse.claimed().run == 2
+    assert lighthouse.current_claim().run == 2
     assert len(fake_run.calls) < 100
 
 
 def test_with_hidden_nodes_a_task_avoids_its_last_faulty_node(fake_run: FakeRun) -> None:
     state = ended("unfit node: x")
-    state.unfit_nodes["w9"] = 111.0
+    state.avoided_nodes["w9"] = 111.0
     assert nodes_to_avoid(Snapshot(state=state, now=116.0), state.groups[1]) == ["w1"]
 
     fake_run.on("scontrol", "show", "config", out="PrivateData = jobs,nodes\n")
     settings = Settings(time_limit="1-00:00:00")
-    assert any("PrivateData=nodes" in line for line in cluster.advice(settings, [], Slurm(fake_run)))
+    assert any("PrivateData=nodes" in line for line in cluster.cluster_warnings(settings, [], Slurm(fake_run)))
 
 
 def test_hidden_partitions_may_have_a_grace_time(fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "show", "config", out="PreemptType = preempt/partition_prio\n")
     fake_run.on("scontrol", "--oneliner", code=1, err="slurm_load_partitions error: Access/permission denied")
-    assert Slurm(fake_run).gives_grace_time()
+    assert Slurm(fake_run).may_give_grace_time()
 
 
 @pytest.mark.parametrize("state", ["fail", "failg"])
@@ -79,7 +79,9 @@ def test_command_leaves_a_drained_node() -> None:
     state = planned(training(1), script="torchrun", python="python")
     task, drained = job(0, "RUNNING"), nodes(2, w0="drng")
     assert actions(state, 111.0, task, nodes=drained) == [("move", 0)]
-    assert actions(state, 111.0, replace(task, own_name="60"), nodes=drained) == [], "the job script would be killed"
+    assert actions(state, 111.0, replace(task, name_override="60"), nodes=drained) == [], (
+        "the job script would be killed"
+    )
 
 
 def test_faulty_node_is_excluded_even_without_a_requeue_delay() -> None:
@@ -89,8 +91,10 @@ def test_faulty_node_is_excluded_even_without_a_requeue_delay() -> None:
 
 def test_failed_command_without_a_guardian_is_explained() -> None:
     state = planned(training(1), script="torchrun", python="python")
-    seen = Snapshot(state=state, now=110.0, clock=200.0, slurm=Answer(200.0, [job(0, "FAILED")]), over=True)
-    (finding,) = judge(seen)
+    seen = Snapshot(
+        state=state, now=110.0, wall_time=200.0, slurm=ClusterStatus(200.0, [job(0, "FAILED")]), has_ended=True
+    )
+    (finding,) = diagnose(seen)
     assert "monitor --act" in finding.message
 
 
@@ -102,24 +106,24 @@ def test_lighthouse_up_warns_about_the_login_node_and_a_stranded_run(
     fake_run.on("scontrol", "show", "config", out="ClusterName = here\n")
     old.claim(1, "hsdp", slurm)
     old.withdraw(old.publish(Address(url="http://127.0.0.1:1", host="a", pid=1, identity="", user="")))
-    monkeypatch.setattr(team_lighthouse, "ends_early", lambda: "logout kills it")
+    monkeypatch.setattr(lighthouse_defaults, "early_exit_risk", lambda: "logout kills it")
 
     fake_run.on("squeue", out=queue("RUNNING"))
-    killed, stranded = team_lighthouse.startup_warnings(outputs, new, slurm)
+    killed, stranded = lighthouse_defaults.startup_warnings(outputs, new, slurm)
     assert killed.startswith("logout kills it")
     assert stranded.endswith("--name old`")
 
     fake_run.on("squeue", out=queue("CANCELLED"))
-    assert list(team_lighthouse.startup_warnings(outputs, new, slurm)) == [killed]
+    assert list(lighthouse_defaults.startup_warnings(outputs, new, slurm)) == [killed]
 
 
 def test_unknown_job_id_is_not_cached_forever(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared_answers, "PLACE", tmp_path)
+    monkeypatch.setattr(command_cache, "CACHE_ROOT", tmp_path)
     fake_run.on("squeue", code=1, err="Invalid job id specified")
     start = time.time()
     for elapsed, calls in ((0, 1), (600, 1), (4000, 2)):
         monkeypatch.setattr(time, "time", lambda now=start + elapsed: now)
-        shared_answers.SharedAnswers(fake_run, 30.0, "", "Invalid job id")(["squeue"])
+        command_cache.CommandCache(fake_run, 30.0, "", "Invalid job id")(["squeue"])
         assert len(fake_run.calls) == calls

@@ -8,11 +8,11 @@ import random
 
 import pytest
 
-from launcher.monitor.diagnosis.findings import judge
-from launcher.monitor.display import figures
-from launcher.monitor.display.figures import as_data
-from launcher.monitor.display.screen import plain
-from launcher.monitor.state.progress import Progress, jumped
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.display import run_metrics
+from launcher.monitor.display.run_metrics import run_to_json
+from launcher.monitor.display.screen import render_plain_text
+from launcher.monitor.state.progress import TrainingProgress, detect_loss_spike
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
 from tests.unit.story import commit, happen, planned, training
@@ -33,7 +33,7 @@ def state_with_figures() -> RunState:
 
 
 def test_how_far_a_training_is_and_how_long_it_takes() -> None:
-    assert figures.of_training(state_with_figures()) == {
+    assert run_metrics.training_metrics(state_with_figures()) == {
         "loss": 2.5,
         "validation": [{"dataset": "web", "step": 20, "loss": 2.25}],
         "tokens": 20_000,
@@ -49,18 +49,18 @@ def test_how_far_a_training_is_and_how_long_it_takes() -> None:
 def test_a_run_that_stands_still_has_no_speed_for_programs() -> None:
     """An alert on a low speed is to fire. (These steps were done long ago.)"""
     state = state_with_figures()
-    assert figures.metrics(state, [])["tokens_per_second"] == 0.0
-    assert "seconds_left" not in figures.metrics(state, [])
-    assert not state.progress.stands_still(now=111.0)
+    assert run_metrics.exported_metrics(state, [])["tokens_per_second"] == 0.0
+    assert "seconds_left" not in run_metrics.exported_metrics(state, [])
+    assert not state.progress.is_stalled(now=111.0)
 
 
 def test_the_first_sync_comes_before_the_first_step() -> None:
     state = planned(state_with_data(), sync_every=10)
-    assert figures.of_training(state)["tokens"] == 190_000
+    assert run_metrics.training_metrics(state)["tokens"] == 190_000
 
 
 def test_the_screen_says_the_same_in_words() -> None:
-    _, line, *_ = plain(Snapshot(state=state_with_figures(), now=111.0), [])
+    _, line, *_ = render_plain_text(Snapshot(state=state_with_figures(), now=111.0), [])
     assert line == (
         "8 min 10 s left  2,000 tokens/s  validation loss 2.2500 (web, step 20)  20,000 tokens  c4 read 0.00 times  "
         "mine read 1.00 times  MFU 40.5%"
@@ -71,14 +71,14 @@ def test_the_speed_of_a_script_is_in_steps() -> None:
     """Nobody knows how many tokens a step of it has."""
     for seconds, shown in (0.25, "4 steps/s"), (2.0, "2 s/step"):
         state = planned(training(1, seconds), tokens_per_step=0)
-        assert shown in plain(Snapshot(state=state, now=state.last_event), [])[1]
+        assert shown in render_plain_text(Snapshot(state=state, now=state.last_event), [])[1]
 
 
 def test_the_speed_is_that_of_the_newest_minutes() -> None:
     state = training(1, 0.5)
     for number in range(100):
         commit(state, 2000.0 + 20 * number, 20 + number, 0)
-    assert figures.of_training(state)["seconds_left"] == pytest.approx(20 * (1000 - 120))
+    assert run_metrics.training_metrics(state)["seconds_left"] == pytest.approx(20 * (1000 - 120))
 
 
 def test_where_the_time_of_a_step_goes() -> None:
@@ -89,28 +89,28 @@ def test_where_the_time_of_a_step_goes() -> None:
         happen(state, 110.0, "weights", replica, step=20, rank=rank, hash="a", seconds=seconds)
 
     expected = {"read": 0.25, "compute": 1.25, "exchange": 0.25, "wait": 0.25, "save": 0.0, "other": 0.0}
-    assert figures.of_training(state)["step_seconds"] == expected
-    assert figures.metrics(state, [])["step_seconds_read"] == 0.25
-    slow, well = figures.as_data(state, [])["replicas"]
+    assert run_metrics.training_metrics(state)["step_seconds"] == expected
+    assert run_metrics.exported_metrics(state, [])["step_seconds_read"] == 0.25
+    slow, well = run_metrics.run_to_json(state, [])["replicas"]
     assert (slow["step_seconds"]["read"], well["step_seconds"]["read"]) == (0.5, 0.0)
-    _, line, *_ = plain(Snapshot(state=state, now=111.0), [])
+    _, line, *_ = render_plain_text(Snapshot(state=state, now=111.0), [])
     assert line.endswith("2 s a step (compute 62%, read 12%, exchange 12%, wait 12%)")
 
 
 def test_metrics_have_plain_names() -> None:
     state = state_with_data()
-    assert figures.metrics(state, [])["epochs"] == 1.0
-    assert "validation_loss" not in figures.metrics(state, [])
+    assert run_metrics.exported_metrics(state, [])["epochs"] == 1.0
+    assert "validation_loss" not in run_metrics.exported_metrics(state, [])
 
     happen(state, 110.0, "validation", 0, step=20, dataset="web", loss=2.25)
-    assert figures.metrics(state, [])["validation_loss"] == 2.25
+    assert run_metrics.exported_metrics(state, [])["validation_loss"] == 2.25
 
     happen(state, 110.0, "validation", 0, step=20, dataset="data/My-text", loss=3.0)
-    assert figures.metrics(state, [])["validation_loss_data_my_text"] == 3.0
+    assert run_metrics.exported_metrics(state, [])["validation_loss_data_my_text"] == 3.0
 
 
 def kinds(state: RunState) -> dict[str, str]:
-    return {finding.kind: finding.message for finding in judge(Snapshot(state=state, now=state.last_event))}
+    return {finding.kind: finding.message for finding in diagnose(Snapshot(state=state, now=state.last_event))}
 
 
 def test_a_small_text_that_is_read_for_the_tenth_time_is_a_finding() -> None:
@@ -138,16 +138,16 @@ def test_a_jump_of_the_loss_is_a_finding_until_it_is_over() -> None:
 
 
 def test_a_training_that_begins_is_no_jump() -> None:
-    progress = Progress()
+    progress = TrainingProgress()
     for step in range(200):
-        progress.take_loss(step, 11 * 0.98**step + 2 + step % 2)
-    assert progress.jump is None
-    assert jumped([5.0] * 10) is None
+        progress.record_loss(step, 11 * 0.98**step + 2 + step % 2)
+    assert progress.loss_spike is None
+    assert detect_loss_spike([5.0] * 10) is None
 
 
 def test_programs_get_json_though_a_loss_is_no_number() -> None:
     state = RunState(1)
-    state.progress.take_loss(7, math.nan)
+    state.progress.record_loss(7, math.nan)
     state.progress.validation["c4"] = 7, math.inf
-    training = json.loads(json.dumps(as_data(state, []), allow_nan=False))["training"]
+    training = json.loads(json.dumps(run_to_json(state, []), allow_nan=False))["training"]
     assert (training["loss"], training["validation"][0]["loss"]) == (None, None)

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from launcher.checkpoints import published_model
-from launcher.checkpoints.published_model import what_instead
+from launcher.checkpoints import hf_model
+from launcher.checkpoints.hf_model import weights_path_hint
 from launcher.common.errors import UsageError
 from launcher.preflight import titan_config
 
@@ -62,7 +62,7 @@ def shapes(said: Mapping[str, Any]) -> dict[str, tuple[int, ...]]:
 
 def problem_of(folder: Path, said: Mapping[str, Any]) -> str:
     """What keeps a model of these sizes from beginning with the weights in a folder."""
-    return published_model.problem(folder, published_model.sizes_of(said), shapes(said))
+    return hf_model.compatibility_problem(folder, hf_model.sizes_from_hf_config(said), shapes(said))
 
 
 def write_model(
@@ -92,9 +92,9 @@ def write_model(
 @pytest.mark.parametrize("said", [SMALL, NEWER], ids=["published", "newer"])
 def test_weights_fit_a_model_of_the_same_sizes(tmp_path: Path, said: Mapping[str, Any]) -> None:
     write_model(tmp_path, said)
-    sizes = published_model.sizes_of(SMALL)
+    sizes = hf_model.sizes_from_hf_config(SMALL)
     assert problem_of(tmp_path, SMALL) == ""
-    assert published_model.sizes_of(published_model.described(sizes)) == sizes
+    assert hf_model.sizes_from_hf_config(hf_model.hf_config_from_sizes(sizes)) == sizes
 
 
 def test_another_model_is_refused_with_what_differs(tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ def test_another_model_is_refused_with_what_differs(tmp_path: Path) -> None:
 )
 def test_what_torchtitan_cannot_compute_is_refused(change: dict[str, Any], words: str) -> None:
     with pytest.raises(ValueError, match=words):
-        published_model.sizes_of({**SMALL, **change})
+        hf_model.sizes_from_hf_config({**SMALL, **change})
 
 
 def test_weights_that_are_not_whole_are_refused(tmp_path: Path) -> None:
@@ -133,10 +133,10 @@ def test_weights_that_are_not_whole_are_refused(tmp_path: Path) -> None:
     assert "a pointer of Git LFS" in problem_of(tmp_path, SMALL)
 
     file.unlink()
-    (tmp_path / published_model.INDEX).write_text('{"weight_map": ["a"]}')
-    assert f"{published_model.INDEX} has no weight_map: download it again" in problem_of(tmp_path, SMALL)
+    (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": ["a"]}')
+    assert f"{hf_model.WEIGHTS_INDEX_FILE} has no weight_map: download it again" in problem_of(tmp_path, SMALL)
 
-    (tmp_path / published_model.INDEX).write_text('{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
+    (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
     assert "model-00001-of-00002.safetensors is missing: download the model again" in problem_of(tmp_path, SMALL)
 
 
@@ -158,7 +158,7 @@ UNTIED = {**TIED, "tie_word_embeddings": False}
 )
 def test_names_of_other_trainers_are_understood(tmp_path: Path, written: Callable[[str], str]) -> None:
     write_model(tmp_path, UNTIED, written)
-    assert published_model.weights(tmp_path).keys() == shapes(UNTIED).keys()
+    assert hf_model.read_tensor_entries(tmp_path).keys() == shapes(UNTIED).keys()
     assert problem_of(tmp_path, UNTIED) == ""
 
 
@@ -210,7 +210,7 @@ def test_the_last_layer_is_that_of_the_file_whatever_its_description_says(tmp_pa
 def test_the_index_of_an_earlier_save_does_not_matter(tmp_path: Path) -> None:
     """transformers removes the files that it names, but not the index."""
     write_model(tmp_path, SMALL)
-    (tmp_path / published_model.INDEX).write_text('{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
+    (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
     assert problem_of(tmp_path, SMALL) == ""
 
 
@@ -228,7 +228,7 @@ def test_a_mistake_in_the_table_is_named(tmp_path: Path, text: str, words: str) 
     path = tmp_path / "c.toml"
     path.write_text(text if text.startswith("[") else f"[model.sizes]\n{text}\n")
     with pytest.raises(UsageError, match=words):
-        titan_config.configuration(path, [])
+        titan_config.parse_job_config(path, [])
 
 
 def test_what_is_no_folder_with_weights_has_a_command_that_gets_one(
@@ -236,21 +236,21 @@ def test_what_is_no_folder_with_weights_has_a_command_that_gets_one(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     get = "assets --model a/Llama-9 --weights`, and then --from outputs/assets/Llama-9"
-    assert what_instead("a/Llama-9").endswith(get)
-    assert what_instead("https://huggingface.co/a/Llama-9/tree/main").endswith(get)
+    assert weights_path_hint("a/Llama-9").endswith(get)
+    assert weights_path_hint("https://huggingface.co/a/Llama-9/tree/main").endswith(get)
 
     whole = tmp_path / "outputs/assets/Llama-9"
     whole.mkdir(parents=True)
     (whole / "model.safetensors").touch()
-    assert what_instead("a/Llama-9").endswith("take --from outputs/assets/Llama-9")
-    assert what_instead(str(whole)) == what_instead("gone") == what_instead("outputs/gone") == ""
-    assert what_instead(str(whole / "model.safetensors")).endswith(f"name its folder, --from {whole}")
+    assert weights_path_hint("a/Llama-9").endswith("take --from outputs/assets/Llama-9")
+    assert weights_path_hint(str(whole)) == weights_path_hint("gone") == weights_path_hint("outputs/gone") == ""
+    assert weights_path_hint(str(whole / "model.safetensors")).endswith(f"name its folder, --from {whole}")
 
     Path("small-Q4.gguf").touch()
-    assert "is GGUF, which cannot be read: take the original" in what_instead("small-Q4.gguf")
-    assert "is GGUF" in what_instead(".")
+    assert "is GGUF, which cannot be read: take the original" in weights_path_hint("small-Q4.gguf")
+    assert "is GGUF" in weights_path_hint(".")
 
     cached = Path("models--a--Llama-9/snapshots/5")
     cached.mkdir(parents=True)
     whole.rename(cached)
-    assert what_instead("models--a--Llama-9").endswith(f"--from {cached}")
+    assert weights_path_hint("models--a--Llama-9").endswith(f"--from {cached}")

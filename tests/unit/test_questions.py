@@ -12,9 +12,9 @@ import pytest
 
 from launcher import mailbox
 from launcher.common.errors import BlindError, KitError
-from launcher.common.launcher_log import note
+from launcher.common.launcher_log import record_event
 from launcher.common.system import wait_until
-from launcher.mailbox import ANSWER, Mailbox
+from launcher.mailbox import RESPONSE_PREFIX, Mailbox
 from launcher.recovery.hangs import stacks_and_profile
 from launcher.run import RunDir
 
@@ -29,13 +29,13 @@ def launchers(run: RunDir) -> Iterator[Callable[..., None]]:
 
     def start(**answers: Callable[[Mapping[str, Any]], Any]) -> None:
         for name, answer in answers.items():
-            run.lease(int(name[1:])).mkdir(parents=True)
-            told = Mailbox(run.lease(int(name[1:])), 1, answer)
+            run.lease_dir(int(name[1:])).mkdir(parents=True)
+            told = Mailbox(run.lease_dir(int(name[1:])), 1, answer)
             threading.Thread(target=look, args=(told,), daemon=True).start()
 
     def look(told: Mailbox) -> None:
         while not over.wait(0.01):
-            told.look()
+            told.poll()
 
     yield start
     over.set()
@@ -43,18 +43,18 @@ def launchers(run: RunDir) -> Iterator[Callable[..., None]]:
 
 def test_ranks_in_the_same_line_are_one_line(run: RunDir, launchers: Callable[..., None]) -> None:
     launchers(_0=lambda question: [HERE], _1=lambda question: [THERE, HERE])
-    assert list(stacks_and_profile.stacks(run, None, full=False)) == [
+    assert list(stacks_and_profile.request_stacks(run, None, full=False)) == [
         "train.py:31              replica 0 ranks 0-7; replica 1 ranks 0-7",
         "my_loss.py:40            replica 1 rank 5",
     ]
-    assert list(stacks_and_profile.stacks(run, 1, full=True))[1] == "    /home/me/my_loss.py:40 in loss"
+    assert list(stacks_and_profile.request_stacks(run, 1, full=True))[1] == "    /home/me/my_loss.py:40 in loss"
     # The launcher removes its temporary file after the answer is there.
-    assert wait_until(lambda: not list(run.lease(0).iterdir()), 10.0), "nothing is left behind"
+    assert wait_until(lambda: not list(run.lease_dir(0).iterdir()), 10.0), "nothing is left behind"
 
 
 def test_a_group_that_starts_is_told(run: RunDir, launchers: Callable[..., None]) -> None:
     launchers(_0=lambda question: [])
-    assert list(stacks_and_profile.stacks(run, None, full=False)) == [
+    assert list(stacks_and_profile.request_stacks(run, None, full=False)) == [
         "starting                 replica 0: its ranks do not run yet"
     ]
 
@@ -62,29 +62,31 @@ def test_a_group_that_starts_is_told(run: RunDir, launchers: Callable[..., None]
 def test_a_launcher_that_does_not_answer_is_told(
     run: RunDir, launchers: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stacks_and_profile, "ANSWER_SECONDS", 0.3)
-    run.lease(1).mkdir(parents=True)
+    monkeypatch.setattr(stacks_and_profile, "RESPONSE_TIMEOUT_SECONDS", 0.3)
+    run.lease_dir(1).mkdir(parents=True)
     with pytest.raises(BlindError, match="no launcher"):
-        list(stacks_and_profile.stacks(run, None, full=False))
+        list(stacks_and_profile.request_stacks(run, None, full=False))
 
     def sleep(seconds: float) -> None:
         """The time is not over before group 0 has answered, however slow the disk is."""
-        assert wait_until(lambda: any(run.lease(0).glob(f"{ANSWER}*")), 20.0)
+        assert wait_until(lambda: any(run.lease_dir(0).glob(f"{RESPONSE_PREFIX}*")), 20.0)
         time.sleep(seconds)
 
     monkeypatch.setattr(mailbox, "time", SimpleNamespace(time=time.time, monotonic=time.monotonic, sleep=sleep))
     launchers(_0=lambda question: [HERE])
-    assert list(stacks_and_profile.stacks(run, None, full=False))[1].startswith("no answer                replica 1: ")
+    assert list(stacks_and_profile.request_stacks(run, None, full=False))[1].startswith(
+        "no answer                replica 1: "
+    )
 
 
 def test_a_group_that_the_run_no_longer_has_is_not_waited_for(run: RunDir, launchers: Callable[..., None]) -> None:
-    run.lease(2).mkdir(parents=True)
-    note(run.events(2), "launch", replica=2, attempt=1, nodes=["w"])
-    note(run.events(2), "exit", replica=2, attempt=1, code=0, reason="left")
+    run.lease_dir(2).mkdir(parents=True)
+    record_event(run.events(2), "launch", replica=2, attempt=1, nodes=["w"])
+    record_event(run.events(2), "exit", replica=2, attempt=1, code=0, reason="left")
     launchers(_0=lambda question: [HERE])
     began = time.monotonic()
-    assert len(list(stacks_and_profile.stacks(run, None, full=False))) == 1
-    assert time.monotonic() - began < stacks_and_profile.ANSWER_SECONDS / 2
+    assert len(list(stacks_and_profile.request_stacks(run, None, full=False))) == 1
+    assert time.monotonic() - began < stacks_and_profile.RESPONSE_TIMEOUT_SECONDS / 2
 
 
 def test_a_launcher_makes_a_profile_and_names_its_file(run: RunDir, launchers: Callable[..., None]) -> None:
@@ -95,7 +97,7 @@ def test_a_launcher_makes_a_profile_and_names_its_file(run: RunDir, launchers: C
         return {"path": "x.json", "problem": "" if question["rank"] == 0 else "there is no rank 9"}
 
     launchers(_0=write)
-    assert stacks_and_profile.profile(run, 0, 0, 5.0) == "x.json"
+    assert stacks_and_profile.request_profile(run, 0, 0, 5.0) == "x.json"
     assert asked == [{"do": "profile", "rank": 0, "seconds": 5.0}], "it names no file: others could write a question"
     with pytest.raises(KitError, match="there is no rank 9"):
-        stacks_and_profile.profile(run, 0, 9, 5.0)
+        stacks_and_profile.request_profile(run, 0, 9, 5.0)

@@ -15,13 +15,13 @@ from types import SimpleNamespace
 import pytest
 
 from launcher.common.system import wait_until
-from launcher.node.start import Start
-from launcher.own_command import remote_nodes, running_command
+from launcher.node.launch_spec import LaunchSpec
+from launcher.own_command import command_process, remote_nodes
+from launcher.own_command.command_process import CommandProcess
 from launcher.own_command.remote_nodes import RemoteNodes
-from launcher.own_command.running_command import Command
 from launcher.own_command.srun_exits import SrunLog
 from launcher.recovery.hangs import node_watcher
-from launcher.recovery.hangs.blamed_rank import SILENT
+from launcher.recovery.hangs.blamed_rank import UNRESPONSIVE
 from launcher.train.hooks import rank_records
 from launcher.train.hooks.rank_records import LAUNCHER_HOSTNAME, RankRecord
 
@@ -48,13 +48,13 @@ def srun_logs(folder: Path, *lines: str) -> None:
         log.writelines(f"srun: {line}\n" for line in lines)
 
 
-def command_in(folder: Path, words: str = "srun python train.py") -> Command:
+def command_in(folder: Path, words: str = "srun python train.py") -> CommandProcess:
     """Return a command whose launcher is on the node ``n0``, without starting it."""
     env = {"SLURM_JOB_ID": "1"}
-    start = Start(entry="", flags=words.split(), env=env, folder=str(folder), ranks=1, master="", nodes=["n0"])
-    command = Command(start)
-    command._command = SimpleNamespace(pid=2**30)
-    command._sockets = folder / "sockets"
+    start = LaunchSpec(entry="", flags=words.split(), env=env, folder=str(folder), ranks=1, master="", nodes=["n0"])
+    command = CommandProcess(start)
+    command._process = SimpleNamespace(pid=2**30)
+    command._sockets_dir = folder / "sockets"
     return command
 
 
@@ -73,7 +73,7 @@ def folder(tmp_path: Path) -> Path:
 def test_earliest_exception_is_blamed(folder: Path, first: int, second: int) -> None:
     raise_error(folder, first, "ValueError: no data", 10.0)
     raise_error(folder, second, "EOFError", 11.0)
-    cause = command_in(folder)._why(1)[0]
+    cause = command_in(folder)._diagnose_failures(1)[0]
     assert (cause.node or "n0") == f"n{first}"
     assert "no data" in cause.reason
 
@@ -81,7 +81,7 @@ def test_earliest_exception_is_blamed(folder: Path, first: int, second: int) -> 
 def test_rank_that_lost_its_peer_is_not_blamed_even_if_its_clock_is_behind(folder: Path) -> None:
     raise_error(folder, 0, PEER_LOST, 10.0)
     raise_error(folder, 1, "ValueError: no data", 11.0)
-    assert command_in(folder)._why(1)[0].node == "n1"
+    assert command_in(folder)._diagnose_failures(1)[0].node == "n1"
 
 
 def test_each_torchrun_reports_its_own_node(folder: Path) -> None:
@@ -89,7 +89,7 @@ def test_each_torchrun_reports_its_own_node(folder: Path) -> None:
     (folder / "node-0.failed").write_text(json.dumps({0: [10, 100, 1]}))
     (folder / "node-0.n1.failed").write_text(json.dumps({1: [11, 101, -9]}))
     srun_logs(folder, "error: n0: task 0: Exited with exit code 1", "error: n1: task 1: Exited with exit code 1")
-    assert command_in(folder)._why(1)[0].reason == "rank 1 (pid 101) on n1 was killed by SIGKILL"
+    assert command_in(folder)._diagnose_failures(1)[0].reason == "rank 1 (pid 101) on n1 was killed by SIGKILL"
 
 
 def test_task_that_srun_killed_is_not_blamed(folder: Path) -> None:
@@ -97,7 +97,7 @@ def test_task_that_srun_killed_is_not_blamed(folder: Path) -> None:
     srun_logs(
         folder, "error: n1: task 1: Exited with exit code 1", "Terminating StepId=1.0", "error: n0: task 0: Killed"
     )
-    assert [failure.node for failure in command_in(folder)._why(137)] == ["n1"]
+    assert [failure.node for failure in command_in(folder)._diagnose_failures(137)] == ["n1"]
 
 
 def test_killed_task_is_blamed_even_if_srun_reports_its_peer_first(folder: Path) -> None:
@@ -105,18 +105,18 @@ def test_killed_task_is_blamed_even_if_srun_reports_its_peer_first(folder: Path)
     srun_logs(
         folder, "error: n0: task 0: Exited with exit code 1", "Terminating StepId=1.0", "error: n1: task 1: Killed"
     )
-    assert command_in(folder)._why(137)[0].node == "n1"
+    assert command_in(folder)._diagnose_failures(137)[0].node == "n1"
 
 
 def test_out_of_memory_on_another_node(folder: Path) -> None:
     srun_logs(folder, "error: n1: task 1: Out Of Memory")
-    (cause,) = command_in(folder)._why(1)
+    (cause,) = command_in(folder)._diagnose_failures(1)
     assert (cause.node, cause.ending.cause.name) == ("n1", "OUT_OF_MEMORY")
 
 
 def test_failure_before_any_rank_registers(tmp_path: Path) -> None:
     raise_error(tmp_path, 0, "ImportError: libcuda.so", 10.0, node="n1")
-    (cause,) = command_in(tmp_path)._why(1)
+    (cause,) = command_in(tmp_path)._diagnose_failures(1)
     assert cause.node == "n1"
     assert "libcuda" in cause.reason
 
@@ -141,20 +141,20 @@ def test_script_may_tolerate_a_failed_step_that_does_not_train(tmp_path: Path) -
 def test_failed_shell_script_without_ranks_blames_the_killed_task(tmp_path: Path) -> None:
     raise_error(tmp_path, 0, "EOFError", 10.0)
     srun_logs(tmp_path, "error: n1: task 1: Killed", "error: n0: task 0: Exited with exit code 1")
-    assert command_in(tmp_path, "bash job.sh")._why(137)[0].node == "n1"
+    assert command_in(tmp_path, "bash job.sh")._diagnose_failures(137)[0].node == "n1"
 
 
 def test_srun_messages_are_parsed_incrementally(tmp_path: Path) -> None:
     path = tmp_path / "log"
     log = SrunLog(path)
-    assert not log.new_exits()
+    assert not log.read_new_exits()
     path.write_text("50%\rsrun: error: gpu-1: tasks 8-9,12: Segmentation fault (core")
-    assert not log.new_exits()
+    assert not log.read_new_exits()
     with path.open("a") as file:
         file.write(" dumped)\n")
-    exits = [(task, ended.node, ended.status) for task, ended in log.new_exits()]
+    exits = [(task, ended.node, ended.status) for task, ended in log.read_new_exits()]
     assert exits == [(task, "gpu-1", -signal.SIGSEGV) for task in (8, 9, 12)]
-    assert not log.new_exits()
+    assert not log.read_new_exits()
 
 
 @pytest.mark.parametrize(("copied", "expected"), [(False, "n1"), (True, "gpu7")])
@@ -169,11 +169,11 @@ def test_node_name(monkeypatch: pytest.MonkeyPatch, copied: bool, expected: str)
 
 @pytest.mark.parametrize("case", ["idle", "working", "stop signal", "independent"])
 def test_only_idle_survivors_are_stopped(folder: Path, monkeypatch: pytest.MonkeyPatch, case: str) -> None:
-    for name, seconds in {"SRUN_POLL_SECONDS": 0.01, "STALL_SECONDS": 0.05}.items():
-        monkeypatch.setattr(running_command, name, seconds)
+    for name, seconds in {"SRUN_POLL_INTERVAL_SECONDS": 0.01, "STALL_TIMEOUT_SECONDS": 0.05}.items():
+        monkeypatch.setattr(command_process, name, seconds)
     if case == "working":
-        monkeypatch.setattr(running_command, "SURVIVOR_SECONDS", 0.5)
-        monkeypatch.setattr(running_command.standstill, "signs", lambda _: time.monotonic())
+        monkeypatch.setattr(command_process, "SURVIVOR_WATCH_SECONDS", 0.5)
+        monkeypatch.setattr(command_process.stall_detector, "activity_fingerprint", lambda _: time.monotonic())
     if case == "stop signal":
         (folder / "n1.101.10.signal").write_text(json.dumps({"number": signal.SIGUSR1, "t": time.time()}))
     if case == "independent":
@@ -198,7 +198,7 @@ def rank(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.stdout.readline()
             node = register(tmp_path, 1, process.pid)
             rank_records.start_node_watcher(str(node))
-            assert wait_until((node / node_watcher.STARTED).exists, 60)
+            assert wait_until((node / node_watcher.STARTED_MARKER).exists, 60)
             yield process
         finally:
             process.kill()
@@ -206,25 +206,27 @@ def rank(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 def test_watcher_reports_a_stack_and_delivers_sigterm(tmp_path: Path, rank: subprocess.Popen[bytes]) -> None:
     command = command_in(tmp_path)
-    first, second = (command.look() for _ in range(2))
+    first, second = (command.inspect_ranks() for _ in range(2))
     assert [(found.rank, found.node, str(found.line)) for found in first] == [(1, "n1", "<string>:4")]
-    assert running_command.standstill.signs(first) == running_command.standstill.signs(second)
+    assert command_process.stall_detector.activity_fingerprint(
+        first
+    ) == command_process.stall_detector.activity_fingerprint(second)
 
     command.leave()
     assert rank.wait(30) == -signal.SIGTERM
     assert wait_until((tmp_path / "nodes" / "n1" / f"{rank.pid}.ended").exists, 30)
-    assert not command.look(with_stacks=False)
+    assert not command.inspect_ranks(with_stacks=False)
 
 
 def test_node_without_a_watcher_counts_as_working(folder: Path) -> None:
     command = command_in(folder)
-    assert [command.look()[0].works for _ in range(2)] == [1, 2]
+    assert [command.inspect_ranks()[0].works for _ in range(2)] == [1, 2]
 
 
 def test_ranks_of_an_unresponsive_node_are_reported_as_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_nodes, "RESPONSE_SECONDS", 0.1)
+    monkeypatch.setattr(remote_nodes, "RESPONSE_TIMEOUT_SECONDS", 0.1)
     node = register(tmp_path, 1)
-    (node / node_watcher.STARTED).touch()
+    (node / node_watcher.STARTED_MARKER).touch()
     (report,) = RemoteNodes(tmp_path).inspect((), with_stacks=True, is_last=False)
-    assert [(found.rank, found.node, found.trouble) for found in report.ranks] == [(1, "n1", SILENT)]
+    assert [(found.rank, found.node, found.trouble) for found in report.ranks] == [(1, "n1", UNRESPONSIVE)]
     assert not [*node.glob("request-*")]

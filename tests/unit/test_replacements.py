@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from launcher import mailbox
-from launcher.common.endings import Cause
 from launcher.common.errors import KitError
-from launcher.monitor.diagnosis.findings import judge
-from launcher.monitor.logs.event_stream import Sources
+from launcher.common.exit_causes import Cause
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.logs.event_stream import EventSource
 from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Answer, Snapshot
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
-from launcher.recovery.guardian_rules import needed
+from launcher.recovery.guardian_rules import required_actions
 from launcher.replica_group.guardian_requests import sbatch_flags
 from launcher.run import RunDir
 from launcher.slurm import Job, Slurm
@@ -42,9 +42,11 @@ def completing(now: float) -> Job:
 
 def decide(state: RunState, now: float, task: Job, *, peer: Job = PEER, **fields: Any) -> list[str]:
     """Return the guardian's actions other than restarts, each with the tasks that it cancels."""
-    slurm = Answer(now, [peer, task], fields.pop("nodes", nodes(3)), lighthouse=fields.pop("lighthouse", ""))
-    actions = needed(Snapshot(state=state, now=now, slurm=slurm, **fields))
-    return [" ".join([each.do, *(job.name for job in each.tasks)]) for each in actions if each.do != "restart"]
+    slurm = ClusterStatus(
+        now, [peer, task], fields.pop("nodes", nodes(3)), lighthouse_error=fields.pop("lighthouse", "")
+    )
+    actions = required_actions(Snapshot(state=state, now=now, slurm=slurm, **fields))
+    return [" ".join([each.kind, *(job.name for job in each.tasks)]) for each in actions if each.kind != "restart"]
 
 
 def probed() -> RunState:
@@ -76,7 +78,7 @@ def test_silent_node_is_probed_and_then_replaced() -> None:
     assert decide(silent(), 131.0, OLD) == []
     assert decide(silent(), 133.0, OLD) == ["probe"]
     assert decide(probed(), 139.0, OLD) == ["replace"]
-    assert probed().open_incident(1).cause is Cause.NODE_UNREACHABLE
+    assert probed().unresolved_incident(1).cause is Cause.NODE_UNREACHABLE
 
 
 def test_node_that_dies_during_startup_is_probed_once_slurm_misses_it() -> None:
@@ -96,8 +98,8 @@ def test_old_task_is_cancelled_only_after_the_replacement_has_launched() -> None
 def test_replacement_may_have_a_long_prolog() -> None:
     state = replaced()
     happen(state, 140.0, "action", 1, attempt=1, action="restart", why="silent")
-    slurm = Answer(800.0, [PEER, both(NEW, OLD)], nodes(3))
-    assert list(needed(Snapshot(state=state, now=800.0, slurm=slurm))) == []
+    slurm = ClusterStatus(800.0, [PEER, both(NEW, OLD)], nodes(3))
+    assert list(required_actions(Snapshot(state=state, now=800.0, slurm=slurm))) == []
 
 
 def test_old_task_is_cancelled_even_if_the_replacement_was_requeued() -> None:
@@ -124,7 +126,7 @@ def test_cancelled_task_that_stays_completing_is_not_replaced() -> None:
 def test_command_without_torchft_waits_for_slurm_and_is_reported() -> None:
     state = planned(ended(next="requeued"), script="torchrun", python="python")
     assert decide(state, 300.0, completing(300)) == []
-    findings = judge(Snapshot(state=state, now=300.0, slurm=Answer(300.0, [PEER, completing(300)])))
+    findings = diagnose(Snapshot(state=state, now=300.0, slurm=ClusterStatus(300.0, [PEER, completing(300)])))
     assert "task_completing" in [finding.kind for finding in findings]
 
 
@@ -157,7 +159,7 @@ def test_nothing_is_replaced_while_the_lighthouse_is_unreachable() -> None:
     assert decide(probed(), 200.0, OLD, lighthouse="No route to host") == []
 
 
-@pytest.mark.parametrize("stall", [{"misses_events": True}, {"blind": {"a log": "stale file handle"}}])
+@pytest.mark.parametrize("stall", [{"may_lack_events": True}, {"read_errors": {"a log": "stale file handle"}}])
 def test_nothing_is_replaced_while_the_file_system_stalls(stall: dict[str, Any]) -> None:
     assert decide(probed(), 200.0, OLD, **stall) == []
 
@@ -171,11 +173,15 @@ def test_without_a_free_node_only_one_task_survives() -> None:
 def tend(run: RunDir, fake_run: FakeRun, state: RunState) -> list[str]:
     """Run a guardian once, and return its messages other than restarts."""
     fake_run.on("scontrol", "--oneliner", "show", "job", out="ExcNodeList=(null) ")
-    with Watcher(Sources(), state, ask=lambda seconds: Answer(time.time(), [PEER, OLD], nodes(3))) as watcher:
-        watcher.look(final=True)
-        watcher.look()
-        with Guardian.of(run, Slurm(fake_run), lambda *_: pytest.fail("the run has no submission record")) as guardian:
-            return [notice.text for notice in guardian.tend(watcher) if "is restarted" not in notice.text]
+    with Watcher(
+        EventSource(), state, ask=lambda seconds: ClusterStatus(time.time(), [PEER, OLD], nodes(3))
+    ) as watcher:
+        watcher.poll(final=True)
+        watcher.poll()
+        with Guardian.acquire_for_run(
+            run, Slurm(fake_run), lambda *_: pytest.fail("the run has no submission record")
+        ) as guardian:
+            return [notice.text for notice in guardian.run_once(watcher) if "is restarted" not in notice.text]
 
 
 @pytest.mark.parametrize(
@@ -185,7 +191,7 @@ def tend(run: RunDir, fake_run: FakeRun, state: RunState) -> list[str]:
 def test_failed_probe_counts_only_if_a_peer_passes(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, replies: dict[int, bool], is_unreachable: bool
 ) -> None:
-    monkeypatch.setattr(mailbox, "ask", lambda *_: replies)
+    monkeypatch.setattr(mailbox, "query_groups", lambda *_: replies)
     messages = tend(run, fake_run, silent())
     assert ["replica 1 is unreachable" in text for text in messages] == ([True] if is_unreachable else [])
 
@@ -197,7 +203,7 @@ def test_old_task_survives_a_submit_limit(run: RunDir, fake_run: FakeRun, monkey
         requests.append((replicas, request))
         return {0: {"error": "QOSMaxSubmitJobPerUserLimit"}}
 
-    monkeypatch.setattr(mailbox, "ask", reject)
+    monkeypatch.setattr(mailbox, "query_groups", reject)
     fake_run.on("squeue")
     (message,) = tend(run, fake_run, probed())
     assert "QOSMaxSubmitJobPerUserLimit" in message
@@ -207,7 +213,7 @@ def test_old_task_survives_a_submit_limit(run: RunDir, fake_run: FakeRun, monkey
 
 @pytest.mark.parametrize("kind", ["afterok", "afterany"])
 def test_run_with_a_dependent_job_waits_for_slurm(run: RunDir, fake_run: FakeRun, kind: str) -> None:
-    fake_run.on("squeue", out=f"{kind}:{run.number}_*(unfulfilled)\n")
+    fake_run.on("squeue", out=f"{kind}:{run.array_job_id}_*(unfulfilled)\n")
     (message,) = tend(run, fake_run, probed())
     assert "another job depends on this run" in message
 
@@ -228,7 +234,7 @@ def test_run_with_a_dependent_job_waits_for_slurm(run: RunDir, fake_run: FakeRun
 def test_most_advanced_task_represents_the_group(
     run: RunDir, fake_run: FakeRun, old: str, new: str, primary: str, duplicates: list[str]
 ) -> None:
-    run.join(70)
+    run.register_array(70)
     for array, fields in ((50, old), (70, new)):
         query = ("squeue", "--noheader", "--array", "--states=all", f"--jobs={array}")
         fake_run.on(*query, out=f"{array}|{array}|{fields}|N/A|(null)|main|None\n")

@@ -7,16 +7,16 @@ from types import SimpleNamespace
 import pytest
 
 from launcher.train import torchft_records
-from launcher.train.hooks.torchft_manager import NAMES_REPLICA, TorchftManager
+from launcher.train.hooks.torchft_manager import ASSIGN_REPLICA_ID_VARIABLE, TorchftManagerHook
 
 
-@pytest.mark.parametrize(("env", "expected"), [({}, "mine_1"), ({NAMES_REPLICA: "1"}, "replica_3")])
+@pytest.mark.parametrize(("env", "expected"), [({}, "mine_1"), ({ASSIGN_REPLICA_ID_VARIABLE: "1"}, "replica_3")])
 def test_replica_id(monkeypatch: pytest.MonkeyPatch, env: dict[str, str], expected: str) -> None:
     class Manager:
         def __init__(self, replica_id: str) -> None:
             self.replica_id = replica_id
 
     monkeypatch.setattr(torchft_records, "LOGGERS", {})
-    hooks = TorchftManager(lambda *_, **__: None, {"TFT_REPLICA": "3", "RANK": "0", **env})
+    hooks = TorchftManagerHook(lambda *_, **__: None, {"TFT_REPLICA": "3", "RANK": "0", **env})
     hooks.on_torchft_import(SimpleNamespace(Manager=Manager))
     assert Manager(replica_id="mine_1").replica_id == expected

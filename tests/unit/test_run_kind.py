@@ -9,7 +9,7 @@ import pytest
 from launcher.common.run_kind import RunKind
 from launcher.preflight import unused_settings
 from launcher.run import Manifest
-from launcher.settings import OPTIONS, resolve
+from launcher.settings import OPTIONS, resolve_settings
 
 BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND = RunKind
 OPTIONS_OF_KIND = {
@@ -51,11 +51,11 @@ VALUES = {"device": "cpu", "sbatch_flags": "--mem=1G"} | {name: value for name, 
 
 @pytest.mark.parametrize("kind", RunKind, ids=lambda kind: kind.name)
 def test_settings_and_manifest_agree_on_the_kind(kind):
-    settings = resolve(OPTIONS_OF_KIND[kind], {})
+    settings = resolve_settings(OPTIONS_OF_KIND[kind], {})
     manifest = Manifest(
         run="tft-1",
         array_job_id=1,
-        group_size=settings.groups,
+        group_size=settings.num_array_tasks,
         ranks_per_group=1,
         config="",
         trainer=settings.trainer,
@@ -71,7 +71,7 @@ def test_settings_and_manifest_agree_on_the_kind(kind):
 def test_exactly_the_options_without_effect_produce_a_warning(kind):
     warned = set()
     for name in OPTIONS:
-        warnings = list(unused_settings.warn_for_kind(resolve({name: VALUES.get(name, "2")}, {}), kind))
+        warnings = list(unused_settings.warn_for_kind(resolve_settings({name: VALUES.get(name, "2")}, {}), kind))
         if warnings:
             (warning,) = warnings
             assert f"--{name.replace('_', '-')} has no effect on {kind.value}" in warning
@@ -83,7 +83,7 @@ def test_exactly_the_options_without_effect_produce_a_warning(kind):
 def test_settings_from_a_profile_share_one_warning(tmp_path):
     profile = tmp_path / "site.yaml"
     profile.write_text("storage: s3://bucket/run\nkeep_every: 10\nsums: exact\npartition: h100\n")
-    settings = resolve(OPTIONS_OF_KIND[PLAIN_COMMAND], {}, str(profile))
+    settings = resolve_settings(OPTIONS_OF_KIND[PLAIN_COMMAND], {}, str(profile))
 
     (warning,) = unused_settings.warn_for_kind(settings, settings.kind)
 
@@ -91,7 +91,7 @@ def test_settings_from_a_profile_share_one_warning(tmp_path):
 
 
 def test_checkpoint_options_produce_a_warning_when_checkpoints_are_off():
-    (warning,) = unused_settings.warn_without_checkpoints(resolve({"storage": "s3://bucket/run"}, {}))
+    (warning,) = unused_settings.warn_without_checkpoints(resolve_settings({"storage": "s3://bucket/run"}, {}))
 
     assert "--storage has no effect because checkpoints are off" in warning
 

@@ -12,7 +12,7 @@ from subprocess import CompletedProcess
 import pytest
 
 from launcher.common.errors import BlindError
-from launcher.own_command.shell_words import executable
+from launcher.own_command.shell_words import executable_argv
 from launcher.slurm import Slurm
 from tests.conftest import REPOSITORY, FakeRun
 
@@ -41,7 +41,7 @@ def test_shell_words_become_a_program(tmp_path: Path, words: list[str], output: 
     (tmp_path / "no-shebang").write_text('echo "$1"\n')
     (tmp_path / "no-shebang").chmod(0o755)
     env = {**os.environ, "BASH_FUNC_greet%%": '() { echo hello "$1"; }'}
-    command = executable([word.replace("./", f"{tmp_path}/") for word in words], env)
+    command = executable_argv([word.replace("./", f"{tmp_path}/") for word in words], env)
     assert subprocess.run(command, env=env, capture_output=True, text=True, timeout=20, check=True).stdout == output
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from launcher.common.errors import KitError, UsageError
 from launcher.common.files import create_once, read_json
-from launcher.common.places import usual_outputs
+from launcher.common.project_paths import default_outputs
 from launcher.run import Manifest, Outputs
 from tests.conftest import REPOSITORY
 
@@ -20,11 +20,11 @@ def test_commands_in_a_folder_of_the_clone_use_its_outputs(monkeypatch: pytest.M
         (tmp_path, "outputs"),
     ):
         monkeypatch.chdir(folder)
-        assert usual_outputs() == Path(outputs)
+        assert default_outputs() == Path(outputs)
 
 
 def test_the_manifest_is_written_once_by_whoever_comes_first(hostile: Path) -> None:
-    run = Outputs(hostile).run_of_array(7)
+    run = Outputs(hostile).run_for_array(7)
     others = [dataclasses.replace(MANIFEST, group_size=n) for n in range(1, 9)]
     got: list[Manifest] = []
 
@@ -41,7 +41,7 @@ def test_the_manifest_is_written_once_by_whoever_comes_first(hostile: Path) -> N
 
 
 def test_a_manifest_survives_the_round_trip(tmp_path: Path) -> None:
-    run = Outputs(tmp_path).run_of_array(7)
+    run = Outputs(tmp_path).run_for_array(7)
     full = dataclasses.replace(
         MANIFEST,
         extra_args=("--a", "b c"),
@@ -54,7 +54,7 @@ def test_a_manifest_survives_the_round_trip(tmp_path: Path) -> None:
 
 
 def test_what_a_later_version_wrote_into_a_manifest_is_ignored(tmp_path: Path) -> None:
-    run = Outputs(tmp_path).run_of_array(7)
+    run = Outputs(tmp_path).run_for_array(7)
     run.create(MANIFEST)
     text = run.manifest_path.read_text().replace("{", '{"of_a_later_version": 1,', 1)
     run.manifest_path.write_text(text)
@@ -62,7 +62,7 @@ def test_what_a_later_version_wrote_into_a_manifest_is_ignored(tmp_path: Path) -
 
 
 def test_every_node_of_a_group_has_its_own_events(tmp_path: Path) -> None:
-    run = Outputs(tmp_path).run_of_array(7)
+    run = Outputs(tmp_path).run_for_array(7)
     names = [run.events(3, node).name for node in (0, 1)]
     assert names == ["tft-7_3.events.jsonl", "tft-7_3.node-1.events.jsonl"]
 
@@ -72,15 +72,15 @@ def test_runs_are_found_by_name_id_path_and_age(tmp_path: Path, monkeypatch: pyt
     outputs = Outputs(Path(tmp_path.name))
     monkeypatch.chdir("/")  # as a script may do after it has submitted
     for number, created in ((9, 1.0), (7, 2.0)):
-        outputs.run_of_array(number).create(dataclasses.replace(MANIFEST, run=f"tft-{number}", created=created))
+        outputs.run_for_array(number).create(dataclasses.replace(MANIFEST, run=f"tft-{number}", created=created))
 
     assert outputs.find(None).name == "tft-7"
-    for name in ("tft-9", "9", str(outputs.run_of_array(9).path)):
+    for name in ("tft-9", "9", str(outputs.run_for_array(9).path)):
         assert outputs.find(name).name == "tft-9"
     with pytest.raises(UsageError, match=r"no run '11'.*tft-9, tft-7"):
         outputs.find("11")
 
-    outputs.run_of_array(9).path.rename(outputs.torchft / "my-best")
+    outputs.run_for_array(9).path.rename(outputs.torchft / "my-best")
     assert outputs.find("my-best").manifest().run == "tft-9"
 
 
@@ -107,12 +107,12 @@ def test_broken_json_is_not_absence(tmp_path: Path) -> None:
 
 def test_a_run_knows_where_its_tasks_look_for_it_after_it_was_moved(tmp_path: Path) -> None:
     outputs = Outputs(tmp_path / "old")
-    before = outputs.run_of_array(7)
+    before = outputs.run_for_array(7)
     before.create(dataclasses.replace(MANIFEST, folder=str(before.path)))
     assert before.moved_from == ""
 
     outputs.root.rename(tmp_path / "new")
-    run = Outputs(tmp_path / "new").run_of_array(7)
+    run = Outputs(tmp_path / "new").run_for_array(7)
     assert run.moved_from == str(before.path)
 
     outputs.root.symlink_to(tmp_path / "new")

@@ -15,16 +15,16 @@ from pathlib import Path
 import pytest
 
 from launcher import mailbox
-from launcher.common.endings import Next
 from launcher.common.errors import BlindError, UsageError
-from launcher.common.launcher_log import note
-from launcher.common.locks import acquire
-from launcher.common.places import TORCHTITAN_JOB
+from launcher.common.exit_causes import Next
+from launcher.common.launcher_log import record_event
+from launcher.common.locks import acquire_lock
+from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.jobs import cancel, local, runs, scale, submit
-from launcher.jobs.resume import settings_for
-from launcher.jobs.run_checkpoints import checkpoint_of, choose_with_checkpoint
+from launcher.jobs.resume import resolve_run_settings
+from launcher.jobs.run_checkpoints import find_checkpoint, find_or_download_run
 from launcher.monitor.state.requeues import FAILED_STATES
-from launcher.monitor.watcher import Watcher, state_of
+from launcher.monitor.watcher import Watcher, load_run_state
 from launcher.run import Manifest, Outputs, RunDir
 from launcher.slurm import Node, Slurm
 from tests.conftest import REPOSITORY, FakeRun, write_checkpoint
@@ -79,7 +79,7 @@ def test_a_run_grows_by_a_job_with_the_same_flags(run: RunDir, fake_run: FakeRun
 
     assert of_kind(fake_run, "sbatch") == [("sbatch", "--parsable", "--partition=p", "--array=2,3", *RECORD["job"])]
     assert environment == {"HOME": "/h", "TFT_DEVICE": "cpu", "TFT_RUN": "tft-50"}
-    assert (run.arrays(), events(run)) == ([50, 61], [("resize", 4)])
+    assert (run.array_job_ids(), events(run)) == ([50, 61], [("resize", 4)])
     assert told == ["tft-50 grows to 4 replica groups: job 61 starts those that are missing"]
 
 
@@ -89,7 +89,7 @@ def test_a_new_group_does_not_wait_for_the_hour_at_which_the_run_has_begun(
     run.submission.write_text(json.dumps({**RECORD, "flags": ["--begin=22:00"]}))
     answer(fake_run, "PENDING", "PENDING")
     scale.scale(run, 3, Slurm(fake_run), {}, print)
-    note(run.events(1), "launch", replica=1, attempt=1)
+    record_event(run.events(1), "launch", replica=1, attempt=1)
     scale.scale(run, 3, Slurm(fake_run), {}, print)
     assert ["--begin=22:00" in call for call in of_kind(fake_run, "sbatch")] == [True, False]
 
@@ -123,19 +123,19 @@ def test_a_new_group_does_not_start_on_a_node_that_another_one_has_left(
     nodes = "".join(f"main*|worker-{number}|idle|gpu:8\n" for number in range(4))
     fake_run.on("sinfo", out=nodes)
     for replica in (0, 1):
-        note(run.events(replica), "launch", replica=replica, attempt=1, nodes=[f"worker-{replica}"])
-    runs.note(run, "move", nodes=["worker-2"])
+        record_event(run.events(replica), "launch", replica=replica, attempt=1, nodes=[f"worker-{replica}"])
+    runs.record_user_event(run, "move", nodes=["worker-2"])
 
     scale.scale(run, 3, Slurm(fake_run), {}, print)
     flags = ["--partition=p", "--exclude=w7,worker-2", "--array=2"]
     assert of_kind(fake_run, "sbatch") == [("sbatch", "--parsable", *flags, *RECORD["job"])]
-    assert state_of(run).group(2).excluded == ["worker-2"], "so the guardian can let it start there later"
+    assert load_run_state(run).group(2).excluded_nodes == ["worker-2"], "so the guardian can let it start there later"
 
 
 def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cancel, "END_SECONDS", 0.0)
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     monkeypatch.chdir(REPOSITORY / "slurm")
     answer(fake_run, "RUNNING")
     fake_run.on("squeue", "--all", "--me", out=f"50|{REPOSITORY}|{REPOSITORY}/{TORCHTITAN_JOB}\n")
@@ -144,10 +144,10 @@ def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
     slurm = Slurm(fake_run)
     told: list[str] = []
 
-    assert [run.name for run in runs.live(outputs, slurm)] == ["tft-50"]
-    assert [row[0] for row in runs.rows(runs.live(outputs, slurm))] == ["RUN", "tft-50"]
+    assert [run.name for run in runs.active_runs(outputs, slurm)] == ["tft-50"]
+    assert [row[0] for row in runs.run_table_rows(runs.active_runs(outputs, slurm))] == ["RUN", "tft-50"]
 
-    cancel.cancel(runs.choose(outputs, "50", slurm), slurm, told.append)
+    cancel.cancel(runs.find_run_or_active(outputs, "50", slurm), slurm, told.append)
     assert of_kind(fake_run, "scancel") == [("scancel", "50")]
     assert told == ["tft-50 is cancelled"]
 
@@ -155,7 +155,7 @@ def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
 def test_cancel_does_not_wait_for_a_replaced_task(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run.join(70)
+    run.register_array(70)
     query = ("squeue", "--noheader", "--array", "--states=all")
     fake_run.on(*query, "--jobs=50", out="50|50|0|COMPLETING|w0|N/A|(null)|main|None\n")
     fake_run.on(*query, "--jobs=70", out="70|70|0|RUNNING|w1|N/A|(null)|main|None\n")
@@ -177,10 +177,10 @@ def test_a_new_task_joins_the_run_and_avoids_excluded_nodes(
 ) -> None:
     run.submission.write_text(json.dumps(RECORD))
 
-    scale.renew(run, 1, ["w3"], {})
+    scale.resubmit_group(run, 1, ["w3"], {})
 
     assert {"--array=1", "--exclude=w3", "slurm/replica-group.sbatch"} < {*fake_run.calls[-1]}
-    assert (run.arrays(), environment["TFT_RUN"]) == ([50, 61], "tft-50")
+    assert (run.array_job_ids(), environment["TFT_RUN"]) == ([50, 61], "tft-50")
 
 
 def test_groups_on_idle_nodes_make_room_until_the_run_is_scaled(
@@ -191,9 +191,9 @@ def test_groups_on_idle_nodes_make_room_until_the_run_is_scaled(
     fake_run.on("scancel")
     told: list[str] = []
 
-    scale.renew(run, 3, [], {})
+    scale.resubmit_group(run, 3, [], {})
     scale.scale(run, 4, Slurm(fake_run), {}, told.append)
-    scale.renew(run, 3, [], {})
+    scale.resubmit_group(run, 3, [], {})
 
     assert ["--nice=1000000" in call for call in of_kind(fake_run, "sbatch")] == [True, False]
     assert "can still be preempted (2, 3)" in told[0]
@@ -211,7 +211,7 @@ def test_groups_that_still_leave_are_started_anew(
     assert "--array=1" in of_kind(fake_run, "sbatch")[0]
 
     answer(fake_run, "RUNNING", "COMPLETING")
-    monkeypatch.setattr(scale, "END_SECONDS", 0.0)
+    monkeypatch.setattr(scale, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     told: list[str] = []
     scale.scale(run, 2, Slurm(fake_run), {}, told.append)
     assert "still ending" in told[0]
@@ -254,7 +254,7 @@ def test_a_size_that_cannot_be_is_refused(
 
 
 def test_groups_without_work_are_refused(tmp_path: Path, fake_run: FakeRun) -> None:
-    small = Outputs(tmp_path).run_of_array(50)
+    small = Outputs(tmp_path).run_for_array(50)
     small.create(replace(MANIFEST, micro_batches=3))
     answer(fake_run, "RUNNING")
     with pytest.raises(UsageError, match="tft-50 has no work for"):
@@ -262,7 +262,7 @@ def test_groups_without_work_are_refused(tmp_path: Path, fake_run: FakeRun) -> N
 
 
 def test_groups_that_share_the_data_do_not_become_more(tmp_path: Path, fake_run: FakeRun) -> None:
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="mine.py"))
     answer(fake_run, "RUNNING")
     with pytest.raises(UsageError, match="at most 2 replica groups"):
@@ -278,7 +278,7 @@ def test_a_group_moves_only_to_nodes_like_its_own() -> None:
         Node(name="elsewhere", state="idle", gpus=8, partitions=("b",)),
         Node(name="half", state="mix", gpus=8, partitions=("a",)),
     ]
-    count = partial(scale._free_nodes, nodes, is_reserved=False)
+    count = partial(scale._count_free_nodes, nodes, is_reserved=False)
     assert count(["used"], [], ["idle"]) == 1
     assert count(["used"], [], ["idle", "mix"]) == 2, "a group that takes one GPU fits beside others"
     assert count(["used"], ["free"], ["idle"]) == 0
@@ -291,13 +291,13 @@ def test_a_group_in_a_reservation_moves_to_its_idle_nodes() -> None:
         Node(name="reserved", state="resv", gpus=8, partitions=("a",)),
         Node(name="of others", state="idle", gpus=8, partitions=("a",)),
     ]
-    assert scale._free_nodes(nodes, ["used"], [], ["idle", "resv"], is_reserved=True) == 1
-    assert scale._free_nodes(nodes, ["used"], ["reserved"], ["idle", "resv"], is_reserved=True) == 0
+    assert scale._count_free_nodes(nodes, ["used"], [], ["idle", "resv"], is_reserved=True) == 1
+    assert scale._count_free_nodes(nodes, ["used"], ["reserved"], ["idle", "resv"], is_reserved=True) == 0
 
 
 def test_every_job_of_a_run_is_cancelled(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cancel, "END_SECONDS", 0.0)
-    run.join(61)
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
+    run.register_array(61)
     answer(fake_run, "RUNNING", "RUNNING")
     fake_run.on("scancel")
 
@@ -309,7 +309,7 @@ def test_every_job_of_a_run_is_cancelled(run: RunDir, fake_run: FakeRun, monkeyp
 def test_the_monitor_knows_who_has_cancelled_a_run(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cancel, "END_SECONDS", 0.0)
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(getpass, "getuser", lambda: "me")
     answer(fake_run, "RUNNING", "RUNNING")
     fake_run.on("scancel")
@@ -319,28 +319,28 @@ def test_the_monitor_knows_who_has_cancelled_a_run(
     (path,) = run.path.glob("command.*.jsonl")
     event = json.loads(path.read_text())
     assert (event["kind"], event["by"]) == ("cancel", "me")
-    with Watcher.of_run(run) as watcher:
-        watcher.look(final=True)
+    with Watcher.for_run(run) as watcher:
+        watcher.poll(final=True)
         assert watcher.state.cancelled
 
 
 @pytest.fixture
 def old(run: RunDir, tmp_path: Path) -> RunDir:
     """An older run beside it, which has ended."""
-    old = Outputs(tmp_path).run_of_array(40)
+    old = Outputs(tmp_path).run_for_array(40)
     old.create(replace(MANIFEST, run="tft-40", sync_every=10, steps=100))
     return old
 
 
 def test_without_a_name_the_only_live_run_is_meant(run: RunDir, old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
     answer(fake_run, "RUNNING", "PENDING")
-    assert runs.choose(Outputs(tmp_path), "", Slurm(fake_run)) == run
-    assert runs.choose(Outputs(tmp_path), "40", Slurm(fake_run)) == old
+    assert runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run)) == run
+    assert runs.find_run_or_active(Outputs(tmp_path), "40", Slurm(fake_run)) == old
 
 
 def test_the_list_has_the_groups_and_the_steps_of_a_run(run: RunDir, old: RunDir) -> None:
-    assert list(runs.rows([run]))[1][2:] == ("0 of 2", "0")
-    assert list(runs.rows([old]))[1][3] == "0 of 100", "steps, and not syncs"
+    assert list(runs.run_table_rows([run]))[1][2:] == ("0 of 2", "0")
+    assert list(runs.run_table_rows([old]))[1][3] == "0 of 100", "steps, and not syncs"
 
 
 @pytest.mark.parametrize(
@@ -353,28 +353,30 @@ def test_without_a_name_there_must_be_one_live_run(
     answer(fake_run, "RUNNING", "PENDING")
     fake_run.on(*QUEUED, out=queued)
     with pytest.raises(UsageError, match=words):
-        runs.choose(Outputs(tmp_path), "", Slurm(fake_run))
+        runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
 
 def test_which_run_is_meant_is_not_known_without_slurm(old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
     fake_run.on(*QUEUED, err="fatal: Could not establish a configuration source", code=1)
     with pytest.raises(BlindError, match=r"configuration source.* in the shell of your sandbox"):
-        runs.choose(Outputs(tmp_path), "", Slurm(fake_run))
+        runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
 
 def test_a_run_without_slurm_is_meant_where_slurm_does_not_answer(
     old: RunDir, fake_run: FakeRun, tmp_path: Path
 ) -> None:
     fake_run.on(*QUEUED, err="fatal: Could not establish a configuration source", code=1)
-    here = Outputs(tmp_path).run_of_array(30)
+    here = Outputs(tmp_path).run_for_array(30)
     here.path.mkdir()
-    with acquire(here.local_lock):  # type: ignore[union-attr]
-        assert runs.choose(Outputs(tmp_path), "", Slurm(fake_run)) == here, "the others may be old runs of a cluster"
+    with acquire_lock(here.local_lock):  # type: ignore[union-attr]
+        assert runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run)) == here, (
+            "the others may be old runs of a cluster"
+        )
 
 
 def with_checkpoints(folder: Path, manifest: Manifest, config: Path | None = None) -> RunDir:
     """A run that has saved its state after steps 20 and 100, and was interrupted at step 200."""
-    run = Outputs(folder).run_of_array(50)
+    run = Outputs(folder).run_for_array(50)
     run.create(manifest, config)
     for name in ("step-100", "step-20", "step-200.part"):
         write_checkpoint(run.path / "checkpoint" / name)
@@ -385,7 +387,7 @@ def test_a_training_of_torchtitan_itself_goes_on_from_its_newest_checkpoint(tmp_
     for step in (4, 20):
         write_checkpoint(tmp_path / "checkpoint" / f"step-{step}", "layers.0.weight")
     for named, step in (tmp_path, 20), (tmp_path / "checkpoint" / "step-4", 4):
-        found = settings_for({"flags": ["--training.steps=900"], "replicas": 2}, {}, "", str(named))
+        found = resolve_run_settings({"flags": ["--training.steps=900"], "replicas": 2}, {}, "", str(named))
         assert found.flags == [
             f"--checkpoint.initial_load_path={tmp_path}/checkpoint/step-{step}",
             "--checkpoint.no_initial_load_model_only",
@@ -402,10 +404,10 @@ def test_a_new_run_goes_on_from_the_newest_checkpoint_of_an_old_one(tmp_path: Pa
     )  # fmt: skip
     env = {"TFT_OUTPUTS": str(tmp_path), "TFT_EXTRA_ARGS": "--checkpoint.initial_load_path=/of/the/old/run"}
 
-    found = settings_for({"flags": ["--training.steps=900"]}, env, "h100", "50")
+    found = resolve_run_settings({"flags": ["--training.steps=900"]}, env, "h100", "50")
 
     assert (found.config, found.replicas, found.nodes_per_replica) == (run.config, 4, 2)
-    assert (found.ranks, found.partition, found.device) == (8, "h100", "cpu")
+    assert (found.local_world_size, found.partition, found.device) == (8, "h100", "cpu")
     assert found.flags == [
         *flags,
         env["TFT_EXTRA_ARGS"],
@@ -413,11 +415,11 @@ def test_a_new_run_goes_on_from_the_newest_checkpoint_of_an_old_one(tmp_path: Pa
         "--checkpoint.no_initial_load_model_only",
         "--training.steps=900",
     ]
-    assert settings_for({"replicas": 6}, env, "", "tft-50").replicas == 6
+    assert resolve_run_settings({"replicas": 6}, env, "", "tft-50").replicas == 6
 
     with pytest.raises(UsageError, match="add --nodes-per-replica 1"):  # nobody has typed the number of the old run
-        local.start(found, env, print)
-    assert settings_for({"nodes_per_replica": 1}, env, "", "50").nodes_per_replica == 1
+        local.start_local_run(found, env, print)
+    assert resolve_run_settings({"nodes_per_replica": 1}, env, "", "50").nodes_per_replica == 1
 
 
 @pytest.mark.parametrize(
@@ -430,31 +432,31 @@ def test_a_run_goes_on_from_the_folder_of_a_checkpoint(
     write_checkpoint(run.checkpoints / "step-50")
     monkeypatch.chdir(run.path)
     for name in (f"{run.path}/{named}", named or "."):
-        found = settings_for({}, {"TFT_OUTPUTS": str(tmp_path)}, "", name)
+        found = resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", name)
         assert f"--checkpoint.initial_load_path={run.checkpoints}/step-{step}" in found.flags
 
 
 def test_the_address_of_a_checkpoint_names_its_run_and_its_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "launcher.checkpoints.storage.download.run", lambda outputs, address, echo, step: (address, step)
+        "launcher.checkpoints.storage.download.download_run", lambda outputs, address, echo, step: (address, step)
     )
     for address, step in (
         ("s3://lake/tft-50/checkpoint/step-5", 5),
         ("s3://lake/tft-50/checkpoint", None),
         ("s3://lake/tft-50", None),
     ):
-        assert choose_with_checkpoint(Outputs(Path()), address, None, print) == ("s3://lake/tft-50", step)
+        assert find_or_download_run(Outputs(Path()), address, None, print) == ("s3://lake/tft-50", step)
 
 
 def test_a_run_without_a_checkpoint_cannot_be_continued(run: RunDir, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"checkpoint\.enable is not set"):
-        settings_for({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
+        resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
 
 def test_a_script_goes_on_from_its_own_checkpoints(tmp_path: Path) -> None:
-    Outputs(tmp_path).run_of_array(50).create(replace(MANIFEST, script="my_train.py", config=""))
+    Outputs(tmp_path).run_for_array(50).create(replace(MANIFEST, script="my_train.py", config=""))
     with pytest.raises(UsageError, match=r"my_train\.py saves its own\. To go on, submit it again"):
-        settings_for({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
+        resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
 
 def test_steps_keep_their_size_on_another_number_of_gpus(tmp_path: Path) -> None:
@@ -462,21 +464,21 @@ def test_steps_keep_their_size_on_another_number_of_gpus(tmp_path: Path) -> None
     config.write_text("[training]\nseq_len = 128\n")
     with_checkpoints(tmp_path, replace(MANIFEST, micro_batches=8, tokens_per_step=2048), config)
 
-    found = settings_for({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
+    found = resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
     assert found.flags[0] == "--training.global_batch_size=16"
 
 
 def test_a_run_that_goes_on_has_a_rank_for_each_gpu(tmp_path: Path) -> None:
     with_checkpoints(tmp_path, replace(MANIFEST, ranks_per_group=8))
-    assert settings_for({"gpus_per_node": 4}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50").ranks == 4
+    assert resolve_run_settings({"gpus_per_node": 4}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50").local_world_size == 4
 
 
 def test_a_checkpoint_is_chosen_by_its_step(tmp_path: Path) -> None:
     run = with_checkpoints(tmp_path, MANIFEST)
-    assert checkpoint_of(run, 20).name == "step-20"
+    assert find_checkpoint(run, 20).name == "step-20"
     with pytest.raises(UsageError, match=r"there are 20, 100$"):
-        checkpoint_of(run, 200)
+        find_checkpoint(run, 200)
 
 
 @pytest.fixture
@@ -490,20 +492,20 @@ def damaged(run: RunDir) -> RunDir:
 
 def test_a_damaged_checkpoint_is_named_and_the_one_before_is_taken(damaged: RunDir) -> None:
     said: list[str] = []
-    assert checkpoint_of(damaged, echo=said.append).name == "step-1"
+    assert find_checkpoint(damaged, echo=said.append).name == "step-1"
     why = f"{damaged.path}/checkpoint/step-2 is damaged: its part __0_0.distcp has 3 bytes, and not 5"
     assert said == [f"{why}. Instead, step-1 is taken"]
 
 
 def test_a_damaged_checkpoint_that_was_chosen_is_refused(damaged: RunDir) -> None:
     with pytest.raises(UsageError, match="has 3 bytes, and not 5"):
-        checkpoint_of(damaged, 2)
+        find_checkpoint(damaged, 2)
 
 
 def test_if_all_checkpoints_are_damaged_each_is_named(damaged: RunDir) -> None:
     (damaged.path / "checkpoint/step-1/.metadata").write_bytes(b"x")
     with pytest.raises(UsageError, match=r"no checkpoint that is whole: .*step-2.*; .*step-1.*"):
-        checkpoint_of(damaged)
+        find_checkpoint(damaged)
 
 
 def test_a_disk_that_does_not_answer_is_no_damage(damaged: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -514,19 +516,19 @@ def test_a_disk_that_does_not_answer_is_no_damage(damaged: RunDir, monkeypatch: 
 
     monkeypatch.setattr(Path, "open", fail)
     with pytest.raises(OSError, match=r"Input/output error: .*step-2/\.metadata"):
-        checkpoint_of(damaged)
+        find_checkpoint(damaged)
 
 
 def test_a_new_run_begins_with_published_weights_and_their_tokenizer(tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").touch()
     begins = [f"--checkpoint.initial_load_path={tmp_path}", "--checkpoint.initial_load_model_only"]
-    assert settings_for({"flags": "--training.steps=9"}, {}, "", weights=tmp_path).flags == [
+    assert resolve_run_settings({"flags": "--training.steps=9"}, {}, "", weights=tmp_path).flags == [
         *begins,
         "--training.steps=9",
     ]
 
     (tmp_path / "tokenizer.json").touch()
-    assert settings_for({}, {}, "", weights=tmp_path).flags == [*begins, f"--model.hf_assets_path={tmp_path}"]
+    assert resolve_run_settings({}, {}, "", weights=tmp_path).flags == [*begins, f"--model.hf_assets_path={tmp_path}"]
 
 
 def test_a_last_layer_of_its_own_is_not_lost(tmp_path: Path) -> None:
@@ -537,26 +539,26 @@ def test_a_last_layer_of_its_own_is_not_lost(tmp_path: Path) -> None:
     off = "--model.sizes.no_tied_embeddings"
     for tied, expected in (("true", off), ("false", "--checkpoint.initial_load_model_only")):
         config.write_text(f"[model.sizes]\ntied_embeddings = {tied}\n")
-        assert settings_for({"config": config}, {}, "", weights=checkpoint).flags[-1] == expected
+        assert resolve_run_settings({"config": config}, {}, "", weights=checkpoint).flags[-1] == expected
 
     config.write_text(f"[checkpoint]\ninitial_load_path = '{checkpoint}'\n[model.sizes]\ntied_embeddings = true\n")
-    assert settings_for({"config": config}, {}, "").flags == [off]
+    assert resolve_run_settings({"config": config}, {}, "").flags == [off]
 
 
 def test_a_folder_without_weights_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"there are no weights in .*: name a folder"):
-        settings_for({}, {}, "", weights=tmp_path)
+        resolve_run_settings({}, {}, "", weights=tmp_path)
 
 
 def test_a_run_that_goes_on_has_its_weights(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="leave it out, or --from"):
-        settings_for({}, {}, "", "50", weights=tmp_path)
+        resolve_run_settings({}, {}, "", "50", weights=tmp_path)
 
 
 @pytest.fixture
 def saving(tmp_path: Path, fake_run: FakeRun) -> RunDir:
     """A run that saves checkpoints."""
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, saves=True, sums="tree"))
     fake_run.on("scancel")
     return run
@@ -565,7 +567,7 @@ def saving(tmp_path: Path, fake_run: FakeRun) -> RunDir:
 @pytest.fixture
 def failed(run: RunDir, fake_run: FakeRun) -> RunDir:
     """Its only task has failed, and its guardian is about to put that back into the queue."""
-    note(run.events(0), "launch", replica=0, attempt=1)
+    record_event(run.events(0), "launch", replica=0, attempt=1)
     answer(fake_run, "FAILED")
     fake_run.on(*QUEUED)
     fake_run.on("squeue", "--all", "--me")
@@ -575,22 +577,22 @@ def failed(run: RunDir, fake_run: FakeRun) -> RunDir:
 
 def test_a_run_that_is_about_to_start_again_is_active(failed: RunDir, fake_run: FakeRun) -> None:
     outputs = Outputs(failed.path.parent.parent)
-    assert runs.choose(outputs, "", Slurm(fake_run)) == failed
+    assert runs.find_run_or_active(outputs, "", Slurm(fake_run)) == failed
 
-    note(failed.events(0), "exit", replica=0, attempt=1, code=1, may_pass=False, next=Next.NEVER.value)
+    record_event(failed.events(0), "exit", replica=0, attempt=1, code=1, may_pass=False, next=Next.NEVER.value)
     with pytest.raises(UsageError, match="no run is active"):
-        runs.choose(outputs, "", Slurm(fake_run))
+        runs.find_run_or_active(outputs, "", Slurm(fake_run))
 
 
 def test_a_run_that_has_just_failed_does_not_come_back_after_its_cancel(
     failed: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cancel, "HEAR_SECONDS", 0.1)
+    monkeypatch.setattr(cancel, "GUARDIAN_DELAY_SECONDS", 0.1)
     fake_run.on("scancel")
     states = iter(["PENDING", "CANCELLED"])
 
     def sleep(seconds: float) -> None:
-        assert failed.ending.exists(), "a task that starts at this moment ends by itself"
+        assert failed.cancel_marker.exists(), "a task that starts at this moment ends by itself"
         answer(fake_run, next(states, "CANCELLED"))  # the guardian has not heard of the cancel
 
     monkeypatch.setattr("time.sleep", sleep)
@@ -599,7 +601,7 @@ def test_a_run_that_has_just_failed_does_not_come_back_after_its_cancel(
 
     assert of_kind(fake_run, "scancel") == [("scancel", "50_0")]
     assert told == ["tft-50 is cancelled"]
-    assert state_of(failed).cancelled
+    assert load_run_state(failed).cancelled
 
 
 def test_no_second_task_is_made_for_a_group_that_is_about_to_start_again(
@@ -618,7 +620,7 @@ def test_a_run_that_trains_saves_its_state_before_it_is_cancelled(
     told: list[str] = []
 
     def ends(seconds: float) -> None:
-        assert saving.ending.exists()
+        assert saving.cancel_marker.exists()
         cancelled = [task for _, task in of_kind(fake_run, "scancel")]
         assert cancelled == ["50_1", "50_2", "50_3"], "they would begin to train again"
         (saving.path / "checkpoint" / "step-7").mkdir(parents=True)
@@ -633,13 +635,13 @@ def test_a_run_that_trains_saves_its_state_before_it_is_cancelled(
 def test_a_script_may_save_before_it_is_cancelled(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="train.py", sums="tree"))
     fake_run.on("scancel")
     answer(fake_run, "RUNNING")
 
     def ends(seconds: float) -> None:
-        assert mailbox.LEAVE in os.listdir(run.lease(0)), "its launcher tells the ranks"
+        assert mailbox.LEAVE_FILE in os.listdir(run.lease_dir(0)), "its launcher tells the ranks"
         assert not of_kind(fake_run, "scancel"), "Slurm would kill them after 30 seconds"
         answer(fake_run, "COMPLETED")
 
@@ -676,22 +678,22 @@ def test_a_run_is_cancelled_on_a_full_disk(saving: RunDir, fake_run: FakeRun, mo
         cancel.cancel(saving, Slurm(fake_run), told.append)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert saving.ending.exists(), "its groups are told to save: there may be room on another disk"
+    assert saving.cancel_marker.exists(), "its groups are told to save: there may be room on another disk"
     assert told[-1] == "tft-50 is cancelled"
 
 
 def test_a_run_of_version_1_does_not_wait_for_a_last_save_that_it_does_not_know(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, saves=True))
     fake_run.on("scancel")
     answer(fake_run, "RUNNING")
-    monkeypatch.setattr(cancel, "END_SECONDS", 0.0)
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
 
     cancel.cancel(run, Slurm(fake_run), print)
 
-    assert not run.ending.exists()
+    assert not run.cancel_marker.exists()
     assert of_kind(fake_run, "scancel") == [("scancel", "50")]
 
 
@@ -699,7 +701,7 @@ def test_a_run_of_version_1_does_not_wait_for_a_last_save_that_it_does_not_know(
 def test_a_run_can_be_cancelled_at_once(
     saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, state: str, now: bool
 ) -> None:
-    monkeypatch.setattr(cancel, "END_SECONDS", 0.0)
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     answer(fake_run, state)
     cancel.cancel(saving, Slurm(fake_run), print, now=now)
-    assert not saving.ending.exists()
+    assert not saving.cancel_marker.exists()

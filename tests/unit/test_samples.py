@@ -15,9 +15,9 @@ import pytest
 from tokenizers import Tokenizer, models
 
 from launcher.common.errors import UsageError
-from launcher.data.mix import parts
-from launcher.data.samples import Mixture, Samples
-from launcher.jobs.step_text import show
+from launcher.data.mix import parse_mix
+from launcher.data.samples import MixedDataset, TokenDataset
+from launcher.jobs.step_samples import print_step_samples
 from launcher.run import Outputs
 from tests.conftest import REPOSITORY, write_tokens
 from tests.unit.conftest import MANIFEST
@@ -33,66 +33,68 @@ def folder(hostile: Path) -> Path:
 
 
 def test_samples_run_through_all_files(folder: Path) -> None:
-    samples = Samples(str(folder), 4, None)
+    samples = TokenDataset(str(folder), 4, None)
     rows = samples.batch(0, len(samples) + 1).tolist()
     assert rows == [list(range(4 * n, 4 * n + 5)) for n in [*range(25), 0]]
-    assert len(Samples(str(folder / "c.bin"), 4, None)) == 17
+    assert len(TokenDataset(str(folder / "c.bin"), 4, None)) == 17
 
 
 def test_each_epoch_has_every_sample_once_in_an_order_of_its_own(folder: Path) -> None:
-    samples = Samples(str(folder), 4, 42)
+    samples = TokenDataset(str(folder), 4, 42)
     epochs = [samples.batch(25 * epoch, 25)[:, 0].tolist() for epoch in range(3)]
     assert all(sorted(epoch) == list(range(0, 100, 4)) for epoch in epochs)
     assert epochs[0] != epochs[1] != epochs[2] != sorted(epochs[2])
-    assert Samples(str(folder), 4, 43).batch(0, 25)[:, 0].tolist() != epochs[0]
+    assert TokenDataset(str(folder), 4, 43).batch(0, 25)[:, 0].tolist() != epochs[0]
 
 
 def test_another_process_gets_the_same_sample(folder: Path) -> None:
     code = (
-        "import sys; from launcher.data.samples import Samples\n"
-        "print(Samples(sys.argv[1], 4, 42).batch(1_000_003, 2).tolist())"
+        "import sys; from launcher.data.samples import TokenDataset\n"
+        "print(TokenDataset(sys.argv[1], 4, 42).batch(1_000_003, 2).tolist())"
     )
     said = subprocess.run(
         [sys.executable, "-c", code, str(folder)],
         cwd=REPOSITORY, capture_output=True, text=True, timeout=60, check=True,
     )  # fmt: skip
 
-    samples = Samples(str(folder), 4, 42)
+    samples = TokenDataset(str(folder), 4, 42)
     samples.batch(7, 3)  # what was asked before makes no difference
     assert json.loads(said.stdout) == samples.batch(1_000_003, 2).tolist()
 
 
 def test_too_little_data_is_refused(folder: Path) -> None:
     with pytest.raises(ValueError, match=r"has 103 tokens, and one sample needs 104"):
-        Samples(str(folder), 103, 42)
+        TokenDataset(str(folder), 103, 42)
     with pytest.raises(ValueError, match="no token files"):
-        Samples(str(folder / "gone"), 4, 42)
+        TokenDataset(str(folder / "gone"), 4, 42)
 
 
 def test_a_file_without_tokens_changes_nothing(folder: Path) -> None:
     write_tokens(folder / "b-empty", [])
-    rows = Samples(str(folder), 4, None).batch(0, 25).tolist()
+    rows = TokenDataset(str(folder), 4, None).batch(0, 25).tolist()
     assert rows == [list(range(4 * n, 4 * n + 5)) for n in range(25)]
 
 
 def test_files_are_open_only_while_they_are_read(folder: Path) -> None:
     """There may be more of them than a process may open, or map into its memory."""
-    samples = Samples(str(folder), 4, None)
+    samples = TokenDataset(str(folder), 4, None)
     samples.batch(0, len(samples))
     assert "/c.bin" not in Path("/proc/self/maps").read_text()
 
 
 def test_a_mix_has_the_samples_of_each_dataset_in_their_order(folder: Path) -> None:
-    mix = Mixture(parts(f"{folder}/c=1,{folder}/a=3"), 4, 42)
+    mix = MixedDataset(parse_mix(f"{folder}/c=1,{folder}/a=3"), 4, 42)
     rows = mix.batch(0, 40).tolist()
     assert [mix.batch(number, 1)[0].tolist() for number in range(40)] == rows
     for name, share in ("a", 30), ("c", 10):
-        own = Samples(str(folder / name), 4, 42).batch(0, share).tolist()
+        own = TokenDataset(str(folder / name), 4, 42).batch(0, share).tolist()
         assert [row for row in rows if row in own] == own
 
 
 def test_the_place_of_a_sample_is_known(folder: Path) -> None:
-    mix = Mixture(parts(f"{folder}/c=1,{folder}/a=3"), 4, 42, begin=8, read={f"{folder}/a": 12})
+    mix = MixedDataset(
+        parse_mix(f"{folder}/c=1,{folder}/a=3"), 4, 42, start_position=8, tokens_read={f"{folder}/a": 12}
+    )
     for position in range(8, 20):
         file, first = mix.source(position)
         beginning = np.fromfile(file, np.uint16)[first : first + 1].tolist()
@@ -101,9 +103,11 @@ def test_the_place_of_a_sample_is_known(folder: Path) -> None:
 
 def test_what_a_mix_has_read_stands_for_its_data(folder: Path) -> None:
     """Its text is in the digest of a checkpoint. That of one dataset is also in those of older versions."""
-    alone = Mixture(parts("x", str(folder)), 4, 42)
-    assert repr(alone.files) == "[('a.bin', 31), ('b.bin', 1), ('c.bin', 71)]"
-    one, other = (Mixture(parts(f"{folder}/a=1,{folder}/c={weight}"), 4, 1).files for weight in (3, 2))
+    alone = MixedDataset(parse_mix("x", str(folder)), 4, 42)
+    assert repr(alone.fingerprint_data) == "[('a.bin', 31), ('b.bin', 1), ('c.bin', 71)]"
+    one, other = (
+        MixedDataset(parse_mix(f"{folder}/a=1,{folder}/c={weight}"), 4, 1).fingerprint_data for weight in (3, 2)
+    )
     assert one != other
 
 
@@ -115,12 +119,12 @@ def test_the_text_of_a_step_is_shown(tmp_path: Path, capsys: pytest.CaptureFixtu
     config.write_text(
         f'[training]\ndataset_path = "{tmp_path}/data"\nseq_len = 4\n[model]\nhf_assets_path = "{tmp_path}"\n'
     )
-    run = Outputs(tmp_path / "outputs").run_of_array(50)
+    run = Outputs(tmp_path / "outputs").run_for_array(50)
     run.create(replace(MANIFEST, tokens_per_step=8, steps=3), config)
 
     before = signal.getsignal(signal.SIGPIPE)
     try:
-        show(run, 2, full=False)
+        print_step_samples(run, 2, full=False)
     finally:
         signal.signal(signal.SIGPIPE, before)
     title, text, *_ = capsys.readouterr().out.splitlines()
@@ -129,13 +133,13 @@ def test_the_text_of_a_step_is_shown(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert text.split() == [f"word{number}" for number in range(token, token + 5)]
 
     with pytest.raises(UsageError, match="steps 1 to 3"):
-        show(run, 4, full=False)
+        print_step_samples(run, 4, full=False)
     dataset = {"name": "data", "share": 1.0, "tokens": 90, "read": 0}
     run.manifest_path.unlink()
     run.create(replace(MANIFEST, tokens_per_step=8, steps=3, datasets=[dataset]), config)
     with pytest.raises(UsageError, match=r"data had 90 tokens when this run began, and has 100 now"):
-        show(run, 2, full=False)
+        print_step_samples(run, 2, full=False)
 
     (tmp_path / "data" / "a.idx").unlink()
     with pytest.raises(UsageError, match="no token files"):
-        show(run, 2, full=False)
+        print_step_samples(run, 2, full=False)

@@ -11,7 +11,7 @@ import pytest
 
 from launcher.common.errors import KitError, UsageError
 from launcher.lighthouse import guardian_process
-from launcher.tools.sandbox import MARK, Sandbox
+from launcher.tools.sandbox import MARKER_FILE, Sandbox
 
 
 @pytest.fixture(autouse=True)
@@ -35,14 +35,14 @@ def test_the_folder_of_a_sandbox_is_removed(tmp_path: Path) -> None:
 
     folder = tmp_path / "mine"
     folder.mkdir()
-    for name in (MARK, "slurm.conf"):
+    for name in (MARKER_FILE, "slurm.conf"):
         (folder / name).touch()
     assert Sandbox(folder).down()
     assert not folder.exists()
 
 
 def test_the_guardian_of_a_run_ends_with_the_sandbox(tmp_path: Path) -> None:
-    (tmp_path / MARK).touch()
+    (tmp_path / MARKER_FILE).touch()
     sandbox = Sandbox(tmp_path)
     argv = [sys.executable, "-c", "import time; time.sleep(20)", guardian_process.__name__]
     with subprocess.Popen(argv, env={"SLURM_CONF": str(sandbox.conf)}) as guardian:
@@ -53,9 +53,9 @@ def test_the_guardian_of_a_run_ends_with_the_sandbox(tmp_path: Path) -> None:
 def test_a_node_without_a_network_of_its_own_cannot_be_cut(tmp_path: Path) -> None:
     sandbox = Sandbox(tmp_path)
     with pytest.raises(KitError, match="sandbox up --network"):
-        sandbox.cut("worker-0")
+        sandbox.disconnect_node("worker-0")
     assert sandbox.environment()["TFT_LIGHTHOUSE_HOST"] == "127.0.0.1"
     (tmp_path / "net").mkdir()
-    sandbox._write_names("198.18.7", ["worker-0"])
+    sandbox._write_hosts_files("198.18.7", ["worker-0"])
     assert "198.18.7.10 worker-0" in (tmp_path / "net" / "hosts").read_text()
     assert sandbox.environment()["TFT_LIGHTHOUSE_HOST"] == "198.18.7.1"

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from launcher.common.timestamps import time_in
-from launcher.monitor.display.figures import as_data, of_failures
+from launcher.monitor.display.run_metrics import failure_metrics, run_to_json
 from launcher.monitor.watcher import Watcher
 from tests.conftest import FIXTURES, golden
 
@@ -25,9 +25,9 @@ def told(scene: Path, logs: str) -> Told:
 
 def told_by(files: Sequence[Path]) -> Told:
     lighthouse = next((path for path in files if path.name == "lighthouse.log"), None)
-    with Watcher.of_files(lighthouse, [path for path in files if path != lighthouse]) as watcher:
-        watcher.look(final=True)
-        return as_data(watcher.state, watcher.findings())
+    with Watcher.for_log_files(lighthouse, [path for path in files if path != lighthouse]) as watcher:
+        watcher.poll(final=True)
+        return run_to_json(watcher.state, watcher.findings())
 
 
 def seconds(stamp: str) -> float:
@@ -136,10 +136,10 @@ def test_what_is_left_out_of_the_past_changes_nothing(scene: Path, tmp_path: Pat
 
     told = []
     for files in (logs, packed):
-        with Watcher.of_files(scene / "lighthouse.log", files) as watcher:
-            watcher.look(final=True)
+        with Watcher.for_log_files(scene / "lighthouse.log", files) as watcher:
+            watcher.poll(final=True)
             state = watcher.state
-            told.append((as_data(state, [])["incidents"], of_failures(state)))
+            told.append((run_to_json(state, [])["incidents"], failure_metrics(state)))
     assert told[0] == told[1]
 
 
@@ -168,7 +168,7 @@ def test_a_failure_is_told_the_same_while_it_happens_and_logs_come_late(
         path.touch()
     now[0] = min(lines[0][0] or 9e9 for lines in left.values() if lines)
 
-    with Watcher.of_files(tmp_path / "lighthouse.log", list(left)[1:]) as watcher:
+    with Watcher.for_log_files(tmp_path / "lighthouse.log", list(left)[1:]) as watcher:
         while any(left.values()):
             for path, lines in left.items():
                 count = sum(t + late[path.suffix] <= now[0] for t, _ in lines)
@@ -176,11 +176,11 @@ def test_a_failure_is_told_the_same_while_it_happens_and_logs_come_late(
                     file.writelines(line for _, line in lines[:count])
                 del lines[:count]
 
-            watcher.look()
+            watcher.poll()
             now[0] += 1.4
 
-        watcher.look(final=True)
-        followed = as_data(watcher.state, [])
+        watcher.poll(final=True)
+        followed = run_to_json(watcher.state, [])
 
     expected = json.loads((FIXTURES / f"{scene.name}.json").read_text())
     check_alike(followed, expected, 0.2)

@@ -8,7 +8,7 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.common.run_kind import describe_kinds
-from launcher.settings import KINDS, PROFILES, VARIABLES, Settings, as_text, resolve
+from launcher.settings import APPLICABLE_KINDS, PROFILES_DIR, VARIABLES, Settings, resolve_settings, to_env_value
 from tests.conftest import REPOSITORY, golden
 
 
@@ -27,7 +27,7 @@ def test_flag_over_environment_over_run_file_over_profile_over_default(tmp_path:
     run = write(tmp_path / "r.yaml", f"profile: {profile}\npartition: r\nqos: r\naccount: r\n")
     env = {"SBATCH_PARTITION": "e", "SBATCH_QOS": "e"}
 
-    found = resolve({"config": run, "partition": "f"}, env)
+    found = resolve_settings({"config": run, "partition": "f"}, env)
     said = {name: (value, place) for name, value, place in found.explain()}
 
     assert said["partition"] == ("f", "command line")
@@ -40,52 +40,52 @@ def test_flag_over_environment_over_run_file_over_profile_over_default(tmp_path:
 def test_an_empty_value_takes_a_setting_back(tmp_path: Path) -> None:
     profile = write(tmp_path / "p.yaml", "container: a.sif\naccount: p\ninterface: eth0\nranks_per_node: 4\n")
     env = {"TFT_INTERFACE": "", "SBATCH_ACCOUNT": "e"}
-    found = resolve({"container": "", "account": "", "ranks_per_node": "", "config": ""}, env, profile)
-    assert (found.container, found.account, found.ranks) == ("", "", 8)
+    found = resolve_settings({"container": "", "account": "", "ranks_per_node": "", "config": ""}, env, profile)
+    assert (found.container, found.account, found.local_world_size) == ("", "", 8)
     assert found.interface == "eth0", "scripts export variables that may be empty"
     assert ("container", "-", "command line") in found.explain()
 
-    handed = found.for_tasks({"TFT_CONTAINER": "of the shell"})
+    handed = found.task_env({"TFT_CONTAINER": "of the shell"})
     assert (handed["TFT_CONTAINER"], handed["SBATCH_ACCOUNT"]) == ("", ""), (
         "the variables of the shell do not count again"
     )
-    assert Settings.of_task(handed).container == ""
+    assert Settings.from_task_env(handed).container == ""
 
 
 def test_a_run_on_cpus_needs_no_gpus() -> None:
-    found = resolve({"device": "cpu"}, {})
-    assert "--gpus-per-node=" in found.for_sbatch(), "the job script asks for 8"
-    assert (found.gpus, found.ranks) == (0, 8)
-    assert "--gpus-per-node=2" in resolve({"device": "cpu", "gpus_per_node": 2}, {}).for_sbatch()
+    found = resolve_settings({"device": "cpu"}, {})
+    assert "--gpus-per-node=" in found.to_sbatch_flags(), "the job script asks for 8"
+    assert (found.requested_gpus, found.local_world_size) == (0, 8)
+    assert "--gpus-per-node=2" in resolve_settings({"device": "cpu", "gpus_per_node": 2}, {}).to_sbatch_flags()
 
 
 def test_flags_and_variables_of_all_places_are_joined(tmp_path: Path) -> None:
     text = "flags: [--training.steps, 5]\nvariables: {NCCL_DEBUG: INFO, A: file}\n"
     run = write(tmp_path / "r.yaml", text)
     env = {"TFT_EXTRA_ARGS": "--training.seq_len '64 '", "A": "shell"}
-    found = resolve({"config": run, "flags": ["--a b"]}, env)
+    found = resolve_settings({"config": run, "flags": ["--a b"]}, env)
     assert found.flags == ["--training.steps", "5", "--training.seq_len", "64 ", "--a b"]
-    handed = found.for_tasks(env)
+    handed = found.task_env(env)
     assert (handed["NCCL_DEBUG"], handed.get("A")) == ("INFO", None), "the shell's A is stronger"
-    assert resolve({}, {"TFT_EXTRA_ARGS": handed["TFT_EXTRA_ARGS"]}).flags == found.flags
+    assert resolve_settings({}, {"TFT_EXTRA_ARGS": handed["TFT_EXTRA_ARGS"]}).flags == found.flags
 
 
 def test_tasks_find_the_same_settings_in_their_environment() -> None:
     config = "a b'c\"$(x)\ny.toml"
     said = {"config": config, "device": "cpu", "ranks_per_node": 2, "modules": "a b"}
     env = {"TFT_RESTARTS": "0"}
-    found = resolve(said, env)
-    task = Settings.of_task(found.for_tasks(env))
+    found = resolve_settings(said, env)
+    task = Settings.from_task_env(found.task_env(env))
     assert task.config == Path(config)
-    assert (task.device, task.ranks, task.modules) == ("cpu", 2, ["a", "b"])
+    assert (task.device, task.local_world_size, task.modules) == ("cpu", 2, ["a", "b"])
     assert task.restarts == 0
 
 
 def test_ranks_follow_the_gpus_of_the_task() -> None:
-    assert Settings.of_task({}).ranks == 8
-    assert Settings.of_task({"SLURM_GPUS_ON_NODE": "4"}).ranks == 4
-    assert Settings.of_task({"SLURM_GPUS_ON_NODE": "4", "TFT_RANKS_PER_NODE": "2"}).ranks == 2
-    assert resolve({}, {"SLURM_GPUS_ON_NODE": "1"}).ranks == 8, "of the job in which one submits"
+    assert Settings.from_task_env({}).local_world_size == 8
+    assert Settings.from_task_env({"SLURM_GPUS_ON_NODE": "4"}).local_world_size == 4
+    assert Settings.from_task_env({"SLURM_GPUS_ON_NODE": "4", "TFT_RANKS_PER_NODE": "2"}).local_world_size == 2
+    assert resolve_settings({}, {"SLURM_GPUS_ON_NODE": "1"}).local_world_size == 8, "of the job in which one submits"
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_ranks_follow_the_gpus_of_the_task() -> None:
 def test_what_is_wrong_is_told_with_its_place(tmp_path: Path, text: str, env: dict[str, str], words: str) -> None:
     profile = write(tmp_path / "p.yaml", text) if text else ""
     with pytest.raises(UsageError, match=words) as caught:
-        resolve({}, env, profile)
+        resolve_settings({}, env, profile)
     assert "hf_x" not in str(caught.value)
 
 
@@ -135,35 +135,35 @@ def test_what_is_wrong_is_told_with_its_place(tmp_path: Path, text: str, env: di
     "text", ["interfaces: ib0,ib1,ib0", "interfaces: [ib0, ib1, ib0]", "interfaces: ib0, ib1, ib0"]
 )
 def test_interfaces_are_a_list_or_a_text(tmp_path: Path, text: str) -> None:
-    assert resolve({}, {}, write(tmp_path / "p.yaml", text)).for_tasks({})["TFT_INTERFACES"] == "ib0,ib1,ib0"
+    assert resolve_settings({}, {}, write(tmp_path / "p.yaml", text)).task_env({})["TFT_INTERFACES"] == "ib0,ib1,ib0"
 
 
 def test_a_profile_in_a_run_file_is_one_name(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no cluster profile"):
-        resolve({"config": write(tmp_path / "r.yaml", "profile: [h100]")}, {})
+        resolve_settings({"config": write(tmp_path / "r.yaml", "profile: [h100]")}, {})
 
 
 def test_yaml_does_not_change_values(tmp_path: Path) -> None:
     path = write(tmp_path / "p.yaml", "time_limit: 24:00:00\nname: on\naccount:\n")
-    assert {"--time=24:00:00", "--job-name=on"} < set(resolve({}, {}, path).for_sbatch())
+    assert {"--time=24:00:00", "--job-name=on"} < set(resolve_settings({}, {}, path).to_sbatch_flags())
 
 
 def test_a_space_may_be_copied_from_a_web_page(tmp_path: Path) -> None:
-    assert resolve({}, {}, write(tmp_path / "p.yaml", "partition:\u00a0h100\n")).partition == "h100"
+    assert resolve_settings({}, {}, write(tmp_path / "p.yaml", "partition:\u00a0h100\n")).partition == "h100"
 
 
 def test_null_means_nothing(tmp_path: Path) -> None:
     text = "partition: null\naccount: ~\nqos: 'null'\nmodules: [~, cuda]\nvariables: {A: null, B: NULL, C: '', D: x}\n"
-    found = resolve({}, {}, write(tmp_path / "p.yaml", text))
+    found = resolve_settings({}, {}, write(tmp_path / "p.yaml", text))
     assert (found.partition, found.account, found.qos, found.modules) == ("", "", "null", ["cuda"])
     assert found.variables == {"C": "", "D": "x"}
-    assert resolve({"config": write(tmp_path / "r.yaml", "profile: ~\n")}, {}).partition == ""
+    assert resolve_settings({"config": write(tmp_path / "r.yaml", "profile: ~\n")}, {}).partition == ""
 
 
 def test_a_line_that_nobody_has_filled_in_leaves_the_value_of_the_profile(tmp_path: Path) -> None:
     profile = write(tmp_path / "p.yaml", "partition: h100\ncontainer: a.sif\n")
     said = write(tmp_path / "r.yaml", f"profile: {profile}\npartition:\ncontainer: ''\n")
-    found = resolve({"config": said}, {})
+    found = resolve_settings({"config": said}, {})
     assert (found.partition, found.container) == ("h100", "")
 
 
@@ -179,13 +179,13 @@ def test_variables_have_the_values_that_a_shell_would_put_there(tmp_path: Path) 
         on_alert: echo $ALERT_TEXT
     """
     env = {"HOME": "/home/me", "USER": "me"}
-    found = resolve({"interface": "$USER", "flags": ["--a=$b"]}, env, write(tmp_path / "p.yaml", profile))
+    found = resolve_settings({"interface": "$USER", "flags": ["--a=$b"]}, env, write(tmp_path / "p.yaml", profile))
     assert (str(found.outputs), found.storage) == ("/home/me/runs", "s3://bucket/me")
     assert (found.container, found.name, found.interface) == ("/images/a.sif", "costs $5, or $5", "me")
     assert (found.flags, found.sbatch_flags) == (["--training.dataset_path=/home/me/c4", "--a=$b"], ["--comment=of me"])
     assert found.variables == {"DATA": "/data", "INDEX": "/data/index", "NOTE": "a $(b) `c`"}
     assert found.on_alert == "echo $ALERT_TEXT", "a shell will run it"
-    assert str(resolve({"outputs": "/data/a$b"}, {}).outputs) == "/data/a$b", "the name of a folder"
+    assert str(resolve_settings({"outputs": "/data/a$b"}, {}).outputs) == "/data/a$b", "the name of a folder"
 
 
 @pytest.mark.parametrize("nothing", ["None", "none", "false"])
@@ -195,11 +195,11 @@ def test_none_takes_a_setting_back(tmp_path: Path, nothing: str) -> None:
     said = write(tmp_path / "r.yaml", "".join(f"{name}: {nothing}\n" for name in names))
     usual = Settings()
     for found in (
-        resolve({"config": said}, {}, profile),
-        resolve({"container": nothing, "outputs": nothing}, {}, profile),
+        resolve_settings({"config": said}, {}, profile),
+        resolve_settings({"container": nothing, "outputs": nothing}, {}, profile),
     ):
         assert (found.container, found.outputs, found.storage) == ("", usual.outputs, "")
-    assert resolve({}, {}, write(tmp_path / "p.yaml", f"variables: {{NCCL_NET_PLUGIN: {nothing}}}")).variables
+    assert resolve_settings({}, {}, write(tmp_path / "p.yaml", f"variables: {{NCCL_NET_PLUGIN: {nothing}}}")).variables
 
 
 @pytest.mark.parametrize(
@@ -212,7 +212,7 @@ def test_none_takes_a_setting_back(tmp_path: Path, nothing: str) -> None:
     ],
 )
 def test_modules_may_be_listed_with_commas(tmp_path: Path, text: str) -> None:
-    assert resolve({}, {}, write(tmp_path / "p.yaml", text)).modules == ["cuda/12.8", "gcc/13"]
+    assert resolve_settings({}, {}, write(tmp_path / "p.yaml", text)).modules == ["cuda/12.8", "gcc/13"]
 
 
 def test_a_flag_and_its_value_may_be_one_entry_of_a_list(tmp_path: Path) -> None:
@@ -220,35 +220,35 @@ def test_a_flag_and_its_value_may_be_one_entry_of_a_list(tmp_path: Path) -> None
         sbatch_flags: [--mem 900G, '--comment=two words', '--exclusive --constraint "a b"', --reservation=llama]
         flags: [--training.steps 5, --job.description=two words]
     """
-    found = resolve({}, {}, write(tmp_path / "p.yaml", text))
+    found = resolve_settings({}, {}, write(tmp_path / "p.yaml", text))
     sbatch = ["--mem=900G", "--comment=two words", "--exclusive", "--constraint=a b", "--reservation=llama"]
     assert (found.sbatch_flags, found.flags) == (sbatch, ["--training.steps", "5", "--job.description=two words"])
 
-    found = resolve({"sbatch_flags": "--mem 900G, --exclusive"}, {"TFT_EXTRA_ARGS": "--a=1,2, --b"})
+    found = resolve_settings({"sbatch_flags": "--mem 900G, --exclusive"}, {"TFT_EXTRA_ARGS": "--a=1,2, --b"})
     assert (found.sbatch_flags, found.flags) == (["--mem=900G", "--exclusive"], ["--a=1,2", "--b"])
 
 
 @pytest.mark.parametrize("ending", ["yaml", "yml", "YAML", "Yml"])
 def test_a_yaml_file_may_have_any_of_its_endings(tmp_path: Path, ending: str) -> None:
     path = write(tmp_path / f"night.{ending}", "partition: h100\n")
-    assert resolve({"config": path}, {}).partition == resolve({}, {}, path).partition == "h100"
-    assert resolve({}, {}, "h100.yaml").partition == "h100", "a profile that is shipped"
+    assert resolve_settings({"config": path}, {}).partition == resolve_settings({}, {}, path).partition == "h100"
+    assert resolve_settings({}, {}, "h100.yaml").partition == "h100", "a profile that is shipped"
 
 
 def test_a_path_at_home_is_a_whole_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "environment: ~/env\nconfig: ~/a.toml\nvariables: {HF_HOME: ~/hf, A: ~b}\n"
     write(tmp_path / "p.yaml", text)
     monkeypatch.setenv("HOME", str(tmp_path))
-    found = resolve({"outputs": "~/runs"}, {}, "~/p.yaml")
+    found = resolve_settings({"outputs": "~/runs"}, {}, "~/p.yaml")
     assert (found.environment, found.config, found.outputs) == tuple(
         tmp_path / name for name in ("env", "a.toml", "runs")
     )
     assert found.variables == {"HF_HOME": f"{tmp_path}/hf", "A": "~b"}
 
 
-@pytest.mark.parametrize("path", sorted((REPOSITORY / PROFILES).glob("*.yaml")), ids=lambda p: p.stem)
+@pytest.mark.parametrize("path", sorted((REPOSITORY / PROFILES_DIR).glob("*.yaml")), ids=lambda p: p.stem)
 def test_the_shipped_profiles_are_valid(path: Path) -> None:
-    assert resolve({}, {}, path.stem).gpus_per_node == 8
+    assert resolve_settings({}, {}, path.stem).gpus_per_node == 8
 
 
 def test_the_settings_reference_matches_the_code() -> None:
@@ -258,9 +258,11 @@ def test_the_settings_reference_matches_the_code() -> None:
     for name, field in Settings.model_fields.items():
         if field.description:
             variable = "" if "SLURM_" in VARIABLES.get(name, "") else VARIABLES.get(name, "")
-            default, variable = (f"`{text}`" if text else "" for text in (as_text(field.default), variable))
+            default, variable = (f"`{text}`" if text else "" for text in (to_env_value(field.default), variable))
             description = field.description[0].upper() + field.description[1:]
-            rows.append(f"| `{name}` | {description} | {default} | {variable} | {describe_kinds(KINDS[name])} |\n")
+            rows.append(
+                f"| `{name}` | {description} | {default} | {variable} | {describe_kinds(APPLICABLE_KINDS[name])} |\n"
+            )
 
     path = REPOSITORY / "docs" / "settings.md"
     golden(path, path.read_text().partition(header)[0] + "".join(rows))
@@ -278,4 +280,4 @@ def test_the_tasks_have_recipes_if_this_command_has(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.prefix", str(own))
 
-    assert resolve({}, {}).environment == (own if has_recipes else Path(".env"))
+    assert resolve_settings({}, {}).environment == (own if has_recipes else Path(".env"))

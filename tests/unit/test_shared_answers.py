@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common import shared_answers
+from launcher.common import command_cache
 from launcher.common.errors import BlindError
 from launcher.common.events import Event
 from launcher.monitor.logs import slurm_polling
-from launcher.monitor.logs.event_stream import Sources
+from launcher.monitor.logs.event_stream import EventSource
 from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
 from launcher.run import RunDir
@@ -56,8 +56,11 @@ class Programs:
 
     def __init__(self, run: RunDir, slurm: Slurm, clock: Clock) -> None:
         self.clock = clock
-        self.watchers = [Watcher(Sources(), training(), partial(slurm_polling.ask, run, slurm)) for _ in range(3)]
-        self.watchers[0].record = run.guardian_events
+        self.watchers = [
+            Watcher(EventSource(), training(), partial(slurm_polling.query_cluster_status, run, slurm))
+            for _ in range(3)
+        ]
+        self.watchers[0].event_log_path = run.guardian_events
         self.guardian = Guardian(run, slurm, lambda replica, task: None)
         self.step = 20
 
@@ -65,7 +68,9 @@ class Programs:
         """The lighthouse says that a group is lost."""
         members = [(each, f"u{each}", self.step) for each in (0, 1) if each != replica]
         for watcher in self.watchers:
-            watcher.note(Event(t=self.clock.now, kind="membership", fields={"quorum_id": 2, "members": members}))
+            watcher.record_event(
+                Event(t=self.clock.now, kind="membership", fields={"quorum_id": 2, "members": members})
+            )
 
     def go_on(self, seconds: float, *groups: int, until: Callable[[], object] = lambda: False) -> float:
         """Let these groups train; returns after how many seconds that was true."""
@@ -75,16 +80,16 @@ class Programs:
             self.step += 1
             for watcher in self.watchers:
                 commit(watcher.state, self.clock.now, self.step, *groups)
-                watcher.look()
-                if watcher._question:
-                    watcher._question.exception(10)
-            self.guardian.tend(self.watchers[0])
+                watcher.poll()
+                if watcher._pending_query:
+                    watcher._pending_query.exception(10)
+            self.guardian.run_once(self.watchers[0])
         return self.clock.now - began
 
 
 @pytest.fixture
 def programs(run: RunDir, slurm: Slurm, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Programs]:
-    monkeypatch.setattr(slurm_polling, "_problem_of_lighthouse", lambda run: "")
+    monkeypatch.setattr(slurm_polling, "_probe_lighthouse", lambda run: "")
     programs = Programs(run, slurm, clock)
     programs.go_on(100, 0, 1)
     yield programs
@@ -114,18 +119,23 @@ def test_a_lost_node_is_known_as_soon_as_if_nothing_were_shared(programs: Progra
 def test_slurm_may_need_minutes_to_requeue_a_task_of_a_lost_node(
     programs: Programs, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("launcher.recovery.guardian.PROBE_SECONDS", 0.0)  # no launcher is there to respond
+    monkeypatch.setattr("launcher.recovery.guardian.PROBE_TIMEOUT_SECONDS", 0.0)  # no launcher is there to respond
     programs.lose(1)
     programs.go_on(300, 0)
     fake_run.on("squeue", out=task(0) + task(1, "PENDING", "BeginTime"))
     fake_run.on("scontrol", "update", "JobId=50_1", "StartTime=now+1")
-    assert programs.go_on(60, 0, until=lambda: "start_now" in programs.watchers[0].state.groups[1].start.acted) < 10.0
+    assert (
+        programs.go_on(
+            60, 0, until=lambda: "start_now" in programs.watchers[0].state.groups[1].latest_attempt.action_times
+        )
+        < 10.0
+    )
 
 
 def test_nothing_is_done_because_of_an_old_answer(programs: Programs, fake_run: FakeRun) -> None:
     """The others have seen the task fail. Somebody has cancelled it since."""
     fake_run.on("squeue", out=task(0) + task(1, "FAILED"))
-    programs.watchers[1]._must_confirm = True
+    programs.watchers[1]._needs_fresh_status = True
     programs.go_on(LOOK_EVERY, 0, 1)
     fake_run.on("squeue", out=task(0) + task(1, "CANCELLED"))
     programs.go_on(60, 0, 1)  # another command than squeue and sinfo would be an error
@@ -133,7 +143,7 @@ def test_nothing_is_done_because_of_an_old_answer(programs: Programs, fake_run: 
 
 
 def states(slurm: Slurm, run: RunDir, seconds: float = 30.0) -> list[str]:
-    return [job.state for job in slurm.shared(seconds).tasks(run)]
+    return [job.state for job in slurm.with_shared_cache(seconds).tasks(run)]
 
 
 def test_an_old_answer_never_says_that_a_run_is_over(run: RunDir, slurm: Slurm, fake_run: FakeRun) -> None:
@@ -149,13 +159,13 @@ def test_tasks_that_are_not_among_those_of_this_user_are_asked_for_by_number(
     run: RunDir, slurm: Slurm, fake_run: FakeRun
 ) -> None:
     """They are of somebody who has added groups to the run, or Slurm has forgotten them."""
-    run.join(60)
-    run.join(70)
+    run.register_array(60)
+    run.register_array(70)
     about = ("squeue", "--noheader", "--array", "--states=all")
     fake_run.on(*about, "--jobs=60", out=task(2, array=60))
     fake_run.on(*about, "--jobs=70", err="slurm_load_jobs error: Invalid job id specified", code=1)
     for _ in range(3):
-        assert [job.name for job in slurm.shared(30.0).tasks(run)] == ["50_0", "50_1", "60_2"]
+        assert [job.name for job in slurm.with_shared_cache(30.0).tasks(run)] == ["50_0", "50_1", "60_2"]
     assert len(fake_run.calls) == 3
 
 
@@ -178,7 +188,7 @@ def test_who_could_not_ask_is_blind_and_so_are_the_others(run: RunDir, slurm: Sl
 )
 def test_a_damaged_answer_is_none(run: RunDir, slurm: Slurm, fake_run: FakeRun, spoil: Callable[[str], str]) -> None:
     states(slurm, run)
-    (file,) = (path for path in shared_answers.PLACE.rglob("*") if path.is_file() and not path.suffix)
+    (file,) = (path for path in command_cache.CACHE_ROOT.rglob("*") if path.is_file() and not path.suffix)
     file.write_text(spoil(file.read_text()))
     assert states(slurm, run) == ["RUNNING", "RUNNING"]
     assert len(fake_run.calls) == 2
@@ -191,7 +201,7 @@ def test_two_users_and_two_clusters_share_nothing(
     states(Slurm(fake_run, {"SLURM_CONF": "/etc/other/slurm.conf"}), run)
     assert len(fake_run.calls) == 2
     monkeypatch.setattr("os.geteuid", lambda: 12345)
-    (shared_answers.PLACE / "tft-answers-12345").mkdir()  # as somebody else may have done
+    (command_cache.CACHE_ROOT / "tft-answers-12345").mkdir()  # as somebody else may have done
     for _ in range(2):
         states(slurm, run)
     assert len(fake_run.calls) == 4, "it takes nothing from a folder of another user"
@@ -201,12 +211,12 @@ def test_a_program_that_was_stopped_while_it_asked_holds_up_nobody_for_long(
     run: RunDir, slurm: Slurm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     states(slurm, run)
-    (lock,) = shared_answers.PLACE.rglob("*.lock")
-    monkeypatch.setattr(shared_answers, "PATIENCE", 0.1)
-    with shared_answers.acquire(lock) or pytest.fail("it is free"):
+    (lock,) = command_cache.CACHE_ROOT.rglob("*.lock")
+    monkeypatch.setattr(command_cache, "LOCK_TIMEOUT_SECONDS", 0.1)
+    with command_cache.acquire_lock(lock) or pytest.fail("it is free"):
         assert states(slurm, run, 0.0) == ["RUNNING", "RUNNING"]
 
 
 def test_where_no_file_can_be_shared_everybody_asks(run: RunDir, slurm: Slurm, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_answers, "PLACE", Path("/dev/null"))
+    monkeypatch.setattr(command_cache, "CACHE_ROOT", Path("/dev/null"))
     assert states(slurm, run) == ["RUNNING", "RUNNING"]

@@ -17,9 +17,9 @@ DEFAULTS = {
 }
 
 
-def findings(fake_run: FakeRun, output: str) -> list[doctor.Finding]:
+def findings(fake_run: FakeRun, output: str) -> list[doctor.CheckResult]:
     fake_run.on("scontrol", "show", "config", out=output)
-    return list(doctor.answers("site settings", lambda: doctor.site_findings(Slurm(fake_run))))
+    return list(doctor.run_check("site settings", lambda: doctor.check_site_settings(Slurm(fake_run))))
 
 
 @pytest.mark.parametrize(
@@ -43,9 +43,9 @@ def test_each_weak_setting_is_one_warning(fake_run: FakeRun, changes: dict[str, 
     found = findings(fake_run, "".join(f"{key:<23} = {value}\n" for key, value in (DEFAULTS | changes).items()))
 
     assert [finding.check for finding in found] == reported
-    assert all(finding.grade == doctor.WARNING and finding.found and finding.advice for finding in found)
+    assert all(finding.status == doctor.WARNING and finding.message and finding.advice for finding in found)
     assert len(fake_run.calls) == 1
 
 
 def test_unreadable_configuration_is_not_reported_as_healthy(fake_run: FakeRun) -> None:
-    assert [finding.grade for finding in findings(fake_run, "")] == [doctor.UNKNOWN]
+    assert [finding.status for finding in findings(fake_run, "")] == [doctor.UNKNOWN]

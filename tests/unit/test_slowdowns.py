@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from launcher.monitor.diagnosis.findings import Finding, slower_run
-from launcher.monitor.diagnosis.slowdowns import Saves
+from launcher.monitor.diagnosis.findings import Finding, check_slowdowns
+from launcher.monitor.diagnosis.slowdowns import SlowSaveDetector
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.tools import drills
-from launcher.tools.drills import Story
-from launcher.tools.faults import KINDS
+from launcher.tools.drills import DrillProgress
+from launcher.tools.faults import FAULTS
 from tests.unit.story import happen, quorum
 
 #: What a healthy rank needs for a step, in seconds.
@@ -49,7 +49,7 @@ class Training:
         for _ in range(round(minutes * 6)):
             self.t += 10
             self._tell(change)
-            yield [*slower_run(Snapshot(state=self.state, now=self.t))]
+            yield [*check_slowdowns(Snapshot(state=self.state, now=self.t))]
 
     def _tell(self, change: Change) -> None:
         told: dict[tuple[int, int], dict[str, Any]] = {}
@@ -112,11 +112,11 @@ def test_the_cause_and_its_node_are_named_ten_times_out_of_ten(cause: str) -> No
     for seed in range(10):
         training = Training(seed=seed)
         assert not any(training.go_on(3 + seed / 3))
-        story = Story(kind=KINDS[cause], replica=1, t=training.t)
+        story = DrillProgress(fault=FAULTS[cause], replica=1, t=training.t)
         looks, finding = first(training.go_on(4, change))
         assert looks >= 5, "it may pass"
-        drills.note_stages(story, training.state)
-        assert list(story.seconds) == (["cause named"] if cause != "slow" else []), (
+        drills.record_stages(story, training.state)
+        assert list(story.stage_seconds) == (["cause named"] if cause != "slow" else []), (
             "a slow rank is named by its launcher"
         )
         assert words in finding.message
@@ -131,8 +131,8 @@ def test_a_slowdown_is_told_with_its_beginning_until_it_is_over() -> None:
     assert looks >= 25, "in a long run, it must last"
 
     assert all(training.go_on(60, slow(1, "read", 0.5)))
-    assert training.state.pace.slow is not None
-    assert abs(training.state.pace.slow.since - began) <= 120
+    assert training.state.slowdown_detector.step_slowdown is not None
+    assert abs(training.state.slowdown_detector.step_slowdown.since - began) <= 120
 
     *_, last = training.go_on(7)
     assert not last
@@ -204,10 +204,10 @@ def test_all_that_a_script_saves_after_a_step_is_one_checkpoint() -> None:
 
 def test_nobody_is_woken_for_half_a_second() -> None:
     """A small model is saved every two seconds, and the disk is not always equally fast."""
-    saves = Saves()
-    assert not any(saves.take(2.0 * n, 0.1, 0, "w0") for n in range(5))
-    assert not any(saves.take(2.0 * n, 0.6, 0, "w0") for n in range(5, 10))
-    assert any(saves.take(2.0 * n, 1.2, 0, "w0") for n in range(10, 15))
+    saves = SlowSaveDetector()
+    assert not any(saves.record_save(2.0 * n, 0.1, 0, "w0") for n in range(5))
+    assert not any(saves.record_save(2.0 * n, 0.6, 0, "w0") for n in range(5, 10))
+    assert any(saves.record_save(2.0 * n, 1.2, 0, "w0") for n in range(10, 15))
 
 
 @pytest.mark.parametrize("seed", range(3))

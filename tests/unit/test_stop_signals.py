@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from launcher.own_command.argv_and_env import HOOKS, VARIABLE
+from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
 from launcher.own_command.stop_signals import latest_stop_signal
 
 HANDLES = "import signal, sys; signal.signal({0:d}, lambda *_: sys.exit(99)); signal.raise_signal({0:d})"
 
 
 def run_script(folder: Path, script: str, **env: str) -> int:
-    env |= {"PYTHONPATH": str(HOOKS), VARIABLE: json.dumps({"TFT_RANKS": str(folder)})}
+    env |= {"PYTHONPATH": str(HOOKS_SITE_DIR), HOOKS_VARIABLE: json.dumps({"TFT_RANKS": str(folder)})}
     return subprocess.run([sys.executable, "-c", script], env=env, timeout=60, check=False).returncode
 
 

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from launcher.train.suspects import DOUBT_STEPS, Answer, Past, Verdict, judge
+from launcher.train.sdc_verdict import (
+    UNCERTAIN_MOVE_COOLDOWN_STEPS,
+    GradientDigests,
+    SdcHistory,
+    SdcVerdict,
+    decide_verdict,
+)
 
 STEP = 10_000
 Said = list[int | tuple[int, int]]
@@ -23,12 +29,12 @@ CASES: dict[str, tuple[Said, set[int]]] = {
 }
 
 
-def answers(said: Said, *joined: int) -> list[Answer]:
+def answers(said: Said, *joined: int) -> list[GradientDigests]:
     """Of the groups 0, 1 and so on. Without ``joined``, they have joined in this order."""
     twice = [each if isinstance(each, tuple) else (each, each) for each in said]
     steps = joined or range(len(said))
     return [
-        Answer(replica=replica, joined=step, first=first, second=second)
+        GradientDigests(replica=replica, join_step=step, first=first, second=second)
         for replica, (step, (first, second)) in enumerate(zip(steps, twice, strict=True))
     ]
 
@@ -36,35 +42,40 @@ def answers(said: Said, *joined: int) -> list[Answer]:
 @pytest.mark.parametrize("case", CASES)
 def test_the_odd_one_out_is_wrong(case: str) -> None:
     said, suspects = CASES[case]
-    verdict = judge(answers(said), Past(), STEP)
+    verdict = decide_verdict(answers(said), SdcHistory(), STEP)
     assert verdict.suspects == suspects
     assert "computed" in verdict.reason
 
 
 def test_of_two_groups_the_one_moves_that_has_joined_first() -> None:
-    assert judge(answers([7, 8], 300, 200), Past(), STEP).suspects == {1}
+    assert decide_verdict(answers([7, 8], 300, 200), SdcHistory(), STEP).suspects == {1}
 
 
 @pytest.mark.parametrize("said", [[7, 8], [7, 8, 7], [7, (1, 2)]])
 def test_a_group_that_differs_on_another_node_too_does_not_move_again(said: Said) -> None:
-    before = judge(answers(said), Past(), STEP)
+    before = decide_verdict(answers(said), SdcHistory(), STEP)
     (moved,) = before.suspects
-    again = judge(answers(said), Past(moved=moved), STEP)
+    again = decide_verdict(answers(said), SdcHistory(moved_replica=moved), STEP)
     assert again.suspects == set()
     assert f"group {moved} has moved" in again.reason
 
 
 def test_nodes_do_not_move_one_after_another_in_doubtful_cases() -> None:
-    soon, late = Past(doubted=STEP - 5), Past(doubted=STEP - DOUBT_STEPS)
+    soon, late = (
+        SdcHistory(uncertain_move_step=STEP - 5),
+        SdcHistory(uncertain_move_step=STEP - UNCERTAIN_MOVE_COOLDOWN_STEPS),
+    )
     doubtful: list[Said] = [[7, 8], [7, (1, 7), 7]]
     for said in doubtful:
-        assert judge(answers(said), soon, STEP).suspects == set()
-        assert judge(answers(said), late, STEP).suspects
-    assert judge(answers([7, 8, 7]), soon, STEP).suspects == {1}, "there is no doubt"
+        assert decide_verdict(answers(said), soon, STEP).suspects == set()
+        assert decide_verdict(answers(said), late, STEP).suspects
+    assert decide_verdict(answers([7, 8, 7]), soon, STEP).suspects == {1}, "there is no doubt"
 
 
 def test_it_says_why() -> None:
     reason = "replica groups 0, 1 and 2 computed other gradients when the same micro-batch was repeated"
-    assert judge(answers([(1, 2), (3, 4), (5, 6)]), Past(), STEP) == Verdict(reason=reason, is_doubtful=True)
-    broken = judge(answers([7, 8]), Past(moved=0), STEP)
+    assert decide_verdict(answers([(1, 2), (3, 4), (5, 6)]), SdcHistory(), STEP) == SdcVerdict(
+        reason=reason, is_uncertain=True
+    )
+    broken = decide_verdict(answers([7, 8]), SdcHistory(moved_replica=0), STEP)
     assert broken.reason.endswith("Perhaps the node of replica group 1 is broken: test it, or drain it")

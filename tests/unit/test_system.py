@@ -10,44 +10,44 @@ import pytest
 
 from launcher.common import locks, system
 from launcher.common.errors import BlindError
-from launcher.common.files import full_disk
+from launcher.common.files import probe_disk_full
 from launcher.common.system import wait_until
 
 
 def test_a_process_is_recognised_after_the_clock_has_jumped(monkeypatch: pytest.MonkeyPatch) -> None:
-    known = system.identity(os.getpid())
+    known = system.process_identity(os.getpid())
     # When the clock is set, the boot has been at another time: psutil's start times move with it.
     monkeypatch.setattr("psutil._pslinux.boot_time", lambda: 1000.0)
     monkeypatch.setattr("time.time", lambda: 2000.0)
-    assert system.still_runs(os.getpid(), known)
+    assert system.is_same_process(os.getpid(), known)
 
 
 def test_another_process_with_the_same_pid_is_not_recognised() -> None:
-    boot, ticks = system.identity(os.getpid()).split("/")
-    assert not system.still_runs(os.getpid(), f"{boot}/{int(ticks) - 1}")
-    assert not system.still_runs(os.getpid(), f"another-boot/{ticks}")
+    boot, ticks = system.process_identity(os.getpid()).split("/")
+    assert not system.is_same_process(os.getpid(), f"{boot}/{int(ticks) - 1}")
+    assert not system.is_same_process(os.getpid(), f"another-boot/{ticks}")
 
 
 def test_what_has_ended_does_not_run() -> None:
     child = subprocess.Popen(["sleep", "60"])
-    known = system.identity(child.pid)
-    assert system.still_runs(child.pid, known)
+    known = system.process_identity(child.pid)
+    assert system.is_same_process(child.pid, known)
 
     child.kill()
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # a zombie from here on
-    assert not system.still_runs(child.pid, known)
+    assert not system.is_same_process(child.pid, known)
 
     child.wait()
-    assert not system.still_runs(child.pid, known)
-    assert not system.still_runs(child.pid, system.identity(child.pid))
+    assert not system.is_same_process(child.pid, known)
+    assert not system.is_same_process(child.pid, system.process_identity(child.pid))
 
 
 def test_processes_of_an_array_task_are_found_by_their_environment() -> None:
     marks = {"SLURM_ARRAY_JOB_ID": "4000001", "SLURM_ARRAY_TASK_ID": "1"}
     with subprocess.Popen(["sleep", "60"], env={**os.environ, **marks}) as child:
         # Linux shows the environment of a new program a moment after its start.
-        assert wait_until(lambda: system.of_task("4000001_1") == [child.pid], 10.0)
-        assert system.of_task("4000001_11") == []
+        assert wait_until(lambda: system.task_pids("4000001_1") == [child.pid], 10.0)
+        assert system.task_pids("4000001_11") == []
         child.kill()
 
 
@@ -57,7 +57,7 @@ def test_a_process_that_may_not_be_looked_at_is_not_gone(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(Path, "read_bytes", refuse)
     with pytest.raises(BlindError, match="cannot be looked at"):
-        system.identity(1)
+        system.process_identity(1)
 
 
 @pytest.mark.parametrize("error", [None, errno.ENOSYS])
@@ -72,27 +72,27 @@ def test_a_lock_has_one_owner_also_where_the_file_system_has_none(
     if error:
         monkeypatch.setattr("fcntl.flock", refuse)
     path = tmp_path / "lock"
-    lock, other = locks.acquire(path), locks.acquire(tmp_path / "other")
+    lock, other = locks.acquire_lock(path), locks.acquire_lock(tmp_path / "other")
     assert lock is not None
     assert other is not None
 
     with lock, other:
-        assert locks.acquire(path) is None
-        assert locks.is_held(path)
-    assert not locks.is_held(path)
+        assert locks.acquire_lock(path) is None
+        assert locks.is_lock_held(path)
+    assert not locks.is_lock_held(path)
 
 
 @pytest.mark.parametrize(("number", "words"), [(errno.EDQUOT, "Disk quota exceeded"), (errno.EACCES, "")])
 def test_a_full_quota_shows_when_its_owner_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, words: str
 ) -> None:
-    assert full_disk(tmp_path) == ""
+    assert probe_disk_full(tmp_path) == ""
 
     def refuse(fd: int) -> None:
         raise OSError(number, "")
 
     monkeypatch.setattr(os, "fsync", refuse)
-    assert full_disk(tmp_path) == words
+    assert probe_disk_full(tmp_path) == words
 
 
 def test_a_closed_terminal_does_not_end_what_nohup_has_started() -> None:

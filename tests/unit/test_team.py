@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from launcher.common.errors import BlindError, UsageError
-from launcher.common.files import whose
-from launcher.data.assets.hub import readable_errors
+from launcher.common.files import owner_hint
+from launcher.data.assets.hub import translate_hub_errors
 from launcher.jobs import cancel, run_checkpoints, runs, scale
 from launcher.monitor import report
-from launcher.monitor.display.follow import await_start
+from launcher.monitor.display.follow import wait_for_run_start
 from launcher.monitor.exporters import alerts
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
@@ -31,7 +31,7 @@ TASK = "50|50|0|RUNNING|worker-0|N/A|(null)|main|None\n"
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     """Alice has submitted it. The user of the test is Bob."""
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, submitted_by="alice"))
     owner = run.path.stat().st_uid
     monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
@@ -67,13 +67,13 @@ def test_without_a_name_a_command_takes_no_run_of_another_user(run: RunDir, fake
     fake_run.on("squeue", "--all", "--noheader", "--format=%F", out="50\n")
     outputs = Outputs(run.path.parent.parent)
     with pytest.raises(UsageError, match=r"which run. These are active: tft-50"):
-        runs.choose(outputs, "", Slurm(fake_run))
+        runs.find_run_or_active(outputs, "", Slurm(fake_run))
 
 
 def test_a_coordinator_cancels_the_run_of_another_user(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cancel, "END_SECONDS", 0.0)
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     fake_run.on("squeue", out=TASK)
     fake_run.on("scontrol", "update")
     fake_run.on("scancel")
@@ -117,12 +117,12 @@ def test_a_closed_run_does_not_hide_the_others(closed: RunDir, fake_run: FakeRun
     fake_run.on("squeue")
     fake_run.on("squeue", "--all", "--noheader", "--format=%F", out="50\n")
     outputs = Outputs(closed.path.parent.parent)
-    assert [run.name for run in runs.live(outputs, Slurm(fake_run))] == ["tft-50"]
+    assert [run.name for run in runs.active_runs(outputs, Slurm(fake_run))] == ["tft-50"]
 
 
 def test_a_closed_run_is_not_taken_for_one_that_waits(closed: RunDir, fake_run: FakeRun) -> None:
     with pytest.raises(PermissionError):
-        await_start(closed, echo=print, slurm=Slurm(fake_run))
+        wait_for_run_start(closed, echo=print, slurm=Slurm(fake_run))
 
 
 def test_a_refusal_names_who_can_help(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,9 +130,9 @@ def test_a_refusal_names_who_can_help(run: RunDir, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(pwd, "getpwuid", lambda uid: SimpleNamespace(pw_name=f"user {uid}"))
     with monkeypatch.context() as patch:
         patch.setattr(Path, "stat", lambda path: SimpleNamespace(st_uid=4711))
-        told = whose(error)
+        told = owner_hint(error)
     assert told.startswith(". It is of user 4711, who can share it")
-    assert whose(FileNotFoundError(2, "No such file or directory", "x")) == ""
+    assert owner_hint(FileNotFoundError(2, "No such file or directory", "x")) == ""
 
 
 def test_the_report_of_a_run_in_which_nobody_else_writes_is_here(
@@ -140,20 +140,20 @@ def test_the_report_of_a_run_in_which_nobody_else_writes_is_here(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "access", lambda path, mode: path != recorded.path)
-    assert report.write(recorded) == Path("tft-5183502.html")
+    assert report.write_report(recorded) == Path("tft-5183502.html")
     assert Path("tft-5183502.html").is_file()
 
 
 def test_an_export_that_cannot_be_written_is_refused_at_once(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     write_checkpoint(run.checkpoints / "step-7")
-    monkeypatch.setattr("launcher.preflight.titan_config.load", lambda path: None)
+    monkeypatch.setattr("launcher.preflight.titan_config.load_toml", lambda path: None)
     monkeypatch.setattr(os, "access", lambda path, mode: False)
     with pytest.raises(UsageError, match="--out"):
-        run_checkpoints.export(run, None, None)
+        run_checkpoints.export_checkpoint(run, None, None)
 
 
 def test_a_closed_folder_is_no_problem_of_the_network() -> None:
-    with pytest.raises(PermissionError), readable_errors("meta-llama/Llama-3.1-8B"):
+    with pytest.raises(PermissionError), translate_hub_errors("meta-llama/Llama-3.1-8B"):
         raise PermissionError(13, "Permission denied", "outputs/assets/Llama-3.1-8B")
 
 
@@ -169,9 +169,9 @@ def test_who_only_watches_gets_no_alerts_in_place_of_the_owner(run: RunDir, monk
 
     monkeypatch.setenv("WANDB_API_KEY", "of Bob")
     monkeypatch.setattr(alerts, "WandbSender", sender)
-    with alerts.exporters(run, "", print):
+    with alerts.open_exporters(run, "", print):
         assert senders == []
 
     monkeypatch.setattr(getpass, "getuser", lambda: "alice")
-    with alerts.exporters(run, "", print):
+    with alerts.open_exporters(run, "", print):
         assert senders == [run]

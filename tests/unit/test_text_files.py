@@ -10,7 +10,7 @@ import pytest
 from launcher.common import text_files
 from launcher.common.errors import UsageError
 from launcher.preflight import titan_config
-from launcher.settings import resolve
+from launcher.settings import resolve_settings
 
 TEXT = "# größer\n[training]\nsteps = 7\n"
 
@@ -30,7 +30,7 @@ def test_editors_may_save_text_in_their_own_way(tmp_path: Path, content: bytes) 
     path = tmp_path / "c.toml"
     path.write_bytes(content)
     assert text_files.read(path) == TEXT
-    assert titan_config.configuration(path, []).training.steps == 7
+    assert titan_config.parse_job_config(path, []).training.steps == 7
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le"])
@@ -38,11 +38,11 @@ def test_an_encoding_that_nothing_names_is_refused_and_not_guessed(tmp_path: Pat
     path = tmp_path / "c.toml"
     path.write_bytes(TEXT.encode(encoding))
     with pytest.raises(UsageError, match=r"c\.toml .*save the file as UTF-8"):
-        titan_config.load(path)
+        titan_config.load_toml(path)
 
 
 def test_a_profile_of_windows_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("mine.yaml").write_bytes("partition: gpu\r\naccount: müller\r\n".encode("utf-16"))
-    settings = resolve({}, {}, "mine.yaml")
+    settings = resolve_settings({}, {}, "mine.yaml")
     assert (settings.partition, settings.account) == ("gpu", "müller")

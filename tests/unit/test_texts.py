@@ -24,25 +24,25 @@ import pytest
 from pyarrow import feather, parquet
 
 from launcher.common.errors import KitError, UsageError
-from launcher.data.assets import characters, csv_rows, documents, sources
-from launcher.data.assets.characters import check_encoding
-from launcher.data.assets.documents import Reading, Texts, cut
-from launcher.data.assets.file_types import split_name
-from launcher.data.assets.sources import Source
+from launcher.data.assets import csv_rows, documents, sources, text_decoding
+from launcher.data.assets.documents import DocumentReader, ReadOptions, split_chunks
+from launcher.data.assets.file_types import stem_and_format
+from launcher.data.assets.sources import SourceRecord
+from launcher.data.assets.text_decoding import check_encoding
 
 SENTENCE = "Die Straße nach Köln: «Où est l'été ?»\n"
 
 
 def read(path: Path, **how: Any) -> tuple[list[str], list[str]]:
     """The documents of a file, and what is said about it."""
-    found = Texts(path, Reading(**how))
+    found = DocumentReader(path, ReadOptions(**how))
     whole = [""]
-    for piece, ends in found.pieces():
+    for piece, ends in found.chunks():
         whole[-1] += piece
         if ends:
             whole.append("")
     assert whole.pop() == "", "the last document ends"
-    return whole, list(found.notes())
+    return whole, list(found.warnings())
 
 
 def refusal(path: Path, **how: Any) -> str:
@@ -145,19 +145,19 @@ def test_a_text_may_stand_in_several_fields(tmp_path: Path, ending: str) -> None
     else:
         path.write_text("title,body\nOne,first\nnan,second\nThree,\n,\n")
 
-    texts, notes = read(path, field="title", also=("body", "more"))
+    texts, notes = read(path, field="title", extra_fields=("body", "more"))
     assert texts == ["One\n\nfirst", "second", "Three"]
     assert any(note.endswith("no record has a text in more") for note in notes)
-    assert read(path, field="gone", also=("body",))[0] == ["first", "second"]
-    assert read(path, field="body", also=("title",))[0][0] == "first\n\nOne"
+    assert read(path, field="gone", extra_fields=("body",))[0] == ["first", "second"]
+    assert read(path, field="body", extra_fields=("title",))[0][0] == "first\n\nOne"
     if ending != "txt":  # that may be plain text
-        assert '"gone"' in refusal(path, field="gone", also=("lost",))
+        assert '"gone"' in refusal(path, field="gone", extra_fields=("lost",))
 
 
 def test_a_long_text_is_cut_between_words(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(documents, "PIECE", 40)
+    monkeypatch.setattr(documents, "MAX_CHUNK_CHARS", 40)
     text = "some words of a text, and more of them " * 5 + "A" * 90 + "他说。你好" * 20
-    found = list(cut(text[start : start + 7] for start in range(0, len(text), 7)))
+    found = list(split_chunks(text[start : start + 7] for start in range(0, len(text), 7)))
     assert "".join(piece for piece, _ in found) == text
     assert [ends for _, ends in found] == [False] * (len(found) - 1) + [True]
     assert max(len(piece) for piece, _ in found) <= 40
@@ -169,7 +169,7 @@ def test_a_long_text_is_cut_between_words(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_a_long_record_is_read_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(documents, "BLOCK", 7)
+    monkeypatch.setattr(documents, "BLOCK_CHARS", 7)
     rows = [*ROWS, {"id": 3, "text": SENTENCE * 30, "more": [1]}, {"id": 4, "text": "half \ud83d" + "x" * 99}]
     (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
 
@@ -225,7 +225,7 @@ def test_texts_may_be_filled_up_with_nul(tmp_path: Path) -> None:
 
 
 def test_a_broken_first_line_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(characters, "BLOCK", 99)
+    monkeypatch.setattr(text_decoding, "BLOCK_CHARS", 99)
     file = tmp_path / "a.jsonl"
     for odd in ('{"text": "cut off', '{"id": 12', '{"text": "A "quote"."}'):
         file.write_text("\n".join([odd] + ['{"text": "good"}'] * 20))
@@ -273,14 +273,14 @@ def test_a_quote_in_a_table_without_quoting_loses_no_text(tmp_path: Path) -> Non
     assert read(file) == (quoted, [])
 
 
-@pytest.mark.parametrize("block", [characters.BLOCK, 100])
+@pytest.mark.parametrize("block", [text_decoding.BLOCK_CHARS, 100])
 @pytest.mark.parametrize("start", ["", "1,", "1\t"])
 def test_a_quote_that_nothing_closes_takes_no_row_with_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, start: str, block: int
 ) -> None:
     """Also if it comes after the beginning, which shows how the table is written."""
-    monkeypatch.setattr(characters, "BLOCK", block)
-    monkeypatch.setattr(csv_rows, "BLOCK", block)
+    monkeypatch.setattr(text_decoding, "BLOCK_CHARS", block)
+    monkeypatch.setattr(csv_rows, "BLOCK_CHARS", block)
     texts = ["one"] * 40 + ['"To be'] + ["two"] * 9
     file = tmp_path / "a.csv"
     file.write_text("\n".join([f"{start}text".replace("1", "id"), *(f"{start}{text}" for text in texts)]))
@@ -424,7 +424,7 @@ def test_records_that_share_a_line_are_read(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("indent", [None, 2])
 def test_arrays_may_be_joined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, indent: int | None) -> None:
-    monkeypatch.setattr(characters, "BLOCK", 9)
+    monkeypatch.setattr(text_decoding, "BLOCK_CHARS", 9)
     file = tmp_path / "a.json"
     file.write_text(f"{json.dumps(ROWS, indent=indent)}\n" * 3)
     assert read(file) == ([row["text"] for row in ROWS] * 3, [])
@@ -499,7 +499,7 @@ def test_json_in_json_is_read(tmp_path: Path) -> None:
 
 def test_characters_may_be_written_as_escapes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As `mysql --batch`, `COPY` of PostgreSQL and `@tsv` of jq do."""
-    monkeypatch.setattr(documents, "BLOCK", 5)
+    monkeypatch.setattr(documents, "BLOCK_CHARS", 5)
     file = tmp_path / "a.tsv"
     file.write_text("id\ttext\n1\tOne.\\n\\tTwo \\\\n, Z\\u00fcrich \\ud83d\\ude42, \\d\\\n")
     assert read(file, unescape=True) == (["One.\n\tTwo \\n, Zürich 🙂, \\d\\"], [])
@@ -688,9 +688,9 @@ def test_a_list_of_sentences_is_one_text(tmp_path: Path) -> None:
     assert read(file)[0] == ["One.\nTwo.", "Three."]
 
 
-@pytest.mark.parametrize("block", [characters.BLOCK, 40, 50, 60])
+@pytest.mark.parametrize("block", [text_decoding.BLOCK_CHARS, 40, 50, 60])
 def test_a_json_file_may_be_one_object(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block: int) -> None:
-    monkeypatch.setattr(characters, "BLOCK", block)  # the object may be longer
+    monkeypatch.setattr(text_decoding, "BLOCK_CHARS", block)  # the object may be longer
     file = tmp_path / "a.json"
     for indent in (None, 2):
         file.write_text(json.dumps({"version": 1, "data": ROWS}, indent=indent))
@@ -714,7 +714,7 @@ def test_json_that_is_not_quite_right_is_read(tmp_path: Path, content: str) -> N
 
 
 def test_a_separator_is_named_and_can_be_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(characters, "BLOCK", 7)
+    monkeypatch.setattr(text_decoding, "BLOCK_CHARS", 7)
     stories = [f"Story {number}.\nThe river runs." for number in range(20)]
     plain, lines = tmp_path / "a.txt", tmp_path / "a.jsonl"
     for separator in ("<|endoftext|>", "</s>", "====="):
@@ -727,9 +727,9 @@ def test_a_separator_is_named_and_can_be_used(tmp_path: Path, monkeypatch: pytes
     lines.write_text("\n".join(json.dumps({"text": f"{story}<|end|>"}) for story in stories))
     assert "<|end|> stands 20 times" in read(lines)[1][0]
     assert read(lines, separator="<|end|>") == (stories, [])
-    texts = Texts(lines, meant={"<|end|>"})
-    assert list(texts.pieces())
-    assert list(texts.notes()) == [], "the tokenizer has it"
+    texts = DocumentReader(lines, meant={"<|end|>"})
+    assert list(texts.chunks())
+    assert list(texts.warnings()) == [], "the tokenizer has it"
 
 
 # -- encodings ---------------------------------------------------------------------------------
@@ -775,7 +775,7 @@ def test_an_unknown_encoding_is_refused() -> None:
 
 def test_the_endings_of_a_name_tell_its_format() -> None:
     names = ["a.b.JSONL.GZ", "a.txt", "corpus.en", ".txt", "a.gz"]
-    assert [split_name(name) for name in names] == [
+    assert [stem_and_format(name) for name in names] == [
         ("a.b", "json"), ("a", "text"), ("corpus.en", ""), (".txt", ""), ("a", ""),
     ]  # fmt: skip
 
@@ -785,19 +785,19 @@ def test_files_of_the_same_name_get_the_names_of_their_folders(tmp_path: Path, m
     for file in files:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(str(file))
-    found = sources.names(files, {})
+    found = sources.assign_names(files, {})
     assert list(found) == ["wiki-en-p", "web-en-p", "web-de-p", "q"]
 
     monkeypatch.chdir(tmp_path / "wiki")
-    assert list(sources.names([Path("../web/en/p.txt"), Path("en/p.txt")], {})) == ["web-en-p", "wiki-en-p"]
+    assert list(sources.assign_names([Path("../web/en/p.txt"), Path("en/p.txt")], {})) == ["web-en-p", "wiki-en-p"]
 
-    made = {name: sources.current(file) for name, file in found.items()}
-    assert sources.names(files[::-1], made) == found, "they keep their names"
+    made = {name: sources.stat_source(file) for name, file in found.items()}
+    assert sources.assign_names(files[::-1], made) == found, "they keep their names"
 
     other = tmp_path / "q" / "q.txt"
     other.parent.mkdir()
     other.write_text("other")
-    assert sources.names([other], made) == {"q-q": other}
+    assert sources.assign_names([other], made) == {"q-q": other}
 
 
 def test_token_files_of_version_1_are_of_one_text_read_in_one_way(tmp_path: Path) -> None:
@@ -811,7 +811,10 @@ def test_token_files_of_version_1_are_of_one_text_read_in_one_way(tmp_path: Path
     index.with_suffix(".source").write_text(str(texts[0]))
 
     def are_made(*, is_plain: bool) -> list[bool]:
-        return [sources.is_up_to_date(index, sources.current(text), {"end": [1]}, is_plain=is_plain) for text in texts]
+        return [
+            sources.is_up_to_date(index, sources.stat_source(text), {"end": [1]}, has_default_options=is_plain)
+            for text in texts
+        ]
 
     assert are_made(is_plain=True) == [True, False]
     assert are_made(is_plain=False) == [False, False], "it had no --separator, --field or --end-token"
@@ -821,7 +824,7 @@ def test_files_that_differ_in_their_endings_keep_them(tmp_path: Path) -> None:
     files = [tmp_path / "p.txt", tmp_path / "p.txt.gz", tmp_path / "p.md"]
     for file in files:
         file.touch()
-    assert sources.names(files, {}) == dict(zip(["p", "p.txt.gz", "p.md"], files, strict=True))
+    assert sources.assign_names(files, {}) == dict(zip(["p", "p.txt.gz", "p.md"], files, strict=True))
 
 
 def test_a_text_that_may_be_there_already_is_refused(tmp_path: Path) -> None:
@@ -831,6 +834,6 @@ def test_a_text_that_may_be_there_already_is_refused(tmp_path: Path) -> None:
     file.write_text("text")
     gone = tmp_path / "p.txt"
     with pytest.raises(UsageError, match=r"text of .*p\.txt, which is not there any more.*--replace"):
-        sources.names([file], {"p": Source(str(gone))})
+        sources.assign_names([file], {"p": SourceRecord(str(gone))})
 
-    assert sources.names([file], {"p": Source(str(gone))}, alone=True) == {"p": file}
+    assert sources.assign_names([file], {"p": SourceRecord(str(gone))}, remove_others=True) == {"p": file}

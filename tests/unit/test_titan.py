@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.preflight.surprises import surprises
-from launcher.preflight.titan_config import configuration, load
+from launcher.preflight.config_warnings import find_suspicious_values
+from launcher.preflight.titan_config import load_toml, parse_job_config
 from tests.conftest import REPOSITORY
 
 CONFIG = REPOSITORY / "configs" / "llama3.1-8b.toml"
@@ -18,7 +18,7 @@ CONFIG = REPOSITORY / "configs" / "llama3.1-8b.toml"
 
 def test_flags_win_over_the_file_and_torch_is_not_loaded() -> None:
     flags = ["--training.steps", "200", "--fault_tolerance.sync_steps=20", "--compile.enable"]
-    config = configuration(CONFIG, flags)
+    config = parse_job_config(CONFIG, flags)
     assert (config.training.steps, config.training.global_batch_size) == (200, 64)
     assert (config.fault_tolerance.sync_steps, config.compile.enable) == (20, True)
     assert not {"torch", "torchtitan"} & set(sys.modules) or "torch._C" in sys.modules
@@ -39,7 +39,7 @@ def test_flags_win_over_the_file_and_torch_is_not_loaded() -> None:
 )
 def test_a_mistake_in_a_flag_is_one_line(flags: list[str], words: str) -> None:
     with pytest.raises(UsageError, match=rf"^torchtitan refuses the flags: .*{words}"):
-        configuration(CONFIG, flags)
+        parse_job_config(CONFIG, flags)
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_a_mistake_in_the_file_names_the_file(tmp_path: Path, text: str) -> None
     path = tmp_path / "c.toml"
     path.write_text(text)
     with pytest.raises(UsageError, match=r"c\.toml, line 2: .*(stpes|training\.steps)"):
-        configuration(path, [])
+        parse_job_config(path, [])
 
 
 def test_a_section_with_a_mistake_is_named(tmp_path: Path) -> None:
@@ -59,27 +59,27 @@ def test_a_section_with_a_mistake_is_named(tmp_path: Path) -> None:
     with pytest.raises(
         UsageError, match=r"c\.toml, line 1: \[trainig\] is no section .*: did you mean \[training\]\?$"
     ):
-        configuration(path, [])
+        parse_job_config(path, [])
 
 
 def test_a_value_of_the_wrong_type_is_said_in_plain_words(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text("[training]\nsteps = 'many'\n")
     with pytest.raises(UsageError, match=r"training\.steps must be a whole number, and not '?many"):
-        configuration(path, [])
+        parse_job_config(path, [])
 
 
 def test_a_whole_number_is_a_number_too(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text("[training]\nmax_norm = 2\n[model.sizes]\nrope_theta = 10000\n")
-    config = configuration(path, [])
+    config = parse_job_config(path, [])
     assert (config.training.max_norm, config.model.sizes.rope_theta) == (2, 10000)
 
 
 def test_a_mistake_in_a_flag_is_one_line_on_a_terminal_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
     with pytest.raises(UsageError) as refused:
-        configuration(CONFIG, ["--training.stepss", "100"])
+        parse_job_config(CONFIG, ["--training.stepss", "100"])
     assert re.search(r"flags: training.stepss is not a setting .*: did you mean training.steps\?$", str(refused.value))
 
 
@@ -87,7 +87,7 @@ def test_a_module_without_settings_is_named(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text('[job]\ncustom_config_module = "os"\n')
     with pytest.raises(UsageError, match=r"c\.toml: module 'os' has no attribute 'JobConfig'"):
-        configuration(path, [])
+        parse_job_config(path, [])
 
 
 def test_a_module_may_extend_the_classes_of_torchtitan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,7 +98,7 @@ def test_a_module_may_extend_the_classes_of_torchtitan(tmp_path: Path, monkeypat
         "@dataclass\nclass JobConfig(Base):\n    training: Training = field(default_factory=Training)\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    config = configuration(Path("/dev/null"), ["--job.custom_config_module=settings_of_mine"])
+    config = parse_job_config(Path("/dev/null"), ["--job.custom_config_module=settings_of_mine"])
     assert config.training.mine == 7
 
 
@@ -110,12 +110,12 @@ def test_a_file_that_is_no_config_is_refused(tmp_path: Path, text: bytes, words:
     path = tmp_path / "c.toml"
     path.write_bytes(text)
     with pytest.raises(UsageError, match=rf"c\.toml.* {words}"):
-        load(path)
+        load_toml(path)
 
 
 def test_a_value_that_does_something_else_than_most_people_mean_is_told() -> None:
     def told(*flags: str) -> str:
-        return "\n".join(surprises(configuration(CONFIG, ["--training.steps=100", *flags])))
+        return "\n".join(find_suspicious_values(parse_job_config(CONFIG, ["--training.steps=100", *flags])))
 
     assert told("--lr_scheduler.warmup_steps=10") == ""
     assert "rises until the last step, and never falls" in told("--lr_scheduler.warmup_steps=200")

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from launcher.train.hooks.torchrun_agent import TorchrunAgent
+from launcher.train.hooks.torchrun_agent import TorchrunHook
 
 LAUNCHER = {"TFT_NODES": 1, "TFT_NODE": 0, "TFT_MASTER": "w0:20000"}
 
@@ -19,7 +19,7 @@ def configured(nodes: int, **env: object) -> SimpleNamespace:
     config = SimpleNamespace(
         min_nodes=nodes, max_nodes=nodes, rdzv_endpoint="w2:29500", rdzv_configs={}, monitor_interval=5.0
     )
-    TorchrunAgent({**LAUNCHER, **env})._configure(config)
+    TorchrunHook({**LAUNCHER, **env})._override_launch_config(config)
     return config
 
 

@@ -12,10 +12,10 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.own_command import torchtitan_command
-from launcher.own_command.typed_command import settings_of
-from launcher.settings import merged
+from launcher.own_command.command_parser import settings_from_command
+from launcher.settings import merge_layers
 from launcher.train.torchft_records import StepOffset
-from launcher.train.torchtitan_program import TRAINER_FILES, running_trainer
+from launcher.train.torchtitan_program import TRAINER_FILES, find_running_trainer
 from tests.unit.story import happen, quorum
 from tests.unit.test_transitions import all_started_again
 
@@ -26,8 +26,8 @@ TRAINER = (
 
 
 def check(command: str, replicas: int = 2) -> list[str]:
-    options = {**settings_of(shlex.split(command), {}), "replicas": str(replicas)}
-    return torchtitan_command.check(merged(("command line", options)))
+    options = {**settings_from_command(shlex.split(command), {}), "replicas": str(replicas)}
+    return torchtitan_command.check_torchtitan_command(merge_layers(("command line", options)))
 
 
 @pytest.fixture(autouse=True)
@@ -131,10 +131,10 @@ def test_events_of_other_programs_are_unchanged() -> None:
 
 def test_a_running_trainer_without_fsdp_is_detected() -> None:
     sharded = SimpleNamespace(set_all_reduce_hook=None)
-    assert during_step(0, 0, running_trainer, object()).groups_train_separately
-    assert not during_step(0, 0, running_trainer, object(), sharded).groups_train_separately
-    assert not during_step(0, 0, running_trainer, group_size=1).groups_train_separately
-    assert not during_step(0, 0, running_trainer, semi_sync_method="diloco").groups_train_separately
+    assert during_step(0, 0, find_running_trainer, object()).groups_train_separately
+    assert not during_step(0, 0, find_running_trainer, object(), sharded).groups_train_separately
+    assert not during_step(0, 0, find_running_trainer, group_size=1).groups_train_separately
+    assert not during_step(0, 0, find_running_trainer, semi_sync_method="diloco").groups_train_separately
 
 
 def test_the_monitor_shows_the_trainers_step_after_a_resume() -> None:

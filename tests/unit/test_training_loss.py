@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.own_command.loss_in_log import loss_in, newest_loss
+from launcher.own_command.loss_in_log import parse_loss, read_latest_loss
 
 
 @pytest.mark.parametrize(
@@ -43,11 +43,11 @@ from launcher.own_command.loss_in_log import loss_in, newest_loss
 )
 def test_the_loss_of_the_training_is_found_in_a_line(line: str, loss: float | None, tmp_path: Path) -> None:
     (tmp_path / "log").write_text(f"loss: 77\n{line}\n")
-    assert newest_loss(str(tmp_path / "log")) == (77 if loss is None else loss)
+    assert read_latest_loss(str(tmp_path / "log")) == (77 if loss is None else loss)
 
 
 @pytest.mark.parametrize("line", ["step 5 loss: nan", "{'loss': nan, 'grad_norm': nan}", "loss: -inf"])
 def test_a_loss_that_is_no_number_is_one(line: str) -> None:
-    loss = loss_in(line.encode())
+    loss = parse_loss(line.encode())
     assert loss is not None
     assert not -1e300 < loss < 1e300

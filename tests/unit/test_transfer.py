@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from launcher.checkpoints.storage import transfer
-from launcher.checkpoints.storage.folder import Folder
+from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.common.errors import UsageError
 from tests.conftest import write_checkpoint
 
@@ -20,7 +20,7 @@ def put(folder: Path, files: Mapping[str, str]) -> None:
 
 
 def fetch(source: Path, target: Path) -> Path:
-    return transfer.fetch(Folder(f"file://{source}"), target, lambda count: None)
+    return transfer.download_files(RemoteFolder(f"file://{source}"), target, lambda count: None)
 
 
 def test_a_run_is_no_weights_and_its_checkpoints_stay(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_what_a_copy_has_left_that_was_cut_is_not_fetched_and_leaves_the_archive
     write_checkpoint(checkpoint)
 
     def send() -> None:
-        transfer.send(checkpoint, Folder(f"file://{tmp_path}"), "archive", lambda count: None)
+        transfer.upload_checkpoint(checkpoint, RemoteFolder(f"file://{tmp_path}"), "archive", lambda count: None)
 
     send()
     put(archive, {part: "half"})

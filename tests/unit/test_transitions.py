@@ -7,11 +7,11 @@ import io
 import pytest
 from rich.console import Console
 
-from launcher.common.endings import Cause
-from launcher.lighthouse.log import Waiting
-from launcher.monitor.diagnosis.findings import judge
-from launcher.monitor.display import figures
-from launcher.monitor.display.screen import plain, story
+from launcher.common.exit_causes import Cause
+from launcher.lighthouse.log_parser import QuorumWait
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.display import run_metrics
+from launcher.monitor.display.screen import render_log_line, render_plain_text
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
@@ -56,7 +56,7 @@ def test_what_a_torchrun_command_trains_again_is_told() -> None:
     happen(state, 103.0, "launch", 0, attempt=2, host="w0")
     for t, step in ((110.0, 20), (111.0, 21)):  # from the checkpoint of step 20
         commit(state, t, step, 0)
-    assert figures.of_failures(state)["steps_lost"] == state.incidents[0].steps_lost == 5
+    assert run_metrics.failure_metrics(state)["steps_lost"] == state.incidents[0].steps_lost == 5
 
 
 def test_steps_that_a_torchrun_command_trains_again_are_no_progress() -> None:
@@ -66,7 +66,7 @@ def test_steps_that_a_torchrun_command_trains_again_are_no_progress() -> None:
         for step in steps:
             commit(state, 100.0 * attempt + step + 1, step, 0)
         happen(state, 100.0 * attempt + 20, "exit", 0, attempt=attempt, code=1, reason="rank 0 was killed by SIGKILL")
-    assert figures.of_failures(state)["step_efficiency"] == pytest.approx(10 / 15)
+    assert run_metrics.failure_metrics(state)["step_efficiency"] == pytest.approx(10 / 15)
 
 
 @pytest.mark.parametrize(("heard_since", "detected_at"), [(100.0, 112.0), (111.5, None)])
@@ -129,7 +129,7 @@ def test_a_repeated_step_counts_once() -> None:
     commit(state, 114.0, 20, 0, 1)
 
     assert [incident.steps_lost for incident in state.incidents] == [1, 1]
-    assert figures.of_failures(state)["steps_lost"] == 1
+    assert run_metrics.failure_metrics(state)["steps_lost"] == 1
 
 
 def test_the_steps_since_the_checkpoint_are_repeated_too() -> None:
@@ -142,7 +142,7 @@ def test_the_steps_since_the_checkpoint_are_repeated_too() -> None:
     commit(state, 122.0, 13, 0, 1)
 
     assert sum(incident.steps_lost for incident in state.incidents) == 8
-    assert figures.of_failures(state)["steps_lost"] == 8
+    assert run_metrics.failure_metrics(state)["steps_lost"] == 8
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ def test_a_node_that_was_cut_off_tells_the_end_of_its_group_later() -> None:
 
     assert state.incidents[0].why == "node unreachable"
     assert state.groups[1].state is GroupState.STARTING, "an old copy does not speak for the new one"
-    assert state.groups[1].start.signs == []
+    assert state.groups[1].latest_attempt.evidence == []
 
 
 def test_a_start_is_known_also_if_a_full_disk_has_lost_its_first_event() -> None:
@@ -186,7 +186,7 @@ def test_a_start_is_known_also_if_a_full_disk_has_lost_its_first_event() -> None
     state = lost()
     happen(state, 120.0, "start", 1, attempt=2, host="w3", rank=0)
     assert (state.groups[1].attempt, state.groups[1].nodes) == (2, ("w3",))
-    assert not state.groups[1].start.has_ended
+    assert not state.groups[1].latest_attempt.has_ended
     assert state.incidents[0].started_at == 120.0
 
 
@@ -227,10 +227,10 @@ def test_a_new_copy_that_comes_before_the_old_one_is_missed() -> None:
 def test_an_old_copy_that_has_ended_may_be_in_one_more_quorum() -> None:
     state = training()
     quorum(state, 111.0, 0, "1b", 1, step=20)
-    assert state.second_copies == {1}
-    assert "second_copy" in [finding.kind for finding in judge(Snapshot(state=state, now=112.0))]
+    assert state.duplicate_members == {1}
+    assert "second_copy" in [finding.kind for finding in diagnose(Snapshot(state=state, now=112.0))]
     happen(state, 111.5, "exit", 1, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
-    assert judge(Snapshot(state=state, now=112.0)) == []
+    assert diagnose(Snapshot(state=state, now=112.0)) == []
 
 
 def all_started_again() -> RunState:
@@ -257,7 +257,7 @@ def test_the_first_step_waits_for_all_groups() -> None:
     state = RunState(2, 1000)
     quorum(state, 100.0, 0)
     assert state.groups[0].state is GroupState.WAITING
-    assert "waits for the other replica groups" in "".join(plain(Snapshot(state=state, now=110.0), []))
+    assert "waits for the other replica groups" in "".join(render_plain_text(Snapshot(state=state, now=110.0), []))
     quorum(state, 120.0, 0, 1)
     assert [group.state for group in state.groups.values()] == [GroupState.TRAINING] * 2
 
@@ -303,7 +303,7 @@ def test_a_cancelled_run_has_not_trained_to_its_end() -> None:
     happen(state, 120.0, "cancel")
     ended = {"attempt": 1, "code": 0, "reason": "left: the run is cancelled", "cause": "CANCELLED"}
     assert happen(state, 121.0, "exit", 0, **ended).endswith("left at step 20")
-    assert not state.has_trained
+    assert not state.reached_last_step
 
 
 def test_a_training_without_torch_is_back_when_it_has_a_new_loss() -> None:
@@ -326,7 +326,7 @@ def test_a_group_that_leaves_for_another_node_is_lost() -> None:
 
 def test_a_hang_begins_with_the_last_commit() -> None:
     state = training()
-    quorum(state, 140.0, 0, step=20, waited=Waiting(since=120.0, requested=[0]))
+    quorum(state, 140.0, 0, step=20, waited=QuorumWait(since=120.0, requested=[0]))
     (incident,) = state.incidents
     assert (incident.cause, incident.first_sign) == (Cause.HANG, 110.0)
 
@@ -344,7 +344,7 @@ def test_groups_that_are_lost_without_a_word_are_missed() -> None:
         happen(state, 120.0, "queued", replica, reason="BeginTime")
     assert state.members == {}
     assert [incident.where for incident in state.incidents] == ["w0", "w1"]
-    assert figures.of_failures(state, 140.0)["participation"] == 0.5, "of 20 s whole, and 20 s without anybody"
+    assert run_metrics.failure_metrics(state, 140.0)["participation"] == 0.5, "of 20 s whole, and 20 s without anybody"
 
     for replica in (0, 1):
         happen(state, 141.0, "launch", replica, attempt=2, host="w2")
@@ -355,15 +355,15 @@ def test_groups_that_are_lost_without_a_word_are_missed() -> None:
 def test_a_lost_group_that_was_removed_does_not_come_back() -> None:
     state = lost()
     happen(state, 120.0, "resize", replicas=1)
-    assert state.open_incident(1) is None
-    assert figures.of_failures(state, 130.0)["time_to_recover_s"] is None
-    assert "removed after 8.0 s" in "".join(plain(Snapshot(state=state, now=130.0), []))
+    assert state.unresolved_incident(1) is None
+    assert run_metrics.failure_metrics(state, 130.0)["time_to_recover_s"] is None
+    assert "removed after 8.0 s" in "".join(render_plain_text(Snapshot(state=state, now=130.0), []))
 
 
 def test_a_group_that_is_missing_after_a_run_has_grown_counts() -> None:
     state = training()
     happen(state, 110.0, "resize", replicas=4)
-    assert figures.of_failures(state, 130.0)["participation"] == 0.6, "of 10 s whole, and 20 s half"
+    assert run_metrics.failure_metrics(state, 130.0)["participation"] == 0.6, "of 10 s whole, and 20 s half"
 
 
 def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_is_no_loss() -> None:
@@ -379,7 +379,7 @@ def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_has_not_trained
     happen(state, 111.0, "launch", 1, attempt=1, host="w1")
     assert "left" in happen(state, 112.0, "exit", 1, attempt=1, code=143, reason="was stopped by SIGTERM")
     happen(state, 120.0, "exit", 0, attempt=1, code=1, reason="x", next="given up")
-    assert not state.has_trained
+    assert not state.reached_last_step
 
     happen(state, 130.0, "resize", replicas=2)
     assert state.group(1).state is GroupState.PENDING, "now the run needs it"
@@ -388,7 +388,7 @@ def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_has_not_trained
 def test_a_group_beyond_the_usual_number_is_counted_apart() -> None:
     state = training(2)
     quorum(state, 111.0, 0, 1, 2)
-    head = plain(Snapshot(state=state, now=112.0), [])[0]
+    head = render_plain_text(Snapshot(state=state, now=112.0), [])[0]
     assert "2 of 2 replica groups, and 1 more" in head
 
 
@@ -396,41 +396,41 @@ def test_a_commit_counts_when_the_group_tells_it_and_not_when_the_others_begin_t
     """The lighthouse knows only for which step a group wants the next quorum."""
     state = training(2)
     happen(state, 112.0, "steps", steps=[[0, 25]])
-    assert state.group(0).start.last_commit == 110.0
+    assert state.group(0).latest_attempt.last_commit == 110.0
     commit(state, 123.0, 20, 0, 1)
-    assert state.group(0).start.pauses[-1] == (110.0, 123.0, 0)
+    assert state.group(0).latest_attempt.pauses[-1] == (110.0, 123.0, 0)
 
 
 def test_between_two_syncs_a_group_does_not_pause() -> None:
     state = planned(training(2), sync_every=100)
     happen(state, 400.0, "progress", 0, titan_step=2099)
     commit(state, 403.0, 20, 0, 1)
-    assert state.group(0).start.pauses[-1] == (400.0, 403.0, 0)
+    assert state.group(0).latest_attempt.pauses[-1] == (400.0, 403.0, 0)
 
 
 def test_a_hot_gpu_is_slow_until_it_is_cool_for_long() -> None:
     state = training()
     for t, slowed in (111.0, ["heat"]), (126.0, []), (141.0, ["heat"]), (700.0, []):
         happen(state, t, "gpu", 1, host="w1", gpu=3, slowed=slowed)
-        assert state.group(1).start.slowed == {("w1", 3): ["heat"]}
+        assert state.group(1).latest_attempt.throttle_reasons == {("w1", 3): ["heat"]}
     happen(state, 742.0, "gpu", 1, host="w1", gpu=3, slowed=[])
-    assert state.group(1).start.slowed == {}
+    assert state.group(1).latest_attempt.throttle_reasons == {}
 
 
 def test_a_validation_does_not_look_like_a_hang() -> None:
     state = training(2)
     happen(state, 111.0, "busy", 0, what="validation")
     snapshot = Snapshot(state=state, now=130.0)
-    assert "busy: validation" in plain(snapshot, [])[0]
+    assert "busy: validation" in render_plain_text(snapshot, [])[0]
 
     commit(state, 131.0, 20, 0)
-    assert "busy" not in plain(snapshot, [])[0]
+    assert "busy" not in render_plain_text(snapshot, [])[0]
 
 
 def test_the_story_has_colours_and_goes_on_below_the_text() -> None:
     text = io.StringIO()
     console = Console(file=text, width=40, color_system="standard", force_terminal=True)
-    console.print(story("12:00:01  quorum 2 at step 7: 1 of 2 replica groups; replica 1 LOST"))
+    console.print(render_log_line("12:00:01  quorum 2 at step 7: 1 of 2 replica groups; replica 1 LOST"))
     first, second = text.getvalue().splitlines()[:2]
     assert "12:00:01" in first
     assert second.startswith("\x1b[2m" + " " * 10)

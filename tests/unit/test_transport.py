@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from launcher.common.endings import Cause, Ending
 from launcher.common.events import Event, append_events
+from launcher.common.exit_causes import Cause, ExitInfo
 from launcher.common.plan import Plan
 from launcher.common.transport import Transport
 from launcher.node import transport_choice
@@ -32,11 +32,11 @@ def uses(transport: Transport, groups: int = 2) -> list[Event]:
 
 def ended(error: str = "", cause: Cause = Cause.CRASH) -> list[Event]:
     """A start ends in this way, and the next one begins."""
-    return [event("exit", **Ending(cause=cause, error=error).as_fields()), event("launch")]
+    return [event("exit", **ExitInfo(cause=cause, error=error).as_fields()), event("launch")]
 
 
 CRASH, KILL, HANG = ended("SIGSEGV"), ended("SIGKILL"), ended(cause=Cause.HANG)
-TRAINED = [event("commit", committed=True)] * transport_choice.PROVEN
+TRAINED = [event("commit", committed=True)] * transport_choice.STEPS_UNTIL_STABLE
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ TRAINED = [event("commit", committed=True)] * transport_choice.PROVEN
 def test_after_a_failure_that_the_exchange_may_have_caused_a_safer_transport_follows(
     events: list[Event], follows: Transport
 ) -> None:
-    assert transport_choice.of_next_start(events, OVERLAP) is follows
+    assert transport_choice.next_attempt_transport(events, OVERLAP) is follows
 
 
 @pytest.mark.parametrize(
@@ -85,30 +85,30 @@ def test_a_run_begins_with_the_fastest_that_was_shown(
     overlap: Any, has_only_fsdp: bool, shown: Transport, begins: Transport
 ) -> None:
     settings = Settings(device="cuda", overlap=overlap)
-    assert transport_choice.fastest(settings, Plan(has_only_fsdp=has_only_fsdp), shown) is begins
+    assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=has_only_fsdp), shown) is begins
 
 
 def test_a_report_counts_for_the_same_gpu_driver_and_versions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport_choice, "REPORT", report := tmp_path / "gpu-check.json")
-    assert transport_choice.shown(HERE) is NCCL, "there is none"
+    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", report := tmp_path / "gpu-check.json")
+    assert transport_choice.verified_transport(HERE) is NCCL, "there is none"
     report.write_text(json.dumps({"transport": "OVERLAP", "with": HERE}))
-    assert transport_choice.shown(HERE) is OVERLAP
-    assert transport_choice.shown({"torch": "2.13.0"}) is OVERLAP, "the login node has no GPU"
-    assert transport_choice.shown({**HERE, "driver": "590.10"}) is NCCL
+    assert transport_choice.verified_transport(HERE) is OVERLAP
+    assert transport_choice.verified_transport({"torch": "2.13.0"}) is OVERLAP, "the login node has no GPU"
+    assert transport_choice.verified_transport({**HERE, "driver": "590.10"}) is NCCL
     report.write_text("{")
-    assert transport_choice.shown(HERE) is NCCL
+    assert transport_choice.verified_transport(HERE) is NCCL
 
 
 def test_ranks_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport_choice, "REPORT", tmp_path / "none")
+    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", tmp_path / "none")
     run = RunDir(tmp_path)
     settings = Settings(device="cuda", overlap="on")
-    early = {"TFT_FASTEST_TRANSPORT": "OVERLAP", "TFT_TRANSPORT": "OVERLAP", **transport_choice.IN_ORDER}
-    assert transport_choice.environment(run, 0, settings, Plan()) == early
+    early = {"TFT_FASTEST_TRANSPORT": "OVERLAP", "TFT_TRANSPORT": "OVERLAP", **transport_choice.ORDERED_LAUNCH_ENV}
+    assert transport_choice.transport_environment(run, 0, settings, Plan()) == early
 
     append_events(run.events(0), *uses(OVERLAP), *HANG)
     safer = {"TFT_FASTEST_TRANSPORT": "OVERLAP", "TFT_TRANSPORT": "NCCL"}
-    assert transport_choice.environment(run, 0, settings, Plan()) == safer
+    assert transport_choice.transport_environment(run, 0, settings, Plan()) == safer
 
     append_events(run.command_events(-1.0), Event(t=-1.0, kind="drill", replica=0, fields={"loses": True}))
-    assert transport_choice.environment(run, 0, settings, Plan()) == early, "it was a drill"
+    assert transport_choice.transport_environment(run, 0, settings, Plan()) == early, "it was a drill"

@@ -21,10 +21,10 @@ import pytest
 from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.exporters import event_commands
-from launcher.monitor.exporters.alerts import exporters
-from launcher.monitor.exporters.event_commands import AfterCheckpoint, OnAlert, try_alert
+from launcher.monitor.exporters.alerts import open_exporters
+from launcher.monitor.exporters.event_commands import AfterCheckpointHook, AlertHook, send_test_alert
 from launcher.monitor.state.run_state import RunState
-from launcher.monitor.watcher import state_of
+from launcher.monitor.watcher import load_run_state
 from launcher.run import Outputs, RunDir
 from tests.conftest import REPOSITORY
 from tests.unit.conftest import MANIFEST
@@ -33,7 +33,7 @@ from tests.unit.story import happen, training
 
 def made(folder: Path, command: str) -> RunDir:
     """A run with checkpoints after steps 5 and 10."""
-    run = Outputs(folder).run_of_array(50)
+    run = Outputs(folder).run_for_array(50)
     run.create(replace(MANIFEST, after_checkpoint=command))
     for step in 5, 10:
         (run.path / "checkpoint" / f"step-{step}").mkdir(parents=True)
@@ -46,13 +46,15 @@ def test_the_command_runs_once_for_each_checkpoint(hostile: Path) -> None:
     for step, problem in (5, ""), (7, "the disk is full"), (10, ""):
         happen(state, 120.0, "checkpoint", 0, step=step, problem=problem)
 
-    after = AfterCheckpoint(run)
-    told = list(after.tend(state.saved))
-    assert list(AfterCheckpoint(run).tend(state.saved)) == [], "another guardian does not start it again"
+    after = AfterCheckpointHook(run)
+    told = list(after.run_once(state.checkpoint_steps))
+    assert list(AfterCheckpointHook(run).run_once(state.checkpoint_steps)) == [], (
+        "another guardian does not start it again"
+    )
 
     deadline = time.monotonic() + 60
     while after._running and time.monotonic() < deadline:
-        told += after.tend(state.saved)
+        told += after.run_once(state.checkpoint_steps)
         time.sleep(0.05)
 
     assert told[0].startswith("the command after the checkpoint of step 10 has failed (exit code 1): see ")
@@ -62,10 +64,10 @@ def test_the_command_runs_once_for_each_checkpoint(hostile: Path) -> None:
 def test_a_command_that_was_lost_with_its_machine_runs_again(tmp_path: Path) -> None:
     run = made(tmp_path, 'echo "$STEP" >> "$CHECKPOINT/../../begun"; test -e "$CHECKPOINT/../../is-back" || sleep 600')
     begun = run.path / "begun"
-    first = AfterCheckpoint(run)
-    assert list(first.tend([5, 10])) == []
+    first = AfterCheckpointHook(run)
+    assert list(first.run_once([5, 10])) == []
     assert wait_until(lambda: begun.exists() and bool(begun.read_text()), 60)
-    assert list(AfterCheckpoint(run).tend([5, 10])) == [], "both go on: one runs, and one waits for it"
+    assert list(AfterCheckpointHook(run).run_once([5, 10])) == [], "both go on: one runs, and one waits for it"
 
     for process in first._running.values():  # both, before one can take the turn of the other
         os.killpg(process.pid, signal.SIGKILL)
@@ -73,18 +75,18 @@ def test_a_command_that_was_lost_with_its_machine_runs_again(tmp_path: Path) -> 
         process.wait()
     (run.path / "is-back").touch()
 
-    second = AfterCheckpoint(run)
-    assert list(second.tend([5, 10])) == []
+    second = AfterCheckpointHook(run)
+    assert list(second.run_once([5, 10])) == []
     assert [process.wait(60) for process in second._running.values()] == [0, 0]
     assert sorted(begun.read_text().split()[1:]) == ["10", "5"]
-    third = AfterCheckpoint(run)
-    assert list(third.tend([5, 10])) == []
+    third = AfterCheckpointHook(run)
+    assert list(third.run_once([5, 10])) == []
     assert third._running == {}
 
 
 def test_without_a_command_nothing_is_written(tmp_path: Path) -> None:
     run = made(tmp_path, "")
-    assert list(AfterCheckpoint(run).tend([5, 10])) == []
+    assert list(AfterCheckpointHook(run).run_once([5, 10])) == []
     assert not (run.path / "after-checkpoint").exists()
 
 
@@ -117,35 +119,35 @@ def chat() -> Iterator[str]:
 def test_the_commands_of_the_manual_send_alerts(chat: str) -> None:
     manual = (REPOSITORY / "docs" / "monitor.md").read_text()
     to_slack, to_text = re.findall(r"`(curl .*--data.*) https://.*`", manual)
-    assert try_alert(f"{to_slack} {chat}/json") == ""
-    assert try_alert(f"{to_text} {chat}/text") == ""
-    assert "400" in try_alert(f"{to_text} {chat}/json"), "a message that is refused is an error"
+    assert send_test_alert(f"{to_slack} {chat}/json") == ""
+    assert send_test_alert(f"{to_text} {chat}/text") == ""
+    assert "400" in send_test_alert(f"{to_text} {chat}/json"), "a message that is refused is an error"
 
     of_version_1 = 'curl --silent --max-time 30 --data "$ALERT"'
-    assert try_alert(f"{of_version_1} --fail {chat}/json") == ""
+    assert send_test_alert(f"{of_version_1} --fail {chat}/json") == ""
 
 
 def test_everybody_hears_that_alerts_do_not_arrive(tmp_path: Path) -> None:
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert=f"test -e {tmp_path}/mended"))
     full = Finding(kind="disk_full", severity="critical", message="the disk is full")
     problems = []
     for _ in range(3):
-        with contextlib.closing(OnAlert(run)) as alerts:
+        with contextlib.closing(AlertHook(run)) as alerts:
             alerts.start([full])
-        problems.append(state_of(run).alert_problem)
+        problems.append(load_run_state(run).alert_problem)
         (tmp_path / "mended").touch()
     assert problems == [f"exit code 1: see {run.path}/alerts.log", "", ""]
 
 
 @pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")  # the commands go on without the monitor
 def test_each_problem_is_told_once_as_json(hostile: Path) -> None:
-    run = Outputs(hostile).run_of_array(50)
+    run = Outputs(hostile).run_for_array(50)
     told = run.path / "told"
     run.create(replace(MANIFEST, on_alert=f'echo "$ALERT" >> {shlex.quote(str(told))}; exit 1'))
     full = Finding(kind="disk_full", severity="critical", message='make "room"')
     slow = Finding(kind="slow_rank", severity="warning", message="rank 3", replica=1)
-    with exporters(run, "", print, is_guardian=True) as tell:
+    with open_exporters(run, "", print, is_guardian=True) as tell:
         for findings in [full], [full], [full, slow], [], [slow]:
             tell(RunState(2), findings)
 
@@ -160,10 +162,10 @@ def test_each_problem_is_told_once_as_json(hostile: Path) -> None:
 
 @pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")
 def test_an_alert_that_hangs_is_killed_and_later_alerts_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_commands, "ALERT_SECONDS", 3)
-    run = Outputs(tmp_path).run_of_array(50)
+    monkeypatch.setattr(event_commands, "ALERT_TIMEOUT_SECONDS", 3)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert='case "$ALERT" in *first*) sleep 600; echo late;; *) echo told;; esac'))
-    alerts = OnAlert(run)
+    alerts = AlertHook(run)
     alerts.start([Finding(kind="disk_full", severity="critical", message=text) for text in ("first", "second")])
 
     log = run.path / "alerts.log"

@@ -6,7 +6,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from launcher.lighthouse.server import PACKAGE
+from launcher.lighthouse.server import TORCHFT_REQUIREMENT
 from tests.conftest import REPOSITORY
 
 #: What no lock file can pin: the installer and this project. (torch itself pins CUDA's packages, and each
@@ -34,11 +34,11 @@ def test_every_installed_package_has_the_version_of_the_lock_file() -> None:
 
 
 def test_the_control_part_alone_gets_the_same_torchft() -> None:
-    assert f'"{PACKAGE}"' in (REPOSITORY / "pyproject.toml").read_text()
+    assert f'"{TORCHFT_REQUIREMENT}"' in (REPOSITORY / "pyproject.toml").read_text()
 
 
 def test_others_still_import_what_the_trainer_has_no_use_for() -> None:
-    """Otherwise `without_needless_packages` and `without_compiler` in launcher/train/trainer.py can go."""
+    """Otherwise `stub_unused_packages` and `without_compiler` in launcher/train/trainer.py can go."""
     for package, file, text in (
         ("torchtitan", "hf_datasets/text_datasets.py", "from datasets import"),
         ("torchtitan", "models/attention.py", "ClassVar[Callable] = torch.compile("),

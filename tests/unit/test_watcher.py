@@ -12,8 +12,14 @@ from typing import Any
 import pytest
 
 from launcher.common import launcher_log
-from launcher.monitor.display.screen import plain
-from launcher.monitor.watcher import ASK_EVERY, ASK_OFTEN, OFTEN_SECONDS, Watcher, state_of
+from launcher.monitor.display.screen import render_plain_text
+from launcher.monitor.watcher import (
+    FAST_POLL_INTERVAL_SECONDS,
+    FAST_POLL_WINDOW_SECONDS,
+    POLL_INTERVAL_SECONDS,
+    Watcher,
+    load_run_state,
+)
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
 from tests.conftest import FakeRun
@@ -24,14 +30,14 @@ from tests.unit.story import queue
 def screen(watcher: Watcher) -> str:
     """What a person sees after one look."""
     with watcher:
-        watcher.look(final=True)
-        return "\n".join(plain(watcher.snapshot(), []))
+        watcher.poll(final=True)
+        return "\n".join(render_plain_text(watcher.snapshot(), []))
 
 
 def test_a_run_of_which_nothing_is_known_yet_says_so(recorded: RunDir) -> None:
     for path in (*recorded.path.glob("tft-*"), recorded.path / "lighthouse.log"):
         path.unlink()
-    assert "step 0 of 120  nothing has happened yet\n" in screen(Watcher.of_run(recorded))
+    assert "step 0 of 120  nothing has happened yet\n" in screen(Watcher.for_run(recorded))
 
 
 def test_a_lighthouse_that_was_started_by_hand_writes_no_events(recorded: RunDir) -> None:
@@ -40,7 +46,7 @@ def test_a_lighthouse_that_was_started_by_hand_writes_no_events(recorded: RunDir
         lines = recorded.events(replica).read_text().splitlines(keepends=True)
         still_trains = [line for line in lines if not re.search('"(exit|end|leave)"', line)]
         recorded.events(replica).write_text("".join(still_trains))
-    assert "2 of 2 replica groups  step 119 of 120" in screen(Watcher.of_run(recorded))
+    assert "2 of 2 replica groups  step 119 of 120" in screen(Watcher.for_run(recorded))
 
 
 def pack(run: RunDir) -> None:
@@ -51,9 +57,9 @@ def pack(run: RunDir) -> None:
 
 
 def test_packed_logs_are_read(recorded: RunDir) -> None:
-    before = screen(Watcher.of_run(recorded))
+    before = screen(Watcher.for_run(recorded))
     pack(recorded)
-    assert screen(Watcher.of_run(recorded)) == before
+    assert screen(Watcher.for_run(recorded)) == before
 
 
 def test_a_run_whose_logs_were_removed_has_finished_all_the_same(recorded: RunDir, fake_run: FakeRun) -> None:
@@ -62,8 +68,8 @@ def test_a_run_whose_logs_were_removed_has_finished_all_the_same(recorded: RunDi
         path.unlink()
     fake_run.on("squeue", out="")
 
-    with Watcher.of_run(recorded, Slurm(fake_run)) as watcher:
-        notices = watcher.look(final=True)
+    with Watcher.for_run(recorded, Slurm(fake_run)) as watcher:
+        notices = watcher.poll(final=True)
         assert "the run has finished" in notices[-1].text
         assert (watcher.state.step, watcher.state.finished) == (120, True)
 
@@ -75,10 +81,10 @@ def test_a_run_that_the_guardian_is_about_to_restart_has_not_ended_early(
     lines = lost.events(0).read_text().splitlines(keepends=True)
     lost.events(0).write_text("".join(line for line in lines if not re.search('"(exit|end)"', line)))
     fake_run.on("squeue", out=queue("FAILED"))
-    end = state_of(lost).groups[1].since
+    end = load_run_state(lost).groups[1].since
     monkeypatch.setattr("time.time", lambda: end + seconds)
-    with Watcher.of_run(lost, Slurm(fake_run)) as watcher:
-        watcher.look(final=True)
+    with Watcher.for_run(lost, Slurm(fake_run)) as watcher:
+        watcher.poll(final=True)
         assert any(finding.kind == "ended_early" for finding in watcher.findings()) == expected
 
 
@@ -86,37 +92,37 @@ def test_a_run_that_the_guardian_is_about_to_restart_has_not_ended_early(
 def test_files_that_logrotate_replaces_are_read_on(recorded: RunDir, way: str) -> None:
     """It renames a file and creates another one, or copies it and makes it empty."""
     seen: list[str] = []
-    with Watcher.of_run(recorded) as watcher:
-        watcher.look(final=True)
+    with Watcher.for_run(recorded) as watcher:
+        watcher.poll(final=True)
         watcher.on_event = lambda state, event: seen.append(event.kind)
 
         if way == "rename":
             recorded.events(0).rename(recorded.path / f"{recorded.events(0).name}.1")
         recorded.events(0).write_text('{"t":1,"kind":"new","replica":0}\n' * 2)
-        watcher.look(final=True)
+        watcher.poll(final=True)
     assert [kind for kind in seen if kind not in ("steps", "waiting")] == ["new", "new"]
 
 
 def test_a_loss_does_not_use_up_the_requests_that_slurm_allows() -> None:
     """With ``rl_enable``, a user has 30 at once and then two a second. squeue and sinfo make two each."""
     at_once, each_second, for_a_question = 30, 2, 4
-    after_a_loss = OFTEN_SECONDS / ASK_OFTEN * for_a_question
-    assert after_a_loss <= at_once + OFTEN_SECONDS * each_second
-    assert 2 * for_a_question / ASK_EVERY < each_second, "a person's monitor asks, too"
+    after_a_loss = FAST_POLL_WINDOW_SECONDS / FAST_POLL_INTERVAL_SECONDS * for_a_question
+    assert after_a_loss <= at_once + FAST_POLL_WINDOW_SECONDS * each_second
+    assert 2 * for_a_question / POLL_INTERVAL_SECONDS < each_second, "a person's monitor asks, too"
 
 
 def test_a_script_whose_last_group_could_not_save_its_result_has_not_finished(tmp_path: Path) -> None:
     """The first group that ends notes that the run has finished. Of a script, it cannot know more."""
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="my_train.py"))
     run.finished.write_text("{}")
     failure: dict[str, Any] = {"code": 1, "reason": "OSError: No space left on device", "next": "given up"}
     for replica, end in enumerate([failure, {"code": 0, "reason": "finished"}]):
-        note = partial(launcher_log.note, run.events(replica), replica=replica, attempt=1, host="w0")
+        note = partial(launcher_log.record_event, run.events(replica), replica=replica, attempt=1, host="w0")
         note("launch")
         note("commit", step=9, committed=True)
         note("exit", **end)
 
-    with Watcher.of_run(run) as watcher:
-        watcher.look(final=True)
-        assert not watcher.state.has_trained
+    with Watcher.for_run(run) as watcher:
+        watcher.poll(final=True)
+        assert not watcher.state.reached_last_step

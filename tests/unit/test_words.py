@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from launcher.cli import main
-from launcher.jobs.submit import size_of
-from launcher.monitor.diagnosis.findings import judge
+from launcher.jobs.submit import describe_run_size
+from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display import screen
 from launcher.monitor.state.run_state import RunState
 from launcher.run import Outputs, RunDir
@@ -32,7 +32,7 @@ OF_GROUPS = ("lighthouse_lost", "losses_unknown", "never_met")
 @pytest.fixture(params=["node-down", "hang", "kill-replica", "killed-twice", "out-of-memory"])
 def recorded(request: pytest.FixtureRequest, tmp_path: Path) -> RunDir:
     """A recorded failure of one group, as if it had trained alone."""
-    run = Outputs(tmp_path).run_of_array(50)
+    run = Outputs(tmp_path).run_for_array(50)
     run.path.mkdir(parents=True)
     scene = unpacked(request.param)
     manifest = json.loads((scene / "run.json").read_text()) if (scene / "run.json").exists() else {}
@@ -53,7 +53,7 @@ def test_a_recorded_run(recorded: RunDir, monkeypatch: pytest.MonkeyPatch, capsy
     shown = [*capsys.readouterr(), words(recorded.report.read_text())]
     assert "the command RECOVERED" in shown[0]
     assert not [text for text in shown if UNKNOWN.search(text)]
-    assert size_of(recorded) == "train.py"
+    assert describe_run_size(recorded) == "train.py"
 
 
 def test_the_page_of_the_manual() -> None:
@@ -91,5 +91,5 @@ def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_every_finding(kind: str) -> None:
     """As the screen and an alert say it."""
     snapshot = SCENES[kind]()
-    shown = "\n".join(screen.plain(snapshot, judge(snapshot)))
+    shown = "\n".join(screen.render_plain_text(snapshot, diagnose(snapshot)))
     assert not UNKNOWN.search(shown), shown

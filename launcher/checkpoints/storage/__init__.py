@@ -1,7 +1,7 @@
 """Checkpoints in object storage.
 
 =================  =============================================================================================
-``folder.py``      a folder in a bucket
+``remote_folder.py``      a folder in a bucket
 ``s3.py``          accesses S3 through boto3
 ``access.py``      asks something of one, with a time limit, because a bucket may never answer
 ``transfer.py``    sends a checkpoint so that a part of it never looks whole, and fetches it

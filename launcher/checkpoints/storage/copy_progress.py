@@ -11,66 +11,66 @@ from launcher.run import Manifest
 
 #: Seconds after which a checkpoint should be in object storage; if a copy has failed, the same until a person hears of
 #: it.
-LATE_SECONDS = 1800.0
-FAILED_SECONDS = 60.0
+OVERDUE_SECONDS = 1800.0
+OVERDUE_AFTER_FAILURE_SECONDS = 60.0
 #: Seconds without a word after which nobody copies them: more than a copy may take for its next part.
-SILENT_SECONDS = 1000.0
+UPLOADER_TIMEOUT_SECONDS = 1000.0
 #: A copy may be told so many seconds before the checkpoint itself: the clocks of two machines differ.
-SKEW_SECONDS = 60.0
+CLOCK_SKEW_SECONDS = 60.0
 #: Steps of late copies that are named.
-MOST_STEPS = 5
+MAX_LISTED_STEPS = 5
 
 
 @dataclass(slots=True)
-class Copies:
+class UploadProgress:
     """Which checkpoints were copied to object storage. Times are Unix seconds."""
 
-    waiting: dict[int, float] = field(default_factory=dict)
+    pending: dict[int, float] = field(default_factory=dict)
     """Steps of checkpoints that are only on the disk, and since when."""
-    done: dict[int, float] = field(default_factory=dict)
+    uploaded: dict[int, float] = field(default_factory=dict)
     """Steps of those that were copied, and when."""
     problem: str = ""
     """Why the last copy has failed; empty: it has not."""
-    heard_at: float = 0.0
+    last_event_at: float = 0.0
     """When who copies them was last heard of."""
 
-    def saved(self, manifest: Manifest, step: int, t: float) -> None:
-        was_copied = t < self.done.get(step, -math.inf) + SKEW_SECONDS
+    def record_save(self, manifest: Manifest, step: int, t: float) -> None:
+        was_copied = t < self.uploaded.get(step, -math.inf) + CLOCK_SKEW_SECONDS
         if manifest.storage and not was_copied:
-            self.waiting[step] = t
+            self.pending[step] = t
 
-    def told(self, manifest: Manifest, event: Event) -> None:
+    def record_upload_event(self, manifest: Manifest, event: Event) -> None:
         """A checkpoint is being copied, was copied, or that has failed. A person may have had it copied to another
         place, too."""
         if event.kind == "copied":
             if event.get("address") != manifest.storage:
                 return
             step = int(event.get("step"))
-            self.done[step] = event.t
-            self.waiting.pop(step, None)
-        self.heard_at = event.t
+            self.uploaded[step] = event.t
+            self.pending.pop(step, None)
+        self.last_event_at = event.t
         self.problem = event.get("problem", "")
 
-    def late(self, manifest: Manifest, now: float) -> str:
+    def overdue_warning(self, manifest: Manifest, now: float) -> str:
         """What a person should know of those that are not there yet; empty: nothing. They also go on after the end of
         the run."""
-        patience = FAILED_SECONDS if self.problem else LATE_SECONDS
-        if not self.waiting or now - min(self.waiting.values()) < patience:
+        patience = OVERDUE_AFTER_FAILURE_SECONDS if self.problem else OVERDUE_SECONDS
+        if not self.pending or now - min(self.pending.values()) < patience:
             return ""
 
-        goes_on = not self.problem and now - self.heard_at <= SILENT_SECONDS
-        if goes_on and len(self.waiting) == 1:  # a large one takes long, and is done before the next one
+        goes_on = not self.problem and now - self.last_event_at <= UPLOADER_TIMEOUT_SECONDS
+        if goes_on and len(self.pending) == 1:  # a large one takes long, and is done before the next one
             return ""
 
-        steps = ", ".join(map(str, sorted(self.waiting)[:MOST_STEPS]))
-        more = ", …" if len(self.waiting) > MOST_STEPS else ""
+        steps = ", ".join(map(str, sorted(self.pending)[:MAX_LISTED_STEPS]))
+        more = ", …" if len(self.pending) > MAX_LISTED_STEPS else ""
         return (
             f"{manifest.storage} does not have the checkpoints of all steps yet ({steps}{more}): "
-            f"{self._why_late(manifest, now)}. They stay on the disk until it has them: see that there is free space"
+            f"{self._overdue_reason(manifest, now)}. They stay on the disk until it has them: see that there is free space"
         )
 
-    def _why_late(self, manifest: Manifest, now: float) -> str:
-        if now - self.heard_at > SILENT_SECONDS:
+    def _overdue_reason(self, manifest: Manifest, now: float) -> str:
+        if now - self.last_event_at > UPLOADER_TIMEOUT_SECONDS:
             reason = f" ({self.problem})" if self.problem else ""
             return f"nobody copies them any more{reason}, and `{LAUNCHER} upload {manifest.run}` does"
         if self.problem:

@@ -10,31 +10,31 @@ import time
 from pathlib import Path
 
 from launcher.checkpoints.storage import transfer
-from launcher.checkpoints.storage.access import COPY_SECONDS, ask, find_run
+from launcher.checkpoints.storage.access import TRANSFER_IDLE_TIMEOUT_SECONDS, read_remote_run, run_with_timeout
 from launcher.common import bucket_addresses
 from launcher.common.errors import UsageError
-from launcher.common.files import replace
-from launcher.common.locks import acquire
+from launcher.common.files import write_atomic
+from launcher.common.locks import acquire_lock
 from launcher.common.system import Echo
 from launcher.run import Outputs, RunDir
 
 #: Seconds between two lines that say how far it is.
-REPORT_EVERY = 10.0
+REPORT_INTERVAL_SECONDS = 10.0
 
 
-def checked(address: str) -> str:
+def validate_address(address: str) -> str:
     """An address that a person has typed. It must have no password in it."""
     try:
-        return bucket_addresses.checked(address)
+        return bucket_addresses.validate_storage_url(address)
     except ValueError as error:
         raise UsageError(str(error)) from None
 
 
-def run(outputs: Outputs, address: str, echo: Echo, step: int | None = None) -> tuple[RunDir, int]:
+def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = None) -> tuple[RunDir, int]:
     """The run at an address, with the checkpoint of this step (None: the newest). Returns the run as a folder on this
     disk, and the step."""
-    address = checked(address)
-    content = find_run(address)
+    address = validate_address(address)
+    content = read_remote_run(address)
     if "files" not in content:
         names = ", ".join(content["others"][:10])
         raise UsageError(f"{address} is no run: {f'it has {names}' if names else 'there is nothing'}")
@@ -45,28 +45,28 @@ def run(outputs: Outputs, address: str, echo: Echo, step: int | None = None) -> 
     if step is None:
         raise UsageError(f"{address} has no checkpoint that is complete")
 
-    folder = RunDir(_place(outputs, address))
+    folder = RunDir(_local_path(outputs, address))
     folder.path.mkdir(parents=True, exist_ok=True)
     for name, text in content["files"].items():
-        replace(folder.path / name, text)
-    _fetch(f"{address}/checkpoint/step-{step}", folder.checkpoints / f"step-{step}", echo)
+        write_atomic(folder.path / name, text)
+    _download_folder(f"{address}/checkpoint/step-{step}", folder.checkpoints / f"step-{step}", echo)
     return folder, step
 
 
-def weights(outputs: Outputs, address: str, echo: Echo) -> Path:
+def download_weights(outputs: Outputs, address: str, echo: Echo) -> Path:
     """The folder at an address, on this disk: a checkpoint, or a model of Hugging Face."""
-    address = checked(address)
-    return _fetch(address, _place(outputs, address), echo)
+    address = validate_address(address)
+    return _download_folder(address, _local_path(outputs, address), echo)
 
 
-def _place(outputs: Outputs, address: str) -> Path:
+def _local_path(outputs: Outputs, address: str) -> Path:
     return outputs.root / "stored" / address.partition("://")[2].strip("/")
 
 
-def _fetch(address: str, target: Path, echo: Echo) -> Path:
+def _download_folder(address: str, target: Path, echo: Echo) -> Path:
     """Copy a folder to this disk, and say how far that is; returns where its files are."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    lock = acquire(target.with_name(f".{target.name}.lock"))
+    lock = acquire_lock(target.with_name(f".{target.name}.lock"))
     if lock is None:
         raise UsageError(f"another command copies {address} to {target}: wait until it has ended")
 
@@ -76,13 +76,16 @@ def _fetch(address: str, target: Path, echo: Echo) -> Path:
     def on_progress(count: int) -> None:
         nonlocal done, reported_at
         done += count
-        if time.monotonic() - reported_at >= REPORT_EVERY:
+        if time.monotonic() - reported_at >= REPORT_INTERVAL_SECONDS:
             reported_at = time.monotonic()
             echo(f"{done / 1e9:.3g} GB are here")
 
     with lock:
         echo(f"copying {address} to {target}")
-        place: Path = ask(
-            address, lambda folder, on_progress: transfer.fetch(folder, target, on_progress), on_progress, COPY_SECONDS
+        place: Path = run_with_timeout(
+            address,
+            lambda folder, on_progress: transfer.download_files(folder, target, on_progress),
+            on_progress,
+            TRANSFER_IDLE_TIMEOUT_SECONDS,
         )
         return place

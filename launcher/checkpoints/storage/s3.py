@@ -51,11 +51,11 @@ class S3Files:
             request["ContinuationToken"] = page["NextContinuationToken"]
 
     def info(self, path: str) -> dict[str, Any]:
-        head = self._call("head_object", **_object(path))
+        head = self._call("head_object", **_bucket_and_key(path))
         return {"name": path, **{key: str(head.get(key)) for key in ("ContentLength", "ETag", "LastModified")}}
 
     def cat_file(self, path: str, start: int = 0, end: int | None = None) -> bytes:
-        request = _object(path) | ({} if end is None else {"Range": f"bytes={start}-{end - 1}"})
+        request = _bucket_and_key(path) | ({} if end is None else {"Range": f"bytes={start}-{end - 1}"})
         for _ in range(READ_ATTEMPTS - 1):
             body = self._call("get_object", **request)["Body"]
             with contextlib.suppress(BotoCoreError):
@@ -63,10 +63,10 @@ class S3Files:
         return bytes(self._call("get_object", **request)["Body"].read())
 
     def pipe_file(self, path: str, content: bytes) -> None:
-        self._put("put_object", io.BytesIO(content), **_object(path))
+        self._put("put_object", io.BytesIO(content), **_bucket_and_key(path))
 
     def rm_file(self, path: str) -> None:
-        self._call("delete_object", **_object(path))
+        self._call("delete_object", **_bucket_and_key(path))
 
     def upload(self, source: Path, path: str, part_size: int, on_progress: OnProgress) -> None:
         """Upload a file. The object appears only when it is complete.
@@ -80,7 +80,9 @@ class S3Files:
             return
 
         part_size = max(part_size, size // MAX_PARTS + 1)
-        upload = _object(path) | {"UploadId": self._call("create_multipart_upload", **_object(path))["UploadId"]}
+        upload = _bucket_and_key(path) | {
+            "UploadId": self._call("create_multipart_upload", **_bucket_and_key(path))["UploadId"]
+        }
 
         def send_part(start: int) -> dict[str, Any]:
             number = start // part_size + 1
@@ -150,7 +152,7 @@ def make_client(default_cas: str | None = None) -> Any:
     return session.client("s3", config=config, verify=None if has_bundle else default_cas)
 
 
-def _object(path: str) -> dict[str, str]:
+def _bucket_and_key(path: str) -> dict[str, str]:
     bucket, _, key = path.partition("/")
     return {"Bucket": bucket, "Key": key}
 

@@ -5,11 +5,11 @@
 | `command.py` | the command: each function is one way to call it |
 | `hub.py` | downloads tokenizers, weights and c4 from Hugging Face |
 | `text_folder.py` | which files a person means, also with a folder |
-| `vocabulary.py` | makes a tokenizer from texts |
+| `tokenizer_training.py` | makes a tokenizer from texts |
 | `file_types.py` | the bytes of a file |
 | `unsupported.py` | knows files that hold no texts, and says what to do about them |
 | `documents.py` | the documents of a file |
-| `records.py` | finds them in JSON, Parquet and Arrow, and `csv_rows.py` in CSV. `characters.py` decodes |
+| `records.py` | finds them in JSON, Parquet and Arrow, and `csv_rows.py` in CSV. `text_decoding.py` decodes |
 | `escapes.py` | characters that a program has written as escapes |
 | `separators.py` | finds what stands between two texts of a file |
 | `token_writer.py` | documents become a token file. |

@@ -13,56 +13,68 @@ from typing import Any
 from launcher.common.errors import KitError
 from launcher.common.system import Echo
 from launcher.data.assets import file_types, sources
-from launcher.data.assets.documents import PLAIN, Reading
-from launcher.data.assets.publish import NAMED, UNFINISHED, keep_tokenizer, publish, remove
-from launcher.data.assets.sources import Source
-from launcher.data.assets.text_folder import texts_of
-from launcher.data.assets.token_writer import Encoder, TokenFile
-from launcher.data.assets.workers import workers
-from launcher.data.tokens import find_tokenizer, in_threads
+from launcher.data.assets.documents import DEFAULT_READ_OPTIONS, ReadOptions
+from launcher.data.assets.publish import (
+    MAX_LISTED_FILES,
+    STAGING_DIR,
+    copy_tokenizer,
+    publish_token_files,
+    remove_token_file,
+)
+from launcher.data.assets.sources import SourceRecord
+from launcher.data.assets.text_folder import document_reader
+from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
+from launcher.data.assets.workers import worker_pool
+from launcher.data.tokens import find_tokenizer, map_in_threads
 
 #: Most processes. They share the cores; more processes would only need more memory.
-PROCESSES = 16
+MAX_WORKERS = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Text:
+class TextInput:
     """A text that is to become a token file."""
 
-    get: Callable[[], Path]
+    fetch: Callable[[], Path]
     """Returns the file. It is called in another process."""
-    source: Source
+    source: SourceRecord
 
 
-def make(
-    folder: Path, texts: Mapping[str, Text], tokenizer: Path, reading: Reading, echo: Echo, *, alone: bool = False
+def build_token_files(
+    folder: Path,
+    texts: Mapping[str, TextInput],
+    tokenizer: Path,
+    reading: ReadOptions,
+    echo: Echo,
+    *,
+    remove_others: bool = False,
 ) -> None:
     """Make NAME.bin and NAME.idx of each text, unless they are there. They appear in ``folder`` when all are done."""
     tokenizer = find_tokenizer(tokenizer)
-    encoder = Encoder(tokenizer, special=reading.special, end=reading.end)
+    encoder = DocumentEncoder(tokenizer, parse_special_tokens=reading.parse_special_tokens, end_token=reading.end_token)
     how: dict[str, Any] = {
-        "field": [reading.field, *reading.also] if reading.also else reading.field,
+        "field": [reading.field, *reading.extra_fields] if reading.extra_fields else reading.field,
         "encoding": reading.encoding,
-        "special": reading.special,
-        "begin": encoder.begin,
-        "end": encoder.end,
+        "special": reading.parse_special_tokens,
+        "begin": encoder.bos_ids,
+        "end": encoder.eos_ids,
     }
     if reading.separator:
         how["separator"] = reading.separator
     if reading.unescape:
         how["unescape"] = True
-    work = folder / UNFINISHED
+    work = folder / STAGING_DIR
     work.mkdir(exist_ok=True)
-    keep_tokenizer(tokenizer, folder)
+    copy_tokenizer(tokenizer, folder)
 
-    if todo := keep_made(work, folder, texts, how, is_plain=reading == PLAIN):
+    if todo := reuse_up_to_date(work, folder, texts, how, has_default_options=reading == DEFAULT_READ_OPTIONS):
         convert_all(work, todo, tokenizer, reading, how, echo)
-    publish(folder, texts, todo, echo, alone=alone)
+    publish_token_files(folder, texts, todo, echo, remove_others=remove_others)
 
 
-def keep_made(
-    work: Path, folder: Path, texts: Mapping[str, Text], how: Mapping[str, Any], *, is_plain: bool
-) -> dict[str, Text]:
+def reuse_up_to_date(
+    work: Path, folder: Path, texts: Mapping[str, TextInput], how: Mapping[str, Any], *, has_default_options: bool
+) -> dict[str, TextInput]:
     """Keep the token files that are up to date, published or not; returns the texts that need new ones.
 
     Other arguments: as of `launcher.data.assets.sources.is_up_to_date`.
@@ -72,33 +84,43 @@ def keep_made(
         unpublished = work / f"{name}.idx"
         places = (unpublished, folder / f"{name}.idx")
         made = next(
-            (index for index in places if sources.is_up_to_date(index, text.source, how, is_plain=is_plain)), None
+            (
+                index
+                for index in places
+                if sources.is_up_to_date(index, text.source, how, has_default_options=has_default_options)
+            ),
+            None,
         )
         if made is None:
             todo[name] = text
         else:
-            sources.update_place(made, text.source)
+            sources.update_location(made, text.source)
         if made != unpublished:
-            remove(unpublished)  # it is of an older text
+            remove_token_file(unpublished)  # it is of an older text
     return todo
 
 
 def convert_all(
-    work: Path, texts: Mapping[str, Text], tokenizer: Path, reading: Reading, how: Mapping[str, Any], echo: Echo
+    work: Path,
+    texts: Mapping[str, TextInput],
+    tokenizer: Path,
+    reading: ReadOptions,
+    how: Mapping[str, Any],
+    echo: Echo,
 ) -> None:
     """Convert the texts, several at the same time. A bad one does not keep the others from being converted."""
     # Before hours of work: is the last of them a text, too?
     files = [Path(text.source.file) for text in texts.values() if text.source.size >= 0]
-    refuse([error for error in in_threads(problem, files) if error], len(files))
+    raise_file_errors([error for error in map_in_threads(file_error, files) if error], len(files))
 
-    processes = min(PROCESSES, len(os.sched_getaffinity(0)), len(texts))
+    processes = min(MAX_WORKERS, len(os.sched_getaffinity(0)), len(texts))
     echo(f"{len(texts)} files to convert, {processes} at a time")
     bad = []
-    with workers(processes) as pool:
+    with worker_pool(processes) as pool:
         running: dict[Future[tuple[int, list[str]] | KitError], str] = {}
         for name, text in texts.items():
             source = replace(text.source, how=how)
-            running[pool.submit(convert, work, name, text.get, tokenizer, reading, source)] = name
+            running[pool.submit(convert_file, work, name, text.fetch, tokenizer, reading, source)] = name
 
         for number, future in enumerate(as_completed(running), 1):
             name = running[future]
@@ -112,20 +134,20 @@ def convert_all(
             echo(f"{number} of {len(texts)}: {name}, {tokens:,} tokens")
             for note in notes:
                 echo(note)
-    refuse(bad, len(texts))
+    raise_file_errors(bad, len(texts))
 
 
-def problem(path: Path) -> KitError | None:
+def file_error(path: Path) -> KitError | None:
     """Why a file holds no texts; None if it may."""
     try:
         if not path.is_dir():
-            file_types.check(path)
+            file_types.check_supported(path)
     except KitError as error:
         return error
     return None
 
 
-def refuse(errors: Sequence[KitError], total: int) -> None:
+def raise_file_errors(errors: Sequence[KitError], total: int) -> None:
     """Raise one error for all files that cannot be used, if there are such: ``errors`` has one for each of them.
     ``total`` is the number of all files."""
     if len(errors) == 1:
@@ -133,33 +155,33 @@ def refuse(errors: Sequence[KitError], total: int) -> None:
     if errors:
         raise type(errors[0])(
             f"{len(errors):,} of {total:,} files cannot be used. Fix them or leave them out, and run the command "
-            f"again: what is finished is kept. The first: {'; '.join(map(str, errors[:NAMED]))}"
+            f"again: what is finished is kept. The first: {'; '.join(map(str, errors[:MAX_LISTED_FILES]))}"
         )
 
 
 #: To read a tokenizer takes a second, and there may be many small texts.
-load_encoder = functools.lru_cache(maxsize=1)(Encoder)
+load_encoder = functools.lru_cache(maxsize=1)(DocumentEncoder)
 
 
-def convert(
-    work: Path, name: str, get: Callable[[], Path], tokenizer: Path, reading: Reading, source: Source
+def convert_file(
+    work: Path, name: str, get: Callable[[], Path], tokenizer: Path, reading: ReadOptions, source: SourceRecord
 ) -> tuple[int, list[str]] | KitError:
     """Make the token file of one text, unless it is empty. Returns the number of tokens, and what was odd in the text;
     or why the text cannot be used. Raises KitError or OSError if the next texts would fail, too: there is no
     connection, or the disk is full."""
     path = get()
     try:
-        encoder = load_encoder(tokenizer, special=reading.special, end=reading.end)
-        texts = texts_of(path, reading, encoder.meant)
-        file = TokenFile(work / name, encoder)
+        encoder = load_encoder(tokenizer, special=reading.parse_special_tokens, end=reading.end_token)
+        texts = document_reader(path, reading, encoder.special_tokens)
+        file = TokenFileWriter(work / name, encoder)
         try:
-            tokens = file.write(texts.pieces())
+            tokens = file.write(texts.chunks())
         except KitError as error:
             return error
         if tokens:
-            sources.write(work / f"{name}.idx", replace(source, largest=file.largest))
+            sources.save_record(work / f"{name}.idx", replace(source, largest=file.max_token_id))
             file.close()
-        return tokens, list(texts.notes())
+        return tokens, list(texts.warnings())
     finally:
         if work.resolve() in path.parents:  # it was downloaded: the library resolves its folder
             path.unlink()

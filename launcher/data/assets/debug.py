@@ -9,48 +9,48 @@ import hashlib
 import sysconfig
 from pathlib import Path
 
-from launcher.data.assets import vocabulary
-from launcher.data.assets.publish import keep_tokenizer
-from launcher.data.assets.token_writer import Encoder, TokenFile
+from launcher.data.assets import tokenizer_training
+from launcher.data.assets.publish import copy_tokenizer
+from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
 
 #: Size of its vocabulary: that of torchtitan's ``debugmodel``.
-VOCABULARY = 2048
+VOCAB_SIZE = 2048
 #: Its characters.
-CORPUS = 4_000_000
+CORPUS_CHARS = 4_000_000
 #: Characters of each document.
-DOCUMENT = 4_000
+DOCUMENT_CHARS = 4_000
 #: How many documents are for validation.
-VALIDATION = 50
+VALIDATION_DOCUMENTS = 50
 
 
-def make(outputs: Path) -> Path:
+def build_debug_corpus(outputs: Path) -> Path:
     """Make the corpus and its tokenizer, unless they are there; returns their folder."""
     place = outputs / "assets" / "debug"
     validation = outputs / "assets" / "debug_validation"
     if (validation / "python.idx").exists():  # the last file that is made
         return place
 
-    corpus = source_code()
-    vocabulary.make(corpus, VOCABULARY, place / "tokenizer")
-    encoder = Encoder(place / "tokenizer")
+    corpus = stdlib_documents()
+    tokenizer_training.train_tokenizer(corpus, VOCAB_SIZE, place / "tokenizer")
+    encoder = DocumentEncoder(place / "tokenizer")
     validation.mkdir(parents=True, exist_ok=True)
-    keep_tokenizer(place / "tokenizer", validation)
+    copy_tokenizer(place / "tokenizer", validation)
 
-    for folder, texts in ((place, corpus[VALIDATION:]), (validation, corpus[:VALIDATION])):
-        file = TokenFile(folder / "python", encoder)
+    for folder, texts in ((place, corpus[VALIDATION_DOCUMENTS:]), (validation, corpus[:VALIDATION_DOCUMENTS])):
+        file = TokenFileWriter(folder / "python", encoder)
         file.write((text, True) for text in texts)
         file.close()
     return place
 
 
-def source_code() -> list[str]:
+def stdlib_documents() -> list[str]:
     """The first characters of Python's standard library, cut into documents."""
     library = Path(sysconfig.get_path("stdlib"))
     whole = ""
     for path in [*sorted(library.glob("*.py")), *sorted(library.glob("*/*.py"))]:
-        if not {"site-packages", "test"} & set(path.parts) and len(whole) < CORPUS:
+        if not {"site-packages", "test"} & set(path.parts) and len(whole) < CORPUS_CHARS:
             whole += path.read_text(encoding="utf-8", errors="ignore")
 
-    documents = [whole[start : start + DOCUMENT] for start in range(0, len(whole), DOCUMENT)]
+    documents = [whole[start : start + DOCUMENT_CHARS] for start in range(0, len(whole), DOCUMENT_CHARS)]
     # A fixed shuffle, so that the validation documents are not all of one module.
     return sorted(documents, key=lambda text: hashlib.sha256(text.encode()).digest())

@@ -27,43 +27,43 @@ FORMATS = {
     ".arrow": "table",
     ".feather": "table",
 }
-PACKED = (".gz", ".zst", ".zstd", ".bz2", ".xz", ".lzma", ".lz4")
+COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd", ".bz2", ".xz", ".lzma", ".lz4")
 
 
-def split_name(name: str) -> tuple[str, str]:
+def stem_and_format(name: str) -> tuple[str, str]:
     """The name of a file without its endings, and its format. Empty: the ending is none that we know."""
-    stem, ending = _split_ending(name)
-    while ending in PACKED:
+    stem, ending = _split_suffix(name)
+    while ending in COMPRESSION_SUFFIXES:
         name = stem
-        stem, ending = _split_ending(name)
+        stem, ending = _split_suffix(name)
     kind = FORMATS.get(ending, "")
     return (stem, kind) if kind and stem else (name, "")
 
 
-def _split_ending(name: str) -> tuple[str, str]:
+def _split_suffix(name: str) -> tuple[str, str]:
     """``("a.txt", ".gz")`` of ``a.txt.GZ``."""
     stem, dot, last = name.rpartition(".")
     return stem, f"{dot}{last}".lower()
 
 
 @contextlib.contextmanager
-def unpacked(path: Path) -> Iterator[io.BufferedReader]:
+def open_decompressed(path: Path) -> Iterator[io.BufferedReader]:
     """The bytes of a file. Raises UsageError if it holds no texts."""
-    with readable_errors(path), path.open("rb") as raw:
-        file = decompress.unpacked(raw)
-        start = file.peek(unsupported.LOOKED_AT)[: unsupported.LOOKED_AT]
-        unsupported.check(path, start)
+    with translate_read_errors(path), path.open("rb") as raw:
+        file = decompress.open_decompressed(raw)
+        start = file.peek(unsupported.SNIFF_BYTES)[: unsupported.SNIFF_BYTES]
+        unsupported.reject_unsupported(path, start)
         yield file
 
 
-def check(path: Path) -> None:
+def check_supported(path: Path) -> None:
     """Refuse a file that holds no texts."""
-    with unpacked(path):
+    with open_decompressed(path):
         pass
 
 
 @contextlib.contextmanager
-def readable_errors(path: Path) -> Iterator[None]:
+def translate_read_errors(path: Path) -> Iterator[None]:
     """Turn errors of reading ``path`` into one line."""
     try:
         yield

@@ -9,38 +9,38 @@ from collections.abc import Collection, Iterable, Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
-from launcher.checkpoints.published_model import (
-    ADDRESS,
-    CONFIG,
-    OF_RECIPES,
-    ORIGIN,
+from launcher.checkpoints.hf_model import (
+    HF_CONFIG_FILE,
+    HUB_URL_PATTERN,
+    ORIGIN_FILE,
+    RECIPE_MODEL_TYPES,
     download_folder,
-    is_published,
-    origin_of,
+    has_safetensors,
     qualified_folder,
-    sizes_of,
+    read_origin,
+    sizes_from_hf_config,
 )
 from launcher.common.errors import KitError, UsageError
-from launcher.common.files import replace
-from launcher.data.tokens import to_convert
+from launcher.common.files import write_atomic
+from launcher.data.tokens import tokenizer_conversion_hint
 
 #: Names of the files in the dataset allenai/c4, and how many there are.
-C4 = {
+C4_SHARDS = {
     "c4": ("en/c4-train.{:05d}-of-01024.json.gz", 1024),
     "c4_validation": ("en/c4-validation.{:05d}-of-00008.json.gz", 8),
 }
 #: Files of a tokenizer, as far as a model has them. The first ones say where a text ends. llama.cpp and Ollama read the
 #: last two.
-TOKENIZER = (
+TOKENIZER_FILES = (
     "tokenizer_config.json", "special_tokens_map.json", "tokenizer.json",
     "chat_template.jinja", "tokenizer.model", "added_tokens.json",
 )  # fmt: skip
 #: Files of a published model.
-WEIGHTS = ("*.safetensors", "*.safetensors.index.json", "config.json", "generation_config.json")
+WEIGHT_FILE_PATTERNS = ("*.safetensors", "*.safetensors.index.json", "config.json", "generation_config.json")
 #: Characters of an error of the library that are shown.
-LONGEST = 300
+MAX_ERROR_CHARS = 300
 #: What to do about an answer of the server, by its status.
-REFUSALS = {
+HTTP_STATUS_HINTS = {
     401: "Hugging Face refuses your token: log in with `hf auth login`, or fix HF_TOKEN",
     403: (
         "your token may not read it: at https://huggingface.co/settings/tokens, allow the token to read public gated "
@@ -50,9 +50,9 @@ REFUSALS = {
 }
 
 
-def model_name(typed: str) -> str:
+def parse_model_name(typed: str) -> str:
     """The name of a model, also from its address in a browser."""
-    address = ADDRESS.match(typed.strip())
+    address = HUB_URL_PATTERN.match(typed.strip())
     if address is None:
         return typed.strip().rstrip("/")
 
@@ -69,13 +69,13 @@ def model_name(typed: str) -> str:
 def download_model(model: str, assets: Path, *, weights: bool) -> Path:
     """Download a model's tokenizer, and optionally its weights, to a folder in ``assets``, and return that folder."""
     place = download_folder(assets, model)
-    with readable_errors(model):
-        files = files_of(model)
-        if files is not None and (missing := what_is_missing(model, files, place, weights=weights)):
+    with translate_hub_errors(model):
+        files = list_repo_files(model)
+        if files is not None and (missing := missing_files_problem(model, files, place, weights=weights)):
             raise UsageError(missing)
 
         existing = model_files(place)
-        if existing and not origin_of(place):  # Earlier versions did not record the origin.
+        if existing and not read_origin(place):  # Earlier versions did not record the origin.
             if files is None:
                 return use_unverified(model, place, weights=weights)
             if not all(name in files and is_downloaded_from(model, place, name) for name in existing):
@@ -89,7 +89,7 @@ def download_model(model: str, assets: Path, *, weights: bool) -> Path:
             download_files(model, files or (), place, weights=weights)
         finally:  # A download that fails before its first file, as for a gated model, does not claim the folder.
             if model_files(place):
-                replace(place / ORIGIN, f"{model}\n")
+                write_atomic(place / ORIGIN_FILE, f"{model}\n")
     # The library only warns if it cannot ask for the list of files.
     if not is_complete(place, weights=weights):
         raise KitError(f"{model} could not be downloaded, as said above: look at HF_TOKEN and at the network")
@@ -101,20 +101,20 @@ def download_files(model: str, files: Iterable[str], place: Path, *, weights: bo
     from huggingface_hub import snapshot_download
 
     if weights:
-        snapshot_download(model, allow_patterns=[CONFIG], local_dir=place)
-        refuse_other_types(model, place / CONFIG)
+        snapshot_download(model, allow_patterns=[HF_CONFIG_FILE], local_dir=place)
+        check_model_type(model, place / HF_CONFIG_FILE)
     duplicates = ["*/*", *(["consolidated*"] if any(fnmatch(name, "model*.safetensors") for name in files) else [])]
-    wanted = [*TOKENIZER, *(WEIGHTS if weights else ())]
+    wanted = [*TOKENIZER_FILES, *(WEIGHT_FILE_PATTERNS if weights else ())]
     snapshot_download(model, allow_patterns=wanted, ignore_patterns=duplicates, local_dir=place)
 
 
 def model_files(place: Path) -> set[str]:
     """Return the names of the tokenizer and weight files in a folder."""
-    return {file.name for pattern in (*TOKENIZER, *WEIGHTS) for file in place.glob(pattern)}
+    return {file.name for pattern in (*TOKENIZER_FILES, *WEIGHT_FILE_PATTERNS) for file in place.glob(pattern)}
 
 
 def is_complete(place: Path, *, weights: bool) -> bool:
-    return (place / "tokenizer.json").is_file() and (is_published(place) or not weights)
+    return (place / "tokenizer.json").is_file() and (has_safetensors(place) or not weights)
 
 
 def is_downloaded_from(model: str, place: Path, name: str) -> bool:
@@ -134,19 +134,19 @@ def use_unverified(model: str, place: Path, *, weights: bool) -> Path:
     return place
 
 
-def refuse_other_types(model: str, config: Path) -> None:
+def check_model_type(model: str, config: Path) -> None:
     """Refuse a model with which no run can begin, as far as its ``config.json`` tells."""
     try:
         about = json.loads(config.read_text(encoding="utf-8-sig"))
-        if about.get("model_type") not in (None, *OF_RECIPES):
-            sizes_of(about)
+        if about.get("model_type") not in (None, *RECIPE_MODEL_TYPES):
+            sizes_from_hf_config(about)
     except (OSError, json.JSONDecodeError):  # said when a run begins with it
         return
     except ValueError as why:
         raise UsageError(f"no run can begin with {model}: {why}. For its tokenizer, leave --weights out") from None
 
 
-def files_of(model: str) -> set[str] | None:
+def list_repo_files(model: str) -> set[str] | None:
     """Names of the files of a model; None if Hugging Face does not answer: those that are on the disk may do."""
     from huggingface_hub import HfApi
     from huggingface_hub.errors import HFValidationError, RepositoryNotFoundError
@@ -159,13 +159,13 @@ def files_of(model: str) -> set[str] | None:
         return None
 
 
-def what_is_missing(model: str, files: Collection[str], place: Path, *, weights: bool) -> str:
+def missing_files_problem(model: str, files: Collection[str], place: Path, *, weights: bool) -> str:
     """Why a model with these files cannot be used; empty if it can."""
     has_weights = any(name.endswith(".safetensors") and "/" not in name for name in files)
     if any(name.endswith(".gguf") for name in files) and not has_weights:
         return f"{model} has only GGUF, which cannot be read: take the model from which it was made"
     if "tokenizer.json" not in files:
-        convert = to_convert(files, model, place) or "it has no tokenizer. Take that of another model"
+        convert = tokenizer_conversion_hint(files, model, place) or "it has no tokenizer. Take that of another model"
         return f"{model} has no tokenizer.json: {convert}"
     if weights and not has_weights:
         return (
@@ -175,16 +175,16 @@ def what_is_missing(model: str, files: Collection[str], place: Path, *, weights:
     return ""
 
 
-def download(file: str, folder: Path) -> Path:
+def download_c4_shard(file: str, folder: Path) -> Path:
     """Download one file of c4."""
     from huggingface_hub import hf_hub_download
 
-    with readable_errors("allenai/c4"):
+    with translate_hub_errors("allenai/c4"):
         return Path(hf_hub_download("allenai/c4", file, repo_type="dataset", local_dir=folder))
 
 
 @contextlib.contextmanager
-def readable_errors(repository: str) -> Iterator[None]:
+def translate_hub_errors(repository: str) -> Iterator[None]:
     """Turn an error of the download into one line that says what to do."""
     from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
 
@@ -209,9 +209,9 @@ def readable_errors(repository: str) -> Iterator[None]:
         while cause.__cause__ is not None:  # the library takes most errors for a missing connection
             cause = cause.__cause__
         status = getattr(getattr(cause, "response", None), "status_code", 0)
-        if status in REFUSALS:
-            raise UsageError(f"{repository} could not be downloaded: {REFUSALS[status]}") from error
-        problem = " ".join(f"{type(cause).__name__}: {cause}".split())[:LONGEST].rstrip(".")
+        if status in HTTP_STATUS_HINTS:
+            raise UsageError(f"{repository} could not be downloaded: {HTTP_STATUS_HINTS[status]}") from error
+        problem = " ".join(f"{type(cause).__name__}: {cause}".split())[:MAX_ERROR_CHARS].rstrip(".")
         raise KitError(
             f"{repository} could not be downloaded: {problem}. Wait some minutes, and run the command again, on a "
             "machine that has internet and shares this folder: what is finished is kept"

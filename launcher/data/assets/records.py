@@ -19,64 +19,66 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common.errors import KitError, UsageError
-from launcher.data.assets.characters import Characters
-from launcher.data.assets.file_types import unpacked
+from launcher.data.assets.file_types import open_decompressed
+from launcher.data.assets.text_decoding import TextFileReader
 
 #: What to do if there is no text where it was looked for.
-NAME_IT = "Name the field that has the text: --field NAME"
+FIELD_HINT = "Name the field that has the text: --field NAME"
 #: Most characters of a record that a message shows.
-SHOWN = 80
+MAX_EXCERPT_CHARS = 80
 #: People write tabs and line ends into JSON strings as they are.
 DECODER = json.JSONDecoder(strict=False)
 #: What can stand between two JSON values of a file.
-BETWEEN = re.compile(r"[\s,\ufeff\x1e]*")
+JSON_SEPARATOR_PATTERN = re.compile(r"[\s,\ufeff\x1e]*")
 
 
 @dataclass(frozen=True, slots=True)
-class NoText:
+class MissingText:
     """A record without a text."""
 
-    why: str
+    reason: str
     """What it has instead, after "line 7 "."""
     is_null: bool = False
     """Whether it is whole, and just has no value there."""
 
 
 #: Its line or row, and its text.
-Record = tuple[int, str | NoText]
+Record = tuple[int, str | MissingText]
 
 
 # -- fields ------------------------------------------------------------------------------------
 
 
-def text_of(record: Any, field: str) -> str | NoText:
+def record_text(record: Any, field: str) -> str | MissingText:
     """The text of a record: a field of an object, or the record itself."""
     if isinstance(record, dict):
         text = record.get(field)
         if isinstance(text, str):  # nearly always
             return text
         try:
-            return text_from(lookup(record, field), field)
+            return field_text(lookup_field(record, field), field)
         except (LookupError, TypeError):
-            return NoText(f'has no "{field}", but {listed(fields_in(record), field) or "nothing"}. {NAME_IT}')
+            return MissingText(
+                f'has no "{field}", but {format_field_names(field_paths(record), field) or "nothing"}. {FIELD_HINT}'
+            )
 
-    if isinstance(record, str) and (inner := unpacked_json(record)):
+    if isinstance(record, str) and (inner := decode_nested_json(record)):
         with contextlib.suppress(LookupError, TypeError):  # a text may also be about JSON
-            return text_from(lookup(inner, field), field)
+            return field_text(lookup_field(inner, field), field)
     text = join_parts(record)
-    return NoText(f"is no JSON object: {shorten(record)}") if text is None else text
+    return MissingText(f"is no JSON object: {shorten(record)}") if text is None else text
 
 
-def unpacked_json(text: str) -> Any:
+def decode_nested_json(text: str) -> Any:
     """What a text holds that a program has written as JSON twice or more often; None if it is a text."""
     value: Any = text
     with contextlib.suppress(ValueError, RecursionError):
-        while isinstance(value, str) and value[:SHOWN].lstrip().startswith(("{", "[", '"')):
+        while isinstance(value, str) and value[:MAX_EXCERPT_CHARS].lstrip().startswith(("{", "[", '"')):
             value = DECODER.decode(value)
     return None if isinstance(value, str) else value
 
 
-def parse_python(text: str) -> Any:
+def parse_python_literal(text: str) -> Any:
     """The list or record that a text shows as Python prints it. pandas writes these into CSV files. None: it shows
     none."""
     if text.lstrip().startswith(("{", "[")):
@@ -99,22 +101,22 @@ def _literal(node: ast.expr) -> Any:
     return ast.literal_eval(node) if isinstance(node, ast.Constant | ast.UnaryOp) else None
 
 
-def text_of_cell(cell: str, field: str) -> str | NoText:
+def cell_text(cell: str, field: str) -> str | MissingText:
     """The text of a cell of a CSV file. It may be a list of words or sentences, as programs print one."""
     if not (cell.startswith("[") and cell.endswith("]")):
         return cell
-    content = unpacked_json(cell) or parse_python(cell)
+    content = decode_nested_json(cell) or parse_python_literal(cell)
     if content == []:
-        return text_from(content, field)
+        return field_text(content, field)
     text = join_parts(content)
     return cell if text is None else text  # a text may also be about numbers
 
 
-def lookup(record: Any, field: str) -> Any:
+def lookup_field(record: Any, field: str) -> Any:
     """What stands in a field, or in a field of a field, such as ``data.text``. Of a list: a tuple with that of each
     entry."""
     if isinstance(record, str):  # a record that was written as a text. Or the text, where others have a record with it
-        inner = unpacked_json(record) or parse_python(record)
+        inner = decode_nested_json(record) or parse_python_literal(record)
         if inner is None and not record.lstrip().startswith(("{", "[")):
             return record
         record = inner
@@ -124,57 +126,57 @@ def lookup(record: Any, field: str) -> Any:
         values = []
         for each in record:
             with contextlib.suppress(LookupError):
-                values.append(lookup(each, field))
+                values.append(lookup_field(each, field))
         if record and not values:
             raise LookupError(field)
         return tuple(values)
 
-    name = field if field in record else similar_name(field, record)
+    name = field if field in record else match_field_name(field, record)
     if name is not None:
         return record[name]
     outer, _, inner = field.partition(".")
-    return lookup(record[similar_name(outer, record) or outer], inner)
+    return lookup_field(record[match_field_name(outer, record) or outer], inner)
 
 
-def has(record: Mapping[str, Any], field: str) -> bool:
+def has_field(record: Mapping[str, Any], field: str) -> bool:
     try:
-        lookup(record, field)
+        lookup_field(record, field)
     except (LookupError, TypeError):
         return False
     return True
 
 
-def similar_name(field: str, names: Iterable[str]) -> str | None:
+def match_field_name(field: str, names: Iterable[str]) -> str | None:
     """The one name that differs from ``field`` in capital letters and spaces only."""
     matches = [name for name in names if name.strip().casefold() == field.casefold()]
     return matches[0] if len(matches) == 1 else None
 
 
-def fields_in(record: Mapping[str, Any]) -> Iterator[str]:
+def field_paths(record: Mapping[str, Any]) -> Iterator[str]:
     """The fields of a record, with those that are in them."""
     for name, content in record.items():
         inner = content[0] if isinstance(content, list) and content else content
         if isinstance(inner, dict) and inner:
-            yield from (f"{name}.{each}" for each in fields_in(inner))
+            yield from (f"{name}.{each}" for each in field_paths(inner))
         else:
             yield name
 
 
-def listed(names: Iterable[str], field: str) -> str:
+def format_field_names(names: Iterable[str], field: str) -> str:
     """Names of fields, for a message: first those where a field of this name is in another one."""
     return shorten(", ".join(sorted(names, key=lambda name: not name.endswith(f".{field}"))))
 
 
-def text_from(content: Any, field: str) -> str | NoText:
+def field_text(content: Any, field: str) -> str | MissingText:
     """What stands in the field, if it is a text."""
     text = join_parts(content)
     if text is not None:
         return text
     if content in (None, [], ()) or content != content:  # NaN
-        return NoText(f'has no value in "{field}"', is_null=True)
+        return MissingText(f'has no value in "{field}"', is_null=True)
     has_names = isinstance(content, dict) or (isinstance(content, list | tuple) and isinstance(content[0], dict))
-    instead = ", ".join(fields_in({field: content})) if has_names else content
-    return NoText(f'has no text in "{field}", but {shorten(instead)}. {NAME_IT}')
+    instead = ", ".join(field_paths({field: content})) if has_names else content
+    return MissingText(f'has no text in "{field}", but {shorten(instead)}. {FIELD_HINT}')
 
 
 def join_parts(content: Any) -> str | None:
@@ -189,7 +191,7 @@ def join_parts(content: Any) -> str | None:
     if not isinstance(content, list | tuple):
         return None
 
-    texts_of_parts = [each for each in map(text_in, content) if each is not None]
+    texts_of_parts = [each for each in map(message_part_text, content) if each is not None]
     parts = [*map(join_parts, texts_of_parts)]
     if not parts or None in parts:
         return None
@@ -198,14 +200,14 @@ def join_parts(content: Any) -> str | None:
     is_formatted = 0 < sum(isinstance(each, dict) for each in content) < len(texts_of_parts)
     if texts[0][-1:].isspace() or (is_formatted and isinstance(content, list)):
         return "".join(texts)
-    if not (isinstance(content, list) and are_words(texts)):
+    if not (isinstance(content, list) and is_word_list(texts)):
         return "\n".join(texts)
     return " ".join(texts)
 
 
-def text_in(part: Any) -> Any:
+def message_part_text(part: Any) -> Any:
     """What a part of a message says, such as ``{"type": "text", "text": …}``. None: it is an image, for example."""
-    if isinstance(part, list) and all(text_in(each) is None for each in part):
+    if isinstance(part, list) and all(message_part_text(each) is None for each in part):
         return None
     kind = part.get("type") if isinstance(part, dict) else None
     if not isinstance(kind, str):
@@ -215,7 +217,7 @@ def text_in(part: Any) -> Any:
     return next((part[name] for name in ("text", kind, "content") if name in part), part)
 
 
-def are_words(parts: Sequence[str]) -> bool:
+def is_word_list(parts: Sequence[str]) -> bool:
     """Whether a list has the words of a text, and not its sentences, which end with a sign."""
     # A sentence in Chinese has no spaces, either. But it is longer.
     if any(len(part) > 40 or len(part.split()) != 1 for part in parts):
@@ -226,37 +228,41 @@ def are_words(parts: Sequence[str]) -> bool:
 
 def shorten(content: Any) -> str:
     """The beginning of a value, for a message."""
-    text = repr(content[: SHOWN + 1])[1:-1] if isinstance(content, str) else reprlib.repr(content)
-    return text if len(text) <= SHOWN else f"{text[:SHOWN]}…"
+    text = repr(content[: MAX_EXCERPT_CHARS + 1])[1:-1] if isinstance(content, str) else reprlib.repr(content)
+    return text if len(text) <= MAX_EXCERPT_CHARS else f"{text[:MAX_EXCERPT_CHARS]}…"
 
 
 # -- JSON --------------------------------------------------------------------------------------
 
 
-def of_json(characters: Characters, path: Path, field: str) -> Iterator[Record]:
+def read_json_records(characters: TextFileReader, path: Path, field: str) -> Iterator[Record]:
     """JSON lines, an array, one object, or values over several lines each."""
-    beginning = characters.beginning().lstrip()
+    beginning = characters.peek().lstrip()
     is_of_python = re.match(r"[\[({\s]*{\s*'", beginning) is not None  # written with ``str(record)``
-    if is_of_python and parse_python(beginning.partition("\n")[0]):
-        found = lines(characters)
-    elif is_of_python and (whole := parse_python("".join(characters.blocks()))):
+    if is_of_python and parse_python_literal(beginning.partition("\n")[0]):
+        found = parse_json_lines(characters)
+    elif is_of_python and (whole := parse_python_literal("".join(characters.blocks()))):
         found = iter([(1, whole)])
     else:
-        found = values(characters.blocks(), path) if over_lines(beginning) else lines(characters)
+        found = (
+            parse_json_stream(characters.blocks(), path)
+            if needs_stream_parser(beginning)
+            else parse_json_lines(characters)
+        )
 
     first = list(itertools.islice(found, 2))
     if len(first) == 1 and beginning.startswith("{") and ".json." in f"{path.name.lower()}.":
         number, whole = first[0]
-        records, field = entries(whole, field)
+        records, field = unwrap_records(whole, field)
         first = [(number, record) for record in records]
 
     for number, record in itertools.chain(first, found):
         has_records = isinstance(record, list) and record and all(isinstance(each, dict) for each in record)
         for each in record if has_records else [record]:
-            yield number, each if isinstance(each, NoText) else text_of(each, field)
+            yield number, each if isinstance(each, MissingText) else record_text(each, field)
 
 
-def lines(characters: Characters) -> Iterator[tuple[int, Any]]:
+def parse_json_lines(characters: TextFileReader) -> Iterator[tuple[int, Any]]:
     """The values of each line: nearly always one. Where files were joined, or two programs wrote, some share a line.
     After a mistake, the rest of the line is left out."""
     for line in characters.lines():
@@ -267,25 +273,25 @@ def lines(characters: Characters) -> Iterator[tuple[int, Any]]:
                 record, end = DECODER.raw_decode(text, at)
             except (ValueError, RecursionError):
                 rest = text[at:]
-                record = parse_python(rest) or NoText(f"is no JSON: {shorten(rest)}")
+                record = parse_python_literal(rest) or MissingText(f"is no JSON: {shorten(rest)}")
                 end = len(text)
-            yield characters.line, record
-            at = BETWEEN.match(text, end).end()  # type: ignore[union-attr]
+            yield characters.line_number, record
+            at = JSON_SEPARATOR_PATTERN.match(text, end).end()  # type: ignore[union-attr]
 
 
-def entries(whole: Any, field: str) -> tuple[list[Any], str]:
+def unwrap_records(whole: Any, field: str) -> tuple[list[Any], str]:
     """The records of a file that is one object, such as ``{"data": [{"text": …}, …]}``, and where each has its text."""
-    content = whole = of_pandas(whole, field)
+    content = whole = unwrap_pandas_json(whole, field)
     rest = field
     while isinstance(content, dict) and rest:
         name, _, rest = (rest, "", "") if rest in content else rest.partition(".")
-        content = of_pandas(content.get(name), rest)
+        content = unwrap_pandas_json(content.get(name), rest)
     if isinstance(content, list) and (rest or not any(isinstance(each, dict) for each in content)):
         return content, rest
     return [whole], field
 
 
-def of_pandas(content: Any, field: str) -> Any:
+def unwrap_pandas_json(content: Any, field: str) -> Any:
     """The entries of a table that pandas has written, with texts in ``field``: it makes objects whose fields are the
     numbers or names of the rows, or puts the names of the columns beside the rows. Other values stay as they are."""
     if not isinstance(content, dict):
@@ -294,11 +300,11 @@ def of_pandas(content: Any, field: str) -> Any:
         with contextlib.suppress(TypeError, ValueError):  # it is another object
             return [dict(zip(content["columns"], row, strict=True)) for row in content["data"]]
     are_entries = content and all(name.isdigit() for name in content)
-    with_text = sum(isinstance(each, dict) and has(each, field) for each in content.values())
+    with_text = sum(isinstance(each, dict) and has_field(each, field) for each in content.values())
     return [*content.values()] if are_entries or 2 * with_text > len(content) else content
 
 
-def over_lines(beginning: str) -> bool:
+def needs_stream_parser(beginning: str) -> bool:
     """Whether the lines do not have whole values: in an array, or in a value over several lines. Or all are in one
     line."""
     is_array = beginning.startswith("[")
@@ -314,7 +320,7 @@ def over_lines(beginning: str) -> bool:
     return "\n" in beginning[:end] or (not rest.strip() if is_array else bool(rest) and "\n" not in rest)
 
 
-def values(blocks: Iterator[str], path: Path) -> Iterator[tuple[int, Any]]:
+def parse_json_stream(blocks: Iterator[str], path: Path) -> Iterator[tuple[int, Any]]:
     """The values of an array, or values that stand one after the other, each with the line in which it begins."""
     text = next(blocks, "")
     opening = re.match(r"\s*\[?", text)[0]  # type: ignore[index]
@@ -323,7 +329,7 @@ def values(blocks: Iterator[str], path: Path) -> Iterator[tuple[int, Any]]:
     line = 1 + opening.count("\n")
     blocks_to_add = 1
     while True:
-        start = BETWEEN.match(text, at).end()  # type: ignore[union-attr]
+        start = JSON_SEPARATOR_PATTERN.match(text, at).end()  # type: ignore[union-attr]
         line += text.count("\n", at, start)
         if has_arrays and text.startswith("]" if is_array else "[", start):  # files may have been joined
             is_array = not is_array
@@ -337,7 +343,7 @@ def values(blocks: Iterator[str], path: Path) -> Iterator[tuple[int, Any]]:
             if not more and start == len(text) and not is_array:
                 return
             if not more:
-                excerpt = shorten(text[start : start + SHOWN + 1])
+                excerpt = shorten(text[start : start + MAX_EXCERPT_CHARS + 1])
                 raise KitError(f"{path} is no JSON from line {line:,} on: {excerpt!r}. Is the file whole?") from None
             text = text[start:] + more
             at = 0
@@ -353,48 +359,50 @@ def values(blocks: Iterator[str], path: Path) -> Iterator[tuple[int, Any]]:
 # -- tables of Parquet and Arrow ---------------------------------------------------------------
 
 
-def of_table(path: Path, field: str) -> Iterator[Record]:
+def read_table_records(path: Path, field: str) -> Iterator[Record]:
     """The rows of a Parquet or Arrow file."""
     import pyarrow
     from pyarrow import ipc
     from pyarrow.parquet import ParquetFile
 
-    with unpacked(path) as file:
+    with open_decompressed(path) as file:
         try:
             if not file.seekable():
                 file = io.BufferedReader(io.BytesIO(file.read()))
             if file.peek(4).startswith(b"PAR1"):
                 table = ParquetFile(file, pre_buffer=False, buffer_size=1 << 20)
                 # A few rows at once: each may be a whole book.
-                batches = table.iter_batches(16, columns=[column_of(table.schema_arrow, path, field)])
+                batches = table.iter_batches(16, columns=[find_column(table.schema_arrow, path, field)])
             else:  # Arrow's own format, as the library datasets keeps it, or as a file of Feather
                 is_file = file.peek(6).startswith(b"ARROW1")
                 table = ipc.open_file(file) if is_file else ipc.open_stream(file)
-                column = column_of(table.schema, path, field)
+                column = find_column(table.schema, path, field)
                 all_columns = map(table.get_batch, range(table.num_record_batches)) if is_file else table
                 batches = (batch.select([column]) for batch in all_columns)
             rows = itertools.chain.from_iterable(batch.to_pylist() for batch in batches)
             for number, row in enumerate(rows, 1):
-                yield number, text_of(row, field)
+                yield number, record_text(row, field)
         except pyarrow.ArrowException as error:
             raise KitError(f"{path} is damaged ({shorten(str(error))}): get it again") from error
 
 
-def column_of(schema: Any, path: Path, field: str) -> str:
+def find_column(schema: Any, path: Path, field: str) -> str:
     """The column in which the field is."""
-    for name in (field, similar_name(field, schema.names), field.partition(".")[0]):
+    for name in (field, match_field_name(field, schema.names), field.partition(".")[0]):
         if name in schema.names:
             return str(name)
-    raise UsageError(f'{path} has no column "{field}", but {listed(columns_in(schema), field)}. {NAME_IT}')
+    raise UsageError(
+        f'{path} has no column "{field}", but {format_field_names(column_paths(schema), field)}. {FIELD_HINT}'
+    )
 
 
-def columns_in(kinds: Iterable[Any]) -> Iterator[str]:
+def column_paths(kinds: Iterable[Any]) -> Iterator[str]:
     """The columns of a table, with the fields that are in them."""
     from pyarrow import types
 
     for each in kinds:
         inner = getattr(each.type, "value_type", each.type)  # of a list
         if types.is_struct(inner):
-            yield from (f"{each.name}.{name}" for name in columns_in(inner))
+            yield from (f"{each.name}.{name}" for name in column_paths(inner))
         else:
             yield each.name

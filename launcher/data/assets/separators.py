@@ -8,16 +8,18 @@ from collections import Counter
 from collections.abc import Collection
 
 #: Characters of a file in which separators are looked for.
-ENOUGH = 1 << 20
+SAMPLE_CHARS = 1 << 20
 #: Special tokens that people put between texts.
-TOKEN = re.compile(r"<\|[\w .-]{1,40}\|>|</?s>|<eo[a-z]>|<EO[A-Z]>|<end_?of_?\w{1,10}>|\[EO[A-Z]\]|\[SEP\]")
+SPECIAL_TOKEN_PATTERN = re.compile(
+    r"<\|[\w .-]{1,40}\|>|</?s>|<eo[a-z]>|<EO[A-Z]>|<end_?of_?\w{1,10}>|\[EO[A-Z]\]|\[SEP\]"
+)
 #: A line of one sign, such as `=====`.
-RULE = re.compile(r"\n([=#*_~%-])\1{2,}(?=\n)")
+RULE_LINE_PATTERN = re.compile(r"\n([=#*_~%-])\1{2,}(?=\n)")
 #: Fewer lines are no pattern.
-FEW = 3
+MIN_RULE_LINES = 3
 
 
-def note(text: str, meant: Collection[str], *, are_lines: bool) -> str:
+def separator_warning(text: str, special_tokens: Collection[str], *, is_plain_text: bool) -> str:
     """What the user is told of a separator; empty if there is none.
 
     Args:
@@ -25,11 +27,11 @@ def note(text: str, meant: Collection[str], *, are_lines: bool) -> str:
         meant: special tokens that are taken for such.
         are_lines: whether this is plain text, where a line of signs may stand between two texts.
     """
-    marks = Counter[str](TOKEN.findall(text))
-    if are_lines:
-        rules = Counter(rule[0].strip() for rule in RULE.finditer(text))
-        marks.update({rule: count for rule, count in rules.items() if count >= FEW})
-    for mark in meant:
+    marks = Counter[str](SPECIAL_TOKEN_PATTERN.findall(text))
+    if is_plain_text:
+        rules = Counter(rule[0].strip() for rule in RULE_LINE_PATTERN.finditer(text))
+        marks.update({rule: count for rule, count in rules.items() if count >= MIN_RULE_LINES})
+    for mark in special_tokens:
         del marks[mark]
     if not marks:
         return ""

@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common.errors import UsageError
-from launcher.common.files import replace
-from launcher.data.assets.documents import PLAIN, Reading
-from launcher.data.assets.file_types import split_name
-from launcher.data.assets.text_folder import small_in
+from launcher.common.files import write_atomic
+from launcher.data.assets.documents import DEFAULT_READ_OPTIONS, ReadOptions
+from launcher.data.assets.file_types import stem_and_format
+from launcher.data.assets.text_folder import small_text_files
 from launcher.data.tokens import read_source
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class SourceRecord:
     """The text of a token file."""
 
     file: str
@@ -37,38 +37,42 @@ class Source:
     """The highest number of a token. -1: it is not known."""
 
 
-def current(path: Path, reading: Reading = PLAIN) -> Source:
+def stat_source(path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> SourceRecord:
     """A text as it is now. That of a folder is all its small files."""
-    files = [file.stat() for file in (small_in(path, reading) if path.is_dir() else [path])]
-    return Source(os.path.abspath(path), sum(each.st_size for each in files), sum(each.st_mtime_ns for each in files))
+    files = [file.stat() for file in (small_text_files(path, reading) if path.is_dir() else [path])]
+    return SourceRecord(
+        os.path.abspath(path), sum(each.st_size for each in files), sum(each.st_mtime_ns for each in files)
+    )
 
 
-def read(index: Path) -> Source | None:
+def load_record(index: Path) -> SourceRecord | None:
     """What the token file with this index is made of; None if that is not known."""
     written = read_source(index)
-    names = {field.name for field in dataclasses.fields(Source)}  # other versions may have further fields
-    return Source(**{name: value for name, value in written.items() if name in names}) if "file" in written else None
+    names = {field.name for field in dataclasses.fields(SourceRecord)}  # other versions may have further fields
+    return (
+        SourceRecord(**{name: value for name, value in written.items() if name in names}) if "file" in written else None
+    )
 
 
-def known(*folders: Path) -> dict[str, Source]:
+def load_records(*folders: Path) -> dict[str, SourceRecord]:
     """The text of each token file in the folders, as far as it is known."""
     indexes = [index for folder in folders for index in sorted(folder.glob("*.idx"))]
-    return {index.stem: source for index in indexes if (source := read(index)) is not None}
+    return {index.stem: source for index in indexes if (source := load_record(index)) is not None}
 
 
-def write(index: Path, source: Source) -> None:
-    replace(index.with_suffix(".source"), json.dumps(asdict(source)))
+def save_record(index: Path, source: SourceRecord) -> None:
+    write_atomic(index.with_suffix(".source"), json.dumps(asdict(source)))
 
 
-def is_up_to_date(index: Path, now: Source, how: Mapping[str, Any], *, is_plain: bool) -> bool:
+def is_up_to_date(index: Path, now: SourceRecord, how: Mapping[str, Any], *, has_default_options: bool) -> bool:
     """Whether there is a token file with this index, of this text, made in this way. ``is_plain``: that is the usual
     way, the only one of version 1.0.0."""
     if not index.exists():
         return False
-    made = read(index)
+    made = load_record(index)
     if made is None:
         return True
-    if made.how != how and not (made.how is None and is_plain):
+    if made.how != how and not (made.how is None and has_default_options):
         return False
     if now.size < 0:  # it would have to be downloaded
         return True
@@ -77,18 +81,20 @@ def is_up_to_date(index: Path, now: Source, how: Mapping[str, Any], *, is_plain:
     return (made.size, made.time) == (now.size, now.time)
 
 
-def update_place(index: Path, now: Source) -> None:
+def update_location(index: Path, now: SourceRecord) -> None:
     """Keep the place and the time of a text whose token file is up to date: it may have moved, and version 1.0.0 has
     written only its place."""
-    made = read(index)
+    made = load_record(index)
     if made is not None and now.size >= 0 and (made.file, made.time) != (now.file, now.time):
-        write(index, dataclasses.replace(made, file=now.file, size=now.size, time=now.time))
+        save_record(index, dataclasses.replace(made, file=now.file, size=now.size, time=now.time))
 
 
 # -- names -------------------------------------------------------------------------------------
 
 
-def names(files: Iterable[Path], made: Mapping[str, Source], *, alone: bool = False) -> dict[str, Path]:
+def assign_names(
+    files: Iterable[Path], made: Mapping[str, SourceRecord], *, remove_others: bool = False
+) -> dict[str, Path]:
     """Each text with the name of its token file: the one that it has already, or a new one.
 
     A new one is the name of the text. Where several texts have that, the folders in which they differ stand before it,
@@ -111,7 +117,7 @@ def names(files: Iterable[Path], made: Mapping[str, Source], *, alone: bool = Fa
         else:
             by_name[name] = file
 
-    kept = _by_stem(Path(made[name].file) for name in (by_name if alone else made))
+    kept = _by_stem(Path(made[name].file) for name in (by_name if remove_others else made))
     for stem, alike in _by_stem(new).items():
         others = kept.get(stem, [])
         if gone := [file for file in others if not file.exists()]:
@@ -121,7 +127,7 @@ def names(files: Iterable[Path], made: Mapping[str, Source], *, alone: bool = Fa
             )
 
         above = os.path.commonpath([os.path.abspath(file.parent) for file in [*alike, *others]])
-        taken = by_name if alone else {**made, **by_name}
+        taken = by_name if remove_others else {**made, **by_name}
         for file in alike:
             folders = Path(os.path.relpath(file.parent, above)).parts
             possible = [_printable("-".join([*folders, name])) for name in (stem, file.name)]
@@ -136,7 +142,7 @@ def _by_stem(files: Iterable[Path]) -> dict[str, list[Path]]:
     """Files by their names without endings."""
     by_stem: dict[str, list[Path]] = {}
     for file in files:
-        by_stem.setdefault(split_name(file.name)[0], []).append(file)
+        by_stem.setdefault(stem_and_format(file.name)[0], []).append(file)
     return by_stem
 
 

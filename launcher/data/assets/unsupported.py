@@ -13,17 +13,17 @@ from unicodedata import category
 from launcher.common.errors import UsageError
 
 #: First bytes of a file that are looked at.
-LOOKED_AT = 8192
+SNIFF_BYTES = 8192
 
-ERROR = "the error of a server, and not the file that you wanted"
-AGAIN = "get the file again, and look at what the server says"
+SERVER_ERROR_DESCRIPTION = "the error of a server, and not the file that you wanted"
+SERVER_ERROR_HINT = "get the file again, and look at what the server says"
 
 #: The names of HTTP's errors.
-PHRASES = "|".join(re.escape(status.phrase) for status in HTTPStatus if status >= 400)
+HTTP_ERROR_PHRASES = "|".join(re.escape(status.phrase) for status in HTTPStatus if status >= 400)
 #: What servers say in place of a file.
-REFUSALS = "|".join(
+SERVER_ERROR_BODIES = "|".join(
     (
-        PHRASES,
+        HTTP_ERROR_PHRASES,
         "Entry not found",
         "Repository not found",
         r"Invalid username or password\.",
@@ -32,20 +32,20 @@ REFUSALS = "|".join(
     )
 )
 #: Names of files that are meant to be web pages.
-PAGES = re.compile(r"\.html?\b", re.IGNORECASE)
+HTML_NAME_PATTERN = re.compile(r"\.html?\b", re.IGNORECASE)
 
-DATA = "no text, but data of a program, such as tokens"
-TEXTS_FIRST = "name the texts themselves, or write them as JSON lines first"
+BINARY_DESCRIPTION = "no text, but data of a program, such as tokens"
+BINARY_HINT = "name the texts themselves, or write them as JSON lines first"
 #: How a table begins that has texts, whatever its name says.
-TABLE = re.compile(rb"PAR1|ARROW1|\xff\xff\xff\xff")
+TABLE_MAGIC = re.compile(rb"PAR1|ARROW1|\xff\xff\xff\xff")
 #: Bytes that no text has, unless its encoding gives each character two or four.
-CONTROLS = re.compile(rb"[\x02-\x07\x0e-\x1a]")
-WIDE = ("utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be")
+CONTROL_BYTES = re.compile(rb"[\x02-\x07\x0e-\x1a]")
+WIDE_ENCODINGS = ("utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be")
 #: So many of them may be damage, and for each byte or character, so many more. In tokens there are four times as many.
-FEW, ODD = 10, 0.01
+TOLERATED_CONTROL_BYTES, TOLERATED_CONTROL_FRACTION = 10, 0.01
 
 #: How a file begins, what it is, and what to do.
-KINDS = tuple(
+UNSUPPORTED_FORMATS = tuple(
     (re.compile(begins, re.DOTALL), what, advice)
     for begins, what, advice in (
         # pointers
@@ -62,8 +62,8 @@ KINDS = tuple(
         ),
         (r"%PDF-|%!PS|\xd0\xcf\x11\xe0|\{\\rtf", "a document", "write its text into a .txt file first"),
         # answers of servers
-        (r"\s*<\?xml[^>]*>\s*<Error>", ERROR, AGAIN),
-        (rf"(?:[45]\d\d[ :]+)?(?:{REFUSALS})\s*\Z", ERROR, AGAIN),
+        (r"\s*<\?xml[^>]*>\s*<Error>", SERVER_ERROR_DESCRIPTION, SERVER_ERROR_HINT),
+        (rf"(?:[45]\d\d[ :]+)?(?:{SERVER_ERROR_BODIES})\s*\Z", SERVER_ERROR_DESCRIPTION, SERVER_ERROR_HINT),
         # dumps
         (
             r"\s*(?:<\?xml[^>]*>\s*)?<mediawiki\b",
@@ -84,34 +84,37 @@ KINDS = tuple(
         ),
         (
             r"\x93NUMPY|\x80[\x02-\x05]|\x89HDF|Obj\x01|ORC[\0-\x08]|\x89PNG|\xff\xd8\xff|GIF8[79]a|\x7fELF|.{1,4}\0{4,7}\{",
-            DATA,
-            TEXTS_FIRST,
+            BINARY_DESCRIPTION,
+            BINARY_HINT,
         ),
     )
 )
 #: How a web page begins.
-WEB_PAGE = re.compile(r"\s*(?:<!--.*?-->\s*)*<(?:!doctype html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
+HTML_START_PATTERN = re.compile(r"\s*(?:<!--.*?-->\s*)*<(?:!doctype html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
 
 
-def check(path: Path, start: bytes) -> None:
+def reject_unsupported(path: Path, start: bytes) -> None:
     """Refuse a file that holds no texts. ``start`` has its first bytes, unpacked."""
     beginning = start.removeprefix(b"\xef\xbb\xbf").decode("latin-1")
-    for begins, what, advice in KINDS:
+    for begins, what, advice in UNSUPPORTED_FORMATS:
         if begins.match(beginning):
             raise UsageError(f"{path} is {what}: {advice}")
-    if WEB_PAGE.match(beginning) and not PAGES.search(path.name):
+    if HTML_START_PATTERN.match(beginning) and not HTML_NAME_PATTERN.search(path.name):
         raise UsageError(
             f"{path} is a web page, perhaps with the error of a server: get the file that you wanted. If the model "
             "should learn web pages with their markup, call it .html"
         )
-    if not TABLE.match(start) and is_data(start):
-        raise UsageError(f"{path} is {DATA}: {TEXTS_FIRST}")
+    if not TABLE_MAGIC.match(start) and is_binary(start):
+        raise UsageError(f"{path} is {BINARY_DESCRIPTION}: {BINARY_HINT}")
 
 
-def is_data(start: bytes) -> bool:
+def is_binary(start: bytes) -> bool:
     """Whether bytes are text in no encoding."""
-    if len(CONTROLS.findall(start)) <= FEW + ODD * len(start):
+    if len(CONTROL_BYTES.findall(start)) <= TOLERATED_CONTROL_BYTES + TOLERATED_CONTROL_FRACTION * len(start):
         return False
-    readings = [start.decode(encoding, "replace").translate(dict.fromkeys(b"\t\n\r\f")) for encoding in WIDE]
+    readings = [start.decode(encoding, "replace").translate(dict.fromkeys(b"\t\n\r\f")) for encoding in WIDE_ENCODINGS]
     none = ("Cc", "Cn", "Co", "Cs")
-    return all(sum(category(each) in none or each == "\ufffd" for each in text) > ODD * len(text) for text in readings)
+    return all(
+        sum(category(each) in none or each == "\ufffd" for each in text) > TOLERATED_CONTROL_FRACTION * len(text)
+        for text in readings
+    )

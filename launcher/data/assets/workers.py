@@ -15,11 +15,11 @@ from launcher.common.parent import die_with_parent
 
 
 @contextlib.contextmanager
-def workers(count: int) -> Iterator[ProcessPoolExecutor]:
+def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
     """Processes that share the cores, and end with this one."""
     context = multiprocessing.get_context("spawn")
     threads = max(1, len(os.sched_getaffinity(0)) // count)
-    with ProcessPoolExecutor(count, context, prepare, (threads,)) as pool:
+    with ProcessPoolExecutor(count, context, init_worker, (threads,)) as pool:
         try:
             yield pool
         except BrokenProcessPool as error:
@@ -33,7 +33,7 @@ def workers(count: int) -> Iterator[ProcessPoolExecutor]:
             raise
 
 
-def prepare(threads: int) -> None:
+def init_worker(threads: int) -> None:
     """Called first in each process that reads texts."""
     die_with_parent()
     # Ctrl-C reaches the parent, too, which ends this process.

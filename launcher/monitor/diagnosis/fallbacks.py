@@ -3,16 +3,16 @@ before."""
 
 from __future__ import annotations
 
-from launcher.common.endings import Cause
+from launcher.common.exit_causes import Cause
 from launcher.run import Manifest
 
 #: Causes behind which the network between the replica groups may be. The others say themselves what to do.
-MAY_BE_NETWORK = (Cause.CRASH, Cause.HANG, Cause.UNKNOWN)
+POSSIBLE_NETWORK_CAUSES = (Cause.CRASH, Cause.HANG, Cause.UNKNOWN)
 
 
-def next_rung(manifest: Manifest, cause: Cause) -> str:
+def suggest_fallback(manifest: Manifest, cause: Cause) -> str:
     """What to try after a run that has ended for this cause; empty if its error says more."""
-    if manifest.kind.is_user_code or cause not in MAY_BE_NETWORK:
+    if manifest.kind.is_user_code or cause not in POSSIBLE_NETWORK_CAUSES:
         return ""
     is_on_gpus = manifest.hardware.get("device", "cuda") == "cuda"
     if manifest.group_size > 1 and is_on_gpus and manifest.transport != "gloo":

@@ -2,5 +2,5 @@
 
 - `follow.py`: the command `launcher monitor`
 - `screen.py`: how the run stands; `formatting.py`: times, amounts and texts
-- `figures.py`: the same as numbers and JSON
+- `run_metrics.py`: the same as numbers and JSON
 """

@@ -5,13 +5,13 @@ from __future__ import annotations
 import datetime
 from collections.abc import Mapping
 
-from launcher.common.output import without_colours
+from launcher.common.output import strip_ansi
 
 #: Characters that are shown of one text from a log.
-MOST_CHARACTERS = 600
+MAX_TEXT_LENGTH = 600
 
 
-def iso(t: float | None) -> str | None:
+def format_iso_time(t: float | None) -> str | None:
     """ISO 8601 with the zone, to the millisecond; None for None."""
     if t is None:
         return None
@@ -19,15 +19,15 @@ def iso(t: float | None) -> str | None:
 
 
 #: Seconds after which the time of day alone could be that of another day.
-OLD_SECONDS = 12 * 3600.0
+SHOW_DATE_AFTER_SECONDS = 12 * 3600.0
 
 
-def clock(t: float, *, date: bool = False) -> str:
+def format_time(t: float, *, date: bool = False) -> str:
     """Local time of day, to the second; with ``date``, also the day."""
     return datetime.datetime.fromtimestamp(t).strftime("%Y-%m-%d %H:%M:%S" if date else "%H:%M:%S")
 
 
-def seconds(value: float) -> str:
+def format_duration(value: float) -> str:
     """A duration in the two units that say most."""
     if value < 59.95:
         return f"{max(0.0, value):.1f} s"
@@ -44,27 +44,27 @@ def seconds(value: float) -> str:
     return f"{hours // 24} d {hours % 24:02d} h"
 
 
-def amount(count: float) -> str:
+def format_count(count: float) -> str:
     for size, word in (1e12, "trillion"), (1e9, "billion"), (1e6, "million"):
         if count >= size:
             return f"{count / size:.3g} {word}"
     return f"{count:,.0f}"
 
 
-def of_step(seconds: Mapping[str, float]) -> str:
+def format_step_breakdown(seconds: Mapping[str, float]) -> str:
     whole = sum(seconds.values())
     parts = sorted(seconds.items(), key=lambda part: -part[1])
     shares = [f"{name} {spent / whole:.0%}" for name, spent in parts if spent >= 0.01 * whole > 0]
     return f"{whole:.3g} s a step ({', '.join(shares)})"
 
 
-def plural(count: int, thing: str) -> str:
+def pluralize(count: int, thing: str) -> str:
     return f"{count:,} {thing}{'' if count == 1 else 's'}"
 
 
-def clean(text: str) -> str:
+def sanitize_text(text: str) -> str:
     """``text`` from a log on one line, bounded, without what cannot be printed."""
-    shown = "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in without_colours(text).strip())
-    if len(shown) > MOST_CHARACTERS:
-        return shown[: MOST_CHARACTERS - 1] + "…"
+    shown = "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in strip_ansi(text).strip())
+    if len(shown) > MAX_TEXT_LENGTH:
+        return shown[: MAX_TEXT_LENGTH - 1] + "…"
     return shown

@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
-from launcher.common.locks import acquire
+from launcher.common.locks import acquire_lock
 from launcher.monitor.exporters.event_commands import run_alert_command
 
 #: Minimum time between the exit of one command and the start of the next.
@@ -29,7 +29,7 @@ INTERVAL_SECONDS = 1.0
 #: Time after which the next alert is sent even though the previous command is still running.
 SLOW_COMMAND_SECONDS = 5.0
 #: Delays before repeating a command that was rate limited, for example because other runs share the webhook.
-RETRY_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
+RETRY_DELAYS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 #: Time after which a batch stops waiting for earlier batches.
 LOCK_TIMEOUT_SECONDS = 300.0
 RATE_LIMITED = re.compile(r"(?i)\b(?:error|status|code|HTTP\S*)\W{1,3}429\b|too many requests|rate.?limit")
@@ -58,7 +58,7 @@ def send_all(
         if attempts:
             time.sleep(INTERVAL_SECONDS)
         attempt = pool.submit(run, variables)
-        for delay in (*RETRY_SECONDS, None):
+        for delay in (*RETRY_DELAYS_SECONDS, None):
             wait([attempt], SLOW_COMMAND_SECONDS)
             if delay is None or not (attempt.done() and is_rate_limited(attempt.result())):
                 break
@@ -76,7 +76,7 @@ def main() -> None:
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):  # Send the alerts even if the lock file cannot be created.
                 is_first = not lock_path.exists()
-                stack.enter_context(acquire(lock_path, LOCK_TIMEOUT_SECONDS) or contextlib.nullcontext())
+                stack.enter_context(acquire_lock(lock_path, LOCK_TIMEOUT_SECONDS) or contextlib.nullcontext())
                 idle = time.time() - lock_path.stat().st_mtime
                 time.sleep(0 if is_first else min(max(INTERVAL_SECONDS - idle, 0), INTERVAL_SECONDS))
             attempts = send_all(request["command"], request["alerts"], request["timeout"], pool)

@@ -10,11 +10,11 @@ from prometheus_client.registry import Collector
 
 from launcher.common.errors import UsageError
 from launcher.monitor.diagnosis.findings import Finding
-from launcher.monitor.display.figures import metrics
+from launcher.monitor.display.run_metrics import exported_metrics
 from launcher.monitor.state.run_state import RunState
 
 
-class Prometheus(Collector):
+class PrometheusExporter(Collector):
     """Serves the metrics at ``http://ADDRESS:PORT/metrics``, from a thread of prometheus_client."""
 
     def __init__(self, place: str) -> None:
@@ -33,7 +33,7 @@ class Prometheus(Collector):
             ) from error
 
     def publish(self, state: RunState, findings: Sequence[Finding]) -> None:
-        self._metrics = metrics(state, findings)
+        self._metrics = exported_metrics(state, findings)
 
     def close(self) -> None:
         self.server.shutdown()

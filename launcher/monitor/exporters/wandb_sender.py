@@ -8,17 +8,17 @@ import time
 from collections.abc import Callable, Sequence
 
 from launcher import wandb_run
-from launcher.common.locks import acquire
+from launcher.common.locks import acquire_lock
 from launcher.monitor.diagnosis.findings import Finding
-from launcher.monitor.display.figures import metrics
+from launcher.monitor.display.run_metrics import exported_metrics
 from launcher.monitor.state.run_state import RunState
 from launcher.run import RunDir
-from launcher.wandb_run import LIMITS, WandbRun, run_id
+from launcher.wandb_run import TIMEOUT_ENV, WandbRun, run_id
 
 #: Seconds between two rows in W&B while the quorum stays the same.
-LOG_EVERY = 10.0
+LOG_INTERVAL_SECONDS = 10.0
 #: Characters of a file, node or GPU in the title of an alert: its last ones, in which it differs from others.
-MOST_OF_NAME = 30
+MAX_SUBJECT_LENGTH = 30
 
 
 class WandbSender:
@@ -32,44 +32,46 @@ class WandbSender:
         self._echo = echo
         self._stack = contextlib.ExitStack()
         self._wandb: WandbRun | None = None
-        self._began = 0.0
+        self._run_created_at = 0.0
         self._logged_at = 0.0
         self._logged_quorum = -1
         self._has_failed = False
 
     def publish(self, state: RunState, findings: Sequence[Finding], new: Sequence[Finding]) -> None:
         """``new``: alerts that were not sent yet."""
-        self._wandb = self._wandb or self._start_if_alone()
+        self._wandb = self._wandb or self._try_start_run()
         if self._wandb is None:
             return
 
         for alert in new:
             if alert.kind == "replica_lost" or alert.severity == "critical":
-                self._wandb.alert(f"{self._run.name}: {title(alert)}", alert.message)
+                self._wandb.alert(f"{self._run.name}: {alert_title(alert)}", alert.message)
 
-        is_given_up = bool(state.failure) and not (state.present or state.has_trained or state.cancelled)
+        is_given_up = bool(state.fatal_error) and not (
+            state.active_replicas or state.reached_last_step or state.cancelled
+        )
         self._has_failed = is_given_up or any(finding.kind == "ended_early" for finding in findings)
         is_over = state.finished or self._has_failed
         is_new_quorum = state.quorum_id != self._logged_quorum
-        if is_over or is_new_quorum or time.time() >= self._logged_at + LOG_EVERY:
+        if is_over or is_new_quorum or time.time() >= self._logged_at + LOG_INTERVAL_SECONDS:
             self._logged_at = time.time()
             self._logged_quorum = state.quorum_id
-            row = {f"tft/{name}": value for name, value in metrics(state, findings).items()}
+            row = {f"tft/{name}": value for name, value in exported_metrics(state, findings).items()}
             # The run's age in seconds: W&B wants steps that grow, also over restarts of the monitor.
-            self._wandb.log(row, int(self._logged_at - self._began))
+            self._wandb.log(row, int(self._logged_at - self._run_created_at))
 
-    def _start_if_alone(self) -> WandbRun | None:
+    def _try_start_run(self) -> WandbRun | None:
         """Begin the run, unless another monitor has it. That one may have ended since the last try."""
         lock = None
         with contextlib.suppress(OSError):  # of somebody else's run
-            lock = acquire(self._run.path / ".wandb.lock")
+            lock = acquire_lock(self._run.path / ".wandb.lock")
         if lock is None:
             return None
 
         self._stack.enter_context(lock)
-        os.environ.update(LIMITS | {"WANDB_SILENT": "true"} | os.environ)
+        os.environ.update(TIMEOUT_ENV | {"WANDB_SILENT": "true"} | os.environ)
         manifest = self._run.manifest()
-        self._began = manifest.created
+        self._run_created_at = manifest.created
         started = WandbRun(
             self._echo,
             str(self._run.path),
@@ -82,16 +84,16 @@ class WandbSender:
             config={"settings": manifest.settings, "versions": manifest.versions},
             settings={"silent": True, "console": "off", "x_disable_stats": True},
         )
-        self._stack.callback(lambda: started.close(int(self._has_failed), wandb_run.CLOSE_SECONDS))
+        self._stack.callback(lambda: started.close(int(self._has_failed), wandb_run.CLOSE_TIMEOUT_SECONDS))
         return started
 
     def close(self) -> None:
         self._stack.close()
 
 
-def title(alert: Finding) -> str:
+def alert_title(alert: Finding) -> str:
     """What an alert is about. W&B sends the same title only once in `REPEAT_SECONDS`, and cuts off long ones."""
     if alert.kind == "replica_lost":
         return f"replica {alert.replica} is lost"
     who = "" if alert.replica is None else f"replica {alert.replica}"
-    return " ".join(filter(None, [alert.kind, who, alert.what[-MOST_OF_NAME:]]))
+    return " ".join(filter(None, [alert.kind, who, alert.what[-MAX_SUBJECT_LENGTH:]]))

@@ -7,46 +7,46 @@ import os
 import time
 from collections.abc import Iterator
 
-from launcher.common.endings import Cause
 from launcher.common.errors import KitError
 from launcher.common.events import Event
-from launcher.common.files import full_disk
-from launcher.lighthouse.client import no_answer
+from launcher.common.exit_causes import Cause
+from launcher.common.files import probe_disk_full
+from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import LighthouseDir
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
-from launcher.monitor.state.snapshot import Answer
+from launcher.monitor.state.snapshot import ClusterStatus
 from launcher.run import RunDir
 from launcher.slurm import Slurm
 
 #: Seconds that Slurm's answers may be old while all is well. It can wait a little longer that a node is drained.
-CALM_SECONDS, NODES_SECONDS = 30.0, 60.0
+IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0
 
 
-def ask(run: RunDir, slurm: Slurm, seconds: float = 0.0) -> Answer:
+def query_cluster_status(run: RunDir, slurm: Slurm, seconds: float = 0.0) -> ClusterStatus:
     """What Slurm says of a run, whether its lighthouse answers, and whether its disk has room. Slurm's answer may be so
     many seconds old."""
     asked = time.time()
-    about_tasks = slurm.shared(seconds)
-    about_nodes = slurm.shared(seconds if seconds < CALM_SECONDS else NODES_SECONDS)
+    about_tasks = slurm.with_shared_cache(seconds)
+    about_nodes = slurm.with_shared_cache(seconds if seconds < IDLE_CACHE_SECONDS else NODE_CACHE_SECONDS)
     try:
         nodes = {} if run.is_local else {node.name: node for node in about_nodes.nodes()}
-        answer = Answer(jobs=about_tasks.tasks(run), nodes=nodes)
+        answer = ClusterStatus(jobs=about_tasks.tasks(run), nodes=nodes)
     except (KitError, OSError) as error:  # the latter: the folder of the run is away
-        answer = Answer(problem=str(error))
+        answer = ClusterStatus(problem=str(error))
 
-    may_run = bool(answer.problem) or any(job.live for job in answer.jobs)
+    may_run = bool(answer.problem) or any(job.is_active for job in answer.jobs)
     return answer._replace(
-        asked=round(min(asked, about_tasks.asked), 3),  # as it is written down
-        lighthouse=_problem_of_lighthouse(run) if may_run else "",
+        queried_at=round(min(asked, about_tasks.oldest_query_time), 3),  # as it is written down
+        lighthouse_error=_probe_lighthouse(run) if may_run else "",
         # Every node lists the folder of the run each second. On a network file system, a new file there has all of them
         # read the whole list again.
-        disk=full_disk(run.groups if os.path.isdir(run.groups) else run.path),
+        disk_error=probe_disk_full(run.groups if os.path.isdir(run.groups) else run.path),
         moved_from=run.moved_from if may_run else "",
     )
 
 
-def _problem_of_lighthouse(run: RunDir) -> str:
+def _probe_lighthouse(run: RunDir) -> str:
     """Why the lighthouse of a run does not answer; empty if it does, or if the files of the run are away.
 
     It may have moved since the run was submitted.
@@ -55,51 +55,51 @@ def _problem_of_lighthouse(run: RunDir) -> str:
         manifest = run.manifest()
         if not manifest.uses_torchft:
             return ""
-        url, problem = LighthouseDir.of_run(run, manifest).find(manifest.lighthouse)
-        return problem or no_answer(url)
+        url, problem = LighthouseDir.for_run(run, manifest).locate(manifest.lighthouse)
+        return problem or status_problem(url)
     return ""
 
 
 # -- events ----------------------------------------------------------------------------------
 
 
-def news(state: RunState, answer: Answer) -> Iterator[Event]:
+def events_from_status(state: RunState, answer: ClusterStatus) -> Iterator[Event]:
     """New events that follow from the answer of Slurm."""
-    yield from _requeued_tasks(state, answer)
-    yield from _failed_nodes(state, answer)
-    yield from _suspended_tasks(state, answer)
+    yield from _requeue_events(state, answer)
+    yield from _node_failure_events(state, answer)
+    yield from _suspension_events(state, answer)
 
 
-def _requeued_tasks(state: RunState, answer: Answer) -> Iterator[Event]:
+def _requeue_events(state: RunState, answer: ClusterStatus) -> Iterator[Event]:
     known = (GroupState.REQUEUED, GroupState.DONE)
     for job in answer.jobs:
         group = None if job.task is None else state.groups.get(job.task)
         if group is None or not group.attempt or group.state in known:
             continue
-        if job.state == "PENDING" and group.start.launched_at < answer.asked:
-            yield Event(t=answer.asked, kind="queued", replica=job.task, fields={"reason": job.reason})
+        if job.state == "PENDING" and group.latest_attempt.launched_at < answer.queried_at:
+            yield Event(t=answer.queried_at, kind="queued", replica=job.task, fields={"reason": job.reason})
 
 
-def _failed_nodes(state: RunState, answer: Answer) -> Iterator[Event]:
+def _node_failure_events(state: RunState, answer: ClusterStatus) -> Iterator[Event]:
     """Nodes that are down or silent, and on which a lost group ran."""
-    for incident in state.newest_incidents:
+    for incident in state.recent_incidents:
         nodes = [answer.nodes[name] for name in incident.nodes if name in answer.nodes]
-        bad = next((node for node in nodes if not (node.up and node.responds)), None)
+        bad = next((node for node in nodes if not (node.is_up and node.is_responding)), None)
         if incident.recovered_at is not None or bad is None:
             continue
 
         # A node that could still tell of the end of a group has not caused it by its silence.
-        was_cut_off = not bad.responds and incident.ended_at is None
+        was_cut_off = not bad.is_responding and incident.ended_at is None
         is_known = any(sign.cause is Cause.NODE_UNREACHABLE for sign in incident.evidence)
         if not incident.host or (was_cut_off and not is_known):
             fields = {"host": bad.name, "state": bad.state, "silent": was_cut_off}
-            yield Event(t=answer.asked, kind="node", replica=incident.replica, fields=fields)
+            yield Event(t=answer.queried_at, kind="node", replica=incident.replica, fields=fields)
 
 
-def _suspended_tasks(state: RunState, answer: Answer) -> Iterator[Event]:
+def _suspension_events(state: RunState, answer: ClusterStatus) -> Iterator[Event]:
     """Lost groups whose tasks Slurm has stopped, to let other jobs run."""
     suspended = [job for job in answer.jobs if job.state == "SUSPENDED" and job.task is not None]
     for job in suspended:
-        incident = state.open_incident(job.task)
+        incident = state.unresolved_incident(job.task)
         if incident is not None and incident.cause is not Cause.PREEMPTED:
-            yield Event(t=answer.asked, kind="suspended", replica=job.task)
+            yield Event(t=answer.queried_at, kind="suspended", replica=job.task)

@@ -9,8 +9,8 @@ from unittest import mock
 
 from launcher.common.errors import KitError, UsageError
 from launcher.run import Outputs
-from launcher.wandb_run import project as usual_project
-from launcher.wandb_run import trim_variables
+from launcher.wandb_run import project_name as usual_project
+from launcher.wandb_run import sanitize_wandb_env
 
 
 class Chart(NamedTuple):
@@ -24,7 +24,7 @@ class Chart(NamedTuple):
 
 
 #: Runs of W&B in one chart.
-MOST_RUNS = 100
+MAX_RUNS_PER_CHART = 100
 #: Panels by section.
 CHARTS = {
     "Training": [
@@ -62,12 +62,12 @@ CHARTS = {
 }
 
 
-def make(run: str, entity: str, project: str, outputs: Outputs) -> str:
+def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> str:
     """Save a workspace in W&B and return its URL.
 
     It shows the named run with one line per replica group or, if ``run`` is empty, all runs with one line each.
     """
-    trim_variables()
+    sanitize_wandb_env()
     entity = entity or os.getenv("WANDB_TEAM") or os.getenv("WANDB_ENTITY") or ""
     if not entity:
         raise UsageError("whose workspace is it? Give --entity, or set WANDB_ENTITY")
@@ -80,7 +80,7 @@ def make(run: str, entity: str, project: str, outputs: Outputs) -> str:
     try:
         import wandb
 
-        made = workspace(name, entity, project or usual_project(), is_user_code=is_user_code)
+        made = build_workspace(name, entity, project or usual_project(), is_user_code=is_user_code)
     except ModuleNotFoundError as error:
         raise KitError(f"{error.name} is not installed; run `pip install wandb wandb-workspaces`") from error
 
@@ -93,7 +93,7 @@ def make(run: str, entity: str, project: str, outputs: Outputs) -> str:
     return f"{wandb.setup().settings.app_url.rstrip('/')}/{entity}/{made.project}?{made.url.partition('?')[2]}"
 
 
-def workspace(run: str, entity: str, project: str, *, is_user_code: bool = False) -> Any:
+def build_workspace(run: str, entity: str, project: str, *, is_user_code: bool = False) -> Any:
     import wandb_workspaces.reports.v2 as reports
     import wandb_workspaces.workspaces as workspaces
 
@@ -115,6 +115,6 @@ def workspace(run: str, entity: str, project: str, *, is_user_code: bool = False
         project=project,
         name=f"torchft {run}".strip(),
         sections=sections,
-        settings=workspaces.WorkspaceSettings(max_runs=MOST_RUNS),
+        settings=workspaces.WorkspaceSettings(max_runs=MAX_RUNS_PER_CHART),
         runset_settings=workspaces.RunsetSettings(**runs, order=[order]),
     )

@@ -11,7 +11,7 @@ from launcher.common.events import Event
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stack:
+class StackSummary:
     """What one rank did, or several that did the same."""
 
     ranks: str
@@ -42,11 +42,11 @@ class Culprit:
     """``my_loss.py:40``; empty if it could not say."""
     is_slow: bool
     """Whether it comes late again and again. Otherwise it hangs."""
-    stacks: tuple[Stack, ...] = ()
+    stacks: tuple[StackSummary, ...] = ()
     """What all ranks did, this one first."""
 
     @classmethod
-    def of_event(cls, event: Event) -> Self:
+    def from_event(cls, event: Event) -> Self:
         return cls(
             text=event.get("text", ""),
             rank=event.get("rank", -1),
@@ -54,10 +54,10 @@ class Culprit:
             gpu=event.get("gpu", -1),
             line=event.get("line", ""),
             is_slow=event.get("fault") == "SLOW",
-            stacks=stacks_in(event.get("stacks", ())),
+            stacks=parse_stacks(event.get("stacks", ())),
         )
 
 
-def stacks_in(entries: Iterable[dict[str, Any]]) -> tuple[Stack, ...]:
+def parse_stacks(entries: Iterable[dict[str, Any]]) -> tuple[StackSummary, ...]:
     """Stacks from an event, or from the answer of a launcher."""
-    return tuple(Stack(**{**one, "lines": tuple(one["lines"])}) for one in entries)
+    return tuple(StackSummary(**{**one, "lines": tuple(one["lines"])}) for one in entries)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from launcher.common.endings import RESTART_SECONDS, Cause
+from launcher.common.exit_causes import RESTART_SECONDS, Cause
 from launcher.slurm import Job
 
 
 class ActionKind(NamedTuple):
-    words: str
+    log_text: str
     """How it is logged."""
-    again_after: float
+    retry_seconds: float
     """Seconds before it is done again for the same start of the group, if nothing has come of it."""
 
 
@@ -29,8 +29,8 @@ ACTIONS = {
 }
 
 
-class Action(NamedTuple):
-    do: str
+class GuardianAction(NamedTuple):
+    kind: str
     """One of `ACTIONS`."""
     replica: int
     why: str

@@ -26,28 +26,28 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common.errors import KitError
-from launcher.common.files import create_once, is_there
+from launcher.common.files import create_once, exists_in_listing
 from launcher.recovery.hangs import rank_stacks
-from launcher.recovery.hangs.rank_stacks import Process
+from launcher.recovery.hangs.rank_stacks import RankProcess
 from launcher.train.hooks.rank_records import ENDED_SUFFIX, read_records
 
-REQUEST, RESPONSE = "request-", "response-"
+REQUEST_PREFIX, RESPONSE_PREFIX = "request-", "response-"
 #: Empty file that shows that a watcher has started on the node.
-STARTED = "watcher"
+STARTED_MARKER = "watcher"
 #: Intervals at which the watcher polls for requests and the launcher for a response.
 REQUEST_POLL_SECONDS, RESPONSE_POLL_SECONDS = 0.5, 0.1
 
 
-def send(folder: Path, request: Mapping[str, Any], timeout: float) -> dict[str, Any] | None:
+def send_request(folder: Path, request: Mapping[str, Any], timeout: float) -> dict[str, Any] | None:
     """Send a request to a node's watcher. Return its response, or None if none arrives within ``timeout`` seconds."""
     key = uuid.uuid4().hex
-    request_file, response_file = folder / f"{REQUEST}{key}", folder / f"{RESPONSE}{key}"
+    request_file, response_file = folder / f"{REQUEST_PREFIX}{key}", folder / f"{RESPONSE_PREFIX}{key}"
     deadline = time.monotonic() + timeout
     try:
         create_once(request_file, json.dumps(request))
         while time.monotonic() < deadline:
             time.sleep(RESPONSE_POLL_SECONDS)
-            if is_there(response_file):
+            if exists_in_listing(response_file):
                 return dict(json.loads(response_file.read_text()))
         return None
     finally:
@@ -55,22 +55,22 @@ def send(folder: Path, request: Mapping[str, Any], timeout: float) -> dict[str, 
         response_file.unlink(missing_ok=True)
 
 
-def live_ranks(folder: Path) -> list[Process]:
+def live_ranks(folder: Path) -> list[RankProcess]:
     """Return the registered ranks that are still running."""
     return [
-        Process(
+        RankProcess(
             rank=number,
             pid=record.pid,
             gpu=record.local,
             socket=Path(record.socket),
-            stacks=folder.parents[1] / f"stacks.{number}.txt",
+            stack_dump_path=folder.parents[1] / f"stacks.{number}.txt",
         )
         for number, record in read_records(folder).items()
-        if rank_stacks.state_of(record.pid) != "Z"
+        if rank_stacks.process_state(record.pid) != "Z"
     ]
 
 
-def handle(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
+def handle_request(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
     """Carry out a request. Other users may be able to write to the directory, so a request never contains a path."""
     ranks = live_ranks(folder)
     if request["do"] == "terminate":
@@ -81,9 +81,13 @@ def handle(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
     if request["do"] == "profile":
         number = int(request["rank"])
         path = str(profile_file(folder, number))
-        problems = (rank_stacks.profile(rank, float(request["seconds"]), path) for rank in ranks if rank.rank == number)
+        problems = (
+            rank_stacks.record_profile(rank, float(request["seconds"]), path) for rank in ranks if rank.rank == number
+        )
         return {"problem": next(problems, None)}
-    found = rank_stacks.look(ranks, folder.name, with_stacks=request["with_stacks"], is_last=request["is_last"])
+    found = rank_stacks.inspect_ranks(
+        ranks, folder.name, with_stacks=request["with_stacks"], resume_stopped=request["is_last"]
+    )
     cpu_seconds = rank_stacks.child_cpu_seconds([rank.pid for rank in ranks])
     return {"ranks": [asdict(rank) for rank in found], "cpu_seconds": cpu_seconds}
 
@@ -96,24 +100,24 @@ def profile_file(folder: Path, rank: int) -> Path:
 def respond(folder: Path, name: str) -> None:
     """Handle the request in the file ``name``, unless the launcher has withdrawn it."""
     with contextlib.suppress(KitError, OSError, ValueError, LookupError):
-        response = handle(folder, json.loads((folder / name).read_text()))
-        if is_there(folder / name):
-            create_once(folder / f"{RESPONSE}{name.removeprefix(REQUEST)}", json.dumps(response))
+        response = handle_request(folder, json.loads((folder / name).read_text()))
+        if exists_in_listing(folder / name):
+            create_once(folder / f"{RESPONSE_PREFIX}{name.removeprefix(REQUEST_PREFIX)}", json.dumps(response))
 
 
 def serve(folder: Path) -> None:
     """Respond to requests until all ranks of this node have exited."""
-    (folder / STARTED).touch()
+    (folder / STARTED_MARKER).touch()
     seen = set[str]()
     pids = set[int]()
     while True:
         with contextlib.suppress(OSError):  # The file system may be unavailable for a while.
             # Reading the records only after a rank has exited keeps an idle poll down to one directory listing.
-            if not pids or any(rank_stacks.state_of(pid) == "Z" for pid in pids):
+            if not pids or any(rank_stacks.process_state(pid) == "Z" for pid in pids):
                 before, pids = pids, {rank.pid for rank in live_ranks(folder)}
                 for pid in before - pids:
                     (folder / f"{pid}{ENDED_SUFFIX}").touch()
-            requests = {name for name in os.listdir(folder) if name.startswith(REQUEST)}
+            requests = {name for name in os.listdir(folder) if name.startswith(REQUEST_PREFIX)}
             for name in requests - seen:
                 threading.Thread(target=respond, args=(folder, name), daemon=True).start()
             seen = requests

@@ -22,9 +22,9 @@ from pathlib import Path
 from launcher.train.hooks.saved_files import files_in
 
 #: The backup root in the run directory. It also holds rolled-back files, and a marker if the disk has been full.
-KEPT, INCOMPLETE, NO_ROOM = "kept", "incomplete", "no-room"
+BACKUP_ROOT, INCOMPLETE_DIR, DISK_FULL_MARKER = "kept", "incomplete", "no-room"
 #: Suffix of the backup of a checkpoint that existed before an attempt trained from scratch.
-BEFORE = "-before"
+PRE_ATTEMPT_SUFFIX = "-before"
 #: Symlink targets that take the place of a hard link: the path did not exist, or it was not linked.
 CREATED, NOT_LINKED = "nothing-was-here", "no-second-name"
 #: Prefix of the temporary directory in which a replacement file is written.
@@ -37,14 +37,14 @@ def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) 
     If ``path`` is on another file system than the run, the location is in the user's topmost directory there, unless
     ``in_run`` is set.
     """
-    root = Path(run, KEPT, name)
+    root = Path(run, BACKUP_ROOT, name)
     root.mkdir(parents=True, exist_ok=True)
     parents = [folder for folder in Path(path).parents if folder.exists()]
     device = parents[0].stat().st_dev
     if not in_run and device != root.stat().st_dev:
         owned = [each for each in parents if each.stat().st_dev == device and each.stat().st_uid == os.geteuid()]
         if owned:
-            link, root = root.with_name(f"{name}-{device}"), owned[-1] / f".{Path(run).name}.{KEPT}" / name
+            link, root = root.with_name(f"{name}-{device}"), owned[-1] / f".{Path(run).name}.{BACKUP_ROOT}" / name
             with contextlib.suppress(FileExistsError):
                 link.symlink_to(root)
     Path(f"{root}{path}").parent.mkdir(parents=True, exist_ok=True)
@@ -61,7 +61,7 @@ def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read
         backup = backup_path(path, run, name, in_run=read_only)
         is_new = is_new or not os.path.lexists(path)
         try:
-            if is_new or read_only or os.path.exists(f"{run}/{KEPT}/{NO_ROOM}"):
+            if is_new or read_only or os.path.exists(f"{run}/{BACKUP_ROOT}/{DISK_FULL_MARKER}"):
                 os.symlink(CREATED if is_new else NOT_LINKED, backup)
             else:
                 os.link(path, backup, follow_symlinks=False)
@@ -78,7 +78,7 @@ def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read
 
 def backup_dirs(run: str | Path, name: str) -> list[Path]:
     """Return the backup directories that match the glob ``name``, including symlinks to other file systems."""
-    return [folder for suffix in ("", "-*") for folder in Path(run, KEPT).absolute().glob(f"{name}{suffix}")]
+    return [folder for suffix in ("", "-*") for folder in Path(run, BACKUP_ROOT).absolute().glob(f"{name}{suffix}")]
 
 
 def list_backups(folders: Iterable[Path]) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """Has a script save before it leaves its node: all ranks after the same step.
 
 The launcher asks for it by a file. The first rank names a step that is far enough ahead for all others to learn of it.
-After that step, the Trainer of transformers has to save. Other scripts ask at each step whether the file in `SAVE_NOW`
+After that step, the Trainer of transformers has to save. Other scripts ask at each step whether the file in `SAVE_NOW_VARIABLE`
 is there.
 """
 
@@ -17,16 +17,16 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from launcher.train.hooks.step_counter import StepCounter, shared_store
+from launcher.train.hooks.step_counter import StepCounter, default_store_and_size
 
 #: File in the folder of the ranks by which the launcher asks, and those by which the first rank answers.
-ASKED, YES, NO = "save", "save.yes", "save.no"
+REQUEST_FILE, SAVED_FILE, NOT_SAVED_FILE = "save", "save.yes", "save.no"
 #: Variable of a script with the path of a file that is there while it is to save.
-SAVE_NOW = "TFT_SAVE_NOW"
+SAVE_NOW_VARIABLE = "TFT_SAVE_NOW"
 #: Seconds between two looks for news, and steps until all ranks have them. If not all have, there is another try.
-LOOK_EVERY, STEPS_AHEAD = 1.0, 4
+POLL_INTERVAL_SECONDS, STEPS_AHEAD = 1.0, 4
 #: Seconds that a rank which has saved waits for its end. What it trained meanwhile would be repeated.
-WAIT_SECONDS = 20.0
+POST_SAVE_WAIT_SECONDS = 20.0
 
 
 class EarlySave:
@@ -40,22 +40,22 @@ class EarlySave:
         self._env = env
         self._steps = steps
         self._finish_save = finish_save
-        self._is_wanted = False
+        self._is_requested = False
         """Whether the launcher has asked for it. Only the first rank knows."""
         self._save_after: int | None = None
         """Step of this process after which all ranks save."""
-        self._try = 0
-        self._looked = 0.0
+        self._round = 0
+        self._last_poll_at = 0.0
         # The script checks for this file at every step, so it is node-local even on a node without the directory.
         separator = "/" if os.path.isdir(env["TFT_SOCKETS"]) else "."
-        self._file = f"{env['TFT_SOCKETS']}{separator}save-now.{os.getpid()}"
+        self._flag_file = f"{env['TFT_SOCKETS']}{separator}save-now.{os.getpid()}"
         self.is_due = False
         """Whether the script is to save now."""
 
     def on_torch_import(self, torch: Any) -> None:
         from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-        os.environ[SAVE_NOW] = self._file
+        os.environ[SAVE_NOW_VARIABLE] = self._flag_file
         register_optimizer_step_pre_hook(lambda *details: self.before_step())
         self._steps.after_step.append(self.after_step)
 
@@ -79,55 +79,57 @@ class EarlySave:
         return self._env["RANK"] == "0"
 
     def after_step(self) -> None:
-        step = self._steps.own
+        step = self._steps.local_step
         if step == 1 and self._is_first_rank:
-            threading.Thread(target=self._wait_for_launcher, daemon=True, name="launcher-saves").start()
-        if self._save_after is None and (self._is_wanted or time.monotonic() - self._looked > LOOK_EVERY):
-            self._looked = time.monotonic()
-            self._plan(step)
+            threading.Thread(target=self._wait_for_request, daemon=True, name="launcher-saves").start()
+        if self._save_after is None and (
+            self._is_requested or time.monotonic() - self._last_poll_at > POLL_INTERVAL_SECONDS
+        ):
+            self._last_poll_at = time.monotonic()
+            self._schedule_save(step)
         if step == self._save_after:
             self._save_after = None
-            if self._is_known_to_all():
+            if self._confirm_with_all_ranks():
                 self.is_due = True
                 with contextlib.suppress(OSError):  # A container may lack the parent directory.
-                    os.close(os.open(self._file, os.O_CREAT | os.O_EXCL, 0o600))
-                atexit.register(Path(self._file).unlink, missing_ok=True)
-            self._try += 1
+                    os.close(os.open(self._flag_file, os.O_CREAT | os.O_EXCL, 0o600))
+                atexit.register(Path(self._flag_file).unlink, missing_ok=True)
+            self._round += 1
 
-    def _wait_for_launcher(self) -> None:
+    def _wait_for_request(self) -> None:
         """Shared files may hang, and the training must not wait for them."""
-        while ASKED not in os.listdir(self._env["TFT_RANKS"]):
-            time.sleep(LOOK_EVERY)
-        self._is_wanted = True
+        while REQUEST_FILE not in os.listdir(self._env["TFT_RANKS"]):
+            time.sleep(POLL_INTERVAL_SECONDS)
+        self._is_requested = True
 
-    def _plan(self, step: int) -> None:
+    def _schedule_save(self, step: int) -> None:
         """Choose a step, or learn which one the first rank has chosen."""
-        store, ranks = shared_store()
-        if self._is_first_rank and self._is_wanted:
-            self._is_wanted = False
-            self._save_after = step + (STEPS_AHEAD << self._try if ranks > 1 else 1)
+        store, ranks = default_store_and_size()
+        if self._is_first_rank and self._is_requested:
+            self._is_requested = False
+            self._save_after = step + (STEPS_AHEAD << self._round if ranks > 1 else 1)
             if ranks > 1:
-                store.set(self._key("step"), str(self._save_after))
-        elif not self._is_first_rank and ranks > 1 and store.check([self._key("step")]):
-            planned = int(store.get(self._key("step")))
+                store.set(self._store_key("step"), str(self._save_after))
+        elif not self._is_first_rank and ranks > 1 and store.check([self._store_key("step")]):
+            planned = int(store.get(self._store_key("step")))
             if planned >= step:
                 self._save_after = planned
-                store.add(self._key("known"), 1)
+                store.add(self._store_key("known"), 1)
             else:  # too late: the first rank sees that one is missing
-                self._try += 1
+                self._round += 1
 
-    def _is_known_to_all(self) -> bool:
+    def _confirm_with_all_ranks(self) -> bool:
         """Whether no rank has missed it. The first one decides, and the others wait for that."""
-        store, ranks = shared_store()
+        store, ranks = default_store_and_size()
         if ranks == 1:
             return True
         if self._is_first_rank:
-            self._is_wanted = store.add(self._key("known"), 0) < ranks - 1
-            store.set(self._key("decision"), "later" if self._is_wanted else "save")
-        return bool(store.get(self._key("decision")) == b"save")
+            self._is_requested = store.add(self._store_key("known"), 0) < ranks - 1
+            store.set(self._store_key("decision"), "later" if self._is_requested else "save")
+        return bool(store.get(self._store_key("decision")) == b"save")
 
-    def _key(self, name: str) -> str:
-        return f"launcher/save/{self._try}/{name}"
+    def _store_key(self, name: str) -> str:
+        return f"launcher/save/{self._round}/{name}"
 
     # -- the save ----------------------------------------------------------------------------------
 
@@ -136,8 +138,8 @@ class EarlySave:
         if not self.is_due:
             return
         self.is_due = False
-        Path(self._file).unlink(missing_ok=True)
+        Path(self._flag_file).unlink(missing_ok=True)
         has_saved = self._finish_save()
         if self._is_first_rank:
-            open(os.path.join(self._env["TFT_RANKS"], YES if has_saved else NO), "w").close()
-        time.sleep(WAIT_SECONDS if has_saved else 0)
+            open(os.path.join(self._env["TFT_RANKS"], SAVED_FILE if has_saved else NOT_SAVED_FILE), "w").close()
+        time.sleep(POST_SAVE_WAIT_SECONDS if has_saved else 0)

@@ -18,10 +18,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from launcher.train.diagnostics import answering, wait_until_it_answers
+from launcher.train.debug_server import serve_debug_requests, wait_for_server
 
 #: Subdirectory of an attempt's ranks directory that contains one directory per remote node.
-NODES = "nodes"
+NODES_DIR = "nodes"
 #: Suffix of the empty file ``<pid>.ended`` that marks a remote rank as exited.
 ENDED_SUFFIX = ".ended"
 #: Hook variable with the host name of the launcher's machine.
@@ -67,10 +67,10 @@ def records_folder(env: Mapping[str, str]) -> str:
     """Return the directory in which the ranks of this node register."""
     if os.path.isdir(env["TFT_SOCKETS"]):
         return env["TFT_SOCKETS"]
-    return os.path.join(env["TFT_RANKS"], NODES, node_name(env))
+    return os.path.join(env["TFT_RANKS"], NODES_DIR, node_name(env))
 
 
-def serve_without_file(stack: contextlib.ExitStack) -> str:
+def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
     """Serve diagnostics until ``stack`` is closed, and return the socket's path, or an empty string on failure.
 
     Slurm kills all processes of a step at once, so nothing could remove a socket file from a remote node. The file is
@@ -78,8 +78,8 @@ def serve_without_file(stack: contextlib.ExitStack) -> str:
     """
     parent = next((place for place in ("/dev/shm", "/tmp") if os.access(place, os.W_OK)), None)  # noqa: S108
     with contextlib.suppress(OSError), tempfile.TemporaryDirectory(prefix="tft-ranks-", dir=parent) as folder:
-        stack.enter_context(answering({"TFT_SOCKETS": folder, "RANK": "socket"}))
-        wait_until_it_answers(f"{folder}/socket")
+        stack.enter_context(serve_debug_requests({"TFT_SOCKETS": folder, "RANK": "socket"}))
+        wait_for_server(f"{folder}/socket")
         return f"/proc/{os.getpid()}/fd/{os.open(f'{folder}/socket', os.O_PATH)}"
     return ""
 

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 
-from launcher.common.endings import Cause, Stop
+from launcher.common.exit_causes import Cause, RankExit
 from launcher.train import failure
 
 
@@ -28,9 +28,9 @@ def errors_logged(task: str) -> Iterator[None]:
         log(f"cannot {task}: {error!r}")
 
 
-def end_rank(problem: str, cause: Cause, env: Mapping[str, str]) -> None:
+def abort_rank(problem: str, cause: Cause, env: Mapping[str, str]) -> None:
     """End this process at once: a script may catch an exception, or it may end a thread only."""
-    error = Stop(problem, cause)
+    error = RankExit(problem, cause)
     print(f"error: {error}", file=sys.stderr, flush=True)
-    failure.write(error, env)
+    failure.write_error_file(error, env)
     os._exit(1)

@@ -24,21 +24,28 @@ from typing import Any
 
 from launcher.common.files import create_once
 from launcher.train.hooks.script_log import errors_logged, log
-from launcher.wandb_run import LIMITS, PROMPT_FLUSH, cancel_run, fail_runs, rejection, supported_settings
+from launcher.wandb_run import (
+    FAST_FLUSH_SETTINGS,
+    TIMEOUT_ENV,
+    cancel_run,
+    fail_runs,
+    rejection_reason,
+    supported_settings,
+)
 
 #: Variable with what the launcher passes to the hooks.
-VARIABLE = "TFT_HOOKS"
+HOOKS_VARIABLE = "TFT_HOOKS"
 #: Options whose name in `wandb.Settings` differs from the argument of `wandb.init`.
 SETTING_NAMES = {"id": "run_id", "group": "run_group"}
 #: Options with which the user decides which W&B run is written.
 RUN_SELECTORS = ("id", "resume_from", "fork_from", "sweep_id", "launch")
 #: How long a script that raised an exception may keep uploading. The client's own default is to wait forever.
-FAILURE_SECONDS = 10.0
+FAILURE_UPLOAD_TIMEOUT_SECONDS = 10.0
 
 
 def create() -> WandbInit:
     """Create the hook for this process."""
-    return WandbInit({**os.environ, **json.loads(os.environ[VARIABLE])})
+    return WandbInit({**os.environ, **json.loads(os.environ[HOOKS_VARIABLE])})
 
 
 class WandbInit:
@@ -71,17 +78,17 @@ class WandbInit:
         added: dict[str, Any] = {}
         purpose = ""
         with errors_logged("continue the W&B run"):
-            purpose = self._purpose(arguments)
+            purpose = self._run_key(arguments)
             added = self._defaults(arguments, purpose)
         try:
             run = original(**arguments | added)
         except self._wandb.errors.CommError as error:
             # Training must not fail because of an outage, or because the previous run has been deleted.
-            has_fallback = "id" in added if rejection(error) else not self._chosen(arguments, "mode")
+            has_fallback = "id" in added if rejection_reason(error) else not self._user_value(arguments, "mode")
             if not has_fallback:
                 raise
             added = {name: value for name, value in added.items() if name not in ("id", "resume")}
-            if rejection(error):
+            if rejection_reason(error):
                 run = original(**arguments | added)
             else:
                 run = original(**arguments | added | {"mode": "offline"})
@@ -93,12 +100,12 @@ class WandbInit:
 
     def _defaults(self, arguments: Mapping[str, Any], purpose: str) -> dict[str, Any]:
         """Return the arguments to add to a call of ``wandb.init``."""
-        chosen = functools.partial(self._chosen, arguments)
+        chosen = functools.partial(self._user_value, arguments)
         added: dict[str, Any] = {} if chosen("group") or chosen("sweep_id") else {"group": self._run_dir.name}
 
-        settings: dict[str, Any] = {"stop_fn": functools.partial(cancel_run, self._run_dir, log), **PROMPT_FLUSH}
+        settings: dict[str, Any] = {"stop_fn": functools.partial(cancel_run, self._run_dir, log), **FAST_FLUSH_SETTINGS}
         if self._attempt > 1:
-            settings["init_timeout"] = float(LIMITS["WANDB_INIT_TIMEOUT"])
+            settings["init_timeout"] = float(TIMEOUT_ENV["WANDB_INIT_TIMEOUT"])
         settings = {name: value for name, value in settings.items() if chosen(name) is None}
         if settings := supported_settings(self._wandb, settings):
             given = arguments.get("settings") or {}
@@ -109,7 +116,7 @@ class WandbInit:
             added |= {"id": previous, "resume": "allow"}
         return added
 
-    def _chosen(self, arguments: Mapping[str, Any], option: str) -> Any:
+    def _user_value(self, arguments: Mapping[str, Any], option: str) -> Any:
         """Return the value that the user gave to an option of ``wandb.init``, or None."""
         name = SETTING_NAMES.get(option, option)
         session = getattr(sys.modules.get("wandb.sdk.wandb_setup"), "_singleton", None)  # Set by `wandb.setup`.
@@ -124,28 +131,28 @@ class WandbInit:
 
     # Each run that a rank starts is recorded in a file named ``<attempt>.<W&B run ID>``, which holds its purpose.
 
-    def _records(self) -> Path:
+    def _records_dir(self) -> Path:
         rank = os.environ.get("RANK") or os.environ.get("SLURM_PROCID") or "0"
         return self._run_dir / "wandb" / "started" / f"{self._replica}.{rank}"
 
-    def _purpose(self, arguments: Mapping[str, Any]) -> str:
+    def _run_key(self, arguments: Mapping[str, Any]) -> str:
         """Return what must be equal for two calls of ``wandb.init`` to belong to the same W&B run."""
-        place = [self._chosen(arguments, option) for option in ("entity", "project")]
+        place = [self._user_value(arguments, option) for option in ("entity", "project")]
         return repr([os.path.basename(sys.argv[0]), *place, arguments.get("job_type")])
 
     def _claim_previous_run(self, purpose: str) -> str | None:
         """Return the ID of the run to resume, if there is one. Only one call in each attempt gets it."""
-        records = sorted((int(path.name.partition(".")[0]), path) for path in self._records().glob("[0-9]*"))
+        records = sorted((int(path.name.partition(".")[0]), path) for path in self._records_dir().glob("[0-9]*"))
         attempts = [attempt for attempt, _ in records]
         if not records or len(set(attempts)) < len(attempts) or attempts[-1] >= self._attempt:
             return None
         latest = records[-1][1]
         run_id = latest.name.partition(".")[2]
-        return run_id if latest.read_text() == purpose and self._record(run_id, purpose) else None
+        return run_id if latest.read_text() == purpose and self._record_run(run_id, purpose) else None
 
-    def _record(self, run_id: str, purpose: str) -> bool:
-        self._records().mkdir(parents=True, exist_ok=True)
-        return create_once(self._records() / f"{self._attempt}.{run_id}", purpose)
+    def _record_run(self, run_id: str, purpose: str) -> bool:
+        self._records_dir().mkdir(parents=True, exist_ok=True)
+        return create_once(self._records_dir() / f"{self._attempt}.{run_id}", purpose)
 
     def _on_started(self, run: Any, arguments: Mapping[str, Any], purpose: str, *, is_resumed: bool) -> None:
         if run.disabled or run.offline:
@@ -154,14 +161,14 @@ class WandbInit:
             # A resumed run inherits its config, and `config.update` raises if a value such as `--resume` has changed.
             sanitize = run.config._sanitize
             vars(run.config)["_sanitize"] = lambda key, val, *_, **__: sanitize(key, val, allow_val_change=True)
-        if not self._chosen(arguments, "finish_timeout"):
+        if not self._user_value(arguments, "finish_timeout"):
             self._sync_dirs.add(str(Path(run.dir).parent))
             atexit.unregister(self._at_exit)
             atexit.register(self._at_exit, os.getpid())  # It must run before the client's handler.
-        self._record(run.id, purpose)
+        self._record_run(run.id, purpose)
 
     def _at_exit(self, pid: int) -> None:
         """Keep an outage from blocking the restart of a script that raised an exception."""
         has_raised = isinstance(getattr(sys, "last_value", None), Exception)
-        if pid == os.getpid() and has_raised and not fail_runs(FAILURE_SECONDS):
+        if pid == os.getpid() and has_raised and not fail_runs(FAILURE_UPLOAD_TIMEOUT_SECONDS):
             log(f"W&B did not finish uploading; run `wandb sync --include-online {shlex.join(self._sync_dirs)}`")

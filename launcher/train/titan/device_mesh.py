@@ -14,13 +14,13 @@ from torchtitan.config.job_config import Comm
 from torchtitan.distributed import ParallelDims, utils
 from torchtitan.tools.utils import device_type
 
-from launcher.train.diagnostics import REMEMBERED
+from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 
 
-def connect(config: JobConfig) -> ParallelDims:
+def init_parallel_dims(config: JobConfig) -> ParallelDims:
     """Connect the ranks of this replica group. Returns how they share the model and its data."""
     if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user has chosen no other size
-        config.comm.trace_buf_size = REMEMBERED
+        config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
     utils.init_distributed(config.comm, enable_cpu_backend=device_type != "cpu", base_folder=config.job.dump_folder)
 
     parallelism = config.parallelism
@@ -41,11 +41,11 @@ def connect(config: JobConfig) -> ParallelDims:
         )
     tensor = dims.get_optional_mesh("tp")
     if tensor is not None and parallelism.enable_async_tensor_parallel and device_type != "cpu":
-        share_memory(tensor.get_group())
+        enable_symmetric_memory(tensor.get_group())
     return dims
 
 
-def share_memory(group: dist.ProcessGroup) -> None:
+def enable_symmetric_memory(group: dist.ProcessGroup) -> None:
     """Let the GPUs that share tensors read the memory of each other.
 
     Works around: torchtitan 0.2.2 does not ask for that. Without it, torch 2.13 leaves out asynchronous tensor
@@ -58,7 +58,7 @@ def share_memory(group: dist.ProcessGroup) -> None:
         _symmetric_memory.enable_symm_mem_for_group(group.group_name)
 
 
-def count_integers_on_cpu() -> None:
+def patch_histc_for_cpu() -> None:
     """Works around: torch 2.13 has no histogram of integers on a CPU. torchtitan's experts count their tokens with
     it."""
     histogram = torch.histc

@@ -13,26 +13,26 @@ from torchtitan.tools.utils import device_type
 
 from launcher.train.metric_loggers import MetricLoggers
 from launcher.train.recorder import Recorder
-from launcher.train.titan.titan_model import Model
+from launcher.train.titan.titan_model import TitanModel
 
 if device_type == "cpu":
     # Works around: torchtitan 0.2.2 asks ``torch.cpu`` for figures that only GPUs have.
-    nothing = SimpleNamespace(
+    cpu_memory_monitor = SimpleNamespace(
         device_name="cpu", get_peak_stats=lambda: DeviceMemStats(0, 0, 0, 0, 0, 0), reset_peak_stats=lambda: None
     )
-    titans.build_device_memory_monitor = lambda: nothing
+    titans.build_device_memory_monitor = lambda: cpu_memory_monitor
 
 
-class Metrics(MetricLoggers):
+class TitanMetrics(MetricLoggers):
     """Metrics that torchtitan 0.2.2 computes."""
 
-    def __init__(self, config: JobConfig, model: Model, recorder: Recorder) -> None:
-        processor = MetricsProcessor(_with_outlets(config, tensorboard=False), model.dims)
-        writer = functools.partial(_build_metric_logger, _with_outlets(config, tensorboard=True), model.dims)
+    def __init__(self, config: JobConfig, model: TitanModel, recorder: Recorder) -> None:
+        processor = MetricsProcessor(_with_loggers(config, tensorboard=False), model.dims)
+        writer = functools.partial(_build_metric_logger, _with_loggers(config, tensorboard=True), model.dims)
         super().__init__(config, model, recorder, processor, LoggerContainer(), writer)
 
 
-def _with_outlets(config: JobConfig, *, tensorboard: bool) -> JobConfig:
+def _with_loggers(config: JobConfig, *, tensorboard: bool) -> JobConfig:
     """A configuration for torchtitan's own code, which is to log to TensorBoard at most."""
     metrics = dataclasses.replace(config.metrics, enable_tensorboard=tensorboard, enable_wandb=False)
     return dataclasses.replace(config, metrics=metrics)

@@ -14,10 +14,10 @@ from torchtitan.models.kimi_k2_7.qk_clip import QKClipFlexInnerAttention
 from torchtitan.trainer import Trainer
 
 from launcher.common.errors import LAUNCHER
-from launcher.data.batches import TOGETHER
+from launcher.data.batches import MODEL_PARALLEL_DEGREES
 
 #: Settings that a recipe has itself.
-OF_RECIPE = (
+RECIPE_OWNED_SETTINGS = (
     "optimizer",
     "lr_scheduler",
     "activation_checkpoint",
@@ -34,8 +34,8 @@ OF_RECIPE = (
 )
 
 #: Fields that the launcher must know as well, and how the settings call them.
-IN_BOTH = {
-    **{f"parallelism.{name}": f"parallelism.{name}" for name in TOGETHER},
+MIRRORED_FIELDS = {
+    **{f"parallelism.{name}": f"parallelism.{name}" for name in MODEL_PARALLEL_DEGREES},
     "training.max_context_length": "training.seq_len",
     "debug.seed": "debug.seed",
     "debug.deterministic": "debug.deterministic",
@@ -43,7 +43,7 @@ IN_BOTH = {
 }
 
 #: Fields that ask for what this kit cannot do, and what to do instead.
-REFUSED: Mapping[str, str] = {
+UNSUPPORTED_FIELDS: Mapping[str, str] = {
     "training.enable_cpu_offload": "take more nodes for each replica group (--nodes-per-replica)",
     "optim.ema": "leave it out, because checkpoints would not have these weights",
     "optim.gradient_clipper": "leave it out, because all replica groups must limit gradients in the same way",
@@ -52,7 +52,7 @@ REFUSED: Mapping[str, str] = {
 }
 
 #: Fields that have no effect, and what says it instead.
-WITHOUT_EFFECT: Mapping[str, str] = {
+IGNORED_FIELDS: Mapping[str, str] = {
     "dataloader": "training.dataset",
     "tokenizer": "model.hf_assets_path",
     "hf_assets_path": "model.hf_assets_path",
@@ -74,13 +74,13 @@ WITHOUT_EFFECT: Mapping[str, str] = {
 
 #: Parts of a model that keep something of all samples which one replica group has computed in a step. (`Model` finds
 #: others when it has computed the first.)
-OF_A_GROUP = (QuantileBalancedTopKRouter, QKClipFlexInnerAttention)
+GROUP_DEPENDENT_MODULES = (QuantileBalancedTopKRouter, QKClipFlexInnerAttention)
 
 
-def problems(config: Any, recipe: Any) -> Iterator[str]:
+def find_problems(config: Any, recipe: Any) -> Iterator[str]:
     """Why a recipe cannot be trained. Otherwise, nobody would notice that something of it is ignored."""
     usual = type(config)()
-    for name in OF_RECIPE:
+    for name in RECIPE_OWNED_SETTINGS:
         if attrgetter(name)(config) != attrgetter(name)(usual):
             yield f"a recipe has its own {name}: change it there, and leave it out here"
     if not isinstance(recipe, Trainer.Config):
@@ -94,22 +94,22 @@ def problems(config: Any, recipe: Any) -> Iterator[str]:
         return
 
     yield from _check_settings(config, recipe)
-    for name, advice in REFUSED.items():
-        if _is_changed(recipe, name):
+    for name, advice in UNSUPPORTED_FIELDS.items():
+        if _differs_from_default(recipe, name):
             yield f"{name} is not supported: {advice}"
     yield from _check_model(recipe)
 
 
-def without_effect(recipe: Any) -> list[str]:
+def find_ignored_fields(recipe: Any) -> list[str]:
     """What the recipe says in vain, and what says it instead, if that has another name."""
     return [
         name if instead == name else f"{name} ({instead})"
-        for name, instead in WITHOUT_EFFECT.items()
-        if _is_changed(recipe, name)
+        for name, instead in IGNORED_FIELDS.items()
+        if _differs_from_default(recipe, name)
     ]
 
 
-def _is_changed(recipe: Any, name: str) -> bool:
+def _differs_from_default(recipe: Any, name: str) -> bool:
     """Whether a field has another value than usual."""
     *sections, last = name.split(".")
     owner = attrgetter(".".join(sections))(recipe) if sections else recipe
@@ -122,10 +122,10 @@ def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
     """Where the settings and the recipe do not fit."""
     missing = [
         f"--{setting}={wanted}"
-        for name, setting in IN_BOTH.items()
+        for name, setting in MIRRORED_FIELDS.items()
         # A seed that the recipe leaves open may be any.
         if (wanted := attrgetter(name)(recipe)) != attrgetter(setting)(config)
-        and (not name.startswith("debug.") or _is_changed(recipe, name))
+        and (not name.startswith("debug.") or _differs_from_default(recipe, name))
     ]
     if missing:
         yield f"add {' '.join(missing)}, as in the recipe"
@@ -144,6 +144,6 @@ def _check_model(recipe: Any) -> Iterator[str]:
         yield "it predicts several tokens at once (MTP), and this kit has one loss"
     if getattr(recipe.model, "vision_encoder", None) is not None:
         yield "it learns from images, and this kit reads text only: set model.vision_encoder to None in the recipe"
-    for kind in OF_A_GROUP:
+    for kind in GROUP_DEPENDENT_MODULES:
         if next(recipe.model.traverse(kind.Config), None):
             yield f"{kind.__name__} is not supported: the result would depend on which replica groups take part"

@@ -6,16 +6,16 @@ from typing import Any
 
 from torchtitan.observability.metrics import LoggerContainer, MetricsProcessor
 
-from launcher.train.clock import Step
 from launcher.train.metric_loggers import MetricLoggers
 from launcher.train.recorder import Recorder
-from launcher.train.titan4.recipe_model import Model
+from launcher.train.step_timer import StepTiming
+from launcher.train.titan4.recipe_model import TitanModel
 
 
-class Metrics(MetricLoggers):
+class TitanMetrics(MetricLoggers):
     """Figures that torchtitan 0.4 computes."""
 
-    def __init__(self, config: Any, model: Model, recorder: Recorder) -> None:
+    def __init__(self, config: Any, model: TitanModel, recorder: Recorder) -> None:
         def processor(*, tensorboard: bool) -> Any:
             settings = {**vars(config.metrics), "enable_tensorboard": tensorboard, "enable_wandb": False}
             return MetricsProcessor.Config(**settings).build(
@@ -30,7 +30,7 @@ class Metrics(MetricLoggers):
 
         super().__init__(config, model, recorder, processor(tensorboard=False), LoggerContainer(), writer)
 
-    def log(self, step: int, loss: float, norm: float, rate: float, groups: int, measured: Step) -> None:
+    def log(self, step: int, loss: float, norm: float, rate: float, groups: int, measured: StepTiming) -> None:
         super().log(step, loss, norm, rate, groups, measured)
-        if self._figures.step_last_log == step:
-            self._figures.reset()  # torchtitan's own trainer does so
+        if self._processor.step_last_log == step:
+            self._processor.reset()  # torchtitan's own trainer does so

@@ -16,92 +16,98 @@ from torchtitan.tools.utils import device_module, device_type, get_local_device
 from torchtitan.training_engine import TrainingEngine
 
 from launcher.data import mix
-from launcher.train.replica_model import BuiltModel, units
-from launcher.train.titan4 import published_weights
+from launcher.train.replica_model import ReplicaModel, fsdp_modules
+from launcher.train.titan4 import hf_weights
 
 #: Tokens that each expert has had. The trainer sums them over all replica groups.
-TOKENS = ".tokens_per_expert_E"
+EXPERT_TOKENS_SUFFIX = ".tokens_per_expert_E"
 #: Tokens in the micro-batches so far, for `BatchWiseLoadBalanceLoss`. It begins anew with each micro-batch: the
 #: result would depend on which ones a replica group computes.
-ROLLING = "._cumulative_expert_counts_E"
+CUMULATIVE_COUNTS_SUFFIX = "._cumulative_expert_counts_E"
 #: Buffers that a micro-batch may change. The last one is only a figure.
-CHANGED = (TOKENS, ROLLING, ".instance_acc")
+MUTABLE_BUFFER_SUFFIXES = (EXPERT_TOKENS_SUFFIX, CUMULATIVE_COUNTS_SUFFIX, ".instance_acc")
 
 
-class Model(BuiltModel):
+class TitanModel(ReplicaModel):
     """torchtitan's engine. It computes micro-batches; the trainer of this kit does all else."""
 
-    def __init__(self, config: Any, local_rank: int, *, is_rehearsal: bool = False) -> None:
+    def __init__(self, config: Any, local_rank: int, *, dry_run: bool = False) -> None:
         """With ``is_rehearsal``, only try whether the model can be built. Then its weights take no memory."""
         super().__init__()
         self.config = config
-        self.engine = _engine(config, local_rank)
+        self.engine = _create_engine(config, local_rank)
         self.device = self.engine.device
         self.dims = dims = self.engine.parallelism_context
-        self._take_part(dims.get_mesh("dp") if dims.dp_enabled else None, dims.get_optional_mesh("tp"))
+        self._init_parallel_ranks(dims.get_mesh("dp") if dims.dp_enabled else None, dims.get_optional_mesh("tp"))
 
         described = config.recipe.model
         with dims.activate_spmd(), torch.device("meta"):
             module = described.build()
-        self.size, self.flops_per_token = described.get_nparams_and_flops(module, config.training.seq_len)
-        if is_rehearsal:
+        self.num_parameters, self.flops_per_token = described.get_nparams_and_flops(module, config.training.seq_len)
+        if dry_run:
             return
 
         self._require_memory()
         self.engine.initialize(hf_assets_path="")
         self.parts = self.engine.model_parts
         for part in self.parts:
-            self._choose_sums(part)
+            self._configure_fsdp_reduction(part)
 
-        self._late: list[Callable[[Any], None]] = []
+        self._deferred_grad_hooks: list[Callable[[Any], None]] = []
         """Who takes the gradient of tied embeddings. Works around: FSDP hands it over in two portions, and the first is
         no sum."""
         if getattr(described, "enable_weight_tying", False):
-            self.module.lm_head.weight.register_post_accumulate_grad_hook = self._late.append
+            self.module.lm_head.weight.register_post_accumulate_grad_hook = self._deferred_grad_hooks.append
 
         self.optimizer = self.engine.optim.optimizers
-        self._rate_factor = self.engine.optim.lr_schedulers.schedulers[0].lr_lambdas[0]  # one for all optimizers
-        self._prepare_optimizer()
+        self._lr_lambda = self.engine.optim.lr_schedulers.schedulers[0].lr_lambdas[0]  # one for all optimizers
+        self._init_optimizer_state()
 
-        _, self._end = mix.ends(config.training.dataset, config.training.dataset_path) or (None, None)
+        _, self._eos_id = mix.boundary_token_ids(config.training.dataset, config.training.dataset_path) or (None, None)
         """The token that ends a text."""
-        self._rolling = [buffer for name, buffer in self._buffers() if name.endswith(ROLLING)]
-        self._learnt = 0
+        self._cumulative_counts = [
+            buffer for name, buffer in self._buffers() if name.endswith(CUMULATIVE_COUNTS_SUFFIX)
+        ]
+        self._micro_batches_done = 0
         """Micro-batches so far."""
 
-    def tokens_of_experts(self) -> list[torch.Tensor]:
-        return [buffer for name, buffer in self._buffers() if name.endswith(TOKENS)]
+    def expert_token_counts(self) -> list[torch.Tensor]:
+        return [buffer for name, buffer in self._buffers() if name.endswith(EXPERT_TOKENS_SUFFIX)]
 
-    def weights_changed(self) -> None:
+    def on_weights_changed(self) -> None:
         """Nothing follows from them here."""
 
-    def _load_published(self, folder: Path) -> None:
-        published_weights.load(self.module, self.config.recipe.model, folder)
+    def _load_hf_weights(self, folder: Path) -> None:
+        hf_weights.load(self.module, self.config.recipe.model, folder)
 
     def forward_backward(self, samples: torch.Tensor, tokens: int) -> torch.Tensor:
-        before = self._versions()
-        for count in self._rolling:
+        before = self._buffer_versions()
+        for count in self._cumulative_counts:
             count.zero_()
         result = self.engine.forward_backward(
-            microbatch_groups=[[self._micro_batch(samples)]],
+            microbatch_groups=[[self._pack_micro_batch(samples)]],
             global_loss_token_counts=tokens,
             global_routing_token_counts=torch.tensor([tokens]),
         )
-        for take in self._late:
+        for take in self._deferred_grad_hooks:
             take(self.module.lm_head.weight)
-        self._learnt += 1
-        if self._learnt == 2:  # in the first one, a part may have prepared itself
-            self._require_no_memory(before)
-        return self._own(result.loss)
+        self._micro_batches_done += 1
+        if self._micro_batches_done == 2:  # in the first one, a part may have prepared itself
+            self._require_unchanged_buffers(before)
+        return self._local_loss(result.loss)
 
-    def _versions(self) -> Mapping[str, tuple[int, int]]:
+    def _buffer_versions(self) -> Mapping[str, tuple[int, int]]:
         """Which tensor each buffer is, and how often it was changed. Not those that may change."""
-        return {name: (id(buffer), buffer._version) for name, buffer in self._buffers() if not name.endswith(CHANGED)}
+        return {
+            name: (id(buffer), buffer._version)
+            for name, buffer in self._buffers()
+            if not name.endswith(MUTABLE_BUFFER_SUFFIXES)
+        }
 
-    def _require_no_memory(self, before: Mapping[str, tuple[int, int]]) -> None:
+    def _require_unchanged_buffers(self, before: Mapping[str, tuple[int, int]]) -> None:
         """End this rank if the model has kept something of a micro-batch. The other replica groups would not have it,
-        and their weights would differ. ``before`` is what `_versions` was."""
-        if changed := [name for name, version in self._versions().items() if version != before[name]]:
+        and their weights would differ. ``before`` is what `_buffer_versions` was."""
+        if changed := [name for name, version in self._buffer_versions().items() if version != before[name]]:
             sys.exit(
                 f"error: {self.config.model.name} cannot be trained by replica groups: {changed[0]} changes with each "
                 "micro-batch, so the result would depend on which groups take part"
@@ -112,24 +118,24 @@ class Model(BuiltModel):
         self.module.eval()
         with self.dims.activate_spmd():
             inputs, labels, extra, _ = self.module.preprocess_inputs(
-                self._micro_batch(samples).to_input_dict(self.device),
+                self._pack_micro_batch(samples).to_input_dict(self.device),
                 parallelism_context=self.dims,
                 parallelism=self.engine.config.parallelism,
                 max_context_length=self.config.training.seq_len,
             )
             loss, _ = self.engine.loss_fn(self.module(inputs, **extra), labels)
-        for unit in units(self.module):
+        for unit in fsdp_modules(self.module):
             unit.reshard()  # else some layers would keep these weights after the next heal
         self.module.train()
-        return self._own(loss)
+        return self._local_loss(loss)
 
-    def _micro_batch(self, samples: torch.Tensor) -> TokenizedTrainingMicrobatch:
+    def _pack_micro_batch(self, samples: torch.Tensor) -> TokenizedTrainingMicrobatch:
         """All samples in one row. The positions say where a text begins: the model sees each text by itself."""
         inputs = samples[:, :-1]
         places = torch.arange(inputs.shape[1]).expand_as(inputs)
         begins = torch.zeros_like(places)
-        if self._end is not None:
-            begins[:, 1:] = torch.where(inputs[:, :-1] == self._end, places[:, 1:], 0)
+        if self._eos_id is not None:
+            begins[:, 1:] = torch.where(inputs[:, :-1] == self._eos_id, places[:, 1:], 0)
         return TokenizedTrainingMicrobatch(
             input=inputs.flatten(),
             labels=samples[:, 1:].flatten(),
@@ -140,7 +146,7 @@ class Model(BuiltModel):
         )
 
 
-def _engine(config: Any, local_rank: int) -> TrainingEngine:
+def _create_engine(config: Any, local_rank: int) -> TrainingEngine:
     """Connect the ranks of this replica group."""
     recipe = config.recipe
     folder = config.job.dump_folder

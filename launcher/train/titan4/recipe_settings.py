@@ -20,65 +20,65 @@ from torchtitan.observability.logging import init_logger
 from torchtitan.tools.utils import device_type
 
 from launcher.preflight import titan_config
-from launcher.train.diagnostics import REMEMBERED
+from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 from launcher.train.titan4 import fields
 
 #: Where torchtitan 0.4 is.
-PLACE = str(Path(torchtitan.__file__).parents[1])
+TORCHTITAN_DIR = str(Path(torchtitan.__file__).parents[1])
 #: Seed of a configuration that names none: all replica groups must begin with equal weights.
-SEED = 0
+DEFAULT_SEED = 0
 
 
-def configuration(flags: Sequence[str]) -> Any:
+def load_config(flags: Sequence[str]) -> Any:
     """The settings. Their field ``recipe`` has the recipe, ``ignored`` what it says in vain, and others what the
     trainer must know of it. Raises a ValueError if there is no such recipe, this kit cannot train it, or it does not
     fit the settings."""
     init_logger()
     file, *others = flags
-    with _older_torchtitan():
-        config = titan_config.configuration(Path(file.partition("=")[2]), others)
+    with _use_older_torchtitan():
+        config = titan_config.parse_job_config(Path(file.partition("=")[2]), others)
 
-    recipe = _recipe(config.model.name, config.training.seq_len)
-    if problems := list(fields.problems(config, recipe)):
+    recipe = _load_recipe(config.model.name, config.training.seq_len)
+    if problems := list(fields.find_problems(config, recipe)):
         raise ValueError(f"{config.model.name}: {'; '.join(problems)}")
     if recipe.override.imports:
         apply_overrides(recipe.override, recipe)
 
-    config.ignored = fields.without_effect(recipe)
-    _copy_recipe(config, recipe)
-    _take_settings(recipe, config)
+    config.ignored = fields.find_ignored_fields(recipe)
+    _copy_recipe_to_config(config, recipe)
+    _copy_config_to_recipe(recipe, config)
     if device_type == "cpu":
-        from launcher.train.titan4 import on_cpu
+        from launcher.train.titan4 import cpu_fallbacks
 
-        on_cpu.adapt(recipe)
+        cpu_fallbacks.patch_for_cpu(recipe)
     config.recipe = recipe
     return config
 
 
-def parameters(config: Any) -> int:
+def count_parameters(config: Any) -> int:
     """Number of the model's parameters, which take no memory here."""
     with torch.device("meta"):
         return sum(each.numel() for each in config.recipe.model.build().parameters())
 
 
-def tokenizer(config: Any) -> Any:
+def build_tokenizer(config: Any) -> Any:
     """The tokenizer of a model, which knows the tokens that begin and end a text."""
     return HuggingFaceTokenizer.Config().build(tokenizer_path=config.model.hf_assets_path)
 
 
 @contextlib.contextmanager
-def _older_torchtitan() -> Iterator[None]:
+def _use_older_torchtitan() -> Iterator[None]:
     """The settings are those of torchtitan 0.2.2, whose modules have the same names."""
     newer = {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] == "torchtitan"}
-    sys.path.remove(PLACE)
+    sys.path.remove(TORCHTITAN_DIR)
     try:
         yield
     finally:
-        sys.path.insert(0, PLACE)
+        sys.path.insert(0, TORCHTITAN_DIR)
         sys.modules.update(newer)
 
 
-def _recipe(name: str, length: int) -> Any:
+def _load_recipe(name: str, length: int) -> Any:
     """Call the function that makes a recipe. Its ``name`` is ``module:function``. ``length`` is the tokens of a sample,
     for functions that take it."""
     module_name, _, function_name = name.partition(":")
@@ -105,11 +105,11 @@ def _recipe(name: str, length: int) -> Any:
     return make(seq_len=length) if takes_length else make()
 
 
-def _copy_recipe(config: Any, recipe: Any) -> None:
+def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
     """Let the settings say what the trainer and the replica groups must know of the recipe."""
     if config.checkpoint.initial_load_in_hf and not config.checkpoint.initial_load_path:
         config.checkpoint.initial_load_path = config.model.hf_assets_path  # as with torchtitan 0.2.2
-    config.debug.seed = config.debug.seed or SEED
+    config.debug.seed = config.debug.seed or DEFAULT_SEED
     config.training.max_norm = recipe.optim.max_norm
     config.training.dtype = recipe.training.dtype
     config.activation_checkpoint.mode = "full"  # or it would be the advice if the memory is too small
@@ -118,7 +118,7 @@ def _copy_recipe(config: Any, recipe: Any) -> None:
     config.model.flavor = hashlib.blake2b(content.encode(), digest_size=7).hexdigest()
 
 
-def _take_settings(recipe: Any, config: Any) -> None:
+def _copy_config_to_recipe(recipe: Any, config: Any) -> None:
     """Let the recipe say what the settings do."""
     training = recipe.training
     training.steps = config.training.steps
@@ -129,7 +129,7 @@ def _take_settings(recipe: Any, config: Any) -> None:
     recipe.checkpointer = recipe.sdc_replayer = None  # this kit has its own
     recipe.comm.init_timeout_seconds = config.comm.init_timeout_seconds
     chosen = config.comm.trace_buf_size
-    recipe.comm.trace_buf_size = REMEMBERED if chosen == CommConfig().trace_buf_size else chosen
+    recipe.comm.trace_buf_size = FLIGHT_RECORDER_SIZE if chosen == CommConfig().trace_buf_size else chosen
     recipe.debug.seed = config.debug.seed
     recipe.debug.deterministic = config.debug.deterministic
     recipe.debug.deterministic_warn_only = config.debug.deterministic_warn_only

@@ -1,0 +1,44 @@
+"""Shows the text that a step has learnt from. Who sees a jump of the loss looks there first."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+from launcher.common.errors import UsageError
+from launcher.data import mix, phases, preview
+from launcher.data.samples import MixedDataset
+from launcher.preflight import titan_config
+from launcher.run import RunDir
+
+
+def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
+    """Print the samples of a step, each as a whole if ``full``, with the files that they are from."""
+    manifest = run.manifest()
+    if not manifest.tokens_per_step or manifest.steps is None:
+        raise UsageError(f"{run.name} trains a script of its own, which alone knows what it reads")
+
+    config = titan_config.parse_job_config(run.config, manifest.extra_args)
+    earlier = phases.steps_done(phases.parse_phases(config.training.phases))
+    if not earlier < step <= manifest.steps:
+        raise UsageError(f"{run.name} reads the text of steps {earlier + 1} to {manifest.steps}: choose one of them")
+
+    count = manifest.tokens_per_step // config.training.seq_len
+    datasets = mix.parse_mix(config.training.dataset, config.training.dataset_path)
+    decoder = preview.TokenDecoder(Path(str(config.model.hf_assets_path)), datasets[0].path)
+    try:
+        samples = MixedDataset.from_config(config, count)
+    except ValueError as error:
+        raise UsageError(f"{run.name} has read data that is not there any more: {error}") from None
+    if changed := phases.describe_dataset_change(config, manifest.datasets):
+        raise UsageError(f"{changed}: nobody knows any more which text a step has read")
+
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `| head` ends it without a word
+    first = (step - 1) * count
+    for position in range(first, first + count):
+        file, token = samples.source(position)
+        (tokens,) = samples.batch(position, 1).tolist()
+        print(f"{position - first + 1}  {file}, from token {token:,}")
+        print(decoder.decode(tokens) if full else f"    {decoder.format_prefix(tokens)}")
+    if warning := decoder.round_trip_warning():
+        print(warning)

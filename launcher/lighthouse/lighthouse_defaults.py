@@ -1,0 +1,87 @@
+"""Which port a lighthouse gets, and which lighthouse ends, if the command names none. Also warnings at startup."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterator
+
+from launcher.common.errors import LAUNCHER, KitError, UsageError
+from launcher.common.files import exists_in_listing
+from launcher.common.project_paths import lighthouse_job_command
+from launcher.lighthouse.client import format_url, parse_url
+from launcher.lighthouse.process import early_exit_risk
+from launcher.lighthouse.registry import LighthouseDir, is_known_dead, reusable_lighthouses
+from launcher.lighthouse.relay import listen_address, open_listener
+from launcher.run import Outputs
+from launcher.slurm import Slurm
+
+#: The first port that is tried, and how many are.
+DEFAULT_PORT, PORT_SEARCH_RANGE = 29510, 200
+
+
+def choose_port(outputs: Outputs, host: str, name: str) -> int:
+    """The usual port for a new lighthouse, or the next one that is free.
+
+    If this user has a lighthouse for any run in these outputs, its port, which is taken: jobs that are submitted by
+    hand would not know which of two is theirs. So a second one needs a port that a person has chosen.
+    """
+    own = {
+        folder.path for folder, address in reusable_lighthouses(outputs) if not folder.reachability_problem(address.url)
+    }
+    for port in range(DEFAULT_PORT, DEFAULT_PORT + PORT_SEARCH_RANGE):
+        folder = (
+            LighthouseDir(outputs.lighthouses / name)
+            if name
+            else LighthouseDir.for_url(outputs, format_url(host, port))
+        )
+        if folder.path.exists() and not os.access(folder.path, os.W_OK):  # of another user
+            continue
+        if folder.path in own or _is_port_free(host, port):
+            return port
+    return DEFAULT_PORT  # to open it fails, and says why
+
+
+def _is_port_free(host: str, port: int) -> bool:
+    with contextlib.suppress(OSError):
+        open_listener(listen_address(host), port).close()
+        return True
+    return False
+
+
+def choose_lighthouse_to_stop(outputs: Outputs, usual: LighthouseDir, host: str) -> LighthouseDir:
+    """The lighthouse that `up` has started on this machine: the one at the usual port, else the only one. ``host`` is
+    its address for the nodes; empty: any."""
+    candidates = [
+        folder
+        for folder, address in reusable_lighthouses(outputs)
+        if address.host == socket.gethostname()
+        and host in ("", parse_url(address.url)[0])
+        and not is_known_dead(address)
+    ]
+    if len(candidates) > 1 and usual.path not in [folder.path for folder in candidates]:
+        commands = ", ".join(f"`{LAUNCHER} lighthouse down --name {folder.name}`" for folder in candidates)
+        raise UsageError(f"{len(candidates)} lighthouses are up here: end the one that you mean by {commands}")
+    return candidates[0] if len(candidates) == 1 else usual
+
+
+def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> Iterator[str]:
+    """Yield warnings for a user who has just started the lighthouse ``folder`` in the background."""
+    if why := early_exit_risk():
+        yield f"{why}: for a long run, start the lighthouse as a job instead (`{lighthouse_job_command()}`)"
+
+    # A lighthouse that was stopped by a logout has withdrawn its address, but keeps its claim.
+    for other in map(LighthouseDir, sorted(outputs.lighthouses.glob("*/"))):
+        with contextlib.suppress(KitError, OSError):
+            number, address = other.current_claim().run, other.address()
+            if other.path == folder.path or number is None or (address and not other.reachability_problem(address.url)):
+                continue
+            run = outputs.run_for_array(number)
+            if run.other_owner or not other.latest_generation() or exists_in_listing(run.finished):
+                continue
+            if any(job.is_active for job in slurm.tasks(run)):
+                yield (
+                    f"{run.name} has lost its lighthouse and will not use this one. To reconnect it, run `{LAUNCHER} "
+                    f"lighthouse down`, then `{LAUNCHER} lighthouse up --detach --name {other.name}`"
+                )

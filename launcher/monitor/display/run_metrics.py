@@ -1,0 +1,198 @@
+"""The figures of a run: for people, as JSON, and as metrics (``docs/programs.md``). Pure.
+
+None stands for what is not known, or has not been measured yet.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import statistics
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from operator import itemgetter
+from typing import Any, cast
+
+from launcher.monitor.diagnosis.findings import Finding
+from launcher.monitor.display.formatting import format_iso_time
+from launcher.monitor.state.group_state import GroupStatus
+from launcher.monitor.state.incidents import Incident
+from launcher.monitor.state.run_state import RunState
+
+
+def failure_metrics(state: RunState, now: float | None = None) -> dict[str, float | None]:
+    """What failures cost, until the newest event, or until ``now`` if the run still goes on."""
+    lost = [incident for incident in state.incidents if incident.replica is not None and not incident.is_planned]
+    # The clocks of two machines differ.
+    detect = [
+        max(0.0, incident.detected_at - incident.first_sign)
+        for incident in lost
+        if incident.detected_at is not None and "first_sign" not in state.unknown_fields(incident)
+    ]
+    recover = [
+        incident.recovered_at - incident.first_sign
+        for incident in lost
+        if incident.recovered_at and incident.is_recovery_time_exact and not incident.is_removed
+    ]
+
+    end = state.last_event if now is None or state.finished else now
+    present, wanted = state.participation_seconds(end)
+    participation = present / wanted if wanted else None
+
+    committed = sum(group.commits for group in state.groups.values())
+    failed = sum(group.failed_commits for group in state.groups.values())
+    knows_failures = not any("steps_lost" in state.unknown_fields(incident) for incident in state.incidents)
+    # Without torchft, a step that is repeated had counted before.
+    again = 0 if state.manifest.uses_torchft else state.steps_repeated
+    efficiency = max(0, committed - again) / (committed + failed) if committed + failed and knows_failures else None
+
+    return {
+        "time_to_detect_s": statistics.median(detect) if detect else None,
+        "time_to_recover_s": statistics.median(recover) if recover else None,
+        "steps_lost": float(state.steps_repeated) if knows_failures else None,
+        "participation": participation,
+        "step_efficiency": efficiency,
+        "training_efficiency": None if participation is None or efficiency is None else participation * efficiency,
+    }
+
+
+def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | None:
+    """Where the time of a step goes (docs/programs.md): the mean of these groups, in seconds."""
+    # If one rank waits for its data, the others of its group take the same time for computing.
+    measured = [
+        max(group.latest_attempt.step_times_by_rank.values(), key=itemgetter("read"))
+        for group in groups
+        if group.latest_attempt.step_times_by_rank
+    ]
+    if not measured:
+        return None
+    return {part: round(statistics.mean(seconds[part] for seconds in measured), 4) for part in measured[0]}
+
+
+def training_metrics(state: RunState) -> dict[str, Any]:
+    progress = state.progress
+    members = [group for replica, group in state.groups.items() if replica in state.members]
+    usage = [group.latest_attempt.mfu for group in members if group.latest_attempt.mfu is not None]
+
+    speed = progress.steps_per_second
+    tokens_per_second = None
+    seconds_left = None
+    if speed:
+        tokens_per_second = round(speed * state.manifest.sync_every * state.manifest.tokens_per_step, 1) or None
+        steps_left = max(0, (state.last_step or 0) - state.step)
+        if steps_left and not state.finished and not state.cancelled:
+            seconds_left = round(steps_left / speed, 1)
+
+    return {
+        "loss": progress.loss[1] if progress.loss else None,
+        "validation": [
+            {"dataset": name, "step": at, "loss": loss} for name, (at, loss) in sorted(progress.validation.items())
+        ],
+        "tokens": state.tokens or None,
+        "epochs": {name: round(times, 4) for name, times in state.epochs.items()},
+        "tokens_per_second": tokens_per_second,
+        "steps_per_second": round(speed, 4) if speed else None,
+        "mfu": statistics.mean(usage) if usage else None,
+        "step_seconds": step_time_breakdown(members),
+        "seconds_left": seconds_left,
+    }
+
+
+# -- for tools -------------------------------------------------------------------------------
+
+
+def run_to_json(state: RunState, findings: Sequence[Finding]) -> dict[str, Any]:
+    """The JSON object that ``monitor --once --json`` prints: a contract."""
+    fingerprint, fingerprint_step = state.weights.latest_fingerprint() or (None, None)
+    data = {
+        "quorum_id": state.quorum_id,
+        "step": state.step,
+        "training": training_metrics(state),
+        "fingerprint": fingerprint,
+        "fingerprint_step": fingerprint_step,
+        "replicas": [_group_to_json(group) for _, group in sorted(state.groups.items())],
+        "failures": {
+            name: value if value is None else round(value, 4) for name, value in failure_metrics(state).items()
+        },
+        "incidents": [_incident_to_json(state, incident) for incident in state.incidents],
+        "findings": [
+            {"kind": each.kind, "severity": each.severity, "replica": each.replica, "message": each.message}
+            for each in findings
+        ],
+    }
+    # JSON has no NaN, such as a loss may be.
+    return cast("dict[str, Any]", json.loads(json.dumps(data), parse_constant=lambda name: None))
+
+
+def _group_to_json(group: GroupStatus) -> dict[str, Any]:
+    return {
+        "id": group.replica,
+        "state": group.state.value,
+        "step": group.step,
+        "failed_commits": group.failed_commits,
+        "attempts": group.attempts,
+        "step_seconds": step_time_breakdown([group]),
+    }
+
+
+def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
+    unknown = state.unknown_fields(incident)
+    data = {
+        "replica": incident.replica,
+        "kind": incident.kind,
+        "cause": incident.why,
+        "first_sign": format_iso_time(incident.first_sign),
+        "detected_at": format_iso_time(incident.detected_at),
+        "recovered_at": format_iso_time(incident.recovered_at),
+        "steps_lost": incident.steps_lost,
+        "survivor_stall_s": round(incident.survivor_stall_s, 3),
+    }
+    return {**data, **dict.fromkeys(unknown - {"first_sign"}), "unknown": sorted(unknown)}
+
+
+def exported_metrics(state: RunState, findings: Sequence[Finding]) -> dict[str, float]:
+    """The metrics for W&B and Prometheus, by name. What has not been measured yet is left out."""
+    failures = [incident for incident in state.incidents if not incident.is_planned]
+    values = {
+        "quorum_members": len(state.active_replicas),
+        "quorum_id": state.quorum_id,
+        "group_size": state.size,
+        "step": state.step,
+        "failed_commits": sum(group.failed_commits for group in state.groups.values()),
+        "incidents": len(failures),
+        "recoveries": sum(incident.recovered_at is not None for incident in failures),
+        "findings": len(findings),
+        **failure_metrics(state, time.time()),
+        **_flat_training_metrics(state),
+    }
+    if state.progress.is_stalled(time.time()) and not state.finished:
+        values |= {"tokens_per_second": 0.0, "steps_per_second": 0.0, "seconds_left": None}
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _flat_training_metrics(state: RunState) -> dict[str, float | None]:
+    """Each dataset and validation set has a metric of its own, if there are several."""
+    figures = training_metrics(state)
+    validation = figures.pop("validation")
+    epochs = figures.pop("epochs")
+    figures |= {f"step_seconds_{part}": seconds for part, seconds in (figures.pop("step_seconds") or {}).items()}
+
+    names = _dataset_metric_names(each["dataset"] for each in validation)
+    for each in validation:
+        figures[f"validation_loss_{names[each['dataset']]}" if len(names) > 1 else "validation_loss"] = each["loss"]
+
+    figures["epochs"] = max(epochs.values(), default=None)
+    if len(epochs) > 1:
+        figures |= {f"epochs_{name}": epochs[dataset] for dataset, name in _dataset_metric_names(epochs).items()}
+    return figures
+
+
+def _dataset_metric_names(datasets: Iterable[str]) -> dict[str, str]:
+    """What a metric can call each dataset. If nothing else tells two names apart, their signs become numbers."""
+    short = {name: re.sub(r"\W+", "_", name, flags=re.ASCII).strip("_").lower() for name in datasets}
+    taken = Counter(short.values())
+    return {
+        name: metric if metric and taken[metric] == 1 else re.sub(r"[^a-z0-9]", lambda sign: f"_{ord(sign[0]):x}", name)
+        for name, metric in short.items()
+    }

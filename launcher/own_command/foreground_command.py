@@ -1,0 +1,164 @@
+"""The command of `launcher run` on this node. It reads, writes and hears what it would without this kit."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import stat
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+from launcher.common import parent
+from launcher.common.errors import KitError
+from launcher.common.launcher_log import log_error
+from launcher.own_command.command_process import CommandProcess
+from launcher.own_command.script_copy import with_script_copy
+from launcher.own_command.shell_script import SHELLS
+from launcher.run import run_from_rank_log_dir
+from launcher.slurm import Slurm
+
+#: Seconds in which Slurm sends a signal to all processes of a job, or a terminal to all of a command line.
+SIGNAL_FORWARD_DELAY_SECONDS = 0.3
+#: Seconds for the last output of a command that has ended.
+OUTPUT_DRAIN_TIMEOUT_SECONDS = 5.0
+#: Bytes that a pipe holds, and flag by which Linux does not wait for more (``SPLICE_F_NONBLOCK``).
+PIPE_BYTES, SPLICE_F_NONBLOCK = 1 << 16, 2
+
+#: Prefixes of the names of MPI launchers.
+MPI_LAUNCHERS = ("mpirun", "mpiexec", "prterun", "orterun")
+
+
+class ReplayableStdin:
+    """What the command reads. Each start gets it from the beginning, as far as that can be had again."""
+
+    def __init__(self) -> None:
+        self._start_offset: int | None = None
+        self._pipe_content = b""
+        self._is_used = False
+        with contextlib.suppress(OSError):
+            mode = os.fstat(0).st_mode
+            if stat.S_ISREG(mode):
+                self._start_offset = os.lseek(0, 0, os.SEEK_CUR)
+            elif stat.S_ISFIFO(mode):  # a short text in a script (<<) is in a pipe
+                self._pipe_content = _peek_stdin_pipe()
+
+    def open(self) -> int | None:
+        """A file for the next start; None: that of this process."""
+        is_first, self._is_used = not self._is_used, True
+        if self._start_offset is not None and not is_first:
+            os.lseek(0, self._start_offset, os.SEEK_SET)
+        if not self._pipe_content or is_first:
+            return None
+        end, begin = os.pipe()
+        os.write(begin, self._pipe_content)
+        os.close(begin)
+        return end
+
+
+def _peek_stdin_pipe() -> bytes:
+    """What is in the pipe now from which this process reads. It stays there."""
+    end, begin = os.pipe()
+    found = ctypes.CDLL(None).tee(0, begin, PIPE_BYTES, SPLICE_F_NONBLOCK)
+    os.close(begin)
+    with open(end, "rb") as copy:
+        return copy.read() if found > 0 else b""
+
+
+class ForegroundCommand(CommandProcess):
+    """The command, as its launcher sees it."""
+
+    _stdin: ReplayableStdin | None = None
+
+    @property
+    def exit_code(self) -> int:
+        """As a shell has it. 1: the launcher has ended the command."""
+        code = self._process.poll()
+        return 1 if code is None else code if code >= 0 else 128 - code
+
+    def _spawn(self, log: Path) -> None:
+        ForegroundCommand._stdin = ForegroundCommand._stdin or ReplayableStdin()
+        file = ForegroundCommand._stdin.open()
+        typed = [*self._spec.flags, *self._spec.resume_flags]
+        words = parent.die_with_parent_argv(
+            with_script_copy(typed, run_from_rank_log_dir(self._spec.folder).script), parent.SAME_SESSION_FLAG
+        )
+        # A progress bar needs the terminal itself. In one file, the lines must stay in their order.
+        out, err = (None if os.isatty(stream) else subprocess.PIPE for stream in (1, 2))
+        with contextlib.suppress(OSError):  # one of them is closed
+            err = subprocess.STDOUT if out and err and os.path.sameopenfile(1, 2) else err
+        self._process = subprocess.Popen(words, env=self._env, stdin=file, stdout=out, stderr=err)
+        if file is not None:
+            os.close(file)
+        for stream, output in ((1, self._process.stdout), (2, self._process.stderr)):
+            if output is None:
+                continue
+            copies = threading.Thread(target=_tee_output, args=(output.fileno(), stream, log), daemon=True)
+            copies.start()
+            self._exit_stack.callback(output.close)
+            self._exit_stack.callback(copies.join, OUTPUT_DRAIN_TIMEOUT_SECONDS)
+
+    def forward_signal(self, number: int) -> None:
+        """Hand a signal on to the command, unless it was sent to the command, too."""
+        time.sleep(SIGNAL_FORWARD_DELAY_SECONDS)
+        if parent.has_pending_signal(self._process.pid, number):
+            return
+        if number == signal.SIGTERM and self._terminate_steps():
+            return
+        pids = parent.descendants(self._process.pid)[:1]
+        if number == signal.SIGTERM and {*map(parent.process_name, pids)} & {*SHELLS, "slurm_script"}:
+            pids = [
+                rank.pid for rank in self._live_processes()
+            ] or pids  # the shell would end, and its ranks could not save
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def leave(self) -> None:
+        if self._live_processes() and self._env.get("SLURM_JOB_NUM_NODES", "1") == "1":
+            super().leave()
+        else:
+            self.forward_signal(signal.SIGTERM)
+
+    def _terminate_steps(self) -> bool:
+        """Send SIGTERM to the tasks of the command's srun processes and to its own ranks. Return False if there are no
+        such tasks, or if they are the daemons of an MPI launcher, which forwards the signal itself."""
+        names = {pid: parent.process_name(pid) for pid in parent.descendants(self._process.pid)}
+        sruns = [pid for pid, name in names.items() if name == "srun"]
+        if (
+            not sruns
+            or "SLURM_JOB_ID" not in self._env
+            or any(name.startswith(MPI_LAUNCHERS) for name in names.values())
+        ):
+            return False
+        slurm, ranks = Slurm(), {rank.pid for rank in self._live_processes()}
+        try:
+            if not (steps := slurm.srun_step_ids(run_from_rank_log_dir(self._spec.folder).slurm_job_id, sruns)):
+                return False
+            slurm.terminate_steps(steps)
+            ranks &= {*names}  # The others are tasks of the steps.
+        except KitError as error:  # The job may be ending, in which case Slurm has signaled its steps.
+            log_error(f"could not send SIGTERM to the command's job steps, so only local ranks receive it: {error}")
+        for pid in ranks:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        return True
+
+    def abort(self) -> None:
+        self._process.send_signal(signal.SIGQUIT)
+
+
+def _tee_output(source: int, stream: int, log: Path) -> None:
+    """Write what the command says to where it would go without this kit, and to a log."""
+    with contextlib.ExitStack() as opened, contextlib.suppress(OSError):
+        file = None
+        with contextlib.suppress(OSError):  # a full disk
+            file = opened.enter_context(log.open("ab", buffering=0))
+        while text := os.read(source, PIPE_BYTES):
+            with contextlib.suppress(OSError):
+                file and file.write(text)
+            while text:
+                text = text[os.write(stream, text) :]

@@ -1,0 +1,159 @@
+"""What ``config.json`` says of a model, for each family of torchtitan that the library transformers has as well."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+HfConfig = dict[str, Any]
+
+
+def build_hf_config(model: Any) -> HfConfig:
+    """What ``config.json`` says of a model. Raises a ValueError if its family cannot be described."""
+    family = model._owner.__name__
+    describe = FAMILIES.get(family, "nobody has written its config.json yet")
+    if isinstance(describe, str):
+        known = ", ".join(name for name, value in FAMILIES.items() if not isinstance(value, str))
+        raise ValueError(f"{family} cannot be exported, nor begin with published weights, as {known} can: {describe}")
+    return _decoder_config(model) | describe(model)
+
+
+def _decoder_config(model: Any) -> HfConfig:
+    """What all families say in the same way."""
+    return {
+        "vocab_size": model.vocab_size,
+        "hidden_size": model.dim,
+        "num_hidden_layers": len(model.layers),
+        "num_attention_heads": model.layers[0].attention.n_heads,
+        "rms_norm_eps": model.norm.eps,
+        "tie_word_embeddings": model.enable_weight_tying,
+    }
+
+
+def _attention_head_config(model: Any) -> HfConfig:
+    linear = model.layers[0].attention.qkv_linear
+    return {"num_key_value_heads": linear.n_kv_heads, "head_dim": linear.head_dim}
+
+
+def _llama_config(model: Any) -> HfConfig:
+    rope = model.layers[0].attention.rope
+    scaling = {
+        "rope_type": "llama3",
+        "factor": rope.scaling_factor,
+        "low_freq_factor": rope.low_freq_factor,
+        "high_freq_factor": rope.high_freq_factor,
+        "original_max_position_embeddings": rope.original_max_position_embeddings,
+    }
+    return {
+        "architectures": ["LlamaForCausalLM"],
+        "model_type": "llama",
+        "intermediate_size": model.layers[0].feed_forward.w13.out_features,
+        **_attention_head_config(model),
+        "rope_theta": float(rope.theta),
+        "rope_scaling": scaling if rope.scaling == "llama" else None,
+    }
+
+
+def _qwen3_config(model: Any) -> HfConfig:
+    dense = [number for number, layer in enumerate(model.layers) if hasattr(layer.feed_forward, "w13")]
+    description = {**_attention_head_config(model), "rope_theta": float(model.layers[0].attention.rope.theta)}
+    if dense:
+        description["intermediate_size"] = model.layers[dense[0]].feed_forward.w13.out_features
+    if len(dense) == len(model.layers):
+        return {"architectures": ["Qwen3ForCausalLM"], "model_type": "qwen3", **description}
+
+    (experts, *_) = (layer.feed_forward for layer in model.layers if not hasattr(layer.feed_forward, "w13"))
+    return {
+        "architectures": ["Qwen3MoeForCausalLM"],
+        "model_type": "qwen3_moe",
+        **description,
+        "moe_intermediate_size": experts.routed_experts.w13.out_features,
+        "num_experts": experts.num_experts,
+        "num_experts_per_tok": experts.router.top_k,
+        "norm_topk_prob": experts.router.route_norm,
+        "mlp_only_layers": dense,
+    }
+
+
+def _deepseek_v3_config(model: Any) -> HfConfig:
+    attention = model.layers[0].attention
+    rope = attention.rope
+    dense = [layer.feed_forward for layer in model.layers if hasattr(layer.feed_forward, "w13")]
+    (experts, *_) = (layer.feed_forward for layer in model.layers if not hasattr(layer.feed_forward, "w13"))
+    width = experts.routed_experts.w13.out_features
+    scaling = {
+        "rope_type": "yarn",
+        "factor": rope.rope_factor,
+        "beta_fast": rope.beta_fast,
+        "beta_slow": rope.beta_slow,
+        "mscale": attention.mscale,
+        "mscale_all_dim": attention.mscale,
+        "original_max_position_embeddings": rope.original_seq_len,
+    }
+    return {
+        "architectures": ["DeepseekV3ForCausalLM"],
+        "model_type": "deepseek_v3",
+        "intermediate_size": dense[0].w13.out_features if dense else width,
+        "first_k_dense_replace": len(dense),
+        "num_key_value_heads": attention.n_heads,
+        "q_lora_rank": attention.q_lora_rank or None,
+        "kv_lora_rank": attention.kv_lora_rank,
+        "qk_nope_head_dim": attention.qk_nope_head_dim,
+        "qk_rope_head_dim": attention.qk_rope_head_dim,
+        "v_head_dim": attention.v_head_dim,
+        "moe_intermediate_size": width,
+        "n_routed_experts": experts.num_experts,
+        "n_shared_experts": experts.shared_experts.w13.out_features // width,
+        "num_experts_per_tok": experts.router.top_k,
+        "norm_topk_prob": experts.router.route_norm,
+        "routed_scaling_factor": experts.router.route_scale,
+        "n_group": experts.router.num_expert_groups or 1,
+        "topk_group": experts.router.num_limited_groups or 1,
+        "rope_theta": float(rope.theta),
+        "rope_scaling": scaling if rope.scaling == "yarn" and rope.rope_factor > 1 else None,
+    }
+
+
+def _gpt_oss_config(model: Any) -> HfConfig:
+    rope = model.layers[0].attention.rope
+    experts = model.layers[0].feed_forward
+    activation = experts.routed_experts.activation_fn
+    windows = [layer.attention.sliding_window_size for layer in model.layers]
+    scaling = {
+        "rope_type": "yarn",
+        "factor": float(rope.rope_factor),
+        "beta_fast": rope.beta_fast,
+        "beta_slow": rope.beta_slow,
+        "truncate": rope.truncate,
+        "original_max_position_embeddings": rope.original_seq_len,
+    }
+    return {
+        "architectures": ["GptOssForCausalLM"],
+        "model_type": "gpt_oss",
+        **_attention_head_config(model),
+        "intermediate_size": experts.routed_experts.w13.out_features,
+        "num_local_experts": experts.num_experts,
+        "num_experts_per_tok": experts.router.top_k,
+        "swiglu_alpha": activation.swiglu_alpha,
+        "swiglu_limit": activation.swiglu_limit,
+        "sliding_window": next(filter(None, windows), None),
+        "layer_types": ["sliding_attention" if window else "full_attention" for window in windows],
+        "rope_theta": float(rope.theta),
+        "rope_scaling": scaling if rope.scaling == "yarn" else {"rope_type": "default"},
+    }
+
+
+#: Each family for which torchtitan has a converter, by torchtitan's name of it: its description, or why it has none.
+FAMILIES: Mapping[str, Callable[[Any], HfConfig] | str] = {
+    "Llama3Model": _llama_config,
+    "Qwen3Model": _qwen3_config,
+    "DeepSeekV3Model": _deepseek_v3_config,
+    "GptOssModel": _gpt_oss_config,
+    "DeepSeekV4Model": "torchtitan gives its weights DeepSeek's own names, which this kit cannot read",
+    "Qwen35Model": "torchtitan computes it on GPUs only, and nobody has compared it with transformers there",
+    "MuseGlimmerModel": "transformers has it only with an encoder of images, which this kit does not train",
+    "MuseSparkModel": "transformers has it only with encoders of images and sound, which this kit does not train",
+    "KimiK25Model": "this kit cannot train it, because it clips queries and keys",
+    "KimiK3Model": "transformers does not have it",
+    "FluxModel": "it is no language model",
+}
