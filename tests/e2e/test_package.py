@@ -71,6 +71,14 @@ def test_pages_that_a_message_names_can_be_read(environment: Path, tmp_path: Pat
     assert (tmp_path / "docs" / "recipes.md").is_file()
 
 
+def test_init_copies_the_entire_manual_from_the_wheel(environment: Path, tmp_path: Path) -> None:
+    subprocess.run([environment / "bin" / "launcher", "init", "docs"], cwd=tmp_path, timeout=60, check=True)
+    tracked = subprocess.check_output(["git", "ls-files", "docs"], cwd=REPOSITORY, text=True).splitlines()
+    copied = {str(path.relative_to(tmp_path)) for path in (tmp_path / "docs").rglob("*") if path.is_file()}
+    assert "docs/getting-started/quickstart.md" in copied
+    assert copied == set(tracked)
+
+
 @pytest.mark.slurm
 @pytest.mark.timeout(240)
 def test_two_groups_train_from_an_empty_folder(
