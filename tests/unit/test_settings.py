@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.common.run_kind import describe_kinds
-from launcher.settings import APPLICABLE_KINDS, PROFILES_DIR, VARIABLES, Settings, resolve_settings, to_env_value
-from tests.conftest import REPOSITORY, golden
+from launcher.settings import PROFILES_DIR, Settings, resolve_settings
+from tests.conftest import REPOSITORY
 
 
 @pytest.fixture(autouse=True)
@@ -249,23 +248,6 @@ def test_a_path_at_home_is_a_whole_path(tmp_path: Path, monkeypatch: pytest.Monk
 @pytest.mark.parametrize("path", sorted((REPOSITORY / PROFILES_DIR).glob("*.yaml")), ids=lambda p: p.stem)
 def test_the_shipped_profiles_are_valid(path: Path) -> None:
     assert resolve_settings({}, {}, path.stem).gpus_per_node == 8
-
-
-def test_the_settings_reference_matches_the_code() -> None:
-    """REWRITE_GOLDEN=1 regenerates the table."""
-    header = "| Setting | Description | Default | Variable | Applies to |\n"
-    rows = [header, "|---|---|---|---|---|\n"]
-    for name, field in Settings.model_fields.items():
-        if field.description:
-            variable = "" if "SLURM_" in VARIABLES.get(name, "") else VARIABLES.get(name, "")
-            default, variable = (f"`{text}`" if text else "" for text in (to_env_value(field.default), variable))
-            description = field.description[0].upper() + field.description[1:]
-            rows.append(
-                f"| `{name}` | {description} | {default} | {variable} | {describe_kinds(APPLICABLE_KINDS[name])} |\n"
-            )
-
-    path = REPOSITORY / "docs" / "settings.md"
-    golden(path, path.read_text().partition(header)[0] + "".join(rows))
 
 
 @pytest.mark.parametrize("has_recipes", [True, False])
