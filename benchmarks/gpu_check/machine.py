@@ -154,7 +154,7 @@ def require_torch() -> None:
     Raises:
         NoGpuError: it does not work. Each part would find that out for itself, after minutes.
     """
-    advice = "with an NVIDIA driver before 580, `make setup TORCH_CUDA=cu126`; for the rest see docs/cluster.md, GPUs"
+    advice = "with an NVIDIA driver before 580, `make setup TORCH_CUDA=cu126`; for the rest see docs/getting-started/installation.md, GPUs"
     try:
         tried = subprocess.run(
             [sys.executable, "-c", USES_GPU], capture_output=True, text=True, timeout=LOAD_SECONDS, check=False
@@ -202,7 +202,7 @@ def run(machine: Machine, flags: Sequence[str], pace: float = 0.2, **more: Any) 
 
     Args:
         pace: seconds that a step takes at least.
-        more: settings, as in docs/settings.md.
+        more: settings, as in docs/reference/settings.md.
     """
     settings = {"TFT_DEVICE": machine.device, "TFT_MIN_STEP_SECONDS": str(pace)}
     visible = ",".join(machine.visible(group) for group in (0, 1))

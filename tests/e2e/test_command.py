@@ -145,7 +145,7 @@ def test_a_training_without_torch_comes_back_from_a_drill(workspace: Workspace, 
         terminal.process.wait(60)
 
 
-#: Saves each 1000 steps, and when it is asked: docs/torchrun.md has these lines.
+#: Saves each 1000 steps, and when it is asked: docs/guides/own-command.md has these lines.
 ASKS = """
 import os, sys, time, torch, torch.distributed as dist
 def save_now():

@@ -65,10 +65,10 @@ def test_pages_that_a_message_names_can_be_read(environment: Path, tmp_path: Pat
     launcher = environment / "bin" / "launcher"
     submit = [launcher, "submit", "--recipe", "no-function", "--dry-run"]
     said = subprocess.run(submit, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False).stderr
-    assert "(docs/recipes.md)" in said
+    assert "(docs/guides/torchtitan.md)" in said
     assert "`launcher init docs`" in said
     subprocess.run([launcher, "init", "docs"], cwd=tmp_path, timeout=60, check=True)
-    assert (tmp_path / "docs" / "recipes.md").is_file()
+    assert (tmp_path / "docs" / "guides" / "torchtitan.md").is_file()
 
 
 def test_init_copies_the_entire_manual_from_the_wheel(environment: Path, tmp_path: Path) -> None:

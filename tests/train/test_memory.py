@@ -68,7 +68,7 @@ def test_the_documents_say_what_a_node_needs() -> None:
         return math.ceil(sum(needs.values()) / 1e9)
 
     assert [needed(groups) for groups in (2, 3, 4, 8)] == [105, 140, 140, 105]
-    text = (REPOSITORY / "docs" / "cluster.md").read_text()
+    text = (REPOSITORY / "docs" / "getting-started" / "installation.md").read_text()
     assert "105 GB" in text
     assert "140 GB" in text
 

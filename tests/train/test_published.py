@@ -259,7 +259,7 @@ def test_one_token_may_begin_and_end_a_text(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_embeddings_stay_tied_when_they_are_sharded(trainer: Make, is_kept: bool) -> None:
-    """torchtitan alone gives the last layer weights of its own. If it does not any more, `keep_embeddings_tied` can go."""
+    """torchtitan unties the output layer. Once it stops doing that, `keep_embeddings_tied` can be removed."""
     import torch
     import torch.distributed as dist
     from torch.distributed.fsdp import FSDPModule

@@ -12,7 +12,7 @@ import pytest
 from launcher import cli
 from tests.conftest import REPOSITORY
 
-PAGES = sorted([*REPOSITORY.glob("*.md"), *REPOSITORY.glob("docs/*.md")])
+PAGES = sorted([*REPOSITORY.glob("*.md"), *REPOSITORY.glob("docs/**/*.md")])
 #: Folders whose files the documents name by their path from the root of the repository.
 FOLDERS = "benchmarks|configs|docs|examples|launcher|slurm|tests"
 #: Files that a user may add.
@@ -31,30 +31,29 @@ def test_links_lead_from_the_readme_to_every_page() -> None:
         found.add(page)
         linked = {(page.parent / name).resolve() for name in re.findall(r"\]\(([\w./-]+\.md)", page.read_text())}
         new += linked - found - set(new)
-    moved = {page for page in PAGES if "\nNow in [" in page.read_text() and len(page.read_text().split()) < 50}
-    assert found | moved >= set(PAGES) - {REPOSITORY / "AGENTS.md"}
+    assert found >= set(PAGES) - {REPOSITORY / "AGENTS.md"}
 
 
 @pytest.mark.parametrize(
     ("words", "page"),
     [
-        ("silent data corruption (SDC)", "same-result.md"),
-        ("reproducible", "same-result.md"),
-        ("failover", "recovery.md"),
-        ("fault injection", "recovery.md"),
-        ("preemption", "operate.md"),
-        ("elastic", "operate.md"),
-        ("hot spare", "cluster.md"),
-        ("shared file system", "cluster.md"),
-        ("lighthouse is down", "cluster.md"),
-        ("cannot be reached", "troubleshooting.md"),
-        ("throughput", "monitor.md"),
-        ("goodput", "programs.md"),
-        ("straggler", "monitor.md"),
-        ("resume", "checkpoints.md"),
-        ("asynchronous", "checkpoints.md"),
-        ("tokenize", "data.md"),
-        ("tensor parallelism", "models.md"),
+        ("silent data corruption (SDC)", "concepts/reproducibility.md"),
+        ("reproducible", "concepts/reproducibility.md"),
+        ("failover", "concepts/failure-recovery.md"),
+        ("fault injection", "guides/fault-injection.md"),
+        ("preemption", "guides/operations.md"),
+        ("elastic", "guides/operations.md"),
+        ("hot spare", "guides/cluster-setup.md"),
+        ("shared file system", "guides/cluster-setup.md"),
+        ("lighthouse is down", "guides/cluster-setup.md"),
+        ("cannot be reached", "guides/troubleshooting.md"),
+        ("throughput", "guides/monitoring.md"),
+        ("goodput", "reference/monitor-output.md"),
+        ("straggler", "guides/monitoring.md"),
+        ("resume", "guides/checkpoints.md"),
+        ("asynchronous", "guides/checkpoints.md"),
+        ("tokenize", "guides/data.md"),
+        ("tensor parallelism", "guides/models.md"),
     ],
 )
 def test_engineers_find_a_subject_by_its_usual_name(words: str, page: str) -> None:
@@ -81,12 +80,12 @@ def test_files_exist_that_code_and_documents_name() -> None:
 
 
 def test_headings_exist_that_messages_name() -> None:
-    """As in "docs/cluster.md, Python"."""
+    """As in "docs/getting-started/installation.md, Python"."""
     command = [
         "git",
         "grep",
         "-IhoP",
-        r'docs/[a-z-]+\.md, "?[A-Z]\w+',
+        r'docs/[a-z/-]+\.md, "?[A-Z]\w+',
         "--",
         "launcher",
         "slurm",

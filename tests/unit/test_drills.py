@@ -354,7 +354,8 @@ def test_a_rank_is_slow_until_the_signal_that_ends_it(monkeypatch: pytest.Monkey
 
 def test_other_processes_use_the_processor_of_a_rank_until_the_drill_is_over() -> None:
     code = (
-        "import time\nfrom launcher.train import injected_faults\ninjected_faults.install_signal_handlers()\nprint('up', "
+        "import time\nfrom launcher.train import injected_faults\n"
+        "injected_faults.install_signal_handlers()\nprint('up', "
         "flush=True)\ntime.sleep(60)\n"
     )
     with subprocess.Popen([sys.executable, "-c", code], cwd=REPOSITORY, text=True, stdout=subprocess.PIPE) as process:

@@ -67,7 +67,7 @@ def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None
     ],
 )
 def test_it_is_the_formula_of_the_documents(tmp_path: Path, row: str, place: int, more: dict[str, str]) -> None:
-    (cells,) = re.findall(rf"^\| {row} \| (.*) \|$", (REPOSITORY / "docs/network.md").read_text(), re.MULTILINE)
+    (cells,) = re.findall(rf"^\| {row} \| (.*) \|$", (REPOSITORY / "docs/guides/network.md").read_text(), re.MULTILINE)
     training = replace(TRAINING, steps=10_000)
     (alone,) = hours(said(tmp_path, training, replicas=1)[0])
     times = [hours(said(tmp_path, training, replicas=nodes, **more)[0])[place] for nodes in (2, 4, 8)]

@@ -113,7 +113,7 @@ def test_prometheus_can_ask_for_the_documented_metrics(recorded: RunDir) -> None
     assert "tft_step 119.0\n" in text
     assert "tft_recoveries 1.0\n" in text
 
-    page = (REPOSITORY / "docs" / "programs.md").read_text().partition("## Prometheus")[2]
+    page = (REPOSITORY / "docs" / "reference" / "monitor-output.md").read_text().partition("## Prometheus")[2]
     documented = re.findall(r"^\| `(\w+)` \|", page.partition("\n## ")[0], re.M)
     served_now = re.findall(r"^tft_(\w+) ", text, re.M)
     assert [name for name in documented if name in served_now] == served_now

@@ -193,7 +193,7 @@ SCENES: dict[str, Callable[[], Snapshot]] = {
 
 @pytest.mark.parametrize("kind", SCENES)
 def test_it_is_found_with_the_severity_that_is_documented(kind: str) -> None:
-    text = (REPOSITORY / "docs" / "programs.md").read_text().partition("## Findings")[2]
+    text = (REPOSITORY / "docs" / "reference" / "monitor-output.md").read_text().partition("## Findings")[2]
     lists = re.findall(r"(?m)^- \*\*(critical|warning):\*\* (.*(?:\n  .*)*)", text.partition("\n## ")[0])
     documented = {name: severity for severity, names in lists for name in re.findall(r"`(\w+)`", names)}
     assert set(documented) == set(SCENES)

@@ -13,8 +13,8 @@ import typer.main
 
 from launcher import cli
 from launcher.common.run_kind import describe_kinds
-from launcher.options import COMMAND_SECTIONS, WithSettings
-from launcher.settings import KINDS, VARIABLES, Settings, as_text
+from launcher.options import COMMAND_SECTIONS, SettingsCommand
+from launcher.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
 from tests.conftest import REPOSITORY, golden
 
 MARKER = "<!-- Generated below this line: REWRITE_GOLDEN=1 pytest tests/unit/test_reference.py -->\n"
@@ -62,7 +62,7 @@ def format_command(name: str, command: Any) -> Iterator[str]:
         return
 
     summary = format_help(command.help.partition("\n\n")[0])
-    if isinstance(command, WithSettings):
+    if isinstance(command, SettingsCommand):
         summary += " Also accepts the [settings](settings.md) as options."
     yield from (f"### launcher {name}", "", summary, "")
 
@@ -87,8 +87,8 @@ def test_the_settings_reference_matches_the_code() -> None:
     for name, field in Settings.model_fields.items():
         if field.description:
             variable = "" if "SLURM_" in VARIABLES.get(name, "") else VARIABLES.get(name, "")
-            cells = format_help(field.description), format_code(as_text(field.default)), format_code(variable)
-            tables.setdefault(describe_kinds(KINDS[name]), []).append(format_row(f"`{name}`", *cells))
+            cells = format_help(field.description), format_code(to_env_value(field.default)), format_code(variable)
+            tables.setdefault(describe_kinds(APPLICABLE_KINDS[name]), []).append(format_row(f"`{name}`", *cells))
 
     lines = []
     for kinds, rows in sorted(tables.items(), key=lambda table: -len(table[1])):

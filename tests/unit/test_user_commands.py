@@ -117,7 +117,7 @@ def chat() -> Iterator[str]:
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="this machine has no curl")
 def test_the_commands_of_the_manual_send_alerts(chat: str) -> None:
-    manual = (REPOSITORY / "docs" / "monitor.md").read_text()
+    manual = (REPOSITORY / "docs" / "guides" / "monitoring.md").read_text()
     to_slack, to_text = re.findall(r"`(curl .*--data.*) https://.*`", manual)
     assert send_test_alert(f"{to_slack} {chat}/json") == ""
     assert send_test_alert(f"{to_text} {chat}/text") == ""

@@ -57,7 +57,7 @@ def test_a_recorded_run(recorded: RunDir, monkeypatch: pytest.MonkeyPatch, capsy
 
 
 def test_the_page_of_the_manual() -> None:
-    text = (REPOSITORY / "docs" / "torchrun.md").read_text()
+    text = (REPOSITORY / "docs" / "guides" / "own-command.md").read_text()
     assert "launcher run srun torchrun --nnodes 2" in "".join(text.splitlines()[:10])
     assert not UNKNOWN.search(text)
 
