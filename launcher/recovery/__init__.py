@@ -1,13 +1,14 @@
-"""Brings back what is lost or hangs. ARCHITECTURE.md has a row for each case: who notices it, and after which time.
+"""Recover replica groups that fail or hang. ARCHITECTURE.md lists what detects each failure, and how quickly.
 
-Two files decide what follows:
+These modules choose and perform the next action:
 
-- `restarts.py`: for a replica group whose ranks have ended. `launcher/replica_group/launcher_loop.py` does it
-- `guardian_rules.py`: for one that its launcher cannot help. `guardian.py` does it. `replacements.py` has the
-  rules for unreachable nodes and stuck tasks
+- `restarts.py`: the policy for a group whose ranks have exited, applied by `launcher/replica_group/launcher_loop.py`
+- `guardian_rules.py`: the policy for a group that its own launcher cannot recover
+- `replacements.py`: the guardian's rules for unreachable nodes and stuck tasks
+- `guardian.py`: performs the guardian's actions
 
-The others say what has happened:
+These modules determine what happened:
 
-- `failures.py`: why ranks have ended, and which of them is the cause
-- `hangs/`: whether ranks hang, and which one is to blame
+- `failures.py`: determines why ranks exited, and which failure is the root cause
+- `hangs/`: detects hangs and identifies the rank at fault
 """

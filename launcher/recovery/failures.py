@@ -1,4 +1,4 @@
-"""Why ranks have failed, and which of several failures is the cause of the others."""
+"""Determine why ranks failed, and which of several failures is the root cause."""
 
 from __future__ import annotations
 
@@ -23,72 +23,75 @@ from launcher.recovery.hangs.rank_stacks import (
 )
 from launcher.train.failure import UNKNOWN_SIGNAL
 
-#: Seconds in which other ranks fail because one has given up. Who waits for a rank that has failed by itself gives up
-#: much later: after a time limit.
+#: Window in which a rank that times out makes other ranks fail. In contrast, a rank that waits for a crashed rank fails
+#: much later, when its own timeout expires.
 CASCADE_WINDOW_SECONDS = 5.0
-#: Exit code with which a program refuses its arguments. Python ends with it, too, if it cannot read the script.
+#: Exit code for invalid arguments. Python also uses it, with this message, when it cannot open the script.
 USAGE_EXIT_CODE, CANNOT_READ_SCRIPT = 2, "can't open file"
-#: How Apptainer and pyxis say that an image does not start, and exit code of a shell if there is no such program.
+#: Matches Apptainer and pyxis errors about an image that fails to start. A shell exits with 127 if a command is
+#: missing.
 IMAGE_ERROR_PATTERN, NOT_FOUND_EXIT_CODE = (
     re.compile(r"^(?:FATAL: .*|.*error: pyxis: (?!child ).*)$", re.MULTILINE),
     127,
 )
-#: What srun says of a program that has ended.
+#: Prefix of srun's own messages, such as those about a program's exit.
 SRUN_PREFIX = "srun: "
-#: Signal of a program that uses memory which is not its own.
+#: Signal for an invalid memory access.
 SEGFAULT = "SIGSEGV"
-#: Signals that a program names, below zero, if it ends with the status of the one that it has run.
+#: Maps exit codes to negative signal numbers, for wrappers that exit with their child's negative status (modulo 256).
 WRAPPED_SIGNAL_CODES = {
     -number % 256: -number for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS)
 }
-#: How Python ends the traceback of an exception. torch puts the rank before it.
+#: Matches the last line of a Python traceback, with the rank prefix that torch may add.
 EXCEPTION_PATTERN = re.compile(r"^(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception|Interrupt)(?::.*|$))", re.MULTILINE)
-#: Lines at the end of an output in which it is looked for. An exception before them was harmless.
+#: Number of final output lines to search for an exception. Earlier exceptions are assumed to be harmless.
 TAIL_LINES = 30
-#: What torchrun adds when a rank has failed, with an exception of its own.
+#: Matches the start of the output that torchrun appends after a rank fails, which includes torchrun's own exception.
 TORCHRUN_OUTPUT_PATTERN = re.compile(r"^(?!\s|\[rank).*torch.distributed.elastic", re.MULTILINE)
-#: How torchrun says that a signal has killed a rank.
+#: Matches torchrun's report that a signal killed a rank.
 TORCHRUN_SIGNAL_PATTERN = re.compile(r"failed \(exitcode: (-\d+)\) local_rank")
 #: Matches the errors that gloo, NCCL and torch's store raise in a healthy rank after another rank has exited.
 LOST_PEER_PATTERN = re.compile(
     f"Connection (?:closed|reset) by (?:remote )?peer|Connection was likely closed|{PEER_EXITED_TEXT}"
 )
-#: Where Linux counts what has happened to the memory of this node.
+#: The kernel's memory counters for this node, including the number of OOM kills.
 VMSTAT_PATH = Path("/proc/vmstat")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """Why ranks have ended."""
+    """The reason why one or more ranks exited."""
 
     reason: str
-    """In words, for people."""
+    """Human-readable description."""
     ending: ExitInfo = field(default_factory=ExitInfo)
-    """The reason in fields, for decisions."""
+    """Structured form of the reason, used by the restart policy."""
     t: float = 0.0
-    """When, Unix seconds."""
+    """Unix time of the failure, in seconds."""
     killed: bool = False
-    """Whether they were ended from outside. Other ranks then fail because of that."""
+    """True if the ranks were killed externally, in which case failures of other ranks are consequences."""
     node: str = ""
-    """On which of several nodes."""
+    """The affected node, if the group has several."""
     output: str = ""
-    """File with the full output of the rank."""
+    """Path of the file that contains the rank's full output."""
 
     is_sudden: bool = False
-    """Whether a rank has crashed or hangs, or a shell script has failed in another command than its training. Then the
-    training may have come to its end before. Otherwise a program has ended with an error that may be that of the
-    training."""
+    """True if a rank crashed or hung, or a shell script failed in a command other than the training command.
+
+    In those cases, training may already have finished. Otherwise, a program exited with an error that may have come
+    from the training itself.
+    """
     lost_peer: bool = False
     """True if the rank's own error shows that another rank exited first."""
 
     @property
     def may_be_secondary(self) -> bool:
-        """Whether the rank may have failed only because another one has closed its connections to it."""
+        """True if the rank may have failed only because another rank closed its connections."""
         return not self.killed and self.ending.cause is Cause.CRASH
 
     @classmethod
     def unhealthy_node(cls, problem: str, *, node: str = "") -> Failure:
-        """A node that cannot run its ranks."""
+        """Create the failure for a node that cannot run its ranks."""
         cause = Cause.UNFIT_NODE
         return cls(
             reason=format_reason(cause, problem), ending=ExitInfo(cause=cause), t=time.time(), killed=True, node=node
@@ -96,92 +99,100 @@ class Failure:
 
     @classmethod
     def lost_node(cls, node: str) -> Failure:
-        """A node that does not answer, or that Slurm has taken from the task."""
+        """Create the failure for a node that is unresponsive or that Slurm removed from the task."""
         ending = ExitInfo(cause=Cause.NODE_DOWN)
         return cls(reason=f"{node} is lost", ending=ending, t=time.time(), killed=True, node=node)
 
 
 def sort_root_cause_first(failures: Iterable[Failure]) -> list[Failure]:
-    """Failures of ranks that have ended together, the cause first."""
-    found = sorted(failures, key=lambda failure: (failure.lost_peer, not failure.killed, failure.t))
-    gave_up = next((failure for failure in found if failure.ending.cause is Cause.HANG), None)
-    # The first rank that gives up closes its connections, and others may end before it because of that.
-    if gave_up and found[0].may_be_secondary and gave_up.t - found[0].t < CASCADE_WINDOW_SECONDS:
-        found.remove(gave_up)
-        found.insert(0, gave_up)
-    return found
+    """Sort the failures of ranks that exited together so that the most likely root cause comes first."""
+    ordered = sorted(failures, key=lambda failure: (failure.lost_peer, not failure.killed, failure.t))
+    timed_out = next((failure for failure in ordered if failure.ending.cause is Cause.HANG), None)
+    # The first rank to time out closes its connections, which can make other ranks exit before it does.
+    if timed_out and ordered[0].may_be_secondary and timed_out.t - ordered[0].t < CASCADE_WINDOW_SECONDS:
+        ordered.remove(timed_out)
+        ordered.insert(0, timed_out)
+    return ordered
 
 
 def unwrap_exit_code(error: Path, pid: int, code: int) -> int:
-    """Exit code of the rank ``pid`` itself, or below zero the signal that has killed it. Who has started it says that
-    in another way: `accelerate launch` by an exception in the file ``error``, torchrun in its log, a shell by a code
-    above 128, and DeepSpeed by one near 256."""
-    said: dict[str, Any] = {}
+    """Return a rank's own exit code, or the negated number of the signal that killed it.
+
+    Each wrapper reports a signal differently: `accelerate launch` raises an exception that is recorded in the file
+    ``error``, torchrun logs it, a shell exits with a code above 128, and DeepSpeed with a code near 256. If ``error``
+    only records a wrapper's report of a signal, the file is deleted.
+    """
+    record: dict[str, Any] = {}
     with contextlib.suppress(OSError, ValueError):
-        said = json.loads(error.read_text())
-    if said.get("child", 0) < 0 and said["pid"] != pid:
+        record = json.loads(error.read_text())
+    if record.get("child", 0) < 0 and record["pid"] != pid:
         error.unlink()
-        return int(said["child"])
-    if not said and code > 0 and (told := TORCHRUN_SIGNAL_PATTERN.search(read_log_tail(error.with_suffix(".log")))):
-        return int(told[1])
-    if said:
+        return int(record["child"])
+    if not record and code > 0 and (match := TORCHRUN_SIGNAL_PATTERN.search(read_log_tail(error.with_suffix(".log")))):
+        return int(match[1])
+    if record:
         return code
     return 128 - code if code - 128 in {*map(int, signal.Signals)} else WRAPPED_SIGNAL_CODES.get(code, code)
 
 
 def diagnose_rank_failure(log: Path, pid: int | None, code: int, node: str, kills_before: int) -> Failure:
-    """How and why a rank has failed.
+    """Determine how and why a rank failed from its exit code, log and error file.
 
     Args:
-        log: its output. The file has the number of the rank as its name.
-        code: exit code of its process. If a signal has killed it: the number of that, below zero.
-        node: its name, if there are several.
-        kills_before: what `oom_kill_count` said before the rank started.
+        log: The rank's output file, which is named after the rank number.
+        code: The process's exit code, or the negated signal number if a signal killed it.
+        node: The node's name if the group has several nodes, otherwise empty.
+        kills_before: The value of `oom_kill_count` before the rank started.
     """
     who = f"rank {log.stem}{f' (pid {pid})' if pid else ''}{node and f' on {node}'}"
     failure = partial(Failure, t=time.time(), node=node, output=str(log))
     aborted = read_abort_reason(log) if code == -signal.SIGABRT else ""
     if COLLECTIVE_TIMEOUT_TEXT in aborted:
-        return failure(reason=f"{who} has waited too long for another rank", ending=ExitInfo(cause=Cause.HANG))
+        return failure(reason=f"{who} timed out waiting for another rank", ending=ExitInfo(cause=Cause.HANG))
 
-    # After an error of its GPU, torch may abort a rank before its exception has ended it.
+    # After a GPU error, torch may abort a rank that has recorded its exception but not exited yet.
     error = log.with_suffix(".error")
     if code > 0 or error.exists():
         return _failure_from_error_file(error, who, code, failure)
 
     name = "a signal" if code == -UNKNOWN_SIGNAL else signal.Signals(-code).name
-    how = f"{who} was killed by {name}"
+    outcome = f"{who} was killed by {name}"
     if code in (-signal.SIGKILL, -UNKNOWN_SIGNAL) and oom_kill_count() > kills_before:
-        no_memory = ExitInfo(cause=Cause.OUT_OF_MEMORY)
-        return failure(reason=f"{how}: there was no memory left", ending=no_memory, killed=True)
-    follows = PEER_EXITED_TEXT in aborted
-    crash = ExitInfo(error="" if follows else name, is_mistake=name == SEGFAULT)
-    reason = f"{how}: {aborted[:300]}".removesuffix(": ")
-    return failure(reason=reason, ending=crash, killed=not follows, is_sudden=True, lost_peer=follows)
+        out_of_memory = ExitInfo(cause=Cause.OUT_OF_MEMORY)
+        return failure(reason=f"{outcome}: the node ran out of memory", ending=out_of_memory, killed=True)
+    is_secondary = PEER_EXITED_TEXT in aborted
+    crash = ExitInfo(error="" if is_secondary else name, is_mistake=name == SEGFAULT)
+    reason = f"{outcome}: {aborted[:300]}".removesuffix(": ")
+    return failure(reason=reason, ending=crash, killed=not is_secondary, is_sudden=True, lost_peer=is_secondary)
 
 
 def _failure_from_error_file(error: Path, who: str, code: int, failure: partial[Failure]) -> Failure:
-    """Why a rank has ended by itself. It writes that to a file, if it ends with an exception."""
-    how = f"exited with code {code}" if code > 0 else "failed"
-    said = {"t": time.time(), "message": "", **ExitInfo().as_fields()}
+    """Build the failure of a rank that exited on its own, using the error file that an exception leaves behind."""
+    outcome = f"exited with code {code}" if code > 0 else "failed"
+    record = {"t": time.time(), "message": "", **ExitInfo().as_fields()}
     with contextlib.suppress(OSError, ValueError):
-        said |= json.loads(error.read_text())
+        record |= json.loads(error.read_text())
 
-    ending = ExitInfo.from_event(said)
-    message = strip_ansi(said["message"]) or read_last_error(error.with_suffix(".log"))
+    ending = ExitInfo.from_event(record)
+    message = strip_ansi(record["message"]) or read_last_error(error.with_suffix(".log"))
     if code == USAGE_EXIT_CODE and ending.cause is Cause.CRASH and CANNOT_READ_SCRIPT not in message:
         ending = replace(ending, cause=Cause.ARGUMENTS)
     if ending.cause is Cause.CRASH and (code == NOT_FOUND_EXIT_CODE or IMAGE_ERROR_PATTERN.match(message)):
         ending = replace(ending, cause=Cause.ENVIRONMENT)
-    reason = message if ending.cause is Cause.UNFIT_NODE else f"{who} {how}: {message}".removesuffix(": ")
-    return failure(reason=reason, ending=ending, t=said["t"], lost_peer=bool(LOST_PEER_PATTERN.search(said["message"])))
+    reason = message if ending.cause is Cause.UNFIT_NODE else f"{who} {outcome}: {message}".removesuffix(": ")
+    return failure(
+        reason=reason, ending=ending, t=record["t"], lost_peer=bool(LOST_PEER_PATTERN.search(record["message"]))
+    )
 
 
 def read_last_error(log: Path) -> str:
-    """What the output of a rank says of its end: the newest exception, or else the last line; empty without one. A
-    program may have caught the exception, and have ended with a hint."""
-    said = TORCHRUN_OUTPUT_PATTERN.split(strip_ansi(read_log_tail(log)), maxsplit=1)[0]
-    lines = [line for line in said.strip().splitlines()[-TAIL_LINES:] if not line.startswith(SRUN_PREFIX)]
+    """Return the last exception or container error at the end of a rank's log, or else its last line.
+
+    The last line is useful because a program may catch an exception and print a hint. The result is empty if there is
+    no output.
+    """
+    output = TORCHRUN_OUTPUT_PATTERN.split(strip_ansi(read_log_tail(log)), maxsplit=1)[0]
+    lines = [line for line in output.strip().splitlines()[-TAIL_LINES:] if not line.startswith(SRUN_PREFIX)]
     text = "\n".join(lines)
     return (EXCEPTION_PATTERN.findall(text)[-1:] or IMAGE_ERROR_PATTERN.findall(text) or lines[-1:] or [""])[0].strip()[
         :300
@@ -189,7 +200,7 @@ def read_last_error(log: Path) -> str:
 
 
 def oom_kill_count() -> int:
-    """How many processes Linux has killed since this node started, because there was no memory left."""
+    """Return the number of processes that the OOM killer has killed since boot, or 0 if it is unavailable."""
     with contextlib.suppress(OSError):
         found = re.search(r"^oom_kill (\d+)", VMSTAT_PATH.read_text(), re.MULTILINE)
         return int(found[1]) if found else 0

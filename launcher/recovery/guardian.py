@@ -1,6 +1,7 @@
-"""The guardian (``launcher monitor --act``): does what a run needs (`guardian_rules.py`), with the rights of its owner.
+"""The guardian (``launcher monitor --act``), which performs the actions that `guardian_rules.py` chooses.
 
-What was done is an event, so that another guardian does not do it again.
+It runs with the permissions of the run's owner. Each action is recorded as an event, so that a later guardian does not
+repeat it.
 """
 
 from __future__ import annotations
@@ -49,56 +50,64 @@ class Guardian:
     @classmethod
     @contextlib.contextmanager
     def acquire_for_run(cls, run: RunDir, slurm: Slurm, renew: SubmitTaskCallback) -> Iterator[Guardian]:
-        """The guardian of a run. There is one at a time. ``renew`` gives a replica group a new task."""
+        """Take the run's guardian lock and yield a guardian. On a normal exit, wait for checkpoint uploads.
+
+        ``renew`` submits a new task for a replica group. Raises UsageError if another guardian holds the lock.
+        """
         run.path.mkdir(parents=True, exist_ok=True)
         lock = acquire_lock(run.guardian_lock)
         if lock is None:
-            raise UsageError(f"another guardian looks after {run.name}: that of its lighthouse")
+            raise UsageError(
+                f"another guardian is already running for {run.name}, probably with its lighthouse; omit --act"
+            )
         with lock:
             guardian = cls(run, slurm, renew)
             yield guardian
             guardian._upload_supervisor.wait_for_uploads()
 
     def run_once(self, watcher: Watcher) -> list[MonitorNotice]:
-        """Do what the run needs now, each thing once."""
-        seen = watcher.snapshot()
+        """Perform the recovery actions that are due, and return notices to display.
+
+        Also start after-checkpoint commands and uploads, and record node failures.
+        """
+        snapshot = watcher.snapshot()
         notices: list[MonitorNotice] = []
-        # All monitors read this from the file, also that of this process.
-        for problem in self._after_checkpoint.run_once(seen.state.checkpoint_steps):
+        # Report these problems through the event file, which all monitors read, including the one in this process.
+        for problem in self._after_checkpoint.run_once(snapshot.state.checkpoint_steps):
             event = Event(t=round(time.time(), 3), kind="after_checkpoint", replica=None, fields={"problem": problem})
             with contextlib.suppress(OSError):
                 append_events(self._run.guardian_events, event)
-        with contextlib.suppress(KitError, OSError):  # it looks again
-            self._upload_supervisor.start_if_needed(seen.state.checkpoint_steps)
+        with contextlib.suppress(KitError, OSError):  # Retried on the next poll.
+            self._upload_supervisor.start_if_needed(snapshot.state.checkpoint_steps)
 
         with contextlib.suppress(KitError, OSError):
-            self._node_failure_log.run_once(seen.state)
+            self._node_failure_log.run_once(snapshot.state)
 
-        actions = list(required_actions(seen))
-        if unreachable := self._probe(seen, [action for action in actions if action.kind == "probe"]):
+        actions = list(required_actions(snapshot))
+        if unreachable := self._probe(snapshot, [action for action in actions if action.kind == "probe"]):
             # Decide the rest after the next poll: a launcher may have reported its exit during the probe.
             return notices + [
-                notice for action in unreachable for notice in self._execute_and_record(watcher, seen, action)
+                notice for action in unreachable for notice in self._execute_and_record(watcher, snapshot, action)
             ]
 
         for action in (action for action in actions if action.kind != "probe"):
-            group = seen.state.groups[action.replica]
+            group = snapshot.state.groups[action.replica]
             is_due = (
                 time.time() - group.latest_attempt.action_times.get(action.kind, 0.0)
                 >= ACTIONS[action.kind].retry_seconds
             )
-            # What Slurm is to do must not rest on an old answer. Then it looks again.
+            # Slurm actions must not be based on a stale status. If it is stale, the action waits for a later poll.
             if is_due and (action.kind == "restart" or watcher.require_fresh_status()):
-                notices += self._execute_and_record(watcher, seen, action)
+                notices += self._execute_and_record(watcher, snapshot, action)
         return notices
 
-    def _probe(self, seen: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
+    def _probe(self, snapshot: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
         """Ping the launchers that ``probes`` name, and return the probes that failed.
 
         The launcher of a healthy group is pinged too. If that fails as well, the shared file system or the
         lighthouse's host is at fault, and the result is discarded.
         """
-        peer = healthy_peer(seen)
+        peer = healthy_peer(snapshot)
         if not probes or peer is None or time.time() < self._next_probe_at:
             return []
         replies = {}
@@ -111,15 +120,15 @@ class Guardian:
         self._next_probe_at = 0.0 if unreachable else time.time() + ACTIONS["probe"].retry_seconds
         return unreachable
 
-    def _execute_and_record(self, watcher: Watcher, seen: Snapshot, action: GuardianAction) -> list[MonitorNotice]:
-        """Do one thing, and note it; or say why that is not possible, once."""
-        group = seen.state.groups[action.replica]
+    def _execute_and_record(self, watcher: Watcher, snapshot: Snapshot, action: GuardianAction) -> list[MonitorNotice]:
+        """Perform an action and record it as an event. If it fails, return a notice once per distinct error."""
+        group = snapshot.state.groups[action.replica]
         t = round(time.time(), 3)
         try:
-            self._execute(seen, action, group)
+            self._execute(snapshot, action, group)
         except (KitError, OSError) as error:
             group.latest_attempt.action_times[action.kind] = t
-            problem = f"guardian: replica {action.replica} cannot be helped ({action.kind}): {error}"
+            problem = f"guardian: the action for replica {action.replica} failed ({action.kind}): {error}"
             if problem in self._reported_problems:
                 return []
             self._reported_problems.add(problem)
@@ -130,8 +139,8 @@ class Guardian:
             fields["cause"] = action.cause.name
         return watcher.record_event(Event(t=t, kind="action", replica=action.replica, fields=fields))
 
-    def _execute(self, seen: Snapshot, action: GuardianAction, group: GroupStatus) -> None:
-        task = next((job.name for job in seen.slurm.jobs if job.task == action.replica), "")
+    def _execute(self, snapshot: Snapshot, action: GuardianAction, group: GroupStatus) -> None:
+        task = next((job.name for job in snapshot.slurm.jobs if job.task == action.replica), "")
         match action.kind:
             case "restart":
                 mailbox.request_restart(self._run.lease_dir(action.replica), group.attempt)
@@ -140,13 +149,13 @@ class Guardian:
             case "release":
                 self._slurm.release(task)
             case "renew":
-                self._submit_task(seen, action, task)
+                self._submit_task(snapshot, action, task)
                 self._slurm.cancel(task)
             case "replace":
                 # Cancelling the old task would start a dependent job too early, or never.
                 if self._slurm.dependency_job_ids("[a-z]+").intersection(self._run.array_job_ids()):
                     raise KitError("another job depends on this run (--dependency), so the group waits for Slurm")
-                self._submit_task(seen, action, task)
+                self._submit_task(snapshot, action, task)
             case "cancel":
                 for job in action.tasks:
                     (self._slurm.cancel_if_pending if job.state == "PENDING" else self._slurm.cancel)(job.name)
@@ -155,10 +164,10 @@ class Guardian:
             case "move":
                 self._slurm.request_move(task)
 
-    def _submit_task(self, seen: Snapshot, action: GuardianAction, old_task: str) -> None:
+    def _submit_task(self, snapshot: Snapshot, action: GuardianAction, old_task: str) -> None:
         """Submit a new task for a replica group. Raise a KitError if that fails."""
         exclude = sorted({*self._slurm.excluded_nodes(old_task), *action.exclude})
-        peer = healthy_peer(seen)
+        peer = healthy_peer(snapshot)
         if peer is None or exists_in_listing(self._run.submission):
             self._renew(action.replica, exclude)
             return
@@ -171,8 +180,8 @@ class Guardian:
             raise KitError(reply["error"])
 
     def _nodes_to_exclude(self, action: GuardianAction, group: GroupStatus, task: str) -> list[str] | None:
-        """Nodes on which a task must not start, with those that the owner of the run has left out. None: as before."""
+        """Return the task's new exclusion list, including the user's own exclusions, or None to leave it unchanged."""
         if not action.exclude and not group.excluded_nodes:
             return None
-        owners = set(self._slurm.excluded_nodes(task)) - set(group.excluded_nodes)
-        return sorted(owners | set(action.exclude))
+        user_excluded = set(self._slurm.excluded_nodes(task)) - set(group.excluded_nodes)
+        return sorted(user_excluded | set(action.exclude))

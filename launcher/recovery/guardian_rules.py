@@ -1,18 +1,18 @@
-"""What a run needs from its guardian now. Pure: `needed` decides by a `Snapshot` alone.
+"""Choose the guardian's actions. All functions are pure: `required_actions` depends only on a `Snapshot`.
 
-| what it sees | what the run needs |
+| Condition | Action |
 |---|---|
-| a requeued task waits for Slurm's delay | ``start_now``, and not on bad nodes |
-| a task is held because a node refused it | ``release`` |
-| nodes refused a task so often that only an administrator can release it | ``renew``: a new task for the group |
-| a task failed or was ended, and its launcher could not requeue it | ``requeue`` |
-| a group trains on a node that is drained, or that a person wants back | ``move`` to another node |
-| others wait too long for a group, or it is silent while its task runs | ``restart`` |
-| its launcher does not obey that, as on a node that has lost the shared disk | ``requeue`` |
-| a task has lost the node of its launcher, and keeps the others | ``requeue`` |
-| a node is unreachable, or a task is stuck in ``COMPLETING`` | ``probe``, ``replace``, ``cancel``: `replacements.py` |
+| A requeued task is waiting out Slurm's requeue delay | ``start_now``, excluding bad nodes |
+| A task is held because it failed to launch on a node | ``release`` |
+| A task failed to launch so often that only an administrator can release it | ``renew``: submit a new task |
+| A task failed or was killed, and its launcher could not requeue it | ``requeue`` |
+| A group is training on a node that is drained or that a user asked it to leave | ``move`` to another node |
+| A group keeps the others waiting too long, or is silent while its task runs | ``restart`` |
+| The group's launcher ignores the restart, for example without the shared file system | ``requeue`` |
+| A task lost its launcher's node but still holds its other nodes | ``requeue`` |
+| A node is unreachable, or a task is stuck in ``COMPLETING`` | ``probe``, ``replace``, ``cancel``: `replacements.py` |
 
-What cannot be seen is not acted on.
+Rules that infer a failure from silence are skipped while logs are unreadable or the lighthouse is unreachable.
 """
 
 from __future__ import annotations
@@ -32,248 +32,271 @@ from launcher.monitor.state.snapshot import Snapshot
 from launcher.recovery.replacements import orphaned_replacement_actions, redundant_task_actions, replacement_actions
 from launcher.slurm import Job, first_host
 
-#: Seconds for which a group may be silent while its task runs: out of the quorum, and while it starts.
+#: How long a group with a running task may stay silent: outside the quorum, and during startup.
 SILENCE_TIMEOUT_SECONDS = 20.0
 GROUP_START_TIMEOUT_SECONDS = 900.0
-#: Seconds for a launcher to end a group that is to restart. It asks all ranks what they do, and waits up to 10 s for
-#: each killed one to be gone. If the order does not reach it, its disk may be back by then.
+#: Time allowed for a launcher to stop a group after a restart request. The launcher first inspects all ranks, then
+#: waits up to 10 s for each killed rank to exit. The timeout also gives an unavailable file system time to recover.
 RESTART_TIMEOUT_SECONDS = 300.0
-#: Seconds after which Slurm is not believed that it still runs a task that has ended: it may have lost that.
+#: How long Slurm may report a task as running after its group exited. After that, Slurm may have missed the exit.
 STALE_TASK_TIMEOUT_SECONDS = 120.0
-#: Seconds for a node to end the old copy of a group after its launcher's last word.
+#: Time allowed for a node to kill the old copy of a group after its launcher reported the exit.
 EXIT_GRACE_SECONDS = 3.0
-#: Seconds for that if its launcher said nothing: Slurm's KillWait.
+#: Replaces `EXIT_GRACE_SECONDS` if the launcher reported no exit. This covers Slurm's KillWait.
 KILL_WAIT_SECONDS = 35.0
-#: Seconds up to which a waiting time can be Slurm's own, and not one that a person chose.
+#: Longest wait that is treated as Slurm's requeue delay rather than a start time chosen by a user.
 MAX_REQUEUE_DELAY_SECONDS = 600.0
-#: Slurm's reason when a task waits for its requeue delay.
+#: Slurm's reason for a task that is waiting out its requeue delay.
 BEGIN_TIME_REASON = "BeginTime"
-#: Slurm's reason when a node refused a task, because the last copy there had not quite ended.
+#: Slurm's reasons when a node rejected a task, for example because the previous copy had not fully exited.
 LAUNCH_FAILED_REASONS = ("launch failed requeued held", "user env retrieval failed requeued held")
-#: Slurm's reason after a failure, if the task was submitted with ``--requeue=expedite``. Or a person has held it.
+#: Slurm's reason after a task submitted with ``--requeue=expedite`` fails. It also appears if a user held the task.
 REQUEUE_HELD_REASON = "job requeued in held state"
-#: Causes of a loss after which the old copy may live on.
+#: Causes after which the old copy of the group may still be running.
 UNCONFIRMED_EXIT_CAUSES = (Cause.NODE_DOWN, Cause.NODE_UNREACHABLE, Cause.UNKNOWN)
 
 
-def required_actions(seen: Snapshot) -> Iterator[GuardianAction]:
-    if seen.state.finished or seen.state.cancelled:
+def required_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
+    """Yield the actions that the run needs now. The module docstring lists the rules."""
+    if snapshot.state.finished or snapshot.state.cancelled:
         return
-    # A group may have said something that cannot be read, or has no lighthouse to give it a quorum.
-    misses_news = seen.has_unreadable_logs or seen.may_lack_events or bool(seen.slurm.lighthouse_error)
+    # Silence proves nothing if a group's events may be unreadable, or if there is no lighthouse to form a quorum.
+    may_miss_events = snapshot.has_unreadable_logs or snapshot.may_lack_events or bool(snapshot.slurm.lighthouse_error)
 
-    for job in seen.slurm.jobs:
-        group = None if job.task is None else seen.state.groups.get(job.task)
-        if group is None or seen.slurm.queried_at <= max(
+    for job in snapshot.slurm.jobs:
+        group = None if job.task is None else snapshot.state.groups.get(job.task)
+        if group is None or snapshot.slurm.queried_at <= max(
             [group.latest_attempt.launched_at, *group.latest_attempt.action_times.values()]
         ):
-            continue  # Slurm was not asked since the last start of the group, or since something was done for it
-        yield from redundant_task_actions(seen, job, group)
-        if not misses_news:
-            yield from replacement_actions(seen, job, group)
+            continue  # The Slurm status predates the group's latest launch or the latest action on it.
+        yield from redundant_task_actions(snapshot, job, group)
+        if not may_miss_events:
+            yield from replacement_actions(snapshot, job, group)
         if job.state == "PENDING":
-            yield from _actions_for_pending_task(seen, job, group)
+            yield from _actions_for_pending_task(snapshot, job, group)
         elif job.state in FAILED_STATES:
-            yield from _actions_for_failed_task(seen, job, group)
-        elif job.state == "RUNNING" and not misses_news:
-            yield from _actions_for_silent_group(seen, job, group)
+            yield from _actions_for_failed_task(snapshot, job, group)
+        elif job.state == "RUNNING" and not may_miss_events:
+            yield from _actions_for_silent_group(snapshot, job, group)
 
-    for replica in {} if misses_news else overdue_groups(seen.state, seen.now):
-        group = seen.state.groups[replica]
-        if seen.slurm.queried_at >= group.latest_attempt.action_times.get(
-            "requeue", 0.0
-        ):  # else Slurm ends it just now
-            waited = seen.now - (seen.state.waiting.since or seen.now)
+    for replica in {} if may_miss_events else overdue_groups(snapshot.state, snapshot.now):
+        group = snapshot.state.groups[replica]
+        # Skip a group that was requeued after the last Slurm query: Slurm is already stopping it.
+        if snapshot.slurm.queried_at >= group.latest_attempt.action_times.get("requeue", 0.0):
+            waited = snapshot.now - (snapshot.state.waiting.since or snapshot.now)
             yield _action_for_hung_group(
-                seen, group, f"hung: did not join the quorum that others waited {waited:.0f} s for"
+                snapshot, group, f"hung: did not join the quorum that others waited {waited:.0f} s for"
             )
-    yield from _next_move_action(seen)
-    yield from orphaned_replacement_actions(seen)
+    yield from _next_move_action(snapshot)
+    yield from orphaned_replacement_actions(snapshot)
 
 
-# -- a task that waits -----------------------------------------------------------------------
+# -- Pending tasks ---------------------------------------------------------------------------
 
 
-def _actions_for_pending_task(seen: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+def _actions_for_pending_task(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
     if job.is_held_at_requeue_limit:
-        yield GuardianAction("renew", group.replica, f"Slurm says {job.reason}")
+        yield GuardianAction("renew", group.replica, f"Slurm reports {job.reason}")
         return
     if job.reason in LAUNCH_FAILED_REASONS or (
-        job.reason == REQUEUE_HELD_REASON and _is_held_after_failure(seen.state, group)
+        job.reason == REQUEUE_HELD_REASON and _is_held_after_failure(snapshot.state, group)
     ):
-        yield GuardianAction("release", group.replica, f"Slurm says {job.reason}")
+        yield GuardianAction("release", group.replica, f"Slurm reports {job.reason}")
         return
 
-    avoid = nodes_to_avoid(seen, group)
-    without = f", without {', '.join(avoid)}" if avoid else ""
+    avoid = nodes_to_avoid(snapshot, group)
+    exclusion_note = f", excluding {', '.join(avoid)}" if avoid else ""
     if job.reason == BEGIN_TIME_REASON:
-        if _is_in_requeue_delay(seen, job, group) and _has_previous_attempt_exited(seen, group):
-            yield GuardianAction("start_now", group.replica, f"Slurm's requeue delay is cut short{without}", avoid)
+        if _is_in_requeue_delay(snapshot, job, group) and _has_previous_attempt_exited(snapshot, group):
+            yield GuardianAction("start_now", group.replica, f"skipping Slurm's requeue delay{exclusion_note}", avoid)
     elif (group.excluded_nodes or group.attempt) and [*group.excluded_nodes] != avoid and not job.is_held:
-        # The excluded nodes may be the only ones left. Or the task never had a requeue delay in which to exclude any.
-        yield GuardianAction("start_now", group.replica, f"its excluded nodes have changed{without}", avoid)
+        # The excluded nodes may be the only ones left, or the task had no requeue delay in which to set exclusions.
+        yield GuardianAction("start_now", group.replica, f"its excluded nodes have changed{exclusion_note}", avoid)
 
 
 def _is_held_after_failure(state: RunState, group: GroupStatus) -> bool:
-    """Whether a task was held because it has failed. If a person does that, its launcher says that it was stopped."""
+    """Return True if the task was held because it failed and the group may be requeued.
+
+    If a user holds the task instead, its launcher reports that it was stopped.
+    """
     was_killed = not group.latest_attempt.has_ended
-    wants_to_come_back = group.requeue_requested_at > group.latest_attempt.launched_at
-    return (was_killed or wants_to_come_back) and can_requeue_group(state, group)
+    requested_requeue = group.requeue_requested_at > group.latest_attempt.launched_at
+    return (was_killed or requested_requeue) and can_requeue_group(state, group)
 
 
-def _is_in_requeue_delay(seen: Snapshot, job: Job, group: GroupStatus) -> bool:
-    """Whether a task waits because it was requeued, and not because a person has chosen a time."""
-    delay = (time_in(job.start) or seen.now) - seen.now
+def _is_in_requeue_delay(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
+    """Return True if the task is waiting because of a requeue, not because a user chose its start time."""
+    delay = (time_in(job.start) or snapshot.now) - snapshot.now
     has_run = bool(group.attempt) or "requeue" in group.latest_attempt.action_times
     return has_run and delay < MAX_REQUEUE_DELAY_SECONDS
 
 
-def _has_previous_attempt_exited(seen: Snapshot, group: GroupStatus) -> bool:
-    """Whether the old copy of a lost group has ended.
+def _has_previous_attempt_exited(snapshot: Snapshot, group: GroupStatus) -> bool:
+    """Return True if the old copy of a lost group can be assumed to have exited.
 
-    Slurm's delay gives a node the time for that. A new copy that comes there before may be ended with the old
-    one. A node that is down gets no task.
+    Slurm's requeue delay gives the node time to kill the old copy. A new copy that starts there too early may be killed
+    along with it. A node that is down poses no such risk, because it receives no tasks.
     """
-    nodes = seen.slurm.nodes
-    incident = seen.state.unresolved_incident(group.replica)
+    nodes = snapshot.slurm.nodes
+    incident = snapshot.state.unresolved_incident(group.replica)
     if incident is None:
-        return group.replica not in seen.state.members
+        return group.replica not in snapshot.state.members
     if incident.cause not in UNCONFIRMED_EXIT_CAUSES:
         return True
     if any(name in nodes and not nodes[name].is_up for name in group.nodes):
         return True
-    patience = KILL_WAIT_SECONDS if incident.ended_at is None else EXIT_GRACE_SECONDS
+    timeout = KILL_WAIT_SECONDS if incident.ended_at is None else EXIT_GRACE_SECONDS
     lost_at = incident.detected_at or incident.ended_at or incident.opened_at
-    return seen.now - lost_at > patience
+    return snapshot.now - lost_at > timeout
 
 
-# -- a task that has failed ------------------------------------------------------------------
+# -- Failed tasks ----------------------------------------------------------------------------
 
 
-def _actions_for_failed_task(seen: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    if should_requeue_task(seen.state, job):
-        # If its launcher did not even start there, nothing else tells of that node.
+def _actions_for_failed_task(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+    if should_requeue_task(snapshot.state, job):
+        # If the launcher never started, no event marks the node as bad, so exclude it here.
         never_started = group.state in (GroupState.PENDING, GroupState.REQUEUED)
         yield GuardianAction(
-            "requeue", group.replica, f"Slurm says {job.state}", _launcher_hosts(job) if never_started else ()
+            "requeue", group.replica, f"Slurm reports {job.state}", _launcher_hosts(job) if never_started else ()
         )
 
 
 def _launcher_hosts(job: Job) -> list[str]:
-    """The node of a task on which its launcher runs; none if it has no node, or there is no Slurm."""
+    """Return the node of the task's launcher as a list, which is empty if the task has no node or is local."""
     return [first_host(job.node)] if job.node else []
 
 
-# -- a group that says nothing ---------------------------------------------------------------
+# -- Silent groups ---------------------------------------------------------------------------
 
 
-def _actions_for_silent_group(seen: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """The task of a group runs in Slurm, and the group sends no events."""
-    task_began = time_in(job.start) or 0.0
-    began_there = task_began < group.latest_attempt.launched_at
-    if len(group.nodes) > 1 and began_there and job.node and first_host(job.node) != group.host:
-        yield GuardianAction("requeue", group.replica, f"{group.host} is lost, and its launcher with it")
+def _actions_for_silent_group(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+    """Yield a restart or requeue for a group that sends no events although its Slurm task is running."""
+    task_started_at = time_in(job.start) or 0.0
+    launched_in_task = task_started_at < group.latest_attempt.launched_at
+    if len(group.nodes) > 1 and launched_in_task and job.node and first_host(job.node) != group.host:
+        yield GuardianAction("requeue", group.replica, f"{group.host} is lost, along with the group's launcher")
         return
-    nodes = [seen.slurm.nodes[name] for name in group.nodes if name in seen.slurm.nodes]
+    nodes = [snapshot.slurm.nodes[name] for name in group.nodes if name in snapshot.slurm.nodes]
     if not all(node.is_responding for node in nodes):
-        return  # its launcher cannot be reached
-    if group.replica in seen.state.waiting.requested:
-        return  # it waits for the others
+        return  # The launcher is unreachable.
+    if group.replica in snapshot.state.waiting.requested:
+        return  # The group is waiting for the others.
 
-    seconds = seen.now - max(group.since, group.latest_attempt.grace_until, task_began)
-    is_new_replacement = group.was_replaced and task_began > group.since and first_host(job.node) != group.host
+    seconds = snapshot.now - max(group.since, group.latest_attempt.grace_until, task_started_at)
+    is_new_replacement = group.was_replaced and task_started_at > group.since and first_host(job.node) != group.host
     if group.latest_attempt.has_ended or group.state is GroupState.REQUEUED or is_new_replacement:
-        # Before a task begins, its node may run checks or copy data for minutes: Slurm's Prolog.
-        never_started = task_began > group.since
-        patience = GROUP_START_TIMEOUT_SECONDS if never_started else STALE_TASK_TIMEOUT_SECONDS
-        if seconds > patience and can_requeue_group(seen.state, group):  # else its launcher starts it again
-            exclude = _launcher_hosts(job) if never_started else ()  # it may lack the shared disk
-            yield GuardianAction("requeue", group.replica, f"nothing of it has run for {seconds:.0f} s", exclude)
+        # Slurm's Prolog may run checks or copy data for minutes before the task starts.
+        never_started = task_started_at > group.since
+        timeout = GROUP_START_TIMEOUT_SECONDS if never_started else STALE_TASK_TIMEOUT_SECONDS
+        if seconds > timeout and can_requeue_group(snapshot.state, group):  # Otherwise its launcher restarts it.
+            exclude = _launcher_hosts(job) if never_started else ()  # The node may lack the shared file system.
+            yield GuardianAction(
+                "requeue", group.replica, f"none of its processes has run for {seconds:.0f} s", exclude
+            )
 
     elif group.state is GroupState.LOST:
         is_being_replaced = (
-            seen.now - group.latest_attempt.action_times.get("probe", -math.inf) < STALE_TASK_TIMEOUT_SECONDS
+            snapshot.now - group.latest_attempt.action_times.get("probe", -math.inf) < STALE_TASK_TIMEOUT_SECONDS
         )
         if seconds > _silence_timeout(group) and not is_being_replaced:
-            yield _action_for_hung_group(seen, group, f"stopped: silent for {seconds:.0f} s")
+            yield _action_for_hung_group(snapshot, group, f"stopped: silent for {seconds:.0f} s")
 
     elif (
-        group.state is GroupState.STARTING and seconds > GROUP_START_TIMEOUT_SECONDS and not seen.state.may_train_alone
+        group.state is GroupState.STARTING
+        and seconds > GROUP_START_TIMEOUT_SECONDS
+        and not snapshot.state.may_train_alone
     ):
-        yield _action_for_hung_group(seen, group, f"stuck: starting for {seconds:.0f} s")
+        yield _action_for_hung_group(snapshot, group, f"stuck: starting for {seconds:.0f} s")
 
 
 def _silence_timeout(group: GroupStatus) -> float:
-    """Seconds for which a group may say nothing that is not in the quorum, though it should be."""
-    patience = max(SILENCE_TIMEOUT_SECONDS, JOIN_TIMEOUT_STEPS * group.step_seconds)
+    """Return how many seconds a group that has dropped out of the quorum may stay silent."""
+    timeout = max(SILENCE_TIMEOUT_SECONDS, JOIN_TIMEOUT_STEPS * group.step_seconds)
     if group.latest_attempt.has_trained and group.step_seconds:
-        return patience
-    return max(FIRST_STEP_TIMEOUT_SECONDS, patience)  # it may compile, or read from a slow disk
+        return timeout
+    return max(FIRST_STEP_TIMEOUT_SECONDS, timeout)  # It may be compiling or reading from a slow disk.
 
 
-def _action_for_hung_group(seen: Snapshot, group: GroupStatus, why: str) -> GuardianAction:
-    """Have a group that hangs start again.
+def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> GuardianAction:
+    """Return the action that restarts a hung group: a restart by its launcher, escalating to a requeue.
 
-    Its launcher does that, on the same node. If it does not obey, Slurm ends the task: the order is a file, and the
-    node may have lost the shared disk. If Slurm refuses, both are tried in turn.
+    The launcher restarts the group on the same node. The request is a file, so it never arrives if the node has lost
+    the shared file system. After `RESTART_TIMEOUT_SECONDS`, Slurm is therefore asked to requeue the task. If Slurm
+    rejects that, the two actions alternate.
     """
-    start = group.latest_attempt
-    does_not_obey = seen.now - start.restart_pending_since > RESTART_TIMEOUT_SECONDS
-    is_slurms_turn = start.action_times.get("requeue", 0.0) < start.action_times.get("restart", 0.0)
-    if does_not_obey and is_slurms_turn and can_requeue_group(seen.state, group) and _is_next_to_requeue(seen, group):
-        tasks = [job for job in seen.slurm.jobs if job.task == group.replica and job.state == "RUNNING"]
+    attempt = group.latest_attempt
+    restart_timed_out = snapshot.now - attempt.restart_pending_since > RESTART_TIMEOUT_SECONDS
+    is_slurms_turn = attempt.action_times.get("requeue", 0.0) < attempt.action_times.get("restart", 0.0)
+    if (
+        restart_timed_out
+        and is_slurms_turn
+        and can_requeue_group(snapshot.state, group)
+        and _is_next_to_requeue(snapshot, group)
+    ):
+        tasks = [job for job in snapshot.slurm.jobs if job.task == group.replica and job.state == "RUNNING"]
         if hosts := [host for job in tasks for host in _launcher_hosts(job)]:
-            return GuardianAction("requeue", group.replica, f"{why}, and its launcher does not obey", hosts, Cause.HANG)
+            return GuardianAction(
+                "requeue",
+                group.replica,
+                f"{why}, and the group's launcher did not respond to the restart request",
+                hosts,
+                Cause.HANG,
+            )
     return GuardianAction("restart", group.replica, why)
 
 
-def _is_next_to_requeue(seen: Snapshot, group: GroupStatus) -> bool:
-    """Whether Slurm may end this one of several groups that do not obey.
+def _is_next_to_requeue(snapshot: Snapshot, group: GroupStatus) -> bool:
+    """Return True if this group is the next to requeue among those that ignored a restart request.
 
-    If the disk is away for all nodes, none of them could start again. So the next one is ended when the one before is
-    back.
+    If the file system is down on all nodes, no requeued group could start. Groups are therefore requeued one at a time,
+    each after the previous one has rejoined.
     """
-    groups = _groups_with_nodes(seen)
-    away = (GroupState.LOST, GroupState.REQUEUED, GroupState.STARTING)
-    requeued = [other for other in groups if other.requeues and other.state in away and other is not group]
-    all_are_back = all(other.replica in seen.state.waiting.requested for other in requeued)
-    return all_are_back and group is min(
+    groups = _groups_with_nodes(snapshot)
+    down_states = (GroupState.LOST, GroupState.REQUEUED, GroupState.STARTING)
+    requeued = [other for other in groups if other.requeues and other.state in down_states and other is not group]
+    all_rejoined = all(other.replica in snapshot.state.waiting.requested for other in requeued)
+    return all_rejoined and group is min(
         groups, key=lambda other: other.latest_attempt.restart_pending_since, default=None
     )
 
 
-def _groups_with_nodes(seen: Snapshot) -> list[GroupStatus]:
-    """Groups that have nodes, or get them in a moment. One that waits for a free node may wait for days."""
+def _groups_with_nodes(snapshot: Snapshot) -> list[GroupStatus]:
+    """Return the groups that have nodes or are only in a requeue delay. Other pending groups may wait for days."""
     jobs = [
-        job for job in seen.slurm.jobs if job.is_active and (job.state != "PENDING" or job.reason == BEGIN_TIME_REASON)
+        job
+        for job in snapshot.slurm.jobs
+        if job.is_active and (job.state != "PENDING" or job.reason == BEGIN_TIME_REASON)
     ]
-    return [seen.state.groups[job.task] for job in jobs if job.task in seen.state.groups]
+    return [snapshot.state.groups[job.task] for job in jobs if job.task in snapshot.state.groups]
 
 
-# -- a group that must leave its node --------------------------------------------------------
+# -- Moving groups off their nodes -----------------------------------------------------------
 
 
-def _next_move_action(seen: Snapshot) -> Iterator[GuardianAction]:
-    """The next group that must leave its node. One moves at a time, and heals from the others."""
-    groups = _groups_with_nodes(seen)
+def _next_move_action(snapshot: Snapshot) -> Iterator[GuardianAction]:
+    """Yield a ``move`` for the next group that must leave its node. Groups move one at a time so they can heal."""
+    groups = _groups_with_nodes(snapshot)
     # A replica group needs a peer to heal from. A command without torchft resumes from its checkpoint instead.
-    min_groups = 2 if seen.state.manifest.uses_torchft else 1
-    if any(job.name_override for job in seen.slurm.jobs):  # under `launcher run`, the signal would kill the job script
+    min_groups = 2 if snapshot.state.manifest.uses_torchft else 1
+    if any(
+        job.name_override for job in snapshot.slurm.jobs
+    ):  # under `launcher run`, the signal would kill the job script
         return
     if len(groups) < min_groups or any(group.state is not GroupState.TRAINING for group in groups):
         return
 
-    # A run may use a reservation for maintenance itself, to test the nodes.
-    is_reserved = any(job.uses_reservation for job in seen.slurm.jobs)
-    # Without a free node, a group that leaves its node would wait, too. (Groups that are there only for idle nodes
-    # always wait.)
-    waiting = [job for job in seen.slurm.jobs if job.state == "PENDING" and job.reason != BEGIN_TIME_REASON]
-    may_find_node = all(job.is_held for job in waiting if job.task in range(seen.state.size))
+    # The run may be using the maintenance reservation itself, to test the nodes.
+    is_reserved = any(job.uses_reservation for job in snapshot.slurm.jobs)
+    # If a group is already waiting for a node, a group that moves would have to wait too. Surplus groups are ignored,
+    # because they are normally pending.
+    waiting = [job for job in snapshot.slurm.jobs if job.state == "PENDING" and job.reason != BEGIN_TIME_REASON]
+    may_find_node = all(job.is_held for job in waiting if job.task in range(snapshot.state.size))
 
-    those_that_move_first = sorted(groups, key=lambda group: "move" not in group.latest_attempt.action_times)
-    for group in those_that_move_first:
-        nodes = [seen.slurm.nodes[name] for name in group.nodes if name in seen.slurm.nodes]
+    moving_first = sorted(groups, key=lambda group: "move" not in group.latest_attempt.action_times)
+    for group in moving_first:
+        nodes = [snapshot.slurm.nodes[name] for name in group.nodes if name in snapshot.slurm.nodes]
         must_free_node = any(node.is_drained or (node.is_in_maintenance and not is_reserved) for node in nodes)
-        if must_free_node or (may_find_node and seen.state.nodes_to_leave(group)):
+        if must_free_node or (may_find_node and snapshot.state.nodes_to_leave(group)):
             yield GuardianAction("move", group.replica, f"away from {group.nodes_label}")
             return

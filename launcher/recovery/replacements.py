@@ -33,63 +33,63 @@ COMPLETING_TIMEOUT_SECONDS = 30.0
 CLOCK_SKEW_SECONDS = 10.0
 
 
-def replacement_actions(seen: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
     """Yield the next step toward replacing ``job``, the task of ``group``, if it is unreachable or stuck."""
-    state = seen.state
+    state = snapshot.state
     is_wanted = not (
         state.reached_last_step
         or group.latest_attempt.fatal_error
         or group.latest_attempt.ended_cleanly
         or state.is_surplus(group)
     )
-    if not state.manifest.uses_torchft or not is_wanted or not job.node or _viable_tasks(seen, job.duplicates):
+    if not state.manifest.uses_torchft or not is_wanted or not job.node or _viable_tasks(snapshot, job.duplicates):
         return
 
-    if job.state == "COMPLETING" and _is_requeued(seen, job):
-        seconds = seen.now - max(group.since, group.requeue_requested_at)
+    if job.state == "COMPLETING" and _is_requeued(snapshot, job):
+        seconds = snapshot.now - max(group.since, group.requeue_requested_at)
         if group.state not in IN_QUORUM and seconds > COMPLETING_TIMEOUT_SECONDS:
             why = f"its task is still COMPLETING on {job.node} after {seconds:.0f} s"
-            yield GuardianAction("replace", group.replica, why, nodes_to_avoid(seen, group))
+            yield GuardianAction("replace", group.replica, why, nodes_to_avoid(snapshot, group))
 
-    elif job.state == "RUNNING" and _is_silent(seen, job, group):
+    elif job.state == "RUNNING" and _is_silent(snapshot, job, group):
         if group.latest_attempt.action_times.get("probe", 0.0) > group.since:
-            exclude = sorted({group.host, *nodes_to_avoid(seen, group)})
+            exclude = sorted({group.host, *nodes_to_avoid(snapshot, group)})
             yield GuardianAction("replace", group.replica, f"{group.host} is unreachable", exclude)
-        elif healthy_peer(seen) is not None:
+        elif healthy_peer(snapshot) is not None:
             yield GuardianAction("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")
 
 
-def healthy_peer(seen: Snapshot) -> int | None:
+def healthy_peer(snapshot: Snapshot) -> int | None:
     """Return a replica group that is in the quorum, or None if there is none."""
-    return min((each for each in seen.state.members if seen.state.group(each).state in IN_QUORUM), default=None)
+    return min((each for each in snapshot.state.members if snapshot.state.group(each).state in IN_QUORUM), default=None)
 
 
-def _viable_tasks(seen: Snapshot, tasks: Iterable[Job]) -> list[Job]:
+def _viable_tasks(snapshot: Snapshot, tasks: Iterable[Job]) -> list[Job]:
     """Return the live tasks that run or will run. A cancelled task can stay ``COMPLETING`` for minutes."""
-    return [task for task in tasks if task.state != "COMPLETING" or _is_requeued(seen, task)]
+    return [task for task in tasks if task.state != "COMPLETING" or _is_requeued(snapshot, task)]
 
 
-def _is_requeued(seen: Snapshot, job: Job) -> bool:
+def _is_requeued(snapshot: Snapshot, job: Job) -> bool:
     """Return whether a ``COMPLETING`` task was requeued rather than cancelled.
 
     squeue prints the same state for both, but it shows an expected start time only for a task that will run again.
     """
-    return (time_in(job.start) or 0.0) > seen.slurm.queried_at - CLOCK_SKEW_SECONDS
+    return (time_in(job.start) or 0.0) > snapshot.slurm.queried_at - CLOCK_SKEW_SECONDS
 
 
-def _is_silent(seen: Snapshot, job: Job, group: GroupStatus) -> bool:
+def _is_silent(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
     """Return whether the attempt that ``job`` is running has disappeared without reporting its end."""
     has_launched = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at + CLOCK_SKEW_SECONDS
     if group.latest_attempt.has_ended or not has_launched or first_host(job.node) != group.host:
         return False
     if group.state is GroupState.STARTING:  # it has not joined a quorum, so only Slurm can detect the loss
-        node = seen.slurm.nodes.get(group.host)
+        node = snapshot.slurm.nodes.get(group.host)
         return node is not None and not node.is_responding
-    is_missing = group.state is GroupState.LOST and group.replica not in seen.state.waiting.requested
-    return is_missing and seen.now - group.since > PROBE_AFTER_SECONDS
+    is_missing = group.state is GroupState.LOST and group.replica not in snapshot.state.waiting.requested
+    return is_missing and snapshot.now - group.since > PROBE_AFTER_SECONDS
 
 
-def redundant_task_actions(seen: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+def redundant_task_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
     """Yield a ``cancel`` for each task of ``group`` that is no longer needed. ``job`` is its most advanced task."""
     tasks = [job, *job.duplicates]
     pending = [task for task in tasks if task.state == "PENDING"]
@@ -100,11 +100,11 @@ def redundant_task_actions(seen: Snapshot, job: Job, group: GroupStatus) -> Iter
     is_newest = latest is max(tasks, key=lambda task: task.array_job_id)
     is_active = group.state in IN_QUORUM or (group.is_running and is_newest)
 
-    if seen.state.reached_last_step:
+    if snapshot.state.reached_last_step:
         redundant, why = pending, "the run has finished"
     elif latest is not None and first_host(latest.node) == group.host and is_active:
         redundant, why = (
-            [task for task in _viable_tasks(seen, tasks) if task is not latest],
+            [task for task in _viable_tasks(snapshot, tasks) if task is not latest],
             f"{latest.name} runs the group",
         )
     elif job.state == "RUNNING" and _is_fenced(job, group):
@@ -123,14 +123,14 @@ def _is_fenced(job: Job, group: GroupStatus) -> bool:
     return has_successor and started_before and first_host(job.node) != group.host
 
 
-def orphaned_replacement_actions(seen: Snapshot) -> Iterator[GuardianAction]:
+def orphaned_replacement_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
     """Yield a ``cancel`` for each replacement task if the user has cancelled the run with ``scancel ARRAY``.
 
     Replacements have job IDs of their own, so that command misses them.
     """
-    state = seen.state
+    state = snapshot.state
     array = state.manifest.array_job_id
-    jobs = [(job, state.groups[job.task]) for job in seen.slurm.jobs if job.task in state.groups]
+    jobs = [(job, state.groups[job.task]) for job in snapshot.slurm.jobs if job.task in state.groups]
     originals = [job for job, group in jobs if job.array_job_id == array and not state.is_surplus(group)]
     live = [(job, group) for job, group in jobs if job.is_active]
     is_cancelled = bool(originals) and all(job.state == "CANCELLED" for job in originals)

@@ -120,7 +120,7 @@ def test_an_unfit_node_was_left_out(going: Training) -> None:
     assert host != unfit
     told = going.workspace.launcher("monitor", going.run.name, "--once")
     assert "unfit node: slurm/node-check.sh says: the fan is off; requeued" in told
-    assert f"without {unfit})" in told
+    assert f"excluding {unfit})" in told
 
 
 def test_its_owner_can_ask_for_it(going: Training, folder: Path) -> None:

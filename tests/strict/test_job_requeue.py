@@ -84,5 +84,5 @@ def test_afterok_job_starts_after_a_run_that_survived_an_oom_kill(start_cluster:
     cluster.run("cd; launcher submit -- python once.py")
     dependent = cluster.sbatch("#!/bin/bash\ntrue\n", "--dependency=afterok:1")
     cluster.wait_for_state(dependent, "COMPLETED", 240)
-    assert count_lines("no memory", *cluster.home.glob("outputs/torchft/tft-1/*.err"))
+    assert count_lines("the node ran out of memory", *cluster.home.glob("outputs/torchft/tft-1/*.err"))
     assert (cluster.home / "finished").read_text() == "\n"

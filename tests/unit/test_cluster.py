@@ -172,7 +172,7 @@ def test_other_reasons_pass(reason: str) -> None:
 def test_a_group_may_wait_for_the_end_of_its_own_run(reason: str) -> None:
     jobs = [job(0, "RUNNING"), job(1, "PENDING", reason)]
     (finding,) = diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, jobs)))
-    assert "until this run ends" in finding.message
+    assert "until this run finishes" in finding.message
     assert diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, jobs[1:]))) == []
 
 

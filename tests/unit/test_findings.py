@@ -228,9 +228,9 @@ def test_a_full_disk_hides_how_the_groups_stand() -> None:
 def test_what_the_guardian_does_for_a_hung_group_is_said_as_it_is() -> None:
     scene = SCENES["replica_stalled"]()
     (finding,) = diagnose(scene)
-    assert finding.message.endswith("the guardian restarts it")
+    assert finding.message.endswith("the guardian will restart it")
     (_, finding) = diagnose(replace(scene, read_errors={"a log": "Permission denied"}))
-    assert finding.message.endswith("the guardian restarts it as soon as all logs can be read")
+    assert finding.message.endswith("the guardian will restart it as soon as all logs can be read")
     assert diagnose(replace(scene, slurm=ClusterStatus(1.0, lighthouse_error="Connection refused"))) == [], (
         "no group can go on"
     )

@@ -43,7 +43,7 @@ def test_a_run_is_followed_to_its_end(recorded: RunDir, fake_run: FakeRun) -> No
         "14:05:33  quorum 2 at step 10: 1 of 2 replica groups; replica 1 LOST",
         "replica 1 joined (behind: will heal)",
         "replica 1 RECOVERED: commits again at step 37, 18.7 s after its loss",
-        "replica 1 on worker-1 lost: unknown: stopped by SIGTERM; back after 18.7 s",
+        "replica 1 on worker-1 lost: unknown: stopped by SIGTERM; recovered after 18.7 s",
         "time to recover 18.7 s",
     ):
         assert part in text
@@ -64,7 +64,7 @@ def over(lost: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Ru
 def test_a_run_that_ends_early_is_a_critical_problem(over: RunDir, fake_run: FakeRun) -> None:
     code, text = follow(over, fake_run)
     assert code == CriticalError.exit_code
-    assert re.search(r"ended_early: no task .* has not finished \(step \d+ of 120\)", text)
+    assert re.search(r"ended_early: all tasks exited before the run finished \(step \d+ of 120\)", text)
 
 
 def test_without_slurm_a_run_is_over_when_its_processes_are(
@@ -176,7 +176,7 @@ def test_a_run_whose_tasks_have_just_begun_is_starting(
     monkeypatch.setattr("time.sleep", lambda seconds: queued.manifest_path.touch())
     said: list[str] = []
     monitor.wait_for_run_start(queued, echo=said.append, slurm=Slurm(fake_run))
-    assert said[0].endswith("run tft-77 is starting: Slurm runs 1 task")
+    assert said[0].endswith("run tft-77 is starting: Slurm is running 1 task")
 
 
 # -- the screen ------------------------------------------------------------------------------

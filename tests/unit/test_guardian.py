@@ -50,7 +50,7 @@ def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run
     with watching(run, ended(), DELAYED) as watcher:
         with Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
             (notice,) = guardian.run_once(watcher)
-            assert notice.text == "guardian: replica 1 starts now (Slurm's requeue delay is cut short)"
+            assert notice.text == "guardian: replica 1 starts now (skipping Slurm's requeue delay)"
             watcher.poll(final=True)
             assert guardian.run_once(watcher) == []
 
@@ -65,7 +65,7 @@ def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run
 def test_everybody_hears_of_a_command_that_has_failed(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    problem = "the command after the checkpoint of step 5 has failed (exit code 1)"
+    problem = "the after-checkpoint command for step 5 failed (exit code 1)"
     with (
         watching(run, training(), job(1, "RUNNING")) as watcher,
         Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
@@ -79,7 +79,7 @@ def test_a_run_has_one_guardian(run: RunDir, fake_run: FakeRun) -> None:
     second = Guardian.acquire_for_run(run, Slurm(fake_run), no_task)
     with (
         Guardian.acquire_for_run(run, Slurm(fake_run), no_task),
-        pytest.raises(UsageError, match="another guardian looks after"),
+        pytest.raises(UsageError, match="another guardian is already running for"),
     ):
         second.__enter__()
 
@@ -100,7 +100,7 @@ def test_a_group_gets_a_new_task(run: RunDir, fake_run: FakeRun) -> None:
 
     assert renewed == [(1, ["w3"])]
     assert fake_run.calls[-1] == ("scancel", held.name)
-    assert notice.text.startswith("guardian: replica 1 gets a new task (Slurm says ")
+    assert notice.text.startswith("guardian: replica 1 gets a new task (Slurm reports ")
 
 
 def test_the_launcher_of_a_hung_group_is_told(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,6 +161,6 @@ def test_a_slurm_that_refuses_is_told_of_once(run: RunDir, fake_run: FakeRun) ->
         Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
     ):
         (notice,) = guardian.run_once(watcher)
-        assert "cannot be helped (start_now)" in notice.text
+        assert "the action for replica 1 failed (start_now)" in notice.text
         watcher.state.groups[1].latest_attempt.action_times.clear()
         assert guardian.run_once(watcher) == []

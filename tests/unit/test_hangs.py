@@ -82,7 +82,7 @@ def test_a_rank_for_which_other_stages_of_its_pipeline_wait_is_to_blame() -> Non
 def test_a_rank_that_calls_another_collective_is_to_blame() -> None:
     found = find_culprit([waits(0), waits(1), waits(2, name="broadcast", shape="Float[4]")])
     assert found is not None
-    says = "rank 2 on w0 entered broadcast 812 of Float[4], and the others all_gather 812; it is in train.py:7"
+    says = "rank 2 on w0 entered broadcast 812 of Float[4] while the others entered all_gather 812; it is in train.py:7"
     assert found.message == says
 
 
@@ -150,7 +150,7 @@ def test_if_all_wait_for_another_replica_group_none_is_named_alone() -> None:
     waits_for_vote = RankSnapshot(rank=1, node="w0", seems_to_wait=WaitTarget.SOMETHING, stack=[locked, votes, LOSS])
     found = find_culprit([waits(0, group=CROSS_REPLICA_PREFIX), waits_for_vote])
     assert found is not None
-    assert found.message == "ranks 0-1 on w0 wait, and none of them for another one"
+    assert found.message == "ranks 0-1 on w0 are waiting, but not for each other"
     assert not found.as_fields()["line"]
 
 

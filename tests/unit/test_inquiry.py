@@ -106,7 +106,7 @@ def test_a_rank_with_an_old_torch_tells_its_line(tmp_path: Path, sleeper: subpro
         (rank,) = inspect_ranks([process])
         problem = record_profile(process, 0.1, str(tmp_path / "profile"))
     assert (rank.trouble, str(rank.line), rank.calls) == ("", "my_loss.py:40", ())
-    assert problem == "rank 0 has written no profile: that needs torch 2.10 or newer"
+    assert problem == "rank 0 did not write a profile: profiling requires torch 2.10 or newer"
 
 
 def test_a_rank_tells_its_line_and_its_collectives(tmp_path: Path, sleeper: subprocess.Popen[bytes]) -> None:

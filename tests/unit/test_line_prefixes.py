@@ -219,8 +219,8 @@ def test_a_log_that_cannot_be_unpacked_is_named(tmp_path: Path) -> None:
         assert print_status(watcher, echo=said.append) == BlindError.exit_code
 
     text = "\n".join(said)
-    assert "half.log.gz cannot be read" in text
-    assert "other.log.zst cannot be read" in text
+    assert re.search(r"cannot read\s+\S*half\.log\.gz", text)
+    assert re.search(r"cannot read\s+\S*other\.log\.zst", text)
 
 
 def test_logs_in_the_wrong_order_tell_the_same(right: dict[str, Any], tmp_path: Path) -> None:
@@ -260,4 +260,4 @@ def test_a_log_that_tells_nothing_is_named(tmp_path: Path) -> None:
     empty.write_text("a warning\n")
     (finding,) = seen(LIGHTHOUSE, *GROUPS, empty)["findings"]
     assert (finding["kind"], finding["severity"]) == ("log_silent", "warning")
-    assert f"nothing was found in {empty}: " in finding["message"]
+    assert finding["message"] == f"found no replica group events in {empty}"

@@ -94,7 +94,7 @@ def test_where_the_time_of_a_step_goes() -> None:
     slow, well = run_metrics.run_to_json(state, [])["replicas"]
     assert (slow["step_seconds"]["read"], well["step_seconds"]["read"]) == (0.5, 0.0)
     _, line, *_ = render_plain_text(Snapshot(state=state, now=111.0), [])
-    assert line.endswith("2 s a step (compute 62%, read 12%, exchange 12%, wait 12%)")
+    assert line.endswith("2 s per step (compute 62%, read 12%, exchange 12%, wait 12%)")
 
 
 def test_metrics_have_plain_names() -> None:
@@ -118,7 +118,7 @@ def test_a_small_text_that_is_read_for_the_tenth_time_is_a_finding() -> None:
     assert "many_epochs" not in kinds(state)
     for step in range(20, 185):
         commit(state, 110.0 + step, step, 0, 1)
-    assert kinds(state)["many_epochs"].startswith("mine is read again, after 9 times: ")
+    assert kinds(state)["many_epochs"].startswith("dataset mine has been read 9 times, ")
 
 
 def test_a_jump_of_the_loss_is_a_finding_until_it_is_over() -> None:
@@ -131,7 +131,7 @@ def test_a_jump_of_the_loss_is_a_finding_until_it_is_over() -> None:
     for step, loss in enumerate([4.0, 4.1, 4.2], start=100):
         assert "loss_jump" not in kinds(state), "one strange text is no jump"
         happen(state, 120.0 + step, "metrics", 0, step=step, loss=loss)
-    assert "the loss has jumped from 2." in kinds(state)["loss_jump"]
+    assert "the loss jumped from 2." in kinds(state)["loss_jump"]
 
     happen(state, 230.0, "metrics", 0, step=103, loss=2.5)
     assert "loss_jump" not in kinds(state)

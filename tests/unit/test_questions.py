@@ -55,7 +55,7 @@ def test_ranks_in_the_same_line_are_one_line(run: RunDir, launchers: Callable[..
 def test_a_group_that_starts_is_told(run: RunDir, launchers: Callable[..., None]) -> None:
     launchers(_0=lambda question: [])
     assert list(stacks_and_profile.request_stacks(run, None, full=False)) == [
-        "starting                 replica 0: its ranks do not run yet"
+        "starting                 replica 0: its ranks are not running yet"
     ]
 
 
@@ -75,7 +75,7 @@ def test_a_launcher_that_does_not_answer_is_told(
     monkeypatch.setattr(mailbox, "time", SimpleNamespace(time=time.time, monotonic=time.monotonic, sleep=sleep))
     launchers(_0=lambda question: [HERE])
     assert list(stacks_and_profile.request_stacks(run, None, full=False))[1].startswith(
-        "no answer                replica 1: "
+        "no response              replica 1: "
     )
 
 

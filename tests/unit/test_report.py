@@ -48,7 +48,7 @@ def test_the_page_says_what_has_happened(
         "Fingerprint 725c9e38807a1c24 of all weights after step 119",
         "Failures 1 recovered: 1",
         "replica 1 worker-1 unknown: stopped by SIGTERM 18.7 s 1 3.2 s",
-        "until it was started again 5.9 s imports 10.1 s",
+        "waiting for the restart 5.9 s imports 10.1 s",
         "configs/debug-cpu.toml --training.steps 120",
     ):
         assert part in words(html)
@@ -77,7 +77,7 @@ def test_it_says_where_the_checkpoints_are(recorded: RunDir) -> None:
     for step in range(100, 2100, 100):
         recorded.upload_record(step).write_text('{"address": "s3://lake/tft-12"}')
     text = words(page.render_html(report.read_history(recorded)))
-    assert f"{recorded.path}/checkpoint: steps 1,000, 2,000 s3://lake/tft-12: 20 of steps 100 to 2,000" in text
+    assert f"{recorded.path}/checkpoint: steps 1,000, 2,000 s3://lake/tft-12: 20 from step 100 to 2,000" in text
 
 
 def test_the_page_shows_what_each_group_did(recorded: RunDir) -> None:
@@ -125,7 +125,7 @@ def test_text_from_logs_stays_text(recorded: RunDir) -> None:
 def test_of_many_failures_the_newest_are_shown(recorded: RunDir) -> None:
     story = report.read_history(recorded)
     story.state.incidents *= 300
-    assert "The newest 50 of 300." in words(report.render_html(story))
+    assert "Showing the latest 50 of 300." in words(report.render_html(story))
 
 
 def test_a_run_that_has_not_begun_has_a_page(recorded: RunDir) -> None:
@@ -134,7 +134,7 @@ def test_a_run_that_has_not_begun_has_a_page(recorded: RunDir) -> None:
             path.unlink()
     text = words(report.write_report(recorded).read_text())
     assert "2 pending" in text
-    assert "critical Slurm cannot be asked" in text, "blind is not healthy"
+    assert "critical cannot query Slurm" in text, "blind is not healthy"
 
 
 def test_the_page_says_what_the_model_has_read_and_learnt(recorded: RunDir) -> None:
@@ -154,5 +154,5 @@ def test_groups_beyond_the_usual_number_are_told_apart(recorded: RunDir) -> None
     story.state.group_size = 1
     story.state.incidents.clear()
     text = words(report.render_html(story))
-    assert "beyond the usual 1" in text
-    assert "1 more for a time" in text
+    assert "beyond the regular 1" in text
+    assert "1 more temporarily" in text

@@ -101,7 +101,7 @@ def thin(t: float, replica: int, rank: int, needs: dict[str, float]) -> None:
 CAUSES: dict[str, tuple[Change, str]] = {
     "slow-disk": (slow(1, "read", 0.8, rank=1), "replica 1 on w1 reads data for 0."),
     "slow-network": (thin, "replica 1 on w1 sends slowly"),
-    "busy-processor": (slow(1, "compute", 0.9, delayed=0.7), "replica 1 on w1 waits for processors"),
+    "busy-processor": (slow(1, "compute", 0.9, delayed=0.7), "replica 1 on w1 is waiting for CPUs"),
     "slow": (slow(1, "compute", 1.2, rank=1), "replica 1 on w1 computes for 2."),
 }
 
@@ -166,7 +166,7 @@ def test_what_hits_all_groups_alike_is_told_when_it_has_lasted_for_long() -> Non
 
     assert not any(training.go_on(30, change))
     _, finding = first(training.go_on(10, change))
-    assert "all replica groups read data for 1 s a step, before 0.01 s" in finding.message
+    assert "all replica groups read data for 1 s per step (previously 0.01 s)" in finding.message
     assert finding.replica is None
 
 
@@ -189,7 +189,9 @@ def test_slow_saves_are_told_if_they_cost_much(seconds: float) -> None:
     assert not save(training, 10, 0.5)
     assert not save(training, 2, seconds), "that may pass"
     found = save(training, 2, seconds)
-    assert ["replica 0 on w0 needs 6 s, before 0.5 s" in finding.message for finding in found] == [True] * (seconds > 5)
+    assert ["replica 0 on w0 takes 6 s (previously 0.5 s)" in finding.message for finding in found] == [True] * (
+        seconds > 5
+    )
     assert not save(training, 2, 0.5)
 
 
@@ -199,7 +201,7 @@ def test_all_that_a_script_saves_after_a_step_is_one_checkpoint() -> None:
     for _ in range(5):
         assert not save(training, 1, 1.0, 1.0, 1.0, 1.0, 0.001, 0.001, 0.001)
     found = save(training, 4, 3.0, 3.0, 3.0, 3.0, 0.001, 0.001, 0.001)
-    assert ["replica 0 on w0 needs 12 s, before 4 s" in finding.message for finding in found] == [True]
+    assert ["replica 0 on w0 takes 12 s (previously 4 s)" in finding.message for finding in found] == [True]
 
 
 def test_nobody_is_woken_for_half_a_second() -> None:

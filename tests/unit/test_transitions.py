@@ -257,7 +257,7 @@ def test_the_first_step_waits_for_all_groups() -> None:
     state = RunState(2, 1000)
     quorum(state, 100.0, 0)
     assert state.groups[0].state is GroupState.WAITING
-    assert "waits for the other replica groups" in "".join(render_plain_text(Snapshot(state=state, now=110.0), []))
+    assert "waiting for the other replica groups" in "".join(render_plain_text(Snapshot(state=state, now=110.0), []))
     quorum(state, 120.0, 0, 1)
     assert [group.state for group in state.groups.values()] == [GroupState.TRAINING] * 2
 

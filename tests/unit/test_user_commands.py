@@ -57,7 +57,7 @@ def test_the_command_runs_once_for_each_checkpoint(hostile: Path) -> None:
         told += after.run_once(state.checkpoint_steps)
         time.sleep(0.05)
 
-    assert told[0].startswith("the command after the checkpoint of step 10 has failed (exit code 1): see ")
+    assert told[0].startswith("the after-checkpoint command for step 10 failed (exit code 1): see ")
     assert sorted((run.path / "done").read_text().splitlines()) == ["10 step-10", "5 step-5"]
 
 
@@ -169,6 +169,6 @@ def test_an_alert_that_hangs_is_killed_and_later_alerts_arrive(tmp_path: Path, m
     alerts.start([Finding(kind="disk_full", severity="critical", message=text) for text in ("first", "second")])
 
     log = run.path / "alerts.log"
-    assert wait_until(lambda: "ended after 3 s: case" in log.read_text(), 60)
+    assert wait_until(lambda: "timed out after 3 s: case" in log.read_text(), 60)
     assert wait_until(lambda: "told\n" in log.read_text(), 60)
     assert wait_until(lambda: all(process.poll() is not None for process in alerts._running), 10)

@@ -37,7 +37,7 @@ def screen(watcher: Watcher) -> str:
 def test_a_run_of_which_nothing_is_known_yet_says_so(recorded: RunDir) -> None:
     for path in (*recorded.path.glob("tft-*"), recorded.path / "lighthouse.log"):
         path.unlink()
-    assert "step 0 of 120  nothing has happened yet\n" in screen(Watcher.for_run(recorded))
+    assert "step 0 of 120  no events yet\n" in screen(Watcher.for_run(recorded))
 
 
 def test_a_lighthouse_that_was_started_by_hand_writes_no_events(recorded: RunDir) -> None:

@@ -1,8 +1,10 @@
-"""What is wrong with a run, and what to do about it. Decided by a snapshot alone.
+"""Diagnose problems with a run from a snapshot of its state, and suggest fixes.
 
-- `findings.py`: what a person should know now
-- `pending_tasks.py`: which tasks Slurm will never start
-- `slowdowns.py`: whether the run is slower than in its first hour, and why; `slowdown_messages.py`: the same in words
-- `exclusions.py`: which nodes a group must avoid; `bad_nodes.py`: which nodes have failed in many runs
-- `fallbacks.py`: what to try next if a run has never trained a step
+- `findings.py`: the rules that produce findings, which are problems that need the user's attention
+- `pending_tasks.py`: identifies pending tasks that Slurm will not start without intervention
+- `slowdowns.py`: detects that a run is slower than in its first hour, and finds the cause
+- `slowdown_messages.py`: formats slowdowns as messages
+- `exclusions.py`: chooses the nodes that a replica group must avoid
+- `bad_nodes.py`: tracks nodes that fail repeatedly across runs
+- `fallbacks.py`: suggests a simpler setup for a run that never trained a step
 """

@@ -1,4 +1,4 @@
-"""Which nodes a replica group must not start on. Pure."""
+"""Choose the nodes that a replica group must not start on. All functions are pure."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.slurm import Node
 
-#: Losses on one node within so many seconds that are too many.
+#: A node is considered bad if replica groups are lost on it this many times within the window.
 BAD_NODE_LOSS_THRESHOLD = 3
 BAD_NODE_WINDOW_SECONDS = 1800.0
-#: If several replica groups of one node are lost within so many seconds, or one again and again at the same step, this
-#: counts as one loss.
+#: Losses of different replica groups on one node within this many seconds count as one. So do repeated losses at the
+#: same step.
 SAME_LOSS_WINDOW_SECONDS = 60.0
-#: Causes of a loss that say nothing about its node.
+#: Causes that are no evidence against the node.
 NON_NODE_CAUSES = {
     Cause.CANCELLED,
     Cause.REQUEUED,
@@ -31,36 +31,40 @@ NON_NODE_CAUSES = {
 }
 
 
-def nodes_to_avoid(seen: Snapshot, group: GroupStatus) -> list[str]:
-    """Nodes that a group must not start on: never so many that the run could not have all its nodes."""
+def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
+    """Return the nodes to exclude for a group, limited so that enough nodes remain for the full run."""
     lost_often = [
-        node for node, losses in losses_by_node(seen.state, seen.now).most_common() if losses >= BAD_NODE_LOSS_THRESHOLD
+        node
+        for node, losses in losses_by_node(snapshot.state, snapshot.now).most_common()
+        if losses >= BAD_NODE_LOSS_THRESHOLD
     ]
-    unfit = [*seen.state.avoided_nodes.items(), *group.vacated_nodes.items()]
-    bad = [node for node, t in unfit if seen.now - t < BAD_NODE_WINDOW_SECONDS] + lost_often
-    if not seen.slurm.nodes:  # PrivateData=nodes: the number of spare nodes is unknown, so exclude as few as possible
+    unhealthy = [*snapshot.state.avoided_nodes.items(), *group.vacated_nodes.items()]
+    bad = [node for node, t in unhealthy if snapshot.now - t < BAD_NODE_WINDOW_SECONDS] + lost_often
+    if (
+        not snapshot.slurm.nodes
+    ):  # PrivateData=nodes: the number of spare nodes is unknown, so exclude as few as possible
         return sorted({*bad} & {*group.nodes})
-    its_last_ones_first = sorted(dict.fromkeys(bad), key=lambda node: node not in group.nodes)
-    return sorted(its_last_ones_first[: count_spare_nodes(seen)])
+    current_nodes_first = sorted(dict.fromkeys(bad), key=lambda node: node not in group.nodes)
+    return sorted(current_nodes_first[: count_spare_nodes(snapshot)])
 
 
 def losses_by_node(state: RunState, now: float) -> Counter[str]:
-    """How often replica groups were lost lately on each node, for a reason that may lie there."""
+    """Count the recent replica group losses on each node, skipping drills and causes unrelated to the node."""
     count = Counter[str]()
     last_counted: dict[str, Incident] = {}
-    lately = [incident for incident in state.incidents if now - incident.first_sign < BAD_NODE_WINDOW_SECONDS]
-    for incident in sorted(lately, key=lambda incident: incident.first_sign):
+    recent = [incident for incident in state.incidents if now - incident.first_sign < BAD_NODE_WINDOW_SECONDS]
+    for incident in sorted(recent, key=lambda incident: incident.first_sign):
         if not incident.host or incident.is_drill or incident.cause in NON_NODE_CAUSES:
             continue
 
-        if before := last_counted.get(incident.host):
-            # Several groups may be lost with their node, as with the method ddp.
+        if previous := last_counted.get(incident.host):
+            # One node failure can take down several groups, for example with the ddp method.
             is_same_loss = (
-                incident.replica != before.replica
-                and incident.first_sign - before.first_sign <= SAME_LOSS_WINDOW_SECONDS
+                incident.replica != previous.replica
+                and incident.first_sign - previous.first_sign <= SAME_LOSS_WINDOW_SECONDS
             )
-            # If the run has not come further since, the step may be to blame, and no node.
-            is_same_step = incident.lost_at_step == before.lost_at_step
+            # If the run has not advanced since the previous loss, the step may be at fault rather than the node.
+            is_same_step = incident.lost_at_step == previous.lost_at_step
             if is_same_loss or is_same_step:
                 continue
         last_counted[incident.host] = incident
@@ -68,23 +72,28 @@ def losses_by_node(state: RunState, now: float) -> Counter[str]:
     return count
 
 
-def count_spare_nodes(seen: Snapshot) -> int:
-    """How many nodes the run can do without, and still train."""
-    state = seen.state
-    # Groups that are there only for idle nodes may be in another partition.
-    lasting = [group for group in state.groups.values() if not state.is_surplus(group)]
-    used = [seen.slurm.nodes[name] for group in lasting for name in group.nodes if name in seen.slurm.nodes]
+def count_spare_nodes(snapshot: Snapshot) -> int:
+    """Return the number of usable nodes beyond those that the run requires."""
+    state = snapshot.state
+    # Surplus groups, which only use idle nodes, may be in another partition.
+    regular_groups = [group for group in state.groups.values() if not state.is_surplus(group)]
+    used = [
+        snapshot.slurm.nodes[name] for group in regular_groups for name in group.nodes if name in snapshot.slurm.nodes
+    ]
     gpus = min((node.gpus for node in used), default=0)
     groups_per_node = max(1, gpus) if state.manifest.method == "ddp" else 1
-    nodes_of_group = max([state.manifest.min_nodes, *(group.required_nodes for group in lasting)])
-    needed = math.ceil(state.size * nodes_of_group / groups_per_node)
-    is_reserved = any(job.uses_reservation for job in seen.slurm.jobs)
-    return max(0, len(equivalent_nodes(used, seen.slurm.nodes.values(), is_reserved=is_reserved)) - needed)
+    nodes_per_group = max([state.manifest.min_nodes, *(group.required_nodes for group in regular_groups)])
+    needed = math.ceil(state.size * nodes_per_group / groups_per_node)
+    is_reserved = any(job.uses_reservation for job in snapshot.slurm.jobs)
+    return max(0, len(equivalent_nodes(used, snapshot.slurm.nodes.values(), is_reserved=is_reserved)) - needed)
 
 
 def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved: bool) -> list[Node]:
-    """Nodes on which groups may start that are on some now, also these: they are up, and have the same GPUs. If the run
-    uses a reservation (``is_reserved``), that has nodes of its own, which are for nobody else."""
+    """Return the nodes that could host the groups now running on ``used``, including usable nodes in ``used``.
+
+    A node qualifies if it is up and has the same GPU type and enough GPUs. A run in a reservation (``is_reserved``) can
+    move only to reserved nodes, and any other run only to unreserved nodes.
+    """
     gpus = min((node.gpus for node in used), default=0)
     gpu_types = {node.gpu_types for node in used}
     usable = [
@@ -95,6 +104,6 @@ def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved
         and node.gpu_types in gpu_types
         and (node in used or node.state.startswith("resv") == is_reserved)
     ]
-    # The partition is the one with all nodes on which the groups are. Of several, the smallest one counts.
+    # Infer the partition as the one that contains all used nodes. If several do, assume the smallest.
     partitions = set.intersection(*(set(node.partitions) for node in used)) if used else set()
     return min(([node for node in usable if each in node.partitions] for each in partitions), key=len, default=[])

@@ -1,51 +1,51 @@
-"""Why a run is slower than it was, in words, and what to do about it."""
+"""Format a slowdown as a message that gives its cause and what to check."""
 
 from __future__ import annotations
 
 from launcher.monitor.diagnosis.slowdowns import Slowdown
 from launcher.monitor.display.formatting import format_time
 
-#: What a group does, and where to look, by what takes longer.
+#: Symptom and advice for a slowdown caused by one group, keyed by `Slowdown.part`.
 SINGLE_GROUP_MESSAGES = {
-    "read": ("reads data for {}", "look at its disk, and at its connection to the file system with the token files"),
+    "read": ("reads data for {}", "check its disk and its connection to the file system that holds the token files"),
     "compute": (
         "computes for {}",
-        "look there for thermal throttling and other processes, or `move` it to another node",
+        "check for thermal throttling and other processes, or `move` the group to another node",
     ),
-    "processors": ("waits for processors, and computes for {}", "look there for other processes (`top`)"),
-    "other": ("needs {} between two steps", "`stacks` shows what it does"),
+    "processors": ("is waiting for CPUs and computes for {}", "check the node for other processes (`top`)"),
+    "other": ("spends {} between steps", "run `stacks` to see what it is doing"),
     "exchange": (
         "sends slowly, and the exchange takes {}",
-        "look at the speed and the errors of its network card, its cable and its switch",
+        "check the link speed and error counters of its network card, cable and switch",
     ),
 }
-#: What is slow, and what to do, if all groups have it, or nobody knows which.
+#: Symptom and advice for a slowdown that affects all groups, or whose source is unknown.
 ALL_GROUPS_MESSAGES = {
-    "read": (
-        "all replica groups read data for {}",
-        "look at the file system with the token files, and who else uses it",
-    ),
-    "compute": ("all replica groups compute for {}", "look for other processes, and for thermal or power throttling"),
-    "processors": ("all replica groups wait for processors, and compute for {}", "look for other processes (`top`)"),
-    "other": ("all replica groups need {} between two steps", "`stacks` shows what they do"),
-    "exchange": ("the exchange of gradients takes {}", "look at the network between the nodes, and who else uses it"),
+    "read": ("all replica groups read data for {}", "check the load on the file system that holds the token files"),
+    "compute": ("all replica groups compute for {}", "check for other processes and for thermal or power throttling"),
+    "processors": ("all replica groups are waiting for CPUs and compute for {}", "check for other processes (`top`)"),
+    "other": ("all replica groups spend {} between steps", "run `stacks` to see what they are doing"),
+    "exchange": ("the gradient exchange takes {}", "check the load on the network between the nodes"),
 }
 
 
-def describe_slowdown(change: Slowdown, now: float) -> str:
-    is_old = now - change.since > 12 * 3600
-    return f"{change.relative_increase:.0%} slower since {format_time(change.since, date=is_old)}: {describe_cause(change)}"
+def describe_slowdown(slowdown: Slowdown, now: float) -> str:
+    is_old = now - slowdown.since > 12 * 3600
+    return (
+        f"{slowdown.relative_increase:.0%} slower since {format_time(slowdown.since, date=is_old)}: "
+        f"{describe_cause(slowdown)}"
+    )
 
 
-def describe_cause(change: Slowdown) -> str:
-    now, before = (f"{max(0.01, seconds):.2g} s" for seconds in (change.now, change.before))
-    spent = f"{now} a step, before {before}"
-    who = "" if change.replica is None else f"replica {change.replica} on {change.host}"
-    if change.part == "save":
+def describe_cause(slowdown: Slowdown) -> str:
+    now, before = (f"{max(0.01, seconds):.2g} s" for seconds in (slowdown.now, slowdown.before))
+    spent = f"{now} per step (previously {before})"
+    group_label = "" if slowdown.replica is None else f"replica {slowdown.replica} on {slowdown.host}"
+    if slowdown.part == "save":
         return (
-            f"{who} needs {now}, before {before}, to save a checkpoint. Look there for other "
-            "processes that use the memory"
+            f"{group_label} takes {now} (previously {before}) to save a checkpoint. Check the node for other "
+            "processes that use its memory"
         )
 
-    does, advice = (SINGLE_GROUP_MESSAGES if who else ALL_GROUPS_MESSAGES)[change.part]
-    return f"{who} {does.format(spent)}. {advice[0].upper()}{advice[1:]}".strip()
+    symptom, advice = (SINGLE_GROUP_MESSAGES if group_label else ALL_GROUPS_MESSAGES)[slowdown.part]
+    return f"{group_label} {symptom.format(spent)}. {advice[0].upper()}{advice[1:]}".strip()

@@ -1,12 +1,12 @@
-"""Whether a run is slower than in its first hour, since when, and why. Pure.
+"""Detect that a run is slower than in its first hour, and find the onset and cause. This module does no I/O.
 
-Every rank tells where the time of its steps goes (`launcher/train/step_timer.py`). All replica groups end a step together,
-so it takes as long as the slowest of them works, and then as long as the exchange::
+Every rank reports a breakdown of its step time (`launcher/train/step_timer.py`). All replica groups finish a step
+together, so a step takes the slowest group's local work plus the gradient exchange::
 
     group 0   read, compute │ wait       │ exchange
-    group 1   read, compute              │ exchange      (only this one can be to blame)
+    group 1   read, compute              │ exchange      (only this group can be the cause)
 
-What comes now and then, such as a save, is no part of that: `SlowSaveDetector` looks at it.
+Checkpoint saves are not part of every step, so `SlowSaveDetector` tracks them separately.
 """
 
 from __future__ import annotations
@@ -18,29 +18,31 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-#: Seconds between two moments of a run that are compared: from its first minutes, and after half an hour.
+#: Sampling interval at the start of a run, and the limit to which it grows within half an hour.
 MIN_SAMPLE_INTERVAL_SECONDS, MAX_SAMPLE_INTERVAL_SECONDS = 10.0, 60.0
-#: The newest moments, which are judged by those before: at least as many, and an hour at the most.
+#: Number of recent samples that are compared with the baseline, and the baseline's maximum size (about an hour). The
+#: baseline must contain at least `RECENT_SAMPLES` samples.
 RECENT_SAMPLES, MAX_BASELINE_SAMPLES = 6, 60
-#: What ranks tell first after a change of the quorum may be of steps before it. So many moments may have that.
+#: Samples to discard after the quorum changes, because they may cover steps from before the change.
 WARMUP_SAMPLES = 2
-#: Much slower is a run by this part, at each of the newest moments. In its first minutes, more is needed.
+#: Relative increase in step time that every recent sample must exceed. It is scaled up early in a run.
 SLOWDOWN_THRESHOLD = 0.2
-#: Seconds of a step that are too few to name somebody.
+#: Per-step delays up to this many seconds are ignored.
 MIN_STEP_DELAY_SECONDS = 0.05
-#: Seconds after which a slowdown is told that hits all replica groups alike. On a shared machine, that comes and goes.
+#: How long a slowdown of all replica groups must last to be reported. On shared machines, such slowdowns are often
+#: brief.
 GLOBAL_SLOWDOWN_GRACE_SECONDS = 1800.0
-#: A network is to blame if it is so many times slower than those of the others, and than before.
+#: A group's network is slow if it sends this many times more slowly than both the other groups and its own baseline.
 SLOW_NETWORK_FACTOR = 3.0
-#: Sets of replica groups whose first hour is remembered. When one is away, the others compute more.
+#: Number of baselines kept. Each set of replica groups has one, because the others compute more while one is missing.
 MAX_BASELINES = 8
-#: Saves in a row that tell how long they take, how many times longer slow ones take, how many seconds longer at least,
-#: and what part of all time they must cost.
+#: Saves are slow if `SAVE_WINDOW` consecutive saves each exceed the baseline by both the factor and the delay, and the
+#: extra time is at least the given fraction of the elapsed time.
 SAVE_WINDOW, SLOW_SAVE_FACTOR, MIN_SAVE_DELAY_SECONDS, MIN_SAVE_COST_FRACTION = 3, 2.0, 1.0, 0.05
 
 
 class StepTimeSample(NamedTuple):
-    """What a step of a rank consists of, in seconds, and where it runs."""
+    """One rank's step time breakdown in seconds, and the rank's host."""
 
     host: str
     read: float
@@ -48,15 +50,15 @@ class StepTimeSample(NamedTuple):
     other: float
     exchange: float
     cpu_wait: float = 0.0
-    """For which it wanted to run, and had no processor."""
+    """Time during which the rank was runnable but had no CPU."""
     send_rate: float = math.nan
-    """Bytes per second on its fastest connection to another node. Not a number: it is not known."""
+    """Bytes per second on the rank's fastest connection to another node, or NaN if unknown."""
     slowest_sender: str = ""
-    """Node of the rank that sends most slowly."""
+    """Host of the rank with the lowest send rate."""
 
     @property
     def local_seconds(self) -> float:
-        """What the other groups may have to wait for."""
+        """Time spent on local work, which the other groups may have to wait for."""
         return self.read + self.compute + self.other
 
     @classmethod
@@ -69,109 +71,116 @@ class StepTimeSample(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TimingSample:
-    """What the steps are like at one time, in every replica group; or usually."""
+    """The step timings of all replica groups at one time, or their medians over several samples."""
 
     t: float
     groups: Mapping[int, StepTimeSample]
 
     @property
     def exchange(self) -> float:
-        return statistics.median(work.exchange for work in self.groups.values())
+        return statistics.median(timing.exchange for timing in self.groups.values())
 
     @property
     def step(self) -> float:
-        """Seconds of a step, without those of a save."""
-        return max(work.local_seconds for work in self.groups.values()) + self.exchange
+        """Step time in seconds, excluding checkpoint saves."""
+        return max(timing.local_seconds for timing in self.groups.values()) + self.exchange
 
     def relative_delay(self, replica: int) -> float:
-        """By what part a step is longer because of one group."""
-        more = self.groups[replica].local_seconds - statistics.median_low(
-            work.local_seconds for work in self.groups.values()
+        """Return the fraction by which one group lengthens the step, compared with the median group."""
+        extra = self.groups[replica].local_seconds - statistics.median_low(
+            timing.local_seconds for timing in self.groups.values()
         )
-        return more / (self.step - more) if more > MIN_STEP_DELAY_SECONDS else 0.0
+        return extra / (self.step - extra) if extra > MIN_STEP_DELAY_SECONDS else 0.0
 
 
 class Slowdown(NamedTuple):
     since: float
     part: str
-    """What takes longer: ``read``, ``compute``, ``other``, ``exchange`` or ``save``; ``processors``, if it computes for
-    longer because other processes have them."""
+    """The slow phase: ``read``, ``compute``, ``other``, ``exchange`` or ``save``.
+
+    The value ``processors`` means that computing is slow because other processes occupy the CPUs.
+    """
     before: float
     now: float
-    """Seconds of that, in a step. Of a save: in each."""
+    """Current duration of the phase in seconds, per step or per save. ``before`` is the baseline duration."""
     relative_increase: float
-    """By this part, a step of the run takes longer."""
+    """Fraction by which the run's steps have become longer."""
     replica: int | None = None
-    """The group to blame. None: all alike, or it is unknown."""
+    """The group that causes the slowdown, or None if all groups are affected or the source is unknown."""
     host: str = ""
 
 
-def slowest_rank(works: Iterable[StepTimeSample]) -> StepTimeSample:
-    """The rank for which the others of its group wait. They take that for computing."""
-    ranks = list(works)
-    held_up = max(ranks, key=lambda work: (work.read + work.cpu_wait, work.local_seconds))
-    sender = min(ranks, key=lambda work: math.inf if math.isnan(work.send_rate) else work.send_rate)
-    return held_up._replace(send_rate=sender.send_rate, slowest_sender=sender.host)
+def slowest_rank(timings: Iterable[StepTimeSample]) -> StepTimeSample:
+    """Return the timing of the rank that holds up its group, combined with the group's lowest send rate.
+
+    The other ranks measure their wait for that rank as compute time, so their timings would hide the cause.
+    """
+    ranks = list(timings)
+    slowest = max(ranks, key=lambda timing: (timing.read + timing.cpu_wait, timing.local_seconds))
+    sender = min(ranks, key=lambda timing: math.inf if math.isnan(timing.send_rate) else timing.send_rate)
+    return slowest._replace(send_rate=sender.send_rate, slowest_sender=sender.host)
 
 
-def median_sample(moments: Sequence[TimingSample]) -> TimingSample:
-    """What is usual in these moments, which have the same replica groups."""
-    newest = moments[-1]
+def median_sample(samples: Sequence[TimingSample]) -> TimingSample:
+    """Return the per-group medians of samples that all cover the same replica groups."""
+    latest = samples[-1]
     return TimingSample(
-        newest.t, {replica: _median_timing([each.groups[replica] for each in moments]) for replica in newest.groups}
+        latest.t, {replica: _median_timing([each.groups[replica] for each in samples]) for replica in latest.groups}
     )
 
 
-def _median_timing(works: Sequence[StepTimeSample]) -> StepTimeSample:
-    _, *columns, speeds, _ = zip(*works, strict=True)
+def _median_timing(timings: Sequence[StepTimeSample]) -> StepTimeSample:
+    _, *columns, speeds, _ = zip(*timings, strict=True)
     known = [speed for speed in speeds if not math.isnan(speed)]
     sends = statistics.median(known) if known else math.nan
     read, compute, other, exchange, delayed = map(statistics.median, columns)
-    return StepTimeSample(works[-1].host, read, compute, other, exchange, delayed, sends, works[-1].slowest_sender)
+    return StepTimeSample(timings[-1].host, read, compute, other, exchange, delayed, sends, timings[-1].slowest_sender)
 
 
 def _percentile_90(values: Iterable[float]) -> float:
-    """One of ten is higher."""
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) * 9 // 10]
 
 
 def candidate_slowdowns(
-    first_hour: Sequence[TimingSample], judged: Sequence[TimingSample]
+    baseline: Sequence[TimingSample], recent: Sequence[TimingSample]
 ) -> Iterator[tuple[Slowdown, list[float]]]:
-    """What may have made a run slower, the clearest case first: that, and by what part it did so at each moment."""
-    before, now = median_sample(first_hour), median_sample(judged)
+    """Yield possible explanations for a slowdown, most specific first.
+
+    Each comes with the relative slowdown that it accounts for in each of the ``recent`` samples.
+    """
+    before, now = median_sample(baseline), median_sample(recent)
     slower = now.step / (before.step or now.step or 1.0) - 1
 
     slowest = max(now.groups, key=lambda replica: now.groups[replica].local_seconds)
     part, seconds_before, seconds = _largest_increase(before.groups[slowest], now.groups[slowest])
-    one = Slowdown(0.0, part, seconds_before, seconds, slower, slowest, now.groups[slowest].host)
-    limit = _percentile_90(moment.relative_delay(slowest) for moment in first_hour)
-    yield one, [moment.relative_delay(slowest) - limit for moment in judged]
+    single_group = Slowdown(0.0, part, seconds_before, seconds, slower, slowest, now.groups[slowest].host)
+    limit = _percentile_90(sample.relative_delay(slowest) for sample in baseline)
+    yield single_group, [sample.relative_delay(slowest) - limit for sample in recent]
 
     exchange = Slowdown(0.0, "exchange", before.exchange, now.exchange, slower)
-    if (thin := _find_slow_sender(before, now)) is not None:
-        thin_one = exchange._replace(replica=thin, host=now.groups[thin].slowest_sender)
-        yield thin_one, [(moment.exchange - before.exchange) / (before.step or 1.0) for moment in judged]
+    if (slow_sender := _find_slow_sender(before, now)) is not None:
+        slow_network = exchange._replace(replica=slow_sender, host=now.groups[slow_sender].slowest_sender)
+        yield slow_network, [(sample.exchange - before.exchange) / (before.step or 1.0) for sample in recent]
 
-    # It hits all alike.
+    # No single group stands out.
     is_exchange = now.exchange - before.exchange > seconds - seconds_before
-    everyone = exchange if is_exchange else one._replace(replica=None, host="")
-    limit = max(_percentile_90(moment.step for moment in first_hour), before.step + MIN_STEP_DELAY_SECONDS)
-    yield everyone, [moment.step / limit - 1 for moment in judged]
+    all_groups = exchange if is_exchange else single_group._replace(replica=None, host="")
+    limit = max(_percentile_90(sample.step for sample in baseline), before.step + MIN_STEP_DELAY_SECONDS)
+    yield all_groups, [sample.step / limit - 1 for sample in recent]
 
 
 def _largest_increase(before: StepTimeSample, now: StepTimeSample) -> tuple[str, float, float]:
-    """Which part of a group's work takes longer, and how long it took before and takes now."""
+    """Return the phase of a group's local work that grew most, with its baseline and current durations."""
     part = max(("read", "compute", "other"), key=lambda part: getattr(now, part) - getattr(before, part))
-    usual_seconds, seconds = getattr(before, part), getattr(now, part)
-    is_delayed = part == "compute" and now.cpu_wait - before.cpu_wait > (seconds - usual_seconds) / 3
-    return "processors" if is_delayed else part, usual_seconds, seconds
+    baseline_seconds, seconds = getattr(before, part), getattr(now, part)
+    is_delayed = part == "compute" and now.cpu_wait - before.cpu_wait > (seconds - baseline_seconds) / 3
+    return "processors" if is_delayed else part, baseline_seconds, seconds
 
 
 def _find_slow_sender(before: TimingSample, now: TimingSample) -> int | None:
-    """The group that sends much more slowly than the others, and than before. None: there is none."""
-    sends = {replica: work.send_rate for replica, work in now.groups.items() if not math.isnan(work.send_rate)}
+    """Return the group that sends much more slowly than both its peers and its baseline, or None."""
+    sends = {replica: timing.send_rate for replica, timing in now.groups.items() if not math.isnan(timing.send_rate)}
     if len(sends) < 2:
         return None
     slowest = min(sends, key=lambda replica: sends[replica])
@@ -181,63 +190,64 @@ def _find_slow_sender(before: TimingSample, now: TimingSample) -> int | None:
 
 @dataclass(slots=True)
 class SlowSaveDetector:
-    """How long it takes to save the state. The replica groups wait for that."""
+    """Detects that checkpoint saves, which block the replica groups, have become slower."""
 
     baseline_seconds: float = math.inf
-    """Seconds: the longest of the best three in a row."""
+    """The lowest maximum duration of any `SAVE_WINDOW` consecutive saves so far."""
     newest: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SAVE_WINDOW + 1))
-    """When they began, and how many seconds they took."""
+    """Start time and duration in seconds of the latest saves."""
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> Slowdown | None:
-        """One more save. Returns whether the newest ones are slow."""
+        """Record a save, and return a `Slowdown` if the latest saves are slow, otherwise None."""
         self.newest.append((t, seconds))
-        took = [seconds for _, seconds in self.newest][-SAVE_WINDOW:]
+        durations = [seconds for _, seconds in self.newest][-SAVE_WINDOW:]
         before = self.baseline_seconds
-        if len(took) == SAVE_WINDOW:
-            self.baseline_seconds = min(before, max(took))
-        if len(self.newest) <= SAVE_WINDOW or min(took) < max(
+        if len(durations) == SAVE_WINDOW:
+            self.baseline_seconds = min(before, max(durations))
+        if len(self.newest) <= SAVE_WINDOW or min(durations) < max(
             SLOW_SAVE_FACTOR * before, before + MIN_SAVE_DELAY_SECONDS
         ):
             return None
 
-        usual = statistics.median(took)
-        cost = SAVE_WINDOW * (usual - before)
+        median_seconds = statistics.median(durations)
+        cost = SAVE_WINDOW * (median_seconds - before)
         elapsed = t + seconds - self.newest[0][0]
         if elapsed <= 0 or cost < MIN_SAVE_COST_FRACTION * elapsed:
             return None
-        return Slowdown(self.newest[1][0], "save", before, usual, cost / elapsed, replica, host)
+        return Slowdown(self.newest[1][0], "save", before, median_seconds, cost / elapsed, replica, host)
 
 
 @dataclass(slots=True)
 class SlowdownDetector:
-    """Compares a run with its own first hour. What it remembers does not grow with the run."""
+    """Compares a run's speed with its first hour, using a bounded amount of memory."""
 
     step_slowdown: Slowdown | None = None
-    """What has changed in each step."""
+    """The current slowdown of ordinary steps, if any."""
     save_slowdown: Slowdown | None = None
     saves: SlowSaveDetector = field(default_factory=SlowSaveDetector)
 
     _members: frozenset[int] = frozenset()
     _started_at: float = -math.inf
-    """When these groups have begun to train together."""
+    """When the current set of groups started training together."""
     _next_sample_at: float = -math.inf
-    """When the next moment is to be remembered."""
+    """Earliest time for the next sample."""
     _warmup_remaining: int = WARMUP_SAMPLES
-    """First moments of the quorum that do not count yet."""
+    """Number of samples still to be discarded after a quorum change."""
     _reports: dict[int, dict[int, StepTimeSample]] = field(default_factory=dict)
-    """Newest measurement of each rank since the newest moment, by group and rank."""
+    """Latest timing of each rank since the previous sample, by group and rank."""
     _recent_samples: deque[TimingSample] = field(default_factory=lambda: deque(maxlen=RECENT_SAMPLES))
-    """They may be slow."""
+    """The samples under evaluation, which are not part of the baseline yet."""
     _baselines: dict[frozenset[int], list[TimingSample]] = field(default_factory=dict)
-    """Of each set of replica groups, the one that has trained last at the end."""
+    """Baseline samples for each set of replica groups, with the most recently used set last."""
 
     def has_baseline(self, part: str) -> bool:
-        """Whether there is a baseline for this part yet."""
+        """Return True if there is a baseline for this phase yet."""
         if part == "save":
             return self.saves.baseline_seconds < math.inf
         return len(self._baselines.get(self._members, ())) >= RECENT_SAMPLES
 
     def reportable_slowdowns(self, now: float) -> list[Slowdown]:
+        """Return the current slowdowns, omitting those without a responsible group until their grace period ends."""
         slowdowns = [each for each in (self.step_slowdown, self.save_slowdown) if each is not None]
         return [
             each for each in slowdowns if each.replica is not None or now - each.since > GLOBAL_SLOWDOWN_GRACE_SECONDS
@@ -246,56 +256,63 @@ class SlowdownDetector:
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> None:
         self.save_slowdown = self.saves.record_save(t, seconds, replica, host)
 
-    def record_timing(self, t: float, replica: int, rank: int, work: StepTimeSample, members: Iterable[int]) -> None:
-        """Take in what a rank has measured in its newest steps, together with these replica groups."""
-        now = frozenset(members)
-        if now != self._members:  # only what the same replica groups do can be compared
-            self._members = now
+    def record_timing(self, t: float, replica: int, rank: int, timing: StepTimeSample, members: Iterable[int]) -> None:
+        """Record a rank's latest step timing, and update `step_slowdown` when a sample is due.
+
+        ``members`` are the replica groups that currently train together.
+        """
+        current_members = frozenset(members)
+        if current_members != self._members:  # Timings are comparable only within the same set of groups.
+            self._members = current_members
             self._reports = {}
             self._recent_samples.clear()
             self._warmup_remaining = WARMUP_SAMPLES
             self.step_slowdown = None
 
-        self._reports.setdefault(replica, {})[rank] = work
-        if t < self._next_sample_at or not now or not now <= self._reports.keys():
+        self._reports.setdefault(replica, {})[rank] = timing
+        if t < self._next_sample_at or not current_members or not current_members <= self._reports.keys():
             return
-        moment = TimingSample(t, {member: slowest_rank(self._reports[member].values()) for member in now})
+        sample = TimingSample(t, {member: slowest_rank(self._reports[member].values()) for member in current_members})
         self._reports = {}
         if self._warmup_remaining:
             self._warmup_remaining -= 1
             self._started_at = t
         else:
-            self._add_sample(moment)
+            self._add_sample(sample)
         self._next_sample_at = t + self._sample_interval(t)
 
     def _sample_interval(self, t: float) -> float:
-        """Seconds between two moments. They grow with the run."""
+        """Return the sampling interval in seconds, which grows with the time the groups have trained together."""
         return min(max(MIN_SAMPLE_INTERVAL_SECONDS, (t - self._started_at) / 24), MAX_SAMPLE_INTERVAL_SECONDS)
 
-    def _add_sample(self, newest: TimingSample) -> None:
-        first_hour = self._baselines.pop(self._members, [])
-        self._baselines[self._members] = first_hour
+    def _add_sample(self, latest: TimingSample) -> None:
+        """Add a sample, move the oldest recent one to the baseline if eligible, and update `step_slowdown`."""
+        baseline = self._baselines.pop(self._members, [])
+        self._baselines[self._members] = baseline
         for oldest in list(self._baselines)[:-MAX_BASELINES]:
             del self._baselines[oldest]
 
-        may_be_usual = self.step_slowdown is None or self.step_slowdown.replica is None
-        if len(self._recent_samples) == RECENT_SAMPLES and len(first_hour) < MAX_BASELINE_SAMPLES and may_be_usual:
-            first_hour.append(self._recent_samples[0])
-        self._recent_samples.append(newest)
-        if len(first_hour) >= RECENT_SAMPLES and len(self._recent_samples) == RECENT_SAMPLES:
-            self.step_slowdown = self._detect_slowdown(first_hour)
-            if self.step_slowdown is None and not may_be_usual:
-                self._recent_samples.clear()  # what was slow must not become usual
+        may_extend_baseline = self.step_slowdown is None or self.step_slowdown.replica is None
+        if len(self._recent_samples) == RECENT_SAMPLES and len(baseline) < MAX_BASELINE_SAMPLES and may_extend_baseline:
+            baseline.append(self._recent_samples[0])
+        self._recent_samples.append(latest)
+        if len(baseline) >= RECENT_SAMPLES and len(self._recent_samples) == RECENT_SAMPLES:
+            self.step_slowdown = self._detect_slowdown(baseline)
+            if self.step_slowdown is None and not may_extend_baseline:
+                self._recent_samples.clear()  # Keep the slow samples out of the baseline.
 
-    def _detect_slowdown(self, first_hour: Sequence[TimingSample]) -> Slowdown | None:
-        """What has changed, if that lasts."""
+    def _detect_slowdown(self, baseline: Sequence[TimingSample]) -> Slowdown | None:
+        """Return the slowdown that persists across the recent samples, or None.
+
+        A known slowdown of one group remains in effect until its median drops to half the threshold.
+        """
         before = self.step_slowdown
         needed = SLOWDOWN_THRESHOLD * math.cbrt(
             MAX_SAMPLE_INTERVAL_SECONDS / self._sample_interval(self._recent_samples[-1].t)
         )
-        for slowdown, slower in candidate_slowdowns(first_hour, self._recent_samples):
+        for slowdown, slower in candidate_slowdowns(baseline, self._recent_samples):
             is_known = before is not None and (before.part, before.replica) == (slowdown.part, slowdown.replica)
-            goes_on = is_known and slowdown.replica is not None and statistics.median(slower) > SLOWDOWN_THRESHOLD / 2
-            if min(slower) > needed or goes_on:
+            persists = is_known and slowdown.replica is not None and statistics.median(slower) > SLOWDOWN_THRESHOLD / 2
+            if min(slower) > needed or persists:
                 return slowdown._replace(since=before.since if before and is_known else self._recent_samples[0].t)
         return None

@@ -1,6 +1,7 @@
-"""What a person sees of a run.
+"""Display the status of a run.
 
-- `follow.py`: the command `launcher monitor`
-- `screen.py`: how the run stands; `formatting.py`: times, amounts and texts
-- `run_metrics.py`: the same as numbers and JSON
+- `follow.py`: implements `launcher monitor`
+- `screen.py`: renders the status screen
+- `formatting.py`: formats times, counts and log text
+- `run_metrics.py`: computes the run's metrics and its JSON representation
 """

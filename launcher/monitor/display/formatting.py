@@ -1,4 +1,4 @@
-"""Times, amounts and texts from logs, as people read them."""
+"""Format times, counts and log text for display."""
 
 from __future__ import annotations
 
@@ -7,34 +7,34 @@ from collections.abc import Mapping
 
 from launcher.common.output import strip_ansi
 
-#: Characters that are shown of one text from a log.
+#: Maximum number of characters shown of a string from a log.
 MAX_TEXT_LENGTH = 600
 
 
 def format_iso_time(t: float | None) -> str | None:
-    """ISO 8601 with the zone, to the millisecond; None for None."""
+    """Format a Unix time as ISO 8601 with milliseconds and the local time zone. None is passed through."""
     if t is None:
         return None
     return datetime.datetime.fromtimestamp(t).astimezone().isoformat(timespec="milliseconds")
 
 
-#: Seconds after which the time of day alone could be that of another day.
+#: Age in seconds beyond which a time of day is ambiguous without its date.
 SHOW_DATE_AFTER_SECONDS = 12 * 3600.0
 
 
 def format_time(t: float, *, date: bool = False) -> str:
-    """Local time of day, to the second; with ``date``, also the day."""
+    """Format a Unix time as the local time of day, preceded by the date if ``date`` is true."""
     return datetime.datetime.fromtimestamp(t).strftime("%Y-%m-%d %H:%M:%S" if date else "%H:%M:%S")
 
 
 def format_duration(value: float) -> str:
-    """A duration in the two units that say most."""
+    """Format a duration in seconds, using its two most significant units if it is a minute or longer."""
     if value < 59.95:
         return f"{max(0.0, value):.1f} s"
 
-    whole = round(value)
-    if whole < 3600:
-        return f"{whole // 60} min {whole % 60:02d} s"
+    total = round(value)
+    if total < 3600:
+        return f"{total // 60} min {total % 60:02d} s"
 
     minutes = round(value / 60)
     if minutes < 48 * 60:
@@ -52,18 +52,19 @@ def format_count(count: float) -> str:
 
 
 def format_step_breakdown(seconds: Mapping[str, float]) -> str:
-    whole = sum(seconds.values())
+    """Format a step time with the share of each phase, largest first. Phases under 1% are omitted."""
+    total = sum(seconds.values())
     parts = sorted(seconds.items(), key=lambda part: -part[1])
-    shares = [f"{name} {spent / whole:.0%}" for name, spent in parts if spent >= 0.01 * whole > 0]
-    return f"{whole:.3g} s a step ({', '.join(shares)})"
+    shares = [f"{name} {spent / total:.0%}" for name, spent in parts if spent >= 0.01 * total > 0]
+    return f"{total:.3g} s per step ({', '.join(shares)})"
 
 
-def pluralize(count: int, thing: str) -> str:
-    return f"{count:,} {thing}{'' if count == 1 else 's'}"
+def pluralize(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def sanitize_text(text: str) -> str:
-    """``text`` from a log on one line, bounded, without what cannot be printed."""
+    """Make log text safe to print on one line: strip ANSI codes, replace unprintable characters and truncate."""
     shown = "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in strip_ansi(text).strip())
     if len(shown) > MAX_TEXT_LENGTH:
         return shown[: MAX_TEXT_LENGTH - 1] + "…"

@@ -1,6 +1,6 @@
-"""The figures of a run: for people, as JSON, and as metrics (``docs/programs.md``). Pure.
+"""Compute a run's metrics for the screen, the JSON output and the exporters (``docs/programs.md``).
 
-None stands for what is not known, or has not been measured yet.
+No function has side effects. None means that a value is unknown or has not been measured yet.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from launcher.monitor.state.run_state import RunState
 
 
 def failure_metrics(state: RunState, now: float | None = None) -> dict[str, float | None]:
-    """What failures cost, until the newest event, or until ``now`` if the run still goes on."""
+    """Return the cost of failures up to the latest event, or up to ``now`` if given and the run is unfinished."""
     lost = [incident for incident in state.incidents if incident.replica is not None and not incident.is_planned]
-    # The clocks of two machines differ.
+    # Clamp at zero, because the two timestamps can come from machines whose clocks differ.
     detect = [
         max(0.0, incident.detected_at - incident.first_sign)
         for incident in lost
@@ -42,15 +42,17 @@ def failure_metrics(state: RunState, now: float | None = None) -> dict[str, floa
 
     committed = sum(group.commits for group in state.groups.values())
     failed = sum(group.failed_commits for group in state.groups.values())
-    knows_failures = not any("steps_lost" in state.unknown_fields(incident) for incident in state.incidents)
-    # Without torchft, a step that is repeated had counted before.
-    again = 0 if state.manifest.uses_torchft else state.steps_repeated
-    efficiency = max(0, committed - again) / (committed + failed) if committed + failed and knows_failures else None
+    has_failure_data = not any("steps_lost" in state.unknown_fields(incident) for incident in state.incidents)
+    # Without torchft, a repeated step was already counted as committed the first time.
+    repeated = 0 if state.manifest.uses_torchft else state.steps_repeated
+    efficiency = (
+        max(0, committed - repeated) / (committed + failed) if committed + failed and has_failure_data else None
+    )
 
     return {
         "time_to_detect_s": statistics.median(detect) if detect else None,
         "time_to_recover_s": statistics.median(recover) if recover else None,
-        "steps_lost": float(state.steps_repeated) if knows_failures else None,
+        "steps_lost": float(state.steps_repeated) if has_failure_data else None,
         "participation": participation,
         "step_efficiency": efficiency,
         "training_efficiency": None if participation is None or efficiency is None else participation * efficiency,
@@ -58,8 +60,8 @@ def failure_metrics(state: RunState, now: float | None = None) -> dict[str, floa
 
 
 def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | None:
-    """Where the time of a step goes (docs/programs.md): the mean of these groups, in seconds."""
-    # If one rank waits for its data, the others of its group take the same time for computing.
+    """Return the mean seconds per step phase across ``groups``, or None if unmeasured (docs/programs.md)."""
+    # Use the rank that reads longest: the other ranks of its group measure their wait for it as compute time.
     measured = [
         max(group.latest_attempt.step_times_by_rank.values(), key=itemgetter("read"))
         for group in groups
@@ -73,7 +75,7 @@ def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | Non
 def training_metrics(state: RunState) -> dict[str, Any]:
     progress = state.progress
     members = [group for replica, group in state.groups.items() if replica in state.members]
-    usage = [group.latest_attempt.mfu for group in members if group.latest_attempt.mfu is not None]
+    mfu_values = [group.latest_attempt.mfu for group in members if group.latest_attempt.mfu is not None]
 
     speed = progress.steps_per_second
     tokens_per_second = None
@@ -93,17 +95,17 @@ def training_metrics(state: RunState) -> dict[str, Any]:
         "epochs": {name: round(times, 4) for name, times in state.epochs.items()},
         "tokens_per_second": tokens_per_second,
         "steps_per_second": round(speed, 4) if speed else None,
-        "mfu": statistics.mean(usage) if usage else None,
+        "mfu": statistics.mean(mfu_values) if mfu_values else None,
         "step_seconds": step_time_breakdown(members),
         "seconds_left": seconds_left,
     }
 
 
-# -- for tools -------------------------------------------------------------------------------
+# -- Machine-readable output -----------------------------------------------------------------
 
 
 def run_to_json(state: RunState, findings: Sequence[Finding]) -> dict[str, Any]:
-    """The JSON object that ``monitor --once --json`` prints: a contract."""
+    """Return the JSON object that ``monitor --once --json`` prints. Its keys are a public interface."""
     fingerprint, fingerprint_step = state.weights.latest_fingerprint() or (None, None)
     data = {
         "quorum_id": state.quorum_id,
@@ -121,7 +123,7 @@ def run_to_json(state: RunState, findings: Sequence[Finding]) -> dict[str, Any]:
             for each in findings
         ],
     }
-    # JSON has no NaN, such as a loss may be.
+    # JSON cannot represent NaN or infinity, which a loss can be, so replace them with None.
     return cast("dict[str, Any]", json.loads(json.dumps(data), parse_constant=lambda name: None))
 
 
@@ -152,7 +154,7 @@ def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
 
 
 def exported_metrics(state: RunState, findings: Sequence[Finding]) -> dict[str, float]:
-    """The metrics for W&B and Prometheus, by name. What has not been measured yet is left out."""
+    """Return the metrics for W&B and Prometheus by name, omitting those not measured yet."""
     failures = [incident for incident in state.incidents if not incident.is_planned]
     values = {
         "quorum_members": len(state.active_replicas),
@@ -172,27 +174,32 @@ def exported_metrics(state: RunState, findings: Sequence[Finding]) -> dict[str, 
 
 
 def _flat_training_metrics(state: RunState) -> dict[str, float | None]:
-    """Each dataset and validation set has a metric of its own, if there are several."""
-    figures = training_metrics(state)
-    validation = figures.pop("validation")
-    epochs = figures.pop("epochs")
-    figures |= {f"step_seconds_{part}": seconds for part, seconds in (figures.pop("step_seconds") or {}).items()}
+    """Flatten `training_metrics`. If there are several datasets or validation sets, each gets a separate metric."""
+    metrics = training_metrics(state)
+    validation = metrics.pop("validation")
+    epochs = metrics.pop("epochs")
+    metrics |= {f"step_seconds_{part}": seconds for part, seconds in (metrics.pop("step_seconds") or {}).items()}
 
     names = _dataset_metric_names(each["dataset"] for each in validation)
     for each in validation:
-        figures[f"validation_loss_{names[each['dataset']]}" if len(names) > 1 else "validation_loss"] = each["loss"]
+        metrics[f"validation_loss_{names[each['dataset']]}" if len(names) > 1 else "validation_loss"] = each["loss"]
 
-    figures["epochs"] = max(epochs.values(), default=None)
+    metrics["epochs"] = max(epochs.values(), default=None)
     if len(epochs) > 1:
-        figures |= {f"epochs_{name}": epochs[dataset] for dataset, name in _dataset_metric_names(epochs).items()}
-    return figures
+        metrics |= {f"epochs_{name}": epochs[dataset] for dataset, name in _dataset_metric_names(epochs).items()}
+    return metrics
 
 
 def _dataset_metric_names(datasets: Iterable[str]) -> dict[str, str]:
-    """What a metric can call each dataset. If nothing else tells two names apart, their signs become numbers."""
+    """Map each dataset name to a unique suffix that is valid in a metric name.
+
+    If the simplified name is empty or ambiguous, special characters are hex-encoded instead.
+    """
     short = {name: re.sub(r"\W+", "_", name, flags=re.ASCII).strip("_").lower() for name in datasets}
     taken = Counter(short.values())
     return {
-        name: metric if metric and taken[metric] == 1 else re.sub(r"[^a-z0-9]", lambda sign: f"_{ord(sign[0]):x}", name)
+        name: metric
+        if metric and taken[metric] == 1
+        else re.sub(r"[^a-z0-9]", lambda match: f"_{ord(match[0]):x}", name)
         for name, metric in short.items()
     }

@@ -1,8 +1,8 @@
-"""What leaves the monitor of a run.
+"""Send a run's metrics and alerts to external systems.
 
-- `alerts.py`: which losses and findings are alerts; hands them and the metrics to all others
-- `wandb_sender.py`: metrics and alerts in Weights & Biases
-- `prometheus.py`: metrics for Prometheus
-- `event_commands.py`: runs commands of users, for alerts and after checkpoints
+- `alerts.py`: turns incidents and findings into alerts, and passes alerts and metrics to the exporters
+- `wandb_sender.py`: sends metrics and alerts to Weights & Biases
+- `prometheus.py`: serves metrics to Prometheus
+- `event_commands.py`: runs user commands on alerts and after checkpoints
 - `alert_queue.py`: sends alerts one at a time, within a webhook's rate limit
 """

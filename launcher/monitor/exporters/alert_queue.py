@@ -4,7 +4,7 @@ Slack accepts one message per second and rejects the rest with HTTP 429. Alerts 
 command is repeated only if it fails and reports a 429, because repeating it after other failures could duplicate a
 message.
 
-`OnAlert` starts this module as a separate process for each batch, so queued alerts outlive the guardian. The processes
+`AlertHook` runs this module as a separate process for each batch, so queued alerts outlive the guardian. The processes
 of one run take turns through a lock file.
 """
 

@@ -1,4 +1,4 @@
-"""Sends metrics to W&B and Prometheus (``docs/programs.md``), and alerts."""
+"""Publish a run's alerts, and export its metrics to W&B and Prometheus (``docs/programs.md``)."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from launcher.monitor.watcher import Watcher
 from launcher.run import RunDir
 from launcher.wandb_run import ALERT_COOLDOWN_SECONDS, is_enabled
 
-#: Seconds for which an alert about a loss waits for its cause, if Slurm is asked for it.
+#: How long an alert about a lost group waits for the cause when the monitor queries Slurm.
 CAUSE_TIMEOUT_SECONDS = 15.0
-#: Seconds between two looks at the files of a run for its alerts.
+#: Interval at which `export_in_background` polls the run's files.
 POLL_INTERVAL_SECONDS = 2.0
-#: Seconds for the last look.
+#: Time allowed for the final poll.
 FINAL_POLL_TIMEOUT_SECONDS = 15.0
 
 
@@ -39,15 +39,20 @@ def open_exporters(
     is_guardian: bool = False,
     cause_timeout: float = CAUSE_TIMEOUT_SECONDS,
 ) -> Iterator[PublishCallback]:
-    """Send what a monitor sees of a run that has started. ``prometheus`` is where to serve the metrics, as
-    ``[ADDRESS:]PORT``; empty: nowhere. ``echo`` gets the problems. An alert about a loss waits so many seconds
-    (``patience``) for its cause."""
+    """Open the exporters of a started run, and yield a callback that publishes its metrics and new alerts.
+
+    Args:
+        prometheus: ``[ADDRESS:]PORT`` on which to serve metrics, or empty to disable Prometheus.
+        echo: Receives error messages.
+        is_guardian: Whether to also run the user's ``--on-alert`` command.
+        cause_timeout: Seconds that an alert about a lost group waits for the cause.
+    """
     with contextlib.ExitStack() as stack:
-        served = stack.enter_context(contextlib.closing(PrometheusExporter(prometheus))) if prometheus else None
-        # The key of who only watches would bring the alerts to that person, and to nobody else.
+        exporter = stack.enter_context(contextlib.closing(PrometheusExporter(prometheus))) if prometheus else None
+        # Skip another user's run: with the viewer's API key, its alerts would reach only the viewer.
         # Under `wandb agent`, the client would ignore the monitor's run ID and write to the run of the sweep.
-        is_sent = is_enabled(os.environ) and not run.other_owner and not os.environ.get("WANDB_SWEEP_ID")
-        sender = stack.enter_context(contextlib.closing(WandbSender(run, echo))) if is_sent else None
+        uses_wandb = is_enabled(os.environ) and not run.other_owner and not os.environ.get("WANDB_SWEEP_ID")
+        sender = stack.enter_context(contextlib.closing(WandbSender(run, echo))) if uses_wandb else None
         on_alert = stack.enter_context(contextlib.closing(AlertHook(run))) if is_guardian else None
         known: set[str] = set()
 
@@ -59,8 +64,8 @@ def open_exporters(
 
             if on_alert is not None:
                 on_alert.start(new)
-            if served is not None:
-                served.publish(state, findings)
+            if exporter is not None:
+                exporter.publish(state, findings)
             if sender is not None:
                 sender.publish(state, findings, new)
 
@@ -69,21 +74,23 @@ def open_exporters(
 
 @contextlib.contextmanager
 def export_in_background(run: RunDir) -> Iterator[None]:
-    """Meanwhile, send the alerts and W&B metrics of a run, unless it has a guardian. Slurm is not asked. The first
-    alerts are about what has ended the start before this one."""
+    """Send a run's alerts and W&B metrics from a background thread, unless the run has a guardian.
+
+    Slurm is not queried. The first poll happens on entry, and reports the failure that ended the previous attempt.
+    """
     with Watcher.for_run(run) as watcher, open_exporters(run, "", print, is_guardian=True, cause_timeout=0) as send:
 
-        def look(*, is_last: bool) -> None:
+        def poll(*, is_last: bool) -> None:
             watcher.poll(final=is_last)
             if not exists_in_listing(guardian_log_path(run)):
                 send(watcher.state, watcher.findings())
 
-        def watch(over: threading.Event) -> None:
-            while not over.wait(POLL_INTERVAL_SECONDS):
-                look(is_last=False)
-            look(is_last=True)
+        def watch(stop: threading.Event) -> None:
+            while not stop.wait(POLL_INTERVAL_SECONDS):
+                poll(is_last=False)
+            poll(is_last=True)
 
-        look(is_last=False)
+        poll(is_last=False)
         with background_thread(watch, FINAL_POLL_TIMEOUT_SECONDS):
             yield
 
@@ -91,7 +98,7 @@ def export_in_background(run: RunDir) -> Iterator[None]:
 def collect_alerts(
     state: RunState, findings: Sequence[Finding], cause_timeout: float = CAUSE_TIMEOUT_SECONDS
 ) -> list[Finding]:
-    """What a person wants to know at once: what was lost lately, and what is wrong."""
+    """Return the current alerts: recent unplanned losses, followed by all findings."""
     losses = [
         warning(
             kind=incident.kind, replica=incident.replica, message=f"{incident.name_with_nodes} is lost: {incident.why}"
@@ -102,9 +109,9 @@ def collect_alerts(
     return [*losses, *findings]
 
 
-def _should_alert(incident: Incident, patience: float) -> bool:
-    """Whether a loss is news that goes on, and its cause is known, or will not become known."""
+def _should_alert(incident: Incident, cause_timeout_seconds: float) -> bool:
+    """Return True for a recent, unplanned, unresolved loss whose cause is known or has been awaited long enough."""
     age = time.time() - incident.opened_at
     if incident.recovered_at is not None or incident.is_planned or age >= ALERT_COOLDOWN_SECONDS:
         return False
-    return bool(incident.evidence) or age > patience
+    return bool(incident.evidence) or age > cause_timeout_seconds

@@ -1,8 +1,7 @@
-"""Runs commands of the user's: after each checkpoint, to evaluate the model or to upload it, and when something is
-wrong.
+"""Run user commands on alerts, and after each checkpoint (for example, to evaluate or upload the model).
 
-The guardian starts them, on the machine of the lighthouse. They are processes of their own, so they cannot disturb the
-run, and go on when it has ended. After checkpoints, one command runs at a time, and may take long. Alerts are paced by
+The guardian starts the commands on the lighthouse's machine. They run as separate processes, so they cannot disrupt the
+run and they outlive it. After-checkpoint commands run one at a time and have no timeout. Alerts are paced by
 ``alert_queue.py``.
 """
 
@@ -28,62 +27,66 @@ from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.run import RunDir
 
-#: Seconds that the command for an alert may take, and for which the last ones are waited for when the run has ended.
+#: Timeout of one alert command, and how long to wait for outstanding alerts when the run ends.
 ALERT_TIMEOUT_SECONDS = 60
 CLOSE_TIMEOUT_SECONDS = 10.0
 #: Additional wait at the end of a run for each queued alert, and the limit on the total of those waits.
 QUEUED_ALERT_SECONDS = 2.0
 MAX_QUEUE_SECONDS = 50.0
-#: Characters that are shown of what the command has printed.
+#: Maximum number of characters shown from the end of a command's output.
 MAX_OUTPUT_LENGTH = 300
 
 
 class AfterCheckpointHook:
+    """Runs the user's ``--after-checkpoint`` command for each new checkpoint."""
+
     def __init__(self, run: RunDir) -> None:
         self._run = run
         self._folder = run.path / "after-checkpoint"
         self._seen_steps: set[int] = set()
-        """Steps whose checkpoint was looked at."""
+        """Steps whose checkpoint has already been handled."""
         self._running: dict[int, subprocess.Popen[bytes]] = {}
 
     def run_once(self, saved: Iterable[int]) -> Iterator[str]:
-        """Start the command for checkpoints that are new in ``saved``, the steps of the newest ones, and say which
-        commands have failed."""
+        """Start the command for each new checkpoint step in ``saved``, and yield a message for each failure."""
         for step in sorted(set(saved) - self._seen_steps):
             self._seen_steps.add(step)
             try:
                 self._start(step, self._run.checkpoints / f"step-{step}")
             except (KitError, OSError) as error:
-                yield f"the command after the checkpoint of step {step} was not started: {error}"
+                yield f"could not start the after-checkpoint command for step {step}: {error}"
 
         ended = {step: process for step, process in self._running.items() if process.poll() is not None}
         for step, process in ended.items():
             del self._running[step]
             if process.returncode:
-                what = f"the command after the checkpoint of step {step} has failed (exit code {process.returncode})"
+                what = f"the after-checkpoint command for step {step} failed (exit code {process.returncode})"
                 yield f"{what}: see {self._log_path(step)}"
 
     def _start(self, step: int, checkpoint: Path) -> None:
+        """Start the command for one checkpoint, unless it has already finished or is still running."""
         command = self._run.manifest().after_checkpoint
-        if not command or not checkpoint.exists():  # it was deleted since
+        if not command or not checkpoint.exists():  # The checkpoint may have been deleted in the meantime.
             return
 
         self._folder.mkdir(exist_ok=True)
-        mark = self._folder / f"step-{step}.unfinished"  # the command removes it at its end
+        mark = self._folder / f"step-{step}.unfinished"  # Removed when the command exits.
         has_ended = self._log_path(step).exists() and not mark.exists()
-        if has_ended or (lock := acquire_lock(mark)) is None:  # an earlier guardian has started it, and it goes on
+        if (
+            has_ended or (lock := acquire_lock(mark)) is None
+        ):  # The lock is held if an earlier guardian's command is running.
             return
 
         with lock, self._log_path(step).open("a") as log:
-            about = {"RUN": self._run.cli_argument, "STEP": str(step), "CHECKPOINT": str(checkpoint)}
-            self._running[step] = _spawn_command(command, log, about, mark=mark, lock=lock)
+            variables = {"RUN": self._run.cli_argument, "STEP": str(step), "CHECKPOINT": str(checkpoint)}
+            self._running[step] = _spawn_command(command, log, variables, mark=mark, lock=lock)
 
     def _log_path(self, step: int) -> Path:
         return self._folder / f"step-{step}.log"
 
 
 class AlertHook:
-    """The command that gets what is wrong with a run."""
+    """Runs the user's ``--on-alert`` command for each alert."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
@@ -92,11 +95,13 @@ class AlertHook:
         self._running: dict[subprocess.Popen[bytes], int] = {}
         """The `alert_queue` processes, each with its number of alerts."""
         self._problem: str | None = None
-        """Why the newest alert has not arrived, as all monitors know it. None: the guardian before may have told
-        that."""
+        """The last delivery error written to the event log, or an empty string after a success.
+
+        It is None at first, so the first result is always written: a previous guardian may have reported an error.
+        """
 
     def start(self, alerts: Iterable[Finding]) -> None:
-        """Start the command for each of these, and note whether those before have arrived."""
+        """Record the results of earlier batches, and start a process that sends ``alerts``, critical ones first."""
         self._reap_senders()
         batch = sorted(alerts, key=lambda alert: alert.severity != "critical")
         if not (batch and self._command):
@@ -113,7 +118,7 @@ class AlertHook:
             self._running[process] = len(batch)
 
     def _reap_senders(self) -> None:
-        """Note when the command begins to fail, and when it works again."""
+        """Reap finished senders, and append an event whenever the delivery status changes."""
         ended = [process for process in self._running if process.poll() is not None]
         for process in ended:
             del self._running[process]
@@ -125,7 +130,7 @@ class AlertHook:
                     append_events(self._run.guardian_events, event)
 
     def close(self) -> None:
-        """Wait a moment for the last alerts: a run may have ended because of them."""
+        """Wait briefly for outstanding alerts, which may explain why the run ended."""
         queued = max(0, sum(self._running.values()) - 1)
         timeout = CLOSE_TIMEOUT_SECONDS + min(queued * QUEUED_ALERT_SECONDS, MAX_QUEUE_SECONDS)
         wait_until(lambda: all(process.poll() is not None for process in self._running), timeout)
@@ -133,12 +138,12 @@ class AlertHook:
 
 
 def send_test_alert(command: str) -> str:
-    """Run the command for alerts once, with an alert that says it is a test; returns why it has failed, or nothing."""
+    """Run the alert command with a test alert, and return an error message, or an empty string on success."""
     test = Finding(kind="test", severity="warning", message="this is a test. Alerts of your runs will arrive here")
-    about = {"RUN": "doctor", **_alert_env("doctor", test)}
-    code, output = run_alert_command(command, about, ALERT_TIMEOUT_SECONDS)
+    variables = {"RUN": "doctor", **_alert_env("doctor", test)}
+    code, output = run_alert_command(command, variables, ALERT_TIMEOUT_SECONDS)
     output = " ".join(output.split())[-MAX_OUTPUT_LENGTH:]
-    return f"exit code {code}: {output or 'it has printed nothing'}" if code else ""
+    return f"exit code {code}: {output or 'no output'}" if code else ""
 
 
 def run_alert_command(command: str, variables: Mapping[str, str], timeout: int) -> tuple[int, str]:
@@ -155,7 +160,10 @@ def open_memory_file() -> IO[str]:
 
 
 def _alert_env(run: str, alert: Finding) -> dict[str, str]:
-    """An alert for the command: as JSON, and the sentence alone. Slack, Mattermost and others want that as ``text``."""
+    """Return the environment variables for an alert: ``ALERT`` as JSON and ``ALERT_TEXT`` as plain text.
+
+    The JSON includes a ``text`` key, which the webhooks of Slack, Mattermost and others expect.
+    """
     text = f"{run}: {alert.message}"
     return {"ALERT": json.dumps({"run": run, **asdict(alert), "text": text}), "ALERT_TEXT": text}
 
@@ -163,23 +171,23 @@ def _alert_env(run: str, alert: Finding) -> dict[str, str]:
 def _spawn_command(
     command: str,
     log: IO[str],
-    about: Mapping[str, str],
+    variables: Mapping[str, str],
     *,
     mark: Path | None = None,
     lock: Lock | None = None,
     seconds: int = 0,
 ) -> subprocess.Popen[bytes]:
-    """Start a command of the user's.
+    """Start a user command in a new session, with `main` as its wrapper.
 
     Args:
-        about: variables that say what it is for.
-        mark: file to remove at the end of the command. Of the commands with marks in one folder, one runs at a time.
-        lock: of the mark. The process of the command has it for as long as it lives.
-        seconds: how long it may take; 0: as long as it needs.
+        variables: Environment variables that describe the checkpoint or alert.
+        mark: File to remove when the command exits. Commands whose marks share a directory run one at a time.
+        lock: Lock on ``mark``, which the wrapper process inherits and holds until it exits.
+        seconds: Timeout, or 0 for none.
     """
     return subprocess.Popen(
         [sys.executable, "-m", "launcher.monitor.exporters.event_commands", str(mark or ""), str(seconds), command],
-        env={**os.environ, **about},
+        env={**os.environ, **variables},
         stdin=subprocess.DEVNULL,
         stdout=log,
         stderr=log,
@@ -189,18 +197,19 @@ def _spawn_command(
 
 
 def main() -> None:
+    """Run the command for `_spawn_command` at low priority, and exit with its exit code."""
     mark, seconds, command = sys.argv[1:]
     os.nice(10)
     if mark:
-        held = os.open(Path(mark).with_name(".lock"), os.O_WRONLY | os.O_CREAT, 0o644)  # until this process ends
-        with contextlib.suppress(OSError):  # a file system without locks
+        held = os.open(Path(mark).with_name(".lock"), os.O_WRONLY | os.O_CREAT, 0o644)  # Held until exit.
+        with contextlib.suppress(OSError):  # The file system may not support locks.
             fcntl.flock(held, fcntl.LOCK_EX)
 
     try:
         ended = subprocess.run(command, shell=True, check=False, timeout=int(seconds) or None)  # noqa: S602 - the user's own
     except subprocess.TimeoutExpired:
-        print(f"ended after {seconds} s: {command}", flush=True)
-        os.killpg(0, signal.SIGKILL)  # with what it has started
+        print(f"timed out after {seconds} s: {command}", flush=True)
+        os.killpg(0, signal.SIGKILL)  # Kills this process, the command and its children.
     if mark:
         Path(mark).unlink(missing_ok=True)
     sys.exit(ended.returncode)

@@ -1,4 +1,4 @@
-"""Serves the metrics of a run for Prometheus."""
+"""Serve a run's metrics to Prometheus."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from launcher.monitor.state.run_state import RunState
 
 
 class PrometheusExporter(Collector):
-    """Serves the metrics at ``http://ADDRESS:PORT/metrics``, from a thread of prometheus_client."""
+    """Serves the metrics at ``http://ADDRESS:PORT/metrics`` from a prometheus_client thread."""
 
-    def __init__(self, place: str) -> None:
-        """``place``: ``PORT``, for this machine only, or ``ADDRESS:PORT``. An IPv6 address may be in brackets."""
+    def __init__(self, endpoint: str) -> None:
+        """Start the server on ``endpoint``: ``PORT`` (localhost only) or ``ADDRESS:PORT``. IPv6 may use brackets."""
         self._metrics: dict[str, float] = {}
         registry = CollectorRegistry()
         registry.register(self)
 
-        address, _, port = place.rpartition(":")
+        address, _, port = endpoint.rpartition(":")
         address = address.removeprefix("[").removesuffix("]")
         try:
             self.server, _ = start_http_server(int(port), address or "127.0.0.1", registry)
         except (OSError, ValueError, OverflowError) as error:
             raise UsageError(
-                f"--prometheus {place} does not work ({error}): give a free port, or ADDRESS:PORT"
+                f"cannot serve metrics on --prometheus {endpoint} ({error}): specify a free port or ADDRESS:PORT"
             ) from error
 
     def publish(self, state: RunState, findings: Sequence[Finding]) -> None:

@@ -1,4 +1,4 @@
-"""Sends the metrics of a run, and its alerts, to Weights & Biases."""
+"""Send a run's metrics and alerts to Weights & Biases."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from launcher.monitor.state.run_state import RunState
 from launcher.run import RunDir
 from launcher.wandb_run import TIMEOUT_ENV, WandbRun, run_id
 
-#: Seconds between two rows in W&B while the quorum stays the same.
+#: Interval between rows logged to W&B while the quorum is unchanged.
 LOG_INTERVAL_SECONDS = 10.0
-#: Characters of a file, node or GPU in the title of an alert: its last ones, in which it differs from others.
+#: Maximum length of the file, node or GPU name in an alert title. The end is kept, because that is where names differ.
 MAX_SUBJECT_LENGTH = 30
 
 
 class WandbSender:
-    """The monitor's own run in W&B, in the W&B group of the replica groups.
+    """Logs to the monitor's W&B run, which is in the same W&B group as the replica groups.
 
-    One monitor of a run has it. (The guardian is one, too.)
+    A lock file ensures that only one of a run's monitors, including the guardian, logs at a time.
     """
 
     def __init__(self, run: RunDir, echo: Callable[[str], object]) -> None:
@@ -38,7 +38,7 @@ class WandbSender:
         self._has_failed = False
 
     def publish(self, state: RunState, findings: Sequence[Finding], new: Sequence[Finding]) -> None:
-        """``new``: alerts that were not sent yet."""
+        """Send the critical alerts and replica losses in ``new`` to W&B, and log the metrics if a row is due."""
         self._wandb = self._wandb or self._try_start_run()
         if self._wandb is None:
             return
@@ -57,13 +57,16 @@ class WandbSender:
             self._logged_at = time.time()
             self._logged_quorum = state.quorum_id
             row = {f"tft/{name}": value for name, value in exported_metrics(state, findings).items()}
-            # The run's age in seconds: W&B wants steps that grow, also over restarts of the monitor.
+            # Use the run's age in seconds as the step: W&B requires increasing steps, even across monitor restarts.
             self._wandb.log(row, int(self._logged_at - self._run_created_at))
 
     def _try_start_run(self) -> WandbRun | None:
-        """Begin the run, unless another monitor has it. That one may have ended since the last try."""
+        """Take the lock and start the W&B run, or return None if the lock is unavailable.
+
+        `publish` keeps retrying, because the monitor that holds the lock may exit.
+        """
         lock = None
-        with contextlib.suppress(OSError):  # of somebody else's run
+        with contextlib.suppress(OSError):  # The run directory may belong to another user.
             lock = acquire_lock(self._run.path / ".wandb.lock")
         if lock is None:
             return None
@@ -92,7 +95,10 @@ class WandbSender:
 
 
 def alert_title(alert: Finding) -> str:
-    """What an alert is about. W&B sends the same title only once in `REPEAT_SECONDS`, and cuts off long ones."""
+    """Return a short title that identifies an alert.
+
+    W&B sends a given title only once per `ALERT_COOLDOWN_SECONDS`, and truncates long titles.
+    """
     if alert.kind == "replica_lost":
         return f"replica {alert.replica} is lost"
     who = "" if alert.replica is None else f"replica {alert.replica}"

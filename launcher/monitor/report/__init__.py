@@ -1,8 +1,9 @@
-"""The report of a run: a web page about what happened.
+"""Generate the HTML report of a run, and its W&B dashboard.
 
-- `run_history.py`: reads a run from beginning to end
-- `page.py`: writes the page, with `report.html.j2`; `plots.py`: draws its pictures
-- `dashboard.py`: charts in W&B
+- `run_history.py`: replays a run's events to collect its history
+- `page.py`: renders the report from the template `report.html.j2`
+- `plots.py`: draws the report's plots
+- `dashboard.py`: creates a W&B workspace with charts
 """
 
 import os
@@ -17,8 +18,10 @@ __all__ = ["RunHistory", "read_history", "render_html", "write_report"]
 
 
 def write_report(run: RunDir) -> Path:
-    """Write the page of a run, which may still go on; returns where it is: in this folder, if the run is of another
-    user who lets nobody write there."""
-    place = run.report if os.access(run.path, os.W_OK) else Path(f"{run.name}.html")
-    write_atomic(place, render_html(read_history(run)))
-    return place
+    """Write the HTML report of a finished or active run, and return its path.
+
+    The report goes to the current directory if the run directory is not writable.
+    """
+    path = run.report if os.access(run.path, os.W_OK) else Path(f"{run.name}.html")
+    write_atomic(path, render_html(read_history(run)))
+    return path

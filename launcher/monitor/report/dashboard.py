@@ -1,4 +1,4 @@
-"""`launcher dashboard`: a workspace in Weights & Biases with the charts of a run, or of all runs of a project."""
+"""`launcher dashboard`: create a Weights & Biases workspace with charts for one run or all runs of a project."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest import mock
 
 from launcher.common.errors import KitError, UsageError
 from launcher.run import Outputs
-from launcher.wandb_run import project_name as usual_project
+from launcher.wandb_run import project_name as default_project
 from launcher.wandb_run import sanitize_wandb_env
 
 
@@ -23,7 +23,7 @@ class Chart(NamedTuple):
     """Whether only the built-in and torchtitan trainers provide the metric, and a user's own code does not."""
 
 
-#: Runs of W&B in one chart.
+#: Maximum number of W&B runs in one chart.
 MAX_RUNS_PER_CHART = 100
 #: Panels by section.
 CHARTS = {
@@ -42,13 +42,13 @@ CHARTS = {
         Chart("Validation loss of the run", "tft/validation_loss", "tft/step"),
         Chart("Tokens per second of the run", "tft/tokens_per_second", "tft/step"),
     ],
-    "Where the time of a step goes (s)": [
+    "Step time breakdown (s)": [
         Chart("Computing", "tft/step_seconds_compute"),
         Chart("Exchanging gradients", "tft/step_seconds_exchange"),
         Chart("Waiting for other replica groups", "tft/step_seconds_wait"),
         Chart("Reading data", "tft/step_seconds_read"),
         Chart("Saving checkpoints", "tft/step_seconds_save"),
-        Chart("The rest", "tft/step_seconds_other"),
+        Chart("Other", "tft/step_seconds_other"),
     ],
     "Failures and recoveries, over seconds since the start": [
         Chart("Replica groups in the quorum", "tft/quorum_members", needs_trainer=False),
@@ -56,7 +56,7 @@ CHARTS = {
         Chart("Recoveries", "tft/recoveries", needs_trainer=False),
         Chart("Time to recover (s)", "tft/time_to_recover_s", needs_trainer=False),
         Chart("Step", "tft/step", needs_trainer=False),
-        Chart("Seconds that remain", "tft/seconds_left"),
+        Chart("Time remaining (s)", "tft/seconds_left"),
         Chart("Failed commits", "tft/failed_commits", needs_trainer=False),
     ],
 }
@@ -70,7 +70,7 @@ def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> s
     sanitize_wandb_env()
     entity = entity or os.getenv("WANDB_TEAM") or os.getenv("WANDB_ENTITY") or ""
     if not entity:
-        raise UsageError("whose workspace is it? Give --entity, or set WANDB_ENTITY")
+        raise UsageError("no W&B entity for the workspace; pass --entity or set WANDB_ENTITY")
 
     name, is_user_code = f"tft-{run}" if run.isdecimal() else run, False
     if run:
@@ -80,17 +80,19 @@ def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> s
     try:
         import wandb
 
-        made = build_workspace(name, entity, project or usual_project(), is_user_code=is_user_code)
+        workspace = build_workspace(name, entity, project or default_project(), is_user_code=is_user_code)
     except ModuleNotFoundError as error:
         raise KitError(f"{error.name} is not installed; run `pip install wandb wandb-workspaces`") from error
 
     # Works around: wandb-workspaces 0.4.13 drops the path of the app's URL, both in `url` and in the link it prints.
     try:
         with mock.patch.object(wandb, "termlog"):
-            made.save()
-    except Exception as error:  # of W&B, or of the HTTP library below it
-        raise KitError(f"W&B did not take the workspace of {entity}: {error}") from error
-    return f"{wandb.setup().settings.app_url.rstrip('/')}/{entity}/{made.project}?{made.url.partition('?')[2]}"
+            workspace.save()
+    except Exception as error:  # Raised by W&B or by its HTTP library.
+        raise KitError(f"could not save the W&B workspace for {entity}: {error}") from error
+    return (
+        f"{wandb.setup().settings.app_url.rstrip('/')}/{entity}/{workspace.project}?{workspace.url.partition('?')[2]}"
+    )
 
 
 def build_workspace(run: str, entity: str, project: str, *, is_user_code: bool = False) -> Any:
@@ -107,7 +109,8 @@ def build_workspace(run: str, entity: str, project: str, *, is_user_code: bool =
     runs: dict[str, Any] = (
         {"filters": [workspaces.Tags().isin([run])]} if run else {"groupby": [workspaces.Metric("Group")]}
     )
-    # W&B draws only the first MOST_RUNS. Within one run the monitor starts first; among all runs the latest matter.
+    # W&B draws only the first MAX_RUNS_PER_CHART. Within one run the monitor starts first; among all runs the latest
+    # matter.
     order = workspaces.Ordering(workspaces.Metric("CreatedTimestamp"), ascending=bool(run))
 
     return workspaces.Workspace(

@@ -1,4 +1,4 @@
-"""The report as an HTML page: one file that loads nothing."""
+"""Render the report as a single, self-contained HTML file."""
 
 from __future__ import annotations
 
@@ -25,43 +25,43 @@ from launcher.monitor.report.run_history import RunHistory
 from launcher.monitor.state.incidents import Incident
 from launcher.monitor.state.run_state import RunState
 
-#: Incidents on the page, the newest ones. `monitor --once --json` has all.
+#: Maximum number of incidents on the page. `monitor --once --json` lists all of them.
 MAX_INCIDENTS_SHOWN = 50
-#: Checkpoints that are named one by one.
+#: Beyond this many checkpoints, only their count and range are shown.
 MAX_CHECKPOINTS_LISTED = 6
-#: Measurements of the speed in the picture. Each is the mean over the steps since the one before.
+#: Maximum number of points in the throughput plot. Each is the mean since the previous point.
 MAX_THROUGHPUT_POINTS = 100
 
 
-def render_html(story: RunHistory) -> str:
-    """The page. Every text is escaped, for it may come from a log."""
-    state = story.state
-    losses_of_groups = [incident for incident in state.incidents if incident.replica is not None]
-    times_away = [(incident.first_sign, incident.recovered_at or story.end) for incident in losses_of_groups]
-    steps_away = [
+def render_html(history: RunHistory) -> str:
+    """Render the report. All text is HTML-escaped, because it may come from a log."""
+    state = history.state
+    group_incidents = [incident for incident in state.incidents if incident.replica is not None]
+    outage_times = [(incident.first_sign, incident.recovered_at or history.end) for incident in group_incidents]
+    outage_steps = [
         (
             state.to_training_step(incident.lost_at_step),
             state.to_training_step(incident.recovered_at_step or state.step),
         )
-        for incident in losses_of_groups
+        for incident in group_incidents
     ]
-    now = datetime.datetime.fromtimestamp(story.end).astimezone()
+    now = datetime.datetime.fromtimestamp(history.end).astimezone()
 
     return _load_template().render(
-        story=story,
+        history=history,
         state=state,
         manifest=state.manifest,
         status="trained to the last step" if state.finished else _describe_status(state),
-        figures=run_metrics.failure_metrics(state),
+        failures=run_metrics.failure_metrics(state),
         training=run_metrics.training_metrics(state),
         fingerprint=state.weights.latest_fingerprint(),
         surplus=sum(state.is_surplus(group) for group in state.groups.values()),
-        away=times_away,
+        outages=outage_times,
         incidents=_incidents_to_show(state),
-        start_of_a_group=median_startup_phases(state),
-        loss=plots.plot_loss(story.losses, steps_away, story.validation),
-        sets=dict(zip(story.validation, itertools.cycle(plots.VALIDATION_COLORS), strict=False)),
-        timeline=plots.plot_timeline(story.lanes, *throughput_series(story), times_away, now.tzinfo),
+        startup_phases=median_startup_phases(state),
+        loss=plots.plot_loss(history.losses, outage_steps, history.validation),
+        sets=dict(zip(history.validation, itertools.cycle(plots.VALIDATION_COLORS), strict=False)),
+        timeline=plots.plot_timeline(history.lanes, *throughput_series(history), outage_times, now.tzinfo),
         zone=now.tzname(),
     )
 
@@ -90,9 +90,9 @@ def _load_template() -> jinja2.Template:
 
 
 def format_checkpoint_steps(steps: Sequence[int]) -> str:
-    """The steps of checkpoints; of many, the first and the last."""
+    """Format checkpoint steps as a list, or as a count and range if there are many."""
     if len(steps) > MAX_CHECKPOINTS_LISTED:
-        return f"{len(steps)} of steps {steps[0]:,} to {steps[-1]:,}"
+        return f"{len(steps)} from step {steps[0]:,} to {steps[-1]:,}"
     return f"step{'s' * (len(steps) > 1)} {', '.join(f'{step:,}' for step in steps)}"
 
 
@@ -104,14 +104,14 @@ def _describe_status(state: RunState) -> str:
 
 
 def _incidents_to_show(state: RunState) -> Sequence[Incident]:
-    """The newest incidents first. A long run has many planned departures, which must not hide its failures."""
+    """Return the incidents to show, latest first. Failures take priority over a long run's many planned exits."""
     failures_first = sorted(state.incidents, key=lambda incident: (incident.is_planned, -incident.opened_at))
     return sorted(failures_first[:MAX_INCIDENTS_SHOWN], key=lambda incident: -incident.opened_at)
 
 
-def throughput_series(story: RunHistory) -> tuple[str, list[tuple[float, float]]]:
-    """How fast the run was: the unit, and (time, value) since the time before."""
-    manifest = story.state.manifest
+def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float]]]:
+    """Return the throughput unit and a list of (time, mean throughput since the previous point)."""
+    manifest = history.state.manifest
     if manifest.tokens_per_step and manifest.sync_every == 1:
         unit = "tokens per second"
         size = manifest.tokens_per_step
@@ -119,23 +119,23 @@ def throughput_series(story: RunHistory) -> tuple[str, list[tuple[float, float]]
         unit = "steps per second"
         size = manifest.sync_every
 
-    apart = (story.end - story.start) / MAX_THROUGHPUT_POINTS
-    marks = [(story.start, 0)]
-    for t, step in story.steps:
-        if t - marks[-1][0] >= apart:
-            marks.append((t, step))
+    interval = (history.end - history.start) / MAX_THROUGHPUT_POINTS
+    points = [(history.start, 0)]
+    for t, step in history.steps:
+        if t - points[-1][0] >= interval:
+            points.append((t, step))
 
     measured = [
         (t, size * (step - step_before) / (t - t_before))
-        for (t_before, step_before), (t, step) in itertools.pairwise(marks[1:])
+        for (t_before, step_before), (t, step) in itertools.pairwise(points[1:])
     ]
     return unit, measured
 
 
 def median_startup_phases(state: RunState) -> dict[str, float]:
-    """Where the seconds of a start went: of the median recovery, else of the median first start."""
+    """Return the seconds per startup phase of the median recovery or, if there was none, the median first start."""
     recoveries = [
-        {"until it was started again": max(0.0, incident.started_at - incident.first_sign), **incident.startup_phases}
+        {"waiting for the restart": max(0.0, incident.started_at - incident.first_sign), **incident.startup_phases}
         for incident in state.incidents
         if incident.started_at is not None and incident.recovered_at is not None and incident.startup_phases
     ]

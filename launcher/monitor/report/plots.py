@@ -1,4 +1,4 @@
-"""Draws the pictures of a report. They are SVG, and take their colours from the page's style sheet."""
+"""Draw the report's plots as SVG that takes its colors from the page's style sheet."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from matplotlib.ticker import EngFormatter, MaxNLocator
 
 from launcher.monitor.report.run_history import ActivitySpan
 
-#: Colours are drawn as these numbers. The SVG has the page's variables of the same names instead.
+#: Placeholder colors. `_to_svg` replaces each with the CSS variable of the same name.
 COLORS = {
     name: f"#0a0b{number:02x}"
     for number, name in enumerate(["line", "curve", "training", "validating", "healing", "waiting", "lost"])
@@ -37,37 +37,37 @@ STYLE: Any = {
     "xtick.color": COLORS["line"],
     "ytick.left": False,
 }
-#: matplotlib has sizes in inches, and the page in points.
+#: matplotlib measures sizes in inches, and the page in points.
 POINTS_PER_INCH = 72
 WIDTH = 1060 / POINTS_PER_INCH
 CURVE_HEIGHT = 170 / POINTS_PER_INCH
-#: Points for the bar of a replica group, and for all of them if there are many.
+#: Height limits in points for one replica group's bar, and the total height that the bars share if there are many.
 MAX_BAR_HEIGHT = 26.0
 MIN_BAR_HEIGHT = 2.0
 TOTAL_BAR_HEIGHT = 700
-#: Points that the number of a group needs beside its bar.
+#: Height in points of the group number next to a bar.
 LABEL_HEIGHT = 14
-#: matplotlib counts time in days.
+#: matplotlib represents time in days.
 DAY_SECONDS = 86400.0
-#: How a time is written where the marks are years, months, days, hours, minutes or seconds apart.
+#: Tick label formats for ticks that are years, months, days, hours, minutes or seconds apart.
 TIME_FORMATS = ["%Y", "%b", "%b %d", "%H:%M", "%H:%M", "%H:%M:%S"]
-#: Colours of the validation sets. With more sets, they begin again.
+#: Colors of the validation sets, reused cyclically if there are more sets.
 VALIDATION_COLORS = ("healing", "training", "lost", "waiting")
 
 
 def plot_loss(
     losses: Mapping[int, float],
-    away: Sequence[tuple[float, float]],
+    outages: Sequence[tuple[float, float]],
     validation: Mapping[str, Mapping[int, float]] = MappingProxyType({}),
 ) -> Markup:
-    """The loss by step, also of each validation set. Between the steps in ``away``, a replica group was missing."""
+    """Plot the training and validation losses by step, shading the step ranges in ``outages``."""
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(WIDTH, CURVE_HEIGHT), layout="constrained")
         axes = figure.subplots()
-        _shade_outages(axes, away)
+        _shade_outages(axes, outages)
         axes.plot(*_sorted_points(losses), color=COLORS["curve"], linewidth=1.8)
-        for colour, values in zip(itertools.cycle(VALIDATION_COLORS), validation.values(), strict=False):
-            axes.plot(*_sorted_points(values), color=COLORS[colour], linewidth=1.8, marker="o", markersize=4)
+        for color, values in zip(itertools.cycle(VALIDATION_COLORS), validation.values(), strict=False):
+            axes.plot(*_sorted_points(values), color=COLORS[color], linewidth=1.8, marker="o", markersize=4)
 
         axes.margins(x=0)
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
@@ -83,18 +83,21 @@ def plot_timeline(
     lanes: Mapping[int, Sequence[ActivitySpan]],
     unit: str,
     speeds: Sequence[tuple[float, float]],
-    away: Sequence[tuple[float, float]],
+    outages: Sequence[tuple[float, float]],
     zone: datetime.tzinfo | None,
 ) -> Markup:
-    """A bar for every replica group, above the speed of the run at the same times. Each of the ``speeds`` has the time
-    until which it was measured. Between the times in ``away``, a replica group was missing."""
+    """Plot an activity bar for each replica group above the run's throughput, on a shared time axis.
+
+    Each item of ``speeds`` is the end time of a measurement interval and its value. ``outages`` are the time ranges in
+    which a replica group was missing.
+    """
     bar = max(MIN_BAR_HEIGHT, min(MAX_BAR_HEIGHT, TOTAL_BAR_HEIGHT / len(lanes)))
     all_bars = len(lanes) * bar / POINTS_PER_INCH
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(WIDTH, CURVE_HEIGHT + all_bars), layout="constrained")
         above, below = figure.subplots(2, sharex=True, height_ratios=[all_bars, CURVE_HEIGHT])
-        _draw_bars(above, lanes, every=-(-LABEL_HEIGHT // int(bar)))
-        _shade_outages(below, [(start / DAY_SECONDS, end / DAY_SECONDS) for start, end in away])
+        _draw_bars(above, lanes, label_interval=-(-LABEL_HEIGHT // int(bar)))
+        _shade_outages(below, [(start / DAY_SECONDS, end / DAY_SECONDS) for start, end in outages])
         _draw_throughput(below, unit, speeds)
 
         locator = AutoDateLocator(zone)
@@ -103,21 +106,21 @@ def plot_timeline(
         return _to_svg(figure)
 
 
-def _draw_bars(axes: Axes, lanes: Mapping[int, Sequence[ActivitySpan]], every: int) -> None:
-    """``every``: which of the groups get their number."""
+def _draw_bars(axes: Axes, lanes: Mapping[int, Sequence[ActivitySpan]], label_interval: int) -> None:
+    """Draw one bar per replica group, labeling every ``label_interval``-th bar with its group number."""
     for row, lane in enumerate(lanes.values()):
-        # Even the shortest loss of a long run is seen: it has a border, and is drawn last.
+        # Spans have a border and losses are drawn last, so that even a brief loss in a long run is visible.
         spans = sorted(lane, key=lambda span: span.activity == "lost")
-        colours = [COLORS[span.activity] for span in spans]
+        colors = [COLORS[span.activity] for span in spans]
         axes.broken_barh(
             [(span.start / DAY_SECONDS, (span.end - span.start) / DAY_SECONDS) for span in spans],
             (row - 0.38, 0.76),
-            facecolors=colours,
-            edgecolors=colours,
+            facecolors=colors,
+            edgecolors=colors,
             linewidth=0.8,
         )
 
-    axes.set_yticks(range(0, len(lanes), every), [str(replica) for replica in lanes][::every])
+    axes.set_yticks(range(0, len(lanes), label_interval), [str(replica) for replica in lanes][::label_interval])
     axes.set_ylim(len(lanes) - 0.5, -0.5)
     axes.grid(visible=False)
     axes.spines[:].set_visible(False)
@@ -135,9 +138,9 @@ def _draw_throughput(axes: Axes, unit: str, speeds: Sequence[tuple[float, float]
     axes.margins(x=0)
 
 
-def _shade_outages(axes: Axes, away: Sequence[tuple[float, float]]) -> None:
+def _shade_outages(axes: Axes, outages: Sequence[tuple[float, float]]) -> None:
     axes.broken_barh(
-        [(start, end - start) for start, end in away],
+        [(start, end - start) for start, end in outages],
         (0.0, 1.0),
         transform=axes.get_xaxis_transform(),
         color=COLORS["lost"],
@@ -147,12 +150,12 @@ def _shade_outages(axes: Axes, away: Sequence[tuple[float, float]]) -> None:
 
 
 def _to_svg(figure: Figure) -> Markup:
-    """The picture with the colours of the page."""
+    """Convert a figure to inline SVG that uses the page's CSS color variables."""
     text = io.StringIO()
-    nothing = dict.fromkeys(["Date", "Creator", "Format", "Type"])
-    figure.savefig(text, format="svg", metadata=nothing, transparent=True)
+    no_metadata = dict.fromkeys(["Date", "Creator", "Format", "Type"])
+    figure.savefig(text, format="svg", metadata=no_metadata, transparent=True)
 
     svg = text.getvalue()
-    for name, colour in COLORS.items():
-        svg = svg.replace(colour, f"var(--{name})")
+    for name, color in COLORS.items():
+        svg = svg.replace(color, f"var(--{name})")
     return Markup(svg[svg.index("<svg") :])  # noqa: S704 - numbers only, no text from a log

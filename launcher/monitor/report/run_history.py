@@ -1,4 +1,4 @@
-"""Reads a run from beginning to end."""
+"""Replay all events of a run to collect the history that its report shows."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from launcher.monitor.watcher import Watcher
 from launcher.run import RunDir
 from launcher.slurm import Slurm
 
-#: What the report calls the states of replica groups; empty: nothing is drawn.
+#: The report's activity label for each group state. Nothing is drawn for an empty label.
 STATE_LABELS = {
     GroupState.PENDING: "waiting",
     GroupState.REQUEUED: "waiting",
@@ -33,7 +33,7 @@ STATE_LABELS = {
 
 
 class ActivitySpan(NamedTuple):
-    """What a replica group did for a while. Times are Unix seconds."""
+    """A period during which a replica group had one activity. Times are in Unix seconds."""
 
     activity: str
     start: float
@@ -42,41 +42,45 @@ class ActivitySpan(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunHistory:
-    """A run that was read to its end. Times are Unix seconds."""
+    """A run's latest state and its history. Times are in Unix seconds."""
 
     state: RunState
     findings: Sequence[Finding]
     start: float
     end: float
     losses: Mapping[int, float]
-    """By step."""
+    """Training loss by step."""
     validation: Mapping[str, Mapping[int, float]]
     """Loss of each validation set, by step."""
     steps: Sequence[tuple[float, int]]
-    """Steps committed so far, whenever that number grew."""
+    """The time and the number of committed steps, recorded whenever that number increased."""
     checkpoints: Mapping[str, Sequence[int]]
     lanes: Mapping[int, Sequence[ActivitySpan]]
 
 
 def read_history(run: RunDir) -> RunHistory:
-    notes = _HistoryRecorder()
+    """Read all of a run's events, query Slurm and list its checkpoints."""
+    recorder = _HistoryRecorder()
     with Watcher.for_run(run, Slurm()) as watcher:
-        watcher.on_event = notes.record_event
+        watcher.on_event = recorder.record_event
         watcher.poll(final=True)
         state = watcher.state
 
         start = state.first_event or state.manifest.created
         end = max(start + 1.0, watcher.snapshot().now)
-        waits = [(start, "waiting")]  # of a group that was never heard of
-        lanes = {replica: activity_spans(notes.changes.get(replica, waits), end) for replica in sorted(state.groups)}
+        default_changes = [(start, "waiting")]  # For a group that has no events.
+        lanes = {
+            replica: activity_spans(recorder.changes.get(replica, default_changes), end)
+            for replica in sorted(state.groups)
+        }
         return RunHistory(
             state=state,
             findings=watcher.findings(),
             start=start,
             end=end,
-            losses=notes.losses,
-            validation=notes.validation,
-            steps=notes.steps,
+            losses=recorder.losses,
+            validation=recorder.validation,
+            steps=recorder.steps,
             checkpoints=_checkpoints_by_location(run),
             lanes=lanes,
         )
@@ -85,13 +89,13 @@ def read_history(run: RunDir) -> RunHistory:
 def _checkpoints_by_location(run: RunDir) -> dict[str, list[int]]:
     folder = run.checkpoints
     on_disk = [step for step, _ in list_checkpoints(folder)]
-    places = {str(folder): on_disk, **copier.uploaded_steps(run)}
-    return {place: steps for place, steps in places.items() if steps}
+    locations = {str(folder): on_disk, **copier.uploaded_steps(run)}
+    return {location: steps for location, steps in locations.items() if steps}
 
 
 @dataclass(slots=True)
 class _HistoryRecorder:
-    """What the state of a run does not keep: how everything was before."""
+    """Records the past values that `RunState` does not keep."""
 
     losses: dict[int, float] = field(default_factory=dict)
     validation: dict[str, dict[int, float]] = field(default_factory=dict)
@@ -99,20 +103,20 @@ class _HistoryRecorder:
     changes: dict[int, list[tuple[float, str]]] = field(default_factory=dict)
 
     def record_event(self, state: RunState, event: Event) -> None:
-        """Take in an event, after which the run has this state."""
+        """Record an event. ``state`` is the run's state after the event was applied."""
         may_have_changed = state.groups if event.replica is None else [event.replica]
         for replica in may_have_changed:
-            doing = _activity_label(state, replica)
+            activity = _activity_label(state, replica)
             changes = self.changes.setdefault(replica, [])
-            if not changes or changes[-1][1] != doing:
-                changes.append((event.t, doing))
+            if not changes or changes[-1][1] != activity:
+                changes.append((event.t, activity))
 
-        newest_step = self.steps[-1][1] if self.steps else 0
-        if state.step > newest_step:
+        latest_step = self.steps[-1][1] if self.steps else 0
+        if state.step > latest_step:
             self.steps.append((event.t, state.step))
 
         if event.kind == "metrics":
-            with contextlib.suppress(TypeError, ValueError):  # a user's script may tell anything
+            with contextlib.suppress(TypeError, ValueError):  # A user's script can report arbitrary values.
                 self.losses[int(event.get("step"))] = float(event.get("loss"))
         elif event.kind == "validation":
             losses = self.validation.setdefault(str(event.get("dataset")), {})
@@ -120,7 +124,7 @@ class _HistoryRecorder:
 
 
 def _activity_label(state: RunState, replica: int) -> str:
-    """What a replica group does now, in the report's words."""
+    """Return the report's label for a replica group's current activity."""
     group = state.group(replica)
     incident = state.unresolved_incident(replica)
     if group.state is GroupState.LOST and incident is not None and incident.is_planned:
@@ -131,8 +135,10 @@ def _activity_label(state: RunState, replica: int) -> str:
 
 
 def activity_spans(changes: Sequence[tuple[float, str]], end: float) -> list[ActivitySpan]:
-    """What a replica group did from one change to the next one."""
+    """Convert (time, activity) changes to spans, the last of which ends at ``end``. Empty activities are skipped."""
     changes_and_end = [*changes, (end, "")]
     return [
-        ActivitySpan(doing, start, until) for (start, doing), (until, _) in itertools.pairwise(changes_and_end) if doing
+        ActivitySpan(activity, start, until)
+        for (start, activity), (until, _) in itertools.pairwise(changes_and_end)
+        if activity
     ]

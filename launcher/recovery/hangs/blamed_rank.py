@@ -1,14 +1,14 @@
-"""Which rank the others wait for, and what it does instead. Pure: what all ranks say in, one culprit out.
+"""Identify the rank that the others are waiting for, from snapshots of all ranks. All functions are pure.
 
-The ranks of a replica group call the same collectives in the same order. torch numbers them in each process group, and
-its Flight Recorder remembers the newest ones. So the rank to blame is behind the others, and waits for nobody itself::
+The ranks of a replica group call the same collectives in the same order. torch numbers the collectives of each process
+group, and its Flight Recorder keeps the latest ones. The faulty rank is behind the others and is not waiting for any::
 
     rank 0   all_gather 811   all_gather 812 …
     rank 1   all_gather 811   all_gather 812 …
     rank 2   all_gather 811                     is in my_loss.py:40
 
-Ranks also wait for each other where nothing is numbered: in torchft's manager, a store, a pipeline. There, what each
-rank does says who holds up whom, see `WaitTarget`.
+Ranks also wait for each other outside numbered collectives: in torchft's manager, in a store or in a pipeline. In those
+cases, the faulty rank is inferred from what each rank is waiting for (see `WaitTarget`).
 """
 
 from __future__ import annotations
@@ -24,43 +24,43 @@ from operator import attrgetter
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
-#: Process group of all ranks, as torch names it.
+#: torch's name for the process group that contains all ranks.
 WORLD_GROUP = "0"
-#: What the name of a process group ends with if NCCL carries the collective. On GPUs the same group also has gloo, and
-#: each of the two counts for itself.
+#: Appended to a process group's name for NCCL collectives. On GPUs, the same group also has a gloo backend, and the two
+#: backends number their collectives separately.
 NCCL_SUFFIX = " over NCCL"
-#: What the names of those begin with in which each rank meets its likes of other replica groups. There is a new one for
-#: each quorum.
+#: Name prefix of the process groups that connect a rank to its counterparts in other replica groups. Each quorum
+#: creates a new one.
 CROSS_REPLICA_PREFIX = "other groups "
-#: Where this kit is, on all nodes.
+#: The launcher's source directory, which is the same on all nodes.
 LAUNCHER_SOURCE_DIR = f"{Path(__file__).parents[2]}/"
-#: What is wrong with a rank that does not answer, and nobody knows why. Its node may only be busy.
+#: `RankSnapshot.trouble` of a rank that does not respond for an unknown reason. Its node may just be busy.
 UNRESPONSIVE = "does not answer"
-#: What is wrong with a rank whose process is gone.
+#: `RankSnapshot.trouble` of a rank whose process has exited.
 EXITED = "has ended"
 
 
 class WaitTarget(enum.IntEnum):
-    """For whom a rank waits. The smaller this is, the likelier the others wait for that rank."""
+    """What a rank is waiting for. The lower the value, the more likely it is that this rank blocks the others."""
 
     NOBODY = 0
-    """It computes, sleeps, or reads a file."""
+    """The rank is computing, sleeping or reading a file."""
     SOMETHING = 1
-    """For its data loader, a lock or a server, for example."""
+    """The rank is waiting for something like its data loader, a lock or a server."""
     OTHERS = 2
-    """For other ranks, so it is not to blame."""
+    """The rank is waiting for other ranks, so it is not at fault."""
 
 
 class CollectiveCall(NamedTuple):
     group: str
     number: int
-    """Counts the collectives of the process group."""
+    """Sequence number of the collective within its process group."""
     name: str
-    """What it does: ``all_gather``, for example."""
+    """The operation, such as ``all_gather``."""
     shape: str = ""
-    """Types and sizes of its tensors."""
+    """Data types and sizes of the input tensors."""
     t: float = 0.0
-    """When the rank came to it, Unix seconds on the clock of its node."""
+    """Unix time at which the rank entered the collective, by its node's clock."""
     done: bool = False
 
     def __str__(self) -> str:
@@ -68,7 +68,7 @@ class CollectiveCall(NamedTuple):
 
     @property
     def is_cross_replica(self) -> bool:
-        """Whether it waits for other replica groups, and not for other ranks of this one."""
+        """True if the collective is between replica groups rather than within this one."""
         return self.group.startswith(CROSS_REPLICA_PREFIX)
 
 
@@ -87,22 +87,21 @@ class RankSnapshot:
     rank: int
     node: str = ""
     gpu: int = 0
-    """Its number on the node, which is that of its GPU."""
+    """The local rank, which is also the GPU index."""
     trouble: str = ""
-    """Why it does not run: ``is stopped``, for example."""
+    """Why the rank did not respond, such as ``is stopped``, or empty if it responded."""
     seems_to_wait: WaitTarget = WaitTarget.NOBODY
-    """For whom, as far as that can be seen without its stack and its collectives."""
+    """What the rank appears to be waiting for, judged without its stack and collectives."""
     calls: Sequence[CollectiveCall] = ()
-    """Its newest collectives, oldest first."""
+    """The rank's latest collectives, oldest first."""
     stack: Sequence[StackFrame] = ()
-    """What its main thread does, the innermost line first."""
+    """The main thread's stack, innermost frame first."""
     stacks: str = ""
-    """What all its threads do, as Python writes it."""
+    """The stacks of all threads, as Python prints them."""
     written: int = 0
-    """MiB that it has written, to files and to other machines. A thread may save a checkpoint while its main thread
-    waits."""
+    """MiB written by all threads, locally or to other machines. A thread may save while the main thread waits."""
     works: int = 0
-    """At how many looks other processes have computed that the ranks of its node have started, as to prepare data."""
+    """Number of polls at which child processes of this node's ranks had used CPU, for example to prepare data."""
     main_thread_bytes: int = 0
     """Bytes that its main thread has written. A rank may spend a long time writing small files from a single line."""
 
@@ -120,8 +119,8 @@ class RankSnapshot:
 
     @property
     def line(self) -> StackFrame | None:
-        """The line of the user's code that it executes, or that of this kit, or else any."""
-        # Drills hang in a function of their own. The line below that is the one that counts.
+        """The innermost frame in user code, or else in the launcher, or else anywhere. None without a stack."""
+        # Skip the function in which a drill hangs: its caller is the frame of interest.
         stack = [frame for frame in self.stack if not frame.file.endswith("launcher/train/injected_faults.py")]
         own_code = [frame for frame in stack if not (is_site_package(frame.file) or is_stdlib(frame.file))]
         user_code = [frame for frame in own_code if not frame.file.startswith(LAUNCHER_SOURCE_DIR)]
@@ -137,13 +136,13 @@ def is_stdlib(file: str) -> bool:
 
 
 def is_in_distributed_code(stack: Sequence[StackFrame]) -> bool:
-    """Whether the innermost code is there to meet other ranks.
+    """Return True if the innermost frame outside the standard library is in code that communicates between ranks.
 
-    How it waits does not matter: for a lock of Python, for example, or for the GPU. And code that a library has called
-    may compute, as a stage of a pipeline does.
+    It does not matter how that code waits, whether on a Python lock or on the GPU. Outer frames are ignored, because a
+    distributed library can call code that computes, such as a pipeline stage.
     """
     for frame in stack:
-        # Whoever has called ``synchronize`` knows for what it waits for the GPU.
+        # For ``synchronize``, the caller shows why the rank is waiting for the GPU.
         if not is_stdlib(frame.file) and frame.function != "synchronize":
             is_library = is_site_package(frame.file) and re.search("/torch/distributed/|/torchft/", frame.file)
             return bool(is_library) or frame.file.startswith(f"{LAUNCHER_SOURCE_DIR}train/exchange/")
@@ -151,41 +150,41 @@ def is_in_distributed_code(stack: Sequence[StackFrame]) -> bool:
 
 
 class RankFault(enum.Enum):
-    """What a rank does to the others."""
+    """How a rank blocks the other ranks."""
 
     ABSENT = enum.auto()
-    """It does not come to a collective in which they wait."""
+    """The rank has not entered a collective in which the others are waiting."""
     DIFFERS = enum.auto()
-    """It has called another collective than they have."""
+    """The rank called a different collective than the others."""
     BEHIND = enum.auto()
-    """They wait for it elsewhere: in torchft, a store or a pipeline, for example."""
+    """The others are waiting for the rank outside a collective, for example in torchft, a store or a pipeline."""
     TROUBLE = enum.auto()
-    """Its process does not run."""
+    """The rank's process is stopped, unresponsive or gone."""
     ALONE = enum.auto()
-    """No rank waits for another one of this replica group. So none is more to blame than the others that are named."""
+    """No rank is waiting for another rank of this replica group, so the listed ranks are equally suspect."""
     SLOW = enum.auto()
-    """It comes later than they do, again and again."""
+    """The rank repeatedly reaches collectives later than the others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blame:
     fault: RankFault
     ranks: Sequence[RankSnapshot]
-    """Ranks to blame, which all do the same. The first one stands for them."""
+    """The faulty ranks, which all show the same behavior. The first one represents them."""
     description: str = ""
-    """What they do, in words; empty: only their line is known."""
+    """What the ranks did, as a phrase that follows their names, or empty if only their line is known."""
     call: CollectiveCall | None = None
-    """The collective in which the others wait."""
+    """The collective in which the other ranks are waiting."""
 
     @property
     def line(self) -> StackFrame | None:
-        """Where all of them are."""
+        """The line that all faulty ranks are executing, or None if it differs or is unknown."""
         first, *others = (rank.line for rank in self.ranks)
         return first if all(line == first for line in others) else None
 
     @property
     def message(self) -> str:
-        """Who it is, what it does, and where, for people."""
+        """A sentence that names the ranks, what they did and their line of code."""
         first = self.ranks[0]
         are_several = len(self.ranks) > 1
         who = f"rank{'s' if are_several else ''} {format_rank_ranges(rank.rank for rank in self.ranks)}"
@@ -197,7 +196,7 @@ class Blame:
         return f"{who} {self.description}" + (f"; {'they' if are_several else 'it'} {where}" if self.line else "")
 
     def as_fields(self) -> dict[str, Any]:
-        """What an event has of it."""
+        """Return the fields that describe this result in an event."""
         first = self.ranks[0]
         return {
             "fault": self.fault.name,
@@ -217,7 +216,7 @@ def format_call(call: CollectiveCall) -> str:
 
 
 def format_rank_ranges(ranks: Iterable[int]) -> str:
-    """Ranks in a few words: ``0-3, 5``."""
+    """Format rank numbers as ranges, such as ``0-3, 5``."""
     runs: list[list[int]] = []
     for rank in sorted(set(ranks)):
         if runs and rank == runs[-1][-1] + 1:
@@ -227,18 +226,18 @@ def format_rank_ranges(ranks: Iterable[int]) -> str:
     return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
-# -- a hang --------------------------------------------------------------------------------------
+# -- Hangs ---------------------------------------------------------------------------------------
 
 
 def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Who is to blame for a hang; None if there are no ranks."""
+    """Identify the ranks that cause a hang, or return None if there are no ranks."""
     if not ranks:
         return None
 
-    ended = [rank for rank in ranks if rank.trouble == EXITED]
-    running = [rank for rank in ranks if rank not in ended]
+    exited = [rank for rank in ranks if rank.trouble == EXITED]
+    running = [rank for rank in ranks if rank not in exited]
     if any(rank.wait_target is not WaitTarget.OTHERS for rank in running):
-        ended = []  # they have waited for that one until their time limit
+        exited = []  # The exited ranks timed out while waiting for a rank that is still running.
 
     silent = [rank for rank in running if rank.trouble == UNRESPONSIVE]
     known = [rank for rank in running if rank not in silent]
@@ -250,22 +249,23 @@ def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
         or blame_mismatched(ranks)
         or blame_absent(known, behind)
         or blame_lagging(known, behind)
-        or blame_absent(known, busy)  # it reads a checkpoint, for example, in code that is there to meet others
-        or blame_not_running(ended, ranks)
+        or blame_absent(known, busy)  # For example, loading a checkpoint inside distributed code.
+        or blame_not_running(exited, ranks)
         or blame_not_running(silent, ranks)
         or blame_equally(least_blocked_ranks(running))
     )
 
 
 def blame_equally(ranks: Sequence[RankSnapshot]) -> Blame:
-    """Ranks of which none is more to blame than the others."""
-    are_apart = len({rank.line for rank in ranks}) > 1
+    """Return the result for ranks that are all equally suspect."""
+    lines_differ = len({rank.line for rank in ranks}) > 1
     return Blame(
-        fault=RankFault.ALONE, ranks=ranks, description="wait, and none of them for another one" if are_apart else ""
+        fault=RankFault.ALONE, ranks=ranks, description="are waiting, but not for each other" if lines_differ else ""
     )
 
 
 def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapshot]) -> Blame | None:
+    """Blame the first rank in ``failed`` and those with the same trouble, or return None if it is empty."""
     if not failed:
         return None
 
@@ -273,47 +273,56 @@ def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapsh
     most_waited_in = Counter(call._replace(t=0.0) for call in open_calls).most_common(1)
     call = most_waited_in[0][0] if most_waited_in else None
 
-    same = [rank for rank in failed if rank.trouble == failed[0].trouble]
-    does = f"each {same[0].trouble}" if len(same) > 1 else same[0].trouble
+    matching = [rank for rank in failed if rank.trouble == failed[0].trouble]
+    description = f"each {matching[0].trouble}" if len(matching) > 1 else matching[0].trouble
     return Blame(
-        fault=RankFault.TROUBLE, ranks=same, description=f"{does} and did not enter {call}" if call else does, call=call
+        fault=RankFault.TROUBLE,
+        ranks=matching,
+        description=f"{description} and did not enter {call}" if call else description,
+        call=call,
     )
 
 
 def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]) -> Blame | None:
-    """Suspects that have not come to a collective in which others wait, and that wait in none themselves."""
-    # Number of the newest collective of each rank in each process group.
-    newest = {
+    """Blame the suspects that are missing from a pending collective and are not waiting for another rank."""
+    # Each rank's latest collective number in each process group.
+    latest_numbers = {
         rank.rank: {call.group: call.number for call in sorted(rank.calls, key=attrgetter("number"))} for rank in ranks
     }
-    # For which others each rank waits, and in which collective.
+    # For each rank: the ranks that it is waiting for, and the collective in which it waits for each.
     waits: dict[int, dict[int, CollectiveCall]] = {
-        rank.rank: {other: call for call in rank.calls if not call.done for other in ranks_missing_from(call, newest)}
+        rank.rank: {
+            other: call for call in rank.calls if not call.done for other in ranks_missing_from(call, latest_numbers)
+        }
         for rank in ranks
     }
-    wanted = Counter(other for others in waits.values() for other in others)
-    idle = [rank for rank in suspects if wanted[rank.rank] and not waits[rank.rank]]
+    waiter_counts = Counter(other for others in waits.values() for other in others)
+    idle = [rank for rank in suspects if waiter_counts[rank.rank] and not waits[rank.rank]]
     if not idle:
         return None
 
-    same = ranks_on_same_line(sorted(idle, key=lambda rank: (-wanted[rank.rank], rank.wait_target, rank.rank)))
-    first = same[0].rank
+    matching = ranks_on_same_line(
+        sorted(idle, key=lambda rank: (-waiter_counts[rank.rank], rank.wait_target, rank.rank))
+    )
+    first = matching[0].rank
     call = min((others[first] for others in waits.values() if first in others), key=attrgetter("number"))
-    return Blame(fault=RankFault.ABSENT, ranks=same, description=f"did not enter {call}", call=call)
+    return Blame(fault=RankFault.ABSENT, ranks=matching, description=f"did not enter {call}", call=call)
 
 
 def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot]) -> Blame | None:
-    """Ranks that wait for no other one, while some do."""
+    """Blame the least blocked ranks in ``behind``, or return None if it contains no rank or every rank."""
     if not behind or len(behind) == len(ranks):
         return None
     blamed = least_blocked_ranks(behind)
-    does = "keep the others waiting" if len(blamed) > 1 else "keeps the others waiting"
-    return Blame(fault=RankFault.BEHIND, ranks=blamed, description=does)
+    description = "keep the others waiting" if len(blamed) > 1 else "keeps the others waiting"
+    return Blame(fault=RankFault.BEHIND, ranks=blamed, description=description)
 
 
 def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
-    """Ranks that compute rather than wait. If they are in several lines: where the fewest are. If all wait for others,
-    none is to blame more than another one."""
+    """Return the ranks with the lowest `WaitTarget`, narrowed to the line of code with the fewest of them.
+
+    If every rank is waiting for other ranks, none stands out and all are returned.
+    """
     least = min(rank.wait_target for rank in ranks)
     if least is WaitTarget.OTHERS:
         return list(ranks)
@@ -322,17 +331,19 @@ def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
     return min(groups, key=len)
 
 
-def ranks_missing_from(call: CollectiveCall, newest: Mapping[int, Mapping[str, int]]) -> list[int]:
-    """Ranks that have not come to a collective yet, by the number of the newest one of each rank, in each process
-    group. Who belongs to a process group is known of those that have used it. All ranks belong to the first one, and
-    all call the same in those with other replica groups."""
-    is_of_all_ranks = call.group.removesuffix(NCCL_SUFFIX) == WORLD_GROUP
-    unknown = 0 if is_of_all_ranks or call.is_cross_replica else call.number
-    return [rank for rank, numbers in newest.items() if numbers.get(call.group, unknown) < call.number]
+def ranks_missing_from(call: CollectiveCall, latest_numbers: Mapping[int, Mapping[str, int]]) -> list[int]:
+    """Return the ranks that have not entered ``call`` yet, given each rank's latest number per process group.
+
+    A rank is known to belong to a process group only once it has used it. The exceptions are the world group and the
+    cross-replica groups, in which all ranks make the same calls.
+    """
+    is_world_group = call.group.removesuffix(NCCL_SUFFIX) == WORLD_GROUP
+    unknown = 0 if is_world_group or call.is_cross_replica else call.number
+    return [rank for rank, numbers in latest_numbers.items() if numbers.get(call.group, unknown) < call.number]
 
 
 def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Ranks that have called another collective than most others: the first time that this has happened."""
+    """Blame the ranks that differed from the majority at the earliest mismatched collective, if there is one."""
     calls = defaultdict[tuple[str, int], dict[int, CollectiveCall]](dict)
     for rank in ranks:
         for call in rank.calls[-200:]:
@@ -344,126 +355,131 @@ def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
         return None
 
     first = min(mismatches, key=lambda each: min(call.t for call in each.values()))
-    usual = Counter(call_signature(first[rank]) for rank in sorted(first)).most_common(1)[0][0]
-    usual_call = next(call for call in first.values() if call_signature(call) == usual)
-    odd = ranks_on_same_line(
-        [rank for rank in ranks if rank.rank in first and call_signature(first[rank.rank]) != usual]
+    typical = Counter(call_signature(first[rank]) for rank in sorted(first)).most_common(1)[0][0]
+    typical_call = next(call for call in first.values() if call_signature(call) == typical)
+    outliers = ranks_on_same_line(
+        [rank for rank in ranks if rank.rank in first and call_signature(first[rank.rank]) != typical]
     )
-    does = f"entered {format_call(first[odd[0].rank])}, and the others {format_call(usual_call)}"
-    return Blame(fault=RankFault.DIFFERS, ranks=odd, description=does, call=usual_call)
+    description = f"entered {format_call(first[outliers[0].rank])} while the others entered {format_call(typical_call)}"
+    return Blame(fault=RankFault.DIFFERS, ranks=outliers, description=description, call=typical_call)
 
 
 def call_signature(call: CollectiveCall) -> tuple[str, str]:
-    """What must be equal on all ranks. In some collectives, their tensors may have several sizes."""
+    """Return the parts of a call that must match on all ranks. Some collectives allow different tensor sizes."""
     return call.name, "" if re.search("all_to_all|alltoall|gather|scatter", call.name) else call.shape
 
 
 def ranks_on_same_line(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
-    """The first rank, and those that are in the same line."""
+    """Return the first rank and all others that are executing the same line."""
     return [rank for rank in ranks if rank.line == ranks[0].line]
 
 
 def detect_hang(ranks: Sequence[RankSnapshot], now: float, seconds: float) -> Blame | None:
-    """Who is to blame, if the ranks have waited in one collective for so many seconds."""
+    """Identify the faulty ranks if a collective has been pending for more than ``seconds``, or return None."""
     since = min((call.t for rank in ranks for call in rank.calls if not call.done), default=now)
     blamed = find_culprit(ranks) if now - since > seconds else None
     return None if blamed is None or blamed.fault is RankFault.ALONE else blamed
 
 
-# -- a slow rank ---------------------------------------------------------------------------------
+# -- Slow ranks ----------------------------------------------------------------------------------
 
 
 def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """The rank for which the others wait again and again; None if there is none.
+    """Identify the rank that the others repeatedly wait for, or return None.
 
-    Those that share a part of the model come to a collective at about the same time, except for the one that computes
-    longer. Its peers come late to the collectives that they have with others. So the rank counts that is late most
-    often. (Of a script on GPUs, that says nothing: the rank that prints the loss waits for its GPU, and comes late.)
+    Ranks that share a part of the model reach a collective at about the same time, unless one computes for longer. That
+    rank's peers are then late for their collectives with other ranks, so the rank with the largest total across process
+    groups is chosen. This does not work for a user's script on GPUs, where the rank that prints the loss synchronizes
+    with its GPU and therefore always appears late.
     """
     shares = defaultdict[int, list[float]](list)
-    for peers, meetings, is_over_nccl in collective_arrival_times(ranks):
-        late, share = find_late_rank(peers, meetings, is_over_nccl)
+    for peers, collectives, is_over_nccl in collective_arrival_times(ranks):
+        late, share = find_late_rank(peers, collectives, is_over_nccl)
         shares[late].append(share)
 
     worst = max(shares, key=lambda rank: sum(shares[rank]), default=-1)
     share = max(shares[worst], default=0.0)
-    if share < 0.2:  # they hardly wait
+    if share < 0.2:  # The wait is negligible.
         return None
-    does = f"is slow, and the others wait for it {min(share, 1.0):.0%} of the time"
-    return Blame(fault=RankFault.SLOW, ranks=[rank for rank in ranks if rank.rank == worst], description=does)
+    description = f"is slow, and the others wait for it {min(share, 1.0):.0%} of the time"
+    return Blame(fault=RankFault.SLOW, ranks=[rank for rank in ranks if rank.rank == worst], description=description)
 
 
 def collective_arrival_times(
     ranks: Sequence[RankSnapshot],
 ) -> Iterator[tuple[Sequence[RankSnapshot], Sequence[Mapping[int, float]], bool]]:
-    """Ranks that have process groups in common, when each of them came to the newest collectives of all of them, and
-    whether these are over NCCL."""
+    """Yield (ranks, arrival times per collective, uses NCCL) for each set of ranks that share process groups."""
     calls = defaultdict[tuple[str, int], dict[int, float]](dict)
     members = defaultdict[str, set[int]](set)
     for rank in ranks:
         for call in rank.calls:
-            if not call.is_cross_replica and call.t > rank.calls[-1].t - 60:  # the newest minute
+            if not call.is_cross_replica and call.t > rank.calls[-1].t - 60:  # Only the last minute.
                 calls[call.group, call.number][rank.rank] = call.t
                 members[call.group].add(rank.rank)
 
-    meetings = defaultdict[tuple[frozenset[int], bool], list[Mapping[int, float]]](list)
+    collectives = defaultdict[tuple[frozenset[int], bool], list[Mapping[int, float]]](list)
     for (group, _), times in calls.items():
         if len(times) == len(members[group]):
-            meetings[frozenset(times), group.endswith(NCCL_SUFFIX)].append(times)
+            collectives[frozenset(times), group.endswith(NCCL_SUFFIX)].append(times)
 
-    for (peers, is_over_nccl), arrivals in meetings.items():
-        if len(peers) > 1 and len(arrivals) >= 8:  # fewer say nothing
+    for (peers, is_over_nccl), arrivals in collectives.items():
+        if len(peers) > 1 and len(arrivals) >= 8:  # Fewer samples are not meaningful.
             yield [rank for rank in ranks if rank.rank in peers], arrivals, is_over_nccl
 
 
 def find_late_rank(
-    ranks: Sequence[RankSnapshot], meetings: Sequence[Mapping[int, float]], is_over_nccl: bool
+    ranks: Sequence[RankSnapshot], collectives: Sequence[Mapping[int, float]], is_over_nccl: bool
 ) -> tuple[int, float]:
-    """The rank for which the others wait longest, and during which part of the time they wait for it alone."""
-    # By how many seconds each rank comes later than most others, to each collective.
-    usual = [statistics.median_low(times.values()) for times in meetings]
-    delays = {rank.rank: [times[rank.rank] - t for times, t in zip(meetings, usual, strict=True)] for rank in ranks}
+    """Return the rank that the others wait for longest, and the fraction of time they wait for it alone."""
+    # Each rank's delay at each collective in seconds, relative to the median arrival.
+    typical = [statistics.median_low(times.values()) for times in collectives]
+    delays = {
+        rank.rank: [times[rank.rank] - t for times, t in zip(collectives, typical, strict=True)] for rank in ranks
+    }
 
     late: dict[int, float] = {}
     for rank in ranks:
         seconds = delays[rank.rank]
         if is_over_nccl:
-            # A program does not wait in a collective: only its GPU does. So a program that is late once is as late for
-            # the next collectives, and the others have waited for it only once.
+            # With NCCL, only the GPU blocks in a collective, not the CPU. A rank that is late once stays equally late
+            # for the following collectives although the others waited only once, so count only increases.
             late[rank.rank] = sum(max(0.0, after - before) for before, after in pairwise(seconds))
         else:
-            # Clocks of several nodes differ, but always by the same. So on each node, the earliest is not late.
+            # Node clocks differ by a constant offset, so measure delays from the earliest arrival on the same node.
             earliest = min(min(delays[other.rank]) for other in ranks if other.node == rank.node)
             late[rank.rank] = sum(each - earliest for each in seconds)
 
     worst, second, *_ = sorted(late, key=lambda rank: -late[rank])
-    times_of_ranks = [[times[rank.rank] for times in meetings] for rank in ranks]
-    lasted = statistics.median(max(times) - min(times) for times in times_of_ranks)
-    return worst, (late[worst] - late[second]) / lasted if lasted > 0 else 0.0
+    times_of_ranks = [[times[rank.rank] for times in collectives] for rank in ranks]
+    duration = statistics.median(max(times) - min(times) for times in times_of_ranks)
+    return worst, (late[worst] - late[second]) / duration if duration > 0 else 0.0
 
 
-# -- stacks --------------------------------------------------------------------------------------
+# -- Stack summaries -----------------------------------------------------------------------------
 
 
 def summarize_stacks(ranks: Sequence[RankSnapshot], first: Sequence[RankSnapshot] = ()) -> list[dict[str, Any]]:
-    """What all ranks do, for an event or an answer: those in the same line as one. ``first``: ranks to begin with."""
+    """Group ranks by line and trouble, and return one stack per group for an event or a response.
+
+    The ranks in ``first`` are listed first.
+    """
     groups = defaultdict[tuple[str, StackFrame | None], list[RankSnapshot]](list)
     for rank in [*first, *ranks]:
-        same = groups[rank.trouble, rank.line]
-        if rank not in same:
-            same.append(rank)
+        matching = groups[rank.trouble, rank.line]
+        if rank not in matching:
+            matching.append(rank)
 
-    # Here every rank begins, and every script: what comes after that in a stack is the same for all.
-    beginning = ("launcher/train/rank.py", "<frozen runpy>")
-    found = []
-    for (trouble, line), same in list(groups.items())[:8]:  # an event must not become too long
-        frames = takewhile(lambda frame: not frame.file.endswith(beginning), same[0].stack)
-        found.append(
+    # Entry points of ranks and scripts. The frames from here outward are the same for all ranks.
+    entry_points = ("launcher/train/rank.py", "<frozen runpy>")
+    summaries = []
+    for (trouble, line), matching in list(groups.items())[:8]:  # Limit the size of the event.
+        frames = takewhile(lambda frame: not frame.file.endswith(entry_points), matching[0].stack)
+        summaries.append(
             {
-                "ranks": format_rank_ranges(rank.rank for rank in same),
+                "ranks": format_rank_ranges(rank.rank for rank in matching),
                 "trouble": trouble,
                 "line": str(line) if line else "",
                 "lines": [f"{frame.file}:{frame.line} in {frame.function}" for frame in frames][:40],
             }
         )
-    return found
+    return summaries

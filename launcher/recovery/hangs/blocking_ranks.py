@@ -1,7 +1,7 @@
-"""Looks now and then whether the ranks of a replica group wait for one of them.
+"""Periodically check whether one rank is blocking the other ranks of its replica group.
 
-Nothing else tells: if one rank is slow, all have the same steps. And if the run has one replica group, no other one
-misses it when a rank hangs. A look reads only what torch has noted anyway, and the ranks do not stop for it.
+No other signal shows this. A slow rank gives all ranks the same step time, and in a run with one replica group, no peer
+notices a hang. A routine poll only reads what torch has already recorded, and does not pause the ranks.
 """
 
 from __future__ import annotations
@@ -15,68 +15,71 @@ from dataclasses import replace
 from launcher.recovery.hangs import blamed_rank
 from launcher.recovery.hangs.blamed_rank import Blame, RankFault, RankSnapshot
 
-#: Seconds between two looks.
+#: Interval between polls.
 POLL_INTERVAL_SECONDS = 60.0
-#: Seconds in one collective after which it is a hang. A rank may compile, or read a checkpoint, for longer than the
-#: others.
+#: A collective that has been pending this long counts as a hang. The timeout is long because one rank may take longer
+#: than the others to compile or to load a checkpoint.
 HANG_TIMEOUT_SECONDS = 300.0
-#: Looks that find the others waiting for a slow rank are enough to learn in which line it usually is then. Most looks
-#: for that, and seconds between them: a step may take as long as all of them.
+#: To locate a slow rank's line: the samples needed in which the others are waiting for it, the maximum number of polls,
+#: and their interval. Many polls are allowed, because a single step can last as long as all of them.
 REQUIRED_SAMPLES, MAX_SAMPLE_POLLS, SAMPLE_INTERVAL_SECONDS = 15, 200, 0.07
 
 InspectRanks = Callable[..., Sequence[RankSnapshot]]
-"""What all ranks do; with their stacks if ``with_stacks`` is true."""
+"""Returns a snapshot of every rank, including its stack if ``with_stacks`` is true."""
 
 
 def watch_for_blocking_rank(
-    ask_ranks: InspectRanks,
+    inspect_ranks: InspectRanks,
     report: Callable[[Blame | None], None],
     over: threading.Event,
     progress: Callable[[], Hashable] | None = None,
 ) -> None:
-    """Report for which rank the others wait, whenever that changes. With ``progress``, which changes while they work,
-    they are asked only once they do nothing, and no slow one is named: on a GPU, a look can end the recording of a CUDA
-    graph with an error. None: they are asked at any time."""
+    """Poll until ``over`` is set, and call ``report`` whenever the blocking rank changes or clears.
+
+    ``progress`` returns a value that changes while the ranks are working. If it is given, the ranks are inspected only
+    after it has been constant for `HANG_TIMEOUT_SECONDS`, and slow ranks are not reported. This is because inspecting a
+    rank on a GPU can make a CUDA graph capture fail.
+    """
     reported: tuple[RankFault, int] | None = None
-    done: Hashable = None
-    changed = time.monotonic()
+    last_progress: Hashable = None
+    changed_at = time.monotonic()
     while not over.wait(POLL_INTERVAL_SECONDS):
-        if progress and done != (done := progress()):
-            changed = time.monotonic()
-        may_ask = not progress or time.monotonic() - changed > HANG_TIMEOUT_SECONDS
-        blamed = find_blocking_rank(ask_ranks, include_slow=not progress) if may_ask else None
-        now = (blamed.fault, blamed.ranks[0].rank) if blamed else None
-        if now == reported:
+        if progress and last_progress != (last_progress := progress()):
+            changed_at = time.monotonic()
+        may_inspect = not progress or time.monotonic() - changed_at > HANG_TIMEOUT_SECONDS
+        blamed = find_blocking_rank(inspect_ranks, include_slow=not progress) if may_inspect else None
+        current = (blamed.fault, blamed.ranks[0].rank) if blamed else None
+        if current == reported:
             continue
 
         if blamed and blamed.fault is RankFault.SLOW:
-            blamed = sample_slow_line(blamed, ask_ranks)
+            blamed = sample_slow_line(blamed, inspect_ranks)
         if over.is_set():
-            return  # they end, and wait for each other because of that
+            return  # The ranks are shutting down, which explains why they wait for each other.
         report(blamed)
-        reported = now
+        reported = current
 
 
-def find_blocking_rank(ask_ranks: InspectRanks, *, include_slow: bool = True) -> Blame | None:
-    """The rank for which the others wait; None if there is none. Of a slow one, the line is not known yet."""
-    ranks = ask_ranks(with_stacks=False)
+def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True) -> Blame | None:
+    """Inspect the ranks and return the one that blocks the others, or None. A slow rank has no stack yet."""
+    ranks = inspect_ranks(with_stacks=False)
     if blamed_rank.detect_hang(ranks, time.time(), HANG_TIMEOUT_SECONDS):
-        return blamed_rank.detect_hang(ask_ranks(with_stacks=True), time.time(), HANG_TIMEOUT_SECONDS)
+        return blamed_rank.detect_hang(inspect_ranks(with_stacks=True), time.time(), HANG_TIMEOUT_SECONDS)
     return blamed_rank.detect_slow_rank(ranks) if include_slow else None
 
 
-def sample_slow_line(slow: Blame, ask_ranks: InspectRanks) -> Blame:
-    """What is known of a slow rank, with the line in which it was most often while the others waited for it."""
-    seen = list[RankSnapshot]()
+def sample_slow_line(slow: Blame, inspect_ranks: InspectRanks) -> Blame:
+    """Sample a slow rank's stack, and return ``slow`` with the line seen most often while the others waited."""
+    samples = list[RankSnapshot]()
     for _ in range(MAX_SAMPLE_POLLS):
-        if len(seen) == REQUIRED_SAMPLES:
+        if len(samples) == REQUIRED_SAMPLES:
             break
-        ranks = ask_ranks(with_stacks=True)
+        ranks = inspect_ranks(with_stacks=True)
         blamed = blamed_rank.blame_absent(ranks, ranks)
-        seen += [rank for rank in (blamed.ranks if blamed else ()) if rank.rank == slow.ranks[0].rank]
+        samples += [rank for rank in (blamed.ranks if blamed else ()) if rank.rank == slow.ranks[0].rank]
         time.sleep(SAMPLE_INTERVAL_SECONDS)
 
-    if not seen:
+    if not samples:
         return slow
-    usual_line = statistics.mode(rank.line for rank in seen)
-    return replace(slow, ranks=[next(rank for rank in seen if rank.line == usual_line)])
+    most_common_line = statistics.mode(rank.line for rank in samples)
+    return replace(slow, ranks=[next(rank for rank in samples if rank.line == most_common_line)])

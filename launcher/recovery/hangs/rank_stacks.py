@@ -1,7 +1,7 @@
-"""Asks the ranks of this node what they do.
+"""Query the ranks of this node for their collectives, stacks and profiles.
 
-Each rank listens on a Unix socket (`launcher/train/debug_server.py`). The folder of the sockets is on this node, and
-only its owner can enter it: the ranks answer everybody who reaches them.
+Each rank listens on a Unix socket (`launcher/train/debug_server.py`) and does not authenticate requests. The sockets
+are therefore kept in a node-local directory that only its owner can access.
 """
 
 from __future__ import annotations
@@ -28,34 +28,34 @@ from launcher.recovery.hangs import blamed_rank
 from launcher.recovery.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame, WaitTarget
 from launcher.train.debug_server import BACKGROUND_GROUP_DESC, COLLECTIVES_HANDLER, NCCL_TRACE_HANDLER, PROFILE_HANDLER
 
-#: Where node-local folders are, the best place first: it has room when a disk is full. The last one may have a long
-#: path, and the path of a socket has 107 bytes at most.
+#: Node-local directories in order of preference. /dev/shm works even when a disk is full. The last one may have a long
+#: path, and a socket path is limited to 107 bytes.
 SOCKET_DIR_CANDIDATES = ("/dev/shm", "/tmp", tempfile.gettempdir())  # noqa: S108
-#: Seconds for a rank to answer. It needs a hundredth of one.
+#: Time allowed for a rank to respond. A response normally takes about 10 ms.
 RESPONSE_TIMEOUT_SECONDS = 2.5
-#: Seconds for which a file with stacks must not grow to be whole.
+#: A stack dump counts as complete once its file has not grown for this long.
 DUMP_SETTLE_SECONDS = 0.1
-#: Question for how often, and since when, each function of torch has waited; and what the names of those begin with
-#: that wait for what another rank puts into a store.
+#: The handler that returns torch's wait counters, and the prefix of the counters that track waits for another rank to
+#: write to a store.
 WAIT_COUNTERS_HANDLER, STORE_COUNTER_PREFIX = "wait_counter_values", "pytorch.wait_counter.TCPStore__"
-#: What the names of collectives begin with that NCCL carries, and those of process groups that torchft has made for it.
+#: Name prefixes of NCCL collectives, and of the NCCL process groups that torchft creates.
 NCCL, TORCHFT_GROUP_PREFIX = "nccl", "torchft_"
-#: Seconds for a rank to write a profile: for each second of it, and beside that.
+#: The timeout for a profile is its duration times the factor, plus the base.
 PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 30.0
-#: What torch writes before it aborts a rank: because of its GPU, because NCCL has failed, or because the rank has
-#: waited for another one in NCCL until the time limit. (With gloo, it raises an exception.)
+#: Matches the message that torch prints before it aborts a rank because of a GPU error, an NCCL failure or an NCCL
+#: timeout. With gloo, torch raises an exception instead.
 ABORT_PATTERN = re.compile("watchdog thread terminated with exception: (.*)")
 COLLECTIVE_TIMEOUT_TEXT = "collective operation timeout"
-#: What NCCL says on a healthy rank when another one has ended.
+#: NCCL's error on a healthy rank after another rank has exited.
 PEER_EXITED_TEXT = "remote process exited"
-#: Bytes at the end of a rank's output that may say why it has ended. After that come the stacks of all its threads, and
-#: before it may be the output of weeks.
+#: Number of bytes at the end of a rank's log to search for its error. The stacks of all threads follow the error, and
+#: weeks of output may precede it.
 TAIL_BYTES = 1 << 20
-#: States of a process that was stopped, as ``ps`` shows them.
+#: The ``ps`` states of a stopped process.
 STOPPED_STATES = ("T", "t")
-#: State of a process that waits for something. One that sleeps has it, too, and is in this function of Linux.
+#: The ``ps`` state of a waiting process. A process in sleep() has it too, and is recognized by its kernel wait channel.
 SLEEPING_STATE, SLEEP_WCHAN = "S", "nanosleep"
-#: Why a process does not answer, by its state.
+#: Why a process does not respond, by its ``ps`` state.
 STATE_DESCRIPTIONS = {
     "T": "is stopped",
     "t": "is stopped by a debugger",
@@ -65,12 +65,15 @@ STATE_DESCRIPTIONS = {
 
 
 class UnknownHandlerError(OSError):
-    """A rank has an older torch, which does not know the question."""
+    """The rank's torch version is too old to support the requested handler."""
 
 
 @contextlib.contextmanager
 def temporary_socket_dir() -> Iterator[Path]:
-    """A folder for the sockets of this node's ranks. (A launcher that is killed leaves it behind, with empty files.)"""
+    """Create a private temporary directory for the sockets of this node's ranks.
+
+    If the launcher is killed, the directory and its empty socket files remain.
+    """
     with tempfile.TemporaryDirectory(
         prefix="tft-ranks-", dir=socket_parent_dir(), ignore_cleanup_errors=True
     ) as folder:
@@ -78,32 +81,32 @@ def temporary_socket_dir() -> Iterator[Path]:
 
 
 def socket_parent_dir() -> str:
-    """A folder of this node in which each user can make a folder for sockets."""
-    return next((place for place in SOCKET_DIR_CANDIDATES if os.access(place, os.W_OK)), SOCKET_DIR_CANDIDATES[-1])
+    """Return a writable node-local directory in which to create a socket directory."""
+    return next((path for path in SOCKET_DIR_CANDIDATES if os.access(path, os.W_OK)), SOCKET_DIR_CANDIDATES[-1])
 
 
 def query_rank(path: Path, question: str, seconds: float = RESPONSE_TIMEOUT_SECONDS) -> bytes:
-    """What a rank answers. Raises OSError if it does not answer."""
+    """Call a handler on a rank's debug server and return the response body. Raise OSError if that fails."""
     connection = http.client.HTTPConnection("rank")
     connection.sock = socket.socket(socket.AF_UNIX)
     try:
         connection.sock.settimeout(seconds)
         connection.sock.connect(str(path))
         connection.request("POST", f"/handler/{question}", body="")
-        answer = connection.getresponse()
-        text = answer.read()
+        response = connection.getresponse()
+        text = response.read()
     except http.client.HTTPException as error:
         raise OSError(f"{path}: {error}") from error
     finally:
         connection.close()
 
-    if answer.status != http.client.OK:
-        kind = UnknownHandlerError if answer.status == http.client.NOT_FOUND else OSError
+    if response.status != http.client.OK:
+        kind = UnknownHandlerError if response.status == http.client.NOT_FOUND else OSError
         raise kind(f"{path}: {text.decode(errors='replace')}")
     return text
 
 
-# -- what a rank does ----------------------------------------------------------------------------
+# -- Inspecting ranks ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,22 +116,22 @@ class RankProcess:
     gpu: int
     socket: Path
     stack_dump_path: Path
-    """File to which it writes what it does, when it gets SIGQUIT."""
+    """File to which the rank dumps its stacks on SIGQUIT."""
 
 
 def inspect_ranks(
     processes: Sequence[RankProcess], node: str = "", *, with_stacks: bool = True, resume_stopped: bool = False
 ) -> list[RankSnapshot]:
-    """What the ranks of this node do.
+    """Query the ranks of this node in parallel, and return a snapshot of each.
 
     Args:
-        node: its name.
-        with_stacks: also which line each executes. For that, a rank stops for a moment.
-        is_last: whether they are ended after that. Then those that were stopped go on for a moment, to say where they
-            are.
+        node: The name of this node.
+        with_stacks: Whether to capture stacks too, which pauses each rank briefly.
+        resume_stopped: Whether to resume stopped ranks to capture their stacks. They are not stopped again, so use this
+            only if the ranks are about to be killed.
     """
     with ThreadPoolExecutor(max(1, len(processes))) as pool:
-        # First all collectives: a rank that goes on could enter one.
+        # Read all collectives first, because a rank that is resumed could enter another one.
         ranks = list(pool.map(partial(_inspect_collectives, node=node), processes))
         return (
             list(pool.map(partial(_capture_stack, is_last=resume_stopped), processes, ranks)) if with_stacks else ranks
@@ -136,7 +139,7 @@ def inspect_ranks(
 
 
 def _inspect_collectives(process: RankProcess, node: str) -> RankSnapshot:
-    """What is known of a rank without stopping it."""
+    """Return a snapshot with the information that is available without pausing the rank."""
     state = process_state(process.pid)
     calls = fetch_collectives(process, state)
     trouble = unresponsive_reason(process, state) if calls is None else ""
@@ -151,7 +154,7 @@ def _inspect_collectives(process: RankProcess, node: str) -> RankSnapshot:
 
 
 def _capture_stack(process: RankProcess, rank: RankSnapshot, *, is_last: bool) -> RankSnapshot:
-    """A rank with what it executes."""
+    """Dump a rank's stacks, and return its snapshot with the stacks and its apparent wait target added."""
     state = process_state(process.pid)
     waits = guess_wait_target(process, state)
     written = bytes_written(process.pid, main_thread_only=True)
@@ -167,8 +170,8 @@ def read_abort_reason(log: Path) -> str:
 
 
 def read_log_tail(log: Path) -> str:
-    """The end of a rank's output; empty without one."""
-    with contextlib.suppress(OSError), log.open("rb") as file:  # on a full disk, there is no log
+    """Return the end of a rank's log, or an empty string if it cannot be read."""
+    with contextlib.suppress(OSError), log.open("rb") as file:  # The log may be missing if the disk is full.
         file.seek(max(0, log.stat().st_size - TAIL_BYTES))
         return file.read().decode(errors="replace")
     return ""
@@ -195,60 +198,62 @@ def child_cpu_seconds(pids: Sequence[int]) -> float:
 
 
 def unresponsive_reason(process: RankProcess, state: str) -> str:
-    """Why a rank does not answer. One that has written why it fails may need some more seconds to end."""
+    """Return why a rank does not respond. One that has recorded an error counts as exited, even if still exiting."""
     error = process.stack_dump_path.with_name(f"{process.rank}.error")
     has_failed = error.exists() or read_abort_reason(error.with_suffix(".log"))
     return blamed_rank.EXITED if has_failed else STATE_DESCRIPTIONS.get(state, blamed_rank.UNRESPONSIVE)
 
 
 def fetch_collectives(process: RankProcess, state: str = "") -> list[CollectiveCall] | None:
-    """The newest collectives of a rank; None if it does not answer."""
+    """Query a rank for its latest collectives. Return None if it does not respond."""
     if state in STOPPED_STATES:
         return None
 
     calls = list[CollectiveCall]()
     try:
-        for ask_recorder in (
-            partial(query_rank, question="fr_trace_json"),
-            query_nccl_recorder,
-        ):  # that of gloo comes first
+        # The first recorder is gloo's.
+        for query_recorder in (partial(query_rank, question="fr_trace_json"), query_nccl_recorder):
             with contextlib.suppress(UnknownHandlerError, ValueError, LookupError):
-                calls += parse_collectives(json.loads(ask_recorder(process.socket)))
+                calls += parse_collectives(json.loads(query_recorder(process.socket)))
     except OSError:
         return None
     return sorted(calls, key=lambda call: call.t)
 
 
 def query_nccl_recorder(path: Path) -> bytes:
-    """What the Flight Recorder remembers of NCCL, where there is one."""
-    which = "includecollectives=true&onlyactive=false"
+    """Query a rank for the NCCL entries of its Flight Recorder."""
+    parameters = "includecollectives=true&onlyactive=false"
     try:
-        return query_rank(path, f"{COLLECTIVES_HANDLER}?{which}")
+        return query_rank(path, f"{COLLECTIVES_HANDLER}?{parameters}")
     except OSError:  # torch is older than 2.10, or the rank holds the GIL
-        return query_rank(path, f"{NCCL_TRACE_HANDLER}?{which}")
+        return query_rank(path, f"{NCCL_TRACE_HANDLER}?{parameters}")
 
 
 def guess_wait_target(process: RankProcess, state: str) -> WaitTarget:
-    """For whom a rank waits, as Linux and torch's stores know it."""
+    """Guess what a rank is waiting for from its kernel state and torch's store wait counters."""
     if state != SLEEPING_STATE or SLEEP_WCHAN in read_wchan(process.pid):
         return WaitTarget.NOBODY
 
     with contextlib.suppress(OSError, ValueError, LookupError):
         functions = json.loads(query_rank(process.socket, WAIT_COUNTERS_HANDLER))
-        if any(about["active_count"] for name, about in functions.items() if name.startswith(STORE_COUNTER_PREFIX)):
+        if any(info["active_count"] for name, info in functions.items() if name.startswith(STORE_COUNTER_PREFIX)):
             return WaitTarget.OTHERS
     return WaitTarget.SOMETHING
 
 
 def dump_stacks(process: RankProcess, state: str = "", *, resume_stopped: bool = False) -> str:
-    """What every thread of a rank does, as Python writes it; empty if it cannot say."""
+    """Return the stacks of all of a rank's threads, or an empty string if they are unavailable.
+
+    If the rank does not respond, send it SIGQUIT and read its dump file. A stopped rank is resumed for that only if
+    ``resume_stopped`` is true.
+    """
     if state not in STOPPED_STATES:
         with contextlib.suppress(OSError):
             return query_rank(process.socket, "dump_traceback").decode(errors="replace")
     elif not resume_stopped:
-        return ""  # somebody has stopped it, and it stays so
+        return ""  # The rank may have been stopped on purpose, so leave it stopped.
 
-    # It holds the GIL, for example. A handler of signals needs no GIL.
+    # The rank may be holding the GIL, which the signal handler does not need.
     with contextlib.suppress(OSError):
         before = process.stack_dump_path.stat().st_size
         os.kill(process.pid, signal.SIGQUIT)
@@ -259,8 +264,8 @@ def dump_stacks(process: RankProcess, state: str = "", *, resume_stopped: bool =
 
 
 def record_profile(process: RankProcess, seconds: float, path: str) -> str:
-    """Have a rank write to a file what it does for some seconds; returns why it could not, or nothing."""
-    why = "its output says why"
+    """Make a rank write a profile of ``seconds`` to ``path``. Return an error message, or an empty string."""
+    why = "see its log for the reason"
     question = urllib.parse.urlencode({"seconds": seconds, "path": os.path.abspath(path)})
     try:
         query_rank(
@@ -269,14 +274,14 @@ def record_profile(process: RankProcess, seconds: float, path: str) -> str:
             PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS,
         )
     except UnknownHandlerError:
-        why = "that needs torch 2.10 or newer"
+        why = "profiling requires torch 2.10 or newer"
     except OSError as error:
         why = str(error)
-    return "" if os.path.exists(path) else f"rank {process.rank} has written no profile: {why}"
+    return "" if os.path.exists(path) else f"rank {process.rank} did not write a profile: {why}"
 
 
 def wait_for_appended_text(file: Path, start: int) -> str:
-    """What is written to a file now. Nothing tells that it is whole, but then it does not grow any more."""
+    """Wait until a file grows past ``start`` and stops growing, or a timeout expires, and return the new text."""
     deadline = time.monotonic() + RESPONSE_TIMEOUT_SECONDS
     size = start
     while time.monotonic() < deadline:
@@ -291,29 +296,29 @@ def wait_for_appended_text(file: Path, start: int) -> str:
 
 
 def process_state(pid: int) -> str:
-    """State of a process, as ``ps`` shows it; ``Z`` if it is gone."""
+    """Return the ``ps`` state of a process, or ``Z`` if it no longer exists."""
     return (proc_stat(pid) or "Z")[0]
 
 
 def read_wchan(pid: int) -> str:
-    """Function of Linux in which the main thread of a process waits; ``0`` if it does not, or Linux does not say."""
+    """Return the kernel function in which a process's main thread waits, or ``0`` if none or unknown."""
     with contextlib.suppress(OSError):
         return Path(f"/proc/{pid}/wchan").read_text()
     return "0"
 
 
 def parse_collectives(recorded: Mapping[str, Any]) -> list[CollectiveCall]:
-    """Collectives in an answer of the Flight Recorder, as far as they can hold up the training."""
-    ranks = {name: about.get("ranks", "") for name, about in recorded.get("pg_config", {}).items() if name}
+    """Parse the collectives that can block training from a Flight Recorder response."""
+    ranks = {name: info.get("ranks", "") for name, info in recorded.get("pg_config", {}).items() if name}
     return [_parse_entry(entry, ranks) for entry in recorded.get("entries", ()) if _can_block_training(entry)]
 
 
 def _can_block_training(entry: Mapping[str, Any]) -> bool:
-    """Whether all ranks of a process group call it, and cannot train on until then.
+    """Return True if the entry is a collective that all ranks of its process group must finish to keep training.
 
-    What replica groups exchange over NCCL is left out. torch notes the end of a collective of NCCL in a thread that
-    these process groups may not have (`launcher/train/exchange/nccl.py`). Then old ones would look as if they still
-    waited. That a rank waits in an exchange is in its stack.
+    NCCL exchanges between replica groups are excluded. torch records the completion of an NCCL collective in a thread
+    that those process groups may lack (`launcher/train/exchange/nccl.py`), so finished collectives would appear to be
+    pending. A rank's stack still shows when it is waiting in an exchange.
     """
     _, description = entry["process_group"]
     is_exchange = _is_cross_replica(entry) and entry["profiling_name"].startswith(NCCL)
@@ -321,33 +326,32 @@ def _can_block_training(entry: Mapping[str, Any]) -> bool:
 
 
 def _is_cross_replica(entry: Mapping[str, Any]) -> bool:
-    """Whether its process group is one of torchft's. torch has not made these, so they have no name, or one by
-    torchft."""
+    """Return True if torchft created the entry's process group, which then has no name or a torchft name."""
     name = entry["process_group"][0]
     return not name or name.startswith(TORCHFT_GROUP_PREFIX)
 
 
 def _parse_entry(entry: Mapping[str, Any], ranks: Mapping[str, str]) -> CollectiveCall:
-    """One entry of the Flight Recorder. ``ranks`` has those of each process group, by its name."""
+    """Parse one Flight Recorder entry. ``ranks`` maps each process group's name to its members."""
     group = (
         f"{blamed_rank.CROSS_REPLICA_PREFIX}{entry['pg_id']}" if _is_cross_replica(entry) else entry["process_group"][0]
     )
     if group != blamed_rank.WORLD_GROUP and group in ranks:
-        group = f"{group} {ranks[group]}"  # NCCL gives parts of a mesh the same name
+        group = f"{group} {ranks[group]}"  # Different parts of a mesh can have the same name with NCCL.
 
     network, _, name = entry["profiling_name"].rpartition(":")
     if network == NCCL:
         group += blamed_rank.NCCL_SUFFIX
 
     tensors = zip(entry["input_dtypes"], entry["input_sizes"], strict=False)
-    # A GPU comes to it later than the program does.
-    came_at = entry.get("time_discovered_started_ns") or entry["time_created_ns"]
+    # Prefer the time at which the GPU started the collective, which is later than when the CPU enqueued it.
+    entered_at = entry.get("time_discovered_started_ns") or entry["time_created_ns"]
     return CollectiveCall(
         group=group,
         number=entry["collective_seq_id"],
         name=name,
         shape=" ".join(f"{kind}{size}" for kind, size in tensors),
-        t=came_at / 1e9,
+        t=entered_at / 1e9,
         done=entry["retired"] or entry["state"] == "completed",
     )
 
@@ -356,6 +360,6 @@ _FRAME = re.compile(r'  File "(.*)", line (\d+) in (.*)')
 
 
 def parse_main_stack(text: str) -> list[StackFrame]:
-    """Stack of the main thread, which Python writes last."""
+    """Parse the main thread's stack from a dump of all threads. Python prints the main thread last."""
     last = text.rpartition("hread 0x")[2]
     return [StackFrame(file=file, line=int(line), function=name) for file, line, name in _FRAME.findall(last)]

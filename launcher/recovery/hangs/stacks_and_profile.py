@@ -1,4 +1,4 @@
-"""Asks the launchers of a live run what their ranks do (`launcher/mailbox.py`)."""
+"""Request stacks and profiles from the launchers of a live run (`launcher/mailbox.py`)."""
 
 from __future__ import annotations
 
@@ -12,55 +12,57 @@ from launcher.monitor.state.culprits import StackSummary, parse_stacks
 from launcher.monitor.watcher import load_run_state
 from launcher.run import RunDir
 
-#: Seconds for a launcher to answer: it looks for questions once a second.
+#: Time allowed for a launcher to respond. It polls for requests once a second.
 RESPONSE_TIMEOUT_SECONDS = 15.0
-#: Seconds for a rank to write a profile: for each second of it, and beside that.
+#: The timeout for a profile is its duration times the factor, plus the base.
 PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 60.0
 
 
 def request_stacks(run: RunDir, replica: int | None, *, full: bool) -> Iterator[str]:
-    """What every rank of a run, or of only one replica group, does: those in the same line as one. ``full``: with the
-    whole stack of one of them."""
-    replicas = _active_replicas(run) if replica is None else [replica]
-    answers = query_groups(run, {"do": "stacks"}, replicas, RESPONSE_TIMEOUT_SECONDS)
-    if not answers:
-        raise BlindError(f"no launcher of {run.name} answers: `{LAUNCHER} monitor --once` says how the run stands")
+    """Request the stacks of all ranks of a run or of one replica group, and yield them grouped by line of code.
 
-    yield from _format_stacks_by_line(answers, full=full)
-    for replica in sorted(replica for replica, answer in answers.items() if not answer):
-        yield f"{'starting':<24} replica {replica}: its ranks do not run yet"
-    for replica in sorted({*replicas} - {*answers}):
-        yield f"{'no answer':<24} replica {replica}: it starts, or has ended, or its node does not answer"
+    With ``full``, each line of code is followed by the complete stack of one of its ranks.
+    """
+    replicas = _active_replicas(run) if replica is None else [replica]
+    responses = query_groups(run, {"do": "stacks"}, replicas, RESPONSE_TIMEOUT_SECONDS)
+    if not responses:
+        raise BlindError(f"no launcher of {run.name} responded; check the run with `{LAUNCHER} monitor --once`")
+
+    yield from _format_stacks_by_line(responses, full=full)
+    for replica in sorted(replica for replica, response in responses.items() if not response):
+        yield f"{'starting':<24} replica {replica}: its ranks are not running yet"
+    for replica in sorted({*replicas} - {*responses}):
+        yield f"{'no response':<24} replica {replica}: it is starting, has exited, or is on an unresponsive node"
 
 
 def _active_replicas(run: RunDir) -> list[int]:
-    """Replica groups that have started, but for those that have ended: a run may have had more groups once."""
-    starts = {replica: group.latest_attempt for replica, group in load_run_state(run).groups.items()}
-    ended = {replica for replica, start in starts.items() if start.has_ended and not start.restarts_in_place}
+    """Return the replica groups that have started and not exited. A run may have had more groups earlier."""
+    attempts = {replica: group.latest_attempt for replica, group in load_run_state(run).groups.items()}
+    ended = {replica for replica, attempt in attempts.items() if attempt.has_ended and not attempt.restarts_in_place}
     return sorted({int(path.name.removesuffix(".lease")) for path in run.groups.glob("*.lease")} - ended)
 
 
-def _format_stacks_by_line(answers: Mapping[int, Any], *, full: bool) -> Iterator[str]:
-    """Each line of code with the ranks that are there, of all replica groups."""
-    same = defaultdict[tuple[str, str], list[tuple[int, StackSummary]]](list)
-    for replica in sorted(answers):
-        for stack in parse_stacks(answers[replica]):
-            same[stack.line, stack.trouble].append((replica, stack))
+def _format_stacks_by_line(responses: Mapping[int, Any], *, full: bool) -> Iterator[str]:
+    """Yield each line of code with the ranks that are executing it, across all replica groups."""
+    by_line = defaultdict[tuple[str, str], list[tuple[int, StackSummary]]](list)
+    for replica in sorted(responses):
+        for stack in parse_stacks(responses[replica]):
+            by_line[stack.line, stack.trouble].append((replica, stack))
 
-    for (line, trouble), stacks_there in same.items():
-        who = "; ".join(f"replica {replica} {stack.who}" for replica, stack in stacks_there)
+    for (line, trouble), stacks in by_line.items():
+        who = "; ".join(f"replica {replica} {stack.who}" for replica, stack in stacks)
         yield f"{line or trouble or 'unknown':<24} {who}"
         if full:
-            _, first = stacks_there[0]
+            _, first = stacks[0]
             yield from (f"    {frame}" for frame in first.lines)
 
 
 def request_profile(run: RunDir, replica: int, rank: int, seconds: float) -> str:
-    """Have a rank write what it does for some seconds, to a file that Perfetto opens; returns its path."""
-    question = {"do": "profile", "rank": rank, "seconds": seconds}
-    answers = query_groups(run, question, [replica], PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS)
-    if replica not in answers:
-        raise BlindError(f"the launcher of replica {replica} does not answer: `{LAUNCHER} monitor --once` says why")
-    if problem := answers[replica]["problem"]:
+    """Make a rank record a profile of ``seconds`` that Perfetto can open, and return the file's path."""
+    request = {"do": "profile", "rank": rank, "seconds": seconds}
+    responses = query_groups(run, request, [replica], PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS)
+    if replica not in responses:
+        raise BlindError(f"the launcher of replica {replica} did not respond; check `{LAUNCHER} monitor --once`")
+    if problem := responses[replica]["problem"]:
         raise KitError(problem)
-    return str(answers[replica]["path"])
+    return str(responses[replica]["path"])

@@ -1,9 +1,8 @@
-"""Notices that the ranks of a torchrun command stand still. No other replica group misses them, and the script tells
-nothing.
+"""Detect that the ranks of a torchrun command have stalled.
 
-A rank that validates or prepares data trains no step either. So it counts whether anything changes: a step, a line of
-output, a collective, the line that a rank executes, what it has written, or the work of other processes that it has
-started.
+Such a command has no peer replica group that would notice, and its script reports nothing. A lack of steps is not
+enough, because ranks may be validating or preparing data. Any change therefore counts as activity: a step, a line of
+output, a collective, the line being executed, bytes written, or CPU use by child processes.
 """
 
 from __future__ import annotations
@@ -15,41 +14,44 @@ from collections.abc import Callable, Hashable, Sequence
 from launcher.recovery.hangs.blamed_rank import RankSnapshot
 from launcher.recovery.hangs.blocking_ranks import POLL_INTERVAL_SECONDS, InspectRanks
 
-#: Looks in the time for which ranks may stand still, at least.
+#: Minimum number of consecutive polls without a change before a stall is reported.
 MIN_POLLS = 5
 
 
 def watch_for_stall(
-    ask_ranks: InspectRanks,
+    inspect_ranks: InspectRanks,
     progress: Callable[[], Hashable],
     seconds: float,
     report: Callable[[], None],
     over: threading.Event,
 ) -> None:
-    """Tell when nothing has changed for so many seconds, at any look: neither what the ranks do, nor ``progress``,
-    which also changes while they work."""
-    done: Hashable = None
-    doing: Hashable = None
-    changed = time.monotonic()
-    unchanged_looks = 0
+    """Poll the ranks, and call ``report`` once if neither they nor ``progress`` change for ``seconds``.
+
+    ``progress`` returns a value that changes while the ranks are working. Polling stops when ``over`` is set.
+    """
+    last_progress: Hashable = None
+    activity: Hashable = None
+    changed_at = time.monotonic()
+    unchanged_polls = 0
     while not over.wait(min(POLL_INTERVAL_SECONDS, seconds / MIN_POLLS)):
-        before = (done, doing)
-        done = progress()
-        if done == before[0]:  # else the ranks need not be asked
-            doing = activity_fingerprint(ask_ranks(with_stacks=True))
-        if (done, doing) != before:
-            changed = time.monotonic()
-            unchanged_looks = 0
+        before = (last_progress, activity)
+        last_progress = progress()
+        if last_progress == before[0]:  # Otherwise there is no need to inspect the ranks.
+            activity = activity_fingerprint(inspect_ranks(with_stacks=True))
+        if (last_progress, activity) != before:
+            changed_at = time.monotonic()
+            unchanged_polls = 0
             continue
 
-        unchanged_looks += 1
-        if time.monotonic() - changed >= seconds and unchanged_looks >= MIN_POLLS:  # this machine may have slept
+        unchanged_polls += 1
+        # Count polls as well as time, because this machine may have been suspended.
+        if time.monotonic() - changed_at >= seconds and unchanged_polls >= MIN_POLLS:
             report()
             return
 
 
 def activity_fingerprint(ranks: Sequence[RankSnapshot]) -> Hashable:
-    """What changes if any of these ranks does something."""
+    """Return a value that changes whenever one of the ranks shows activity."""
     return tuple(
         (rank.rank, rank.trouble, rank.written, rank.main_thread_bytes, rank.works, (*rank.calls,), (*rank.stack,))
         for rank in ranks
