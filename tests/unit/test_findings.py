@@ -147,6 +147,15 @@ def unseen() -> Snapshot:
     return Snapshot(state=state, now=100.0 + FIRST_STEP_WARNING_SECONDS + 1)
 
 
+def completing() -> Snapshot:
+    """Group 1 exited at t=111, and its task is still COMPLETING at t=300."""
+    state = training()
+    happen(state, 111.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM", next="requeued")
+    quorum(state, 112.0, 0, step=20)
+    task = replace(job(1, "COMPLETING"), node="w1")
+    return replace(seen(state, slurm=ClusterStatus(300.0, [task])), now=300.0)
+
+
 SCENES: dict[str, Callable[[], Snapshot]] = {
     "monitor_blind": lambda: seen(training(), read_errors={"Slurm": "timeout"}),
     "step_fails": stuck,
@@ -187,6 +196,7 @@ SCENES: dict[str, Callable[[], Snapshot]] = {
     "loss_jump": jumping,
     "many_epochs": read_often,
     "never_starts": lambda: seen(training(), slurm=ClusterStatus(1.0, [job(1, "PENDING", "PartitionTimeLimit")])),
+    "task_completing": completing,
     "held_by_slurm": lambda: seen(training(), slurm=ClusterStatus(1.0, [job(1, "PENDING", "JobHeldUser")])),
 }
 
