@@ -1,14 +1,16 @@
-"""Finds checkpoints that are whole. What trains decides who saves them:
+"""Find and validate checkpoints.
 
-| what trains | who saves | who finds them again |
+The code that saves a checkpoint, and the code that finds it again, depend on the trainer:
+
+| Trainer | Saved by | Found by |
 |---|---|---|
-| the kit's trainer, or torchtitan's | `launcher/train/checkpoint.py` | `on_disk.py`, and `storage/` in a bucket |
-| a command of the user's own | the command | `launcher/own_command/saved_checkpoints.py` |
-| a script with torchft | the script | the script |
+| Built-in or torchtitan | `launcher/train/checkpoint.py` | `on_disk.py`, or `storage/` in a bucket |
+| Custom command | The command | `launcher/own_command/saved_checkpoints.py` |
+| torchft script | The script | The script |
 
-- `on_disk.py`: those of a run, as far as names and sizes tell
-- `hf_model.py`: a model of Hugging Face, from which a training begins
-- `storage/`: copies in object storage
+- `on_disk.py`: lists a run's checkpoints and validates them by file names and sizes
+- `hf_model.py`: inspects a Hugging Face model that provides a run's initial weights
+- `storage/`: uploads checkpoints to object storage and downloads them
 
-`launcher/jobs/run_checkpoints.py` finds the one that a person means.
+`launcher/jobs/run_checkpoints.py` resolves the checkpoint that a user specifies.
 """

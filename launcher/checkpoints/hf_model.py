@@ -1,7 +1,8 @@
-"""A published model: a folder of Hugging Face, from which a training begins.
+"""Inspect a Hugging Face model folder that provides a run's initial weights.
 
-Its weights are in safetensors: one file, or several with an index. Only the heads of these files are read here. Its
-sizes are in ``config.json``, and have the names of ``[model.sizes]`` here.
+The weights are stored in one safetensors file, or in several with an index. Only the file headers are read, except when
+comparing the output layer with the embeddings. The hyperparameters in ``config.json`` are translated to the names used
+in ``[model.sizes]``.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from typing import Any, NamedTuple
 
 from launcher.common.errors import LAUNCHER
 
-#: Types of numbers in safetensors that can be read, and what torch calls them.
+#: Supported safetensors dtypes, mapped to their torch names.
 TORCH_DTYPES = {"F32": "float32", "BF16": "bfloat16", "F16": "float16"}
-#: Bytes of each number.
+#: Element size of each dtype.
 DTYPE_BYTES = {"F32": 4, "BF16": 2, "F16": 2}
 HF_CONFIG_FILE = "config.json"
 ADAPTER_CONFIG_FILE = "adapter_config.json"
@@ -26,19 +27,19 @@ SINGLE_WEIGHTS_FILE = "model.safetensors"
 WEIGHTS_INDEX_FILE = "model.safetensors.index.json"
 #: File in which `launcher assets` records the Hugging Face repository that a folder was downloaded from.
 ORIGIN_FILE = ".hub-model"
-#: Longest head of a file that is taken for one.
+#: Largest plausible safetensors header. A larger length field means that the file is not in this format.
 MAX_HEADER_BYTES = 100_000_000
-#: Bytes that are read at once to compare two weights.
+#: Read size when comparing two tensors.
 COMPARE_BLOCK_BYTES = 1 << 24
-#: The first and the last layer.
+#: Keys of the input embeddings and the output layer.
 EMBEDDINGS_KEY, LM_HEAD_KEY = "model.embed_tokens.weight", "lm_head.weight"
-#: What stands within names after compilation, FSDP, checkpointing of activations, and PEFT.
+#: Key components inserted by torch.compile, FSDP, activation checkpointing and PEFT.
 WRAPPER_PATTERN = re.compile(r"\b(?:_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module|base_layer)\.")
-#: The weights of a Llama. Other trainers have names of their own before that, such as `module` of DDP.
+#: Matches the key of a Llama weight after any prefix that a trainer added, such as DDP's `module`.
 LLAMA_KEY_PATTERN = re.compile(r"(?:^|\.)(?:(lm_head\..+)|((?:embed_tokens|norm|layers\.\d+)\..+))$")
-#: Frequencies of its positions, which are calculated.
+#: Suffix of the RoPE frequency buffers, which are recomputed instead of loaded.
 ROPE_BUFFER_SUFFIX = ".rotary_emb.inv_freq"
-#: What ``config.json`` calls the sizes of a Llama, by their names in ``[model.sizes]``.
+#: Maps ``[model.sizes]`` names to their keys in a Llama ``config.json``.
 HF_SIZE_KEYS = {
     "dim": "hidden_size",
     "hidden_dim": "intermediate_size",
@@ -49,7 +50,7 @@ HF_SIZE_KEYS = {
     "norm_eps": "rms_norm_eps",
     "tied_embeddings": "tie_word_embeddings",
 }
-#: Names of the sizes by which positions are scaled. Without that, they have no meaning.
+#: Maps ``[model.sizes]`` names to RoPE scaling keys. These values have no effect if scaling is off.
 HF_ROPE_SCALING_KEYS = {
     "rope_factor": "factor",
     "rope_low_freq_factor": "low_freq_factor",
@@ -57,9 +58,9 @@ HF_ROPE_SCALING_KEYS = {
     "rope_original_length": "original_max_position_embeddings",
 }
 
-#: Types of models with which a recipe can begin, besides Llamas.
+#: Model types other than Llama that a recipe can start from.
 RECIPE_MODEL_TYPES = ("qwen3", "qwen3_moe", "deepseek_v3", "gpt_oss")
-#: The address of a model in a browser: its name with that of its owner, and the branch.
+#: Matches the URL of a model page. The groups are the repository ID and the branch.
 HUB_URL_PATTERN = re.compile(
     r"(?:https?://[^/]+/|(?:www\.)?(?:huggingface\.co|hf\.co)/)([^/?#]+(?:/[^/?#]+)?)"
     r"(?:/(?:tree|blob|resolve|raw|commits?)/([^/?#]+))?"
@@ -70,26 +71,29 @@ Shapes = Mapping[str, Sequence[int]]
 
 
 class TensorEntry(NamedTuple):
-    """What the head of a file says of one weight."""
+    """The location, shape and dtype of one tensor, from a safetensors header."""
 
     file: Path
     shape: tuple[int, ...]
     dtype: str
-    """Of its numbers: one of TYPES."""
+    """A key of `TORCH_DTYPES`."""
     offset: int
-    """Its first byte in the file."""
+    """Byte offset of the tensor data from the start of the file."""
 
 
 def has_safetensors(folder: str | Path) -> bool:
-    """Whether a folder has weights in safetensors. A checkpoint of this kit has none."""
+    """Return True if a folder contains safetensors files. Launcher checkpoints contain none."""
     return any(Path(folder).glob("*.safetensors"))
 
 
-def parse_hub_repo_id(named: str | Path) -> str:
-    """The name of the model on Hugging Face that somebody has typed in place of a folder; empty: it is none."""
-    if address := HUB_URL_PATTERN.match(str(named)):
+def parse_hub_repo_id(location: str | Path) -> str:
+    """Return the Hugging Face repository ID in an argument that should be a folder, or "" if it contains none.
+
+    Accepts a model URL, or ``OWNER/NAME`` if no local path ``OWNER`` exists.
+    """
+    if address := HUB_URL_PATTERN.match(str(location)):
         return address[1]
-    owner, _, name = str(named).partition("/")
+    owner, _, name = str(location).partition("/")
     return f"{owner}/{name}" if name and "/" not in name and not Path(owner or "/").exists() else ""
 
 
@@ -114,232 +118,262 @@ def download_folder(assets: Path, model: str) -> Path:
     return qualified if is_taken or qualified.exists() else short
 
 
-def weights_path_hint(named: str) -> str:
-    """What to do about something that was named in place of a folder with weights; empty: it may be such a folder."""
-    path, name = Path(named), parse_hub_repo_id(named)
-    place = download_folder(Path("outputs/assets"), name) if name else Path("outputs/assets", path.name)
-    get = f"`{LAUNCHER} assets --model {name or 'OWNER/NAME'} --weights`"
-    if not path.exists() and has_safetensors(place):
-        return f"there is no folder {named}: take --from {place}"
+def weights_path_hint(location: str) -> str:
+    """Return advice for a ``--from`` value that is not a weights folder, or "" if no common problem is detected."""
+    path, name = Path(location), parse_hub_repo_id(location)
+    local_folder = download_folder(Path("outputs/assets"), name) if name else Path("outputs/assets", path.name)
+    download_command = f"`{LAUNCHER} assets --model {name or 'OWNER/NAME'} --weights`"
+    if not path.exists() and has_safetensors(local_folder):
+        return f"folder {location} does not exist; use --from {local_folder}"
     if name:
-        return f"there is no folder {named}. For the model on Hugging Face: {get}, and then --from {place}"
+        return (
+            f"folder {location} does not exist. To use the Hugging Face model, run {download_command}, then pass "
+            f"--from {local_folder}"
+        )
     if path.suffix.lower() == ".gguf" or (any(path.glob("*.gguf")) and not has_safetensors(path)):
-        return f"{named} is GGUF, which cannot be read: take the original model, in safetensors, by {get}"
+        return (
+            f"{location} is in GGUF format, which is not supported; download the original safetensors model with "
+            f"{download_command}"
+        )
     if path.is_file():
-        return f"{named} is a file: name its folder, --from {path.parent}"
+        return f"{location} is a file; specify its folder with --from {path.parent}"
     cached = next(path.glob("snapshots/*/*.safetensors"), None)
-    return f"{named} is a cache of Hugging Face: its model is --from {cached.parent}" if cached else ""
+    return f"{location} is a Hugging Face cache; use --from {cached.parent}" if cached else ""
 
 
 def read_tensor_entries(folder: Path) -> dict[str, TensorEntry]:
-    """Where each weight of a Llama is, by the names of the library transformers, which ignores others, too. Raises
-    ValueError if a file is missing or not whole, or has numbers of another type."""
-    by_name: dict[str, TensorEntry] = {}
-    if (folder / ADAPTER_CONFIG_FILE).is_file():  # the library transformers would apply them
+    """Return the entry of each Llama weight in a folder, keyed by its transformers name.
+
+    Other tensors are ignored, as they are by transformers.
+
+    Raises:
+        ValueError: A file is missing or corrupt, a dtype is unsupported, a weight occurs twice, or the folder contains
+            PEFT adapters.
+    """
+    entries: dict[str, TensorEntry] = {}
+    if (folder / ADAPTER_CONFIG_FILE).is_file():  # transformers would apply the adapters.
         raise ValueError(
-            f"it also has adapters of PEFT: merge them first (merge_and_unload), or remove {ADAPTER_CONFIG_FILE}"
+            "the folder also contains PEFT adapters; merge them first (merge_and_unload), or remove "
+            f"{ADAPTER_CONFIG_FILE}"
         )
     for file in _weight_files(folder):
-        for written, about in _read_header(file).items():
-            if ".lora_" in written:
+        for saved_key, entry in _read_header(file).items():
+            if ".lora_" in saved_key:
                 raise ValueError(
-                    f"{file} has adapters of PEFT: merge them first (merge_and_unload), and save the whole model"
+                    f"{file} contains PEFT adapters; merge them first (merge_and_unload) and save the full model"
                 )
-            name = canonical_key(written)
+            name = canonical_key(saved_key)
             if not name:
                 continue
-            if name in by_name:
-                raise ValueError(f"{folder} has several weights for {name}, such as {written}: save one model alone")
-            if about["dtype"] not in TORCH_DTYPES:
+            if name in entries:
                 raise ValueError(
-                    f"{file} has numbers of type {about['dtype']}, and only {', '.join(TORCH_DTYPES)} can be read: if the "
-                    "model is quantized, take the original"
+                    f"{folder} contains several weights for {name}, such as {saved_key}; save only one model"
                 )
-            by_name[name] = TensorEntry(file, tuple(about["shape"]), about["dtype"], about["start"])
+            if entry["dtype"] not in TORCH_DTYPES:
+                raise ValueError(
+                    f"{file} uses dtype {entry['dtype']}, but only {', '.join(TORCH_DTYPES)} are supported; if the "
+                    "model is quantized, use the original"
+                )
+            entries[name] = TensorEntry(file, tuple(entry["shape"]), entry["dtype"], entry["start"])
 
-    has_one = LM_HEAD_KEY in by_name and EMBEDDINGS_KEY not in by_name
-    if has_one and _read_json(folder / HF_CONFIG_FILE).get(
-        "tie_word_embeddings"
-    ):  # of two equal weights, one was saved
-        by_name[EMBEDDINGS_KEY] = by_name[LM_HEAD_KEY]
-    return by_name
+    has_only_head = LM_HEAD_KEY in entries and EMBEDDINGS_KEY not in entries
+    # With tied embeddings, only one of the two identical tensors is saved.
+    if has_only_head and _read_json(folder / HF_CONFIG_FILE).get("tie_word_embeddings"):
+        entries[EMBEDDINGS_KEY] = entries[LM_HEAD_KEY]
+    return entries
 
 
 def has_untied_head(folder: Path) -> bool:
-    """Whether the last layer has other weights than the embeddings. Some trainers leave such files, and a
-    ``config.json`` that says something else. Raises ValueError as `weights` does."""
-    by_name = read_tensor_entries(folder)
-    return LM_HEAD_KEY in by_name and not _tensors_equal(
-        by_name[LM_HEAD_KEY], by_name.get(EMBEDDINGS_KEY, by_name[LM_HEAD_KEY])
+    """Return True if the stored output layer differs from the stored embeddings.
+
+    The tensors are compared because some trainers save different weights while ``config.json`` declares them tied.
+    Raises ValueError in the same cases as `read_tensor_entries`.
+    """
+    entries = read_tensor_entries(folder)
+    return LM_HEAD_KEY in entries and not _tensors_equal(
+        entries[LM_HEAD_KEY], entries.get(EMBEDDINGS_KEY, entries[LM_HEAD_KEY])
     )
 
 
-def _tensors_equal(one: TensorEntry, other: TensorEntry) -> bool:
-    if one == other:
+def _tensors_equal(a: TensorEntry, b: TensorEntry) -> bool:
+    if a == b:
         return True
-    if (one.dtype, one.shape) != (other.dtype, other.shape):
+    if (a.dtype, a.shape) != (b.dtype, b.shape):
         return False
-    left = math.prod(one.shape) * DTYPE_BYTES[one.dtype]
-    with one.file.open("rb") as first, other.file.open("rb") as second:
-        first.seek(one.offset)
-        second.seek(other.offset)
-        while left > 0:
-            size = min(left, COMPARE_BLOCK_BYTES)
+    remaining = math.prod(a.shape) * DTYPE_BYTES[a.dtype]
+    with a.file.open("rb") as first, b.file.open("rb") as second:
+        first.seek(a.offset)
+        second.seek(b.offset)
+        while remaining > 0:
+            size = min(remaining, COMPARE_BLOCK_BYTES)
             if first.read(size) != second.read(size):
                 return False
-            left -= size
+            remaining -= size
     return True
 
 
-def canonical_key(written: str) -> str:
-    """What the library transformers calls a weight that another trainer has saved; empty if it is none of a Llama."""
-    match = LLAMA_KEY_PATTERN.search(WRAPPER_PATTERN.sub("", written))
-    if match is None or written.endswith(ROPE_BUFFER_SUFFIX):
+def canonical_key(saved_key: str) -> str:
+    """Return the transformers name of a weight saved by any trainer, or "" if it is not a Llama weight."""
+    match = LLAMA_KEY_PATTERN.search(WRAPPER_PATTERN.sub("", saved_key))
+    if match is None or saved_key.endswith(ROPE_BUFFER_SUFFIX):
         return ""
     head, other = match.groups()
     return head or f"model.{other}"
 
 
 def _weight_files(folder: Path) -> list[Path]:
-    """The files with the weights."""
+    """Return the safetensors files that hold the model. Raises ValueError if there are none or the index is invalid."""
     files = sorted(folder.glob("*.safetensors"))
-    if (
-        folder / SINGLE_WEIGHTS_FILE
-    ).is_file():  # beside it, transformers leaves the index of an earlier save, and ignores it
+    # The single file takes precedence: transformers leaves the index of an earlier save in place and ignores it.
+    if (folder / SINGLE_WEIGHTS_FILE).is_file():
         files = [folder / SINGLE_WEIGHTS_FILE]
     elif (folder / WEIGHTS_INDEX_FILE).is_file():
         names = _read_json(folder / WEIGHTS_INDEX_FILE).get("weight_map")
         if not isinstance(names, dict):
-            raise ValueError(f"{folder / WEIGHTS_INDEX_FILE} has no weight_map: download it again")
+            raise ValueError(f"{folder / WEIGHTS_INDEX_FILE} has no weight_map; download it again")
         files = sorted({folder / str(name) for name in names.values()})
     if not files:
-        raise ValueError(f"there is no *.safetensors in {folder}")
+        raise ValueError(f"no *.safetensors files in {folder}")
     return files
 
 
 def _read_header(file: Path) -> dict[str, Any]:
-    """What a file of safetensors says of its weights."""
+    """Return the header of a safetensors file, with each tensor's absolute byte offset added as ``start``.
+
+    Raises ValueError if the file is missing, the header is invalid, or the file size does not match the header.
+    """
     try:
         with file.open("rb") as opened:
             start = opened.read(8)
             if start == b"version ":
-                raise ValueError("it is a pointer of Git LFS")
+                raise ValueError("it is a Git LFS pointer")
             (length,) = struct.unpack("<Q", start)
             if length > MAX_HEADER_BYTES:
-                raise ValueError("it has no head")
-            head: dict[str, Any] = json.loads(opened.read(length))
+                raise ValueError("no safetensors header")
+            header: dict[str, Any] = json.loads(opened.read(length))
 
-        head.pop("__metadata__", None)
-        for about in head.values():
-            about["start"] = 8 + length + about["data_offsets"][0]
-        needed = 8 + length + max(about["data_offsets"][1] for about in head.values())
-        if (size := file.stat().st_size) != needed:
-            raise ValueError(f"it has {size} bytes, not {needed}")
+        header.pop("__metadata__", None)
+        for entry in header.values():
+            entry["start"] = 8 + length + entry["data_offsets"][0]
+        expected_size = 8 + length + max(entry["data_offsets"][1] for entry in header.values())
+        if (size := file.stat().st_size) != expected_size:
+            raise ValueError(f"found {size} bytes, expected {expected_size}")
     except FileNotFoundError:
-        raise ValueError(f"{file} is missing: download the model again") from None
+        raise ValueError(f"{file} is missing; download the model again") from None
     except (OSError, ValueError, struct.error, KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"{file} is not whole ({error}): download it again") from error
-    return head
+        raise ValueError(f"{file} is incomplete or corrupt ({error}); download it again") from error
+    return header
 
 
 def _read_json(file: Path) -> dict[str, Any]:
     try:
         content = json.loads(file.read_text(encoding="utf-8-sig"))
         if not isinstance(content, dict):
-            raise ValueError("no JSON object")
+            raise ValueError("not a JSON object")
     except (OSError, ValueError) as error:
-        raise ValueError(f"{file} cannot be read ({error}): download it again") from error
+        raise ValueError(f"cannot read {file} ({error}); download it again") from error
     return content
 
 
-def compatibility_problem(folder: Path, sizes: Sizes, needed: Shapes) -> str:
-    """Why a Llama cannot begin with the weights in a folder; empty if it can. ``needed`` has the shapes of its weights,
-    by the names of the library transformers."""
+def compatibility_problem(folder: Path, sizes: Sizes, expected_shapes: Shapes) -> str:
+    """Return why a Llama cannot be initialized from the weights in a folder, or "" if it can.
+
+    Args:
+        folder: The Hugging Face model folder.
+        sizes: The configured hyperparameters, by their ``[model.sizes]`` names.
+        expected_shapes: The shape of each weight of the configured model, keyed by its transformers name.
+    """
     try:
         config = dict(sizes_from_hf_config(_read_json(folder / HF_CONFIG_FILE)))
-        by_name = read_tensor_entries(folder)
+        entries = read_tensor_entries(folder)
         if has_untied_head(folder):
             config["tied_embeddings"] = False
 
         ignored = HF_ROPE_SCALING_KEYS if sizes["rope_factor"] == config["rope_factor"] == 1 else ()
         different = {name: value for name, value in config.items() if name not in ignored and sizes[name] != value}
         if not different:
-            check_shapes(by_name, needed)
+            check_shapes(entries, expected_shapes)
             return ""
     except ValueError as error:
         return f"the weights in {folder} cannot be used: {error}"
 
-    what = ", ".join(f"{name} {value} and not {sizes[name]}" for name, value in different.items())
+    differences = ", ".join(f"{name} {value} instead of {sizes[name]}" for name, value in different.items())
     table = ", ".join(f"{name} = {str(value).lower()}" for name, value in different.items())
     return (
-        f"the model in {folder} has other sizes than the configuration: {what}. Choose its config file in configs/, "
-        f"or write under [model.sizes]: {table}"
+        f"the model in {folder} does not match the configured sizes: {differences}. Use its config file in configs/, "
+        f"or set these values under [model.sizes]: {table}"
     )
 
 
-def check_shapes(by_name: Mapping[str, TensorEntry], needed: Shapes) -> None:
-    """Raise a ValueError if there are weights that a model has not, or if some are missing."""
-    for name, shape in needed.items():
-        if name not in by_name:
+def check_shapes(entries: Mapping[str, TensorEntry], expected_shapes: Shapes) -> None:
+    """Raise ValueError if a weight is missing, has the wrong shape, or is unexpected. An extra LM head is allowed."""
+    for name, shape in expected_shapes.items():
+        if name not in entries:
             raise ValueError(f"{name} is missing")
-        if by_name[name].shape != tuple(shape):
-            raise ValueError(f"{name} has the shape {by_name[name].shape}, and not {tuple(shape)}")
-    if others := by_name.keys() - needed.keys() - {LM_HEAD_KEY}:
-        raise ValueError(f"there is {min(others)}, which torchtitan's model has not")
+        if entries[name].shape != tuple(shape):
+            raise ValueError(f"{name} has shape {entries[name].shape}, expected {tuple(shape)}")
+    if unexpected := entries.keys() - expected_shapes.keys() - {LM_HEAD_KEY}:
+        raise ValueError(f"unexpected weight {min(unexpected)}, which torchtitan's model does not have")
 
 
 def sizes_from_hf_config(config: Mapping[str, Any]) -> Sizes:
-    """The sizes of a Llama, as its ``config.json`` says them. Raises ValueError if it is no Llama, or one that
-    torchtitan cannot compute."""
+    """Convert a Llama ``config.json`` to ``[model.sizes]`` values.
+
+    Raises ValueError if the model is not a Llama, a size is missing or invalid, or torchtitan does not support the
+    variant.
+    """
     if config.get("model_type") != "llama":
-        raise ValueError(f"it is of type {config.get('model_type')}, and only Llamas can be read")
+        raise ValueError(f"the model type is {config.get('model_type')}, but only Llama is supported")
     for name in ("attention_bias", "mlp_bias"):
         if config.get(name):
-            raise ValueError(f"it has {name}, which torchtitan's Llama has not")
+            raise ValueError(f"the model uses {name}, which torchtitan's Llama does not support")
     if config.get("hidden_act", "silu") != "silu":
-        raise ValueError(f"its activation is {config['hidden_act']}, and that of torchtitan's Llama is silu")
+        raise ValueError(f"the activation is {config['hidden_act']}, but torchtitan's Llama uses silu")
 
     try:
         return _llama_sizes(config)
     except KeyError as missing:
-        raise ValueError(f"its config.json has no {missing.args[0]}") from None
+        raise ValueError(f"its config.json is missing {missing.args[0]}") from None
     except (TypeError, AttributeError, ZeroDivisionError) as error:
-        raise ValueError(f"its config.json has a size that is no number above 0 ({error})") from None
+        raise ValueError(f"its config.json contains a size that is not a positive number ({error})") from None
 
 
 def _llama_sizes(config: Mapping[str, Any]) -> Sizes:
-    """Sizes of a model whose ``config.json`` is known to be of a Llama. Raises KeyError if a size is missing, and
-    ValueError if torchtitan cannot compute its heads or its positions."""
-    heads = config["num_attention_heads"]
-    width = config["hidden_size"] // heads
-    if (config.get("head_dim") or width) != width:
-        raise ValueError(f"its heads have a width of {config['head_dim']}, and torchtitan's Llama has {width}")
+    """Extract the sizes from a ``config.json`` that is known to describe a Llama.
 
-    # Since version 5, transformers writes all of it under one name.
+    Raises KeyError if a size is missing, and ValueError if torchtitan does not support the head dimension or the RoPE
+    scaling.
+    """
+    heads = config["num_attention_heads"]
+    head_dim = config["hidden_size"] // heads
+    if (config.get("head_dim") or head_dim) != head_dim:
+        raise ValueError(f"head_dim is {config['head_dim']}, but torchtitan's Llama requires {head_dim}")
+
+    # Since version 5, transformers stores all RoPE settings under one key.
     rope = config.get("rope_parameters") or {
         **(config.get("rope_scaling") or {}),
         "rope_theta": config.get("rope_theta"),
     }
     scaling = rope.get("rope_type", rope.get("type", "default"))
     if scaling not in ("default", "llama3"):
-        raise ValueError(f"its positions are scaled in the way {scaling}, and torchtitan's Llama knows only llama3")
+        raise ValueError(f"unsupported RoPE scaling {scaling}; torchtitan's Llama supports only llama3")
 
-    usual = {"num_key_value_heads": heads, "rms_norm_eps": 1e-6, "tie_word_embeddings": False}
-    known = usual | {name: value for name, value in config.items() if value is not None}
+    defaults = {"num_key_value_heads": heads, "rms_norm_eps": 1e-6, "tie_word_embeddings": False}
+    values = defaults | {name: value for name, value in config.items() if value is not None}
     scaled = (
         {name: rope[hf_name] for name, hf_name in HF_ROPE_SCALING_KEYS.items()}
         if scaling == "llama3"
         else {"rope_factor": 1.0}
     )
     return {
-        **{name: known[hf_name] for name, hf_name in HF_SIZE_KEYS.items()},
+        **{name: values[hf_name] for name, hf_name in HF_SIZE_KEYS.items()},
         **scaled,
         "rope_theta": rope.get("rope_theta") or 10000.0,
     }
 
 
 def hf_config_from_sizes(sizes: Sizes) -> dict[str, Any]:
-    """What ``config.json`` says of a Llama with these sizes, for `sizes_from_hf_config` and for the library transformers."""
+    """Build the transformers ``config.json`` for a Llama with these sizes. `sizes_from_hf_config` is the inverse."""
     scaling = {"rope_type": "llama3", **{hf_name: sizes[name] for name, hf_name in HF_ROPE_SCALING_KEYS.items()}}
     return {
         "architectures": ["LlamaForCausalLM"],

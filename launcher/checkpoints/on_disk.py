@@ -1,7 +1,7 @@
-"""Checkpoints of this kit and of torchtitan's own trainer: which a folder has, and whether they are whole, as far as
-names and sizes tell.
+"""List and validate checkpoints saved by the built-in trainer or by torchtitan's trainer.
 
-A checkpoint is a file ``.metadata`` (a pickle, with the name and the place of each tensor) and the files that it names.
+A checkpoint consists of ``.metadata``, a pickle with the name and location of each tensor, and the shard files that it
+references. Validation checks file names and sizes only; it does not read tensor data.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from typing import Any
 from launcher.common.files import exists_in_listing
 
 METADATA_FILE = ".metadata"
-#: Bytes of the state of a parameter: its weight and two moments of the optimizer, 4 for each.
+#: Training state per parameter: the weight and two optimizer moments, 4 bytes each.
 STATE_BYTES_PER_PARAMETER = 12
-#: The last layer, as this kit and torchtitan name it. It is missing if it has the weights of the embeddings.
+#: Key of the output layer in the built-in trainer and in torchtitan. The key is absent if the embeddings are tied.
 LM_HEAD_KEYS = {"model.output.weight", "output.weight"}
-#: What names of tensors begin with: those of this kit, and of torchtitan's own trainer.
+#: Tensor key prefixes that identify the built-in trainer and torchtitan's trainer.
 BUILTIN_KEY_PREFIX, TORCHTITAN_KEY_PREFIX = "model.", "layers."
-#: A file in a checkpoint with which another run begins: so it is not removed.
+#: Marker file that protects a checkpoint from pruning because another run starts from it.
 PIN_MARKER = ".needed"
 
 
 def list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
-    """Step and folder of each complete checkpoint, by step.
+    """Return the step and path of each finished checkpoint, in ascending step order.
 
-    A checkpoint gets its name when every rank has written its part.
+    A checkpoint is renamed to ``step-N`` only after every rank has written its shard. The contents are not validated.
     """
     names = os.listdir(folder) if folder.is_dir() else []
     steps = sorted(int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name))
@@ -39,14 +39,24 @@ def list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
 
 
 def pin_checkpoint(checkpoint: Path) -> None:
-    """Have a checkpoint stay, because another run begins with it: the one that has saved it may still train."""
-    with contextlib.suppress(OSError):  # it may be of another user
+    """Create a marker that protects a checkpoint from pruning, ignoring write errors.
+
+    This is needed when another run starts from the checkpoint while the run that saved it is still training.
+    """
+    with contextlib.suppress(OSError):  # The checkpoint may belong to another user.
         (checkpoint / PIN_MARKER).touch()
 
 
 def removable_checkpoints(folder: Path, keep: int, keep_every: int) -> Iterator[tuple[int, Path]]:
-    """Step and folder of the checkpoints that may be removed. The newest ``keep`` stay (0: all), and so do one every
-    ``keep_every`` steps (0: none) and those with which another run begins."""
+    """Yield the step and path of each checkpoint that the retention policy allows to be deleted.
+
+    Pinned checkpoints are always kept.
+
+    Args:
+        folder: The run's checkpoint folder.
+        keep: Number of latest checkpoints to keep, or 0 to keep all.
+        keep_every: Also keep checkpoints whose step is a multiple of this value, unless it is 0.
+    """
     for step, path in list_checkpoints(folder)[:-keep] if keep else []:
         is_milestone = keep_every and step % keep_every == 0
         if not (is_milestone or exists_in_listing(path / PIN_MARKER)):
@@ -54,7 +64,7 @@ def removable_checkpoints(folder: Path, keep: int, keep_every: int) -> Iterator[
 
 
 class _PickleStub:
-    """Stands for every object in the pickle, so that it needs no torch, and runs no code of the file."""
+    """Replaces every class in the pickle, so that loading it neither imports torch nor runs code from the file."""
 
     def __new__(cls, *args: Any) -> _PickleStub:
         return super().__new__(cls)
@@ -76,55 +86,64 @@ class _MetadataStubUnpickler(pickle.Unpickler):
 
 
 def checkpoint_problem(folder: Path) -> str:
-    """Why no checkpoint of this kit can be read from a folder; empty if all its parts are there. Raises OSError if the
-    disk cannot tell."""
+    """Return why a folder is not a loadable checkpoint, or "" if every shard exists and is large enough.
+
+    Raises OSError if a file system error prevents the check.
+    """
     if not folder.is_dir():
-        return f"there is no folder {folder}"
+        return f"folder {folder} does not exist"
     if not (folder / METADATA_FILE).is_file():
         return _describe_non_checkpoint(folder)
 
     try:
         tensors, files = _read_metadata(folder / METADATA_FILE)
-    except OSError:  # that may be over soon, and is no damage
+    except OSError:  # An I/O error may be transient and does not imply corruption.
         raise
-    except Exception:  # a pickle that is damaged can fail in any way
-        return f"{folder / METADATA_FILE} is damaged"
+    except Exception:  # A corrupt pickle can raise any exception.
+        return f"{folder / METADATA_FILE} is corrupt"
     if not any(name.startswith((BUILTIN_KEY_PREFIX, TORCHTITAN_KEY_PREFIX)) for name in tensors):
-        return f"{folder} is a checkpoint of another trainer, and only those of this kit and of torchtitan are read"
+        return (
+            f"{folder} was saved by another trainer; only checkpoints from the built-in trainer and torchtitan are "
+            "supported"
+        )
 
     for name, size in sorted(files.items()):
         file = folder / name
         if not file.is_file():
-            return f"{folder} is damaged: its part {name} is missing"
+            return f"{folder} is corrupt: shard {name} is missing"
         if (actual_size := file.stat().st_size) < size:
-            return f"{folder} is damaged: its part {name} has {actual_size} bytes, and not {size}"
+            return f"{folder} is corrupt: shard {name} has {actual_size} bytes, expected {size}"
     return ""
 
 
 def has_untied_head(folder: Path) -> bool:
-    """Whether the last layer has other weights than the embeddings. Raises ValueError if no checkpoint of this kit can
-    be read there."""
-    if why := checkpoint_problem(folder):
-        raise ValueError(why)
+    """Return True if the checkpoint stores an output layer separate from the embeddings.
+
+    Raises ValueError if the folder is not a loadable checkpoint.
+    """
+    if problem := checkpoint_problem(folder):
+        raise ValueError(problem)
     tensors, _ = _read_metadata(folder / METADATA_FILE)
     return bool(LM_HEAD_KEYS & tensors)
 
 
 def is_torchtitan_checkpoint(folder: Path) -> bool:
-    """Whether torchtitan's own trainer has saved a checkpoint, without this kit."""
+    """Return True if the folder is an intact checkpoint that torchtitan's trainer saved without the launcher."""
     return not checkpoint_problem(folder) and any(
         name.startswith(TORCHTITAN_KEY_PREFIX) for name in _read_metadata(folder / METADATA_FILE)[0]
     )
 
 
 def has_optimizer_state(folder: Path) -> bool:
-    """Whether a training can go on from a checkpoint that is whole. The last one of torchtitan usually has only
-    weights."""
+    """Return True if an intact checkpoint contains the optimizer state that is required to resume training.
+
+    torchtitan's final checkpoint usually contains only weights.
+    """
     return any(name.startswith("optimizer.") for name in _read_metadata(folder / METADATA_FILE)[0])
 
 
 def _read_metadata(metadata: Path) -> tuple[set[str], Mapping[str, int]]:
-    """Names of the tensors of a checkpoint, and the least size of each file that has some of them."""
+    """Return a checkpoint's state dict keys and the minimum size in bytes of each shard file."""
     with metadata.open("rb") as file:
         content = vars(_MetadataStubUnpickler(file).load())
 
@@ -136,25 +155,25 @@ def _read_metadata(metadata: Path) -> tuple[set[str], Mapping[str, int]]:
 
 
 def _describe_non_checkpoint(folder: Path) -> str:
-    """What a folder is that has no checkpoint."""
-    for place in (folder, folder / "checkpoint"):
-        if steps := [path for _, path in list_checkpoints(place)]:
-            return f"{folder} has several checkpoints: choose one, such as {steps[-1]}"
+    """Return an error message for a folder without ``.metadata``, with advice based on what the folder contains."""
+    for candidate in (folder, folder / "checkpoint"):
+        if steps := [path for _, path in list_checkpoints(candidate)]:
+            return f"{folder} contains several checkpoints; choose one, such as {steps[-1]}"
     if any(folder.glob("pytorch_model*.bin")):
-        return f"{folder} is a model of Hugging Face in an old format: save it as *.safetensors"
+        return f"{folder} is a Hugging Face model in a legacy format; save it as *.safetensors"
     if any(folder.glob("*.distcp")):
         return (
-            f"{folder} is not whole: its file {METADATA_FILE} is missing. `cp {folder.name}/*` leaves it out: copy the "
-            "whole folder"
+            f"incomplete checkpoint {folder}: {METADATA_FILE} is missing. `cp {folder.name}/*` skips hidden files; "
+            "copy the directory itself"
         )
-    return f"there are no weights in {folder}: name a folder with *.safetensors, or a checkpoint of a run (…/step-N)"
+    return f"no weights in {folder}; specify a folder with *.safetensors files or a run's checkpoint (…/step-N)"
 
 
 def latest_intact_checkpoint(folder: Path) -> tuple[Path | None, list[str]]:
-    """The newest checkpoint of a run that is whole, and what is wrong with those after it."""
+    """Return the latest intact checkpoint (or None) and the problem with each later checkpoint."""
     problems: list[str] = []
     for _, path in reversed(list_checkpoints(folder)):
-        if not (damage := checkpoint_problem(path)):
+        if not (problem := checkpoint_problem(path)):
             return path, problems
-        problems.append(damage)
+        problems.append(problem)
     return None, problems

@@ -1,8 +1,12 @@
-"""Turns texts into what a model reads.
+"""Convert text to token files and read training samples from them.
 
-- `tokens.py`: token files; `document_index.py`: the texts in them; `overlap.py`: texts that stand in two places
-- `mix.py`: which dataset has the next sample; `phases.py`: a training that goes on with other data
-- `samples.py`: what a sample contains; `batches.py`: how the samples of a step are shared out
-- `preview.py`: shows a person what the model reads
-- `assets/`: makes token files, for `launcher assets`
+- `tokens.py`: the token file format, and tokenizer lookup and comparison
+- `document_index.py`: access to individual documents in token files
+- `overlap.py`: detects duplicate documents and validation data that leaked into the training data
+- `mix.py`: weighted dataset mixes, and the dataset that supplies each sample
+- `phases.py`: training phases, for runs that resume with different data
+- `samples.py`: reads samples by position
+- `batches.py`: splits a step into micro-batches and across ranks
+- `preview.py`: shows decoded documents to the user
+- `assets/`: builds token files, for `launcher assets`
 """

@@ -1,75 +1,84 @@
-"""How the samples of a step are shared out: into micro-batches, and to the ranks that read them."""
+"""Split the samples of a step into micro-batches and across data-parallel ranks."""
 
 from __future__ import annotations
 
 import math
 from typing import Any
 
-#: Micro-batches of a step whose configuration names no ``training.global_batch_size``.
+#: Number of micro-batches per step if ``training.global_batch_size`` is not set.
 DEFAULT_MICRO_BATCHES = 8
-#: Ranks that share one of these compute the same samples together.
+#: Parallelism dimensions whose ranks process the same samples together.
 MODEL_PARALLEL_DEGREES = ("tensor_parallel_degree", "context_parallel_degree", "pipeline_parallel_degree")
 
 
 def data_parallel_size(parallelism: Any, ranks: int) -> int:
-    """How many parts of a micro-batch the ranks of a replica group read. Raises ValueError if the ranks cannot be
-    divided in this way."""
+    """Return the number of ranks in a replica group that read different samples.
+
+    Raises ValueError if ``ranks`` is not divisible by the product of the model-parallel degrees.
+    """
     degrees: dict[str, int] = {name: getattr(parallelism, name) for name in MODEL_PARALLEL_DEGREES}
-    together = math.prod(degrees.values())
-    if ranks % together:
+    model_parallel_size = math.prod(degrees.values())
+    if ranks % model_parallel_size:
         degrees_above_1 = " x ".join(f"{name} {degree}" for name, degree in degrees.items() if degree > 1)
         raise ValueError(
-            f"a replica group has {ranks} ranks, which {degrees_above_1} does not divide: lower it, or take more nodes"
+            f"a replica group has {ranks} ranks, which is not divisible by {degrees_above_1}; lower the degree or use "
+            "more nodes"
         )
-    return ranks // together
+    return ranks // model_parallel_size
 
 
 def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -> int:
-    """Micro-batches of one step.
+    """Return the number of micro-batches per step.
 
     Args:
-        global_batch_size: samples of one step; -1 takes ``MICRO_BATCHES``.
-        local_batch_size: samples that one rank computes at a time.
-        readers: ranks of a replica group that read different data.
+        global_batch_size: Samples per step, or a negative value to use `DEFAULT_MICRO_BATCHES`.
+        local_batch_size: Samples that one rank processes at a time.
+        readers: Number of data-parallel ranks in a replica group.
 
     Raises:
-        ValueError: the sizes do not fit; says which would.
+        ValueError: The global batch size is not a positive multiple of the micro-batch size. The message suggests a
+            valid size.
     """
     if global_batch_size < 0:
         return DEFAULT_MICRO_BATCHES
-    one = local_batch_size * readers
-    if global_batch_size == 0 or global_batch_size % one:
-        near = max(1, round(global_batch_size / one)) * one
+    micro_batch_size = local_batch_size * readers
+    if global_batch_size == 0 or global_batch_size % micro_batch_size:
+        nearest = max(1, round(global_batch_size / micro_batch_size)) * micro_batch_size
         raise ValueError(
             f"training.global_batch_size ({global_batch_size}) must be a multiple of a micro-batch: "
-            f"local_batch_size {local_batch_size} x {readers} data-parallel ranks = {one} samples; "
-            f"{near}, for example, or take another --ranks-per-node"
+            f"local_batch_size {local_batch_size} x {readers} data-parallel ranks = {micro_batch_size} samples; "
+            f"use {nearest}, for example, or change --ranks-per-node"
         )
-    return global_batch_size // one
+    return global_batch_size // micro_batch_size
 
 
 def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
-    """Micro-batches and samples of one step, for replica groups of so many ranks. Raises ValueError if the sizes do not
-    fit, and says which would."""
+    """Return the number of micro-batches and of samples per step, for replica groups of ``ranks`` ranks.
+
+    Raises ValueError if the batch sizes or parallelism degrees are incompatible with that number.
+    """
     training = config.training
-    each = data_parallel_size(config.parallelism, ranks)
-    count = count_micro_batches(training.global_batch_size, training.local_batch_size, each)
-    return count, count * training.local_batch_size * each
+    data_parallel_ranks = data_parallel_size(config.parallelism, ranks)
+    count = count_micro_batches(training.global_batch_size, training.local_batch_size, data_parallel_ranks)
+    return count, count * training.local_batch_size * data_parallel_ranks
 
 
 def describe_group_loss_slowdown(count: int, groups: int) -> str:
-    """How long a step of ``count`` micro-batches takes while some of the replica groups are lost."""
+    """Describe how much slower a step of ``count`` micro-batches is while up to three replica groups are down.
+
+    Returns "" if there is only one group.
+    """
     full = math.ceil(count / groups)
     factors = [math.ceil(count / (groups - lost)) / full for lost in (1, 2, 3) if lost < groups]
     if not factors:
         return ""
     if factors[-1] == 1:
         return (
-            f"if a replica group is lost, steps take as long as before: {count} micro-batches are too few for all "
-            "groups"
+            f"if a replica group is lost, steps take as long as before: {count} micro-batches are too few to keep all "
+            "groups busy"
         )
     more = ", ".join(f"{lost} lost: {factor:.2g}" for lost, factor in enumerate(factors, 1) if factor > factors[0])
     return (
-        f"if a replica group is lost, a step takes {factors[0]:.2g} times as long until it is "
-        f"back{more and f' ({more})'}"
+        f"if a replica group is lost, a step takes {factors[0]:.2g} times as long until it "
+        f"rejoins{more and f' ({more})'}"
     )

@@ -1,4 +1,4 @@
-"""The texts in token files: how many there are, how long they are, and their tokens."""
+"""Read the number, lengths and tokens of the documents in token files."""
 
 from __future__ import annotations
 
@@ -10,39 +10,38 @@ import numpy as np
 
 from launcher.data.tokens import HEADER, TokenFileInfo, map_in_threads, token_files
 
-#: Bytes that an index has for the length of a text, and for its place.
+#: Size in an index file of one document length and of one document offset.
 LENGTH_BYTES, OFFSET_BYTES = 4, 8
 
 
 class DocumentIndex(NamedTuple):
-    """Where the texts of a token file are."""
+    """Locates the documents in one token file."""
 
     file: TokenFileInfo
     num_documents: int
-    """Number of its texts."""
 
     @property
     def path(self) -> Path:
         return self.file.path.with_suffix(".idx")
 
     def read_lengths(self, first: int = 0, limit: int = -1) -> np.ndarray:
-        """Numbers of tokens of the texts, from the one with number ``first`` on."""
+        """Return the token counts of up to ``limit`` documents starting at ``first``, or of all if it is negative."""
         count = self.num_documents - first if limit < 0 else min(limit, self.num_documents - first)
         return np.fromfile(self.path, "<i4", count, offset=HEADER.size + LENGTH_BYTES * first)
 
     def token_offset(self, number: int) -> int:
-        """Before which token of the file a text begins."""
+        """Return the position of a document's first token in the token file."""
         offset = HEADER.size + LENGTH_BYTES * self.num_documents + OFFSET_BYTES * number
-        (place,) = np.fromfile(self.path, "<i8", 1, offset=offset)
-        return int(place) // np.dtype(self.file.dtype).itemsize
+        (byte_offset,) = np.fromfile(self.path, "<i8", 1, offset=offset)
+        return int(byte_offset) // np.dtype(self.file.dtype).itemsize
 
     def read_tokens(self, start: int, count: int) -> np.ndarray:
-        kind = np.dtype(self.file.dtype)
-        return np.fromfile(self.file.path, kind, count, offset=start * kind.itemsize)
+        dtype = np.dtype(self.file.dtype)
+        return np.fromfile(self.file.path, dtype, count, offset=start * dtype.itemsize)
 
 
 def load_indexes(path: str) -> list[DocumentIndex]:
-    """Index of each token file that `token_files` finds. Raises ValueError if there is none, or one is not whole."""
+    """Return the index of each file that `token_files` finds. Raises ValueError if none exists or one is corrupt."""
     return map_in_threads(_load_index, token_files(path))
 
 
@@ -52,11 +51,11 @@ def _load_index(file: TokenFileInfo) -> DocumentIndex:
     return DocumentIndex(file, count)
 
 
-def sample_evenly(indexes: Sequence[DocumentIndex], most: int) -> Iterator[tuple[DocumentIndex, int]]:
-    """Some texts, evenly spread over all files: each as its index, and its number there."""
+def sample_evenly(indexes: Sequence[DocumentIndex], limit: int) -> Iterator[tuple[DocumentIndex, int]]:
+    """Yield up to ``limit`` documents, evenly spaced across all files, as (index, document number) pairs."""
     ends = np.cumsum([index.num_documents for index in indexes])
     total = int(ends[-1])
-    for position in range(min(most, total)):
-        text = position * total // min(most, total)
-        file = int(np.searchsorted(ends, text, side="right"))
-        yield indexes[file], text - int(ends[file]) + indexes[file].num_documents
+    for position in range(min(limit, total)):
+        document = position * total // min(limit, total)
+        file = int(np.searchsorted(ends, document, side="right"))
+        yield indexes[file], document - int(ends[file]) + indexes[file].num_documents

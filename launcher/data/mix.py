@@ -1,6 +1,6 @@
-"""A mix of datasets: which share of the samples comes from which, and which sample stands at which position.
+"""Parse weighted dataset mixes and map each sample position to a dataset.
 
-What stands at a position follows from the shares alone. So every replica group can compute any part of a step.
+The mapping depends only on the weights, so any replica group can compute any part of a step.
 """
 
 from __future__ import annotations
@@ -19,39 +19,45 @@ class MixEntry:
 
     name: str
     path: str
-    """Folder of its token files."""
+    """Location of the dataset's token files."""
     share: Fraction
-    """Of all samples, from 0 to 1."""
+    """Fraction of all samples that come from this dataset."""
 
 
 def parse_mix(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
-    """The datasets that a configuration names, such as ``c4`` or ``c4=0.7,mine=0.3``. ``dataset_path``: folder of the
-    one dataset, if it is not in ``outputs/assets``. Raises ValueError if a weight is missing, or no number above 0."""
+    """Parse ``training.dataset``, such as ``c4`` or ``c4=0.7,mine=0.3``, into entries sorted by name.
+
+    ``dataset_path`` locates a single dataset that is not in ``outputs/assets``. Raises ValueError if a weight is
+    missing or not positive, a dataset is repeated, or ``dataset_path`` is combined with a mix.
+    """
     if dataset_path and re.search("=.*,", dataset):
-        raise ValueError("training.dataset_path is for one dataset: leave it out, and write folder/a=0.7,folder/b=0.3")
+        raise ValueError(
+            "training.dataset_path applies to a single dataset; for a mix, omit it and write folder/a=0.7,folder/b=0.3"
+        )
     if "," in dataset and "=" not in dataset:
         equal = ",".join(f"{name.strip()}=1" for name in dataset.split(",") if name.strip())
-        raise ValueError(f"say how much of each dataset is to be read: {equal}, for example")
+        raise ValueError(f"each dataset in a mix requires a weight, for example {equal}")
     if dataset_path or "=" not in dataset:
         return [MixEntry(dataset, data_path(dataset, dataset_path), Fraction(1))]
 
     weights: dict[str, Fraction] = {}
-    for one in dataset.split(","):
-        name, _, weight = (word.strip() for word in one.rpartition("="))
+    for item in dataset.split(","):
+        name, _, weight = (word.strip() for word in item.rpartition("="))
         if not name or not re.fullmatch(r"\d+\.?\d*|\.\d+", weight) or not Fraction(weight):
-            raise ValueError(f"{one!r} is no dataset with its weight: write c4=0.7,mine=0.3")
+            raise ValueError(f"invalid dataset weight {item!r}; expected a mix such as c4=0.7,mine=0.3")
         if name in weights:
-            raise ValueError(f"{name} is there twice: add its weights up")
+            raise ValueError(f"dataset {name} is listed twice; combine its weights")
         weights[name] = Fraction(weight)
 
-    whole = sum(weights.values())
-    return [MixEntry(name, _dataset_folder(name), weight / whole) for name, weight in sorted(weights.items())]
+    total = sum(weights.values())
+    return [MixEntry(name, _dataset_folder(name), weight / total) for name, weight in sorted(weights.items())]
 
 
 def boundary_token_ids(dataset: str, dataset_path: str | None = None) -> tuple[int | None, int | None] | None:
-    """Tokens that begin and end each text of these datasets; None if they do not say so any more.
+    """Return the BOS and EOS token IDs from the first dataset that records them, or None if no dataset does.
 
-    The tokenizer may name none, as that of GPT-2, or others.
+    The recorded IDs are used because the tokenizer may declare none, as with GPT-2, or different ones. An ID is None if
+    no token was added on that side.
     """
     for part in parse_mix(dataset, dataset_path):
         if tokens := boundary_tokens(part.path):
@@ -61,12 +67,17 @@ def boundary_token_ids(dataset: str, dataset_path: str | None = None) -> tuple[i
 
 
 def parse_validation_sets(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
-    """The datasets of a validation, such as ``c4_validation,mine_validation``. Each has a loss of its own. Raises
-    ValueError if one has a weight, or is there twice."""
+    """Parse a list of validation sets, such as ``c4_validation,mine_validation``. Each gets a separate loss.
+
+    Raises ValueError if a name is empty, repeated or has a weight.
+    """
     names = [dataset] if dataset_path else [name.strip() for name in dataset.split(",")]
     for name in names:
         if "=" in name or not name or names.count(name) > 1:
-            raise ValueError(f"{name!r} is no validation set, or there twice: write c4_validation,mine")
+            raise ValueError(
+                f"invalid or duplicate validation set {name!r}; expected comma-separated names without weights, such "
+                "as c4_validation,mine"
+            )
     return [MixEntry(name, _dataset_folder(name, dataset_path), Fraction(1)) for name in names]
 
 
@@ -75,29 +86,29 @@ def _dataset_folder(name: str, path: str | None = None) -> str:
 
 
 def locate_sample(position: int, shares: Sequence[Fraction]) -> tuple[int, int]:
-    """Which dataset has the sample at a position of the mix, and which of its samples that is.
+    """Map a position in the mix to the index of a dataset and a sample number within that dataset.
 
-    Each dataset has its samples at even distances. Among any number of samples in a row, none has two more or fewer
-    than its share.
+    Each dataset's samples are evenly spaced. In any range of consecutive positions, a dataset's sample count differs
+    from its share by less than two.
     """
-    rest = Fraction(1)
+    remaining_share = Fraction(1)
     for number, share in enumerate(shares[:-1]):
-        part = share / rest
+        part = share / remaining_share
         before = position * part.numerator // part.denominator
         if (position + 1) * part.numerator // part.denominator > before:
             return number, before
         position -= before
-        rest -= share
+        remaining_share -= share
     return len(shares) - 1, position
 
 
 def samples_per_dataset(samples: int, shares: Sequence[Fraction]) -> list[int]:
-    """How many of the first samples of a mix are of each dataset."""
-    rest = Fraction(1)
+    """Return how many of the mix's first ``samples`` samples come from each dataset."""
+    remaining_share = Fraction(1)
     per_dataset = []
     for share in shares[:-1]:
-        part = share / rest
+        part = share / remaining_share
         per_dataset.append(samples * part.numerator // part.denominator)
         samples -= per_dataset[-1]
-        rest -= share
+        remaining_share -= share
     return [*per_dataset, samples]

@@ -1,8 +1,8 @@
-"""Phases of a training: stretches of steps with the same data, batch size and sequence length.
+"""Training phases: ranges of steps with the same data, batch size and sequence length.
 
-A phase goes on with the step, the weights and the optimizer of the one before. Of a dataset that was read before, it
-reads on where that ended. With another sequence length or seed, the samples have another order, so it reads some text
-again.
+A phase continues from the step, weights and optimizer state of the previous phase. A dataset that an earlier phase used
+is resumed where that phase stopped. Changing the sequence length or the seed changes the sample order, so some data is
+then repeated.
 """
 
 from __future__ import annotations
@@ -22,39 +22,41 @@ from launcher.data.tokens import count_tokens, token_files
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Phase:
-    """What one phase reads."""
+    """The data settings and step range of one phase. The field names are stored as JSON keys."""
 
     dataset: str
     dataset_path: str | None = None
     seq_len: int
     samples: int
-    """Of each step."""
+    """Samples per step."""
     first: int = 0
-    """Steps that were done before it."""
+    """Number of steps completed before this phase."""
     last: int | None = None
-    """Steps that were done after it; None: it goes on."""
+    """Number of steps completed at the end of this phase, or None if it is the current phase."""
     skipped: int = 0
-    """Steps whose samples were left out at its end."""
+    """Number of steps' worth of samples that were skipped at the end of this phase."""
     folders: list[str] | None = None
-    """Of its datasets, as the run that goes on writes their paths; None: as they are written here."""
+    """Dataset paths as the resuming run spells them, or None to derive them from ``dataset`` and ``dataset_path``."""
 
     @property
     def tokens(self) -> int:
-        """Tokens that the model has learnt from, once the phase is over."""
+        """Number of tokens trained on in this phase, or 0 if it has not finished."""
         return ((self.last or self.first) - self.first) * self.samples * self.seq_len
 
     @property
     def data_config(self) -> tuple[Any, ...]:
-        """What makes it another phase."""
+        """The settings that start a new phase when they change."""
         return mix.parse_mix(self.dataset, self.dataset_path), self.seq_len, self.samples
 
 
 def parse_phases(text: str) -> list[Phase]:
-    """Phases as `serialize_phases` writes them. Raises ValueError if they are not."""
+    """Parse the output of `serialize_phases`. Raises ValueError if it is malformed."""
     try:
-        return [Phase(**one) for one in json.loads(text or "[]")]
+        return [Phase(**fields) for fields in json.loads(text or "[]")]
     except (TypeError, ValueError) as error:
-        raise ValueError(f"training.phases is written by `submit --resume`, and not by hand ({error})") from None
+        raise ValueError(
+            f"invalid training.phases ({error}); it is set by `submit --resume` and must not be edited"
+        ) from None
 
 
 def serialize_phases(phases: Sequence[Phase]) -> str:
@@ -62,12 +64,12 @@ def serialize_phases(phases: Sequence[Phase]) -> str:
 
 
 def steps_done(phases: Sequence[Phase]) -> int:
-    """Steps after which these phases are over."""
+    """Return the number of steps completed at the end of the last phase, or 0 if there is none."""
     return phases[-1].last or 0 if phases else 0
 
 
 def tokens_read(phases: Sequence[Phase]) -> Counter[str]:
-    """How many tokens of each dataset were read, or left out, in phases that are over. By its folder."""
+    """Return the number of tokens read or skipped in finished phases, by dataset path."""
     read = Counter[str]()
     for phase in phases:
         parts = mix.parse_mix(phase.dataset, phase.dataset_path)
@@ -79,52 +81,60 @@ def tokens_read(phases: Sequence[Phase]) -> Counter[str]:
 
 
 def plan_data(config: Any, samples: int) -> tuple[dict[str, Any], list[str]]:
-    """What a configuration reads with so many samples in a step: ``datasets`` and ``phases`` of a `Plan`, and lines for
-    people."""
+    """Summarize the data that a configuration reads with ``samples`` samples per step.
+
+    Returns the ``datasets`` and ``phases`` fields of a `Plan`, and summary lines to show the user.
+    """
     training = config.training
     earlier = parse_phases(training.phases)
-    now = _new_phase(config, samples, steps_done(earlier))
+    current = _new_phase(config, samples, steps_done(earlier))
     read = tokens_read(earlier)
     datasets = [
         {"name": part.name, "share": float(part.share), "tokens": count_tokens(part.path), "read": read[part.path]}
         for part in mix.parse_mix(training.dataset, training.dataset_path)
     ]
 
-    steps = training.steps - now.first
+    steps = training.steps - current.first
     tokens = steps * samples * training.seq_len
-    times = ", ".join(_format_epochs(each, tokens) for each in datasets)
-    lines = [f"{steps:,} steps read {tokens:,} tokens. At the end, the model has read the dataset {times}"]
+    epochs = ", ".join(_format_epochs(dataset, tokens) for dataset in datasets)
+    lines = [f"{steps:,} steps read {tokens:,} tokens. By the end, the model will have read {epochs}"]
     if earlier:
-        lines.insert(0, f"phase {len(earlier) + 1} of this training begins after step {now.first:,}")
+        lines.insert(0, f"phase {len(earlier) + 1} of training starts after step {current.first:,}")
 
-    phases = [{**asdict(phase), "tokens": phase.tokens} for phase in [*earlier, now]]
+    phases = [{**asdict(phase), "tokens": phase.tokens} for phase in [*earlier, current]]
     return {"datasets": datasets, "phases": phases}, lines
 
 
 def describe_dataset_change(config: Any, before: Sequence[Mapping[str, Any]], *, resume_config: Any = None) -> str:
-    """Which dataset has other tokens than a run has read; empty if none has. All its samples have another order then.
-    ``before`` has the ``datasets`` of the run (those of version 1.0 do not say it). If a run goes on, with the
-    configuration ``reader``, only what it also reads counts."""
+    """Describe the first dataset whose token count changed since a run started, or return "" if none changed.
+
+    A different token count changes the order of all samples in the dataset.
+
+    Args:
+        config: The run's configuration.
+        before: The ``datasets`` recorded by the run. Version 1.0 runs did not record them.
+        resume_config: The configuration of a resuming run. If given, only datasets that it also reads are checked.
+    """
     training = config.training
-    still = (resume_config or config).training
-    still_read = {os.path.realpath(part.path) for part in mix.parse_mix(still.dataset, still.dataset_path)}
+    resumed = (resume_config or config).training
+    resumed_paths = {os.path.realpath(part.path) for part in mix.parse_mix(resumed.dataset, resumed.dataset_path)}
     for dataset, part in zip(before, mix.parse_mix(training.dataset, training.dataset_path), strict=False):
-        if os.path.realpath(part.path) not in still_read:
+        if os.path.realpath(part.path) not in resumed_paths:
             continue
-        with contextlib.suppress(ValueError):  # there are no token files any more
+        with contextlib.suppress(ValueError):  # The token files are missing or corrupt.
             if dataset["tokens"] != (tokens := count_tokens(part.path)):
                 return (
-                    f"{part.path} had {dataset['tokens']:,} tokens when this run began, and has {tokens:,} now, in "
-                    "another order"
+                    f"{part.path} had {dataset['tokens']:,} tokens when this run started and now has {tokens:,}, "
+                    "which changes the sample order"
                 )
     return ""
 
 
 def _format_epochs(dataset: Mapping[str, Any], tokens: int) -> str:
-    """How often a dataset was read after so many further tokens of the mix."""
-    times = (dataset["read"] + tokens * dataset["share"]) / dataset["tokens"]
-    digits = 0 if times >= 10 else 2
-    return f"{dataset['name']} {times:,.{digits}f} times"
+    """Format how many times a dataset will have been read after ``tokens`` more tokens of the mix."""
+    epochs = (dataset["read"] + tokens * dataset["share"]) / dataset["tokens"]
+    digits = 0 if epochs >= 10 else 2
+    return f"{dataset['name']} {epochs:,.{digits}f} times"
 
 
 def _new_phase(config: Any, samples: int, first: int) -> Phase:
@@ -139,42 +149,50 @@ def _new_phase(config: Any, samples: int, first: int) -> Phase:
 
 
 def finished_phases(old: Any, new: Any, samples: tuple[int, int], step: int, skipped: int) -> list[Phase]:
-    """The phases that are over when a run goes on from a checkpoint.
+    """Return the finished phases for a run that resumes from a checkpoint.
+
+    The old run's current phase is closed only if the data settings or the seed change, or if data is skipped.
 
     Args:
-        old: configuration of the run that has saved it.
-        new: configuration with which the training goes on.
-        samples: of a step, with the old and with the new one.
-        skipped: steps whose text is left out.
+        old: Configuration of the run that saved the checkpoint.
+        new: Configuration of the resuming run.
+        samples: Samples per step under the old and the new configuration.
+        step: The checkpoint's step.
+        skipped: Number of steps' worth of data to skip.
     """
     earlier = parse_phases(old.training.phases)
     first = steps_done(earlier)
-    was = _new_phase(old, samples[0], first)
-    will_be = _new_phase(new, samples[1], first)
+    old_phase = _new_phase(old, samples[0], first)
+    new_phase = _new_phase(new, samples[1], first)
 
     same_order = old.debug.seed == new.debug.seed
-    if was.data_config == will_be.data_config and same_order and not skipped:
+    if old_phase.data_config == new_phase.data_config and same_order and not skipped:
         return earlier
-    over = [*earlier, replace(was, last=step, skipped=skipped)]
-    return [_with_folders(phase, mix.parse_mix(will_be.dataset, will_be.dataset_path)) for phase in over]
+    finished = [*earlier, replace(old_phase, last=step, skipped=skipped)]
+    return [_with_folders(phase, mix.parse_mix(new_phase.dataset, new_phase.dataset_path)) for phase in finished]
 
 
-def _with_folders(phase: Phase, named: Sequence[mix.MixEntry]) -> Phase:
-    """The phase, with its folders written as in ``named``, where they are the same."""
-    written = {os.path.realpath(part.path): part.path for part in named}
-    known = phase.folders or [part.path for part in mix.parse_mix(phase.dataset, phase.dataset_path)]
-    folders = [written.get(os.path.realpath(folder)) or _relocated_folder(folder, named) for folder in known]
-    return phase if folders == known else replace(phase, folders=folders)
+def _with_folders(phase: Phase, entries: Sequence[mix.MixEntry]) -> Phase:
+    """Return the phase with its dataset paths spelled as in ``entries`` wherever both refer to the same dataset."""
+    by_real_path = {os.path.realpath(part.path): part.path for part in entries}
+    old_folders = phase.folders or [part.path for part in mix.parse_mix(phase.dataset, phase.dataset_path)]
+    folders = [
+        by_real_path.get(os.path.realpath(folder)) or _relocated_folder(folder, entries) for folder in old_folders
+    ]
+    return phase if folders == old_folders else replace(phase, folders=folders)
 
 
-def _relocated_folder(folder: str, named: Sequence[mix.MixEntry]) -> str:
-    """Where the dataset of a folder is now: if that has no token files any more, in the one of the same name."""
-    same = [part.path for part in named if Path(part.path).name == Path(folder).name]
-    if len(same) != 1:
+def _relocated_folder(folder: str, entries: Sequence[mix.MixEntry]) -> str:
+    """Return a dataset's new path if it appears to have moved, otherwise ``folder``.
+
+    A dataset counts as moved if ``folder`` has no usable token files and exactly one entry has the same folder name.
+    """
+    same_name = [part.path for part in entries if Path(part.path).name == Path(folder).name]
+    if len(same_name) != 1:
         return folder
 
     try:
         token_files(folder)
     except (ValueError, OSError):
-        return same[0]
+        return same_name[0]
     return folder

@@ -1,5 +1,4 @@
-"""Shows what a model reads: texts as they come back from their tokens. Whatever is wrong with a text, a person sees it
-there."""
+"""Preview a dataset by decoding its tokens, so that users can spot import problems before training."""
 
 from __future__ import annotations
 
@@ -17,47 +16,49 @@ from launcher.data.tokens import boundary_tokens
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-#: Texts of a dataset that are shown.
+#: Number of documents shown.
 PREVIEW_DOCUMENTS = 3
-#: Characters that are shown of each.
+#: Number of characters shown per document.
 PREVIEW_CHARS = 160
-#: Tokens that have as many characters, in nearly all languages.
+#: Enough tokens to produce `PREVIEW_CHARS` characters in almost any language.
 PREVIEW_TOKENS = 2 * PREVIEW_CHARS
 
-#: Signs for characters that cannot be seen.
+#: Visible symbols for control characters.
 CONTROL_CHAR_SYMBOLS = {number: 0x2400 + number for number in range(32)} | {ord("\n"): "↵", ord("\t"): "⇥", 0x7F: "␡"}
-LEGEND = "(↵ is a line end, ⇥ a tab, and « » has tokens that are no text.)"
-#: What looks like a line end or a tab, and is two characters.
+LEGEND = "(↵ is a newline, ⇥ is a tab, and « » encloses special tokens.)"
+#: Matches a literal two-character escape for a newline or a tab.
 ESCAPE_PATTERN = re.compile(r"\\[nt]")
 ESCAPES_HINT = (
-    r"(\n and \t are two characters each. If they should be line ends and tabs, import the text with --unescape.)"
+    r"(\n and \t are literal two-character sequences. To convert them to newlines and tabs, import with --unescape.)"
 )
-#: How a record begins that a program has written as a text, or a list of them.
+#: Matches the start of a record, or a list of records, that was serialized into the document text.
 RECORD_PATTERN = re.compile(r"""(«[^»]*»)?\s*\[?\s*\{['"]\w+['"]: """)
 RECORDS_HINT = (
-    "(These texts are records, with all their signs. If the model should read one field of them, name it, too: "
+    "(These documents are serialized records, including their syntax. To train on one nested field, specify "
     "--field NAME.PART, as in messages.content.)"
 )
-#: What some tokenizers cannot write, with an example of each.
+#: Text features that some tokenizers lose, with an example of each.
 ROUND_TRIP_EXAMPLES = {
     "capital letters": "The River",
-    "line ends": "one\ntwo",
+    "newlines": "one\ntwo",
     "tabs": "one\ttwo",
-    "several spaces": "one  two",
+    "repeated spaces": "one  two",
     "accents": "caf\N{LATIN SMALL LETTER E WITH ACUTE}",
-    "all alphabets": "река, 北京",
+    "non-Latin scripts": "река, 北京",
 }
 
 
 def find_dataset(name: str, assets: Path) -> Path | None:
-    """The folder with the token files of a dataset, which is named as in ``training.dataset``, or by its path."""
-    places = (assets / name, Path(name)) if name else ()
-    return next((place for place in places if any(place.glob("*.idx"))), None)
+    """Return the folder of a dataset given by name or by path, or None if no such folder contains token files."""
+    candidates = (assets / name, Path(name)) if name else ()
+    return next((folder for folder in candidates if any(folder.glob("*.idx"))), None)
 
 
 def preview_lines(folder: Path) -> Iterator[str]:
-    """What a person should see of a dataset: how many texts it has, the beginning of some, and what its tokenizer has
-    lost. Raises ValueError if there are no token files."""
+    """Yield a dataset preview: its size, the start of a few documents, and any hints and warnings.
+
+    Raises ValueError if the folder contains no token files.
+    """
     indexes = document_index.load_indexes(str(folder))
     yield f"{folder.name} has {_describe_size(indexes)}. The model reads:"
     decoder = TokenDecoder(folder / "tokenizer", folder)
@@ -76,33 +77,33 @@ def preview_lines(folder: Path) -> Iterator[str]:
         yield warning
 
 
-# -- texts -------------------------------------------------------------------------------------
+# -- Decoding ----------------------------------------------------------------------------------
 
 
 class TokenDecoder:
-    """Makes texts of tokens again."""
+    """Decodes tokens to text for display."""
 
     def __init__(self, tokenizer: Path, data: str | Path) -> None:
-        """``tokenizer`` is the folder of the tokenizer, and ``data`` the one with the tokens."""
+        """Load the tokenizer in the folder ``tokenizer`` and the boundary tokens recorded in the folder ``data``."""
         from tokenizers import Tokenizer
 
         path = tokenizer / "tokenizer.json"
         try:
             self._tokenizer: Tokenizer = Tokenizer.from_file(str(path))
-        except Exception as error:  # the library has no other class for it
-            raise UsageError(f"{path} cannot be read ({error}): put the tokenizer of {data} there") from None
-        self._tokenizer.no_truncation()  # a tokenizer is saved with what was set for its last batch
+        except Exception as error:  # The tokenizers library raises plain Exception.
+            raise UsageError(f"cannot read {path} ({error}); copy the tokenizer used for {data} there") from None
+        self._tokenizer.no_truncation()  # A saved tokenizer keeps the settings of its last batch.
         self._tokenizer.no_padding()
         added = self._tokenizer.get_added_tokens_decoder().items()
         self._special_ids = {number for number, token in added if token.special}
         self._special_ids.update(*(boundary_tokens(str(data)) or ()))
 
     def decode(self, tokens: Sequence[int]) -> str:
-        """The text as it is."""
+        """Decode tokens verbatim, including special tokens."""
         return self._tokenizer.decode(tokens, skip_special_tokens=False)
 
     def format_line(self, tokens: Iterable[int]) -> str:
-        """The text on one line, in which one can see what cannot be seen, and which tokens are no text."""
+        """Decode tokens to one line, with symbols for control characters and « » around special tokens."""
         parts = []
         for is_special, group in itertools.groupby(tokens, self._special_ids.__contains__):
             numbers = list(group)
@@ -113,62 +114,62 @@ class TokenDecoder:
         return "".join(parts)
 
     def format_prefix(self, tokens: Sequence[int]) -> str:
-        """The first characters of that."""
-        return self.format_line(tokens[:PREVIEW_TOKENS])[:PREVIEW_CHARS].rstrip(
-            "\N{REPLACEMENT CHARACTER}"
-        )  # half of a character
+        """Return up to the first `PREVIEW_CHARS` characters that `format_line` produces."""
+        # Truncating the tokens may split a multi-byte character.
+        return self.format_line(tokens[:PREVIEW_TOKENS])[:PREVIEW_CHARS].rstrip("\N{REPLACEMENT CHARACTER}")
 
     def round_trip_warning(self) -> str:
-        """What a text loses with this tokenizer; empty if it keeps all."""
+        """Return a warning about the text features that this tokenizer loses, or "" if it preserves all of them."""
         lost = [name for name, example in ROUND_TRIP_EXAMPLES.items() if not self._round_trips(example)]
         if not lost:
             return ""
         return (
-            f"the tokenizer does not keep {', '.join(lost)}: if the texts need them, choose another one with "
+            f"the tokenizer does not preserve {', '.join(lost)}; if your data needs them, choose another one with "
             "--tokenizer"
         )
 
     def _round_trips(self, text: str) -> bool:
         tokens = self._tokenizer.encode(text, add_special_tokens=False).ids
-        again = self.decode(tokens).removeprefix(" ")  # some tokenizers begin each text with a space
-        return unicodedata.normalize("NFC", again) == text
+        decoded = self.decode(tokens).removeprefix(" ")  # Some tokenizers add a leading space.
+        return unicodedata.normalize("NFC", decoded) == text
 
 
 def _preview_document(decoder: TokenDecoder, index: document_index.DocumentIndex, number: int) -> str:
-    """The beginning of a text, and the token that ends it."""
+    """Format a short document in full, or the start of a long one followed by its final token if that is special."""
     (length,) = index.read_lengths(number, 1).tolist()
     start = index.token_offset(number)
     tokens = index.read_tokens(start, min(length, PREVIEW_TOKENS)).tolist()
-    whole = decoder.format_line(tokens)
-    if length <= PREVIEW_TOKENS and len(whole) <= PREVIEW_CHARS:
-        return whole
-    last = decoder.format_line(index.read_tokens(start + length - 1, 1).tolist())
-    return f"{decoder.format_prefix(tokens)}…{last if last.startswith('«') else ''}"
+    line = decoder.format_line(tokens)
+    if length <= PREVIEW_TOKENS and len(line) <= PREVIEW_CHARS:
+        return line
+    last_token = decoder.format_line(index.read_tokens(start + length - 1, 1).tolist())
+    return f"{decoder.format_prefix(tokens)}…{last_token if last_token.startswith('«') else ''}"
 
 
 def _describe_size(indexes: Sequence[document_index.DocumentIndex]) -> str:
-    """How many texts there are, and how long they are."""
+    """Describe the number of documents and their length in tokens."""
     count = sum(index.num_documents for index in indexes)
     total = sum(index.file.length for index in indexes)
     if count == 1:
-        return f"1 text of {total:,} tokens"
+        return f"1 document of {total:,} tokens"
 
-    return f"{count:,} texts with {total:,} tokens, {round(total / count):,} each on average"
+    return f"{count:,} documents with {total:,} tokens, {round(total / count):,} each on average"
 
 
 def _describe_duplicates(indexes: Sequence[document_index.DocumentIndex]) -> Iterator[str]:
-    """What a person is told of texts that are there more than once."""
-    if same := [*overlap.identical_files(indexes)]:
-        first, second = same[0]
-        others = f" The same is true of {len(same) - 1:,} other files." if len(same) > 1 else ""
+    """Yield a warning if the dataset contains identical files or a significant number of duplicate documents."""
+    if identical := [*overlap.identical_files(indexes)]:
+        first, second = identical[0]
+        others = f" {len(identical) - 1:,} other files are also duplicates." if len(identical) > 1 else ""
         yield (
-            f"{second.stem} has the same text as {first.stem}, and the model reads it twice.{others} To leave files "
-            "out, name only the others, with --replace"
+            f"{second.stem} has the same text as {first.stem}, so the model reads it twice.{others} To remove "
+            "duplicates, import only the other files with --replace"
         )
         return
-    seen = overlap.find_duplicates(indexes)
-    if seen.is_significant:
+    duplicates = overlap.find_duplicates(indexes)
+    if duplicates.is_significant:
         yield (
-            f"of {seen.num_checked:,} texts that were compared, {seen.num_matches:,} are there more than once, such as one of "
-            f"{seen.example[0].stem} in {seen.example[1].stem}: the model reads them more often than the others"
+            f"of {duplicates.num_checked:,} sampled documents, {duplicates.num_matches:,} occur more than once (for "
+            f"example, in {duplicates.example[0].stem} and {duplicates.example[1].stem}), so the model reads them "
+            "more often than the others"
         )

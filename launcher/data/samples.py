@@ -1,6 +1,6 @@
-"""Training data by position: what sample number n contains follows from n alone.
+"""Read training samples by position. The content of sample n depends only on n and the configuration.
 
-So any replica group can compute any part of a step, and there is no state of a data loader to save.
+Any replica group can therefore compute any part of a step, and there is no data loader state to checkpoint.
 """
 
 from __future__ import annotations
@@ -14,90 +14,94 @@ import numpy as np
 from launcher.data import mix, phases
 from launcher.data.tokens import TokenFileInfo, token_files
 
-#: Finds the token files of a folder, as `token_files` does.
+#: A function that lists the token files at a path, such as `token_files`.
 TokenFileFinder = Callable[[str], list[TokenFileInfo]]
 
 
 class TokenDataset:
-    """Sequences of tokens, by position, endless.
+    """An endless sequence of samples from one dataset, accessed by position.
 
-    All token files are read as one long stream. A sample is ``seq_len + 1`` tokens of it: inputs, and
-    labels one token later. The order of the samples is shuffled anew in each epoch.
+    The token files are treated as one continuous stream. A sample is ``seq_len + 1`` consecutive tokens: the inputs,
+    and the labels shifted by one token. If a seed is given, the samples are reshuffled in every epoch.
     """
 
     def __init__(self, path: str, seq_len: int, seed: int | None, find: TokenFileFinder = token_files) -> None:
-        """
+        """Index the token files at ``path``.
+
         Args:
-            path: a folder of token files, or one such file (launcher/data/tokens.py).
-            seed: from 0 to 2**32 - 1; None keeps the order of the files, for validation.
+            path: A folder of token files or a single token file (see `launcher/data/tokens.py`).
+            seq_len: Number of input tokens per sample.
+            seed: Shuffle seed from 0 to 2**32 - 1, or None to keep the file order, as for validation.
+            find: Lists the token files.
 
         Raises:
-            ValueError: there are no token files, one is not whole, or they hold too few tokens.
+            ValueError: There are no token files, a file is corrupt, or there are too few tokens for one sample.
         """
         self._files = find(path)
         self.files = [(file.path.name, file.length) for file in self._files]
-        """Name and number of tokens of each file."""
+        """Name and token count of each file."""
         self._file_ends = np.cumsum([file.length for file in self._files])
-        """Where each file ends in the stream."""
+        """Position in the stream at which each file ends."""
 
         self._seq_len = seq_len
         self._num_samples = int(self._file_ends[-1] - 1) // seq_len
         if self._num_samples < 1:
             raise ValueError(
-                f"{path} has {self._file_ends[-1]} tokens, and one sample needs {seq_len + 1}: add data, or "
-                "choose a smaller training.seq_len"
+                f"{path} has {self._file_ends[-1]} tokens, but one sample needs {seq_len + 1}; add data or lower "
+                "training.seq_len"
             )
 
         order = grain.MapDataset.range(self._num_samples)
         self._order = (order if seed is None else order.shuffle(seed=seed)).repeat()
 
     def __len__(self) -> int:
-        """Number of samples in one epoch."""
+        """Return the number of samples in one epoch."""
         return self._num_samples
 
     def batch(self, first: int, count: int) -> np.ndarray:
-        """Samples ``first`` to ``first + count - 1`` as int64, of shape [count, seq_len + 1]."""
+        """Return samples ``first`` to ``first + count - 1`` as an int64 array of shape [count, seq_len + 1]."""
         rows = [self._read_sample(self._order[number]) for number in range(first, first + count)]
         return np.stack(rows).astype(np.int64)
 
     def source(self, number: int) -> tuple[str, int]:
-        """File in which a sample begins, and its first token there."""
-        file, begin = self._locate_token(self._order[number] * self._seq_len)
-        return str(file.path), begin
+        """Return the file in which a sample starts and the token offset within that file."""
+        file, offset = self._locate_token(self._order[number] * self._seq_len)
+        return str(file.path), offset
 
     def _read_sample(self, sample: int) -> np.ndarray:
         missing = self._seq_len + 1
         stop = sample * self._seq_len + missing
 
         pieces = []
-        while missing:  # a sample may begin in one file and end in another
-            file, begin = self._locate_token(stop - missing)
-            count = min(missing, file.length - begin)
-            pieces.append(_read_tokens(file, begin, count))
+        while missing:  # A sample may span several files.
+            file, offset = self._locate_token(stop - missing)
+            count = min(missing, file.length - offset)
+            pieces.append(_read_tokens(file, offset, count))
             missing -= count
         return np.concatenate(pieces)
 
     def _locate_token(self, token: int) -> tuple[TokenFileInfo, int]:
-        """The file that has a token of the stream, and the number of the token there."""
+        """Map a position in the stream to a file and a token offset within that file."""
         number = int(np.searchsorted(self._file_ends, token, side="right"))
         file = self._files[number]
         return file, token - int(self._file_ends[number]) + file.length
 
 
 def _read_tokens(file: TokenFileInfo, start: int, count: int) -> np.ndarray:
-    """Some tokens of a file.
+    """Read ``count`` tokens from a file, starting at token ``start``.
 
-    The file is not mapped into memory: each map is also an open file, the system limits both, and so do some network
-    disks.
+    The file is not memory-mapped because every mapping also holds the file open. The operating system limits both
+    mappings and open files, and so do some network file systems.
     """
-    kind = np.dtype(file.dtype)
-    with file.path.open("rb", buffering=4096) as opened:  # the usual buffer has 4 MB on Lustre, and would be filled
-        opened.seek(start * kind.itemsize)
-        return np.frombuffer(opened.read(count * kind.itemsize), kind, count)
+    dtype = np.dtype(file.dtype)
+    # On Lustre, the default buffer is 4 MB, and every read would fill it.
+    with file.path.open("rb", buffering=4096) as opened:
+        opened.seek(start * dtype.itemsize)
+        return np.frombuffer(opened.read(count * dtype.itemsize), dtype, count)
 
 
 class MixedDataset:
-    """Samples of one or several datasets, by position, endless."""
+    """An endless sequence of samples from a weighted mix of datasets, accessed by position."""
 
     def __init__(
         self,
@@ -109,50 +113,54 @@ class MixedDataset:
         tokens_read: Mapping[str, int] | None = None,
         find: TokenFileFinder = token_files,
     ) -> None:
-        """
+        """Index the token files of every dataset in the mix.
+
         Args:
-            parts: as `launcher.data.mix.parse_mix` gives them.
-            begin: position of the first sample.
-            read: tokens of each folder that were read before that.
+            parts: The result of `launcher.data.mix.parse_mix`.
+            seq_len: Number of input tokens per sample.
+            seed: Shuffle seed.
+            start_position: Position of the first sample of the current phase.
+            tokens_read: Tokens consumed before that position, by dataset path.
+            find: Lists the token files of a dataset.
         """
         self._datasets = [TokenDataset(part.path, seq_len, seed, find) for part in parts]
         self._shares = [part.share for part in parts]
         self._start_position = start_position
         self._samples_consumed = [(tokens_read or {}).get(part.path, 0) // seq_len for part in parts]
-        """Samples of each dataset that were read before the first one."""
+        """Number of samples consumed from each dataset before ``start_position``."""
 
         files = [samples.files for samples in self._datasets]
-        named = [(part.name, str(part.share)) for part in parts]
-        self.fingerprint_data: object = files[0] if len(parts) == 1 else list(zip(named, files, strict=True))
-        """What the digest of the data stands for. That of one dataset is in the checkpoints of older versions."""
+        names_and_shares = [(part.name, str(part.share)) for part in parts]
+        self.fingerprint_data: object = files[0] if len(parts) == 1 else list(zip(names_and_shares, files, strict=True))
+        """Input of the data fingerprint. Its form for a single dataset must match the checkpoints of older versions."""
         if start_position:
             self.fingerprint_data = self.fingerprint_data, start_position, self._samples_consumed
 
     @classmethod
     def from_config(cls, config: Any, samples: int, find: TokenFileFinder = token_files) -> MixedDataset:
-        """What the steps of a training read, with so many samples each."""
+        """Build the dataset for a configuration's current phase, with ``samples`` samples per step."""
         training = config.training
-        before = phases.parse_phases(training.phases)
+        earlier_phases = phases.parse_phases(training.phases)
         return cls(
             mix.parse_mix(training.dataset, training.dataset_path),
             training.seq_len,
             config.debug.seed or 0,
-            start_position=phases.steps_done(before) * samples,
-            tokens_read=phases.tokens_read(before),
+            start_position=phases.steps_done(earlier_phases) * samples,
+            tokens_read=phases.tokens_read(earlier_phases),
             find=find,
         )
 
     def batch(self, first: int, count: int) -> np.ndarray:
-        """Samples ``first`` to ``first + count - 1`` as int64, of shape [count, seq_len + 1]."""
-        places = map(self._locate_sample, range(first, first + count))
-        return np.concatenate([samples.batch(number, 1) for samples, number in places])
+        """Return samples ``first`` to ``first + count - 1`` as an int64 array of shape [count, seq_len + 1]."""
+        locations = map(self._locate_sample, range(first, first + count))
+        return np.concatenate([samples.batch(number, 1) for samples, number in locations])
 
     def source(self, position: int) -> tuple[str, int]:
-        """File in which a sample begins, and its first token there."""
+        """Return the file in which a sample starts and the token offset within that file."""
         samples, number = self._locate_sample(position)
         return samples.source(number)
 
     def _locate_sample(self, position: int) -> tuple[TokenDataset, int]:
-        """The dataset that has the sample at a position, and the number of the sample there."""
+        """Map a position in the mix to a dataset and a sample number within that dataset."""
         dataset, sample = mix.locate_sample(position - self._start_position, self._shares)
         return self._datasets[dataset], self._samples_consumed[dataset] + sample

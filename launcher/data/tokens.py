@@ -1,8 +1,7 @@
-"""Token files: what a run trains on.
+"""Find and validate token files, and locate and compare the tokenizers that produce them.
 
-Their format is Megatron-LM's indexed dataset, which NeMo and GPT-NeoX read and write, too.
-NAME.bin holds the tokens of all documents, one after the other. NAME.idx holds the type of the tokens, and
-the length and the place of each document.
+Token files use Megatron-LM's indexed dataset format, which NeMo and GPT-NeoX also read and write. NAME.bin contains the
+concatenated tokens of all documents. NAME.idx contains the token dtype and the length and offset of each document.
 """
 
 from __future__ import annotations
@@ -20,26 +19,25 @@ from typing import Any, NamedTuple, TypeVar
 
 from launcher.common.errors import LAUNCHER
 
-#: Beginning of NAME.idx: magic, version, type of the tokens, number of sequences, and number of
-#: documents plus one. Then follow the lengths (int32), the places in bytes (int64), and the numbers
-#: of the sequences that begin documents (int64).
+#: Header of NAME.idx: magic, version, token dtype code, number of sequences, and number of documents plus one. It is
+#: followed by the lengths (int32), the byte offsets (int64), and the index of each document's first sequence (int64).
 HEADER = struct.Struct("<9sQBQQ")
 MAGIC = b"MMIDIDX\x00\x00"
-#: Megatron-LM's numbers for types of tokens: their name in numpy, and their size in bytes.
+#: Maps Megatron-LM's dtype codes to the NumPy name and the size in bytes.
 TOKEN_DTYPES = {4: ("int32", 4), 5: ("int64", 8), 8: ("uint16", 2)}
 
-#: In a folder while its token files are put there or replaced.
+#: Marker file that exists while a folder's token files are being added or replaced.
 INCOMPLETE_MARKER = ".incomplete"
 
-#: Files that are read at the same time. A network disk takes a while for each answer, and there may be 50,000 files.
+#: Number of files read concurrently. Network file systems have high latency, and a dataset may have 50,000 files.
 IO_THREADS = 32
 
-#: File of a tokenizer that decides which tokens a text has.
+#: The file that defines how text is tokenized.
 TOKENIZER_FILE = "tokenizer.json"
-#: Files of tokenizers in formats that came before tokenizer.json.
+#: Tokenizer files in formats that predate tokenizer.json.
 LEGACY_TOKENIZER_FILES = ("tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json", "vocab.txt")
 
-#: What a tokenizer.json says of a batch, and of the tokens around a text. Those in it are the same without that.
+#: Keys of tokenizer.json that affect only batching or the tokens added around a document, not the tokens within it.
 IGNORED_TOKENIZER_KEYS = ("truncation", "padding", "post_processor")
 
 Item = TypeVar("Item")
@@ -48,24 +46,26 @@ Result = TypeVar("Result")
 
 class TokenFileInfo(NamedTuple):
     path: Path
-    """Of NAME.bin."""
+    """Path of NAME.bin."""
     dtype: str
-    """What numpy calls the type of its tokens."""
+    """NumPy name of the token dtype."""
     length: int
-    """Number of its tokens."""
+    """Number of tokens."""
 
 
 def data_path(dataset: object, dataset_path: object) -> str:
-    """Folder of the token files that ``training.dataset`` and ``training.dataset_path`` mean."""
+    """Return the token file location for the settings ``training.dataset`` and ``training.dataset_path``."""
     return str(dataset_path or f"./outputs/assets/{dataset}")
 
 
 def token_files(path: str) -> list[TokenFileInfo]:
-    """The token files of a folder, sorted by name; or the one file NAME, NAME.bin or NAME.idx. Raises ValueError if
-    there is none, or one is not whole."""
-    place = Path(path)
-    if place.is_dir():
-        indexes = sorted(place.glob("*.idx"))
+    """Return the token files in a folder, sorted by name, or the single file given as NAME, NAME.bin or NAME.idx.
+
+    Raises ValueError if there are none, or if one is incomplete or corrupt.
+    """
+    location = Path(path)
+    if location.is_dir():
+        indexes = sorted(location.glob("*.idx"))
     else:
         name = path.removesuffix(".bin").removesuffix(".idx")
         indexes = [index for index in [Path(f"{name}.idx")] if index.is_file()]
@@ -75,12 +75,12 @@ def token_files(path: str) -> list[TokenFileInfo]:
 
 
 def count_tokens(path: str) -> int:
-    """Number of tokens in a folder, as `token_files` finds them."""
+    """Return the total number of tokens in the files that `token_files` finds."""
     return sum(file.length for file in token_files(path))
 
 
 def map_in_threads(read: Callable[[Item], Result], files: Iterable[Item]) -> list[Result]:
-    """What ``read`` returns for each file. It is called in several threads."""
+    """Apply ``read`` to each item in a thread pool and return the results in order."""
     with ThreadPoolExecutor(IO_THREADS) as pool:
         return list(pool.map(read, files))
 
@@ -90,19 +90,19 @@ def _inspect_token_file(index: Path) -> TokenFileInfo:
     try:
         dtype, size = _read_dtype_and_size(index)
         if (actual_size := tokens.stat().st_size) != size:
-            raise ValueError(f"{tokens.name} has {actual_size} bytes, not {size}")
+            raise ValueError(f"{tokens.name} has {actual_size} bytes, expected {size}")
     except (OSError, ValueError, KeyError, struct.error) as error:
-        raise ValueError(f"{index} cannot be used ({error}): delete it and make it again") from error
+        raise ValueError(f"{index} cannot be used ({error}); delete it and import the data again") from error
     return TokenFileInfo(tokens, dtype, size // dict(TOKEN_DTYPES.values())[dtype])
 
 
 def _read_dtype_and_size(index: Path) -> tuple[str, int]:
-    """The type of the tokens that an index describes, and the size of their file: it ends with the last sequence."""
-    # With a buffer, 4 MB would be read at each of these places on Lustre.
+    """Return the token dtype and the expected size of NAME.bin, which ends where the last sequence ends."""
+    # Unbuffered, because Lustre would read 4 MB after every seek.
     with index.open("rb", buffering=0) as file:
         magic, version, code, count, _ = HEADER.unpack(file.read(HEADER.size))
         if (magic, version) != (MAGIC, 1) or not count:
-            raise ValueError("not an index of tokens")
+            raise ValueError("not a token index")
 
         file.seek(4 * (count - 1), os.SEEK_CUR)
         (length,) = struct.unpack("<i", file.read(4))
@@ -114,8 +114,10 @@ def _read_dtype_and_size(index: Path) -> tuple[str, int]:
 
 
 def read_source(tokens: Path) -> dict[str, Any]:
-    """What `launcher assets` knew of a token file when it made that, as in `launcher.data.assets.sources.SourceRecord`.
-    Version 1.0.0 has written only the path of the text, and other programs write nothing."""
+    """Return the fields of the `SourceRecord` that `launcher assets` stored for a token file, or {} if unreadable.
+
+    Version 1.0.0 stored only the input path, and other tools store no record.
+    """
     with contextlib.suppress(OSError, ValueError):
         text = tokens.with_suffix(".source").read_text(encoding="utf-8", errors="surrogateescape")
         return dict(json.loads(text)) if text.startswith("{") else {"file": text}
@@ -123,7 +125,7 @@ def read_source(tokens: Path) -> dict[str, Any]:
 
 
 def boundary_tokens(path: str) -> tuple[list[int], list[int]] | None:
-    """The tokens before and after each text, if they were written down."""
+    """Return the token IDs added before and after each document, or None if they were not recorded."""
     for source in sorted(Path(path).glob("*.source")):
         if how := read_source(source).get("how"):
             return how["begin"], how["end"]
@@ -131,44 +133,54 @@ def boundary_tokens(path: str) -> tuple[list[int], list[int]] | None:
 
 
 def find_tokenizer(folder: Path) -> Path:
-    """The folder in which a tokenizer is looked for: if it has none, the one of the same name in which torchtitan and
-    its guides put tokenizers."""
-    other = Path("assets/hf", folder.name)
-    return other if not (folder / TOKENIZER_FILE).is_file() and (other / TOKENIZER_FILE).is_file() else folder
+    """Return ``folder``, or ``assets/hf/<name>`` if only that folder contains a tokenizer.
+
+    torchtitan and its guides download tokenizers to ``assets/hf``.
+    """
+    fallback = Path("assets/hf", folder.name)
+    return fallback if not (folder / TOKENIZER_FILE).is_file() and (fallback / TOKENIZER_FILE).is_file() else folder
 
 
 def tokenizer_conversion_hint(files: Collection[str], model: object, folder: Path) -> str:
-    """How to make a ``tokenizer.json`` in a folder, for a model (its name on Hugging Face, or its folder) that has
-    files with these names. Empty: there is no tokenizer in an older format, either."""
-    older = next((name for name in LEGACY_TOKENIZER_FILES if name in files), "")
-    if not older:
+    """Return advice for obtaining a ``tokenizer.json`` from a legacy tokenizer, or "" if there is no legacy tokenizer.
+
+    Args:
+        files: Names of the model's files.
+        model: The model's Hugging Face ID or folder.
+        folder: Where ``tokenizer.json`` should be written.
+    """
+    legacy_file = next((name for name in LEGACY_TOKENIZER_FILES if name in files), "")
+    if not legacy_file:
         return ""
-    if (folder / older).is_file() and re.match(rb"[\w+/]+=* \d+\s", (folder / older).read_bytes()[:99]):
+    if (folder / legacy_file).is_file() and re.match(rb"[\w+/]+=* \d+\s", (folder / legacy_file).read_bytes()[:99]):
         return (
-            f"its {older} is that of Meta's own download, which lacks the special tokens: get that of Llama 3.1 by "
-            f"`{LAUNCHER} assets` (other versions: with --model), and name outputs/assets/Llama-3.1-8B"
+            f"its {legacy_file} comes from Meta's original download, which lacks the special tokens; download the "
+            f"Llama 3.1 tokenizer with `{LAUNCHER} assets` (add --model for other versions) and use "
+            "outputs/assets/Llama-3.1-8B"
         )
     return (
-        f"it only has {older}, an older format. Where transformers, sentencepiece and tiktoken are installed, this "
-        f"makes a tokenizer.json: python -c 'from transformers import AutoTokenizer as T; "
+        f"it only has {legacy_file}, a legacy format. To create a tokenizer.json, install transformers, sentencepiece "
+        "and tiktoken, then run: python -c 'from transformers import AutoTokenizer as T; "
         f'T.from_pretrained("{model}").save_pretrained("{folder}")\''
     )
 
 
-def is_same_tokenizer(one: Path, other: Path) -> bool:
-    """Whether two files ``tokenizer.json`` make the same tokens.
+def is_same_tokenizer(first: Path, second: Path) -> bool:
+    """Return True if two ``tokenizer.json`` files are equivalent for tokenizing documents.
 
-    transformers writes such a file anew, with merges in another form, and adds how the last batch was cut and filled
-    up.
+    Comparing bytes is not enough: transformers rewrites the file with the merges in another form, and adds the
+    truncation and padding settings of the last batch.
     """
-    if filecmp.cmp(one, other, shallow=False):
+    if filecmp.cmp(first, second, shallow=False):
         return True
     try:
-        contents = [json.loads(path.read_text(encoding="utf-8")) for path in (one, other)]
-        parts = [{name: part for name, part in each.items() if name not in IGNORED_TOKENIZER_KEYS} for each in contents]
+        contents = [json.loads(path.read_text(encoding="utf-8")) for path in (first, second)]
+        parts = [
+            {name: part for name, part in content.items() if name not in IGNORED_TOKENIZER_KEYS} for content in contents
+        ]
         for part in parts:
             merges = [" ".join(pair) if isinstance(pair, list) else pair for pair in part["model"].get("merges") or ()]
-            # Dropout is off here, see `launcher.data.assets.token_writer`.
+            # Dropout is disabled during import; see `launcher.data.assets.token_writer`.
             part["model"] |= {"merges": merges, "dropout": None}
     except (ValueError, AttributeError, KeyError, TypeError):
         return False

@@ -228,9 +228,9 @@ def test_the_address_of_a_model_is_its_name(said: str) -> None:
 
 
 def test_an_address_of_something_else_is_refused() -> None:
-    with pytest.raises(UsageError, match="a dataset: get it by `hf download`"):
+    with pytest.raises(UsageError, match="a dataset; download it with `hf download`"):
         parse_model_name("https://huggingface.co/datasets/allenai/c4")
-    with pytest.raises(UsageError, match="another branch than main"):
+    with pytest.raises(UsageError, match="specifies a branch, but only main"):
         parse_model_name("https://huggingface.co/a/Llama-9/tree/v2")
     assert parse_model_name("https://huggingface.co/gpt2") == "gpt2"
 
@@ -244,20 +244,20 @@ def test_a_model_that_cannot_be_used_is_named(tmp_path: Path, hub: FakeHub) -> N
     place = tmp_path / "assets" / "Lama-9"
     place.mkdir(parents=True)
     (place / "tokenizer.json").touch()  # of another model
-    assert "there is no a/Lama-9 on Hugging Face" in refusal("a/Lama-9")
-    assert "a b/Llama-9 is no name on Hugging Face" in refusal("a b/Llama-9")
+    assert "a/Lama-9 does not exist on Hugging Face" in refusal("a/Lama-9")
+    assert "a b/Llama-9 is not a valid Hugging Face name" in refusal("a b/Llama-9")
 
     offer(hub, "a/old", ["config.json", "tokenizer.model"])
     assert "a/old has no tokenizer.json: it only has tokenizer.model" in refusal("a/old")
     offer(hub, "a/torch", ["config.json", "tokenizer.json", "pytorch_model.bin"])
-    assert "no weights in safetensors: choose" in refusal("a/torch", weights=True)
+    assert "no safetensors weights; choose" in refusal("a/torch", weights=True)
     offer(hub, "a/small", ["config.json", "small-Q4.gguf"])
-    assert "a/small has only GGUF, which cannot be read: take the model" in refusal("a/small", weights=True)
+    assert "a/small has only GGUF weights, which are not supported; use the model" in refusal("a/small", weights=True)
     assert set(hub.served) == {"main"}, "nothing is downloaded before"
 
     offer(hub, "a/gpt", ["config.json", "tokenizer.json", "model.safetensors"])
     hub.files[f"a/gpt/resolve/{'0' * 40}/config.json"] = b'{"model_type": "gpt2"}'
-    assert "no run can begin with a/gpt: it is of type gpt2, and only Llamas" in refusal("a/gpt", weights=True)
+    assert "cannot train from a/gpt: the model type is gpt2, but only Llama" in refusal("a/gpt", weights=True)
     assert not hub.served["model.safetensors"]
 
     with pytest.raises(UsageError, match=r"choose c4 or .* `hf download a/web .* assets --text web --name web`"):
@@ -289,7 +289,7 @@ def test_a_damaged_shard_is_downloaded_again(
     name = f"{C4}/c4-train.00000-of-01024.json.gz"
     whole = hub.files[name]
     hub.files[name] = whole[:-9]
-    with pytest.raises(KitError, match=r"00000-of-01024\.json\.gz is damaged"):
+    with pytest.raises(KitError, match=r"00000-of-01024\.json\.gz is corrupt"):
         command.import_c4(outputs, "c4", 1, built / "tokenizer", print)
     assert list(outputs.rglob("*.gz")) == []
 
@@ -334,12 +334,12 @@ def test_a_text_of_ones_own_is_imported_once(hostile: Path, imported: Callable[.
     plain.write_text("first line\nsecond line\n")
     both = {"a [1]": [as_one("one"), as_one("two")], "b": [as_one("first line\nsecond line\n")]}
     assert imported(lines, plain) == both
-    assert sum("left out 1 of 3 records" in line for line in said) == 1
+    assert sum("skipped 1 of 3 records" in line for line in said) == 1
     assert imported(lines, plain) == both
     assert said == [], "nothing is made again"
 
     assert imported(plain) == both
-    assert "also has the text of earlier commands: a [1]. To remove that, add --replace" in said[0]
+    assert "also contains data from earlier commands: a [1]. To remove it, add --replace" in said[0]
     assert imported(plain, alone=True) == {"b": both["b"]}
 
 
@@ -406,7 +406,7 @@ def test_two_texts_of_one_name_are_both_kept(hostile: Path, imported: Callable[.
     second.write_text("zwei")
 
     imported(first)
-    with publish.dataset_lock(hostile / "assets" / "mine"), pytest.raises(UsageError, match="wait for its end"):
+    with publish.dataset_lock(hostile / "assets" / "mine"), pytest.raises(UsageError, match="wait for it to finish"):
         imported(second)
     assert imported(second) == {"p": [as_one("one")], "de-p": [as_one("zwei")]}, "the refusal has left no trace"
 
@@ -435,7 +435,7 @@ def test_a_folder_is_read_with_all_that_is_in_it(
         (shared / name).write_text(text)
     (shared / "en" / "back").symlink_to(shared)
     assert imported(shared) == {"data": [as_one("one"), as_one("two")]}, "small files are one token file"
-    assert "2 of 4 files are read. Left out are those that seem to be no texts, such as" in said[0]
+    assert "reading 2 of 4 files. Skipped files that do not look like training text, such as" in said[0]
 
     (shared / "map.png").write_bytes(b"\x89PNG" + bytes(9999))
     (shared / "load.py").write_text("a")
@@ -463,7 +463,7 @@ def test_the_parts_of_a_dataset_for_validation_are_named(tmp_path: Path) -> None
         return said
 
     assert (
-        "texts for validation or tests, such as data/test-00000-of-1.txt"
+        "validation or test data, such as data/test-00000-of-1.txt"
         in told("data/train-00000-of-1.txt", "data/test-00000-of-1.txt")[0]
     )
     assert told("training.txt", "latest.txt") == told("test.txt", "trained.txt") == []
@@ -477,8 +477,8 @@ def test_the_parts_of_a_dataset_for_validation_are_named(tmp_path: Path) -> None
             place.write_text("one")
         assert text_folder.resolve_inputs(files, said.append) == files
     assert [line.partition(". The")[0] for line in said] == [
-        "1 of 2 files seem to be texts for validation or tests, such as wiki.test.txt",
-        "1 of 2 files seem to be texts for validation or tests, such as held-out/1.txt",
+        "1 of 2 files look like validation or test data, such as wiki.test.txt",
+        "1 of 2 files look like validation or test data, such as held-out/1.txt",
     ]
 
 
@@ -488,7 +488,7 @@ def test_a_folder_without_some_of_its_files_is_refused(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     assert list(text_folder.resolve_inputs([tmp_path], print)) == [tmp_path], "nobody waits for the pipe"
     (tmp_path / "b.txt").symlink_to(".git/annex/objects/b")
-    with pytest.raises(UsageError, match=r"b.txt is a link to .*, which is not there"):
+    with pytest.raises(UsageError, match=r"b.txt is a link to .*, which does not exist"):
         list(text_folder.resolve_inputs([tmp_path], print))
 
 
@@ -502,8 +502,8 @@ def test_what_cannot_be_used_in_a_folder_is_left_out(
     (shared / "5.jsonl").write_bytes(b"version https://git-lfs.github.com/spec/v1\n")
     (shared / "6.txt").write_bytes(b"\xe4\xf6\xfc")
     assert imported(shared) == {"data": [as_one("good")] * 8}
-    assert "left out 2 of 10 files. The first: " in said[-1]
-    assert "a pointer of Git LFS" in said[-1]
+    assert "skipped 2 of 10 files. First problem: " in said[-1]
+    assert "a Git LFS pointer" in said[-1]
 
     for number in range(7):
         (shared / f"{number}.jsonl").write_text("{")
@@ -517,7 +517,7 @@ def test_a_dataset_that_was_saved_to_disk_is_read(hostile: Path, imported: Calla
     rows = Dataset.from_dict({"text": ["one", "two"]})
     saved = hostile / "saved"
     DatasetDict({"train": rows, "test": rows}).save_to_disk(saved)
-    with pytest.raises(UsageError, match=r"in several parts: name one of them, such as (?s:.*)/saved/train"):
+    with pytest.raises(UsageError, match=r"with splits; specify one of them, such as (?s:.*)/saved/train"):
         imported(saved)
 
     train = saved / "train"
@@ -525,7 +525,7 @@ def test_a_dataset_that_was_saved_to_disk_is_read(hostile: Path, imported: Calla
     found = {"data-00000-of-00001": [as_one("one"), as_one("two")]}
     assert imported(train) == found
     assert imported(*train.iterdir()) == found
-    with pytest.raises(UsageError, match="only describe a dataset"):
+    with pytest.raises(UsageError, match="only dataset metadata"):
         imported(train / "state.json")
 
 
@@ -541,7 +541,7 @@ def test_what_map_has_made_of_a_dataset_is_not_read_beside_it(
     loaded.map(lambda row: {"text": row["text"].lower()})
     (mapped,) = (hostile / "cache").rglob("cache-*.arrow")
     assert [*imported(hostile / "cache").values()] == [[as_one("ONE"), as_one("TWO")]]
-    assert f"{mapped} is left out: `map` has made it" in said[1]
+    assert f"skipping {mapped}: it is a `map` result" in said[1]
     assert [*imported(mapped, alone=True).values()] == [[as_one("one"), as_one("two")]]
 
 
@@ -558,7 +558,7 @@ def test_code_is_read_whatever_lies_beside_it(
     (shop / "guide.md").write_text("How to use it. " * 9)
     monkeypatch.setattr(text_folder, "SMALL_FILE_BYTES", 20)
     assert imported(shop) == {"guide": [as_one("How to use it. " * 9)], "shop": [as_one("export")] * 2}
-    assert "Left out are those that seem to be no texts, such as" in said[0]
+    assert "Skipped files that do not look like training text, such as" in said[0]
 
     (shop / "texts.jsonl").write_text('{"text": "one"}\n' * 9)
     assert "a.ts" in "".join(map(str, text_folder.classify_files(shop)[1])), "now it is a dataset with its scripts"
@@ -577,13 +577,13 @@ def test_a_pointer_among_many_texts_is_found_before_the_work(
     text, pointer = hostile / "a.txt", hostile / "z.txt"
     text.write_text("one")
     pointer.write_text("version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 5\n")
-    with pytest.raises(UsageError, match=r"z\.txt is a pointer of Git LFS"):
+    with pytest.raises(UsageError, match=r"z\.txt is a Git LFS pointer"):
         imported(text, pointer)
     assert not list(hostile.rglob("a.bin"))
 
     pointer.unlink()
     pointer.symlink_to(".git/annex/objects/4d7a")
-    with pytest.raises(UsageError, match="which is not there"):
+    with pytest.raises(UsageError, match="which does not exist"):
         imported(pointer)
 
 
@@ -640,14 +640,14 @@ def test_an_empty_part_of_a_text_is_left_out(hostile: Path, imported: Callable[.
     """Spark writes such files."""
     empty, text = hostile / "part-0.jsonl", hostile / "part-1.jsonl"
     empty.write_bytes(b"")
-    with pytest.raises(KitError, match="there is no text for part-0"):
+    with pytest.raises(KitError, match="no text found in part-0"):
         imported(empty)
 
     text.write_text('{"text": "one"}')
     assert imported(empty, text) == {"part-1": [as_one("one")]}
 
     text.write_text("")
-    with pytest.raises(KitError, match="there is no text for part-0, part-1"):
+    with pytest.raises(KitError, match="no text found in part-0, part-1"):
         imported(empty, text)
 
 
@@ -669,7 +669,7 @@ def test_a_tokenizer_is_made_from_the_text(tmp_path: Path) -> None:
     make(270)
     assert said == [], "it is made once"
 
-    with pytest.raises(UsageError, match="has tokens of another tokenizer: choose another --name"):
+    with pytest.raises(UsageError, match="was built with a different tokenizer; choose another --name"):
         make(280)
 
 
@@ -683,11 +683,11 @@ def test_what_cannot_be_imported_is_refused(tmp_path: Path, built: Path) -> None
     assert "download it first" in refusal()
 
     text = tmp_path / "a.txt"
-    assert "there is no file" in refusal()
+    assert "does not exist" in refusal()
 
     text.write_text("one")
-    assert "a name is letters" in refusal(name="../mine")
-    assert "no tokenizer/tokenizer.json: run" in refusal(Path("tokenizer"))
+    assert "use only letters" in refusal(name="../mine")
+    assert "tokenizer/tokenizer.json does not exist: run" in refusal(Path("tokenizer"))
     command.import_text(tmp_path, "mine", [text], built / "tokenizer", print)
 
     other = tmp_path / "other"
@@ -699,7 +699,7 @@ def test_what_cannot_be_imported_is_refused(tmp_path: Path, built: Path) -> None
 
     saved.add_tokens(["one"])
     saved.save(str(other / "tokenizer.json"))
-    assert "has tokens of another tokenizer: add --tokenizer" in refusal(other)
+    assert "was built with a different tokenizer; add --tokenizer" in refusal(other)
 
 
 def refused(status: int, kind: type[errors.HfHubHTTPError] = errors.HfHubHTTPError) -> Exception:
@@ -717,12 +717,12 @@ def refused(status: int, kind: type[errors.HfHubHTTPError] = errors.HfHubHTTPErr
     ("problem", "kind", "says"),
     [
         (refused(401, errors.GatedRepoError), UsageError, "accept its licence at .*hf auth login"),
-        (refused(401), UsageError, "refuses your token: log in"),
-        (refused(403), UsageError, "your token may not read it: at .*/settings/tokens"),
-        (refused(404), UsageError, "it is not there, or lacks a file"),
-        (refused(429), KitError, "downloaded: HfHubHTTPError: bad more. Wait some minutes.*what is finished is kept"),
+        (refused(401), UsageError, "rejected your token; log in"),
+        (refused(403), UsageError, "your token lacks read access; at .*/settings/tokens"),
+        (refused(404), UsageError, "does not exist or lacks a required file"),
+        (refused(429), KitError, "download .*: HfHubHTTPError: bad more. Wait a few minutes.*finished files are kept"),
         (errors.OfflineModeIsEnabled("unset it"), KitError, "OfflineModeIsEnabled: unset it"),
-        (httpx2.ConnectError("bad\nmore"), KitError, "could not be downloaded: ConnectError.*what is finished is kept"),
+        (httpx2.ConnectError("bad\nmore"), KitError, "could not download .*: ConnectError.*finished files are kept"),
     ],
 )
 def test_a_download_that_fails_says_what_to_do(problem: Exception, kind: type[KitError], says: str) -> None:

@@ -50,12 +50,12 @@ def test_texts_are_shown_as_their_tokens_say_them(tmp_path: Path) -> None:
     title, story, literal, long, legend, of_escapes = shown(
         tmp_path, keeps_all(tmp_path / "t"), STORY, r"a\nb<|end|>", "x " * 999
     )
-    assert re.match(r"mine has 3 texts with [\d,]+ tokens, 6\d\d each on average\. The model reads:", title)
+    assert re.match(r"mine has 3 documents with [\d,]+ tokens, 6\d\d each on average\. The model reads:", title)
     line = 'def greet(name):↵⇥print("Hello, Zürich")↵ENDS HERE in 北京'
     assert story.strip() == f"«<|begin|>»{line}«<|end|>»"
     assert literal.strip() == r"«<|begin|>»a\nb<|end|>«<|end|>»", "what looks like a line end or a token, and is none"
     assert long.strip() == f"«<|begin|>»{'x ' * 74}x…«<|end|>»"
-    assert "a line end" in legend
+    assert "a newline" in legend
     assert "with --unescape" in of_escapes
 
 
@@ -68,13 +68,13 @@ def test_records_that_are_written_as_texts_are_named(tmp_path: Path) -> None:
 
 def test_what_a_tokenizer_cannot_write_is_named(tmp_path: Path) -> None:
     *_, last = shown(tmp_path, like_bert(tmp_path / "t"), STORY)
-    assert "does not keep capital letters, line ends, tabs, several spaces, accents, all alphabets: if" in last
+    assert "does not preserve capital letters, newlines, tabs, repeated spaces, accents, non-Latin scripts; if" in last
 
 
 def test_texts_that_are_there_twice_are_named(tmp_path: Path) -> None:
     tokenizer = keeps_all(tmp_path / "t")
     *_, last = shown(tmp_path, tokenizer, STORY, "one", STORY)
-    assert last.startswith("of 2 texts that were compared, 2 are there more than once, such as one of a in a:")
+    assert last.startswith("of 2 sampled documents, 2 occur more than once (for example, in a and a),")
 
     copy = tmp_path / "copy of a.txt"
     for file in (copy, tmp_path / "b.txt"):
@@ -82,7 +82,7 @@ def test_texts_that_are_there_twice_are_named(tmp_path: Path) -> None:
     *_, last = preview.preview_lines(
         command.import_text(tmp_path, "mine", [copy, tmp_path / "b.txt"], tokenizer, print)
     )
-    assert last.startswith("copy of a has the same text as b, and the model reads it twice")
+    assert last.startswith("copy of a has the same text as b, so the model reads it twice")
 
 
 def test_the_command_text_shows_a_dataset_again(tmp_path: Path) -> None:

@@ -156,7 +156,7 @@ def test_a_run_is_refused_whose_bucket_does_not_take_its_checkpoints(bucket: Buc
         access.check_writable("s3://nobody/llama")
     access.require_unused_address(ADDRESS)
     RemoteFolder(ADDRESS).write("run.json", b"{}")
-    with pytest.raises(UsageError, match=f"{ADDRESS} has the checkpoints of another run"):
+    with pytest.raises(UsageError, match=f"{ADDRESS} contains checkpoints from another run"):
         access.require_unused_address(ADDRESS)
 
 
@@ -285,7 +285,7 @@ def test_a_file_of_azure_is_the_same_after_it_was_read() -> None:
 def test_a_slow_bucket_is_waited_for_but_not_for_ever(bucket: Bucket) -> None:
     bucket.seconds = 4.0  # pyarrow would give up after three
     access.check_writable(f"s3://{NAME}/llama")
-    with pytest.raises(StorageError, match="no answer"):
+    with pytest.raises(StorageError, match="no response"):
         access.run_with_timeout(f"s3://{NAME}/llama", access.probe_access, idle_timeout=1.0)
 
 
@@ -295,7 +295,7 @@ def test_a_copy_that_hangs_is_given_up(bucket: Bucket, run: RunDir, monkeypatch:
     save(run, 5)
     told: list[str] = []
     assert not CheckpointUploader(run, ADDRESS, told.append).run()
-    assert told == ["step 5 is not copied: no answer for 0.3 s"]
+    assert told == ["could not upload step 5: no response for 0.3 s"]
 
 
 def test_keys_that_have_ended_make_room_for_new_ones(
@@ -352,12 +352,12 @@ def test_a_copy_that_is_not_complete_is_passed_over(bucket: Bucket, run: RunDir,
     outputs = Outputs(tmp_path / "outputs")
     told: list[str] = []
 
-    with pytest.raises(UsageError, match=f"{ADDRESS} is no run: it has checkpoint"):
+    with pytest.raises(UsageError, match=f"{ADDRESS} is not a run: it contains checkpoint"):
         download.download_run(outputs, ADDRESS, told.append)
 
     RemoteFolder(ADDRESS).write("run.json", run.manifest_path.read_bytes())
     there, step = download.download_run(outputs, ADDRESS, told.append)
-    assert told[0] == f"the copy of step 10 in {ADDRESS} is not complete"
+    assert told[0] == f"the upload of step 10 to {ADDRESS} is incomplete"
     assert (there.manifest(), step, on_disk(there)) == (run.manifest(), 5, [".step-5.lock", "step-5"])
 
 

@@ -106,7 +106,7 @@ def test_the_tokenizer_says_what_stands_between_texts(tmp_path: Path) -> None:
     saved(tmp_path, tokenizer, bos_token="<s>", eos_token="</s>")
     assert around() == [1, 2], "it adds the first by itself, as that of Llama 3.1"
 
-    with pytest.raises(UsageError, match="--end-token '<x>' is no token"):
+    with pytest.raises(UsageError, match="--end-token '<x>' is not in the tokenizer's vocabulary"):
         around("<x>")
 
 
@@ -123,18 +123,20 @@ def test_a_token_for_begin_and_end_stands_once_between_two_texts(tmp_path: Path,
 
 def test_a_tokenizer_that_names_no_end_is_refused(tmp_path: Path) -> None:
     saved(tmp_path, Tokenizer(models.WordLevel({"a": 0, "b": 1})))
-    with pytest.raises(UsageError, match=r"does not say which token stands between two texts.*--end-token ''"):
+    with pytest.raises(UsageError, match=r"does not define an end-of-document token.*--end-token ''"):
         DocumentEncoder(tmp_path)
     encoder = DocumentEncoder(tmp_path, end_token="")
     assert encoded(encoder, "a") == [0]
-    with pytest.raises(KitError, match=r"the tokenizer cannot write this text \(WordLevel error"):
+    with pytest.raises(KitError, match=r"the tokenizer cannot encode this text \(WordLevel error"):
         encoded(encoder, "c")
 
 
 def test_a_tokenizer_of_meta_lacks_special_tokens(tmp_path: Path) -> None:
     """It is a file of tiktoken. What transformers makes of it has none, either."""
     (tmp_path / "tokenizer.model").write_text("AA== 0\nAQ== 1\n")
-    with pytest.raises(UsageError, match=r"Meta's own download, which lacks the special tokens: get that of Llama"):
+    with pytest.raises(
+        UsageError, match=r"Meta's original download, which lacks the special tokens; download the Llama"
+    ):
         DocumentEncoder(tmp_path)
     (tmp_path / "tokenizer.model").write_bytes(b"\n\x0e\n\x05<unk>")  # of SentencePiece
     with pytest.raises(UsageError, match=r"T\.from_pretrained"):
@@ -144,11 +146,11 @@ def test_a_tokenizer_of_meta_lacks_special_tokens(tmp_path: Path) -> None:
 def test_a_damaged_tokenizer_is_named(tmp_path: Path) -> None:
     saved(tmp_path, learnt("gpt 2"))
     (tmp_path / "tokenizer_config.json").write_text('{"eos_token": "</')
-    with pytest.raises(UsageError, match=r"tokenizer_config\.json cannot be read .*get the tokenizer again"):
+    with pytest.raises(UsageError, match=r"cannot read .*tokenizer_config\.json .*download the tokenizer again"):
         DocumentEncoder(tmp_path)
     for content, says in (
-        ('{"vocab": 5}', r"tokenizer\.json is no tokenizer"),
-        ("version https://git-lfs.github.com/spec/v1\n", "is a pointer of Git LFS"),
+        ('{"vocab": 5}', r"tokenizer\.json is not a valid tokenizer"),
+        ("version https://git-lfs.github.com/spec/v1\n", "is a Git LFS pointer"),
         ("<!DOCTYPE html>", "is a web page"),
     ):
         (tmp_path / "tokenizer.json").write_text(content)

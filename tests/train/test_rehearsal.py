@@ -146,7 +146,7 @@ def test_the_ready_files_fit_the_published_models(
     assert found(weights, config=config)["problems"] == []
 
     (problem,) = found(weights, "--model.sizes.n_layers=5", config=config)["problems"]
-    assert "write under [model.sizes]: n_layers = " in problem
+    assert "set these values under [model.sizes]: n_layers = " in problem
 
 
 def test_whether_a_module_could_be_loaded_is_told(found: Callable[..., dict[str, Any]]) -> None:

@@ -345,10 +345,13 @@ def test_if_all_groups_start_again_they_compare_gpus_again() -> None:
 def test_copies_are_late_after_a_while() -> None:
     scene = late()
     (finding,) = diagnose(scene)
-    assert "of all steps yet (10): no room is left. It is tried again" in finding.message
+    assert "(steps 10): no room is left. The upload is retried" in finding.message
     assert diagnose(replace(scene, now=100.0)) == [], "one failure is no news"
     assert diagnose(replace(scene, now=100.0, wall_time=200.0)) == [finding], "the run has ended, and the copy goes on"
-    assert "nobody copies them any more (no room is left)" in diagnose(replace(scene, wall_time=4000.0))[-1].message
+    assert (
+        "the upload process stopped responding (no room is left)"
+        in diagnose(replace(scene, wall_time=4000.0))[-1].message
+    )
 
 
 def test_a_copy_that_goes_on_may_take_longer() -> None:
@@ -360,7 +363,7 @@ def test_a_copy_that_goes_on_may_take_longer() -> None:
     assert diagnose(replace(scene, wall_time=4000.0)) == []
 
     happen(scene.state, 3950.0, "checkpoint", 0, step=20)
-    assert "more slowly than they are written" in diagnose(replace(scene, wall_time=4000.0))[-1].message
+    assert "faster than they can be uploaded" in diagnose(replace(scene, wall_time=4000.0))[-1].message
 
 
 def test_a_copy_at_another_address_does_not_count() -> None:

@@ -35,7 +35,7 @@ def test_weights_become_shares_in_any_order() -> None:
     "text", ["c4=0.7,mine", "c4=", "=1", "c4=-1", "c4=0", "c4=0.7,", "c4=1,c4=2", "c4=nan", "c4=1e3"]
 )
 def test_a_mistake_is_named(text: str) -> None:
-    with pytest.raises(ValueError, match=r"write c4=0.7,mine=0.3|there twice"):
+    with pytest.raises(ValueError, match=r"such as c4=0.7,mine=0.3|listed twice"):
         parse_mix(text)
 
 
@@ -58,10 +58,10 @@ def test_validation_sets_have_no_weights() -> None:
     assert [part.name for part in parse_validation_sets("web, mine")] == ["web", "mine"]
     assert parse_validation_sets("web,mine", "folder")[0].path == "folder"
     for text in "web=1", "web,web", "web,":
-        with pytest.raises(ValueError, match="is no validation set, or there twice"):
+        with pytest.raises(ValueError, match="invalid or duplicate validation set"):
             parse_validation_sets(text)
 
 
 def test_a_list_of_datasets_without_shares_is_refused_with_what_to_write() -> None:
-    with pytest.raises(ValueError, match=r"say how much of each dataset is to be read: c4=1,mine=1"):
+    with pytest.raises(ValueError, match=r"each dataset in a mix requires a weight, for example c4=1,mine=1"):
         parse_mix("c4, mine")

@@ -180,14 +180,14 @@ def test_mistakes_of_a_run_that_goes_on_are_named(run: RunDir) -> None:
     (run.path / "checkpoint" / "step-200").rename("good")
     with pytest.raises(UsageError, match="name its folder step-N"):
         resumed(f"--checkpoint.initial_load_path={Path('good').absolute()}", skip=10)
-    with pytest.raises(UsageError, match="say how much of each dataset is to be read"):
+    with pytest.raises(UsageError, match="each dataset in a mix requires a weight"):
         resumed("--training.dataset=a,b")
 
     write_tokens(Path("outputs/assets/a/x"), range(5000))
     run.manifest_path.unlink()
     dataset = {"name": "a", "share": 1.0, "tokens": 4000, "read": 0}
     run.create(replace(MANIFEST, run="tft-50", tokens_per_step=800, extra_args=(), datasets=[dataset]))
-    with pytest.raises(UsageError, match="had 4,000 tokens when this run began, and has 5,000 now"):
+    with pytest.raises(UsageError, match="had 4,000 tokens when this run started and now has 5,000"):
         resumed("--training.global_batch_size=16")
 
 
@@ -210,11 +210,11 @@ def test_what_a_phase_reads_is_known(run: RunDir) -> None:
         (200, None, 0),
     ]
     assert lines == [
-        "phase 2 of this training begins after step 200",
-        "800 steps read 320,000 tokens. At the end, the model has read the dataset a 6.00 times, b 6.00 times",
+        "phase 2 of training starts after step 200",
+        "800 steps read 320,000 tokens. By the end, the model will have read a 6.00 times, b 6.00 times",
     ]
 
 
 def test_phases_are_not_written_by_hand() -> None:
-    with pytest.raises(ValueError, match="is written by `submit --resume`"):
+    with pytest.raises(ValueError, match="is set by `submit --resume`"):
         phases.parse_phases("[3]")

@@ -98,8 +98,8 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
     assert (training.method, training.steps, training.tokens_per_step) == ("hsdp", 7, 65_536)
     assert training.messages == (
         "method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches on 4 replica groups",
-        "7 steps read 458,752 tokens. At the end, the model has read the dataset mine 448 times",
-        "if a replica group is lost, a step takes 1.5 times as long until it is back (2 lost: 2, 3 lost: 4)",
+        "7 steps read 458,752 tokens. By the end, the model will have read mine 448 times",
+        "if a replica group is lost, a step takes 1.5 times as long until it rejoins (2 lost: 2, 3 lost: 4)",
         (
             "without effect in this kit's trainer: profiling.enable_profiling "
             f"(`{LAUNCHER} profile` writes what a rank does)"
@@ -118,7 +118,7 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
         ),
         ("--training.dataset=c4", "run `.* assets --dataset c4 --shards N --tokenizer tokenizer`"),
         ("--training.dataset=mine=1,gone=2", r"no token files .*assets/gone \(--training.dataset\)"),
-        ("--training.dataset=mine=1,gone", r"--training.dataset: 'gone' is no dataset with its weight"),
+        ("--training.dataset=mine=1,gone", r"--training.dataset: invalid dataset weight 'gone'"),
         (
             "--training.dataset_path=data/x",
             r"in data/x \(--training.dataset_path\).*--name x .*, and name outputs/assets/x, or",
@@ -141,8 +141,8 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
         ),
         ("--training.local_batch_size=0", "training.local_batch_size must be at least 1"),
         ("--parallelism.tensor_parallel_degree=0", "tensor_parallel_degree must be at least 1"),
-        ("--parallelism.tensor_parallel_degree=3", "has 8 ranks, which tensor_parallel_degree 3 does not divide"),
-        ("--training.global_batch_size=100", "x 8 data-parallel ranks = 8 samples; 96, for example"),
+        ("--parallelism.tensor_parallel_degree=3", "has 8 ranks, which is not divisible by tensor_parallel_degree 3"),
+        ("--training.global_batch_size=100", "x 8 data-parallel ranks = 8 samples; use 96, for example"),
         (
             "--validation.enable --validation.dataset=mine --validation.seq_len=4096",
             "validation.seq_len must not be longer than training.seq_len",
@@ -281,13 +281,13 @@ def test_a_checkpoint_to_begin_with_must_be_one() -> None:
 
     write_checkpoint(Path("run/checkpoint/step-5"))
     assert checked("--checkpoint.initial_load_path=run/checkpoint/step-5")
-    assert said("gone") == "there is no folder gone (--checkpoint.initial_load_path)"
-    assert "run has several checkpoints: choose one, such as run/checkpoint/step-5" in said("run")
+    assert said("gone") == "folder gone does not exist (--checkpoint.initial_load_path)"
+    assert "run contains several checkpoints; choose one, such as run/checkpoint/step-5" in said("run")
 
     Path("hf").mkdir()
-    assert "there are no weights in hf: name a folder with *.safetensors" in said("hf")
+    assert "no weights in hf; specify a folder with *.safetensors" in said("hf")
     Path("hf/__0_0.distcp").touch()
-    assert "hf is not whole: its file .metadata is missing. `cp hf/*` leaves it out" in said("hf")
+    assert "incomplete checkpoint hf: .metadata is missing. `cp hf/*` skips hidden files" in said("hf")
 
     write_checkpoint(Path("titan/step-5"), "layers.0.weight")
     assert checked("--checkpoint.initial_load_path=titan/step-5", "--checkpoint.initial_load_model_only")
@@ -296,11 +296,11 @@ def test_a_checkpoint_to_begin_with_must_be_one() -> None:
         checked("--checkpoint.initial_load_path=titan/step-5", whole)
 
     Path("run/checkpoint/step-5/__0_0.distcp").unlink()
-    assert "step-5 is damaged: its part __0_0.distcp is missing" in said("run/checkpoint/step-5")
+    assert "step-5 is corrupt: shard __0_0.distcp is missing" in said("run/checkpoint/step-5")
 
     metadata = Path("run/checkpoint/step-5/.metadata")
     metadata.write_bytes(metadata.read_bytes().replace(b"model.a", b"tok_emb"))
-    assert "is a checkpoint of another trainer" in said("run/checkpoint/step-5")
+    assert "was saved by another trainer" in said("run/checkpoint/step-5")
 
 
 def test_a_seed_has_a_limit() -> None:
@@ -399,7 +399,7 @@ def test_a_dataset_must_have_all_its_files() -> None:
 
 def test_token_files_must_be_whole() -> None:
     os.truncate("outputs/assets/mine/a.bin", 4)
-    with pytest.raises(UsageError, match=r"a\.bin has 4 bytes, not 2050.* \(training.dataset in c.toml\)"):
+    with pytest.raises(UsageError, match=r"a\.bin has 4 bytes, expected 2050.* \(training.dataset in c.toml\)"):
         checked()
 
 
@@ -500,7 +500,7 @@ class TestMethods:
 def test_micro_batches_do_not_depend_on_the_number_of_groups() -> None:
     assert count_micro_batches(192, 2, 8) == 12
     assert count_micro_batches(-1, 2, 8) == 8
-    with pytest.raises(ValueError, match=r"2 x 8 data-parallel ranks = 16 samples; \d+") as no:
+    with pytest.raises(ValueError, match=r"2 x 8 data-parallel ranks = 16 samples; use \d+") as no:
         count_micro_batches(100, 2, 8)
 
     (better,) = re.findall(r"(\d+), for example", str(no.value))
@@ -510,4 +510,4 @@ def test_micro_batches_do_not_depend_on_the_number_of_groups() -> None:
 def test_the_loss_of_a_group_that_is_alone_has_no_cost() -> None:
     assert describe_group_loss_slowdown(8, 1) == ""
     assert "steps take as long as before" in describe_group_loss_slowdown(1, 4)
-    assert describe_group_loss_slowdown(8, 8).endswith("2 times as long until it is back"), "two more change nothing"
+    assert describe_group_loss_slowdown(8, 8).endswith("2 times as long until it rejoins"), "two more change nothing"

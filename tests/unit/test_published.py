@@ -100,20 +100,20 @@ def test_weights_fit_a_model_of_the_same_sizes(tmp_path: Path, said: Mapping[str
 def test_another_model_is_refused_with_what_differs(tmp_path: Path) -> None:
     write_model(tmp_path, SMALL)
     problem = problem_of(tmp_path, {**SMALL, "num_hidden_layers": 32, "tie_word_embeddings": False})
-    assert "has other sizes than the configuration: n_layers 16 and not 32" in problem
-    assert "write under [model.sizes]: n_layers = 16, tied_embeddings = true" in problem
+    assert "does not match the configured sizes: n_layers 16 instead of 32" in problem
+    assert "set these values under [model.sizes]: n_layers = 16, tied_embeddings = true" in problem
 
 
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"model_type": "mistral"}, "it is of type mistral, and only Llamas can be read"),
-        ({"attention_bias": True}, "it has attention_bias, which torchtitan's Llama has not"),
-        ({"head_dim": 128}, "its heads have a width of 128, and torchtitan's Llama has 64"),
-        ({"rope_scaling": {"type": "linear", "factor": 2.0}}, "scaled in the way linear"),
-        ({"hidden_act": "gelu"}, "its activation is gelu"),
-        ({"num_attention_heads": 0}, "has a size that is no number above 0"),
-        ({"hidden_size": "2048"}, "has a size that is no number above 0"),
+        ({"model_type": "mistral"}, "the model type is mistral, but only Llama is supported"),
+        ({"attention_bias": True}, "uses attention_bias, which torchtitan's Llama does not support"),
+        ({"head_dim": 128}, "head_dim is 128, but torchtitan's Llama requires 64"),
+        ({"rope_scaling": {"type": "linear", "factor": 2.0}}, "unsupported RoPE scaling linear"),
+        ({"hidden_act": "gelu"}, "the activation is gelu"),
+        ({"num_attention_heads": 0}, "contains a size that is not a positive number"),
+        ({"hidden_size": "2048"}, "contains a size that is not a positive number"),
     ],
 )
 def test_what_torchtitan_cannot_compute_is_refused(change: dict[str, Any], words: str) -> None:
@@ -122,22 +122,22 @@ def test_what_torchtitan_cannot_compute_is_refused(change: dict[str, Any], words
 
 
 def test_weights_that_are_not_whole_are_refused(tmp_path: Path) -> None:
-    assert "config.json cannot be read" in problem_of(tmp_path, SMALL)
+    assert f"cannot read {tmp_path / 'config.json'}" in problem_of(tmp_path, SMALL)
 
     write_model(tmp_path, SMALL)
     file = tmp_path / "model.safetensors"
     with file.open("r+b") as opened:
         opened.truncate(file.stat().st_size - 1)
-    assert "model.safetensors is not whole (it has" in problem_of(tmp_path, SMALL)
+    assert "model.safetensors is incomplete or corrupt (found" in problem_of(tmp_path, SMALL)
     file.write_text("version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 5\n")
-    assert "a pointer of Git LFS" in problem_of(tmp_path, SMALL)
+    assert "a Git LFS pointer" in problem_of(tmp_path, SMALL)
 
     file.unlink()
     (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": ["a"]}')
-    assert f"{hf_model.WEIGHTS_INDEX_FILE} has no weight_map: download it again" in problem_of(tmp_path, SMALL)
+    assert f"{hf_model.WEIGHTS_INDEX_FILE} has no weight_map; download it again" in problem_of(tmp_path, SMALL)
 
     (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
-    assert "model-00001-of-00002.safetensors is missing: download the model again" in problem_of(tmp_path, SMALL)
+    assert "model-00001-of-00002.safetensors is missing; download the model again" in problem_of(tmp_path, SMALL)
 
 
 #: With few tokens, because the last layer is read to its end.
@@ -165,8 +165,8 @@ def test_names_of_other_trainers_are_understood(tmp_path: Path, written: Callabl
 @pytest.mark.parametrize(
     ("written", "words"),
     [
-        (lambda name: name.replace("_proj.", "_proj.lora_A."), "has adapters of PEFT: merge them first"),
-        (lambda name: name.replace("model.layers.1.", "layers.0."), "has several weights for model.layers.0."),
+        (lambda name: name.replace("_proj.", "_proj.lora_A."), "contains PEFT adapters; merge them first"),
+        (lambda name: name.replace("model.layers.1.", "layers.0."), "contains several weights for model.layers.0."),
         (lambda name: name.replace("norm.weight", "norm.bias"), "model.layers.0.input_layernorm.weight is missing"),
         (lambda name: "" if name == "model.norm.weight" else name, "model.norm.weight is missing"),
     ],
@@ -180,16 +180,16 @@ def test_weights_with_an_adapter_beside_them_are_refused(tmp_path: Path) -> None
     """The library transformers would apply it."""
     write_model(tmp_path, UNTIED)
     (tmp_path / "adapter_config.json").write_text("{}")
-    assert "has adapters of PEFT: merge them first" in problem_of(tmp_path, UNTIED)
+    assert "contains PEFT adapters; merge them first" in problem_of(tmp_path, UNTIED)
 
 
 def test_weights_must_have_the_shapes_that_their_description_says(tmp_path: Path) -> None:
     write_model(tmp_path, SMALL)
     larger, shorter = {**SMALL, "vocab_size": 5}, {**SMALL, "num_hidden_layers": 15}
     (tmp_path / "config.json").write_text(json.dumps(larger))
-    assert "embed_tokens.weight has the shape (128256, 2048), and not (5, 2048)" in problem_of(tmp_path, larger)
+    assert "embed_tokens.weight has shape (128256, 2048), expected (5, 2048)" in problem_of(tmp_path, larger)
     (tmp_path / "config.json").write_text(json.dumps(shorter))
-    assert "there is model.layers.15." in problem_of(tmp_path, shorter)
+    assert "unexpected weight model.layers.15." in problem_of(tmp_path, shorter)
 
 
 def test_the_last_layer_is_that_of_the_file_whatever_its_description_says(tmp_path: Path) -> None:
@@ -235,20 +235,20 @@ def test_what_is_no_folder_with_weights_has_a_command_that_gets_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    get = "assets --model a/Llama-9 --weights`, and then --from outputs/assets/Llama-9"
+    get = "assets --model a/Llama-9 --weights`, then pass --from outputs/assets/Llama-9"
     assert weights_path_hint("a/Llama-9").endswith(get)
     assert weights_path_hint("https://huggingface.co/a/Llama-9/tree/main").endswith(get)
 
     whole = tmp_path / "outputs/assets/Llama-9"
     whole.mkdir(parents=True)
     (whole / "model.safetensors").touch()
-    assert weights_path_hint("a/Llama-9").endswith("take --from outputs/assets/Llama-9")
+    assert weights_path_hint("a/Llama-9").endswith("use --from outputs/assets/Llama-9")
     assert weights_path_hint(str(whole)) == weights_path_hint("gone") == weights_path_hint("outputs/gone") == ""
-    assert weights_path_hint(str(whole / "model.safetensors")).endswith(f"name its folder, --from {whole}")
+    assert weights_path_hint(str(whole / "model.safetensors")).endswith(f"specify its folder with --from {whole}")
 
     Path("small-Q4.gguf").touch()
-    assert "is GGUF, which cannot be read: take the original" in weights_path_hint("small-Q4.gguf")
-    assert "is GGUF" in weights_path_hint(".")
+    assert "is in GGUF format, which is not supported; download the original" in weights_path_hint("small-Q4.gguf")
+    assert "is in GGUF format" in weights_path_hint(".")
 
     cached = Path("models--a--Llama-9/snapshots/5")
     cached.mkdir(parents=True)

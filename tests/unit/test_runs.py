@@ -493,12 +493,12 @@ def damaged(run: RunDir) -> RunDir:
 def test_a_damaged_checkpoint_is_named_and_the_one_before_is_taken(damaged: RunDir) -> None:
     said: list[str] = []
     assert find_checkpoint(damaged, echo=said.append).name == "step-1"
-    why = f"{damaged.path}/checkpoint/step-2 is damaged: its part __0_0.distcp has 3 bytes, and not 5"
+    why = f"{damaged.path}/checkpoint/step-2 is corrupt: shard __0_0.distcp has 3 bytes, expected 5"
     assert said == [f"{why}. Instead, step-1 is taken"]
 
 
 def test_a_damaged_checkpoint_that_was_chosen_is_refused(damaged: RunDir) -> None:
-    with pytest.raises(UsageError, match="has 3 bytes, and not 5"):
+    with pytest.raises(UsageError, match="has 3 bytes, expected 5"):
         find_checkpoint(damaged, 2)
 
 
@@ -546,7 +546,7 @@ def test_a_last_layer_of_its_own_is_not_lost(tmp_path: Path) -> None:
 
 
 def test_a_folder_without_weights_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"there are no weights in .*: name a folder"):
+    with pytest.raises(UsageError, match=r"no weights in .*; specify a folder"):
         resolve_run_settings({}, {}, "", weights=tmp_path)
 
 

@@ -63,7 +63,7 @@ def test_another_process_gets_the_same_sample(folder: Path) -> None:
 
 
 def test_too_little_data_is_refused(folder: Path) -> None:
-    with pytest.raises(ValueError, match=r"has 103 tokens, and one sample needs 104"):
+    with pytest.raises(ValueError, match=r"has 103 tokens, but one sample needs 104"):
         TokenDataset(str(folder), 103, 42)
     with pytest.raises(ValueError, match="no token files"):
         TokenDataset(str(folder / "gone"), 4, 42)
@@ -137,7 +137,7 @@ def test_the_text_of_a_step_is_shown(tmp_path: Path, capsys: pytest.CaptureFixtu
     dataset = {"name": "data", "share": 1.0, "tokens": 90, "read": 0}
     run.manifest_path.unlink()
     run.create(replace(MANIFEST, tokens_per_step=8, steps=3, datasets=[dataset]), config)
-    with pytest.raises(UsageError, match=r"data had 90 tokens when this run began, and has 100 now"):
+    with pytest.raises(UsageError, match=r"data had 90 tokens when this run started and now has 100"):
         print_step_samples(run, 2, full=False)
 
     (tmp_path / "data" / "a.idx").unlink()

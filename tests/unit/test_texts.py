@@ -107,8 +107,10 @@ def test_texts_are_read_from_tables_of_arrow(tmp_path: Path, name: str, write: C
     write(tmp_path / name, pyarrow.Table.from_pylist(rows))
     found, notes = read(tmp_path / name)
     assert found == [row["text"] for row in ROWS]
-    assert notes[0].endswith('left out 1 of 3 records. The first: row 3 has no value in "text"')
-    assert f'{name} has no column "body", but id, text. Name the field' in refusal(tmp_path / name, field="body")
+    assert notes[0].endswith('skipped 1 of 3 records. First problem: row 3 has no value in "text"')
+    assert f'{name} has no column "body"; found id, text. Select the text field' in refusal(
+        tmp_path / name, field="body"
+    )
 
 
 def test_a_file_of_plain_text_is_one_document(tmp_path: Path) -> None:
@@ -125,7 +127,7 @@ def test_the_text_may_be_in_another_field(tmp_path: Path) -> None:
     assert read(file, field="content")[0] == ["one"]
     assert (
         refusal(file)
-        == 'a.jsonl: line 1 has no "text", but id, content. Name the field that has the text: --field NAME'
+        == 'a.jsonl: line 1 has no field "text"; found id, content. Select the text field with --field NAME'
     )
 
 
@@ -147,7 +149,7 @@ def test_a_text_may_stand_in_several_fields(tmp_path: Path, ending: str) -> None
 
     texts, notes = read(path, field="title", extra_fields=("body", "more"))
     assert texts == ["One\n\nfirst", "second", "Three"]
-    assert any(note.endswith("no record has a text in more") for note in notes)
+    assert any(note.endswith("no record has text in more") for note in notes)
     assert read(path, field="gone", extra_fields=("body",))[0] == ["first", "second"]
     assert read(path, field="body", extra_fields=("title",))[0][0] == "first\n\nOne"
     if ending != "txt":  # that may be plain text
@@ -179,7 +181,7 @@ def test_a_long_record_is_read_in_parts(tmp_path: Path, monkeypatch: pytest.Monk
     parquet.write_table(pyarrow.table({"text": [*found * 9, None]}), tmp_path / "a.parquet")
     whole, notes = read(tmp_path / "a.parquet")
     assert whole == found * 9
-    assert "The first: row 37 has no value" in notes[0]
+    assert "First problem: row 37 has no value" in notes[0]
 
 
 def test_odd_records_are_left_out_and_counted(tmp_path: Path) -> None:
@@ -188,7 +190,9 @@ def test_odd_records_are_left_out_and_counted(tmp_path: Path) -> None:
     file.write_text("\n".join(['{"text": "good"}'] * 4000 + odd + ['{"text": "half \\ud83d"}']))
     found, notes = read(file)
     assert found == ["good"] * 4000 + ["half ?"]
-    assert notes == [f'{file}: left out 6 of 4,007 records. The first: line 4,001 is no JSON: {{"text": "cut off']
+    assert notes == [
+        f'{file}: skipped 6 of 4,007 records. First problem: line 4,001 is not valid JSON: {{"text": "cut off'
+    ]
 
 
 @pytest.mark.parametrize("word", ["nan", "None", " NaN\\n", "NULL", "<NA>", "undefined"])
@@ -198,12 +202,12 @@ def test_a_word_for_a_missing_text_is_left_out_and_counted(tmp_path: Path, word:
     file.write_text("".join(f'{{"text": "{text}"}}\n' for text in records) + '{"text": NaN}\n{"text": " "}\n')
     texts, notes = read(file)
     assert texts == [records[0], "NA", "no"]
-    assert "left out 3 of 6 records. The first: line 2 has only" in notes[0]
+    assert "skipped 3 of 6 records. First problem: line 2 contains only" in notes[0]
     file = tmp_path / "a.txt"
     file.write_text("One.|nan|Two.|")
     texts, notes = read(file, separator="|")
     assert texts == ["One.", "Two."]
-    assert "left out 1 of 3 records. The first: text 2 has only nan, as" in notes[0]
+    assert "skipped 1 of 3 records. First problem: document 2 contains only nan, a placeholder" in notes[0]
 
 
 def test_a_text_is_the_same_with_the_line_ends_of_windows(tmp_path: Path) -> None:
@@ -235,10 +239,10 @@ def test_a_broken_first_line_is_left_out(tmp_path: Path, monkeypatch: pytest.Mon
 def test_a_file_without_texts_is_refused_soon(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
     file.write_text('{"content": "one"}\n' * 2000 + '{"text": "one"}\n' * 9000)
-    assert 'a.jsonl: line 1 has no "text", but content' in refusal(file)
+    assert 'a.jsonl: line 1 has no field "text"; found content' in refusal(file)
     file = tmp_path / "a.csv"
     file.write_text("text,id\n" + "Hello, you,1\n" * 3 + "Hello,1\n")
-    assert "a.csv: line 2 has 3 columns, and not 2" in refusal(file)
+    assert "a.csv: line 2 has 3 columns, expected 2" in refusal(file)
 
 
 def test_a_table_of_one_column_may_have_any_sign_in_it(tmp_path: Path) -> None:
@@ -290,9 +294,12 @@ def test_a_quote_that_nothing_closes_takes_no_row_with_it(
 def test_an_array_that_is_cut_off_is_named(tmp_path: Path) -> None:
     file = tmp_path / "a.json"
     file.write_text('[\n{"text": "one"},\n{"text": "tw')
-    assert """a.json is no JSON from line 3 on: '{"text": "tw'. Is the file whole?""" in refusal(file)
+    assert (
+        """a.json is not valid JSON from line 3 onward: '{"text": "tw'. Check whether the file is truncated"""
+        in refusal(file)
+    )
     file.write_text('[\n"one"]\n"two"]')
-    assert "a.json is no JSON from line 3 on: ']'" in refusal(file)
+    assert "a.json is not valid JSON from line 3 onward: ']'" in refusal(file)
 
 
 @pytest.mark.parametrize("packed", [gzip.compress, bz2.compress, lzma.compress, ZSTD])
@@ -301,7 +308,7 @@ def test_a_damaged_file_is_named(tmp_path: Path, packed: Callable[[bytes], bytes
     whole = packed(LINES * 99)
     for content in (whole[:-9], whole + b"other" + whole):
         file.write_bytes(content)
-        assert refusal(file).startswith("a.jsonl is damaged (")
+        assert refusal(file).startswith("a.jsonl is corrupt (")
 
 
 # -- what a file is ----------------------------------------------------------------------------
@@ -326,20 +333,20 @@ def tarred() -> bytes:
     [
         ("a.txt", b"version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 5\n", "git lfs pull"),
         ("a.parquet", b"version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 5\n", "git lfs pull"),
-        ("a.txt", zipped("[Content_Types].xml"), "an archive, or a document"),
+        ("a.txt", zipped("[Content_Types].xml"), "an archive or an office document"),
         ("a.txt.gz", gzip.compress(tarred()), "an archive"),
         ("a.jsonl", b"7z\xbc\xaf\x27\x1c\0\4", "an archive"),
         ("a.json", b"\n<!DOCTYPE html>\n<html><title>Sign in</title></html>", "a web page"),
-        ("a.csv", b'<?xml version="1.0"?>\n<Error><Code>AccessDenied</Code></Error>', "the error of a server"),
-        ("a.txt", b"404: Not Found", "the error of a server"),
-        ("a.json", b'{"error": "Invalid credentials"}', "the error of a server"),
+        ("a.csv", b'<?xml version="1.0"?>\n<Error><Code>AccessDenied</Code></Error>', "a server error response"),
+        ("a.txt", b"404: Not Found", "a server error response"),
+        ("a.json", b'{"error": "Invalid credentials"}', "a server error response"),
         ("a.txt", b"%PDF-1.7\n%\xe2\xe3", "a document"),
         ("a", b"SQLite format 3\0", "a database"),
-        ("a.xml.bz2", bz2.compress(b'<mediawiki xml:lang="en">\n<page>'), "the dump of a wiki"),
-        ("a.bin", np.arange(4000, dtype="<u2").tobytes(), "data of a program, such as tokens"),
-        ("a.txt", np.arange(90_000, 99_000, dtype="<u4").tobytes(), "data of a program, such as tokens"),
-        ("a.safetensors", b"\x38\0\0\0\0\0\0\0{", "data of a program"),
-        ("a.warc.gz", gzip.compress(b"WARC/1.0\r\nWARC-Type: response\r\n"), "an archive of web pages"),
+        ("a.xml.bz2", bz2.compress(b'<mediawiki xml:lang="en">\n<page>'), "a wiki dump"),
+        ("a.bin", np.arange(4000, dtype="<u2").tobytes(), "binary data (such as tokens)"),
+        ("a.txt", np.arange(90_000, 99_000, dtype="<u4").tobytes(), "binary data (such as tokens)"),
+        ("a.safetensors", b"\x38\0\0\0\0\0\0\0{", "binary data"),
+        ("a.warc.gz", gzip.compress(b"WARC/1.0\r\nWARC-Type: response\r\n"), "a web archive"),
     ],
 )
 def test_a_file_that_holds_no_texts_is_refused(tmp_path: Path, name: str, content: bytes, says: str) -> None:
@@ -363,7 +370,7 @@ def test_a_web_page_is_read_if_it_is_called_one(tmp_path: Path) -> None:
         (tmp_path / name).write_text(page)
         assert read(tmp_path / name)[0] == [page]
     (tmp_path / "a.txt").write_text(page)
-    assert "a.txt is a web page, perhaps with the error of a server" in refusal(tmp_path / "a.txt")
+    assert "a.txt is a web page, possibly a server error page" in refusal(tmp_path / "a.txt")
 
 
 @pytest.mark.parametrize(
@@ -387,7 +394,7 @@ def test_files_may_be_packed_in_odd_ways(tmp_path: Path, name: str, content: byt
 def test_a_window_that_is_too_large_is_named(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl.zst"
     file.write_bytes(b"\x28\xb5\x2f\xfd\x00\xa8" + (15 << 3 | 1).to_bytes(3, "little") + b"x" * 15)
-    assert "unpack it first (`zstd -d --long=31" in refusal(file)
+    assert "decompress it first (`zstd -d --long=31" in refusal(file)
 
 
 def test_a_table_is_known_by_its_first_bytes(tmp_path: Path) -> None:
@@ -416,7 +423,7 @@ def test_records_that_share_a_line_are_read(tmp_path: Path) -> None:
     file.write_text(f'{good[0]}\n{{"text": "cut o{good[3]}\n{good[1]}\n{good[2]}{{"text": "cut')
     found, notes = read(file)
     assert found == [*"012"]
-    assert 'left out 2 of 5 records. The first: line 2 is no JSON: {"text": "cut o' in notes[0]
+    assert 'skipped 2 of 5 records. First problem: line 2 is not valid JSON: {"text": "cut o' in notes[0]
 
     file.write_text('{"text": "one",}\n{"text": ["two", ], }\n' + '{"text": "' + "," * 99 + "}" * 99)
     assert read(file)[0] == ["one", "two"]
@@ -448,7 +455,7 @@ def test_tables_of_pandas_are_read(tmp_path: Path, table: dict[str, Any]) -> Non
     assert read(file) == (["one", "two"], [])
 
     file.write_text('{"columns": ["text"], "index": [], "data": [["one", 2], 3]}')
-    assert 'has no "text", but columns, index, data' in refusal(file)
+    assert 'has no field "text"; found columns, index, data' in refusal(file)
 
 
 @pytest.mark.parametrize("field", ["text", "Body.text", "data.text"])
@@ -558,7 +565,7 @@ def test_a_quote_may_be_written_with_a_backslash(tmp_path: Path, title: str) -> 
     )
     found, notes = read(file)
     assert found == texts
-    assert "left out 1 of 7 records. The first: line" in notes[0]
+    assert "skipped 1 of 7 records. First problem: line" in notes[0]
 
     twice = [r"C:\new", 'say(\\"a\\")', "last\\"]
     file.write_text("text\n" + "".join('"{}"\n'.format(text.replace('"', '""')) for text in twice))
@@ -615,7 +622,7 @@ def test_a_text_that_is_missing_in_r_is_left_out_and_counted(tmp_path: Path) -> 
         file.write_text(f'{names}\n"1" 5 "{DOOR}"\n"2" 6 NA\n')
         texts, notes = read(file)
         assert texts == [DOOR]
-        assert 'left out 1 of 2 records. The first: line 3 has no value in "text"' in notes[0]
+        assert 'skipped 1 of 2 records. First problem: line 3 has no value in "text"' in notes[0]
     file.write_text("id,text\n1,NA\n")
     assert read(file) == (["NA"], [])
 
@@ -625,7 +632,7 @@ def test_cells_that_are_left_out_at_the_end_lose_no_text(tmp_path: Path) -> None
     file.write_text(f"id,text,comment\n1,One.,good\n2,Two.\n3\n4,{FERRY}\n")
     texts, notes = read(file)
     assert texts == ["One.", "Two.", "The ferry leaves"]
-    assert "line 4 has 1 columns, and not 3" in notes[0]
+    assert "line 4 has 1 columns, expected 3" in notes[0]
 
 
 def test_a_table_may_have_any_name(tmp_path: Path) -> None:
@@ -653,7 +660,7 @@ def test_a_table_without_names_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "a.csv"
     for first in ("The ferry leaves at nine.", "1,The ferry,en"):
         file.write_text(f"{first}\n{first}\n")
-        assert f'a.csv has no column "text". The first line must name the columns, and is: {first}. If' in refusal(file)
+        assert f'a.csv has no column "text". The first line must be a header, and is: {first}. If' in refusal(file)
 
 
 # -- where the text stands ---------------------------------------------------------------------
@@ -673,7 +680,7 @@ def test_a_text_may_be_a_field_in_a_field(tmp_path: Path, ending: str) -> None:
         file.write_text("\n".join(map(json.dumps, DEEP)) if ending == "jsonl" else json.dumps(DEEP))
     assert read(file, field="data.text")[0] == ["one", "two"]
     assert read(file, field="chat.says")[0] == ["Hello.\nBye.", "Why?"]
-    assert "but data.text, id, chat.role, chat.says. Name the" in refusal(file)
+    assert "found data.text, id, chat.role, chat.says. Select the" in refusal(file)
 
 
 def test_a_list_of_sentences_is_one_text(tmp_path: Path) -> None:
@@ -721,11 +728,11 @@ def test_a_separator_is_named_and_can_be_used(tmp_path: Path, monkeypatch: pytes
         plain.write_text(f"\n{separator}\n".join(stories))
         found, notes = read(plain)
         assert len(found) == 1
-        assert f"{separator} stands 19 times in the text" in notes[0]
+        assert f"{separator} occurs 19 times in the input" in notes[0]
         assert read(plain, separator=separator) == (stories, [])
 
     lines.write_text("\n".join(json.dumps({"text": f"{story}<|end|>"}) for story in stories))
-    assert "<|end|> stands 20 times" in read(lines)[1][0]
+    assert "<|end|> occurs 20 times" in read(lines)[1][0]
     assert read(lines, separator="<|end|>") == (stories, [])
     texts = DocumentReader(lines, meant={"<|end|>"})
     assert list(texts.chunks())
@@ -747,7 +754,7 @@ def test_an_encoding_is_never_guessed(tmp_path: Path, encoding: str) -> None:
     record = json.dumps({"text": SENTENCE}, ensure_ascii=False)
     for name, content in (("a.txt", SENTENCE), ("a.jsonl", record), ("a.json", f"[{record}]")):
         (tmp_path / name).write_text(content, encoding=encoding)
-        assert f"{name} is not UTF-8, see line 1" in refusal(tmp_path / name)
+        assert f"{name} is not UTF-8 (see line 1)" in refusal(tmp_path / name)
         assert read(tmp_path / name, encoding=encoding) == ([SENTENCE], [])
 
 
@@ -756,7 +763,7 @@ def test_some_damage_in_a_long_text_is_counted(tmp_path: Path) -> None:
     text = SENTENCE * 100
     file.write_bytes(text.encode() + b"bad: \xe9 \x00!\n" + text.encode())
     damaged = f"{text}bad: \N{REPLACEMENT CHARACTER} \N{REPLACEMENT CHARACTER}!\n{text}"
-    said = f"{file}: 2 damaged characters, the first in line 101, are now \N{REPLACEMENT CHARACTER}"
+    said = f"{file}: replaced 2 invalid characters with \N{REPLACEMENT CHARACTER}, the first in line 101"
     assert read(file) == ([damaged], [said])
     file.write_bytes("Köln, caf".encode() + b"\xe9")
     assert read(file)[0] == ["Köln, caf\N{REPLACEMENT CHARACTER}"], "most of what is not ASCII is UTF-8"
@@ -765,7 +772,7 @@ def test_some_damage_in_a_long_text_is_counted(tmp_path: Path) -> None:
 
 
 def test_an_unknown_encoding_is_refused() -> None:
-    with pytest.raises(UsageError, match="--encoding cp9: there is no such encoding"):
+    with pytest.raises(UsageError, match="unknown --encoding cp9"):
         check_encoding("cp9")
     check_encoding("")
 
@@ -833,7 +840,7 @@ def test_a_text_that_may_be_there_already_is_refused(tmp_path: Path) -> None:
     file.parent.mkdir()
     file.write_text("text")
     gone = tmp_path / "p.txt"
-    with pytest.raises(UsageError, match=r"text of .*p\.txt, which is not there any more.*--replace"):
+    with pytest.raises(UsageError, match=r"data from .*p\.txt, which no longer exists.*--replace"):
         sources.assign_names([file], {"p": SourceRecord(str(gone))})
 
     assert sources.assign_names([file], {"p": SourceRecord(str(gone))}, remove_others=True) == {"p": file}

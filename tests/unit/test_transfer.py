@@ -29,7 +29,7 @@ def test_a_run_is_no_weights_and_its_checkpoints_stay(tmp_path: Path) -> None:
     put(run / "checkpoint/step-5", {".metadata": "about", "0.distcp": "weights"})
     fetch(run / "checkpoint/step-5", here / "checkpoint/step-5")
 
-    with pytest.raises(UsageError, match=r"no weights: name .*step-N"):
+    with pytest.raises(UsageError, match=r"no weights found; specify .*step-N"):
         fetch(run, here)
     assert (here / "checkpoint/step-5/0.distcp").read_text() == "weights"
 

@@ -23,8 +23,8 @@ def test_a_tokenizer_that_is_smaller_than_wanted_is_not_kept_in_silence(tmp_path
 
     said: list[str] = []
     assert ensure_tokenizer(tmp_path, [tmp_path / "all.txt"], 32_000, DEFAULT_READ_OPTIONS, said.append) == place
-    assert f"has {count} tokens and not 32,000" in said[0]
-    assert "another --name makes a new one" in said[0]
+    assert f"has {count} tokens instead of 32,000" in said[0]
+    assert "another --name to train a new one" in said[0]
 
 
 def test_a_prompt_begins_as_the_texts_of_the_training(tmp_path: Path) -> None:

@@ -1,19 +1,17 @@
-"""Checkpoints in object storage.
+"""Upload checkpoints to object storage and download them.
 
-=================  =============================================================================================
-``remote_folder.py``      a folder in a bucket
-``s3.py``          accesses S3 through boto3
-``access.py``      asks something of one, with a time limit, because a bucket may never answer
-``transfer.py``    sends a checkpoint so that a part of it never looks whole, and fetches it
-``copier.py``      copies the checkpoints of a run, one after the other, and removes old ones from the disk
-``copy_progress.py``      what the events of a run say of that, and whether a copy is late
-``download.py``    brings a checkpoint to this disk, for `submit --resume`, `submit --from` and `export`
-=================  =============================================================================================
+- `remote_folder.py`: file operations on a folder in a bucket
+- `s3.py`: S3 access through boto3
+- `access.py`: runs storage operations with a timeout, because a bucket may never respond
+- `transfer.py`: uploads and downloads one checkpoint so that a partial copy never appears complete
+- `copier.py`: uploads a run's checkpoints in order and prunes the local copies
+- `copy_progress.py`: tracks uploads from a run's events and detects overdue ones
+- `download.py`: downloads a checkpoint for `submit --resume`, `submit --from` and `export`
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-#: Gets the number of bytes that were copied since the last call.
+#: Progress callback. It receives the number of bytes transferred since the previous call.
 OnProgress = Callable[[int], object]

@@ -1,4 +1,4 @@
-"""Asks something of object storage, with a time limit: a bucket may never answer."""
+"""Run object storage operations with a timeout, because a bucket may never respond."""
 
 from __future__ import annotations
 
@@ -14,21 +14,22 @@ from launcher.checkpoints.storage import OnProgress, transfer
 from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.common.errors import KitError, UsageError
 
-#: Seconds without a word after which a question counts as not answered.
+#: Timeout for requests that transfer little data.
 REQUEST_TIMEOUT_SECONDS = 60.0
-#: Seconds without a word after which a copy has failed. It may be slow.
+#: A transfer fails after this long without progress. Its total duration is not limited.
 TRANSFER_IDLE_TIMEOUT_SECONDS = 600.0
-#: Name of the object with which a bucket is tried.
+#: Name of the object that is written to test access to a bucket.
 PROBE_OBJECT = ".launcher-trial"
-#: Names of variables whose values are never shown. Shorter values may be usual words.
+#: Environment variables whose values are redacted from errors. Values shorter than `MIN_SECRET_CHARS` are not redacted,
+#: because they may be ordinary words.
 SECRET_NAME_PATTERN = re.compile(r"(?i)(secret|token|password|credential|_key)")
 MIN_SECRET_CHARS = 6
-#: Longest problem that is told.
+#: Storage client errors are truncated to this length.
 MAX_ERROR_CHARS = 300
 
 
 class StorageError(KitError):
-    """Object storage does not do what it should. The text names the address, and says why."""
+    """An object storage operation failed or timed out. The message contains the address and the reason."""
 
 
 def run_with_timeout(
@@ -37,21 +38,25 @@ def run_with_timeout(
     on_progress: OnProgress = lambda count: None,
     idle_timeout: float = REQUEST_TIMEOUT_SECONDS,
 ) -> Any:
-    """Do something with a folder, in a thread. One that hangs is left behind, and ends with this process.
+    """Run ``operation`` on a remote folder in a daemon thread and return its result.
+
+    A thread cannot be cancelled, so an operation that times out is abandoned and may run until the process exits.
 
     Args:
-        on_progress: gets how many bytes were copied.
-        patience: seconds for which the storage may be silent.
+        address: URL of the remote folder.
+        operation: Receives the folder and a progress callback. Each call of the callback resets the timeout.
+        on_progress: Called in the calling thread with the number of bytes transferred since the previous call.
+        idle_timeout: Maximum time in seconds without progress or a result.
 
     Raises:
-        StorageError: it has failed, or was silent.
+        StorageError: The operation failed or timed out.
     """
     messages = queue.SimpleQueue[tuple[str, Any]]()
 
     def run() -> None:
         try:
             messages.put(("done", operation(RemoteFolder(address), lambda count: messages.put(("bytes", count)))))
-        except Exception as error:  # of this kit, or of some client of some storage
+        except Exception as error:  # A launcher error, or an error from any storage client.
             messages.put(("problem", format_storage_error(error)))
 
     threading.Thread(target=run, daemon=True).start()
@@ -59,7 +64,7 @@ def run_with_timeout(
         try:
             kind, value = messages.get(timeout=idle_timeout)
         except queue.Empty:
-            raise StorageError(f"{address}: no answer for {idle_timeout:g} s") from None
+            raise StorageError(f"{address}: no response for {idle_timeout:g} s") from None
         if kind == "done":
             return value
         if kind == "problem":
@@ -68,42 +73,47 @@ def run_with_timeout(
 
 
 def check_writable(address: str) -> None:
-    """Check that a run can write to an address."""
+    """Test access to an address by writing a probe object. Raises UsageError if a run could not upload there."""
     try:
         run_with_timeout(address, probe_access)
     except StorageError as error:
         raise UsageError(
-            f"{error}. See whether the bucket exists, and whether the credentials in your environment or in the files "
-            "of your cloud's tools may list it and write to it. `--storage off` trains without it"
+            f"{error}. Check that the bucket exists and that the credentials in your environment or cloud "
+            "configuration files allow listing and writing. To train without object storage, pass `--storage off`"
         ) from None
 
 
 def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
-    """List a folder, write a small object, and read it. The object stays: who may write may not always delete."""
-    folder.list("checkpoint")  # needs a right of its own, and each copy does it
+    """List a folder, then write a small object and read it back.
+
+    The object is left in place, because write permission does not imply delete permission.
+    """
+    folder.list("checkpoint")  # Listing is a separate permission, and every upload requires it.
     try:
         _write_and_verify(folder, PROBE_OBJECT)
-    except Exception:  # each client has errors of its own
+    except Exception:  # Each storage client has different exception types.
         if PROBE_OBJECT not in folder.list():
             raise
-        # Google lets only those replace an object who may delete it, and nobody while a retention policy keeps it.
+        # Google Cloud Storage requires delete permission to overwrite an object, and forbids overwriting while a
+        # retention policy applies. Retry with a new name.
         _write_and_verify(folder, f"{PROBE_OBJECT}-{secrets.token_hex(4)}")
 
 
 def _write_and_verify(folder: RemoteFolder, name: str) -> None:
-    """Write a small object, and read it."""
+    """Write a small object and raise OSError if it reads back differently."""
     content = b"The launcher writes this file to see whether it can write here.\n"
     folder.write(name, content)
     if folder.read(name) != content:
-        raise OSError("what was written cannot be read again")
+        raise OSError("the test object that was read back differs from what was written")
 
 
 def read_remote_run(address: str) -> dict[str, Any]:
-    """What the folder of a run has.
+    """Read the metadata of a run in object storage.
 
     Returns:
-        ``files``: the texts that describe the run. ``step``: of its newest checkpoint. ``cut``: newer ones that are not
-        complete. ``others``: if it is no run, what it has.
+        For a run, a dict with ``files`` (the contents of run.json and config.toml, by name), ``step`` (the latest
+            complete checkpoint, or None) and ``cut`` (later steps whose upload is incomplete).
+        For any other folder, a dict with only ``others``, the names of its non-hidden entries.
     """
 
     def read_run(folder: RemoteFolder, on_progress: OnProgress) -> dict[str, Any]:
@@ -112,27 +122,27 @@ def read_remote_run(address: str) -> dict[str, Any]:
             return {"others": sorted(name for name in names if not name.startswith("."))}
 
         files = {name: folder.read(name).decode() for name in ("run.json", "config.toml") if name in names}
-        step, cut = transfer.latest_complete_step(folder)
-        return {"files": files, "step": step, "cut": cut}
+        step, incomplete_steps = transfer.latest_complete_step(folder)
+        return {"files": files, "step": step, "cut": incomplete_steps}
 
     content: dict[str, Any] = run_with_timeout(address, read_run)
     return content
 
 
 def require_unused_address(address: str) -> None:
-    """Check that no run has this folder: another cluster may give the same numbers to its jobs."""
+    """Raise UsageError if a run is already stored at the address. Another cluster may use the same job IDs."""
     if "files" in read_remote_run(address):
-        raise UsageError(f"{address} has the checkpoints of another run: choose another folder with --storage")
+        raise UsageError(f"{address} contains checkpoints from another run; choose a different folder with --storage")
 
 
 def format_storage_error(error: Exception) -> str:
-    """Why something has failed, in one line and without secrets."""
+    """Format a storage client error as one line with secrets redacted. A `KitError` message is returned unchanged."""
     if isinstance(error, KitError):
         return str(error)
     text = " ".join(str(error).partition("Debug source:")[0].split()) or type(error).__name__
-    answer = re.search(r"<Code>(.+?)</Code>.*?<Message>(.+?)</Message>", text)  # what the server has answered
-    if answer := answer or re.match(r"An error occurred \((.+?)\) when calling .*?: (.+)", text):  # boto3's format
-        text = f"{answer[2]} ({answer[1]})"
+    response = re.search(r"<Code>(.+?)</Code>.*?<Message>(.+?)</Message>", text)  # XML error body
+    if response := response or re.match(r"An error occurred \((.+?)\) when calling .*?: (.+)", text):  # boto3's format
+        text = f"{response[2]} ({response[1]})"
     for name, value in os.environ.items():
         if SECRET_NAME_PATTERN.search(name) and len(value) >= MIN_SECRET_CHARS:
             text = text.replace(value, "…")

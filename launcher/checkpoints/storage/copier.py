@@ -1,7 +1,7 @@
-"""Copies the checkpoints of a run to object storage, and then removes old ones from the disk.
+"""Upload a run's checkpoints to object storage and prune the local copies.
 
-It is a process of its own, on the machine of the lighthouse. So it disturbs no training, and it goes on when the run
-has ended. If it is lost, the checkpoints stay on the disk, and the next one goes on.
+The uploader is a separate process on the lighthouse host, so it does not slow training and can continue after the run
+finishes. If it dies, the checkpoints stay on disk and the next uploader resumes the work.
 """
 
 from __future__ import annotations
@@ -30,56 +30,56 @@ from launcher.common.locks import acquire_lock
 from launcher.common.system import Echo, start_detached
 from launcher.run import RunDir
 
-#: Seconds before a copy that has failed is tried again. Each pause is twice as long as the last one.
+#: Delay before retrying a failed upload. It doubles after each failure, up to the maximum.
 INITIAL_BACKOFF_SECONDS = 5.0
 MAX_BACKOFF_SECONDS = 300.0
-#: Seconds after which a copier gives up, if the storage has taken nothing since.
+#: The uploader exits after this long without a successful upload.
 GIVE_UP_SECONDS = 7 * 86400.0
-#: Seconds between two events that say how far a copy is.
+#: Minimum interval between progress events.
 REPORT_INTERVAL_SECONDS = 30.0
-#: Seconds for a copier that has found nothing more to end.
+#: How long to wait for the lock, which an uploader that is about to exit may still hold.
 LOCK_TIMEOUT_SECONDS = 10.0
-#: Seconds between two looks of the guardian for checkpoints that nobody copies.
+#: Interval at which the guardian checks for checkpoints that have not been uploaded.
 POLL_INTERVAL_SECONDS = 60.0
-#: Variables with keys of Amazon. If there is a session token, these keys end after some hours.
+#: AWS credential variables. Credentials that include a session token expire after a few hours.
 AWS_CREDENTIAL_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 
 
 class UploadRecords:
-    """Which checkpoints of a run are in object storage, as files in its folder say."""
+    """Tracks which of a run's checkpoints were uploaded to one address, using record files in the run directory."""
 
     def __init__(self, run: RunDir, address: str) -> None:
-        """``address``: of the run's folder in object storage."""
+        """Track uploads to ``address``, the URL of the run's folder in object storage."""
         self.address = address
         self._run = run
         self._uploaded_save_ids: dict[int, str] = {}
-        """Saves that were copied by this process, by step. On a full disk, no file can say it."""
+        """Save IDs uploaded by this process, by step. Kept in memory because a full disk prevents writing records."""
 
     def pending_checkpoints(self) -> list[tuple[int, Path]]:
-        """Step and folder of the checkpoints on the disk that the storage does not have, the oldest first."""
+        """Return the step and path of each local checkpoint that has not been uploaded, oldest first."""
         return [(step, path) for step, path in self._local_checkpoints() if not self._is_uploaded(step, path)]
 
     def record_upload(self, step: int, checkpoint: Path) -> None:
-        """The storage has all of a checkpoint."""
+        """Record a completed upload in memory and, if possible, in the run directory."""
         self._uploaded_save_ids[step] = save_id(checkpoint)
-        note = {"address": self.address, "save": self._uploaded_save_ids[step]}
+        record = {"address": self.address, "save": self._uploaded_save_ids[step]}
         with contextlib.suppress(KitError, OSError):
             self._run.uploads.mkdir(exist_ok=True)
-            write_atomic(self._run.upload_record(step), json.dumps(note) + "\n")
+            write_atomic(self._run.upload_record(step), json.dumps(record) + "\n")
 
     def prune_uploaded(self, keep: int, keep_every: int) -> None:
-        """Remove checkpoints from the disk that the storage has. Arguments: as of `outdated`."""
+        """Delete local checkpoints that were uploaded and that `removable_checkpoints` allows to be deleted."""
         for step, path in removable_checkpoints(self._run.checkpoints, keep, keep_every):
             if (path / METADATA_FILE).is_file() and self._is_uploaded(step, path):
                 shutil.rmtree(path, ignore_errors=True)
 
     def _is_uploaded(self, step: int, checkpoint: Path) -> bool:
-        """Whether the storage has this checkpoint, and not an earlier save of the same step."""
+        """Return True if this exact save was uploaded. An earlier save of the same step does not count."""
         save = save_id(checkpoint)
         if self._uploaded_save_ids.get(step) == save:
             return True
-        note = read_json(self._run.upload_record(step)) or {}
-        return (note.get("address"), note.get("save")) == (self.address, save)
+        record = read_json(self._run.upload_record(step)) or {}
+        return (record.get("address"), record.get("save")) == (self.address, save)
 
     def _local_checkpoints(self) -> list[tuple[int, Path]]:
         checkpoints = list_checkpoints(self._run.checkpoints)
@@ -87,49 +87,52 @@ class UploadRecords:
 
 
 def uploaded_steps(run: RunDir) -> dict[str, list[int]]:
-    """Steps whose checkpoints are in object storage, by the address of the run's folder there."""
+    """Return the steps recorded as uploaded, keyed by the URL of the run's folder in object storage."""
     by_address: dict[str, list[int]] = {}
     for path in run.uploads.glob("step-*.json"):
         with contextlib.suppress(KitError):
-            note = read_json(path) or {}
-            by_address.setdefault(str(note.get("address")), []).append(int(path.stem.removeprefix("step-")))
+            record = read_json(path) or {}
+            by_address.setdefault(str(record.get("address")), []).append(int(path.stem.removeprefix("step-")))
     return {address: sorted(steps) for address, steps in by_address.items()}
 
 
 class CheckpointUploader:
-    """Copies the checkpoints of one run."""
+    """Uploads one run's checkpoints, oldest first."""
 
     def __init__(self, run: RunDir, address: str, echo: Echo = lambda text: None) -> None:
-        """``address``: of the run's folder in object storage."""
+        """Prepare to upload to ``address``, the URL of the run's folder in object storage."""
         self._run = run
         self._echo = echo
         self.num_uploaded = 0
         self.corrupt_checkpoints = set[Path]()
         self._removed_credentials: dict[str, str] = {}
-        """Keys for the storage that were taken out of the environment."""
+        """Credentials that `_toggle_env_credentials` removed from the environment."""
         self._records = UploadRecords(run, address)
         self._events_path = run.path / f"copies.{socket.gethostname()}.jsonl"
 
     def run(self) -> bool:
-        """Copy the checkpoints that are missing, and remove old ones from the disk. Returns whether the storage has
-        taken all of them. (Those that are damaged are not sent.)"""
+        """Upload all pending checkpoints and prune the local copies. Return False as soon as an upload fails.
+
+        Corrupt checkpoints are reported, added to ``corrupt_checkpoints`` and skipped; they do not affect the return
+        value. Local copies are pruned only when uploading to the run's configured storage.
+        """
         manifest = self._run.manifest()
         while True:
-            if manifest.storage == self._records.address:  # otherwise the ranks remove old ones
+            if manifest.storage == self._records.address:  # Without configured storage, the ranks do the pruning.
                 self._records.prune_uploaded(manifest.keep_latest, manifest.keep_every)
-            left = [
+            pending = [
                 (step, path)
                 for step, path in self._records.pending_checkpoints()
                 if path not in self.corrupt_checkpoints
             ]
-            if not left:
+            if not pending:
                 return True
 
-            step, checkpoint = left[0]
+            step, checkpoint = pending[0]
             try:
-                if damage := checkpoint_problem(checkpoint):
+                if problem := checkpoint_problem(checkpoint):
                     self.corrupt_checkpoints.add(checkpoint)
-                    self._report_failure(step, damage)
+                    self._report_failure(step, problem)
                     continue
 
                 self._upload(step, checkpoint)
@@ -140,10 +143,10 @@ class CheckpointUploader:
                 return False
 
     def _upload(self, step: int, checkpoint: Path) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         size = checkpoint_bytes(checkpoint)
         done = 0
-        reported_at = began
+        reported_at = started_at
 
         def send(storage: RemoteFolder, on_progress: OnProgress) -> None:
             self._upload_run_files(storage)
@@ -160,23 +163,29 @@ class CheckpointUploader:
         run_with_timeout(self._records.address, send, on_progress, TRANSFER_IDLE_TIMEOUT_SECONDS)
         self._records.record_upload(step, checkpoint)
 
-        seconds = round(time.monotonic() - began, 1)
+        seconds = round(time.monotonic() - started_at, 1)
         self._emit("copied", step=step, address=self._records.address, bytes=size, seconds=seconds)
-        self._echo(f"step {step} is copied: {size / 1e9:.3g} GB in {seconds:g} s")
+        self._echo(f"uploaded step {step}: {size / 1e9:.3g} GB in {seconds:g} s")
 
     def _upload_run_files(self, storage: RemoteFolder) -> None:
-        """Copy what is needed beside a checkpoint to go on. Raises UsageError if the address has another run."""
+        """Upload run.json and config.toml, which are required to resume, unless run.json is already stored.
+
+        Raises UsageError if the address belongs to another run.
+        """
         manifest = self._run.manifest_path.read_bytes()
         if "run.json" not in storage.list():
             storage.write("run.json", manifest)
             if self._run.config.is_file():
                 storage.write("config.toml", self._run.config.read_bytes())
         elif storage.read("run.json") != manifest:
-            raise UsageError(f"{storage.address} has the checkpoints of another run of that name")
+            raise UsageError(f"{storage.address} contains checkpoints from another run with the same name")
 
     def _toggle_env_credentials(self) -> None:
-        """Take keys that end after some hours out of the environment, or put them back. Without them, Amazon's clients
-        look into their own files, where a person may have put new ones."""
+        """Remove temporary AWS credentials from the environment, or restore them if they were removed.
+
+        Temporary credentials expire after a few hours. Without them, AWS clients fall back to the credential files,
+        which the user may have refreshed. Toggling after each failure tries both sources in turn.
+        """
         if self._removed_credentials:
             os.environ.update(self._removed_credentials)
             self._removed_credentials = {}
@@ -187,27 +196,30 @@ class CheckpointUploader:
 
     def _report_failure(self, step: int, reason: str) -> None:
         self._emit("copying", step=step, problem=reason)
-        self._echo(f"step {step} is not copied: {reason}")
+        self._echo(f"could not upload step {step}: {reason}")
 
     def _emit(self, kind: str, **fields: object) -> None:
-        with contextlib.suppress(OSError):  # the disk is full
+        with contextlib.suppress(OSError):  # The disk may be full.
             append_events(self._events_path, Event(t=time.time(), kind=kind, fields=fields))
 
 
 class UploadSupervisor:
-    """Sees to it that a copier runs whenever a run has something to copy. Of its guardian."""
+    """Used by the guardian to keep an uploader process running while the run has checkpoints to upload."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
         self._address: str | None = None
-        """Where the checkpoints go; None: the run was not asked yet."""
+        """Upload destination, "" if the run has none, or None until the manifest has been read."""
         self._saved_steps: tuple[int, ...] = ()
         self._next_poll_at = 0.0
         self._process: subprocess.Popen[bytes] | None = None
 
     def start_if_needed(self, saved: Collection[int]) -> None:
-        """Start a copier, if there is a new checkpoint, or one that nobody copies. ``saved`` has the steps of the
-        newest checkpoints."""
+        """Start an uploader if none started here is running and a checkpoint is new or has no upload record.
+
+        ``saved`` contains the steps of the latest checkpoints. Unless it has changed, the disk is checked at most every
+        `POLL_INTERVAL_SECONDS`.
+        """
         if self._address is None:
             self._address = self._run.manifest().storage
         if not self._address or (self._process is not None and self._process.poll() is None):
@@ -226,8 +238,11 @@ class UploadSupervisor:
                 self._process = start_detached([sys.executable, "-m", __name__, str(self._run.path)], log)
 
     def wait_for_uploads(self) -> None:
-        """Wait for the last copies. If this process is that of a Slurm job, the job would end before them."""
-        for _ in range(2):  # the last checkpoint may have come when a copier was about to end
+        """Wait for the remaining uploads, starting an uploader if necessary.
+
+        Inside a Slurm job, the uploader would otherwise be killed when this process exits.
+        """
+        for _ in range(2):  # The last checkpoint may have appeared just as an uploader was exiting.
             with contextlib.suppress(KitError, OSError, subprocess.TimeoutExpired):
                 self._next_poll_at = 0.0
                 self.start_if_needed(self._saved_steps)
@@ -237,8 +252,7 @@ class UploadSupervisor:
 
 @contextlib.contextmanager
 def upload_lock(run: RunDir, timeout: float = 0.0) -> Iterator[bool]:
-    """Whether no other process of this machine copies the checkpoints of a run, after up to ``patience`` seconds for
-    another one to end. None begins until this ends."""
+    """Hold the run's upload lock for this host, and yield whether it was acquired within ``timeout`` seconds."""
     run.uploads.mkdir(exist_ok=True)
     lock = acquire_lock(run.uploads / f".{socket.gethostname()}.lock", timeout)
     with lock or contextlib.nullcontext():
@@ -246,41 +260,47 @@ def upload_lock(run: RunDir, timeout: float = 0.0) -> Iterator[bool]:
 
 
 def upload_run(run: RunDir, storage: str, echo: Echo) -> None:
-    """Copy the checkpoints of a run to object storage, as far as they are not there yet. ``storage`` is the address;
-    empty: that of the run."""
+    """Upload a run's pending checkpoints in the foreground, for `launcher upload`.
+
+    The destination is ``<storage>/<run name>``, or the run's configured storage if ``storage`` is empty. Uploading to
+    the configured storage also prunes old local checkpoints.
+    """
     address = f"{validate_address(storage)}/{run.name}" if storage else run.manifest().storage
     if not address:
-        raise UsageError(f"{run.name} has no place in object storage: name one with --storage s3://BUCKET/FOLDER")
+        raise UsageError(f"{run.name} has no object storage configured; specify --storage s3://BUCKET/FOLDER")
 
-    with upload_lock(run) as is_alone:
-        if not is_alone:
-            raise UsageError(f"another process copies the checkpoints of {run.name} already: `{LAUNCHER} monitor`")
-        work = CheckpointUploader(run, address, echo)
-        if not work.run() or work.corrupt_checkpoints:
-            raise KitError(f"{address} does not have all checkpoints, see above. They are still on the disk")
+    with upload_lock(run) as has_lock:
+        if not has_lock:
+            raise UsageError(
+                f"another process is already uploading the checkpoints of {run.name}; see `{LAUNCHER} monitor`"
+            )
+        uploader = CheckpointUploader(run, address, echo)
+        if not uploader.run() or uploader.corrupt_checkpoints:
+            raise KitError(f"some checkpoints were not uploaded to {address} (see above). They are still on disk")
     echo(f"done: {address}")
 
 
 def main() -> None:
-    """Copy the checkpoints of the run in a folder."""
+    """Upload the checkpoints of the run directory in ``sys.argv[1]``, retrying with exponential backoff."""
     run = RunDir(Path(sys.argv[1]))
-    os.setpriority(os.PRIO_PROCESS, 0, 5)  # this machine may be a login node
+    os.setpriority(os.PRIO_PROCESS, 0, 5)  # This host may be a login node.
 
-    copier = CheckpointUploader(run, run.manifest().storage, lambda text: print(text, flush=True))
-    gives_up_at = time.monotonic() + GIVE_UP_SECONDS
+    uploader = CheckpointUploader(run, run.manifest().storage, lambda text: print(text, flush=True))
+    deadline = time.monotonic() + GIVE_UP_SECONDS
     copied = 0
-    pause = INITIAL_BACKOFF_SECONDS
-    while time.monotonic() < gives_up_at:
-        with upload_lock(run, LOCK_TIMEOUT_SECONDS) as is_alone:  # one that does not end sees new checkpoints itself
-            if not is_alone or copier.run():
+    backoff = INITIAL_BACKOFF_SECONDS
+    while time.monotonic() < deadline:
+        # An uploader that keeps the lock will pick up new checkpoints itself.
+        with upload_lock(run, LOCK_TIMEOUT_SECONDS) as has_lock:
+            if not has_lock or uploader.run():
                 return
 
-        if copier.num_uploaded > copied:
-            copied = copier.num_uploaded
-            pause = INITIAL_BACKOFF_SECONDS
-            gives_up_at = time.monotonic() + GIVE_UP_SECONDS
-        time.sleep(pause)  # meanwhile, a person may copy them with `launcher upload`
-        pause = min(2 * pause, MAX_BACKOFF_SECONDS)
+        if uploader.num_uploaded > copied:
+            copied = uploader.num_uploaded
+            backoff = INITIAL_BACKOFF_SECONDS
+            deadline = time.monotonic() + GIVE_UP_SECONDS
+        time.sleep(backoff)  # The lock is released, so `launcher upload` can run meanwhile.
+        backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
 
 
 if __name__ == "__main__":

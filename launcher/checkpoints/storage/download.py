@@ -1,7 +1,7 @@
-"""Brings checkpoints from object storage to this disk, as if their run had trained here.
+"""Download checkpoints from object storage into a local run directory.
 
-They are in ``outputs/stored/BUCKET/…/<run>``, a folder like that of any run. The nodes then read them from the shared
-disk, also after a restart: a run must not wait for a bucket.
+Downloads go to ``outputs/stored/BUCKET/…/<run>``, which has the layout of any other run directory. Nodes read the
+checkpoint from the shared file system, including after a restart, so training never waits for a bucket.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from launcher.common.locks import acquire_lock
 from launcher.common.system import Echo
 from launcher.run import Outputs, RunDir
 
-#: Seconds between two lines that say how far it is.
+#: Minimum interval between progress messages.
 REPORT_INTERVAL_SECONDS = 10.0
 
 
 def validate_address(address: str) -> str:
-    """An address that a person has typed. It must have no password in it."""
+    """Return a user-supplied storage URL after validating it. Raises UsageError if it is invalid or has a password."""
     try:
         return bucket_addresses.validate_storage_url(address)
     except ValueError as error:
@@ -31,19 +31,21 @@ def validate_address(address: str) -> str:
 
 
 def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = None) -> tuple[RunDir, int]:
-    """The run at an address, with the checkpoint of this step (None: the newest). Returns the run as a folder on this
-    disk, and the step."""
+    """Download a stored run's metadata and one checkpoint, and return the local run directory and the step.
+
+    If ``step`` is None, the latest complete checkpoint is downloaded.
+    """
     address = validate_address(address)
     content = read_remote_run(address)
     if "files" not in content:
         names = ", ".join(content["others"][:10])
-        raise UsageError(f"{address} is no run: {f'it has {names}' if names else 'there is nothing'}")
+        raise UsageError(f"{address} is not a run: {f'it contains {names}' if names else 'it is empty'}")
 
-    for each in content["cut"]:
-        echo(f"the copy of step {each} in {address} is not complete")
+    for incomplete_step in content["cut"]:
+        echo(f"the upload of step {incomplete_step} to {address} is incomplete")
     step = content["step"] if step is None else step
     if step is None:
-        raise UsageError(f"{address} has no checkpoint that is complete")
+        raise UsageError(f"{address} has no complete checkpoint")
 
     folder = RunDir(_local_path(outputs, address))
     folder.path.mkdir(parents=True, exist_ok=True)
@@ -54,7 +56,7 @@ def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = 
 
 
 def download_weights(outputs: Outputs, address: str, echo: Echo) -> Path:
-    """The folder at an address, on this disk: a checkpoint, or a model of Hugging Face."""
+    """Download a checkpoint or a Hugging Face model from object storage and return its local folder."""
     address = validate_address(address)
     return _download_folder(address, _local_path(outputs, address), echo)
 
@@ -64,11 +66,11 @@ def _local_path(outputs: Outputs, address: str) -> Path:
 
 
 def _download_folder(address: str, target: Path, echo: Echo) -> Path:
-    """Copy a folder to this disk, and say how far that is; returns where its files are."""
+    """Download a folder under a lock, report progress, and return the local folder that contains the files."""
     target.parent.mkdir(parents=True, exist_ok=True)
     lock = acquire_lock(target.with_name(f".{target.name}.lock"))
     if lock is None:
-        raise UsageError(f"another command copies {address} to {target}: wait until it has ended")
+        raise UsageError(f"another command is downloading {address} to {target}; wait for it to finish")
 
     done = 0
     reported_at = time.monotonic()
@@ -78,14 +80,14 @@ def _download_folder(address: str, target: Path, echo: Echo) -> Path:
         done += count
         if time.monotonic() - reported_at >= REPORT_INTERVAL_SECONDS:
             reported_at = time.monotonic()
-            echo(f"{done / 1e9:.3g} GB are here")
+            echo(f"downloaded {done / 1e9:.3g} GB")
 
     with lock:
-        echo(f"copying {address} to {target}")
-        place: Path = run_with_timeout(
+        echo(f"downloading {address} to {target}")
+        local_folder: Path = run_with_timeout(
             address,
             lambda folder, on_progress: transfer.download_files(folder, target, on_progress),
             on_progress,
             TRANSFER_IDLE_TIMEOUT_SECONDS,
         )
-        return place
+        return local_folder

@@ -19,24 +19,24 @@ from fsspec.implementations.local import LocalFileSystem
 
 from launcher.checkpoints.storage import OnProgress
 
-#: Bytes that are read, sent or fetched at a time.
+#: Block size for uploads and downloads.
 BLOCK_BYTES = 16 << 20
-#: Blocks that are fetched at the same time.
+#: Number of blocks downloaded concurrently.
 DOWNLOAD_THREADS = 8
-#: How long obstore waits for a server.
+#: Timeouts and retry limits for obstore.
 OBSTORE_OPTIONS = {
     "client_options": {"allow_http": True, "connect_timeout": timedelta(seconds=10), "timeout": timedelta(minutes=2)},
     "retry_config": {"max_retries": 10, "retry_timeout": timedelta(minutes=5)},
 }
-#: What Azure says of a file that changes when it is read.
+#: Azure metadata key that changes on every read, so it must not affect a file's version.
 AZURE_ACCESS_TIME_KEY = "last_accessed_on"
 
 
 class RemoteFolder:
-    """A folder in object storage. Names are those of files in it, also in folders below."""
+    """A folder in object storage. File names are relative to the folder and may include subfolders."""
 
     def __init__(self, address: str) -> None:
-        """Raises ImportError if the package for such addresses is missing."""
+        """Create a client for ``address``. Raises ImportError if the package for its URL scheme is not installed."""
         self.address = address
         scheme, _, path = address.replace("gcs://", "gs://", 1).partition("://")
         self._is_s3 = scheme == "s3"
@@ -60,27 +60,29 @@ class RemoteFolder:
         return f"{self._root}/{name}" if name else self._root
 
     def list(self, name: str = "") -> dict[str, int | None]:
-        """Size of each file in a folder; None for a folder in it. Empty if there is no such folder."""
+        """Map each entry of a folder to its size in bytes, or to None for a subfolder. A missing folder is empty."""
         try:
             entries = self._fs.ls(self._path(name), detail=True, refresh=True)
         except (FileNotFoundError, NotADirectoryError):
             return {}
-        own = self._path(name).strip("/")  # a bucket may have an object for the folder itself
+        folder_path = self._path(name).strip("/")  # A bucket may contain a placeholder object for the folder itself.
         return {
-            each["name"].rstrip("/").rpartition("/")[2]: None if each["type"] == "directory" else each["size"]
-            for each in entries
-            if each["name"].strip("/") != own
+            entry["name"].rstrip("/").rpartition("/")[2]: None if entry["type"] == "directory" else entry["size"]
+            for entry in entries
+            if entry["name"].strip("/") != folder_path
         }
 
     def read(self, name: str) -> bytes:
-        """The content of a small file. Raises FileNotFoundError if it is not there."""
+        """Return the contents of a small file. Raises FileNotFoundError if it does not exist."""
         content: bytes = self._fs.cat_file(self._path(name))
         return content
 
     def version(self, name: str) -> str:
-        """What tells a file from one that was there before, or comes later: it follows from its time, and its ETag."""
-        about = {key: value for key, value in self._fs.info(self._path(name)).items() if key != AZURE_ACCESS_TIME_KEY}
-        return hashlib.sha256(repr(sorted(about.items())).encode()).hexdigest()
+        """Return a hash of a file's metadata, such as its ETag and modification time, to detect replacement."""
+        metadata = {
+            key: value for key, value in self._fs.info(self._path(name)).items() if key != AZURE_ACCESS_TIME_KEY
+        }
+        return hashlib.sha256(repr(sorted(metadata.items())).encode()).hexdigest()
 
     def write(self, name: str, content: bytes) -> None:
         self._fs.pipe_file(self._path(name), content)
@@ -89,34 +91,34 @@ class RemoteFolder:
         self._fs.rm_file(self._path(name))
 
     def upload(self, source: Path, name: str, on_progress: OnProgress) -> None:
-        """Copy a file to the bucket."""
+        """Upload a local file. It appears under ``name`` only when it is complete."""
         target = self._path(name)
         if self._is_s3:
             self._fs.upload(source, target, BLOCK_BYTES, on_progress)
             return
 
-        # An object appears when it is whole, and a file of a disk at once.
-        is_disk = isinstance(self._fs, LocalFileSystem)
-        part = f"{target}.{os.getpid()}.part" if is_disk else target
+        # Object stores publish an object when it is complete. A local file is visible at once, so it needs a rename.
+        is_local = isinstance(self._fs, LocalFileSystem)
+        part = f"{target}.{os.getpid()}.part" if is_local else target
         with (
             source.open("rb") as file,
-            self._fs.open(part, "wb", block_size=BLOCK_BYTES, buffer_size=BLOCK_BYTES) as sent,
+            self._fs.open(part, "wb", block_size=BLOCK_BYTES, buffer_size=BLOCK_BYTES) as remote_file,
         ):
             while block := file.read(BLOCK_BYTES):
-                sent.write(block)
+                remote_file.write(block)
                 on_progress(len(block))
-        if is_disk:
+        if is_local:
             os.replace(part, target)
 
     def download(self, name: str, size: int, target: Path, on_progress: OnProgress) -> None:
-        """Copy a file from the bucket."""
+        """Download a file of ``size`` bytes to ``target``, fetching several blocks concurrently."""
 
         def block(start: int) -> bytes:
             return bytes(self._fs.cat_file(self._path(name), start=start, end=min(size, start + BLOCK_BYTES)))
 
         starts = range(0, size, BLOCK_BYTES)
         with target.open("wb") as file, ThreadPoolExecutor(DOWNLOAD_THREADS) as readers:
-            for first in range(0, len(starts), DOWNLOAD_THREADS):  # only so many wait in memory
+            for first in range(0, len(starts), DOWNLOAD_THREADS):  # Batching limits the blocks held in memory.
                 for data in readers.map(block, starts[first : first + DOWNLOAD_THREADS]):
                     file.write(data)
                     on_progress(len(data))

@@ -30,7 +30,7 @@ READ_ATTEMPTS = 5
 
 
 class S3Files:
-    """The fsspec methods that `Folder` uses, plus `upload`. Paths have the form ``BUCKET/KEY``."""
+    """The fsspec methods that `RemoteFolder` uses, plus `upload`. Paths have the form ``BUCKET/KEY``."""
 
     def __init__(self) -> None:
         self._client = make_client()

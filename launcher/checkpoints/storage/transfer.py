@@ -1,8 +1,9 @@
-"""Sends a checkpoint to object storage, and fetches it.
+"""Upload a checkpoint to object storage, or download one.
 
-A checkpoint counts as whole when it has its file ``.metadata``. So that one is sent last, after all other files were
-counted. An object ``.save-…`` says of which save the files are: a run may save the same step twice. So another process
-can go on with a copy that was cut, and two may work on the same one.
+A checkpoint is complete if it contains ``.metadata``, so that file is uploaded last, after the sizes of all other files
+have been verified. A run may save the same step twice, so a ``.save-<id>`` marker identifies the save to which the
+files belong. This allows another process to resume an interrupted upload, and two processes to upload the same save
+concurrently.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from launcher.checkpoints.storage import OnProgress
 from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.common.errors import UsageError
 
-#: Beginning of the name of the object that says of which save the files beside it are.
+#: Name prefix of the marker that identifies the save to which the files in its folder belong.
 SAVE_MARKER_PREFIX = ".save-"
-#: Ending of the name of a file that is being copied to a folder of a disk. It stays if the machine restarts meanwhile.
+#: Suffix of a file that is still being written to a file system. It is left behind if the host restarts.
 PARTIAL_SUFFIX = ".part"
 
 
 def save_id(checkpoint: Path) -> str:
-    """What tells a save from another one of the same step."""
+    """Return a hash of ``.metadata`` that distinguishes different saves of the same step."""
     return _digest((checkpoint / METADATA_FILE).read_bytes())
 
 
@@ -34,10 +35,16 @@ def checkpoint_bytes(checkpoint: Path) -> int:
 
 
 def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_progress: OnProgress) -> None:
-    """Copy a checkpoint to the folder of that name. What an earlier copy has sent already stays. Raises UsageError if
-    it is damaged, and OSError if the storage refuses it, or does not have all of it in the end."""
-    if why := checkpoint_problem(checkpoint):
-        raise UsageError(why)
+    """Upload a checkpoint to the subfolder ``name``, skipping files that an earlier attempt already uploaded.
+
+    If the subfolder contains a different save, that save is deleted first.
+
+    Raises:
+        UsageError: The local checkpoint is corrupt.
+        OSError: The storage rejected a write, or a file is incomplete after the upload.
+    """
+    if problem := checkpoint_problem(checkpoint):
+        raise UsageError(problem)
     metadata = (checkpoint / METADATA_FILE).read_bytes()
     sizes = {path.name: path.stat().st_size for path in checkpoint.iterdir() if path.name != METADATA_FILE}
 
@@ -45,15 +52,15 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
     if METADATA_FILE in existing:
         if storage.read(f"{name}/{METADATA_FILE}") == metadata:
             return
-        storage.remove(f"{name}/{METADATA_FILE}")  # first: from now on it is not whole
+        storage.remove(f"{name}/{METADATA_FILE}")  # Invalidate the old save before changing its files.
         del existing[METADATA_FILE]
 
-    mark = f"{SAVE_MARKER_PREFIX}{save_id(checkpoint)}"
-    if mark not in existing:
-        for other in existing:  # parts of another save
+    marker = f"{SAVE_MARKER_PREFIX}{save_id(checkpoint)}"
+    if marker not in existing:
+        for other in existing:  # These files belong to another save.
             storage.remove(f"{name}/{other}")
         existing = {}
-        storage.write(f"{name}/{mark}", b"The checkpoint is complete if there is a file .metadata.\n")
+        storage.write(f"{name}/{marker}", b"The checkpoint is complete if there is a file .metadata.\n")
 
     for file, size in sorted(sizes.items()):
         if existing.get(file) == size:
@@ -63,26 +70,29 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
 
     existing = storage.list(name)
     if missing := [file for file, size in sizes.items() if existing.get(file) != size]:
-        raise OSError(f"{storage.address}/{name}/{missing[0]} has {existing.get(missing[0], 0)} bytes, and not all")
+        raise OSError(
+            f"incomplete upload: {storage.address}/{name}/{missing[0]} has only {existing.get(missing[0], 0)} bytes"
+        )
 
     storage.write(f"{name}/{METADATA_FILE}", metadata)
     for file in existing:
         if file.endswith(PARTIAL_SUFFIX):
-            with contextlib.suppress(FileNotFoundError):  # another process has just copied it
+            with contextlib.suppress(FileNotFoundError):  # Another process just renamed or removed it.
                 storage.remove(f"{name}/{file}")
 
 
 def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress) -> Path:
-    """Copy the files of a folder to this disk: a checkpoint, or a model of Hugging Face. What an earlier try has copied
-    stays.
+    """Download a checkpoint or a Hugging Face model, skipping files that an earlier attempt already downloaded.
+
+    If ``target`` contains a different save of a checkpoint, that save is deleted first.
 
     Returns:
-        The folder that has them now. Of a model, each upload gets one of its own in ``target``: a run that has not
-        saved yet still needs the weights with which it began.
+        The folder that contains the files. Each version of a Hugging Face model gets a separate subfolder of
+            ``target``, because a run that has not saved a checkpoint yet still needs its initial weights.
 
     Raises:
-        UsageError: there are no weights at this address.
-        OSError: there is no room for them.
+        UsageError: The remote folder contains no weights.
+        OSError: There is not enough free disk space.
     """
     files = storage.list().items()
     sizes = {
@@ -92,8 +102,7 @@ def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress)
     }
     if METADATA_FILE not in sizes and not any(file.endswith(".safetensors") for file in sizes):
         raise UsageError(
-            "there are no weights: name a folder with *.safetensors, or a checkpoint that is complete "
-            "(…/checkpoint/step-N)"
+            "no weights found; specify a folder with *.safetensors files or a complete checkpoint (…/checkpoint/step-N)"
         )
 
     if METADATA_FILE in sizes:
@@ -104,20 +113,24 @@ def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress)
         save = _digest("".join(storage.version(file) for file in sorted(sizes)).encode())
         target = target / save
 
-    mark = target / f"{SAVE_MARKER_PREFIX}{save}"
-    if not mark.is_file():  # these are the files of another save, or none
+    marker = target / f"{SAVE_MARKER_PREFIX}{save}"
+    if not marker.is_file():  # The folder is missing or holds another save.
         shutil.rmtree(target, ignore_errors=True)
         target.mkdir(parents=True)
-        mark.touch()
+        marker.touch()
 
-    left = {file: size for file, size in sizes.items() if file != METADATA_FILE and not _has_size(target / file, size)}
-    needed = sum(left.values())
+    pending = {
+        file: size for file, size in sizes.items() if file != METADATA_FILE and not _has_size(target / file, size)
+    }
+    needed = sum(pending.values())
     free = shutil.disk_usage(target).free
     if needed > free:
-        raise OSError(f"{target} has room for {free / 1e9:.3g} GB, and {needed / 1e9:.3g} GB are needed")
+        raise OSError(
+            f"not enough free space in {target}: {free / 1e9:.3g} GB available, {needed / 1e9:.3g} GB required"
+        )
 
     on_progress(sum(sizes.values()) - needed)
-    for file, size in sorted(left.items()):
+    for file, size in sorted(pending.items()):
         part = target / f"{file}.part"
         storage.download(file, size, part, on_progress)
         part.rename(target / file)
@@ -136,13 +149,13 @@ def _digest(content: bytes) -> str:
 
 
 def latest_complete_step(run: RemoteFolder) -> tuple[int | None, list[int]]:
-    """Step of the newest whole checkpoint in the folder of a run, and those after it, whose copies are not complete."""
+    """Return the latest fully uploaded step of a stored run (or None) and the later steps that are incomplete."""
     names = run.list("checkpoint")
     steps = sorted((int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name)), reverse=True)
 
-    cut: list[int] = []
+    incomplete: list[int] = []
     for step in steps:
         if METADATA_FILE in run.list(f"checkpoint/step-{step}"):
-            return step, cut
-        cut.append(step)
-    return None, cut
+            return step, incomplete
+        incomplete.append(step)
+    return None, incomplete

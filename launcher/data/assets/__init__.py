@@ -1,20 +1,23 @@
-"""`launcher assets`: text becomes token files.
+"""`launcher assets`: download models and convert text to token files.
 
-| module | what it does |
+| Module | Purpose |
 |---|---|
-| `command.py` | the command: each function is one way to call it |
-| `hub.py` | downloads tokenizers, weights and c4 from Hugging Face |
-| `text_folder.py` | which files a person means, also with a folder |
-| `tokenizer_training.py` | makes a tokenizer from texts |
-| `file_types.py` | the bytes of a file |
-| `unsupported.py` | knows files that hold no texts, and says what to do about them |
-| `documents.py` | the documents of a file |
-| `records.py` | finds them in JSON, Parquet and Arrow, and `csv_rows.py` in CSV. `text_decoding.py` decodes |
-| `escapes.py` | characters that a program has written as escapes |
-| `separators.py` | finds what stands between two texts of a file |
-| `token_writer.py` | documents become a token file. |
-| `convert.py` | does that for many files. `workers.py` has the processes |
-| `sources.py` | remembers of which text a token file was made |
-| `publish.py` | token files appear in the folder of their dataset |
-| `debug.py` | a small corpus for tests and the demo |
+| `command.py` | Entry points, one for each mode of the command |
+| `hub.py` | Downloads tokenizers, weights and c4 from Hugging Face |
+| `text_folder.py` | Expands the user's files and folders into a list of inputs |
+| `tokenizer_training.py` | Trains a tokenizer on the inputs |
+| `file_types.py` | Recognizes file extensions and opens compressed files |
+| `unsupported.py` | Rejects files that are not text, with advice for each format |
+| `documents.py` | Reads the documents of a file in any supported format |
+| `records.py` | Reads JSON, Parquet and Arrow records |
+| `csv_rows.py` | Detects the CSV dialect and reads CSV records |
+| `text_decoding.py` | Decodes bytes to characters |
+| `escapes.py` | Decodes backslash escapes for `--unescape` |
+| `separators.py` | Warns about undeclared document separators |
+| `token_writer.py` | Tokenizes documents and writes a token file |
+| `convert.py` | Converts many files in parallel |
+| `workers.py` | The worker process pool |
+| `sources.py` | Records the input from which each token file was built |
+| `publish.py` | Moves finished token files into the dataset folder |
+| `debug.py` | Builds a small corpus for tests and the demo |
 """

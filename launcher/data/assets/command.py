@@ -1,6 +1,6 @@
-"""`launcher assets`: the tokenizer of a model, and text as token files for training and validation.
+"""Entry points of `launcher assets`: download a model's files, or import text as training or validation data.
 
-An interrupted command goes on when it is run again.
+Rerunning an interrupted command resumes it.
 """
 
 from __future__ import annotations
@@ -23,37 +23,42 @@ from launcher.data.assets.tokenizer_training import ensure_tokenizer
 
 
 def download_model_assets(outputs: Path, model: str, *, weights: bool) -> Path:
-    """Download the tokenizer of a model, and its weights, if they are wanted."""
+    """Download a model's tokenizer, and optionally its weights, and return their folder."""
     return hub.download_model(hub.parse_model_name(model), outputs / "assets", weights=weights)
 
 
 def import_c4(
     outputs: Path, name: str, count: int, tokenizer: Path, echo: Echo, *, remove_others: bool = False
 ) -> Path:
-    """Download the first ``count`` shards of c4, and make token files of them. Those that are there are kept."""
+    """Download and tokenize the first ``count`` shards of c4, and return the dataset folder.
+
+    Shards that are already tokenized are reused. ``remove_others`` deletes all other token files in the dataset.
+    """
     if name not in hub.C4_SHARDS:
-        name = name.rpartition("datasets/")[2]  # of its address
-        own = Path(name).name
-        get = f"`hf download {name} --repo-type dataset --local-dir {own}` (--include takes some of its files)"
+        name = name.rpartition("datasets/")[2]  # Strip the URL prefix.
+        local_name = Path(name).name
+        download_command = (
+            f"`hf download {name} --repo-type dataset --local-dir {local_name}` (--include selects some of its files)"
+        )
         raise UsageError(
-            f"there is no dataset {name}: choose {' or '.join(hub.C4_SHARDS)}. For another one on Hugging Face: {get}, and "
-            f"then `{LAUNCHER} assets --text {own} --name {own}`"
+            f"unknown dataset {name}; choose {' or '.join(hub.C4_SHARDS)}. For another Hugging Face dataset, run "
+            f"{download_command}, then `{LAUNCHER} assets --text {local_name} --name {local_name}`"
         )
     pattern, total = hub.C4_SHARDS[name]
     if count > total:
-        raise UsageError(f"{name} has only {total} shards: lower --shards")
+        raise UsageError(f"{name} has only {total} shards; lower --shards")
 
-    place = outputs / "assets" / name
-    texts = {}
+    folder = outputs / "assets" / name
+    inputs = {}
     for file in map(pattern.format, range(count)):
         stem = Path(file).name.removesuffix(".json.gz")
-        texts[stem] = TextInput(
-            partial(hub.download_c4_shard, file, place / STAGING_DIR), SourceRecord(f"allenai/c4/{file}")
+        inputs[stem] = TextInput(
+            partial(hub.download_c4_shard, file, folder / STAGING_DIR), SourceRecord(f"allenai/c4/{file}")
         )
 
-    with dataset_lock(place):
-        build_token_files(place, texts, tokenizer, DEFAULT_READ_OPTIONS, echo, remove_others=remove_others)
-    return place
+    with dataset_lock(folder):
+        build_token_files(folder, inputs, tokenizer, DEFAULT_READ_OPTIONS, echo, remove_others=remove_others)
+    return folder
 
 
 def import_text(
@@ -67,24 +72,26 @@ def import_text(
     remove_others: bool = False,
     new_tokenizer: int = 0,
 ) -> Path:
-    """Make one token file of each text file of the user. ``alone`` removes token files that earlier commands have made
-    of other texts. ``new_tokenizer``: size of the vocabulary of a tokenizer that is made from the texts; 0:
-    take ``tokenizer``."""
+    """Tokenize the user's files and folders into the dataset ``name``, and return the dataset folder.
+
+    ``remove_others`` deletes token files that earlier commands built from other inputs. If ``new_tokenizer`` is not 0,
+    a tokenizer with that vocabulary size is trained on the inputs and used instead of ``tokenizer``.
+    """
     if not re.fullmatch(r"\w[\w.-]*", name):
-        raise UsageError(f"--name {name!r}: a name is letters, digits, '.', '_' and '-'")
+        raise UsageError(f"invalid --name {name!r}; use only letters, digits, '.', '_' and '-'")
     check_encoding(reading.encoding)
     files = resolve_inputs(files, echo, reading)
     if not files:
-        raise UsageError("these files only describe a dataset: name its folder, or all files in it")
+        raise UsageError("these files contain only dataset metadata; specify the dataset's folder or all of its files")
 
-    place = outputs / "assets" / name
-    with dataset_lock(place):
-        made = sources.load_records(place, place / STAGING_DIR)
-        by_name = sources.assign_names(files, made, remove_others=remove_others)
+    folder = outputs / "assets" / name
+    with dataset_lock(folder):
+        records = sources.load_records(folder, folder / STAGING_DIR)
+        by_name = sources.assign_names(files, records, remove_others=remove_others)
         if new_tokenizer:
-            tokenizer = ensure_tokenizer(place, list(by_name.values()), new_tokenizer, reading, echo)
-        texts = {
+            tokenizer = ensure_tokenizer(folder, list(by_name.values()), new_tokenizer, reading, echo)
+        inputs = {
             name: TextInput(partial(Path, file), sources.stat_source(file, reading)) for name, file in by_name.items()
         }
-        build_token_files(place, texts, tokenizer, reading, echo, remove_others=remove_others)
-    return place
+        build_token_files(folder, inputs, tokenizer, reading, echo, remove_others=remove_others)
+    return folder

@@ -1,4 +1,4 @@
-"""Texts become token files, several at the same time. What an interrupted command has made is kept."""
+"""Convert input files to token files in parallel. Files that an interrupted command finished are reused."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
 from launcher.data.assets.workers import worker_pool
 from launcher.data.tokens import find_tokenizer, map_in_threads
 
-#: Most processes. They share the cores; more processes would only need more memory.
+#: Limit on worker processes. The workers already use all cores, so more would only consume more memory.
 MAX_WORKERS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class TextInput:
-    """A text that is to become a token file."""
+    """An input to convert to one token file."""
 
     fetch: Callable[[], Path]
-    """Returns the file. It is called in another process."""
+    """Returns the input's local path, downloading it if necessary. Called in a worker process."""
     source: SourceRecord
 
 
@@ -49,7 +49,10 @@ def build_token_files(
     *,
     remove_others: bool = False,
 ) -> None:
-    """Make NAME.bin and NAME.idx of each text, unless they are there. They appear in ``folder`` when all are done."""
+    """Build NAME.bin and NAME.idx for each input that is not up to date, and publish them when all are finished.
+
+    The tokenizer is also copied into ``folder``. ``remove_others`` deletes the token files of all other inputs.
+    """
     tokenizer = find_tokenizer(tokenizer)
     encoder = DocumentEncoder(tokenizer, parse_special_tokens=reading.parse_special_tokens, end_token=reading.end_token)
     how: dict[str, Any] = {
@@ -63,82 +66,86 @@ def build_token_files(
         how["separator"] = reading.separator
     if reading.unescape:
         how["unescape"] = True
-    work = folder / STAGING_DIR
-    work.mkdir(exist_ok=True)
+    staging = folder / STAGING_DIR
+    staging.mkdir(exist_ok=True)
     copy_tokenizer(tokenizer, folder)
 
-    if todo := reuse_up_to_date(work, folder, texts, how, has_default_options=reading == DEFAULT_READ_OPTIONS):
-        convert_all(work, todo, tokenizer, reading, how, echo)
-    publish_token_files(folder, texts, todo, echo, remove_others=remove_others)
+    if pending := reuse_up_to_date(staging, folder, texts, how, has_default_options=reading == DEFAULT_READ_OPTIONS):
+        convert_all(staging, pending, tokenizer, reading, how, echo)
+    publish_token_files(folder, texts, pending, echo, remove_others=remove_others)
 
 
 def reuse_up_to_date(
-    work: Path, folder: Path, texts: Mapping[str, TextInput], how: Mapping[str, Any], *, has_default_options: bool
+    staging: Path, folder: Path, inputs: Mapping[str, TextInput], how: Mapping[str, Any], *, has_default_options: bool
 ) -> dict[str, TextInput]:
-    """Keep the token files that are up to date, published or not; returns the texts that need new ones.
+    """Return the inputs that have no up-to-date token file, either staged or published.
 
-    Other arguments: as of `launcher.data.assets.sources.is_up_to_date`.
+    Also deletes stale staged files and updates the records of inputs that moved. For ``how`` and
+    ``has_default_options``, see `launcher.data.assets.sources.is_up_to_date`.
     """
-    todo = {}
-    for name, text in texts.items():
-        unpublished = work / f"{name}.idx"
-        places = (unpublished, folder / f"{name}.idx")
-        made = next(
+    pending = {}
+    for name, text_input in inputs.items():
+        unpublished = staging / f"{name}.idx"
+        candidates = (unpublished, folder / f"{name}.idx")
+        current = next(
             (
                 index
-                for index in places
-                if sources.is_up_to_date(index, text.source, how, has_default_options=has_default_options)
+                for index in candidates
+                if sources.is_up_to_date(index, text_input.source, how, has_default_options=has_default_options)
             ),
             None,
         )
-        if made is None:
-            todo[name] = text
+        if current is None:
+            pending[name] = text_input
         else:
-            sources.update_location(made, text.source)
-        if made != unpublished:
-            remove_token_file(unpublished)  # it is of an older text
-    return todo
+            sources.update_location(current, text_input.source)
+        if current != unpublished:
+            remove_token_file(unpublished)  # Any staged file is out of date.
+    return pending
 
 
 def convert_all(
-    work: Path,
-    texts: Mapping[str, TextInput],
+    staging: Path,
+    inputs: Mapping[str, TextInput],
     tokenizer: Path,
     reading: ReadOptions,
     how: Mapping[str, Any],
     echo: Echo,
 ) -> None:
-    """Convert the texts, several at the same time. A bad one does not keep the others from being converted."""
-    # Before hours of work: is the last of them a text, too?
-    files = [Path(text.source.file) for text in texts.values() if text.source.size >= 0]
+    """Convert the inputs into ``staging`` in parallel, and raise one error at the end for those that were unusable.
+
+    A file in an unsupported format is rejected before any conversion starts.
+    """
+    # Check the format of every local file first, so that a bad one is not discovered after hours of work.
+    files = [Path(text_input.source.file) for text_input in inputs.values() if text_input.source.size >= 0]
     raise_file_errors([error for error in map_in_threads(file_error, files) if error], len(files))
 
-    processes = min(MAX_WORKERS, len(os.sched_getaffinity(0)), len(texts))
-    echo(f"{len(texts)} files to convert, {processes} at a time")
-    bad = []
+    processes = min(MAX_WORKERS, len(os.sched_getaffinity(0)), len(inputs))
+    echo(f"{len(inputs)} files to convert, {processes} at a time")
+    errors = []
     with worker_pool(processes) as pool:
         running: dict[Future[tuple[int, list[str]] | KitError], str] = {}
-        for name, text in texts.items():
-            source = replace(text.source, how=how)
-            running[pool.submit(convert_file, work, name, text.fetch, tokenizer, reading, source)] = name
+        for name, text_input in inputs.items():
+            source = replace(text_input.source, how=how)
+            running[pool.submit(convert_file, staging, name, text_input.fetch, tokenizer, reading, source)] = name
 
         for number, future in enumerate(as_completed(running), 1):
             name = running[future]
             result = future.result()
             if isinstance(result, KitError):
-                bad.append(result)
-                echo(f"{number} of {len(texts)}: {texts[name].source.file} cannot be used")
+                errors.append(result)
+                echo(f"{number} of {len(inputs)}: {inputs[name].source.file} cannot be used")
                 continue
 
-            tokens, notes = result
-            echo(f"{number} of {len(texts)}: {name}, {tokens:,} tokens")
-            for note in notes:
-                echo(note)
-    raise_file_errors(bad, len(texts))
+            tokens, warnings = result
+            echo(f"{number} of {len(inputs)}: {name}, {tokens:,} tokens")
+            for warning in warnings:
+                echo(warning)
+    raise_file_errors(errors, len(inputs))
 
 
 def file_error(path: Path) -> KitError | None:
-    """Why a file holds no texts; None if it may."""
+    """Return the error for an unreadable file or an unsupported format, or None if the file may contain text."""
     try:
         if not path.is_dir():
             file_types.check_supported(path)
@@ -148,40 +155,42 @@ def file_error(path: Path) -> KitError | None:
 
 
 def raise_file_errors(errors: Sequence[KitError], total: int) -> None:
-    """Raise one error for all files that cannot be used, if there are such: ``errors`` has one for each of them.
-    ``total`` is the number of all files."""
+    """Raise one error that summarizes the per-file ``errors``, if there are any. ``total`` counts all input files."""
     if len(errors) == 1:
         raise errors[0]
     if errors:
         raise type(errors[0])(
-            f"{len(errors):,} of {total:,} files cannot be used. Fix them or leave them out, and run the command "
-            f"again: what is finished is kept. The first: {'; '.join(map(str, errors[:MAX_LISTED_FILES]))}"
+            f"{len(errors):,} of {total:,} files cannot be used. Fix or omit them and run the command again; finished "
+            f"files are kept. First errors: {'; '.join(map(str, errors[:MAX_LISTED_FILES]))}"
         )
 
 
-#: To read a tokenizer takes a second, and there may be many small texts.
+#: Cached because loading a tokenizer takes about a second, and a worker may convert many small files.
 load_encoder = functools.lru_cache(maxsize=1)(DocumentEncoder)
 
 
 def convert_file(
-    work: Path, name: str, get: Callable[[], Path], tokenizer: Path, reading: ReadOptions, source: SourceRecord
+    staging: Path, name: str, fetch: Callable[[], Path], tokenizer: Path, reading: ReadOptions, source: SourceRecord
 ) -> tuple[int, list[str]] | KitError:
-    """Make the token file of one text, unless it is empty. Returns the number of tokens, and what was odd in the text;
-    or why the text cannot be used. Raises KitError or OSError if the next texts would fail, too: there is no
-    connection, or the disk is full."""
-    path = get()
+    """Write the token file for one input to ``staging``, and delete the input if it was downloaded there.
+
+    Returns the token count and any warnings, or the error if this input is unusable. An empty input produces no index.
+    Errors that would also affect other inputs, such as a network failure or a full disk, are raised as KitError or
+    OSError instead.
+    """
+    path = fetch()
     try:
         encoder = load_encoder(tokenizer, special=reading.parse_special_tokens, end=reading.end_token)
-        texts = document_reader(path, reading, encoder.special_tokens)
-        file = TokenFileWriter(work / name, encoder)
+        reader = document_reader(path, reading, encoder.special_tokens)
+        writer = TokenFileWriter(staging / name, encoder)
         try:
-            tokens = file.write(texts.chunks())
+            tokens = writer.write(reader.chunks())
         except KitError as error:
             return error
         if tokens:
-            sources.save_record(work / f"{name}.idx", replace(source, largest=file.max_token_id))
-            file.close()
-        return tokens, list(texts.warnings())
+            sources.save_record(staging / f"{name}.idx", replace(source, largest=writer.max_token_id))
+            writer.close()
+        return tokens, list(reader.warnings())
     finally:
-        if work.resolve() in path.parents:  # it was downloaded: the library resolves its folder
+        if staging.resolve() in path.parents:  # A downloaded file. huggingface_hub returns resolved paths.
             path.unlink()

@@ -1,6 +1,6 @@
-"""The debug corpus: a small text with a small tokenizer, for tests, the demo and benchmarks.
+"""Build the debug corpus: a small dataset and tokenizer for tests, the demo and benchmarks.
 
-It is the source code of Python's standard library, so nothing is downloaded.
+The text is the source code of Python's standard library, so nothing is downloaded.
 """
 
 from __future__ import annotations
@@ -13,44 +13,44 @@ from launcher.data.assets import tokenizer_training
 from launcher.data.assets.publish import copy_tokenizer
 from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
 
-#: Size of its vocabulary: that of torchtitan's ``debugmodel``.
+#: Matches the vocabulary size of torchtitan's ``debugmodel``.
 VOCAB_SIZE = 2048
-#: Its characters.
+#: Source files are added until the corpus reaches this size.
 CORPUS_CHARS = 4_000_000
-#: Characters of each document.
+#: Length of each document.
 DOCUMENT_CHARS = 4_000
-#: How many documents are for validation.
+#: Number of documents held out for validation.
 VALIDATION_DOCUMENTS = 50
 
 
 def build_debug_corpus(outputs: Path) -> Path:
-    """Make the corpus and its tokenizer, unless they are there; returns their folder."""
-    place = outputs / "assets" / "debug"
+    """Build the debug datasets and their tokenizer unless they exist, and return the training dataset's folder."""
+    training = outputs / "assets" / "debug"
     validation = outputs / "assets" / "debug_validation"
-    if (validation / "python.idx").exists():  # the last file that is made
-        return place
+    if (validation / "python.idx").exists():  # This file is written last.
+        return training
 
     corpus = stdlib_documents()
-    tokenizer_training.train_tokenizer(corpus, VOCAB_SIZE, place / "tokenizer")
-    encoder = DocumentEncoder(place / "tokenizer")
+    tokenizer_training.train_tokenizer(corpus, VOCAB_SIZE, training / "tokenizer")
+    encoder = DocumentEncoder(training / "tokenizer")
     validation.mkdir(parents=True, exist_ok=True)
-    copy_tokenizer(place / "tokenizer", validation)
+    copy_tokenizer(training / "tokenizer", validation)
 
-    for folder, texts in ((place, corpus[VALIDATION_DOCUMENTS:]), (validation, corpus[:VALIDATION_DOCUMENTS])):
+    for folder, documents in ((training, corpus[VALIDATION_DOCUMENTS:]), (validation, corpus[:VALIDATION_DOCUMENTS])):
         file = TokenFileWriter(folder / "python", encoder)
-        file.write((text, True) for text in texts)
+        file.write((text, True) for text in documents)
         file.close()
-    return place
+    return training
 
 
 def stdlib_documents() -> list[str]:
-    """The first characters of Python's standard library, cut into documents."""
+    """Return the first few megabytes of Python's standard library source, split into shuffled documents."""
     library = Path(sysconfig.get_path("stdlib"))
-    whole = ""
+    source = ""
     for path in [*sorted(library.glob("*.py")), *sorted(library.glob("*/*.py"))]:
-        if not {"site-packages", "test"} & set(path.parts) and len(whole) < CORPUS_CHARS:
-            whole += path.read_text(encoding="utf-8", errors="ignore")
+        if not {"site-packages", "test"} & set(path.parts) and len(source) < CORPUS_CHARS:
+            source += path.read_text(encoding="utf-8", errors="ignore")
 
-    documents = [whole[start : start + DOCUMENT_CHARS] for start in range(0, len(whole), DOCUMENT_CHARS)]
-    # A fixed shuffle, so that the validation documents are not all of one module.
+    documents = [source[start : start + DOCUMENT_CHARS] for start in range(0, len(source), DOCUMENT_CHARS)]
+    # Shuffle deterministically, so that the validation documents do not all come from one module.
     return sorted(documents, key=lambda text: hashlib.sha256(text.encode()).digest())

@@ -1,6 +1,6 @@
-"""The documents of a file, whatever its format.
+"""Read the documents of a file in any supported format.
 
-A record without a text is left out and counted, so that one odd line does not end a long import.
+Records without text are skipped and counted, so that one malformed line does not abort a long import.
 """
 
 from __future__ import annotations
@@ -21,117 +21,122 @@ from launcher.data.assets.records import MissingText, Record
 from launcher.data.assets.text_decoding import BLOCK_CHARS, TextFileReader
 from launcher.data.assets.unsupported import TABLE_MAGIC
 
-#: A part of a document, and whether the document ends with it. Long documents are cut, because a tokenizer needs 150
-#: times the memory of its text.
+#: A piece of a document, and whether it is the last piece. Long documents are split because tokenizing takes about 150
+#: times as much memory as the text.
 Chunk = tuple[str, bool]
-#: Most characters of a piece.
+#: Maximum length of a chunk.
 MAX_CHUNK_CHARS = 1 << 16
-#: Where most tokenizers cut, too: before a space between two words, or else before any sign between them.
+#: Split points that most tokenizers also use: a space between two words, or failing that, any other non-word character
+#: between them.
 SPLIT_PATTERNS = (re.compile(r"(?<=\w)(?= \w)"), re.compile(r"(?<=\w)(?=\W\w)"))
-#: Characters at the end of a piece in which such a place is looked for.
+#: Number of characters at the end of a chunk that are searched for a split point.
 SPLIT_SEARCH_CHARS = 5_000
 
-#: So many records without a text, before the first one with a text, are enough to refuse a file.
+#: A file is rejected early if this many malformed records precede its first document.
 MAX_LEADING_BAD_RECORDS = 1000
-#: Lines that show whether a text is a table.
+#: Number of lines examined to detect CSV content.
 CSV_DETECTION_LINES = 40
-#: How a file of JSON objects begins, if its name does not say what it is.
+#: Matches the start of a file of JSON objects. Used if the file name does not identify a structured format.
 JSON_START_PATTERN = re.compile(r"""\s*(\[\s*)?\{\s*["']""")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadOptions:
-    """How the texts of a user are to be read."""
+    """Options that control how input files are read and tokenized."""
 
     field: str = "text"
     extra_fields: tuple[str, ...] = ()
-    """Further fields. Their texts follow, each after an empty line."""
+    """Additional fields whose text is appended, separated by blank lines."""
     encoding: str = ""
-    """Of files without a byte-order mark. Empty: UTF-8."""
+    """Encoding of files without a byte-order mark, or "" for UTF-8."""
     separator: str = ""
-    """What stands between two texts. Empty: each file of plain text, and each record, is one text."""
+    """String that separates documents. If empty, each plain text file or record is one document."""
     parse_special_tokens: bool = False
-    """Whether special tokens that stand in a text are such. Else they are text."""
+    """Whether special tokens in the input are encoded as such instead of as plain text."""
     unescape: bool = False
-    """Whether the texts have escapes in them that are meant as characters, as `launcher.data.assets.escapes` says."""
+    """Whether to decode backslash escapes; see `launcher.data.assets.escapes`."""
     end_token: str | None = None
-    """Token after each text. None: the one that the tokenizer names."""
+    """Token appended to each document, or None to use the tokenizer's EOS token."""
 
 
 DEFAULT_READ_OPTIONS = ReadOptions()
-#: What databases, spreadsheets and programs write where a text is missing.
+#: Placeholders that databases, spreadsheets and programs write for a missing value.
 NULL_TEXT_PATTERN = re.compile(r"\s*(?:nan|NaN|NaT|None|null|NULL|undefined|<NA>|#N/A|\\N)\s*")
 
 
 class DocumentReader:
-    """The documents of one file, and what was odd in it."""
+    """Reads the documents of one file and collects warnings about its contents."""
 
     def __init__(self, path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS, meant: Collection[str] = ()) -> None:
-        """Special tokens that are ``meant`` are taken for such where they stand in a text."""
+        """Prepare to read ``path``. ``meant`` lists the special tokens that need no separator warning."""
         self._path = path
         self._options = reading
         self._special_tokens = meant
         self._reader = TextFileReader(path, reading.encoding)
         self._text_sample = io.StringIO()
-        """Of all documents together."""
+        """The start of the concatenated documents, used to detect undeclared separators."""
         self._has_records = False
-        """Whether it is no plain text."""
+        """False if the file is plain text."""
         self._num_documents = 0
-        """Documents."""
         self._num_skipped = 0
-        """Records without a text."""
+        """Number of records without text."""
         self._num_malformed = 0
-        """Records without a text that do not just have no value there."""
+        """Number of skipped records that were malformed rather than null or empty."""
         self._first_problem = ""
-        """Where the first record without a text is, and what it has instead."""
+        """Location of the first skipped record and the reason it was skipped."""
         self._unseen_fields = {reading.field, *reading.extra_fields} if reading.extra_fields else set()
-        """Fields of which no record has had a text."""
+        """Requested fields that have had no text in any record so far. Tracked only if there are several fields."""
 
     def chunks(self) -> Iterator[Chunk]:
-        """The documents, cut into pieces. Raises KitError if the file is damaged, or has no such texts."""
+        """Yield the documents in chunks. Raises KitError if the file is corrupt or most records are malformed."""
         kind = self._detect_format()
         self._has_records = kind != "text"
         documents = self._plain_text()
         if self._has_records:
             documents = self._skip_empty_records("row" if kind == "table" else "line", self._records(kind))
         if separator := self._options.separator:
-            parts = (part for whole in documents for part in split_documents(whole, separator) if part)
-            documents = self._skip_empty_records("text", enumerate(parts, 1))
+            parts = (part for document in documents for part in split_documents(document, separator) if part)
+            documents = self._skip_empty_records("document", enumerate(parts, 1))
 
         try:
             for document in documents:
                 self._num_documents += 1
-                for piece in split_chunks(unescape_stream(document) if self._options.unescape else document):
+                for chunk in split_chunks(unescape_stream(document) if self._options.unescape else document):
                     if self._text_sample.tell() < separators.SAMPLE_CHARS:
-                        self._text_sample.write(piece[0])
-                    yield piece
+                        self._text_sample.write(chunk[0])
+                    yield chunk
         except KitError:
-            self._reader.check_error_rate()  # a wrong encoding may be the reason
+            self._reader.check_error_rate()  # A wrong encoding may be the real cause.
             raise
         self._reader.check_error_rate()
         if self._num_malformed > self._num_documents:
             raise UsageError(f"{self._path}: {self._first_problem}")
 
     def warnings(self) -> Iterator[str]:
-        """What a person should know, once all is read."""
+        """Yield all warnings about the file. Call this after `chunks` is exhausted."""
         yield from self.data_loss_warnings()
-        are_lines = not self._has_records and self._path.suffix.lower() != ".md"  # where such lines are markup
-        if note := separators.separator_warning(
-            self._text_sample.getvalue(), self._special_tokens, is_plain_text=are_lines
+        is_plain_text = (
+            not self._has_records and self._path.suffix.lower() != ".md"
+        )  # In Markdown, rule lines are markup.
+        if warning := separators.separator_warning(
+            self._text_sample.getvalue(), self._special_tokens, is_plain_text=is_plain_text
         ):
-            yield f"{self._path}: {note}"
+            yield f"{self._path}: {warning}"
 
     def data_loss_warnings(self) -> Iterator[str]:
-        """What was left out or replaced, or may be."""
+        """Yield warnings about skipped records, fields that never had text, and replaced characters."""
         if self._num_skipped:
             total = self._num_documents + self._num_skipped
-            yield f"{self._path}: left out {self._num_skipped:,} of {total:,} records. The first: {self._first_problem}"
+            yield (
+                f"{self._path}: skipped {self._num_skipped:,} of {total:,} records. First problem: "
+                f"{self._first_problem}"
+            )
         if self._has_records and self._unseen_fields:
-            yield f"{self._path}: no record has a text in {', '.join(sorted(self._unseen_fields))}"
+            yield f"{self._path}: no record has text in {', '.join(sorted(self._unseen_fields))}"
         if count := self._reader.num_replaced:
             yield (
-                f"{self._path}: {count:,} damaged characters, the first in line {self._reader.first_replaced_line:,}, "
-                "are now \N{REPLACEMENT CHARACTER}"
+                f"{self._path}: replaced {count:,} invalid characters with \N{REPLACEMENT CHARACTER}, "
+                f"the first in line {self._reader.first_replaced_line:,}"
             )
 
     def _detect_format(self) -> str:
@@ -143,108 +148,112 @@ class DocumentReader:
         return kind if kind not in ("text", "") else self._guess_format(is_named=kind == "text")
 
     def _guess_format(self, *, is_named: bool) -> str:
-        """What a file is that may be plain text. ``is_named``: its name says that it is. People also call lists of
-        records `.txt`."""
-        beginning = self._reader.peek()
+        """Detect from the content whether a file is JSON, CSV or plain text.
+
+        Files of records are sometimes named `.txt`. If the extension indicates plain text (``is_named``), the file
+        counts as JSON only if it also mentions a requested field.
+        """
+        prefix = self._reader.peek()
         fields = (self._options.field, *self._options.extra_fields)
         names = "|".join(re.escape(field.partition(".")[0]) for field in fields)
-        if JSON_START_PATTERN.match(beginning) and (not is_named or re.search(rf"""["'](?:{names})["']""", beginning)):
+        if JSON_START_PATTERN.match(prefix) and (not is_named or re.search(rf"""["'](?:{names})["']""", prefix)):
             return "json"
-        lines = "".join(itertools.islice(io.StringIO(beginning), CSV_DETECTION_LINES))
-        if any(table.is_plausible for field in fields if (table := detect_layout(lines, field))):
+        lines = "".join(itertools.islice(io.StringIO(prefix), CSV_DETECTION_LINES))
+        if any(layout.is_plausible for field in fields if (layout := detect_layout(lines, field))):
             return "csv"
         return "text"
 
     def _plain_text(self) -> Iterator[Iterable[str]]:
-        """A file of plain text is one document."""
+        """Yield the entire file as one document, unless it is empty."""
         blocks = self._reader.blocks()
         if first := next(blocks, ""):
             yield itertools.chain([first], blocks)
 
-    def _skip_empty_records(self, unit: str, found: Iterable[Record]) -> Iterator[Iterable[str]]:
-        """Records that have a text. The others are counted."""
-        for number, text in found:
+    def _skip_empty_records(self, unit: str, numbered_texts: Iterable[Record]) -> Iterator[Iterable[str]]:
+        """Yield the text of each record in blocks, and count the records that have no text."""
+        for number, text in numbered_texts:
             if isinstance(text, str):
-                # Line ends as of plain text. NULs fill up cells of a fixed length.
+                # Normalize newlines as for plain text, and strip the NUL padding of fixed-width cells.
                 text = text.replace("\r\n", "\n").replace("\r", "\n").rstrip("\0")
                 if not text or text.isspace():
-                    text = MissingText("has an empty text", is_null=True)
+                    text = MissingText("has empty text", is_null=True)
                 elif NULL_TEXT_PATTERN.fullmatch(text):
-                    text = MissingText(
-                        f"has only {text.strip()}, as programs write it where there is no text", is_null=True
-                    )
+                    text = MissingText(f"contains only {text.strip()}, a placeholder for a missing value", is_null=True)
             if isinstance(text, MissingText):
                 self._record_skipped(unit, number, text)
             else:
                 yield split_blocks(text)
 
     def _records(self, kind: str) -> Iterator[Record]:
-        """The records with their texts. Each field is read by itself: then a file may lack one of them."""
+        """Yield each record's number and the joined text of the requested fields.
+
+        Each field has a separate reader, so a file may lack some of the fields.
+        """
         if not self._options.extra_fields:
             yield from self._read_field(kind, self._options.field, self._reader)
             return
 
         readers: dict[str, Iterator[Record]] = {}
-        refusals = []
+        errors = []
         for field in (self._options.field, *self._options.extra_fields):
-            characters = TextFileReader(self._path, self._options.encoding) if readers else self._reader
-            found = self._read_field(kind, field, characters)
+            reader = TextFileReader(self._path, self._options.encoding) if readers else self._reader
+            field_records = self._read_field(kind, field, reader)
             try:
-                readers[field] = itertools.chain([*itertools.islice(found, 1)], found)
-            except UsageError as error:  # a table without this column
-                refusals.append(error)
+                readers[field] = itertools.chain([*itertools.islice(field_records, 1)], field_records)
+            except UsageError as error:  # The table lacks this column.
+                errors.append(error)
         if not readers:
-            raise refusals[0]
+            raise errors[0]
 
-        for parts in itertools.zip_longest(*readers.values(), fillvalue=(0, MissingText("has no such field"))):
+        for parts in itertools.zip_longest(*readers.values(), fillvalue=(0, MissingText("lacks this field"))):
             if len(numbers := {number for number, _ in parts if number}) > 1:
-                raise KitError(f"{self._path}: from line {min(numbers):,} on, its fields cannot be read together")
+                raise KitError(f"{self._path}: cannot align the requested fields from line {min(numbers):,} onward")
             contents = {field: text for field, (_, text) in zip(readers, parts, strict=True)}
             texts = {field: text.strip("\0") for field, text in contents.items() if isinstance(text, str)}
-            given = {
+            nonempty = {
                 field: text for field, text in texts.items() if text.strip() and not NULL_TEXT_PATTERN.fullmatch(text)
             }
-            self._unseen_fields -= given.keys()
-            yield numbers.pop(), "\n\n".join(given.values()) or parts[0][1]
+            self._unseen_fields -= nonempty.keys()
+            yield numbers.pop(), "\n\n".join(nonempty.values()) or parts[0][1]
 
-    def _read_field(self, kind: str, field: str, characters: TextFileReader) -> Iterator[Record]:
+    def _read_field(self, kind: str, field: str, reader: TextFileReader) -> Iterator[Record]:
         if kind == "table":
             return records.read_table_records(self._path, field)
-        return (records.read_json_records if kind == "json" else read_csv_records)(characters, self._path, field)
+        return (records.read_json_records if kind == "json" else read_csv_records)(reader, self._path, field)
 
-    def _record_skipped(self, unit: str, number: int, odd: MissingText) -> None:
+    def _record_skipped(self, unit: str, number: int, missing: MissingText) -> None:
+        """Count a skipped record. Raises UsageError if too many malformed records precede the first document."""
         self._num_skipped += 1
-        self._num_malformed += not odd.is_null
+        self._num_malformed += not missing.is_null
         if self._num_skipped == 1:
-            self._first_problem = f"{unit} {number:,} {odd.reason}"
+            self._first_problem = f"{unit} {number:,} {missing.reason}"
         if self._num_malformed == MAX_LEADING_BAD_RECORDS and not self._num_documents:
             raise UsageError(f"{self._path}: {self._first_problem}")
 
 
 def split_documents(parts: Iterable[str], separator: str) -> Iterator[str]:
-    """The documents of a text in which a separator stands between them. Both may begin in one part, and end in
-    another."""
+    """Split a stream of text blocks at ``separator``. Both documents and separators may span blocks."""
     document: list[str] = []
     rest = ""
     for part in parts:
-        *ended, rest = (rest + part).split(separator)
-        for text in ended:
+        *finished, rest = (rest + part).split(separator)
+        for text in finished:
             yield "".join([*document, text]).strip()
             document = []
 
-        sure = max(0, len(rest) - len(separator) + 1)  # after that, a separator may begin
-        document.append(rest[:sure])
-        rest = rest[sure:]
+        safe_end = max(0, len(rest) - len(separator) + 1)  # A separator may start after this position.
+        document.append(rest[:safe_end])
+        rest = rest[safe_end:]
     yield "".join([*document, rest]).strip()
 
 
 def split_blocks(text: str) -> Iterator[str]:
-    """A text as a file would give it. To cut a long one again and again would take long."""
+    """Split a string into blocks, as when reading a file. Repeatedly slicing one long string would be slow."""
     return (text[start : start + BLOCK_CHARS] for start in range(0, len(text), BLOCK_CHARS))
 
 
 def split_chunks(parts: Iterable[str]) -> Iterator[Chunk]:
-    """One document, which comes in parts, in pieces that can be tokenized one by one."""
+    """Regroup the blocks of one document into chunks that can be tokenized independently."""
     rest = ""
     for part in parts:
         rest += part
@@ -256,17 +265,17 @@ def split_chunks(parts: Iterable[str]) -> Iterator[Chunk]:
 
 
 def find_split_point(text: str) -> int:
-    """Where the first piece of a long text ends."""
+    """Return the position at which to end the first chunk of a long string."""
     start = max(1, MAX_CHUNK_CHARS - SPLIT_SEARCH_CHARS)
-    for places in SPLIT_PATTERNS:
-        cuts = [match.start() for match in places.finditer(text, start, MAX_CHUNK_CHARS + 1)]
+    for pattern in SPLIT_PATTERNS:
+        cuts = [match.start() for match in pattern.finditer(text, start, MAX_CHUNK_CHARS + 1)]
         if cuts:
             return cuts[-1]
     return MAX_CHUNK_CHARS
 
 
 def sanitize_text(text: str) -> str:
-    """The text without what JSON can name, and is no character: halves of surrogate pairs, and NUL."""
+    """Replace NULs and lone surrogates, which JSON can encode but which are not valid text."""
     text = text.replace("\0", "\N{REPLACEMENT CHARACTER}")
     try:
         text.encode()

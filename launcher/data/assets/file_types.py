@@ -1,4 +1,4 @@
-"""The bytes of a file with texts. What it is, is told by its first bytes, and not by its name."""
+"""Open input files. Compression and unsupported formats are detected from the content, not from the file name."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from launcher.common import decompress
 from launcher.common.errors import KitError
 from launcher.data.assets import unsupported
 
-#: Formats by the ending of a file. Each may be packed.
+#: Maps file extensions to formats. Any of them may be followed by a compression suffix.
 FORMATS = {
     ".txt": "text",
     ".text": "text",
@@ -31,24 +31,27 @@ COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd", ".bz2", ".xz", ".lzma", ".lz4")
 
 
 def stem_and_format(name: str) -> tuple[str, str]:
-    """The name of a file without its endings, and its format. Empty: the ending is none that we know."""
-    stem, ending = _split_suffix(name)
-    while ending in COMPRESSION_SUFFIXES:
+    """Return a file name without its format and compression suffixes, and the format, or "" if it is unknown.
+
+    An unknown suffix stays in the name.
+    """
+    stem, suffix = _split_suffix(name)
+    while suffix in COMPRESSION_SUFFIXES:
         name = stem
-        stem, ending = _split_suffix(name)
-    kind = FORMATS.get(ending, "")
+        stem, suffix = _split_suffix(name)
+    kind = FORMATS.get(suffix, "")
     return (stem, kind) if kind and stem else (name, "")
 
 
 def _split_suffix(name: str) -> tuple[str, str]:
-    """``("a.txt", ".gz")`` of ``a.txt.GZ``."""
+    """Split off the last suffix in lowercase: ``a.txt.GZ`` gives ``("a.txt", ".gz")``."""
     stem, dot, last = name.rpartition(".")
     return stem, f"{dot}{last}".lower()
 
 
 @contextlib.contextmanager
 def open_decompressed(path: Path) -> Iterator[io.BufferedReader]:
-    """The bytes of a file. Raises UsageError if it holds no texts."""
+    """Open a file for binary reading, decompressing it if necessary. Raises UsageError for unsupported formats."""
     with translate_read_errors(path), path.open("rb") as raw:
         file = decompress.open_decompressed(raw)
         start = file.peek(unsupported.SNIFF_BYTES)[: unsupported.SNIFF_BYTES]
@@ -57,23 +60,24 @@ def open_decompressed(path: Path) -> Iterator[io.BufferedReader]:
 
 
 def check_supported(path: Path) -> None:
-    """Refuse a file that holds no texts."""
+    """Raise KitError if a file is unreadable or its first bytes indicate an unsupported format."""
     with open_decompressed(path):
         pass
 
 
 @contextlib.contextmanager
 def translate_read_errors(path: Path) -> Iterator[None]:
-    """Turn errors of reading ``path`` into one line."""
+    """Convert read and decompression errors for ``path`` to a one-line KitError."""
     try:
         yield
     except (EOFError, zlib.error, lzma.LZMAError) as error:
-        raise KitError(f"{path} is damaged ({error}): get it again") from error
+        raise KitError(f"{path} is corrupt ({error}); download or copy it again") from error
     except OSError as error:
         if error.errno:
-            raise KitError(f"{path} cannot be read: {error.strerror}") from error
+            raise KitError(f"cannot read {path}: {error.strerror}") from error
         if "too much memory" in str(error):
             raise KitError(
-                f"{path} was packed with `zstd --long`: unpack it first (`zstd -d --long=31 {path}`)"
+                f"{path} was compressed with `zstd --long`; decompress it first (`zstd -d --long=31 {path}`)"
             ) from error
-        raise KitError(f"{path} is damaged ({error}): get it again") from error  # as gzip and pyarrow say it
+        # gzip and pyarrow report corruption as an OSError without an errno.
+        raise KitError(f"{path} is corrupt ({error}); download or copy it again") from error

@@ -1,4 +1,4 @@
-"""The folder of a dataset: its token files appear there together, beside the tokenizer that made them."""
+"""Publish finished token files to the dataset folder together, next to a copy of the tokenizer that produced them."""
 
 from __future__ import annotations
 
@@ -14,29 +14,34 @@ from launcher.common.system import Echo
 from launcher.data.assets.hub import TOKENIZER_FILES
 from launcher.data.tokens import INCOMPLETE_MARKER, is_same_tokenizer
 
-#: Folder for files that are not done yet.
+#: Subfolder for token files that are not published yet.
 STAGING_DIR = ".unfinished"
-#: Most token files that are named one by one.
+#: Maximum number of files listed in a message.
 MAX_LISTED_FILES = 5
 
 
 @contextlib.contextmanager
 def dataset_lock(folder: Path) -> Iterator[None]:
-    """Keep other commands from making token files in the folder."""
+    """Create the dataset folder and hold its import lock. Raises UsageError if another command holds the lock."""
     folder.mkdir(parents=True, exist_ok=True)
     lock = locks.acquire_lock(folder / ".lock")
     if lock is None:
-        raise UsageError(f"another command makes token files in {folder}: wait for its end")
+        raise UsageError(f"another command is writing token files to {folder}; wait for it to finish")
     with lock:
         yield
 
 
 def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
-    """Copy the tokenizer to its tokens, so that a run with another one is refused."""
+    """Copy the tokenizer into the dataset folder, so that runs with a different tokenizer can be rejected.
+
+    Raises UsageError if the folder already contains tokens from a different tokenizer.
+    """
     copy = folder / "tokenizer"
     if has_tokens(folder) and (copy / "tokenizer.json").exists():
         if not is_same_tokenizer(tokenizer / "tokenizer.json", copy / "tokenizer.json"):
-            raise UsageError(f"{folder} has tokens of another tokenizer: add --tokenizer {copy}, or rename {folder}")
+            raise UsageError(
+                f"{folder} was built with a different tokenizer; add --tokenizer {copy}, or rename {folder}"
+            )
         return
 
     copy.mkdir(exist_ok=True)
@@ -46,61 +51,63 @@ def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
 
 
 def has_tokens(folder: Path) -> bool:
-    return any(index for place in (folder, folder / STAGING_DIR) for index in place.glob("*.idx"))
+    return any(index for directory in (folder, folder / STAGING_DIR) for index in directory.glob("*.idx"))
 
 
 def publish_token_files(
     folder: Path, names: Collection[str], new: Collection[str], echo: Echo, *, remove_others: bool
 ) -> None:
-    """Move token files that are done to the folder of their dataset.
+    """Move finished token files from the staging folder into the dataset folder.
 
-    The order of the samples depends on the number of files, so a run that starts meanwhile must not see some of them.
-    To move thousands of files takes minutes: until then, no run can be submitted with them.
+    The sample order depends on the set of files, so a run must never start with only some of them. Moving thousands of
+    files takes minutes, and `INCOMPLETE_MARKER` blocks submissions until the move is finished.
 
     Args:
-        names: all token files that the command is about.
-        new: those of them that it has made. There is none of an empty text.
-        alone: remove the others.
+        folder: The dataset folder.
+        names: Names of the token files for all inputs of this command.
+        new: The names that this command converted. An empty input has no token file.
+        echo: Prints a message for the user.
+        remove_others: Whether to delete token files that are not in ``names``.
     """
-    work = folder / STAGING_DIR
-    empty = [name for name in sorted(new) if not (work / f"{name}.idx").exists()]
+    staging = folder / STAGING_DIR
+    empty = [name for name in sorted(new) if not (staging / f"{name}.idx").exists()]
     if len(empty) == len(names):
-        raise KitError(f"there is no text for {format_names(empty)}")
+        raise KitError(f"no text found in {format_names(empty)}")
 
-    mark = folder / INCOMPLETE_MARKER
-    mark.touch()
+    marker = folder / INCOMPLETE_MARKER
+    marker.touch()
     for name in new:
         remove_token_file(folder / f"{name}.idx")
-    for index in sorted(work / f"{name}.idx" for name in names):
+    for index in sorted(staging / f"{name}.idx" for name in names):
         if index.exists():
             move_token_file(index, folder)
-    if not any(work.glob("*.idx")):  # else of another command, which was interrupted
-        shutil.rmtree(work)
+    if not any(staging.glob("*.idx")):  # Any remaining files belong to another, interrupted command.
+        shutil.rmtree(staging)
 
     others = sorted(index.stem for index in folder.glob("*.idx") if index.stem not in names)
     if remove_others:
         for name in others:
             remove_token_file(folder / f"{name}.idx")
     elif others:
-        echo(f"{folder} also has the text of earlier commands: {format_names(others)}. To remove that, add --replace")
-    mark.unlink()
+        echo(f"{folder} also contains data from earlier commands: {format_names(others)}. To remove it, add --replace")
+    marker.unlink()
 
 
 def format_names(names: Iterable[str]) -> str:
-    """Some names, and how many more there are."""
+    """Join the first few names and append the number of omitted ones."""
     names = list(names)
     more = f" and {len(names) - MAX_LISTED_FILES} more" if len(names) > MAX_LISTED_FILES else ""
     return f"{', '.join(names[:MAX_LISTED_FILES])}{more}"
 
 
 def remove_token_file(index: Path) -> None:
-    """Remove a token file. Without its index, it is none."""
+    """Delete a token file and its source record. The index is deleted first, which hides the file from readers."""
     for suffix in (".idx", ".bin", ".source"):
         index.with_suffix(suffix).unlink(missing_ok=True)
 
 
 def move_token_file(index: Path, folder: Path) -> None:
-    """Move a token file to the folder of its dataset. Its index comes last, also if this was interrupted before."""
+    """Move a token file into ``folder``. The index moves last, so an interrupted move can be repeated."""
     (folder / index.name).unlink(missing_ok=True)
     for suffix in (".bin", ".source", ".idx"):
         part = index.with_suffix(suffix)

@@ -1,5 +1,4 @@
-"""Finds what stands between two texts of a file, if nobody has named it: the model would learn all of them as one
-text."""
+"""Detect document separators that the user did not declare, which would make a file one long document."""
 
 from __future__ import annotations
 
@@ -7,25 +6,25 @@ import re
 from collections import Counter
 from collections.abc import Collection
 
-#: Characters of a file in which separators are looked for.
+#: Number of characters at the start of a file that are searched for separators.
 SAMPLE_CHARS = 1 << 20
-#: Special tokens that people put between texts.
+#: Special tokens that are commonly used as document separators.
 SPECIAL_TOKEN_PATTERN = re.compile(
     r"<\|[\w .-]{1,40}\|>|</?s>|<eo[a-z]>|<EO[A-Z]>|<end_?of_?\w{1,10}>|\[EO[A-Z]\]|\[SEP\]"
 )
-#: A line of one sign, such as `=====`.
+#: Matches a line that repeats one symbol, such as `=====`.
 RULE_LINE_PATTERN = re.compile(r"\n([=#*_~%-])\1{2,}(?=\n)")
-#: Fewer lines are no pattern.
+#: A rule line must occur this often to count as a separator.
 MIN_RULE_LINES = 3
 
 
 def separator_warning(text: str, special_tokens: Collection[str], *, is_plain_text: bool) -> str:
-    """What the user is told of a separator; empty if there is none.
+    """Return a warning about the most frequent apparent separator, or "" if there is none.
 
     Args:
-        text: how a file begins.
-        meant: special tokens that are taken for such.
-        are_lines: whether this is plain text, where a line of signs may stand between two texts.
+        text: The start of the file's text.
+        special_tokens: Tokens to ignore because they will be encoded as special tokens.
+        is_plain_text: Whether rule lines, such as `=====`, may also be separators.
     """
     marks = Counter[str](SPECIAL_TOKEN_PATTERN.findall(text))
     if is_plain_text:
@@ -39,6 +38,6 @@ def separator_warning(text: str, special_tokens: Collection[str], *, is_plain_te
     ((mark, count),) = marks.most_common(1)
     times = "once" if count == 1 else f"{count:,} times"
     return (
-        f"{mark} stands {times} in the text, and the model learns it as text. If it stands between two texts, add "
-        f"--separator '{mark}'; if it is a token of the tokenizer, --special-tokens"
+        f"{mark} occurs {times} in the input and will be learned as plain text. If it separates documents, add "
+        f"--separator '{mark}'; if it is a special token of the tokenizer, add --special-tokens"
     )

@@ -1,6 +1,6 @@
-"""Of which texts the token files of a folder are made: NAME.source, beside NAME.bin and NAME.idx.
+"""Record the input of each token file in NAME.source, next to NAME.bin and NAME.idx.
 
-So a repeated import finds what has changed. Version 1.0.0 kept the path of the text only.
+A repeated import uses the records to detect which inputs changed. Version 1.0.0 recorded only the input's path.
 """
 
 from __future__ import annotations
@@ -23,39 +23,41 @@ from launcher.data.tokens import read_source
 
 @dataclass(frozen=True, slots=True)
 class SourceRecord:
-    """The text of a token file."""
+    """The input from which a token file was built. The field names are stored as JSON keys."""
 
     file: str
-    """Its path, or where it was downloaded."""
+    """Local path or download location."""
     size: int = -1
-    """In bytes. -1: it is not known."""
+    """Size in bytes, or -1 if unknown."""
     time: int = 0
-    """When the file was changed last, in nanoseconds. Of several files: the sum."""
+    """Modification time in nanoseconds. For a folder, the sum over its small files."""
     how: Mapping[str, Any] | None = None
-    """What decided about the tokens, besides the text. None: version 1.0.0 has made them."""
+    """The import options that affect the tokens, or None for files built by version 1.0.0."""
     largest: int = -1
-    """The highest number of a token. -1: it is not known."""
+    """Highest token ID, or -1 if unknown."""
 
 
 def stat_source(path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> SourceRecord:
-    """A text as it is now. That of a folder is all its small files."""
-    files = [file.stat() for file in (small_text_files(path, reading) if path.is_dir() else [path])]
+    """Return a record with an input's current size and modification time, summed over the small files of a folder."""
+    statuses = [file.stat() for file in (small_text_files(path, reading) if path.is_dir() else [path])]
     return SourceRecord(
-        os.path.abspath(path), sum(each.st_size for each in files), sum(each.st_mtime_ns for each in files)
+        os.path.abspath(path),
+        sum(status.st_size for status in statuses),
+        sum(status.st_mtime_ns for status in statuses),
     )
 
 
 def load_record(index: Path) -> SourceRecord | None:
-    """What the token file with this index is made of; None if that is not known."""
-    written = read_source(index)
-    names = {field.name for field in dataclasses.fields(SourceRecord)}  # other versions may have further fields
+    """Return the source record of the token file with this index, or None if it has none."""
+    stored = read_source(index)
+    names = {field.name for field in dataclasses.fields(SourceRecord)}  # Other versions may write additional fields.
     return (
-        SourceRecord(**{name: value for name, value in written.items() if name in names}) if "file" in written else None
+        SourceRecord(**{name: value for name, value in stored.items() if name in names}) if "file" in stored else None
     )
 
 
 def load_records(*folders: Path) -> dict[str, SourceRecord]:
-    """The text of each token file in the folders, as far as it is known."""
+    """Return the source records of the token files in the folders, by name, omitting files without a record."""
     indexes = [index for folder in folders for index in sorted(folder.glob("*.idx"))]
     return {index.stem: source for index in indexes if (source := load_record(index)) is not None}
 
@@ -64,82 +66,95 @@ def save_record(index: Path, source: SourceRecord) -> None:
     write_atomic(index.with_suffix(".source"), json.dumps(asdict(source)))
 
 
-def is_up_to_date(index: Path, now: SourceRecord, how: Mapping[str, Any], *, has_default_options: bool) -> bool:
-    """Whether there is a token file with this index, of this text, made in this way. ``is_plain``: that is the usual
-    way, the only one of version 1.0.0."""
+def is_up_to_date(index: Path, current: SourceRecord, how: Mapping[str, Any], *, has_default_options: bool) -> bool:
+    """Return True if a token file exists and matches the current input and options.
+
+    A token file without a source record is assumed to be up to date.
+
+    Args:
+        index: Path of NAME.idx.
+        current: The input's current state.
+        how: The current import options, in the form of `SourceRecord.how`.
+        has_default_options: Whether those options are the defaults, which version 1.0.0 always used.
+    """
     if not index.exists():
         return False
-    made = load_record(index)
-    if made is None:
+    record = load_record(index)
+    if record is None:
         return True
-    if made.how != how and not (made.how is None and has_default_options):
+    if record.how != how and not (record.how is None and has_default_options):
         return False
-    if now.size < 0:  # it would have to be downloaded
+    if current.size < 0:  # A remote input cannot be compared without downloading it.
         return True
-    if made.size < 0:
-        return made.file in (now.file, os.path.realpath(now.file)) and index.stat().st_mtime_ns >= now.time
-    return (made.size, made.time) == (now.size, now.time)
+    if record.size < 0:
+        return (
+            record.file in (current.file, os.path.realpath(current.file)) and index.stat().st_mtime_ns >= current.time
+        )
+    return (record.size, record.time) == (current.size, current.time)
 
 
-def update_location(index: Path, now: SourceRecord) -> None:
-    """Keep the place and the time of a text whose token file is up to date: it may have moved, and version 1.0.0 has
-    written only its place."""
-    made = load_record(index)
-    if made is not None and now.size >= 0 and (made.file, made.time) != (now.file, now.time):
-        save_record(index, dataclasses.replace(made, file=now.file, size=now.size, time=now.time))
+def update_location(index: Path, current: SourceRecord) -> None:
+    """Update the path, size and time in the source record of an up-to-date token file.
+
+    The input may have moved, and version 1.0.0 recorded only its path.
+    """
+    record = load_record(index)
+    if record is not None and current.size >= 0 and (record.file, record.time) != (current.file, current.time):
+        save_record(index, dataclasses.replace(record, file=current.file, size=current.size, time=current.time))
 
 
-# -- names -------------------------------------------------------------------------------------
+# -- Token file names --------------------------------------------------------------------------
 
 
 def assign_names(
-    files: Iterable[Path], made: Mapping[str, SourceRecord], *, remove_others: bool = False
+    files: Iterable[Path], records: Mapping[str, SourceRecord], *, remove_others: bool = False
 ) -> dict[str, Path]:
-    """Each text with the name of its token file: the one that it has already, or a new one.
+    """Choose a token file name for each input, and return the inputs by name.
 
-    A new one is the name of the text. Where several texts have that, the folders in which they differ stand before it,
-    or their endings after it.
+    An input that was imported before keeps its name. A new input is named after its stem. To resolve a collision, the
+    folders that distinguish the inputs are prepended, or the extension is kept.
 
     Args:
-        made: the texts of the token files that are there.
-        alone: the other token files are removed, so their names are free.
+        files: The input files and folders.
+        records: Source records of the existing token files, by name.
+        remove_others: Whether the other token files will be deleted, which frees their names.
 
     Raises:
-        UsageError: two files would get the same name, or one of them may be there already.
+        UsageError: Two inputs would get the same name, or a new input may be an earlier one that was moved.
     """
     by_name: dict[str, Path] = {}
     new = []
-    of_file = {source.file: name for name, source in made.items()}
+    name_by_path = {source.file: name for name, source in records.items()}
     for file in dict.fromkeys(files):
-        name = of_file.get(os.path.abspath(file)) or of_file.get(str(file.resolve()))
+        name = name_by_path.get(os.path.abspath(file)) or name_by_path.get(str(file.resolve()))
         if name is None:
             new.append(file)
         else:
             by_name[name] = file
 
-    kept = _by_stem(Path(made[name].file) for name in (by_name if remove_others else made))
-    for stem, alike in _by_stem(new).items():
+    kept = _by_stem(Path(records[name].file) for name in (by_name if remove_others else records))
+    for stem, same_stem in _by_stem(new).items():
         others = kept.get(stem, [])
-        if gone := [file for file in others if not file.exists()]:
+        if missing := [file for file in others if not file.exists()]:
             raise UsageError(
-                f"the dataset has the text of {gone[0]}, which is not there any more. If {alike[0]} is the same text, "
-                "add --replace: then only the files that you name now stay. If not, choose another --name"
+                f"the dataset contains data from {missing[0]}, which no longer exists. If {same_stem[0]} is the same "
+                "data, add --replace to keep only the files that you specify now. Otherwise, choose another --name"
             )
 
-        above = os.path.commonpath([os.path.abspath(file.parent) for file in [*alike, *others]])
-        taken = by_name if remove_others else {**made, **by_name}
-        for file in alike:
-            folders = Path(os.path.relpath(file.parent, above)).parts
-            possible = [_printable("-".join([*folders, name])) for name in (stem, file.name)]
-            name = next((each for each in possible if each not in taken), None)
+        common_parent = os.path.commonpath([os.path.abspath(file.parent) for file in [*same_stem, *others]])
+        taken = by_name if remove_others else {**records, **by_name}
+        for file in same_stem:
+            folders = Path(os.path.relpath(file.parent, common_parent)).parts
+            candidates = [_printable("-".join([*folders, name])) for name in (stem, file.name)]
+            name = next((candidate for candidate in candidates if candidate not in taken), None)
             if name is None:
-                raise UsageError(f"{file} and another file would both become {possible[0]}.bin: rename one of them")
+                raise UsageError(f"{file} and another file would both become {candidates[0]}.bin; rename one of them")
             by_name[name] = taken[name] = file
     return by_name
 
 
 def _by_stem(files: Iterable[Path]) -> dict[str, list[Path]]:
-    """Files by their names without endings."""
+    """Group files by name, ignoring format and compression suffixes."""
     by_stem: dict[str, list[Path]] = {}
     for file in files:
         by_stem.setdefault(stem_and_format(file.name)[0], []).append(file)
@@ -147,5 +162,5 @@ def _by_stem(files: Iterable[Path]) -> dict[str, list[Path]]:
 
 
 def _printable(name: str) -> str:
-    """The name without bytes that are no characters."""
+    """Replace bytes in a file name that are not valid UTF-8 with underscores."""
     return os.fsencode(name).decode(errors="replace").replace("\N{REPLACEMENT CHARACTER}", "_")

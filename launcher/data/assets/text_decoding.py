@@ -1,7 +1,7 @@
-"""The characters of a text file.
+"""Decode text files, tolerating occasional invalid bytes.
 
-A byte-order mark says how a file is encoded, or the user does. Without both it must be UTF-8. A few damaged bytes among
-much text are replaced and counted; a file that is no UTF-8 is refused, because nothing in it says what it is.
+The encoding comes from a byte-order mark or from the user, and defaults to UTF-8. Occasional invalid bytes are replaced
+and counted. A file that is clearly not UTF-8 and has no declared encoding is rejected instead of guessed at.
 """
 
 from __future__ import annotations
@@ -18,44 +18,44 @@ from launcher.common.errors import UsageError
 from launcher.common.text_files import BOM_ENCODINGS
 from launcher.data.assets.file_types import open_decompressed
 
-#: Characters that are read at once.
+#: Number of characters read at a time.
 BLOCK_CHARS = 1 << 20
-#: What stands for a byte that is no text. Decoded text never has it.
+#: Placeholder for undecodable bytes. It is a lone surrogate, so it never occurs in decoded text.
 INVALID_BYTE_MARKER = "\udcff"
-#: So many characters for one damaged byte are no reason to doubt that a file is UTF-8.
+#: One invalid byte per this many characters is treated as corruption rather than as a wrong encoding.
 CHARS_PER_TOLERATED_ERROR = 10_000
-#: NULs that fill up a cell or a line of a fixed length.
+#: Matches the NUL padding at the end of a fixed-width cell or line.
 NUL_PADDING = re.compile(r"""\0+(?=["',;|\t\x01\x1f\r\n]|\Z)""")
 
 
 class TextFileReader:
-    """The characters of one file, and how many of its bytes were no text."""
+    """Reads one file as text, and replaces and counts invalid bytes."""
 
     def __init__(self, path: Path, encoding: str = "") -> None:
         self._path = path
         self._encoding = encoding
         self._is_encoding_known = False
-        """Whether the file or the user names its encoding."""
+        """Whether a byte-order mark or the user specified the encoding."""
         self.line_number = 0
-        """Number of the line that was read last."""
+        """Number of the line read most recently."""
         self.num_replaced = 0
-        """Characters that stand for bytes which are no text."""
+        """Number of invalid byte sequences and NULs that were replaced."""
         self.first_replaced_line = 0
-        """Line of the first of them."""
+        """Line number of the first replacement."""
         self._num_chars = 0
-        """Characters that were read."""
+        """Number of characters read so far."""
         self._num_non_ascii = 0
-        """Characters that are not ASCII, and were no damage."""
+        """Number of valid non-ASCII characters, which are evidence that the file is UTF-8."""
 
     def lines(self, newline: str | None = None) -> Iterator[str]:
-        """Each line with its end. ``newline`` is that of `io.TextIOWrapper`."""
+        """Yield each line with its line ending. ``newline`` is passed to `io.TextIOWrapper`."""
         with self._open(newline) as file:
             for line in file:
                 self.line_number += 1
                 yield self._replace_invalid(line)
 
     def blocks(self) -> Iterator[str]:
-        """The characters of the file, many at a time."""
+        """Yield the file's text in blocks of up to `BLOCK_CHARS` characters."""
         with self._open(None) as file:
             self.line_number = 1
             while block := file.read(BLOCK_CHARS):
@@ -63,49 +63,52 @@ class TextFileReader:
                 self.line_number += block.count("\n")
 
     def peek(self) -> str:
-        """The first characters. They are read again later."""
+        """Return the first block of text without consuming it or counting its invalid bytes."""
         with self._open(None) as file:
             return NUL_PADDING.sub("", file.read(BLOCK_CHARS))
 
     def check_error_rate(self) -> None:
-        """Stop if the bytes that are no UTF-8 are too many for mere damage. To be called when all is read, too."""
+        """Raise UsageError if the encoding was assumed to be UTF-8 and too many bytes were invalid.
+
+        Call this after reading the entire file, because the checks during reading start only after the first block.
+        """
         if not self._is_encoding_known and self.num_replaced > max(
             self._num_non_ascii, self._num_chars // CHARS_PER_TOLERATED_ERROR
         ):
             raise UsageError(
-                f"{self._path} is not UTF-8, see line {self.first_replaced_line}, and does not say what else it is. If it "
-                "is text, name its encoding: for example `--encoding cp1252` (Windows, Western Europe), cp1251 "
-                "(Cyrillic), gb18030 (Chinese), or utf-16-le"
+                f"{self._path} is not UTF-8 (see line {self.first_replaced_line}) and has no byte-order mark. If it "
+                "is text, specify its encoding, for example `--encoding cp1252` (Windows, Western Europe), cp1251 "
+                "(Cyrillic), gb18030 (Chinese) or utf-16-le"
             )
 
     @contextlib.contextmanager
     def _open(self, newline: str | None) -> Iterator[IO[str]]:
-        """The file as text."""
+        """Open the file as text. A byte-order mark takes precedence over the configured encoding."""
         with open_decompressed(self._path) as file:
             start = file.peek(max(map(len, BOM_ENCODINGS)))
-            marked = next((name for mark, name in BOM_ENCODINGS.items() if start.startswith(mark)), "")
-            self._is_encoding_known = bool(marked or self._encoding)
-            yield io.TextIOWrapper(file, marked or self._encoding or "utf-8", "marked", newline)
+            bom_encoding = next((name for bom, name in BOM_ENCODINGS.items() if start.startswith(bom)), "")
+            self._is_encoding_known = bool(bom_encoding or self._encoding)
+            yield io.TextIOWrapper(file, bom_encoding or self._encoding or "utf-8", "marked", newline)
 
     def _replace_invalid(self, text: str) -> str:
-        """The text, which begins in the current line, with a replacement character for each byte that is none."""
+        """Strip NUL padding, then replace and count the invalid characters in text that starts at the current line."""
         self._num_chars += len(text)
         if "\0" in text:
             text = NUL_PADDING.sub("", text)
         if text.isascii() and "\0" not in text:
             return text
 
-        odd = text.count(INVALID_BYTE_MARKER) + text.count("\0")
+        num_invalid = text.count(INVALID_BYTE_MARKER) + text.count("\0")
         if not self._is_encoding_known:
             self._num_non_ascii += len(text) - len(text.encode("ascii", "ignore")) - text.count(INVALID_BYTE_MARKER)
-        if not odd:
+        if not num_invalid:
             return text
 
         text = text.replace("\0", INVALID_BYTE_MARKER)
         if not self.num_replaced:
             self.first_replaced_line = self.line_number + text.count("\n", 0, text.index(INVALID_BYTE_MARKER))
-        self.num_replaced += odd
-        if self._num_chars >= BLOCK_CHARS:  # enough to judge by
+        self.num_replaced += num_invalid
+        if self._num_chars >= BLOCK_CHARS:  # Enough text has been read to judge the encoding.
             self.check_error_rate()
         return text.replace(INVALID_BYTE_MARKER, "\N{REPLACEMENT CHARACTER}")
 
@@ -114,10 +117,8 @@ codecs.register_error("marked", lambda error: (INVALID_BYTE_MARKER, cast("Unicod
 
 
 def check_encoding(name: str) -> None:
-    """Refuse an encoding that Python does not know."""
+    """Raise UsageError if Python does not support the text encoding."""
     try:
         io.TextIOWrapper(io.BytesIO(), name or "utf-8")
     except LookupError:
-        raise UsageError(
-            f"--encoding {name}: there is no such encoding; cp1252 or utf-16-le are, for example"
-        ) from None
+        raise UsageError(f"unknown --encoding {name}; use a name such as cp1252 or utf-16-le") from None

@@ -1,5 +1,8 @@
-"""Which files a user means: those that are named, and all texts in a folder. All small files of a folder become one
-token file: thousands of those would be slow on a shared disk."""
+"""Expand the user's files, patterns and folders into a list of inputs.
+
+All small files in a folder are combined into one token file, because thousands of token files would be slow on a shared
+file system.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +21,18 @@ from launcher.data.assets.file_types import open_decompressed, stem_and_format
 from launcher.data.assets.unsupported import SNIFF_BYTES
 from launcher.data.tokens import map_in_threads
 
-#: What the library datasets writes beside its tables. `state.json` names those that belong to the dataset.
+#: Metadata that `datasets` writes next to its Arrow files. `state.json` lists the files that belong to the dataset.
 HF_STATE_FILE = "state.json"
 HF_METADATA_FILES = (HF_STATE_FILE, "dataset_info.json", "dataset_dict.json")
-#: Files that tell of the texts, or name the packages of a program, and are none of them.
+#: Matches documentation, metadata and package lock files, which are not training data.
 NON_DATA_FILE_PATTERN = re.compile(
     r"(?i)(readme|licen[sc]e|notice|citation|changelog|dataset_infos?|_success|_metadata)\b|.+(\.lock|-lock\.\w{4})$"
 )
-#: A file with fewer bytes is small.
+#: Files below this size are combined into one token file per folder.
 SMALL_FILE_BYTES = 1 << 20
-#: Most small files with odd records that are named.
+#: Maximum number of warnings shown for the small files in a folder.
 MAX_WARNINGS = 5
-#: Parts of a dataset, by the names of their files or folders.
+#: Patterns that recognize dataset splits by file or folder name.
 TRAIN_SPLIT_PATTERN = re.compile(r"(?:^|[/_.-])train(?:ing)?(?:[/_.-]|$)", re.IGNORECASE)
 HELD_OUT_SPLIT_PATTERN = re.compile(
     r"(?:^|[/_.-])(?:test(?:s|ing)?|val|valid|validation|dev|eval|evaluation|held[_-]?out|holdout)\d*(?:[/_.-]|$)",
@@ -37,97 +40,124 @@ HELD_OUT_SPLIT_PATTERN = re.compile(
 )
 
 
-def resolve_inputs(named: Sequence[Path], echo: Echo, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> list[Path]:
-    """The files that the user names, and those of a folder. A folder stands for all small files in it."""
-    # A shell leaves patterns alone in quotes, and in ``--text=*.jsonl``.
-    found = [[] if os.path.lexists(path) else sorted(glob.glob(str(path))) for path in named]
-    named = [Path(file) for path, files in zip(named, found, strict=True) for file in files or [str(path)]]
+def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> list[Path]:
+    """Expand paths and glob patterns into inputs. A folder in the result represents all small files in that folder.
+
+    Prints a notice about skipped files and about files that look like held-out data.
+    """
+    # The shell does not expand patterns that are quoted or written as ``--text=*.jsonl``.
+    matches = [[] if os.path.lexists(path) else sorted(glob.glob(str(path))) for path in paths]
+    paths = [Path(file) for path, files in zip(paths, matches, strict=True) for file in files or [str(path)]]
     files: list[Path] = []
-    texts: list[Path] = []
-    for path in named:
+    text_files: list[Path] = []
+    for path in paths:
         reject_broken_symlink(path)
         if path.is_dir():
             tables = hf_dataset_files(path)
-            texts += (its_texts := tables or _collect_text_files(path, echo, reading))
-            files += tables or _group_small_files(path, its_texts)
+            text_files += (folder_files := tables or _collect_text_files(path, echo, reading))
+            files += tables or _group_small_files(path, folder_files)
         elif not path.is_file():
-            is_address = re.match(r"\w{2,}:/", str(path))
+            is_url = re.match(r"\w{2,}:/", str(path))
             raise UsageError(
-                f"there is no file {path}" + (": download it first, and name the file" if is_address else "")
+                f"{path} does not exist" + ("; download it first and specify the local file" if is_url else "")
             )
-        elif not is_hf_auxiliary_file(path) or (len(named) == 1 and path.suffix == ".arrow"):
-            texts.append(path)
+        elif not is_hf_auxiliary_file(path) or (len(paths) == 1 and path.suffix == ".arrow"):
+            text_files.append(path)
             files.append(path)
-    _warn_about_held_out_files(named, texts, echo)
+    _warn_about_held_out_files(paths, text_files, echo)
     return files
 
 
-def _warn_about_held_out_files(named: Sequence[Path], texts: Sequence[Path], echo: Echo) -> None:
-    """Say that some of the texts are for tests, as their names tell. In a folder, a text may also be about a test."""
-    above = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in named])
-    parts = [os.path.abspath(text).removeprefix(above).lstrip("/") for text in texts]
-    kept_back = [*filter(HELD_OUT_SPLIT_PATTERN.search, parts)]
-    is_clear = any(map(TRAIN_SPLIT_PATTERN.search, parts)) or not any(path.is_dir() for path in named)
-    if is_clear and 0 < len(kept_back) < len(parts):
+def _warn_about_held_out_files(paths: Sequence[Path], text_files: Sequence[Path], echo: Echo) -> None:
+    """Warn if some, but not all, files are named like validation or test data.
+
+    A file in a folder may merely be about tests, so folders cause a warning only if a training split is also present.
+    """
+    common_parent = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in paths])
+    relative_paths = [os.path.abspath(file).removeprefix(common_parent).lstrip("/") for file in text_files]
+    held_out = [*filter(HELD_OUT_SPLIT_PATTERN.search, relative_paths)]
+    is_clear = any(map(TRAIN_SPLIT_PATTERN.search, relative_paths)) or not any(path.is_dir() for path in paths)
+    if is_clear and 0 < len(held_out) < len(relative_paths):
         echo(
-            f"{len(kept_back):,} of {len(parts):,} files seem to be texts for validation or tests, such as "
-            f"{kept_back[0]}. The model learns them, too, if you do not name the other files only"
+            f"{len(held_out):,} of {len(relative_paths):,} files look like validation or test data, such as "
+            f"{held_out[0]}. The model will train on them unless you specify only the other files"
         )
 
 
 def _collect_text_files(folder: Path, echo: Echo, reading: ReadOptions) -> list[Path]:
-    texts, others = classify_files(folder, reading)
-    if not texts:
-        raise UsageError(f"there are no texts in {folder}")
-    if others:
+    """Return the text files in a folder and report skipped files. Raises UsageError if there are no text files."""
+    text_files, skipped = classify_files(folder, reading)
+    if not text_files:
+        raise UsageError(f"no text files in {folder}")
+    if skipped:
         echo(
-            f"{folder}: {len(texts):,} of {len(texts) + len(others):,} files are read. Left out are those that seem to "
-            f"be no texts, such as {others[0]}: to have one read, name it, too"
+            f"{folder}: reading {len(text_files):,} of {len(text_files) + len(skipped):,} files. Skipped files that "
+            f"do not look like training text, such as {skipped[0]}; to include one, specify it explicitly"
         )
-    if any(text.suffix == ".arrow" for text in texts) and (mapped := next(folder.rglob("cache-*.arrow"), None)):
-        echo(f"{mapped} is left out: `map` has made it of the texts beside it. To have it instead, name it alone")
-    return texts
+    if any(file.suffix == ".arrow" for file in text_files) and (mapped := next(folder.rglob("cache-*.arrow"), None)):
+        echo(
+            f"skipping {mapped}: it is a `map` result derived from the adjacent files. To import it instead, specify "
+            "only that file"
+        )
+    return text_files
 
 
-def _group_small_files(folder: Path, texts: Sequence[Path]) -> list[Path]:
-    """The large texts of a folder, and the folder for all others."""
-    large = [file for file, size in zip(texts, file_sizes(texts), strict=True) if size >= SMALL_FILE_BYTES]
-    small = [Path(os.path.abspath(folder))] if len(large) < len(texts) else []
+def _group_small_files(folder: Path, text_files: Sequence[Path]) -> list[Path]:
+    """Return the large files, preceded by the folder itself if it contains any small files."""
+    large = [file for file, size in zip(text_files, file_sizes(text_files), strict=True) if size >= SMALL_FILE_BYTES]
+    small = [Path(os.path.abspath(folder))] if len(large) < len(text_files) else []
     return small + large
 
 
-# -- which files are texts ---------------------------------------------------------------------
+# -- File classification -----------------------------------------------------------------------
 
 
 def classify_files(folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> tuple[list[Path], list[Path]]:
-    """The texts in a folder and in the folders in it, and the other files."""
+    """Split the files under a folder into those to import and those to skip.
+
+    Files with a known extension are imported. Other text files are imported only if the folder is mostly source code.
+    """
     files = [file for file in _walk(folder) if not is_hf_auxiliary_file(file)]
-    named = [file for file in files if stem_and_format(file.name)[1] and not NON_DATA_FILE_PATTERN.match(file.name)]
-    known = set(named)
+    known_format = [
+        file for file in files if stem_and_format(file.name)[1] and not NON_DATA_FILE_PATTERN.match(file.name)
+    ]
+    known = set(known_format)
     rest = [file for file in files if file not in known and not NON_DATA_FILE_PATTERN.match(file.name)]
     other = [file for file, is_text in zip(rest, map_in_threads(_is_text, rest), strict=True) if is_text]
-    texts = named if (own := _texts_in_code_folder(named, other, reading)) is None else sorted([*own, *other])
-    read = set(texts)
-    return texts, [file for file in files if file not in read]
+    text_files = (
+        known_format
+        if (with_code := _texts_in_code_folder(known_format, other, reading)) is None
+        else sorted([*with_code, *other])
+    )
+    selected = set(text_files)
+    return text_files, [file for file in files if file not in selected]
 
 
-def _texts_in_code_folder(named: Sequence[Path], other: Sequence[Path], reading: ReadOptions) -> set[Path] | None:
-    """The texts that are to be read with the code in a folder. None: a script beside texts only tells how to load them.
+def _texts_in_code_folder(
+    known_format: Sequence[Path], other: Sequence[Path], reading: ReadOptions
+) -> set[Path] | None:
+    """Return the files in ``known_format`` to import along with the source code, or None if this is not a code folder.
 
-    In a program, most is code, whatever the sizes of its manual, and of JSON files without texts.
+    A folder is a code folder if the ``other`` text files outweigh the data files; otherwise they are probably just
+    loader scripts. Records without text do not count as data, and neither does Markdown documentation if it has fewer
+    files than the code.
     """
-    left = sum(file_sizes(other))
-    manual = [file for file in named if file.suffix.lower() == ".md"]
-    own = set(manual) if len(manual) < len(other) else set()
-    for size, file in sorted(zip(file_sizes(named), named, strict=True), reverse=True):
-        if left > 0 and file not in own and (stem_and_format(file.name)[1] == "text" or _has_text(file, reading)):
-            own.add(file)
-            left -= size
-    return own if left > 0 else None
+    code_surplus = sum(file_sizes(other))
+    markdown = [file for file in known_format if file.suffix.lower() == ".md"]
+    selected = set(markdown) if len(markdown) < len(other) else set()
+    for size, file in sorted(zip(file_sizes(known_format), known_format, strict=True), reverse=True):
+        if (
+            code_surplus > 0
+            and file not in selected
+            and (stem_and_format(file.name)[1] == "text" or _has_text(file, reading))
+        ):
+            selected.add(file)
+            code_surplus -= size
+    return selected if code_surplus > 0 else None
 
 
 def _has_text(file: Path, reading: ReadOptions) -> bool:
-    """Whether a file with records has a text where one is looked for."""
+    """Return True if at least one document can be read from the file with these options."""
     try:
         return next(DocumentReader(file, reading).chunks(), None) is not None
     except KitError:
@@ -135,77 +165,80 @@ def _has_text(file: Path, reading: ReadOptions) -> bool:
 
 
 def small_text_files(folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> list[Path]:
-    """The small texts in a folder."""
-    texts, _ = classify_files(folder, reading)
-    return [file for file, size in zip(texts, file_sizes(texts), strict=True) if size < SMALL_FILE_BYTES]
+    """Return the importable files under a folder that are smaller than `SMALL_FILE_BYTES`."""
+    text_files, _ = classify_files(folder, reading)
+    return [file for file, size in zip(text_files, file_sizes(text_files), strict=True) if size < SMALL_FILE_BYTES]
 
 
 def file_sizes(files: Sequence[Path]) -> list[int]:
-    """In bytes."""
+    """Return the size of each file in bytes."""
     return [status.st_size for status in map_in_threads(Path.stat, files)]
 
 
 def is_hf_auxiliary_file(file: Path) -> bool:
-    """Whether the library datasets has written this file beside its tables: a description, or an older result."""
+    """Return True for metadata and cached results that `datasets` wrote next to its Arrow files."""
     if file.name in HF_METADATA_FILES:
         return any(file.parent.glob("*.arrow"))
     return file.name.startswith("cache-") and any((file.parent / name).is_file() for name in HF_METADATA_FILES)
 
 
 def hf_dataset_files(folder: Path) -> list[Path]:
-    """The files of a dataset that `save_to_disk` has written; none if the folder is another one. Raises UsageError if
-    it has several parts."""
+    """Return the data files of a dataset written by `save_to_disk`, or [] for any other folder.
+
+    Raises UsageError if the folder is a dataset with splits.
+    """
     tables = (read_json(folder / HF_STATE_FILE) or {}).get("_data_files")
-    parts = (read_json(folder / "dataset_dict.json") or {}).get("splits")
-    if parts and not tables:
-        raise UsageError(f"{folder} is a dataset in several parts: name one of them, such as {folder / str(parts[0])}")
+    splits = (read_json(folder / "dataset_dict.json") or {}).get("splits")
+    if splits and not tables:
+        raise UsageError(f"{folder} is a dataset with splits; specify one of them, such as {folder / str(splits[0])}")
     return [folder / str(table["filename"]) for table in tables or ()]
 
 
 def _walk(folder: Path) -> list[Path]:
-    """The files in a folder and in those below it, but for hidden ones. Raises KitError if one of them cannot be looked
-    at: its texts would be missing."""
+    """List the non-hidden files under a folder recursively, following symlinks.
+
+    Raises KitError for an unreadable folder or a broken symlink, because its data would otherwise be silently omitted.
+    """
     files = []
     seen = set()
-    for place, folders, names in os.walk(folder, onerror=_raise_unreadable, followlinks=True):
-        real = os.path.realpath(place)
-        if real in seen:  # a link that leads back
+    for directory, folders, names in os.walk(folder, onerror=_raise_unreadable, followlinks=True):
+        real = os.path.realpath(directory)
+        if real in seen:  # Already visited through a symlink.
             folders.clear()
             continue
         seen.add(real)
         folders[:] = sorted(name for name in folders if not name.startswith("."))
-        files += [Path(place, name) for name in names if not name.startswith(".")]
+        files += [Path(directory, name) for name in names if not name.startswith(".")]
     map_in_threads(reject_broken_symlink, files)
     return sorted(file for file, is_file in zip(files, map_in_threads(Path.is_file, files), strict=True) if is_file)
 
 
 def _raise_unreadable(error: OSError) -> None:
-    raise KitError(f"{error.filename} cannot be read: {error.strerror}")
+    raise KitError(f"cannot read {error.filename}: {error.strerror}")
 
 
 def reject_broken_symlink(path: Path) -> None:
-    """Refuse a link to a file that is not there."""
+    """Raise UsageError if the path is a symlink whose target does not exist."""
     if path.is_symlink() and not path.exists():
-        raise UsageError(f"{path} is a link to {path.readlink()}, which is not there: get that file, too")
+        raise UsageError(f"{path} is a link to {path.readlink()}, which does not exist; restore that file")
 
 
 def _is_text(file: Path) -> bool:
-    """Whether a file without a known ending begins as a text."""
+    """Return True if a file starts with UTF-8 text and is not in an unsupported format."""
     try:
         with open_decompressed(file) as opened:
             start = opened.peek(SNIFF_BYTES)[:SNIFF_BYTES]
-        codecs.getincrementaldecoder("utf-8")().decode(start)  # the last character may be cut off
+        codecs.getincrementaldecoder("utf-8")().decode(start)  # The last character may be truncated.
     except (KitError, ValueError):
         return False
     return bool(start) and b"\0" not in start
 
 
-# -- small files together ----------------------------------------------------------------------
+# -- Combined small files ----------------------------------------------------------------------
 
 
 class SmallFilesReader:
-    """The documents of all small files in a folder. What cannot be used is left out and counted, as a record without a
-    text is."""
+    """Reads the documents of all small files in a folder. Unusable files are skipped and counted."""
 
     def __init__(self, folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> None:
         self._folder = folder
@@ -213,38 +246,42 @@ class SmallFilesReader:
         self._num_files = 0
         self._num_skipped = 0
         self._first_problem = ""
-        """Why the first of them cannot be used."""
+        """The error for the first skipped file."""
         self._warnings: list[str] = []
 
     def chunks(self) -> Iterator[Chunk]:
-        """As of `DocumentReader`."""
+        """Yield the documents of all small files in chunks. Raises UsageError if most of the files are unusable."""
         for file in small_text_files(self._folder, self._options):
             self._num_files += 1
-            texts = DocumentReader(file, self._options)
+            reader = DocumentReader(file, self._options)
             try:
-                pieces = list(texts.chunks())  # its end may show that it is no text
+                chunks = list(reader.chunks())  # Read it all first: an error may appear only at the end.
             except KitError as error:
                 self._num_skipped += 1
                 self._first_problem = self._first_problem or str(error)
                 continue
-            yield from pieces
-            self._warnings += texts.data_loss_warnings()
+            yield from chunks
+            self._warnings += reader.data_loss_warnings()
         if 2 * self._num_skipped > self._num_files:
             raise UsageError(
-                f"{self._num_skipped:,} of {self._num_files:,} files in {self._folder} cannot be used. The first: {self._first_problem}"
+                f"{self._num_skipped:,} of {self._num_files:,} files in {self._folder} cannot be used. First problem: "
+                f"{self._first_problem}"
             )
 
     def warnings(self) -> Iterator[str]:
-        """As of `DocumentReader`."""
+        """Yield warnings about skipped files and lost data. Call this after `chunks` is exhausted."""
         if self._num_skipped:
-            yield f"{self._folder}: left out {self._num_skipped:,} of {self._num_files:,} files. The first: {self._first_problem}"
+            yield (
+                f"{self._folder}: skipped {self._num_skipped:,} of {self._num_files:,} files. First problem: "
+                f"{self._first_problem}"
+            )
         yield from self._warnings[:MAX_WARNINGS]
         if (more := len(self._warnings) - MAX_WARNINGS) > 0:
-            yield f"{self._folder}: {more:,} other files have such records or characters, too"
+            yield f"{self._folder}: {more:,} more warnings about skipped records or invalid characters"
 
 
 def document_reader(
     path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS, meant: Collection[str] = ()
 ) -> DocumentReader | SmallFilesReader:
-    """The documents of a file, or those of all small files in a folder. Arguments: as of `DocumentReader`."""
+    """Return a reader for one file, or for all small files in a folder. See `DocumentReader` for the arguments."""
     return SmallFilesReader(path, reading) if path.is_dir() else DocumentReader(path, reading, meant)

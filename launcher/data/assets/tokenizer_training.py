@@ -1,4 +1,4 @@
-"""Makes a tokenizer from texts: byte-level BPE, as GPT-2 has it."""
+"""Train a byte-level BPE tokenizer, like GPT-2's, on the input text."""
 
 from __future__ import annotations
 
@@ -17,90 +17,97 @@ from launcher.data.assets.text_folder import document_reader
 from launcher.data.assets.token_writer import DocumentEncoder
 from launcher.data.assets.workers import worker_pool
 
-#: Begin and end of a text.
+#: The BOS and EOS tokens.
 SPECIAL_TOKENS = ("<|begin|>", "<|end|>")
-#: All bytes have a token, so that any text can be written.
+#: Every byte has a token, so that any text can be encoded.
 MIN_VOCAB_SIZE = 256 + len(SPECIAL_TOKENS)
-#: Characters of which a new tokenizer is made: more would hardly change it.
+#: Limit on the training text. More would barely change the tokenizer.
 MAX_TRAINING_CHARS = 1 << 30
-#: Most bytes of different words in them: with many cores, the trainer needs 180 times their memory. English has fewer.
-#: Without spaces, as in Chinese, nearly each part of a sentence is another word.
+#: Limit on the total size of the distinct words. With many cores, the trainer needs 180 times this much memory. English
+#: stays below the limit, but in scripts without spaces, such as Chinese, almost every clause is a new word.
 MAX_UNIQUE_WORD_BYTES = 50_000_000
-#: What the trainer takes for a word, besides signs, which are nearly always the same.
+#: Approximates the trainer's word splitting. Punctuation is ignored because it adds few distinct words.
 WORD_PATTERN = re.compile(r"[^\W\d_]+|\d+")
 
 
 def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
-    """Make a tokenizer of at most ``size`` tokens in ``folder``; returns how many it has."""
+    """Train a tokenizer with at most ``size`` tokens, save it to ``folder``, and return its vocabulary size."""
     from tokenizers import ByteLevelBPETokenizer
     from tokenizers.processors import TemplateProcessing
 
-    made = ByteLevelBPETokenizer()
-    made.train_from_iterator(texts, size, show_progress=False, special_tokens=list(SPECIAL_TOKENS))
-    # The model has learnt that each text begins with this token, so a prompt must, too.
-    begin = SPECIAL_TOKENS[0]
-    made.post_processor = TemplateProcessing(f"{begin} $A", f"{begin} $A $B", [(begin, made.token_to_id(begin))])
+    tokenizer = ByteLevelBPETokenizer()
+    tokenizer.train_from_iterator(texts, size, show_progress=False, special_tokens=list(SPECIAL_TOKENS))
+    # Every training document starts with this token, so prompts must start with it too.
+    bos = SPECIAL_TOKENS[0]
+    tokenizer.post_processor = TemplateProcessing(f"{bos} $A", f"{bos} $A $B", [(bos, tokenizer.token_to_id(bos))])
     folder.mkdir(parents=True, exist_ok=True)
-    roles = {"bos_token": begin, "eos_token": SPECIAL_TOKENS[1], "add_bos_token": True}  # Ollama needs the last one
+    # Ollama requires add_bos_token.
+    roles = {"bos_token": bos, "eos_token": SPECIAL_TOKENS[1], "add_bos_token": True}
     (folder / "tokenizer_config.json").write_text(json.dumps({"tokenizer_class": "PreTrainedTokenizerFast", **roles}))
-    (folder / "tokenizer.json").write_text(made.to_str())
-    return int(made.get_vocab_size())
+    (folder / "tokenizer.json").write_text(tokenizer.to_str())
+    return int(tokenizer.get_vocab_size())
 
 
 def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: ReadOptions, echo: Echo) -> Path:
-    """Make a tokenizer from the texts, for the token files in ``folder``, unless it is there; returns its folder."""
-    place = folder / "tokenizer"
-    mark = place / "made-here.json"
-    if (read_json(mark) or {}).get("size") == size:
-        if (count := DocumentEncoder(place).vocab_size) < size:
+    """Train a tokenizer for the dataset in ``folder`` unless one was trained for this size, and return its folder.
+
+    Raises UsageError if the dataset already contains tokens from a different tokenizer.
+    """
+    tokenizer_dir = folder / "tokenizer"
+    marker = tokenizer_dir / "made-here.json"
+    if (read_json(marker) or {}).get("size") == size:
+        if (count := DocumentEncoder(tokenizer_dir).vocab_size) < size:
             echo(
-                f"{place} is kept. It has {count:,} tokens and not {size:,}, because it was made from too little text: "
-                "another --name makes a new one"
+                f"reusing {tokenizer_dir}. It has {count:,} tokens instead of {size:,} because it was trained on too "
+                "little text; use another --name to train a new one"
             )
-        return place
+        return tokenizer_dir
     if has_tokens(folder):
-        raise UsageError(f"{folder} has tokens of another tokenizer: choose another --name, or delete it")
+        raise UsageError(f"{folder} was built with a different tokenizer; choose another --name, or delete it")
 
-    echo(f"a tokenizer of {size:,} tokens is made from the text")
+    echo(f"training a tokenizer with {size:,} tokens on the input")
     with worker_pool(1) as pool:
-        count = pool.submit(train_on_files, files, size, reading, place).result()
+        count = pool.submit(train_on_files, files, size, reading, tokenizer_dir).result()
     if count < size:
-        echo(f"it has {count:,} tokens: there is not enough text for more")
-    write_atomic(mark, json.dumps({"size": size}))
-    return place
+        echo(f"the tokenizer has only {count:,} tokens because there is not enough text for more")
+    write_atomic(marker, json.dumps({"size": size}))
+    return tokenizer_dir
 
 
-def train_on_files(files: Sequence[Path], size: int, reading: ReadOptions, place: Path) -> int:
-    """Make a tokenizer of the beginnings of the files, all as long; returns the number of its tokens."""
+def train_on_files(files: Sequence[Path], size: int, reading: ReadOptions, tokenizer_dir: Path) -> int:
+    """Train and save a tokenizer on an equally long prefix of each file, and return its vocabulary size.
+
+    The prefixes are shortened until their distinct words fit within `MAX_UNIQUE_WORD_BYTES`.
+    """
     share = MAX_TRAINING_CHARS // len(files)
-    while full := chars_until_word_limit(read_prefixes(files, reading, share)):
-        share = full * 3 // 4 // len(files)  # other parts may have more words
-    return train_tokenizer(read_prefixes(files, reading, share), size, place)
+    while chars_at_limit := chars_until_word_limit(read_prefixes(files, reading, share)):
+        share = chars_at_limit * 3 // 4 // len(files)  # Leave a margin: other files may have more distinct words.
+    return train_tokenizer(read_prefixes(files, reading, share), size, tokenizer_dir)
 
 
 def read_prefixes(files: Sequence[Path], reading: ReadOptions, share: int) -> Iterator[str]:
-    """The first ``share`` characters of each file."""
-    bad = []
+    """Yield the first ``share`` characters of each file in chunks, then raise an error if any file was unusable."""
+    errors = []
     for file in files:
-        left = share
+        remaining = share
         try:
-            for piece, _ in document_reader(file, reading).chunks():
-                yield piece[:left]
-                left -= len(piece)
-                if left <= 0:
+            for chunk, _ in document_reader(file, reading).chunks():
+                yield chunk[:remaining]
+                remaining -= len(chunk)
+                if remaining <= 0:
                     break
         except KitError as error:
-            bad.append(error)
-    raise_file_errors(bad, len(files))
+            errors.append(error)
+    raise_file_errors(errors, len(files))
 
 
 def chars_until_word_limit(texts: Iterable[str]) -> int:
-    """Number of characters after which there are too many different words. 0: there are not."""
-    known: set[str] = set()
+    """Return the number of characters read when the distinct words exceed the size limit, or 0 if they never do."""
+    seen: set[str] = set()
     read = size = 0
     for text in texts:
-        new = set(WORD_PATTERN.findall(text)) - known
-        known |= new
+        new = set(WORD_PATTERN.findall(text)) - seen
+        seen |= new
         read += len(text)
         size += len("".join(new).encode())
         if size > MAX_UNIQUE_WORD_BYTES:

@@ -1,6 +1,6 @@
-"""Files that hold no texts, whatever their names say: pointers to files, archives, answers of servers, documents.
+"""Reject files that are not training text despite their names: LFS pointers, archives, error pages and the like.
 
-All of them have characters in them, so that they would become training text without a word.
+Such files contain decodable characters, so they would otherwise become training data without any warning.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from unicodedata import category
 
 from launcher.common.errors import UsageError
 
-#: First bytes of a file that are looked at.
+#: Number of bytes at the start of a file that are inspected.
 SNIFF_BYTES = 8192
 
-SERVER_ERROR_DESCRIPTION = "the error of a server, and not the file that you wanted"
-SERVER_ERROR_HINT = "get the file again, and look at what the server says"
+SERVER_ERROR_DESCRIPTION = "a server error response, not the file that you requested"
+SERVER_ERROR_HINT = "check the server's message and download the file again"
 
-#: The names of HTTP's errors.
+#: The reason phrases of HTTP error statuses.
 HTTP_ERROR_PHRASES = "|".join(re.escape(status.phrase) for status in HTTPStatus if status >= 400)
-#: What servers say in place of a file.
+#: Error bodies that servers send instead of a file.
 SERVER_ERROR_BODIES = "|".join(
     (
         HTTP_ERROR_PHRASES,
@@ -31,56 +31,57 @@ SERVER_ERROR_BODIES = "|".join(
         r'\{\s*"(?:error|detail)"[^\n]*\}',
     )
 )
-#: Names of files that are meant to be web pages.
+#: Matches the names of files that are intended to be HTML.
 HTML_NAME_PATTERN = re.compile(r"\.html?\b", re.IGNORECASE)
 
-BINARY_DESCRIPTION = "no text, but data of a program, such as tokens"
-BINARY_HINT = "name the texts themselves, or write them as JSON lines first"
-#: How a table begins that has texts, whatever its name says.
+BINARY_DESCRIPTION = "binary data (such as tokens), not text"
+BINARY_HINT = "specify the original text files, or convert the data to JSON Lines first"
+#: Magic bytes of Parquet and Arrow files, which are binary but supported under any file name.
 TABLE_MAGIC = re.compile(rb"PAR1|ARROW1|\xff\xff\xff\xff")
-#: Bytes that no text has, unless its encoding gives each character two or four.
+#: Control bytes that do not occur in text, except in UTF-16 and UTF-32.
 CONTROL_BYTES = re.compile(rb"[\x02-\x07\x0e-\x1a]")
 WIDE_ENCODINGS = ("utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be")
-#: So many of them may be damage, and for each byte or character, so many more. In tokens there are four times as many.
+#: Control bytes tolerated as corruption: a fixed number, plus a fraction of the bytes or characters. Token data
+#: contains about four times that fraction.
 TOLERATED_CONTROL_BYTES, TOLERATED_CONTROL_FRACTION = 10, 0.01
 
-#: How a file begins, what it is, and what to do.
+#: For each format: a pattern for the start of the file, a description, and advice.
 UNSUPPORTED_FORMATS = tuple(
-    (re.compile(begins, re.DOTALL), what, advice)
-    for begins, what, advice in (
-        # pointers
+    (re.compile(pattern, re.DOTALL), description, advice)
+    for pattern, description, advice in (
+        # Pointers
         (
             r"version https://git-lfs\.github\.com/",
-            "a pointer of Git LFS, and not the file itself",
-            "install Git LFS, and run `git lfs pull` in its folder",
+            "a Git LFS pointer, not the file itself",
+            "install Git LFS and run `git lfs pull` in its folder",
         ),
-        # archives and documents
+        # Archives and documents
         (
             r"PK(?:\x03\x04|\x05\x06)|7z\xbc\xaf\x27\x1c|Rar!\x1a|MSCF\0|\x1f\x9d|LZIP\x01|.{257}ustar",
-            "an archive, or a document of an office program",
-            "unpack it, and name the files in it, or save a table as CSV, and a text as .txt",
+            "an archive or an office document",
+            "extract the archive and specify its files, or save a spreadsheet as CSV and a document as .txt",
         ),
-        (r"%PDF-|%!PS|\xd0\xcf\x11\xe0|\{\\rtf", "a document", "write its text into a .txt file first"),
-        # answers of servers
+        (r"%PDF-|%!PS|\xd0\xcf\x11\xe0|\{\\rtf", "a document", "extract its text to a .txt file first"),
+        # Server error responses
         (r"\s*<\?xml[^>]*>\s*<Error>", SERVER_ERROR_DESCRIPTION, SERVER_ERROR_HINT),
         (rf"(?:[45]\d\d[ :]+)?(?:{SERVER_ERROR_BODIES})\s*\Z", SERVER_ERROR_DESCRIPTION, SERVER_ERROR_HINT),
-        # dumps
+        # Dumps
         (
             r"\s*(?:<\?xml[^>]*>\s*)?<mediawiki\b",
-            "the dump of a wiki, whose pages stand in XML with markup",
-            "take the texts out first, for example with WikiExtractor, or get wikimedia/wikipedia from Hugging Face",
+            "a wiki dump, which contains XML and markup",
+            "extract the text first, for example with WikiExtractor, or download wikimedia/wikipedia from Hugging Face",
         ),
         (
             r"WARC/\d\.\d\r?\n",
-            "an archive of web pages (WARC), with a head before each",
-            "take the texts out first, for example with datatrove",
+            "a web archive (WARC), which contains a header before each page",
+            "extract the text first, for example with datatrove",
         ),
-        # other data
-        (r"MMIDIDX\0", "the index of token files, which need no import", "train on them with --training.dataset_path"),
+        # Other data
+        (r"MMIDIDX\0", "a token file index, which needs no import", "train on it with --training.dataset_path"),
         (
             r"SQLite format 3|PGDMP\x01|-- (?:MySQL|MariaDB|PostgreSQL)\b.* dump",
             "a database",
-            "write the table that has the texts into a CSV file first",
+            "export the table that contains the text to a CSV file first",
         ),
         (
             r"\x93NUMPY|\x80[\x02-\x05]|\x89HDF|Obj\x01|ORC[\0-\x08]|\x89PNG|\xff\xd8\xff|GIF8[79]a|\x7fELF|.{1,4}\0{4,7}\{",
@@ -89,32 +90,33 @@ UNSUPPORTED_FORMATS = tuple(
         ),
     )
 )
-#: How a web page begins.
+#: Matches the start of an HTML page.
 HTML_START_PATTERN = re.compile(r"\s*(?:<!--.*?-->\s*)*<(?:!doctype html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
 
 
 def reject_unsupported(path: Path, start: bytes) -> None:
-    """Refuse a file that holds no texts. ``start`` has its first bytes, unpacked."""
-    beginning = start.removeprefix(b"\xef\xbb\xbf").decode("latin-1")
-    for begins, what, advice in UNSUPPORTED_FORMATS:
-        if begins.match(beginning):
-            raise UsageError(f"{path} is {what}: {advice}")
-    if HTML_START_PATTERN.match(beginning) and not HTML_NAME_PATTERN.search(path.name):
+    """Raise UsageError if a file is in an unsupported format. ``start`` is its first bytes after decompression."""
+    prefix = start.removeprefix(b"\xef\xbb\xbf").decode("latin-1")
+    for pattern, description, advice in UNSUPPORTED_FORMATS:
+        if pattern.match(prefix):
+            raise UsageError(f"{path} is {description}: {advice}")
+    if HTML_START_PATTERN.match(prefix) and not HTML_NAME_PATTERN.search(path.name):
         raise UsageError(
-            f"{path} is a web page, perhaps with the error of a server: get the file that you wanted. If the model "
-            "should learn web pages with their markup, call it .html"
+            f"{path} is a web page, possibly a server error page; download the intended file. To train on web pages "
+            "including their markup, rename it to .html"
         )
     if not TABLE_MAGIC.match(start) and is_binary(start):
         raise UsageError(f"{path} is {BINARY_DESCRIPTION}: {BINARY_HINT}")
 
 
 def is_binary(start: bytes) -> bool:
-    """Whether bytes are text in no encoding."""
+    """Return True if the bytes contain too many control characters to be text, even as UTF-16 or UTF-32."""
     if len(CONTROL_BYTES.findall(start)) <= TOLERATED_CONTROL_BYTES + TOLERATED_CONTROL_FRACTION * len(start):
         return False
-    readings = [start.decode(encoding, "replace").translate(dict.fromkeys(b"\t\n\r\f")) for encoding in WIDE_ENCODINGS]
-    none = ("Cc", "Cn", "Co", "Cs")
+    decodings = [start.decode(encoding, "replace").translate(dict.fromkeys(b"\t\n\r\f")) for encoding in WIDE_ENCODINGS]
+    non_text_categories = ("Cc", "Cn", "Co", "Cs")
     return all(
-        sum(category(each) in none or each == "\ufffd" for each in text) > TOLERATED_CONTROL_FRACTION * len(text)
-        for text in readings
+        sum(category(char) in non_text_categories or char == "\ufffd" for char in text)
+        > TOLERATED_CONTROL_FRACTION * len(text)
+        for text in decodings
     )

@@ -1,4 +1,4 @@
-"""Processes that read texts. They share the cores, and end with the command."""
+"""A pool of worker processes that share the CPU cores and exit with the command."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from launcher.common.parent import die_with_parent
 
 @contextlib.contextmanager
 def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
-    """Processes that share the cores, and end with this one."""
+    """Yield a pool of ``count`` processes that divide the cores between them and exit with this process.
+
+    If the body raises an exception, this process's multiprocessing children are killed instead of awaited.
+    """
     context = multiprocessing.get_context("spawn")
     threads = max(1, len(os.sched_getaffinity(0)) // count)
     with ProcessPoolExecutor(count, context, init_worker, (threads,)) as pool:
@@ -24,8 +27,8 @@ def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
             yield pool
         except BrokenProcessPool as error:
             raise KitError(
-                "a process was killed: is there enough memory, or a limit for CPU time (`ulimit -t`)? Run the command "
-                "again: what is finished is kept"
+                "a worker process was killed; check the available memory and the CPU time limit (`ulimit -t`), then "
+                "run the command again. Finished files are kept"
             ) from error
         except BaseException:
             for process in multiprocessing.active_children():
@@ -34,9 +37,9 @@ def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
 
 
 def init_worker(threads: int) -> None:
-    """Called first in each process that reads texts."""
+    """Make a worker exit with its parent, ignore Ctrl-C, limit its tokenizer threads and hide its progress bars."""
     die_with_parent()
-    # Ctrl-C reaches the parent, too, which ends this process.
+    # Ctrl-C also reaches the parent, which kills this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    os.environ["RAYON_NUM_THREADS"] = str(threads)  # of the library `tokenizers`
+    os.environ["RAYON_NUM_THREADS"] = str(threads)  # Read by the `tokenizers` library.
     os.environ["HF_HUB_DISABLE_PROGRESS_BARS"] = "1"
