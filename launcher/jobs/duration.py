@@ -1,5 +1,4 @@
-"""How long a run will take: by what an earlier one has measured, or by the usual speed of its GPUs and of their
-networks."""
+"""Estimate a run's duration from an earlier run's measurements, or from typical GPU and network speeds."""
 
 from __future__ import annotations
 
@@ -19,36 +18,42 @@ from launcher.preflight.checks import PreflightResult
 from launcher.run import Manifest, Outputs
 from launcher.settings import Settings
 
-#: Newest runs among which one of the same model is looked for.
+#: How many of the latest runs are searched for one that trained the same model.
 MAX_RUNS_SEARCHED = 20
-#: Bytes of a parameter's gradient when it is sent, by ``--sums``. float8 has a scale for each 32 numbers.
+#: Bytes sent per gradient element, by ``--sums``. float8 adds one scale per 32 elements.
 GRADIENT_BYTES_PER_PARAMETER = {"bfloat16": 2.0, "float8": 33 / 32}
-#: Bytes a second of each GPU with InfiniBand, which are 80 % of what the cards can do, and of a node with Ethernet.
-#: There, the processors are the limit (docs/network.md, "How the speed is calculated"): TCP keeps one busy for each of
-#: 8 ranks, and one sent 0.9 GB/s while it received as much (`python benchmarks/exchange.py --megabits 0 --groups 2`).
+#: Bytes per second per GPU over InfiniBand (80% of the line rate), and per node over Ethernet. Ethernet is CPU-bound
+#: (docs/network.md, "How the speed is calculated"): TCP saturates one core for each of 8 ranks, and one core sent 0.9
+#: GB/s while receiving as much (`python benchmarks/exchange.py --megabits 0 --groups 2`).
 INFINIBAND_GPU_BANDWIDTH, ETHERNET_NODE_BANDWIDTH = 40e9, 7e9
-#: What carries the gradients, by the name that torch gives it.
+#: Display names of the torch backends that transfer gradients.
 BACKEND_LABELS = {"nccl": "NCCL", "gloo": "TCP"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ThroughputEstimate:
-    """How fast GPUs train, and how that is known."""
+    """Training throughput per GPU, and the source of the estimate."""
 
     tokens_per_second: float
-    """From which each GPU learns in a second."""
+    """Tokens per second per GPU."""
     source: str
     networks: Sequence[NetworkModel]
-    """Which of them carries the gradients is not known if there are several."""
+    """Networks that may carry the gradients. There are several if the actual one is unknown."""
     compute_tokens_per_second: float = 0.0
-    """Tokens a second while a GPU computes, if ``tokens`` counts the network already. 0: it does not."""
+    """Compute-only throughput if ``tokens_per_second`` already includes network time, otherwise 0."""
 
 
 def describe_duration(
     settings: Settings, training: PreflightResult, measured_bandwidth: Mapping[str, float] = MappingProxyType({})
 ) -> Iterator[str]:
-    """Say how long it takes to train to the last step, and what would make it faster. Nothing, if neither steps nor a
-    speed are known. ``sends``: bytes a second that each rank sends over each of `BACKEND_LABELS`, if just measured."""
+    """Yield the estimated training time, followed by hints for reducing it.
+
+    Yields nothing if the number of steps or the throughput is unknown.
+
+    Args:
+        measured_bandwidth: Bytes per second that each rank sends over each backend in `BACKEND_LABELS`, if that was
+            just measured.
+    """
     steps = (training.steps or 0) - training.initial_step
     gpus = settings.replicas * _gpus_per_group(settings)
     if steps <= 0 or not gpus:
@@ -64,13 +69,13 @@ def describe_duration(
         times = [format_duration(steps * training.tokens_per_step / (speed.tokens_per_second * gpus))]
     else:
         times = [
-            f"{format_duration(steps * step.seconds(one))}{one.name and f' over {one.name}'}" for one in speed.networks
+            f"{format_duration(steps * step.seconds(net))}{net.name and f' over {net.name}'}" for net in speed.networks
         ]
-    what = "rank" if settings.device == "cpu" else "GPU"
-    where = f"on each of {gpus} {what}s" if gpus > 1 else f"on one {what}"
+    unit = "rank" if settings.device == "cpu" else "GPU"
+    where = f"on each of {gpus} {unit}s" if gpus > 1 else f"on one {unit}"
     yield (
-        f"{format_count(steps * training.tokens_per_step)} tokens take about {', or '.join(times)}, with {speed.tokens_per_second:,.0f} "
-        f"tokens/s {where} ({speed.source})"
+        f"{format_count(steps * training.tokens_per_step)} tokens take about {', or '.join(times)}, with "
+        f"{speed.tokens_per_second:,.0f} tokens/s {where} ({speed.source})"
     )
     for network in speed.networks:
         yield from _speedup_hints(settings, training, step, network)
@@ -91,39 +96,44 @@ def _build_step_model(settings: Settings, training: PreflightResult, speed: floa
 
 
 def _gradient_bytes(settings: Settings, training: PreflightResult) -> float:
-    """Bytes that one group sends for all gradients. Where nobody knows the model, an earlier run has measured how long
-    they take."""
+    """Return the size in bytes of one group's gradients.
+
+    If the parameter count is unknown, 1 is used. The size then cancels out, because the bandwidth is derived from an
+    earlier run's transfer time.
+    """
     return GRADIENT_BYTES_PER_PARAMETER.get(settings.sums, 4.0) * (training.parameters or 1)
 
 
 def _speedup_hints(
     settings: Settings, training: PreflightResult, step: StepCostModel, network: NetworkModel
 ) -> Iterator[str]:
-    """What helps if the exchange of gradients takes a large part of each step."""
-    helps = []
-    for remedy in step_time.speedup_options(step, network):
-        factor = remedy.factor
-        if remedy.merges_groups:
-            how = f"--replicas {settings.replicas // factor} --nodes-per-replica {settings.nodes_per_replica * factor}"
+    """Yield a hint with faster configurations if the gradient exchange takes a large part of each step."""
+    hints = []
+    for option in step_time.speedup_options(step, network):
+        factor = option.factor
+        if option.merges_groups:
+            flags = (
+                f"--replicas {settings.replicas // factor} --nodes-per-replica {settings.nodes_per_replica * factor}"
+            )
         else:
-            how = f"-- --training.global_batch_size={training.samples_per_step * factor}"
-        helps.append(f"{remedy.wait_fraction:.0%} with `{how}`")
-    if helps:
+            flags = f"-- --training.global_batch_size={training.samples_per_step * factor}"
+        hints.append(f"{option.wait_fraction:.0%} with `{flags}`")
+    if hints:
         over = f" over {network.name}" if network.name else ""
         if network.potential_overlap:
-            early = step.wait_fraction(replace(network, overlap_fraction=network.potential_overlap))
-            over += f" ({early:.0%} during the backward pass, if `make gpu-check` shows that this works)"
-        yield f"the exchange of gradients is {step.wait_fraction(network):.0%} of each step{over}: {', or '.join(helps)}"
+            overlapped = step.wait_fraction(replace(network, overlap_fraction=network.potential_overlap))
+            over += f" ({overlapped:.0%} during the backward pass, if `make gpu-check` shows that this works)"
+        yield f"the gradient exchange takes {step.wait_fraction(network):.0%} of each step{over}: {', or '.join(hints)}"
 
 
-# -- what nobody has measured ----------------------------------------------------------------------
+# -- Estimates from typical hardware ---------------------------------------------------------------
 
 
 def _estimated_throughput(
-    settings: Settings, training: PreflightResult, sends: Mapping[str, float]
+    settings: Settings, training: PreflightResult, rank_bandwidth: Mapping[str, float]
 ) -> ThroughputEstimate:
-    """The usual speed of such GPUs, with each network that they have, or may have."""
-    source = "calculated; the first steps will tell"
+    """Return the typical throughput of this GPU type, with each network that may carry the gradients."""
+    source = "calculated; the first steps will show the actual speed"
     if settings.replicas == 1:
         return ThroughputEstimate(
             tokens_per_second=training.typical_tokens_per_second,
@@ -131,7 +141,7 @@ def _estimated_throughput(
             networks=[NetworkModel(name="", bandwidth=INFINIBAND_GPU_BANDWIDTH)],
         )
 
-    is_early = (
+    overlaps = (
         transport_choice.initial_transport(
             settings, training, transport_choice.verified_transport(transport_choice.library_versions())
         )
@@ -140,9 +150,9 @@ def _estimated_throughput(
     infiniband = NetworkModel(
         name="InfiniBand",
         bandwidth=INFINIBAND_GPU_BANDWIDTH * settings.local_world_size,
-        overlap_fraction=step_time.BACKWARD_FRACTION if is_early else 0.0,
+        overlap_fraction=step_time.BACKWARD_FRACTION if overlaps else 0.0,
         potential_overlap=step_time.BACKWARD_FRACTION
-        if settings.overlap == "auto" and training.has_only_fsdp and not is_early
+        if settings.overlap == "auto" and training.has_only_fsdp and not overlaps
         else 0.0,
         allows_multi_node_groups=True,
     )
@@ -150,8 +160,8 @@ def _estimated_throughput(
         name="100 Gbit/s Ethernet", bandwidth=ETHERNET_NODE_BANDWIDTH, overlap_fraction=step_time.BACKWARD_FRACTION
     )
     known = {"nccl": infiniband, "gloo": ethernet}
-    if sends:
-        measured = {name: speed * settings.local_world_size for name, speed in sends.items()}
+    if rank_bandwidth:
+        measured = {name: speed * settings.local_world_size for name, speed in rank_bandwidth.items()}
         networks = [
             replace(known[name], name=BACKEND_LABELS[name], bandwidth=speed) for name, speed in measured.items()
         ]
@@ -166,11 +176,11 @@ def _estimated_throughput(
     )
 
 
-# -- what an earlier run has measured --------------------------------------------------------------
+# -- Measurements from an earlier run --------------------------------------------------------------
 
 
 def _measured_throughput(settings: Settings, training: PreflightResult) -> ThroughputEstimate | None:
-    """Speed of the newest run with this model."""
+    """Return the throughput measured by the latest run with the same model and GPU type, or None if there is none."""
     outputs = Outputs(settings.outputs)
     for run in reversed(outputs.runs()[-MAX_RUNS_SEARCHED:]):
         try:
@@ -198,30 +208,35 @@ def _has_same_model_and_gpu(manifest: Manifest, settings: Settings, training: Pr
 def _throughput_from_events(
     events: Sequence[Event], manifest: Manifest, settings: Settings, training: PreflightResult
 ) -> ThroughputEstimate | None:
-    newest = {event.kind: event for event in events}
-    metrics, network = newest.get("metrics"), newest.get("network")
+    latest = {event.kind: event for event in events}
+    metrics, network = latest.get("metrics"), latest.get("network")
     if metrics is None or not metrics.get("tokens_per_second"):
         return None
 
     source = f"measured in {manifest.run}"
     busy = metrics.get("busy_seconds")
-    had = (metrics.get("participants"), manifest.tokens_per_step, manifest.ranks_per_group)
-    has = (settings.replicas, training.tokens_per_step, _gpus_per_group(settings))
-    whole = float(metrics.get("tokens_per_second"))
+    old_layout = (metrics.get("participants"), manifest.tokens_per_step, manifest.ranks_per_group)
+    new_layout = (settings.replicas, training.tokens_per_step, _gpus_per_group(settings))
+    overall = float(metrics.get("tokens_per_second"))
     if not (busy and network and network.get("exchange") and manifest.micro_batches):
-        return ThroughputEstimate(tokens_per_second=whole, source=source, networks=(), compute_tokens_per_second=whole)
+        return ThroughputEstimate(
+            tokens_per_second=overall, source=source, networks=(), compute_tokens_per_second=overall
+        )
 
-    computing = manifest.tokens_per_step / manifest.micro_batches / manifest.ranks_per_group / busy
-    # The run has measured the time to send one part, in micro-batches. Two groups send two.
+    compute_only = manifest.tokens_per_step / manifest.micro_batches / manifest.ranks_per_group / busy
+    # The recorded value is the time to send one part, in units of micro-batches. Two groups send two parts.
     sent = _gradient_bytes(settings, training) / manifest.nodes_per_group
-    carried = NetworkModel(
+    measured_network = NetworkModel(
         name="",
         bandwidth=sent / (2 * network.get("exchange") * busy),
         overlap_fraction=step_time.BACKWARD_FRACTION if network.get("transport") == "gloo" else 0.0,
         allows_multi_node_groups=network.get("transport") == "nccl",
     )
-    if had == has:
+    if old_layout == new_layout:
         return ThroughputEstimate(
-            tokens_per_second=whole, source=source, networks=[carried], compute_tokens_per_second=computing
+            tokens_per_second=overall,
+            source=source,
+            networks=[measured_network],
+            compute_tokens_per_second=compute_only,
         )
-    return ThroughputEstimate(tokens_per_second=computing, source=source, networks=[carried])
+    return ThroughputEstimate(tokens_per_second=compute_only, source=source, networks=[measured_network])

@@ -1,9 +1,8 @@
-"""Replica groups on nodes that nobody else needs at the moment.
+"""Extra replica groups that run on otherwise idle nodes.
 
-The result of a run does not depend on the number of its groups. So a run may grow into idle nodes, and give them back.
-Its owner says how many groups it has in any case (``replicas``), and how many it may have (``up_to``). Those in between
-are an array of their own, which others may push aside: Slurm ends such a task and puts it back into the queue
-(preemption).
+A run's result does not depend on its number of groups, so a run can grow onto idle nodes and release them again. The
+user sets the guaranteed number of groups (``replicas``) and the maximum (``up_to``). The extra groups form a separate,
+low-priority job array, whose tasks Slurm can preempt and requeue.
 """
 
 from __future__ import annotations
@@ -16,49 +15,54 @@ from launcher.common.plan import SEMI_SYNC
 from launcher.settings import Settings
 from launcher.slurm import Slurm
 
-#: Other jobs of the same priority go first.
+#: Lets other jobs of the same priority start first.
 LOW_PRIORITY_FLAG = "--nice=1000000"
 
 
 def check_idle_settings(settings: Settings) -> None:
     if not settings.up_to:
         if settings.idle_flags:
-            raise UsageError("--idle-flags are for replica groups on idle nodes: say how many with --up-to")
+            raise UsageError(
+                "--idle-flags applies only to replica groups on idle nodes: set the maximum number of groups with "
+                "--up-to"
+            )
         return
 
     if settings.up_to <= settings.replicas:
         raise UsageError(
-            f"--up-to {settings.up_to} counts all replica groups of the run: it must be more than --replicas "
+            f"--up-to {settings.up_to} is the total number of replica groups, so it must be greater than --replicas "
             f"({settings.replicas})"
         )
     if settings.kind.is_user_code or settings.method in SEMI_SYNC:
-        what = "a script of your own" if settings.kind.is_user_code else settings.method
-        raise UsageError(f"with {what}, replica groups share the data, and none can join later: leave out --up-to")
+        what = "a custom script" if settings.kind.is_user_code else settings.method
+        raise UsageError(
+            f"with {what}, the data is split among the initial replica groups, so none can join later: remove --up-to"
+        )
 
 
 def extra_sbatch_flags(settings: Settings) -> list[str]:
-    """What sbatch is told of such groups only. It takes the last one of two equal flags."""
+    """Return the additional sbatch flags for groups on idle nodes. Append them: sbatch uses a flag's last value."""
     return [LOW_PRIORITY_FLAG, *settings.idle_flags] if settings.up_to else []
 
 
-def idle_array_flags(settings: Settings, usual: Sequence[str]) -> list[str]:
-    """All flags of sbatch for such groups. ``usual``: those of the others."""
-    kept = [flag for flag in usual if not flag.startswith("--array=")]
+def idle_array_flags(settings: Settings, main_flags: Sequence[str]) -> list[str]:
+    """Return all sbatch flags for the idle-node array, given the flags of the main array."""
+    kept = [flag for flag in main_flags if not flag.startswith("--array=")]
     return [*kept, *extra_sbatch_flags(settings), f"--array={settings.replicas}-{settings.up_to - 1}"]
 
 
 def preemption_warnings(settings: Settings, slurm: Slurm) -> Iterator[str]:
-    """What a person should know before others have to wait for their nodes."""
+    """Yield a note on which groups are preemptible, and a warning if they could keep other jobs waiting."""
     yield (f"replica groups {settings.replicas} to {settings.up_to - 1} use idle nodes, and can be preempted")
 
     try:
-        takes_back = slurm.has_preemption()
+        has_preemption = slurm.has_preemption()
     except KitError:
         return
 
     has_limit = any(re.match(r"--time\b", flag) for flag in settings.idle_flags)
-    if not takes_back and not has_limit:
+    if not has_preemption and not has_limit:
         yield (
-            "this Slurm has no preemption (PreemptType): other jobs wait until these groups reach their "
-            "time limit. Set a short one: --idle-flags=--time=1:00:00"
+            "preemption is disabled on this cluster (PreemptType), so other jobs must wait until these groups reach "
+            "their time limit. Set a short limit: --idle-flags=--time=1:00:00"
         )

@@ -1,8 +1,7 @@
-"""`submit -- bash job.sh`: the job script that people have, as `sbatch job.sh` takes it, and `launcher run` around what
-it does.
+"""Submit a user's existing job script (`submit -- bash job.sh`) so that it runs under `launcher run`.
 
-Slurm reads its `#SBATCH` lines, and keeps a copy of it. One line is added before its first command: it starts this copy
-again, as the command of `launcher run`.
+As with `sbatch job.sh`, Slurm reads the script's `#SBATCH` lines and keeps a copy of it. One line is inserted before
+the first command; it re-executes Slurm's copy as the command of `launcher run`.
 """
 
 from __future__ import annotations
@@ -30,156 +29,177 @@ from launcher.own_command.shell_script import MULTI_NODE_LAUNCH_PATTERN, SHELLS,
 from launcher.settings import SBATCH_FLAGS, Settings, without_job_variables
 from launcher.slurm import Slurm
 
-#: Options with which this kit starts the command on each node. Its own job script does that, as it does with an image.
+#: Options that make the launcher start the command on every node from its built-in job script, as it does for
+#: containers.
 GROUP_OPTIONS = {"replicas", "up_to", "nodes_per_replica", "spare_nodes", "ranks_per_node"}
-#: The line that is added.
+#: The line inserted before the script's first command. The marker variable prevents a second re-execution.
 REEXEC_LINE_TEMPLATE = (
     '[ "${{{copy}:-}}" ] || if [ -x {program} ]; then exec {start}; '
     'else echo "the command runs without the launcher: this node has no {program}" >&2; fi\n'
 )
-#: A command that needs one of its kind on each node, and more than one node.
+#: Matches a multi-node torchrun or accelerate command, which must be started once on every node.
 MULTI_NODE_PATTERN = re.compile(
     r"^[^#\n]*\b(?:torchrun|distributed\.(?:run|launch)|accelerate)\b[^#\n]*--(?:nnodes|num_machines)[ =](?!1\b)",
     re.MULTILINE,
 )
 FIRST_NODE_ONLY_WARNING = (
-    "the script runs once, on the first of its {0} nodes, as with sbatch. To run it on each of them, add "
+    "the script runs once, on the first of its {0} nodes, as with sbatch. To run it on every node, add "
     "--nodes-per-replica {0} before the ` -- `"
 )
 
 
-def prepare_command(words: Sequence[str]) -> list[str]:
-    """A command that can start by itself: with a file in place of what a shell would read, as in ``submit -- bash <
-    job.sh``."""
-    if words and re.match(r"\w+=", words[0]):  # as before a command of a shell
-        return ["env", *words]
-    is_shell = bool(words) and os.path.basename(words[0]) in SHELLS
-    if not is_shell or words[script_index(words) :] or sys.stdin.isatty() or not (text := sys.stdin.read()):
-        return [*words]
+def prepare_command(argv: Sequence[str]) -> list[str]:
+    """Return a command that can be executed directly, reading a shell's script from stdin if necessary.
+
+    Leading ``NAME=value`` assignments get an ``env`` prefix. For ``submit -- bash < job.sh``, stdin is saved to a
+    temporary file, which is deleted when this process exits.
+    """
+    if argv and re.match(r"\w+=", argv[0]):  # A shell-style variable assignment.
+        return ["env", *argv]
+    is_shell = bool(argv) and os.path.basename(argv[0]) in SHELLS
+    if not is_shell or argv[script_index(argv) :] or sys.stdin.isatty() or not (text := sys.stdin.read()):
+        return [*argv]
     with tempfile.NamedTemporaryFile("w", prefix="stdin-", suffix=".sh", delete=False) as file:
         file.write(text)
     atexit.register(os.unlink, file.name)
-    return [*words, file.name]
+    return [*argv, file.name]
 
 
 def script_header(text: str) -> str:
-    """Lines of a script up to its first command. sbatch reads those of them that begin with ``#SBATCH``."""
+    """Return the lines before a script's first command, which is where sbatch looks for ``#SBATCH`` directives."""
     lines = text.splitlines(keepends=True)
     return "".join(itertools.takewhile(lambda line: not line.strip() or line.startswith("#"), lines))
 
 
-def read_sbatch_script(words: Sequence[str]) -> str:
-    """Text of the job script that a command runs; empty: it has none with lines for sbatch."""
-    text = read_command_script(words) if words else ""
+def read_sbatch_script(argv: Sequence[str]) -> str:
+    """Return the text of the script that a command runs, or "" if there is no script with ``#SBATCH`` directives."""
+    text = read_command_script(argv) if argv else ""
     with contextlib.suppress(OSError, UnicodeDecodeError):
-        text = text or (Path(words[0]).read_text() if words and words[0].endswith(".py") else "")
+        text = text or (Path(argv[0]).read_text() if argv and argv[0].endswith(".py") else "")
     return text if sbatch_directives(text) else ""
 
 
 def sbatch_directives(text: str) -> list[str]:
-    """What a job script asks of sbatch, as words."""
+    """Return a job script's ``#SBATCH`` directives as a list of arguments."""
     return shlex.split("\n".join(re.findall(r"(?m)^#SBATCH\s(.*)", script_header(text))), comments=True)
 
 
-def runs_on_each_node(text: str, typed: Collection[str]) -> bool:
-    """Whether this kit starts a job script on each of its nodes: somebody has said so, or its torchrun is for several
-    nodes, and nothing in the script starts it on the others. Under sbatch alone, it would wait for them."""
-    if GROUP_OPTIONS & {*typed}:
+def runs_on_each_node(text: str, explicit: Collection[str]) -> bool:
+    """Return True if the launcher must start the job script on every node.
+
+    That is the case if the user passed one of `GROUP_OPTIONS`, or if the script has a multi-node torchrun but does not
+    start it on the other nodes. Under plain sbatch, that torchrun would wait for them in its rendezvous.
+    """
+    if GROUP_OPTIONS & {*explicit}:
         return True
-    wants_others = MULTI_NODE_PATTERN.search(text.replace("\\\n", " "))
-    return bool(wants_others) and requested_node_count(text) > 1 and not MULTI_NODE_LAUNCH_PATTERN.search(text)
+    multi_node_command = MULTI_NODE_PATTERN.search(text.replace("\\\n", " "))
+    return bool(multi_node_command) and requested_node_count(text) > 1 and not MULTI_NODE_LAUNCH_PATTERN.search(text)
 
 
 def requested_node_count(text: str) -> int:
-    """For how many nodes the lines of a job script ask, as far as this kit can read them."""
+    """Return the node count that a job script's directives request, or 1 if they cannot be parsed."""
     with contextlib.suppress(UsageError):
         return ParsedFlags.parse(sbatch_directives(text)).requested_resources()[0]
     return 1
 
 
-def per_node_settings(text: str, typed: Collection[str]) -> dict[str, Any]:
-    """Settings for a job script that this kit starts on each node. Slurm reads its lines there, too."""
-    lines = sbatch_directives(text)
-    asked = ParsedFlags.parse(lines).values
-    if asked.get("array", asked.get("a", "0")) != "0":
+def per_node_settings(text: str, explicit: Collection[str]) -> dict[str, Any]:
+    """Return the settings for a job script that is started on every node, including its ``#SBATCH`` directives."""
+    directives = sbatch_directives(text)
+    requested = ParsedFlags.parse(directives).values
+    if requested.get("array", requested.get("a", "0")) != "0":
         raise UsageError(
-            "the script asks for an array, and this kit would start it on each node of one task only: write `srun` "
-            "before its command, and leave out --nodes-per-replica and --replicas"
+            "the script requests a job array, but the launcher would start it on every node of a single task: put "
+            "`srun` before its command, and remove --nodes-per-replica and --replicas"
         )
     nodes = (
         {}
-        if "nodes_per_replica" in typed
-        else {"nodes_per_replica": str(ParsedFlags.parse(lines).requested_resources()[0])}
+        if "nodes_per_replica" in explicit
+        else {"nodes_per_replica": str(ParsedFlags.parse(directives).requested_resources()[0])}
     )
-    return {"lines": lines, **nodes}
+    return {"lines": directives, **nodes}
 
 
 def sbatch_flags_for(settings: Settings, names: Collection[str]) -> list[str]:
-    """Flags of sbatch for these settings."""
-    found = [f"{flag}={getattr(settings, name)}" for name, flag in SBATCH_FLAGS.items() if name in names]
+    """Return the sbatch flags for the settings listed in ``names``."""
+    flags = [f"{flag}={getattr(settings, name)}" for name, flag in SBATCH_FLAGS.items() if name in names]
     if {"gpus_per_node", "gpu_type"} & {*names}:
-        found.append(f"--gpus-per-node={settings.gpu_type and f'{settings.gpu_type}:'}{settings.gpus_per_node}")
-    return [*found, *(settings.sbatch_flags if "sbatch_flags" in names else [])]
+        flags.append(f"--gpus-per-node={settings.gpu_type and f'{settings.gpu_type}:'}{settings.gpus_per_node}")
+    return [*flags, *(settings.sbatch_flags if "sbatch_flags" in names else [])]
 
 
-def wrap_job_script(words: Sequence[str], text: str, settings: Settings, typed: Collection[str]) -> str:
-    """The job script as sbatch gets it. Its own lines win over those of this kit and of a profile, and settings that
-    are ``typed`` win over its lines."""
-    of_profile = [name for name in (*SBATCH_FLAGS, "sbatch_flags") if name not in typed and getattr(settings, name)]
-    name = os.path.basename(words[command_script_index(words)])
-    usual = ["--requeue", "--open-mode=append", f"--job-name={name}", *sbatch_flags_for(settings, of_profile)]
+def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit: Collection[str]) -> str:
+    """Return the job script to pass to sbatch, with default directives and the re-execution line inserted.
 
-    handed = {**settings.task_env({}), "TFT_OUTPUTS": str(settings.outputs.absolute())}
+    The script's directives override those of the launcher and the profile. The settings named in ``explicit`` are
+    omitted here, because the caller passes them on the sbatch command line, where they override the script.
+    """
+    inherited = [name for name in (*SBATCH_FLAGS, "sbatch_flags") if name not in explicit and getattr(settings, name)]
+    name = os.path.basename(argv[command_script_index(argv)])
+    default_flags = ["--requeue", "--open-mode=append", f"--job-name={name}", *sbatch_flags_for(settings, inherited)]
+
+    task_env = {**settings.task_env({}), "TFT_OUTPUTS": str(settings.outputs.absolute())}
     program = [str(Path(sys.prefix, "bin", "launcher"))]
     program = program if os.path.exists(program[0]) else [sys.executable, "-m", "launcher"]
-    start = shlex.join(["env", *(f"{name}={text}" for name, text in handed.items()), *program, "run", "--requeue"])
+    start = shlex.join(["env", *(f"{name}={text}" for name, text in task_env.items()), *program, "run", "--requeue"])
 
-    copy, command = "", f"exec {shlex.join(words)}\n"
-    begin = "#!/bin/bash\n"
-    if shell_index(words) is not None:
+    copy, command = "", f"exec {shlex.join(argv)}\n"
+    shebang = "#!/bin/bash\n"
+    if shell_index(argv) is not None:
         copy, command = ' --script "$0"', rewrite_bash_source(text[len(script_header(text)) :])
-        begin = text[: text.index("\n") + 1] if text.startswith("#!") else begin
+        shebang = text[: text.index("\n") + 1] if text.startswith("#!") else shebang
     line = REEXEC_LINE_TEMPLATE.format(
-        copy=COPY_MARKER_VARIABLE, program=shlex.quote(program[0]), start=f"{start}{copy} -- {shlex.join(words)}"
+        copy=COPY_MARKER_VARIABLE, program=shlex.quote(program[0]), start=f"{start}{copy} -- {shlex.join(argv)}"
     )
     return "".join(
-        [begin, *(f"#SBATCH {flag}\n" for flag in usual), script_header(text).removeprefix(begin), line, command]
+        [
+            shebang,
+            *(f"#SBATCH {flag}\n" for flag in default_flags),
+            script_header(text).removeprefix(shebang),
+            line,
+            command,
+        ]
     )
 
 
 def submit_job_script(
-    words: Sequence[str], text: str, settings: Settings, typed: Collection[str], echo: Echo, *, dry_run: bool
+    argv: Sequence[str], text: str, settings: Settings, explicit: Collection[str], echo: Echo, *, dry_run: bool
 ) -> None:
-    """Submit a job script. Its run exists at once, and has a guardian. Of an array, each task begins its own one.
-    ``is_dry``: only print the command, and say whether Slurm would take it."""
+    """Submit a job script, create its run directory, and start its guardian.
+
+    If the script is a job array, each task creates a separate run when it starts, and no guardian is started here. With
+    ``dry_run``, only print the sbatch command and whether Slurm would accept it.
+    """
     nodes = requested_node_count(text)
     if nodes > 1 and not MULTI_NODE_LAUNCH_PATTERN.search(text):
         print(FIRST_NODE_ONLY_WARNING.format(nodes), file=sys.stderr)
     outputs, slurm = create_outputs_dir(settings), Slurm()
-    chosen, script = sbatch_flags_for(settings, typed), wrap_job_script(words, text, settings, typed)
-    at = command_script_index(words)
-    folder, name = os.path.split(os.path.abspath(words[at]))
-    place = folder if os.access(folder, os.W_OK) else None  # scripts ask Slurm for it
-    with tempfile.NamedTemporaryFile("w", dir=place, prefix=f".{name}.") as file:
+    flags, script = sbatch_flags_for(settings, explicit), wrap_job_script(argv, text, settings, explicit)
+    script_position = command_script_index(argv)
+    folder, name = os.path.split(os.path.abspath(argv[script_position]))
+    temp_dir = folder if os.access(folder, os.W_OK) else None  # Scripts query Slurm for their directory.
+    with tempfile.NamedTemporaryFile("w", dir=temp_dir, prefix=f".{name}.") as file:
         file.write(script)
         file.flush()
         try:
-            number = slurm.submit_user_script(chosen + dry_run * ["--test-only"], [file.name, *words[at + 1 :]])
+            job_id = slurm.submit_user_script(
+                flags + dry_run * ["--test-only"], [file.name, *argv[script_position + 1 :]]
+            )
         except (KitError, OSError) as error:
             if not dry_run:
                 raise
             print(error, file=sys.stderr)
     if dry_run:
-        echo(f"{shlex.join(['sbatch', *chosen])} <<'END_OF_JOB_SCRIPT'\n{script}END_OF_JOB_SCRIPT")
+        echo(f"{shlex.join(['sbatch', *flags])} <<'END_OF_JOB_SCRIPT'\n{script}END_OF_JOB_SCRIPT")
         return
 
     with contextlib.suppress(KitError):
-        if any(task.task is not None for task in slurm.jobs(number)):
-            echo(f"array {number}: each task is a run, such as tft-{number}_0. `{LAUNCHER} list` shows them")
+        if any(task.task is not None for task in slurm.jobs(job_id)):
+            echo(f"array {job_id}: each task is a run, such as tft-{job_id}_0. `{LAUNCHER} list` shows them")
             return
-    run = outputs.run_for_array(number)
+    run = outputs.run_for_array(job_id)
     run.groups.mkdir(parents=True, exist_ok=True)
-    create_once(run.command_file, json.dumps({"words": [*words]}))
+    create_once(run.command_file, json.dumps({"words": [*argv]}))
     start_guardian(run, {**settings.variables, **without_job_variables(os.environ)}, echo)
-    for line in next_step_hints(run, format_command(words[0], words[1:])):
+    for line in next_step_hints(run, format_command(argv[0], argv[1:])):
         echo(line)

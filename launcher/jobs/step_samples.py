@@ -1,4 +1,4 @@
-"""Shows the text that a step has learnt from. Who sees a jump of the loss looks there first."""
+"""Print the training samples of a step, which are the first thing to check after a loss spike."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from launcher.run import RunDir
 
 
 def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
-    """Print the samples of a step, each as a whole if ``full``, with the files that they are from."""
+    """Print a step's samples with their source files. Samples are truncated unless ``full`` is set."""
     manifest = run.manifest()
     if not manifest.tokens_per_step or manifest.steps is None:
-        raise UsageError(f"{run.name} trains a script of its own, which alone knows what it reads")
+        raise UsageError(
+            f"cannot show samples for {run.name}: it runs a custom script, whose data the launcher does not track"
+        )
 
     config = titan_config.parse_job_config(run.config, manifest.extra_args)
     earlier = phases.steps_done(phases.parse_phases(config.training.phases))
     if not earlier < step <= manifest.steps:
-        raise UsageError(f"{run.name} reads the text of steps {earlier + 1} to {manifest.steps}: choose one of them")
+        raise UsageError(f"{run.name} covers steps {earlier + 1} to {manifest.steps}: choose a step in that range")
 
     count = manifest.tokens_per_step // config.training.seq_len
     datasets = mix.parse_mix(config.training.dataset, config.training.dataset_path)
@@ -29,11 +31,11 @@ def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
     try:
         samples = MixedDataset.from_config(config, count)
     except ValueError as error:
-        raise UsageError(f"{run.name} has read data that is not there any more: {error}") from None
+        raise UsageError(f"the data of {run.name} is no longer available: {error}") from None
     if changed := phases.describe_dataset_change(config, manifest.datasets):
-        raise UsageError(f"{changed}: nobody knows any more which text a step has read")
+        raise UsageError(f"{changed}: the samples of a step can no longer be reconstructed")
 
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `| head` ends it without a word
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Exit silently when piped into `head`.
     first = (step - 1) * count
     for position in range(first, first + count):
         file, token = samples.source(position)

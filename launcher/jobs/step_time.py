@@ -1,5 +1,7 @@
-"""What a step costs while nothing fails: how long the replica groups compute, how long they wait for each other's
-gradients, and what would make that shorter. docs/network.md has the formula."""
+"""Model the time of a failure-free step: compute time, time spent waiting for gradients, and ways to reduce the wait.
+
+docs/network.md gives the formula.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +9,15 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-#: Seconds of each step for all else that the groups do together.
+#: Time per step for all coordination between groups other than the gradient transfer.
 SYNC_OVERHEAD_SECONDS = 0.03
-#: Part of a micro-batch that is its backward pass. TCP already sends during the last one.
+#: The backward pass's share of a micro-batch. TCP transfers overlap with a step's last backward pass.
 BACKWARD_FRACTION = 2 / 3
-#: Part of a step for which the groups may wait before somebody is told what helps.
+#: Speedups are suggested if the groups wait for more than this fraction of a step.
 MAX_WAIT_FRACTION = 0.03
-#: How much larger steps may be made, and groups, to come below that.
+#: Factors by which a suggestion may enlarge the batch or the groups.
 SCALE_FACTORS = (2, 4, 8)
-#: Groups that should stay: of fewer, a lost one is missed too much.
+#: Suggestions keep at least this many groups. With fewer, losing one costs too much throughput.
 MIN_GROUPS = 4
 
 
@@ -23,26 +25,26 @@ MIN_GROUPS = 4
 class NetworkModel:
     name: str
     bandwidth: float
-    """Bytes a second that each node sends."""
+    """Bytes per second that each node sends."""
     overlap_fraction: float = 0.0
-    """Part of a micro-batch during which it already sends."""
+    """Fraction of a micro-batch that overlaps with the transfer."""
     potential_overlap: float = 0.0
-    """Part of a micro-batch during which it sends, if `make gpu-check` shows that NCCL can do it, too."""
+    """The overlap fraction that becomes available if `make gpu-check` shows that NCCL supports it."""
     allows_multi_node_groups: bool = False
-    """Whether it is fast enough for the GPUs of several nodes to share a model."""
+    """Whether the network is fast enough to shard a model across nodes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepCostModel:
     groups: int
     micro_batches: int
-    """Which the groups share. 0: each has an equal part of the step."""
+    """Micro-batches per step, divided among the groups, or 0 if every group computes an equal share."""
     total_compute_seconds: float
-    """Seconds that one group alone would compute."""
+    """Time that a single group would need to compute the entire step."""
     gradient_bytes: float
-    """Bytes of the gradients of one node."""
+    """Gradient bytes per node."""
     sync_every: int = 1
-    """Steps between two exchanges."""
+    """Exchange interval, in steps."""
 
     @property
     def compute_seconds(self) -> float:
@@ -51,7 +53,7 @@ class StepCostModel:
         return self.total_compute_seconds * math.ceil(self.micro_batches / self.groups) / self.micro_batches
 
     def wait_seconds(self, network: NetworkModel) -> float:
-        """Seconds for which the groups do not compute."""
+        """Return the average time per step that the groups spend waiting rather than computing."""
         if self.groups == 1:
             return 0.0
         sending = 2 * (self.groups - 1) / self.groups * self.gradient_bytes / network.bandwidth
@@ -64,17 +66,17 @@ class StepCostModel:
         return self.compute_seconds + self.wait_seconds(network)
 
     def wait_fraction(self, network: NetworkModel) -> float:
-        """Part of the time that the groups wait."""
+        """Return the fraction of the step time that the groups spend waiting."""
         return self.wait_seconds(network) / self.seconds(network)
 
     def with_larger_batch(self, factor: int) -> StepCostModel:
-        """A step with so many times as much text."""
+        """Return the model for a global batch that is ``factor`` times larger."""
         return replace(
             self, micro_batches=self.micro_batches * factor, total_compute_seconds=self.total_compute_seconds * factor
         )
 
     def with_larger_groups(self, factor: int) -> StepCostModel:
-        """This step on the same nodes, with so many times as many of them in each group."""
+        """Return the model for the same nodes, arranged in groups that are ``factor`` times larger."""
         return replace(
             self,
             groups=self.groups // factor,
@@ -86,32 +88,39 @@ class StepCostModel:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpeedupOption:
-    """What makes a step cheaper: so many times as much text in it, or as many nodes in each group."""
+    """A way to wait less: multiply the global batch size or, if ``merges_groups``, the group size by ``factor``."""
 
     factor: int
     merges_groups: bool
     wait_fraction: float
-    """Price that is left."""
+    """Fraction of each step that would still be spent waiting."""
 
 
 def speedup_options(step: StepCostModel, network: NetworkModel) -> Iterator[SpeedupOption]:
-    """What helps if a step is not cheap: the least change of each kind that is enough, or else the largest."""
+    """Yield up to one larger-batch and one larger-group option if the wait exceeds `MAX_WAIT_FRACTION`.
+
+    Each option uses the smallest factor that is sufficient, or else the largest that is possible.
+    """
     if step.wait_fraction(network) <= MAX_WAIT_FRACTION or not step.micro_batches:
         return
     larger = [
         SpeedupOption(
-            factor=each, merges_groups=False, wait_fraction=step.with_larger_batch(each).wait_fraction(network)
+            factor=candidate,
+            merges_groups=False,
+            wait_fraction=step.with_larger_batch(candidate).wait_fraction(network),
         )
-        for each in SCALE_FACTORS
+        for candidate in SCALE_FACTORS
     ]
-    joined = [
+    merged = [
         SpeedupOption(
-            factor=each, merges_groups=True, wait_fraction=step.with_larger_groups(each).wait_fraction(network)
+            factor=candidate,
+            merges_groups=True,
+            wait_fraction=step.with_larger_groups(candidate).wait_fraction(network),
         )
-        for each in SCALE_FACTORS
+        for candidate in SCALE_FACTORS
         if network.allows_multi_node_groups
-        and step.groups >= MIN_GROUPS * each
-        and step.groups % each == step.micro_batches % each == 0
+        and step.groups >= MIN_GROUPS * candidate
+        and step.groups % candidate == step.micro_batches % candidate == 0
     ]
-    for kind in filter(None, (larger, joined)):
-        yield next((each for each in kind if each.wait_fraction <= MAX_WAIT_FRACTION), kind[-1])
+    for options in filter(None, (larger, merged)):
+        yield next((candidate for candidate in options if candidate.wait_fraction <= MAX_WAIT_FRACTION), options[-1])

@@ -1,12 +1,18 @@
-"""Refuses a training that would fail, before anything starts. Without torch, but for one process.
+"""Reject a training configuration that would fail, before anything starts. Only one subprocess imports torch.
 
-- `checks.py`: all checks, in their order
-- `titan_config.py`: reads a config file as torchtitan does; `extra_fields.py`: what this kit adds to it;
-  `recipes.py`: a recipe of torchtitan 0.4 in its place
-- `toml_errors.py`, `field_errors.py`: what is wrong with its lines, its names and its values
-- `ignored_fields.py`: fields that this kit refuses or has no use for; `defaults.py`: values that nobody has chosen
-- `setting_rules.py`: limits of this kit; `config_warnings.py`: values that do something else than most people mean
-- `data_rules.py`: tokenizer and token files; `packages.py`: installed packages
-- `torchtitan_check.py`: starts a process in which torchtitan builds the model. What that finds, also of the sizes of a
-  model, is in `launcher/train/titan/model_rules.py`
+- `checks.py`: runs all checks in order
+- `titan_config.py`: parses a config file as torchtitan does
+- `extra_fields.py`: the fields that the launcher adds to torchtitan's configuration
+- `recipes.py`: torchtitan 0.4 recipes
+- `toml_errors.py`: explains TOML syntax errors
+- `field_errors.py`: explains unknown fields and values of the wrong type
+- `ignored_fields.py`: fields that the launcher rejects or ignores
+- `defaults.py`: defaults that are derived from other values
+- `setting_rules.py`: invalid or unsupported combinations of settings
+- `config_warnings.py`: valid values that are probably unintended
+- `unused_settings.py`: launcher settings that have no effect on a run
+- `data_rules.py`: checks the tokenizer and token files
+- `packages.py`: checks the installed packages
+- `torchtitan_check.py`: builds the model with torchtitan in a subprocess. Its rules, including those for model sizes,
+  are in `launcher/train/titan/model_rules.py`
 """

@@ -1,4 +1,4 @@
-"""Values that are allowed, and do something else than most people mean."""
+"""Warnings about values that are valid but probably unintended."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from launcher.checkpoints.hf_model import has_safetensors
 
 
 def find_suspicious_values(config: Any) -> Iterator[str]:
-    """What such a value will do, one line for each."""
-    folder, first = config.model.hf_assets_path, config.checkpoint
-    if not (first.initial_load_path or first.initial_load_in_hf) and has_safetensors(folder):
-        yield f"{folder} has weights, and this run begins with random ones. To begin with them: --from {folder}"
-    if ":" in config.model.name:  # a recipe has its own schedule
+    """Yield a warning that describes the effect of each suspicious value."""
+    folder, checkpoint = config.model.hf_assets_path, config.checkpoint
+    if not (checkpoint.initial_load_path or checkpoint.initial_load_in_hf) and has_safetensors(folder):
+        yield f"{folder} contains weights, but this run starts from random weights. To load them, add --from {folder}"
+    if ":" in config.model.name:  # A recipe defines its own schedule.
         return
     yield from _check_learning_rate(config)
     if config.training.max_norm <= 0:
         yield (
-            f"training.max_norm = {config.training.max_norm:g} makes each gradient 0, and nothing is learnt. For no "
-            "limit, write 1e9"
+            f"training.max_norm = {config.training.max_norm:g} clips every gradient to 0, so the model learns nothing. "
+            "To disable clipping, set it to 1e9"
         )
     if config.validation.enable and config.validation.freq > config.training.steps:
         yield f"the run ends before its first validation: validation.freq is {config.validation.freq} steps"
@@ -30,14 +30,15 @@ def _check_learning_rate(config: Any) -> Iterator[str]:
     rate, factor = config.optimizer.lr, schedule.min_lr_factor
     if 0 < factor <= rate:
         yield (
-            f"the learning rate falls to {factor * rate:.2g}: lr_scheduler.min_lr_factor is a part of optimizer.lr. If "
-            f"it should end at {factor:g}, write {factor / rate:.2g}"
+            f"the learning rate decays to {factor * rate:.2g}, because lr_scheduler.min_lr_factor is a fraction of "
+            f"optimizer.lr. To end at {factor:g}, set it to {factor / rate:.2g}"
         )
     steps = int(schedule.total_steps or config.training.steps)
-    rises = int(schedule.warmup_steps)
-    if 2 * rises > steps > 1:
-        falls = f"for most of the run, and falls in {steps - rises} steps only"
+    warmup = int(schedule.warmup_steps)
+    if 2 * warmup > steps > 1:
+        short_decay = f"for most of the run and decays for only {steps - warmup} steps"
         yield (
-            f"the learning rate rises {falls if rises < steps else 'until the last step, and never falls'}: "
-            f"lr_scheduler.warmup_steps is {rises}, and the run has {steps} steps. Usual is a tenth of them or less"
+            f"the learning rate warms up {short_decay if warmup < steps else 'until the last step and never decays'}: "
+            f"lr_scheduler.warmup_steps is {warmup}, and the run has {steps} steps. A tenth of the run or less is "
+            "typical"
         )

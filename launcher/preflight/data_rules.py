@@ -1,5 +1,6 @@
-"""Whether the tokenizer and the token files of a training are there, and fit each other and the model. If something is
-missing, the error has the command that makes it.
+"""Check that the tokenizer and token files exist and match each other and the model.
+
+If something is missing, the error includes the command that creates it.
 """
 
 from __future__ import annotations
@@ -23,20 +24,20 @@ from launcher.data.tokens import (
 from launcher.preflight import ignored_fields
 from launcher.settings import Settings
 
-#: Where `launcher assets` puts what it gets.
+#: The output directory of `launcher assets`.
 ASSETS_DIR = Path("outputs/assets")
-#: What `launcher assets --dataset` gets.
+#: Datasets that `launcher assets --dataset` can download.
 PUBLIC_DATASETS = ("c4", "c4_validation")
-#: Any of these makes a folder a tokenizer.
+#: A directory counts as a tokenizer if it contains any of these files.
 TOKENIZER_FILES = ("tokenizer.json", "vocab.json", "vocab.txt")
-#: Parts of a token file in which the highest token is looked for. To read all of it may take minutes.
+#: How many windows of a token file are scanned for the largest token ID. A full scan could take minutes.
 MAX_SCAN_WINDOWS = 16
-#: Tokens in each part.
+#: Tokens per window.
 SCAN_WINDOW_TOKENS = 1 << 16
 
 
 def find_data_problems(config: Any, settings: Settings) -> Iterator[str]:
-    """What is missing, or does not fit."""
+    """Yield a message for each missing or mismatched tokenizer or dataset."""
     yield from _check_tokenizer(config, settings)
     tokenizer = Path(str(config.model.hf_assets_path))
     for name, section in _data_sections(config).items():
@@ -53,7 +54,7 @@ def find_data_problems(config: Any, settings: Settings) -> Iterator[str]:
 
 
 def _data_sections(config: Any) -> dict[str, Any]:
-    """The sections that name datasets."""
+    """Return the enabled config sections that specify datasets, by name."""
     return {"training": config.training} | ({"validation": config.validation} if config.validation.enable else {})
 
 
@@ -65,25 +66,28 @@ def _datasets(name: str, section: Any) -> list[MixEntry]:
 
 
 def _check_tokenizer(config: Any, settings: Settings) -> Iterator[str]:
-    """What is wrong with the tokenizer."""
+    """Yield a message if the configured tokenizer is missing or its tokenizer_config.json is invalid."""
     folder = Path(str(config.model.hf_assets_path))
-    is_named = config.model.hf_assets_path != type(config)().model.hf_assets_path
-    if is_named and not any((folder / name).is_file() for name in TOKENIZER_FILES):
+    is_configured = config.model.hf_assets_path != type(config)().model.hf_assets_path
+    if is_configured and not any((folder / name).is_file() for name in TOKENIZER_FILES):
         convert = tokenizer_conversion_hint([file.name for file in folder.glob("*")], folder, folder)
-        get = f"run `{LAUNCHER} {_command_for_tokenizer(folder)}` on the login node{_flag_for_tokenizer(folder)}"
-        yield f"no tokenizer in {folder} ({ignored_fields.field_source(settings, 'model.hf_assets_path')}): {convert or get}"
+        download = f"run `{LAUNCHER} {_command_for_tokenizer(folder)}` on the login node{_flag_for_tokenizer(folder)}"
+        yield (
+            f"no tokenizer in {folder} ({ignored_fields.field_source(settings, 'model.hf_assets_path')}): "
+            f"{convert or download}"
+        )
 
     settings_file = folder / "tokenizer_config.json"
     try:
         json.loads(settings_file.read_text(encoding="utf-8"))
     except FileNotFoundError:
         pass
-    except ValueError as error:  # torchtitan would fail, too, when it masks documents or when the model is exported
-        yield f"{settings_file} cannot be read ({error}): get the tokenizer again, or save the file as plain UTF-8"
+    except ValueError as error:  # torchtitan would also fail, when masking documents or exporting.
+        yield f"{settings_file} cannot be read ({error}): download the tokenizer again, or save the file as plain UTF-8"
 
 
 def _command_for_tokenizer(folder: Path) -> str:
-    """The command that gets the tokenizer for which a folder is named."""
+    """Return the launcher subcommand that fetches a tokenizer, guessing the model from the directory's name."""
     if "debug" in str(folder):
         return "assets --debug"
     owner = folder.parent if len(folder.parts) == 2 and not folder.parent.exists() else "OWNER"
@@ -91,47 +95,48 @@ def _command_for_tokenizer(folder: Path) -> str:
 
 
 def _flag_for_tokenizer(folder: Path) -> str:
-    """What else to do if `launcher assets` puts the tokenizer into another folder than the one that is named. The
-    configurations of torchtitan name ``./assets/hf/Llama-3.1-8B``."""
-    place = ASSETS_DIR / folder.name
-    if "debug" in str(folder) or folder.absolute() == place.absolute():
+    """Return advice to add a flag if `launcher assets` will store the tokenizer outside ``folder``, otherwise "".
+
+    For example, torchtitan's configs use ``./assets/hf/Llama-3.1-8B``.
+    """
+    destination = ASSETS_DIR / folder.name
+    if "debug" in str(folder) or folder.absolute() == destination.absolute():
         return ""
-    return f", and add `-- --model.hf_assets_path={place}`"
+    return f", and add `-- --model.hf_assets_path={destination}`"
 
 
 # -- token files -------------------------------------------------------------------------------
 
 
-def _check_dataset(dataset: MixEntry, seq_len: int, where: str, tokenizer: Path) -> Iterator[str]:
+def _check_dataset(dataset: MixEntry, seq_len: int, source: str, tokenizer: Path) -> Iterator[str]:
     try:
         files = token_files(dataset.path)
     except ValueError as error:
-        place = ASSETS_DIR / Path(dataset.path).name
-        is_made_there = Path(dataset.path).absolute() == place.absolute()
-        then = "or correct the path" if is_made_there else f"and name {place}, or correct the path"
-        yield f"{error} ({where}): run `{LAUNCHER} {_command_for_dataset(dataset, tokenizer)}`, {then}"
+        destination = ASSETS_DIR / Path(dataset.path).name
+        is_destination = Path(dataset.path).absolute() == destination.absolute()
+        next_step = "or correct the path" if is_destination else f"and use {destination}, or correct the path"
+        yield f"{error} ({source}): run `{LAUNCHER} {_command_for_dataset(dataset, tokenizer)}`, {next_step}"
         return
 
     count = sum(file.length for file in files)
     if count <= seq_len:
-        yield (
-            f"{dataset.path} has {count:,} tokens, and one sample needs {seq_len + 1:,}: add text, or lower the seq_len"
-        )
+        yield (f"{dataset.path} has {count:,} tokens, but one sample needs {seq_len + 1:,}: add data or lower seq_len")
 
     folder = files[0].path.parent
     if (folder / INCOMPLETE_MARKER).exists():
-        yield (
-            f"{folder} is not complete: wait for the end of `{LAUNCHER} assets`, or run it again if it was interrupted"
-        )
+        yield (f"{folder} is incomplete: wait for `{LAUNCHER} assets` to finish, or run it again if it was interrupted")
 
     used = folder / "tokenizer" / "tokenizer.json"
-    chosen = tokenizer / "tokenizer.json"
-    if used.is_file() and chosen.is_file() and not is_same_tokenizer(used, chosen):
-        yield f"{folder} was made with another tokenizer than {chosen}: add `-- --model.hf_assets_path={used.parent}`"
+    configured = tokenizer / "tokenizer.json"
+    if used.is_file() and configured.is_file() and not is_same_tokenizer(used, configured):
+        yield (
+            f"{folder} was created with a different tokenizer than {configured}: add `-- "
+            f"--model.hf_assets_path={used.parent}`"
+        )
 
 
 def _command_for_dataset(dataset: MixEntry, tokenizer: Path) -> str:
-    """The command that makes the token files of a dataset."""
+    """Return the launcher subcommand that creates a dataset's token files."""
     name = Path(dataset.path).name
     if name.startswith("debug"):
         return "assets --debug"
@@ -140,25 +145,25 @@ def _command_for_dataset(dataset: MixEntry, tokenizer: Path) -> str:
 
 
 def find_vocabulary_problems(config: Any, vocabulary: int) -> Iterator[str]:
-    """Datasets with tokens that the model does not know. ``vocabulary`` is how many it knows."""
+    """Yield a message for each dataset with token IDs beyond the model's vocabulary size."""
     for name, section in _data_sections(config).items():
         for dataset in _datasets(name, section):
             highest = max(map_in_threads(_max_token_id, token_files(dataset.path)))
             if highest >= vocabulary:
                 yield (
-                    f"{dataset.path} has tokens up to number {highest:,}, and the model knows only {vocabulary:,} "
-                    "tokens: import the text with the tokenizer of the model"
+                    f"{dataset.path} contains token IDs up to {highest:,}, but the model's vocabulary has only "
+                    f"{vocabulary:,} tokens: import the data again with the model's tokenizer"
                 )
 
 
 def _max_token_id(file: TokenFileInfo) -> int:
-    """The highest number of a token in a file.
+    """Return the largest token ID in a file, or -1 if the file is empty.
 
-    `launcher assets` has written it down. Large files of other programs are not read as a whole.
+    `launcher assets` records this value. Large files from other tools are only sampled, so the result may be too low.
     """
-    known: int = read_source(file.path).get("largest", -1)
-    if known >= 0 or not file.length:
-        return known
+    recorded: int = read_source(file.path).get("largest", -1)
+    if recorded >= 0 or not file.length:
+        return recorded
 
     import numpy as np
 
@@ -172,7 +177,7 @@ def _max_token_id(file: TokenFileInfo) -> int:
 
 
 def validation_overlap_warnings(config: Any) -> Iterator[str]:
-    """What a person is told of validation sets with texts that the model learns from."""
+    """Yield a warning for each validation set that overlaps significantly with the training data."""
     if not config.validation.enable:
         return
     from launcher.data import document_index, overlap
@@ -180,11 +185,12 @@ def validation_overlap_warnings(config: Any) -> Iterator[str]:
     training = [
         index for part in _datasets("training", config.training) for index in document_index.load_indexes(part.path)
     ]
-    for each in _datasets("validation", config.validation):
-        overlapping = overlap.find_validation_leakage(document_index.load_indexes(each.path), training)
+    for dataset in _datasets("validation", config.validation):
+        overlapping = overlap.find_validation_leakage(document_index.load_indexes(dataset.path), training)
         if overlapping.is_significant:
             yield (
-                f"the training reads texts of the validation set {each.name}: {overlapping.num_matches:,} of "
-                f"{overlapping.num_checked:,} that were looked for, such as one in {overlapping.example[1]}. So its "
-                "loss will look better than the model is: take other text for one of them"
+                f"the training data contains documents from the validation set {dataset.name}: "
+                f"{overlapping.num_matches:,} of {overlapping.num_checked:,} checked, such as one in "
+                f"{overlapping.example[1]}. The validation loss will be too optimistic: use different data for "
+                "training or validation"
             )

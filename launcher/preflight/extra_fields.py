@@ -1,9 +1,9 @@
-"""Settings of this kit in torchtitan's configuration, beyond those of torchtitan itself.
+"""Fields that the launcher adds to torchtitan's configuration.
 
-They can be written in the config file and as flags, as all others: ``[model.sizes]`` or ``--model.sizes.dim``.
+Like any other field, they can be set in the config file (``[model.sizes]``) or with a flag (``--model.sizes.dim``).
 """
 
-# Without `from __future__ import annotations`: torchtitan reads the types of these fields.
+# Do not add `from __future__ import annotations`: torchtitan reads these fields' types at run time.
 
 import tomllib
 from dataclasses import dataclass, field
@@ -16,36 +16,36 @@ from launcher.preflight import field_errors
 
 @dataclass
 class ModelSizes:
-    """Sizes of a Llama that differ from those of ``model.flavor``."""
+    """Overrides for the Llama dimensions that ``model.flavor`` defines."""
 
     dim: int | None = None
-    """Width of the model"""
+    """Model (embedding) dimension"""
 
     hidden_dim: int | None = None
-    """Width inside the feed-forward layers"""
+    """Hidden dimension of the feed-forward layers"""
 
     n_layers: int | None = None
     n_heads: int | None = None
     n_kv_heads: int | None = None
-    """Heads of keys and values"""
+    """Number of key/value heads"""
 
     vocab_size: int | None = None
-    """How many tokens the model knows"""
+    """Vocabulary size"""
 
     norm_eps: float | None = None
     rope_theta: float | None = None
 
     rope_factor: float | None = None
-    """By which positions are scaled for long texts. 1: not at all"""
+    """RoPE scaling factor for long contexts; 1 disables scaling"""
 
     rope_low_freq_factor: float | None = None
     rope_high_freq_factor: float | None = None
 
     rope_original_length: int | None = None
-    """Sequence length before that scaling"""
+    """Sequence length before RoPE scaling"""
 
     tied_embeddings: bool = False
-    """Whether the last layer has the weights of the embeddings"""
+    """Whether the output layer shares its weights with the embeddings"""
 
 
 @dataclass
@@ -56,13 +56,13 @@ class ExtraModelFields:
 @dataclass
 class ExtraTrainingFields:
     phases: str = ""
-    """Phases that are over. `submit --resume` writes this"""
+    """Completed data phases; set by `submit --resume`"""
 
 
 @dataclass
 class ExtraDebugFields:
     ordered_sums: bool = False
-    """Whether FSDP adds gradients in the order of the ranks, and not in that of NCCL"""
+    """Whether FSDP sums gradients in rank order instead of NCCL's order"""
 
 
 @dataclass
@@ -73,15 +73,15 @@ class ExtraJobConfig:
 
 
 def with_extra_fields(manager: type[Any]) -> type[Any]:
-    """torchtitan's ``ConfigManager``, which then knows these settings, too."""
+    """Return a subclass of torchtitan's ``ConfigManager`` that accepts the extra fields and validates the file."""
 
     class Manager(manager):  # type: ignore[misc]
         def _maybe_load_toml(self, args: list[str]) -> dict[str, Any] | None:
-            # torchtitan takes only plain UTF-8.
-            named = [arg.partition("=")[2] for arg in args if arg.startswith("--job.config_file=")]
-            values: dict[str, Any] = tomllib.loads(text_files.read(Path(named[0]))) if named else {}
+            # torchtitan's own loader accepts only plain UTF-8.
+            paths = [arg.partition("=")[2] for arg in args if arg.startswith("--job.config_file=")]
+            values: dict[str, Any] = tomllib.loads(text_files.read(Path(paths[0]))) if paths else {}
             training = values.get("training", {})
-            if isinstance(datasets := training.get("dataset"), dict):  # a table [training.dataset]
+            if isinstance(datasets := training.get("dataset"), dict):  # A [training.dataset] table.
                 training["dataset"] = ",".join(f"{name}={weight}" for name, weight in datasets.items())
             validation = values.get("validation", {})
             if isinstance(sets := validation.get("dataset"), list):
@@ -90,9 +90,9 @@ def with_extra_fields(manager: type[Any]) -> type[Any]:
 
         def _maybe_add_custom_config(self, args: list[str], values: dict[str, Any] | None) -> type[Any]:
             config: type[Any] = super()._maybe_add_custom_config(args, values)
-            known: type[Any] = self._merge_configs(config, ExtraJobConfig)
-            field_errors.check_fields(known, values or {})
-            self.known = known
-            return known
+            merged: type[Any] = self._merge_configs(config, ExtraJobConfig)
+            field_errors.check_fields(merged, values or {})
+            self.known = merged
+            return merged
 
     return Manager

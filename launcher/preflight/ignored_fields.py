@@ -1,5 +1,6 @@
-"""Fields of torchtitan 0.2.2's configuration that this kit does not follow: it refuses them, or names them as without
-effect. A test goes through all fields, so that none is ignored in silence.
+"""Fields of torchtitan 0.2.2's configuration that the launcher rejects or reports as having no effect.
+
+A test goes through all fields to ensure that none is silently ignored.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Any
 from launcher.common.errors import LAUNCHER
 from launcher.settings import Settings
 
-#: Fields of the methods whose groups train by themselves between two syncs. Other methods have no use for them.
+#: Fields that only LocalSGD and DiLoCo use.
 SEMI_SYNC_FIELDS = tuple(
     f"fault_tolerance.{name}"
     for name in (
@@ -23,41 +24,41 @@ SEMI_SYNC_FIELDS = tuple(
     )
 )
 
-#: Fields that ask for what this kit cannot do, and what to do instead.
+#: Unsupported fields, each with advice on what to do instead.
 UNSUPPORTED_FIELDS: Mapping[str, str] = {
     "parallelism.pipeline_parallel_schedule_csv": (
-        "name one of torch's schedules in parallelism.pipeline_parallel_schedule"
+        "select one of torch's schedules with parallelism.pipeline_parallel_schedule"
     ),
-    "training.enable_cpu_offload": "take more nodes for each replica group (--nodes-per-replica)",
-    "optimizer.early_step_in_backward": "leave it out, because gradients are first summed between the replica groups",
-    "checkpoint.folder": "leave it out, because checkpoints are in the folder of the run",
-    "checkpoint.load_step": "name the folder …/step-N in checkpoint.initial_load_path",
-    "checkpoint.initial_load_in_hf_quantized": "give the model in bfloat16 or float32",
-    "checkpoint.exclude_from_loading": "leave it out, because a checkpoint is loaded as a whole",
+    "training.enable_cpu_offload": "use more nodes per replica group (--nodes-per-replica)",
+    "optimizer.early_step_in_backward": "remove it, because gradients must first be summed across the replica groups",
+    "checkpoint.folder": "remove it, because checkpoints are stored in the run directory",
+    "checkpoint.load_step": "set checkpoint.initial_load_path to the …/step-N directory",
+    "checkpoint.initial_load_in_hf_quantized": "provide the model in bfloat16 or float32",
+    "checkpoint.exclude_from_loading": "remove it, because checkpoints are always loaded in full",
     "checkpoint.create_seed_checkpoint": "debug.seed gives all replica groups the same weights",
     "checkpoint.load_only": "use --checkpoint.no-enable instead",
-    "comm.mode": "leave it out: this kit trains for real",
-    "memory_estimation.enable": "leave it out: torchtitan's own trainer estimates the memory",
+    "comm.mode": "remove it, because the launcher does not simulate communication",
+    "memory_estimation.enable": "remove it, or run torchtitan's trainer directly to estimate memory",
 }
 
 _DATALOADER_REASON = "samples are read from memory-mapped files"
-#: Fields that change nothing here, and why if that is not obvious. The user is told of them.
+#: Fields that have no effect, each with the reason unless it is obvious. Setting one produces a warning.
 INEFFECTIVE_FIELDS: Mapping[str, str] = {
-    "job.dump_folder": "runs are in the folder of --outputs",
+    "job.dump_folder": "runs are stored in the --outputs directory",
     "checkpoint.enable_first_step_checkpoint": "",
     "checkpoint.last_save_in_hf": f"`{LAUNCHER} export` writes a Hugging Face model",
-    "checkpoint.last_save_model_only": "each checkpoint has the whole state",
+    "checkpoint.last_save_model_only": "every checkpoint contains the full training state",
     "checkpoint.export_dtype": "",
     "checkpoint.async_mode": "checkpoints are always written in the background",
-    "checkpoint.enable_ft_dataloader_checkpoints": "there is no state of a data loader",
-    "comm.train_timeout_seconds": "comm.init_timeout_seconds is for all steps",
+    "checkpoint.enable_ft_dataloader_checkpoints": "the data loader is stateless",
+    "comm.train_timeout_seconds": "comm.init_timeout_seconds applies to all steps",
     "experimental.custom_args_module": "use job.custom_config_module",
-    "fault_tolerance.replica_id": "the kit numbers the replica groups",
-    "fault_tolerance.group_size": "--replicas says it",
-    "fault_tolerance.min_replica_size": "--min-replicas is for the first step",
+    "fault_tolerance.replica_id": "the launcher numbers the replica groups",
+    "fault_tolerance.group_size": "set by --replicas",
+    "fault_tolerance.min_replica_size": "use --min-replicas, which applies to the first step",
     "memory_estimation.disable_fake_mode": "",
     "parallelism.context_parallel_rotate_method": "",
-    "profiling.enable_profiling": f"`{LAUNCHER} profile` writes what a rank does",
+    "profiling.enable_profiling": f"use `{LAUNCHER} profile` to trace a rank",
     "profiling.save_traces_folder": "",
     "profiling.profile_freq": "",
     "profiling.profiler_active": "",
@@ -76,42 +77,42 @@ INEFFECTIVE_FIELDS: Mapping[str, str] = {
     "validation.dataloader.prefetch_factor": _DATALOADER_REASON,
 }
 
-#: Flags that the kit gives to its trainer itself, and what a person types instead.
+#: Flags that the launcher passes to the trainer itself, each with the alternative for users.
 RESERVED_FLAGS: Mapping[str, str] = {
-    "job.config_file": "give the file as an argument of `submit`, before ` -- `, or in TFT_CONFIG",
-    "job.dump_folder": "say --outputs before ` -- `, or TFT_OUTPUTS",
-    "fault_tolerance.no_enable": "for a job without replica groups: `sbatch llama3.1-8b-pretraining.sh`",
+    "job.config_file": "pass the file as an argument of `submit`, before ` -- `, or set TFT_CONFIG",
+    "job.dump_folder": "pass --outputs before ` -- `, or set TFT_OUTPUTS",
+    "fault_tolerance.no_enable": "for a job without replica groups, run `sbatch llama3.1-8b-pretraining.sh`",
 }
 
 
 def non_default_fields(config: Any, names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Fields that have another value than usual, with what is said of them."""
-    usual = type(config)()
-    for name, words in names.items():
-        if _field_value(config, name) != _field_value(usual, name):
-            yield name, words
+    """Yield the name and message of each field in ``names`` that differs from its default."""
+    defaults = type(config)()
+    for name, message in names.items():
+        if _field_value(config, name) != _field_value(defaults, name):
+            yield name, message
 
 
 def _field_value(config: Any, name: str) -> Any:
-    """A field; None if this configuration has no such field."""
+    """Return the value of a dotted field name, or None if the configuration has no such field."""
     for part in name.split("."):
         config = getattr(config, part, None)
     return config
 
 
 def fields_set_by(flags: Sequence[str]) -> list[str]:
-    """The field that each of these flags sets. Empty for a word that is none: the value of the flag before it."""
+    """Return the field that each argument sets, or "" for an argument that is the previous flag's value."""
     names = (flag.partition("=")[0].removeprefix("--").replace("-", "_") for flag in flags)
     return [name if flag.startswith("--") else "" for flag, name in zip(flags, names, strict=True)]
 
 
 def find_reserved_flags(flags: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Flags that only the kit may set, with what a person types instead."""
+    """Yield each of ``flags`` that is reserved for the launcher, with the alternative for users."""
     for name in fields_set_by(flags):
         if name in RESERVED_FLAGS:
             yield name, RESERVED_FLAGS[name]
 
 
 def field_source(settings: Settings, name: str) -> str:
-    """Where the user has set a field of torchtitan's configuration: as a flag, or in the config file."""
+    """Describe where the user set a torchtitan field: in a flag or in the config file."""
     return f"--{name}" if name in fields_set_by(settings.flags) else f"{name} in {settings.config}"

@@ -1,4 +1,4 @@
-"""Recipes of torchtitan 0.4 have a name with a colon, ``module:function``, and a folder with that version."""
+"""torchtitan 0.4 recipes, which are named ``module:function`` and use a separate torchtitan installation."""
 
 from __future__ import annotations
 
@@ -11,30 +11,31 @@ from typing import Any
 
 from launcher.common.errors import UsageError
 
-#: Where `make recipes` installs it: torchtitan 0.2.2, which reads the settings, has the same name.
+#: Where `make recipes` installs torchtitan 0.4. Its package name conflicts with torchtitan 0.2.2, which parses the
+#: settings.
 TITAN4_DIR = Path(sys.prefix, "recipes", "titan4")
 
 
 def is_recipe(flags: Sequence[str]) -> bool:
-    """Whether these flags of the trainer name a recipe, and no model of torchtitan 0.2.2."""
+    """Return True if the trainer flags select a recipe rather than a torchtitan 0.2.2 model."""
     names = [flag for flag in flags if flag.startswith("--model.name=")]
     return bool(names) and ":" in names[-1]
 
 
 def titan4_version() -> str:
-    """Of the torchtitan that trains recipes; empty: there is none here."""
+    """Return the version of the torchtitan that is installed for recipes, or "" if there is none."""
     return next(
         (package.version for package in distributions(path=[str(TITAN4_DIR)]) if package.name == "torchtitan"), ""
     )
 
 
-#: Has what a recipe does not say: its data, for example.
+#: Supplies the settings that a recipe does not define, such as the data.
 DEFAULT_RECIPE_CONFIG = "configs/recipe.toml"
 
 
 def recipe_settings(recipe: str, config: str, flags: Sequence[str]) -> dict[str, Any]:
-    """Settings of a run that trains a recipe: the name of the model. ``config`` is empty if nobody has named one."""
+    """Return the settings that select a recipe as the model. An empty ``config`` selects `DEFAULT_RECIPE_CONFIG`."""
     if not re.fullmatch(r"\w+(\.\w+)*:\w+", recipe):
         example = "torchtitan_recipes.models.llama3:llama3_8b"
-        raise UsageError(f"--recipe {recipe!r} is no module:function, such as {example} (docs/recipes.md)")
+        raise UsageError(f"invalid --recipe {recipe!r}: expected module:function, such as {example} (docs/recipes.md)")
     return {"config": config or DEFAULT_RECIPE_CONFIG, "flags": [f"--model.name={recipe}", *flags]}

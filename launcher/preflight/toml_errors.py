@@ -1,4 +1,4 @@
-"""Shows the line of a TOML file that cannot be read, and says what is mostly wrong with such a line."""
+"""Explain a TOML syntax error by showing the offending line and its most likely cause."""
 
 from __future__ import annotations
 
@@ -7,87 +7,90 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-#: What people type who know Python, YAML or Windows better, and what TOML wants. The first that fits a line counts.
+#: Patterns for typical errors by users of Python, YAML or Windows, with hints. The first match applies.
 SYNTAX_HINTS = {
-    r"^\s*(```|~~~)": "this mark is of a text around the file: delete it",
+    r"^\s*(```|~~~)": "remove this Markdown code fence",
     r"[\u00a0\u2007\u202f\u200b\ufeff]": (
-        "it has a space that is no usual one, as copied from a web page: type the line again"
+        "this line contains a special space character, probably copied from a web page: retype the line"
     ),
-    r"[\u2018-\u201f\u00ab\u00bb]": 'the quotes must be "straight ones"',
-    r"^\s*\[[^\]]*$": "the name of a section ends with ]",
-    r"^\s*[\w.-]+\s*:\s*(#.*)?$": "the name of a section is in brackets: [training]",
-    r"^\s*[\w.-]+\s*:": "a name and its value have = between them, and no colon",
-    r"^\s*[\w.-]+\s+[^=\s]": "a name and its value have = between them",
+    r"[\u2018-\u201f\u00ab\u00bb]": 'use "straight quotes"',
+    r"^\s*\[[^\]]*$": "a section name must end with ]",
+    r"^\s*[\w.-]+\s*:\s*(#.*)?$": "write a section name in brackets: [training]",
+    r"^\s*[\w.-]+\s*:": "expected `key = value`, not `key: value`",
+    r"^\s*[\w.-]+\s+[^=\s]": "expected `key = value`",
     r"=\s*(#.*)?$": "the value is missing",
-    r"=\s*(True|False|TRUE|FALSE)\b": "true and false are written in small letters",
-    r"=\s*(yes|no|on|off)\b": "yes and no are written true and false",
-    r"=\s*(None|null|nil|~)\s*(#.*)?$": "TOML has no empty value: delete the line",
-    r"=\s*[+-]?\d+,\d": "a number has no comma: write 0.5, or 10000",
-    r"=\s*[+-]?(\.\d|\d+\.(\D|$))": "a number has digits before and after its point: 0.5",
-    r"=\s*[+-]?0\d": "a number does not begin with 0",
-    r'=\s*"[^"]*\\': r"in double quotes, \ begins a special character: write the text in 'single quotes'",
-    r"""=\s*("[^"]*|'[^']*)$""": "the text has no end: close it with the quote with which it begins",
-    r"=\s*[\[`]?\s*[A-Za-z_./~]": 'a text needs quotes, such as "debug"',
-    r"[;,]\s*(#.*)?$": "nothing follows a value: delete the last character",
-    r"\s(//|--)": "a comment begins with #",
+    r"=\s*(True|False|TRUE|FALSE)\b": "true and false must be lowercase",
+    r"=\s*(yes|no|on|off)\b": "write true or false instead of yes or no",
+    r"=\s*(None|null|nil|~)\s*(#.*)?$": "TOML has no null value: delete the line",
+    r"=\s*[+-]?\d+,\d": "a number cannot contain a comma: write 0.5 or 10000",
+    r"=\s*[+-]?(\.\d|\d+\.(\D|$))": "a number needs digits before and after the decimal point: 0.5",
+    r"=\s*[+-]?0\d": "a number cannot have a leading zero",
+    r'=\s*"[^"]*\\': r"in double quotes, \ starts an escape sequence: put the string in 'single quotes'",
+    r"""=\s*("[^"]*|'[^']*)$""": "unterminated string: add the matching closing quote",
+    r"=\s*[\[`]?\s*[A-Za-z_./~]": 'a string needs quotes, such as "debug"',
+    r"[;,]\s*(#.*)?$": "unexpected punctuation after the value: delete it",
+    r"\s(//|--)": "a comment starts with #",
     r"""=\s*("[^"]*"|'[^']*')\s*[^#\s"']""": (
-        "the text ends at its second quote: if it has quotes in it, write 'single quotes' around it"
+        "the string ends at its second quote: if it contains quotes, enclose it in 'single quotes'"
     ),
-    r"=\s*[^\s\"[{]\S*\s+\S": "nothing may follow a value but a comment, which begins with #",
+    r"=\s*[^\s\"[{]\S*\s+\S": "only a comment, starting with #, can follow a value",
 }
-#: A whole text in its quotes.
+#: Matches a complete quoted string.
 QUOTED_STRING = re.compile(r"""\"(?:[^"\\]|\\.)*\"|'[^']*'""")
-#: Fields whose texts are paths end so.
+#: Name suffixes of fields that contain paths.
 PATH_KEY_SUFFIXES = ("path", "folder", "dataset")
 
 
 def explain(text: str, error: tomllib.TOMLDecodeError) -> str:
-    """What is wrong with a file that is no TOML, by all of its text and what the standard library says."""
-    words = re.sub(r" \(at .*\)$", "", str(error))
+    """Return the line number, line and likely cause of a parse error, given the file's full text."""
+    message = re.sub(r" \(at .*\)$", "", str(error))
     lines = text.splitlines()
-    place = re.search(r"\(at line (\d+),", str(error))
-    number = min(int(place[1]) if place else len(lines), len(lines))
-    if place is None:  # the library has looked for the end of a text until the end of the file
+    position = re.search(r"\(at line (\d+),", str(error))
+    number = min(int(position[1]) if position else len(lines), len(lines))
+    if position is None:  # The parser reached the end of the file, probably inside a string.
         number = next((number for number, line in enumerate(lines, 1) if has_unmatched_quote(line)), number)
-    if words == "Unclosed array":  # that is seen in a line after it
+    if message == "Unclosed array":  # This error is reported on a later line.
         number = max(number for number, line in enumerate(lines[:number], 1) if "[" in line)
     line = lines[number - 1].strip() if lines else ""
 
-    if "Cannot overwrite" in words or "Cannot declare" in words:
-        reason = "this name was there before: each may be there once"
+    if "Cannot overwrite" in message or "Cannot declare" in message:
+        reason = "duplicate key; each key can be defined only once"
     else:
-        usual = (
-            "a quotation mark is missing: a text has one before it, and one after it"
-            if has_unmatched_quote(line)
-            else words
+        fallback = (
+            "a quotation mark is missing: a string needs one at each end" if has_unmatched_quote(line) else message
         )
-        reason = next((reason for form, reason in SYNTAX_HINTS.items() if re.search(form, lines[number - 1])), usual)
+        reason = next(
+            (reason for pattern, reason in SYNTAX_HINTS.items() if re.search(pattern, lines[number - 1])), fallback
+        )
     return f"line {number}: {line[:100]}  <- {reason}"
 
 
 def has_unmatched_quote(line: str) -> bool:
-    """Whether a text in a line has only one of its two quotes."""
+    """Return True if a line contains a quote without its counterpart, ignoring comments."""
     rest = QUOTED_STRING.sub("", line).partition("#")[0]
     return '"' in rest or "'" in rest
 
 
-def find_misescaped_paths(values: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, str]]:
-    """Fields with a path such as "D:\\texts", in which TOML reads a tab, and what to do."""
+def find_misescaped_paths(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the name of each path field that contains a control character, with advice.
+
+    For example, TOML reads a tab in the Windows path "D:\\texts".
+    """
     for key, value in values.items():
         if isinstance(value, Mapping):
-            yield from find_misescaped_paths(value, f"{before}{key}.")
+            yield from find_misescaped_paths(value, f"{prefix}{key}.")
         elif (
             isinstance(value, str) and key.endswith(PATH_KEY_SUFFIXES) and (special := re.search(r"[\x00-\x1f]", value))
         ):
             reason = (
-                f"{key} has the special character {special[0]!r}, because of double quotes: write the path in "
-                "'single quotes'"
+                f"{key} contains the control character {special[0]!r}, because double quotes enable escape sequences: "
+                "write the path in 'single quotes'"
             )
-            yield f"{before}{key}", reason
+            yield f"{prefix}{key}", reason
 
 
 def field_line_number(text: str, name: str) -> int:
-    """Number of the line that sets a field, such as ``training.steps``; 0 if that is not known."""
+    """Return the number of the line that sets a field, such as ``training.steps``, or 0 if it is not found."""
     section = ""
     for number, line in enumerate(text.splitlines(), 1):
         if heading := re.match(r"\s*\[([^\[\]]+)\]", line):

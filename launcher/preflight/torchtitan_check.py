@@ -1,6 +1,6 @@
-"""Has torchtitan itself check a configuration: a process does what a rank does before its first step.
+"""Validate a configuration with torchtitan itself, in a subprocess that does what a rank does before its first step.
 
-That takes some seconds, most of them for loading torch.
+This takes several seconds, mostly to import torch.
 """
 
 from __future__ import annotations
@@ -14,38 +14,38 @@ from typing import NamedTuple
 
 from launcher.settings import Settings
 
-#: Type of the GPUs if nobody names one.
+#: The GPU type to assume if none is configured.
 DEFAULT_GPU_TYPE = "h100"
-#: Seconds for it. A shared disk may need a minute to read torch for the first time.
+#: Timeout for the subprocess. The first import of torch from a shared file system can take a minute.
 CHECK_TIMEOUT_SECONDS = 300.0
 
 
 class ModelCheckResult(NamedTuple):
-    """What the process has found."""
+    """The result of the model check."""
 
     problems: tuple[str, ...] = ()
     vocabulary: int | None = None
-    """How many tokens the model knows; None: that is not known."""
+    """The model's vocabulary size, or None if unknown."""
     parameters: int = 0
-    """Of the model; 0: that is not known."""
+    """The model's parameter count, or 0 if unknown."""
     speed: float = 0.0
-    """Tokens from which a GPU of this type usually learns in a second; 0: that is not known."""
+    """Typical training tokens per second for a GPU of this type, or 0 if unknown."""
     gpu_memory: float = 0.0
-    """Bytes that a training needs on each GPU; 0: that is not known."""
+    """Bytes that training requires on each GPU, or 0 if unknown."""
     note: str = ""
-    """What a person should know: why nothing was checked, for example."""
+    """A message for the user, such as the reason why the check was skipped."""
     is_loaded: bool = True
-    """Whether the configuration and the user's own modules could be loaded."""
+    """Whether the configuration and the user's custom modules could be loaded."""
 
 
 def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> ModelCheckResult:
-    """Build the model as one of so many ranks would, with flags of torchtitan, which win over the config file."""
+    """Build the model in a subprocess, as one of ``ranks`` ranks would. ``flags`` override the config file."""
     command = [sys.executable, "-m", "launcher.train.model_check", str(ranks)]
     command.append("cpu" if settings.device == "cpu" else settings.gpu_type or DEFAULT_GPU_TYPE)
-    more = ["--fault_tolerance.enable"] if settings.replicas else []  # as the tasks get it
+    extra_flags = ["--fault_tolerance.enable"] if settings.replicas else []  # The tasks get this flag too.
     try:
-        done = subprocess.run(
-            [*command, f"--job.config_file={settings.config}", *flags, *more],
+        process = subprocess.run(
+            [*command, f"--job.config_file={settings.config}", *flags, *extra_flags],
             env={**settings.variables, **os.environ, "OMP_NUM_THREADS": "1", "TFT_SUMS": settings.sums},
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -54,16 +54,16 @@ def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> Mod
             timeout=CHECK_TIMEOUT_SECONDS,
             check=False,
         )
-        result = json.loads(done.stdout.rstrip().rpartition("\n")[2])
+        result = json.loads(process.stdout.rstrip().rpartition("\n")[2])
     except subprocess.TimeoutExpired:
-        return _skipped_result(f"torch was not loaded within {CHECK_TIMEOUT_SECONDS:.0f} s")
-    except ValueError:  # the process has ended before it could say anything
-        last = done.stderr.strip().splitlines()[-1:] or [f"exit code {done.returncode}"]
+        return _skipped_result(f"torch did not load within {CHECK_TIMEOUT_SECONDS:.0f} s")
+    except ValueError:  # The process exited without printing a result.
+        last = process.stderr.strip().splitlines()[-1:] or [f"exit code {process.returncode}"]
         return _skipped_result(last[0])
     return ModelCheckResult(**{**result, "problems": tuple(result["problems"])})
 
 
 def _skipped_result(reason: str) -> ModelCheckResult:
     return ModelCheckResult(
-        note=f"torchtitan has not checked the configuration, because it could not be loaded here ({reason})"
+        note=f"skipped torchtitan's configuration check because torchtitan could not be loaded here ({reason})"
     )

@@ -1,7 +1,7 @@
-"""For `make setup` in a clone that was renamed, moved or copied.
+"""Repair the virtual environment of a clone that was renamed, moved or copied. Called by `make setup`.
 
-A virtual environment has its own path in many files. This puts the new path there, in a moment. It needs nothing but
-the standard library::
+A virtual environment contains its own path in many files. This module rewrites those paths, using only the standard
+library::
 
     .env/bin/python -m launcher.tools.moved
 """
@@ -15,17 +15,18 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-#: The first line of a program of the environment, for every path: the kernel takes none with a space.
+#: A shebang that works for any interpreter path. The kernel does not accept a path with spaces in a plain one.
 SHEBANG_TEMPLATE = "#!/bin/sh\n'''exec' \"{}\" \"$0\" \"$@\"\n' '''"
 
 
 def old_path(environment: Path) -> Path:
-    words = ["bash", "-c", 'source "$0" && echo "$VIRTUAL_ENV"', str(environment / "bin/activate")]
-    return Path(subprocess.run(words, capture_output=True, text=True, check=True).stdout.strip())
+    """Return the environment's path as recorded in its activate script."""
+    command = ["bash", "-c", 'source "$0" && echo "$VIRTUAL_ENV"', str(environment / "bin/activate")]
+    return Path(subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip())
 
 
 def files_to_rewrite(environment: Path) -> Iterator[Path]:
-    """Files of the environment that have its path, or that of the clone."""
+    """Yield the environment's files that may contain its path or the clone's path."""
     yield environment / "pyvenv.cfg"
     yield from (environment / "bin").iterdir()
     for packages in environment.glob("lib/python*/site-packages"):
@@ -35,7 +36,7 @@ def files_to_rewrite(environment: Path) -> Iterator[Path]:
 
 
 def relocate_environment(environment: Path) -> bool:
-    """Give the environment its new path; returns whether it had another one."""
+    """Rewrite the paths in a moved environment. Returns False if it has not moved."""
     old = old_path(environment)
     if old.exists() and old.samefile(environment):
         return False
@@ -45,7 +46,7 @@ def relocate_environment(environment: Path) -> bool:
             continue
         try:
             text = file.read_text(encoding="utf-8")
-        except ValueError:  # no text
+        except ValueError:  # A binary file.
             continue
         new = with_new_path(text, old, environment, is_activation=file.name.startswith("activate"))
         if new != text:
@@ -54,9 +55,9 @@ def relocate_environment(environment: Path) -> bool:
 
 
 def with_new_path(text: str, old: Path, environment: Path, *, is_activation: bool) -> str:
-    """The text of a file, with the new paths of the environment and of the clone in which it is."""
-    program = re.compile(rf"\A#!{re.escape(str(old))}/bin/(\S+)$", re.MULTILINE)
-    text = program.sub(lambda match: SHEBANG_TEMPLATE.format(environment / "bin" / match[1]), text)
+    """Return ``text`` with the old paths of the environment and its clone replaced by the new ones."""
+    shebang = re.compile(rf"\A#!{re.escape(str(old))}/bin/(\S+)$", re.MULTILINE)
+    text = shebang.sub(lambda match: SHEBANG_TEMPLATE.format(environment / "bin" / match[1]), text)
     if is_activation:
         unquoted = re.compile(rf"(?<=[= ]){re.escape(str(old))}(?=$|\))", re.MULTILINE)
         text = unquoted.sub(lambda match: shlex.quote(str(environment)), text)
@@ -65,4 +66,4 @@ def with_new_path(text: str, old: Path, environment: Path, *, is_activation: boo
 
 
 if __name__ == "__main__" and relocate_environment(Path(sys.prefix)):
-    print("This clone was moved: its environment has the new path now.")
+    print("This clone was moved, so the paths in its environment were updated.")

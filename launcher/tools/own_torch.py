@@ -1,9 +1,11 @@
-"""What `launcher doctor` runs on a node in the Python of the run, which may have torch and nothing of this kit::
+"""Test torch and the network in the run's Python, which may not have the launcher installed. Used by `launcher doctor`.
+
+Usage::
 
     python own_torch.py BACKENDS RANKS NODES NODE
 
-``BACKENDS`` are those of torch: ``gloo``, ``nccl``, or both as ``cpu:gloo,cuda:nccl``. It judges nothing.
-`launcher/tools/probe.py` passes on what it prints: facts as lines of JSON, or the error of torch.
+``BACKENDS`` is a torch backend string: ``gloo``, ``nccl``, or ``cpu:gloo,cuda:nccl`` for both. The script only
+measures; it prints JSON lines or torch's error, which `launcher/tools/probe.py` forwards.
 """
 
 import json
@@ -13,9 +15,9 @@ import time
 from datetime import timedelta
 from typing import Any
 
-#: Time for all ranks to meet, and for a sum.
+#: Timeout for the rendezvous and for each all-reduce.
 PROCESS_GROUP_TIMEOUT = timedelta(minutes=3)
-#: Bytes that ranks sum over each backend, and how often.
+#: All-reduce size in bytes for each backend, and the number of timed repetitions.
 ALLREDUCE_BYTES = {"nccl": 1 << 30, "gloo": 16 << 20}
 REPETITIONS = 5
 
@@ -24,7 +26,7 @@ def main(backends: str, ranks: int, nodes: int, node: int) -> None:
     import torch
 
     if "nccl" in backends:
-        torch.cuda.init()  # fails with the reason, where is_available() only says no
+        torch.cuda.init()  # Raises with the reason, whereas is_available() only returns False.
     emit(torch=torch.__version__, gpus=torch.cuda.device_count())
     if nodes * ranks > 1:
         from torch.multiprocessing import spawn
@@ -36,43 +38,47 @@ def emit(**facts: Any) -> None:
     print(json.dumps(facts), flush=True)
 
 
-def measure_bandwidth(local: int, backends: str, ranks: int, nodes: int, node: int) -> None:
-    """One rank. All of them meet, and sum at the same time: each with its likes on the other nodes, as replica groups
-    do."""
+def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, node: int) -> None:
+    """Run one rank of the all-reduce benchmark. Rank 0 prints the bandwidth per backend.
+
+    All ranks reduce at the same time. With several nodes, each rank reduces with the same local rank on the other
+    nodes, as replica groups do.
+    """
     import torch
     import torch.distributed as dist
 
-    count = nodes * ranks
-    os.environ.update(RANK=str(node * ranks + local), LOCAL_RANK=str(local), WORLD_SIZE=str(count))
+    world_size = nodes * ranks
+    os.environ.update(RANK=str(node * ranks + local_rank), LOCAL_RANK=str(local_rank), WORLD_SIZE=str(world_size))
     if interfaces := os.environ.get("TFT_INTERFACES"):
         names = interfaces.split(",")
-        os.environ["GLOO_SOCKET_IFNAME"] = names[local % len(names)]
+        os.environ["GLOO_SOCKET_IFNAME"] = names[local_rank % len(names)]
     if "nccl" in backends:
-        torch.cuda.set_device(local)
+        torch.cuda.set_device(local_rank)
     dist.init_process_group(backends, timeout=PROCESS_GROUP_TIMEOUT)
     peers = None
     if nodes > 1:
-        peers, _ = dist.new_subgroups_by_enumeration([[*range(first, count, ranks)] for first in range(ranks)])
+        peers, _ = dist.new_subgroups_by_enumeration([[*range(first, world_size, ranks)] for first in range(ranks)])
 
     speeds = {}
     for backend in filter(backends.__contains__, ALLREDUCE_BYTES):
-        numbers = torch.zeros(ALLREDUCE_BYTES[backend] // 4, device="cuda" if backend == "nccl" else "cpu")
-        seconds = [time_allreduce(numbers, peers) for _ in range(1 + REPETITIONS)][1:]  # the first one connects
-        # Each rank sends so many bytes, whichever way a sum takes.
+        tensor = torch.zeros(ALLREDUCE_BYTES[backend] // 4, device="cuda" if backend == "nccl" else "cpu")
+        # The first all-reduce sets up the connections.
+        seconds = [time_allreduce(tensor, peers) for _ in range(1 + REPETITIONS)][1:]
+        # Bytes that each rank sends, regardless of the all-reduce algorithm.
         speeds[backend] = ALLREDUCE_BYTES[backend] * 2 * (1 - 1 / dist.get_world_size(peers)) / min(seconds)
     if dist.get_rank() == 0:
-        emit(ranks=count, bytes_per_second=speeds)
-    dist.barrier()  # nobody leaves before the others have finished
+        emit(ranks=world_size, bytes_per_second=speeds)
+    dist.barrier()  # No rank may exit before the others have finished.
     dist.destroy_process_group()
 
 
-def time_allreduce(numbers: Any, peers: Any) -> float:
+def time_allreduce(tensor: Any, peers: Any) -> float:
     import torch.distributed as dist
 
-    began = time.monotonic()
-    dist.all_reduce(numbers, group=peers)
-    numbers[0].item()  # a GPU has finished then, too
-    return time.monotonic() - began
+    start = time.monotonic()
+    dist.all_reduce(tensor, group=peers)
+    tensor[0].item()  # Wait for the GPU to finish.
+    return time.monotonic() - start
 
 
 if __name__ == "__main__":

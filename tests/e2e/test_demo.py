@@ -70,7 +70,7 @@ def test_ctrl_c_leaves_nothing_behind(workspace: Workspace, cluster: str) -> Non
 
     with start(workspace, f"--cluster={cluster}") as demo:
         assert demo.stdout is not None
-        while "Two replica groups start" not in demo.stdout.readline():
+        while "Starting two replica groups" not in demo.stdout.readline():
             assert demo.poll() is None
         eventually(has_tasks, 60, "the run is submitted, and its tasks start")
         os.killpg(demo.pid, signal.SIGINT)

@@ -44,7 +44,7 @@ def test_two_nodes_are_well(shell: Workspace) -> None:
     assert "ok       submission: Slurm would start it at" in told
     assert len(re.findall(r"ok       worker-\d: torch 2.13.0\+cpu runs on CPU; http://127.0.0.1:", told)) == 2
     assert re.search(
-        r"ok       network: 2 ranks reach each other, and each sends [\d.]+ GB/s over TCP while they sum", told
+        r"ok       network: 2 ranks reach each other, and each sends [\d.]+ GB/s over TCP during an all-reduce", told
     )
     assert re.search(r"heals in about \d+ s, and all groups wait for it", told)
 
@@ -74,7 +74,7 @@ def test_a_torchrun_command_and_a_node_that_is_unfit(shell: Workspace) -> None:
 def test_what_is_broken_is_told_with_advice(shell: Workspace) -> None:
     there = shell.having({"SBATCH_PARTITION": "mian"})
     told = there.launcher("doctor", "--no-job", code=1)
-    assert "failed   Slurm: there is no partition mian" in told
+    assert "failed   Slurm: partition mian is not available" in told
     # Nodes cannot find the lighthouse, and have no such network interface.
     settings = {"TFT_INTERFACE": "ib7", "TFT_LIGHTHOUSE_HOST": "nowhere.invalid"}
     told = shell.having(settings).launcher("doctor", code=1, timeout=100)
@@ -125,7 +125,7 @@ def test_a_busy_cluster_is_no_failure_and_is_not_waited_for(shell: Workspace, sa
     try:
         eventually(lambda: sandbox.slurm().jobs(busy)[0].state == "RUNNING", 60, "nodes are busy")
         told = shell.launcher("doctor", "--wait=1", code=4)
-        assert "unknown  a node: the job got no place within 1 s (" in told
+        assert "unknown  a node: the job did not start within 1 s (" in told
         with subprocess.Popen(
             [sys.executable, "-m", "launcher", "doctor"],
             cwd=shell.root,

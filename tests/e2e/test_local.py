@@ -55,7 +55,7 @@ def last_step(run: RunDir) -> int:
 @pytest.mark.timeout(400)
 def test_a_run_recovers_from_a_drill_and_ends_with_ctrl_c(shell: Workspace, trains: Terminal) -> None:
     run = trains.run()
-    assert "runs without Slurm" in shell.launcher("scale", "--replicas=3", run.name, code=2)
+    assert "is a local run" in shell.launcher("scale", "--replicas=3", run.name, code=2)
     eventually(lambda: len(both := learnt(run)) > 2 and len(both[0, 2]) == 1, 90, "both groups train")
     profile = shell.launcher("profile", run.name, "--replica=1", "--seconds=1").removeprefix("done: ").strip()
     assert json.loads(Path(profile).read_text())["traceEvents"]

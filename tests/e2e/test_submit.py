@@ -32,7 +32,7 @@ def test_two_runs_have_two_lighthouses_and_a_refused_one_leaves_none(shell: Work
     assert len(urls) == 2
     refused = shell.launcher(*words[:-1], "--sbatch-flags=--constraint=nowhere", code=1)
     assert "Slurm refuses the job" in refused
-    assert "its lighthouse is ended again" in refused
+    assert "its lighthouse was stopped" in refused
     for said in (first, second):
         shell.launcher("cancel", run_of(said), timeout=120)
     eventually(lambda: not processes_mentioning(shell.env["TFT_OUTPUTS"]), 60, "no lighthouse is left")

@@ -92,7 +92,7 @@ def test_a_cancelled_run_ends_though_a_group_does_not_want_to(run: RunDir, monke
 
     assert states(run) == {"RUNNING"}
     assert runs.active_runs(Outputs(run.path.parent.parent), Slurm(FakeRun())) == [run]
-    with pytest.raises(UsageError, match="tft-50 runs without Slurm"):
+    with pytest.raises(UsageError, match="requires Slurm, but tft-50 is a local run"):
         scale.scale(run, 3, Slurm(FakeRun()), {}, print)
 
     cancel(run, Slurm(FakeRun()), print, now=True)
@@ -139,5 +139,5 @@ def test_more_groups_than_gpus_are_refused() -> None:
         resolve_local_settings(
             resolve_settings({"replicas": 3, "ranks_per_node": 2}, {}), {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
         )
-    with pytest.raises(UsageError, match="need 2 GPUs, and this machine has 0"):
+    with pytest.raises(UsageError, match="need 2 GPUs, but this machine has 0"):
         resolve_local_settings(resolve_settings({"replicas": 2}, {}), {"CUDA_VISIBLE_DEVICES": ""})

@@ -104,7 +104,7 @@ def test_a_last_layer_of_its_own_is_kept(trainer: Make, tmp_path: Path) -> None:
     flags = [*FLAGS, *rope, "--model.sizes.tied_embeddings", "--checkpoint.enable", "--optimizer.lr=1e-30"]
     said_of_it: list[str] = []
     begun = resolve_run_settings({"config": CONFIG, "flags": flags}, {}, "", weights=folder, echo=said_of_it.append)
-    assert "the last layer in" in said_of_it[0]
+    assert "the output layer in" in said_of_it[0]
     made = trainer(*begun.flags)
     made.run()
 

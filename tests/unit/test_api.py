@@ -87,12 +87,12 @@ def test_the_result_of_an_earlier_start_does_not_count(two: Run, run: RunDir, fa
     write(run, 0, {"kind": "exit", "attempt": 1, "code": 75, "reason": "x"}, {"kind": "commit", "attempt": 2},
           {"kind": "exit", "attempt": 1, "code": 143, "reason": "y"})  # fmt: skip
     answer(fake_run, "FAILED", "RUNNING")
-    with pytest.raises(submitit.core.utils.UncompletedJobError, match="ended without a word"):
+    with pytest.raises(submitit.core.utils.UncompletedJobError, match="exited without recording a result"):
         two.jobs[0].result()
 
 
 def test_one_waits_for_a_run_only_as_long_as_one_wants(two: Run) -> None:
-    with pytest.raises(TimeoutError, match="still runs after 0 s"):
+    with pytest.raises(TimeoutError, match="is still running after 0 s"):
         two.wait(timeout=0)
 
 
@@ -122,7 +122,7 @@ def test_a_run_that_slurm_has_forgotten_is_over(two: Run, run: RunDir, fake_run:
     fake_run.on(*about, "--jobs=50", err="slurm_load_jobs error: Invalid job id specified", code=1)
     fake_run.on(*about, "--all")
     assert [job.job_id for job in two.jobs] == ["50_0", "50_1"]
-    with pytest.raises(submitit.core.utils.UncompletedJobError, match="ended without a word"):
+    with pytest.raises(submitit.core.utils.UncompletedJobError, match="exited without recording a result"):
         two.jobs[0].result()
 
     assert not two.wait()

@@ -37,12 +37,12 @@ def test_a_site_may_choose_the_partition(slurm: Slurm) -> None:
 @pytest.mark.parametrize(
     ("said", "words"),
     [
-        ({"partition": "cpu"}, "nodes of partition cpu have at most 0 GPUs, and not 8"),
-        ({"gpus_per_node": 16}, "nodes of this cluster have at most 8 GPUs, and not 16"),
-        ({"partition": "h1000"}, "there is no partition h1000 .* cpu, gpu"),
-        ({"partition": "gpu,h1000"}, "there is no partition h1000"),
-        ({"sbatch_flags": "--partition=h1000"}, "there is no partition h1000"),
-        ({"time_limit": "1day"}, "'1day' is no time limit: write a day as 1-00:00:00"),
+        ({"partition": "cpu"}, "nodes of partition cpu have at most 0 GPUs, but the run requests 8"),
+        ({"gpus_per_node": 16}, "nodes of this cluster have at most 8 GPUs, but the run requests 16"),
+        ({"partition": "h1000"}, "partition h1000 is not available .* cpu, gpu"),
+        ({"partition": "gpu,h1000"}, "partition h1000 is not available"),
+        ({"sbatch_flags": "--partition=h1000"}, "partition h1000 is not available"),
+        ({"time_limit": "1day"}, "invalid time limit '1day': write one day as 1-00:00:00"),
     ],
 )
 def test_what_the_cluster_has_not_is_named(slurm: Slurm, said: dict[str, object], words: str) -> None:
@@ -54,7 +54,9 @@ def test_a_cluster_whose_slurm_knows_no_gpus_can_be_used(slurm: Slurm, fake_run:
     fake_run.on("sinfo", out="main*|n0|idle|(null)\nmain*|n1|idle|(null)\n")
     settings = resolve_settings({"replicas": 2}, {})
     said = [*cluster.cluster_warnings(settings, cluster.check_cluster(settings, {}, slurm), slurm)]
-    assert said == ["Slurm knows no GPUs here: the replica groups ask for whole nodes, and count on 8 GPUs on each"]
+    assert said == [
+        "Slurm has no GPUs configured, so the replica groups request whole nodes and assume 8 GPUs per node"
+    ]
     with pytest.raises(UsageError, match="have at most 0 GPUs"):
         check(slurm, method="ddp")  # the groups on a node could not share its GPUs
 
@@ -62,7 +64,7 @@ def test_a_cluster_whose_slurm_knows_no_gpus_can_be_used(slurm: Slurm, fake_run:
 def test_more_processes_than_gpus_are_refused_with_the_place_that_says_so(slurm: Slurm) -> None:
     """Otherwise each replica group would call one node after the other unfit. `--dry-run` prints this variable."""
     env = {"TFT_RANKS_PER_NODE": "8"}
-    with pytest.raises(UsageError, match=r"is 8 \(\$TFT_RANKS_PER_NODE\), and the run takes 4 GPUs"):
+    with pytest.raises(UsageError, match=r"is 8 \(\$TFT_RANKS_PER_NODE\), but the run requests 4 GPUs"):
         cluster.check_cluster(resolve_settings({"gpus_per_node": 4}, env), {}, slurm)
     cluster.check_cluster(resolve_settings({"device": "cpu"}, env), {}, slurm)
     cluster.check_cluster(resolve_settings({"method": "ddp", "gpus_per_node": 4}, env), {}, slurm)
@@ -77,7 +79,7 @@ def test_a_slurm_that_cannot_be_asked_is_no_empty_cluster(slurm: Slurm, fake_run
     with pytest.raises(UsageError, match="unset SLURM_CLUSTERS"):
         cluster.check_cluster(resolve_settings({}, {}), {"SLURM_CLUSTERS": "gpu"}, slurm)
     fake_run.on("sinfo", err="sinfo: fatal: Could not establish a configuration source", code=1)
-    with pytest.raises(BlindError, match="in the shell of your sandbox"):
+    with pytest.raises(BlindError, match="in your sandbox shell"):
         check(slurm)
 
 
@@ -88,9 +90,9 @@ def test_a_wrong_account_or_qos_is_named_with_the_right_ones(
     monkeypatch.setattr(getpass, "getuser", lambda: "me")
     fake_run.on("scontrol", "show", "config", out="AccountingStorageEnforce = associations,limits,qos\n")
     fake_run.on("sacctmgr", out="llm|normal,high\nvision|normal\n")
-    with pytest.raises(UsageError, match=r"there is no account lm .* llm, vision"):
+    with pytest.raises(UsageError, match=r"account lm is not available .* llm, vision"):
         check(slurm, account="lm")
-    with pytest.raises(UsageError, match=r"there is no qos high .* normal"):
+    with pytest.raises(UsageError, match=r"qos high is not available .* normal"):
         check(slurm, account="vision", qos="high")
     check(slurm, account="LLM", qos="high,normal")  # one of several, since Slurm 24.11
     fake_run.on("sacctmgr", "--noheader", "--parsable2", "show", "user", out="Operator\n")
@@ -107,7 +109,7 @@ def advice(slurm: Slurm, **said: object) -> str:
 
 def test_more_groups_than_nodes_are_named(slurm: Slurm) -> None:
     assert advice(slurm) == ""
-    assert "have room for 1 replica group: 2 replica groups will wait" in advice(slurm, replicas=3)
+    assert "can fit 1 replica group: 2 replica groups will wait" in advice(slurm, replicas=3)
 
 
 def test_a_short_time_limit_is_named_also_if_it_is_that_of_the_partition(slurm: Slurm, fake_run: FakeRun) -> None:

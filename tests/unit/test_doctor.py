@@ -96,10 +96,10 @@ def test_all_is_well_on_two_nodes(settings: Settings, monkeypatch: pytest.Monkey
 
     assert [*findings] == ["nodes", "submission", "worker-0", "worker-1", "network", "speed"]
     assert findings["network"].message == (
-        "16 ranks reach each other, and each sends 32 GB/s over NCCL, and 0.9 GB/s over TCP while they sum; a group "
-        "heals in about 1 s, and all groups wait for it"
+        "16 ranks reach each other, and each sends 32 GB/s over NCCL, and 0.9 GB/s over TCP during an all-reduce; "
+        "a group heals in about 1 s, and all groups wait for it"
     )
-    assert findings["speed"].message.startswith("the exchange of gradients is ")
+    assert findings["speed"].message.startswith("the gradient exchange takes ")
 
     assert run.flags[:3] == ["--export=ALL", "--gpus-per-node=8", "--nodes=2"], "no array"
     assert run.calls[-1][0] == "scancel"
@@ -112,7 +112,7 @@ def test_all_is_well_on_two_nodes(settings: Settings, monkeypatch: pytest.Monkey
         ({"unreachable": "http://login:1: No route to host"}, "cannot reach http://login:1: No route"),
         ({"has_ipv6": False}, "has no IPv6"),
         ({"no_interface": ["eth7"]}, "has no network interface eth7"),
-        ({"address": "127.0.1.1"}, "other nodes do not find it"),
+        ({"address": "127.0.1.1"}, "which other nodes cannot reach"),
         ({"gpus": 7}, "torch sees 7 of 8 GPUs"),
         ({"unfit": "GPU 3 has 17 of 18 NVLinks"}, "GPU 3 has 17 of 18 NVLinks"),
         ({"free_bytes": 10**11}, "100 GB .* 385 GB"),
@@ -159,7 +159,10 @@ def test_a_command_of_torchrun_needs_only_torch(settings: Settings) -> None:
     assert {finding.status for finding in findings.values()} == {OK, doctor.WAIT}
     assert findings["nodes"].message == "4 of 4 are up and have 8 GPUs, and the run needs 2 nodes"
     assert findings["worker-1"].message == "torch 2.9.1+cu128 sees 8 GPUs"
-    assert findings["network"].message == "16 ranks reach each other, and each sends 40.2 GB/s over NCCL while they sum"
+    assert (
+        findings["network"].message
+        == "16 ranks reach each other, and each sends 40.2 GB/s over NCCL during an all-reduce"
+    )
 
     silent = Cluster(output(*nodes) + "torch.distributed.DistNetworkError: The client socket has timed out\n")
     assert "interface" in found(chosen, silent, count=2)["network"].advice
@@ -254,7 +257,7 @@ def test_a_folder_that_is_not_shared_is_found(settings: Settings, monkeypatch: p
     monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
     finding = found(settings, Cluster(None))["a node"]
     assert finding.status == FAILED
-    assert "worker-0 does not write to" in finding.message
+    assert "the output from worker-0 did not appear in" in finding.message
 
 
 def test_a_node_that_does_not_start_is_not_taken_for_a_folder_that_is_not_shared(
@@ -268,7 +271,7 @@ def test_a_node_that_does_not_start_is_not_taken_for_a_folder_that_is_not_shared
 
 def test_a_job_that_only_waits_has_not_failed(settings: Settings) -> None:
     busy = found(settings, Cluster(None, PENDING.format("Resources")), wait=0)["a node"]
-    assert (busy.status, busy.message[:20]) == (UNKNOWN, "the job got no place")
+    assert (busy.status, busy.message[:21]) == (UNKNOWN, "the job did not start")
     never = found(settings, Cluster(None, PENDING.format("PartitionTimeLimit")))["a node"]
     assert never.status == FAILED
     assert "PartitionTimeLimit" in never.message
@@ -300,7 +303,7 @@ def test_a_limit_below_the_wanted_groups_is_found(settings: Settings, fake_run: 
     finding = doctor.check_qos_limits(settings, Slurm(fake_run))
     assert (finding.status, finding.message) == (
         WARNING,
-        "QOS normal (if yours is another one, set `qos`) lets you run 2 of 4 replica groups",
+        "QOS normal (if you use a different one, set `qos`) lets you run 2 of 4 replica groups",
     )
 
 

@@ -78,7 +78,7 @@ def test_what_does_not_follow_fails_the_drill() -> None:
     missing, cause, other = drills.find_problems(story, state, 700.0)
     assert "commits again, weights equal" in missing
     assert "SIGKILL" in cause
-    assert other.startswith("replica 2 was lost, too")
+    assert other.startswith("replica 2 was also lost")
 
 
 def test_weights_of_which_a_script_does_not_tell_are_not_waited_for() -> None:
@@ -103,7 +103,7 @@ def test_a_torchrun_command_trains_again_though_no_other_group_goes_on(step: int
     assert story.stage_seconds == {"failure noticed": 0.5, "trains again": 10.0}
     found = drills.find_problems(story, state, 121.0)
     assert len(found) == problems
-    assert all("has begun anew: the script had not saved a checkpoint yet" in problem for problem in found)
+    assert all("restarted from scratch: the script had not saved a checkpoint yet" in problem for problem in found)
 
 
 def test_a_hang_is_noticed_when_somebody_tells_of_it_and_not_after_the_last_step() -> None:
@@ -128,7 +128,7 @@ def test_a_torchrun_command_has_drills_of_its_own() -> None:
 def test_a_slow_rank_that_nobody_would_name_is_no_drill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     manifest = planned(RunState(1), script="train.py", hardware={"device": "cuda"}).manifest
     monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
-    with pytest.raises(UsageError, match="no slow rank is named"):
+    with pytest.raises(UsageError, match="cannot identify slow ranks"):
         drills.drill_command("slow", RunDir(tmp_path), None, print, yes=True, patience=1.0)
 
 
@@ -196,7 +196,7 @@ def test_what_is_not_there_cannot_be_broken(run: RunDir, commands: FakeRun) -> N
         aimed(run, commands, 2)
     with pytest.raises(UsageError, match="no second replica group"):
         drills.select_target(run, training(1), Slurm(commands), None)
-    with pytest.raises(UsageError, match="the lighthouse of tft-50 does not run"):
+    with pytest.raises(UsageError, match="the lighthouse of tft-50 is not running"):
         drills.describe_drill(FAULTS["lighthouse"], aimed(run, commands), 1.0)
 
 
@@ -216,7 +216,7 @@ def test_a_drill_begins_when_all_groups_train() -> None:
 def test_a_run_that_is_over_cannot_be_broken() -> None:
     watcher: Any = Watched(training())
     watcher.live_tasks = 0
-    with pytest.raises(UsageError, match="the run is over"):
+    with pytest.raises(UsageError, match="the run has ended"):
         drills.await_training(watcher, pytest.fail)
 
 
@@ -263,7 +263,7 @@ def test_a_node_is_put_back_if_slurm_refuses_to_take_it_down(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun
 ) -> None:
     commands.on("scontrol", "update", "NodeName=w1", "State=DOWN", code=1, err="Access denied")
-    with pytest.raises(UsageError, match=r"nothing was broken: .* Access denied"):
+    with pytest.raises(UsageError, match=r"could not inject the fault: .* Access denied"):
         take_node_down()
     assert changes(commands) == ["Reason=drill", "State=RESUME"]
 
@@ -331,7 +331,7 @@ def test_a_rank_is_never_left_slow_in_silence(run: RunDir, commands: FakeRun, na
 
     story = DrillProgress(fault=FAULTS[name], replica=1, t=0.0)
     drills.revert_fault(story, target, Slurm(commands), print)
-    assert story.problems[0].startswith("NOT put back"), "although the node is up"
+    assert story.problems[0].startswith("NOT reverted"), "although the node is up"
 
 
 def test_a_rank_is_slow_until_the_signal_that_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:

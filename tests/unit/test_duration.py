@@ -45,7 +45,7 @@ def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None
     assert "or 47 h 18 min over 100 Gbit/s Ethernet" in time
     assert "6,000 tokens/s on each of 64 GPUs (calculated" in time
     assert advice[0] == (
-        "the exchange of gradients is 13% of each step over InfiniBand (2% during the backward pass, if `make "
+        "the gradient exchange takes 13% of each step over InfiniBand (2% during the backward pass, if `make "
         "gpu-check` shows that this works): 2% with `-- --training.global_batch_size=512`, or 7% with `--replicas 4 "
         "--nodes-per-replica 2`"
     )
@@ -98,7 +98,7 @@ def test_an_earlier_run_of_the_same_model_tells_its_speed(tmp_path: Path) -> Non
     run_of(tmp_path, 6, settings={"model": {"flavor": "70B"}}, tokens_per_second=500.0)
     line, advice = said(tmp_path)
     assert "take about 15 h 10 min, with 3,000 tokens/s on each of 64 GPUs (measured in tft-5)" in line
-    assert advice.startswith("the exchange of gradients is 27% of each step: ")
+    assert advice.startswith("the gradient exchange takes 27% of each step: ")
     assert said(tmp_path, replace(TRAINING, parameters=0)) == [line, advice], "the model is not known"
 
 
@@ -108,4 +108,4 @@ def test_a_run_with_fewer_groups_tells_the_speed_of_its_gpus_and_of_its_network(
     line, advice = said(tmp_path)
     assert "4,096 tokens/s on each of 64 GPUs (measured in tft-5)" in line
     assert hours(line) == [pytest.approx(20_000 * (2.0 + 0.7 + 0.03) / 3600, abs=0.02)]
-    assert advice.startswith("the exchange of gradients is 27% of each step: ")
+    assert advice.startswith("the gradient exchange takes 27% of each step: ")

@@ -101,7 +101,7 @@ def test_all_mistakes_of_a_file_are_told_at_once(tmp_path: Path) -> None:
         titan_config.parse_job_config(path, [])
     assert str(caught.value) == (
         f"{path}, line 2: training.batch_size is now training.local_batch_size\n"
-        f"{path}, line 3: training.steps must be a whole number, and not 'x'\n"
+        f"{path}, line 3: training.steps must be an integer, not 'x'\n"
         f"{path}, line 5: checkpoint.enable_checkpoint is now checkpoint.enable\n"
         f"{path}, line 7: mx.x is not a setting of torchtitan 0.2.2"
     )

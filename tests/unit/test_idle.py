@@ -24,10 +24,10 @@ def test_groups_on_idle_nodes_are_an_array_of_their_own_and_let_others_go_first(
 @pytest.mark.parametrize(
     ("said", "words"),
     [
-        ({"up_to": 2}, "--up-to 2 .* must be more than --replicas"),
-        ({"method": "diloco"}, "with diloco, .* leave out --up-to"),
-        ({"script": "my.py"}, "with a script of your own, .* leave out --up-to"),
-        ({"up_to": 0, "idle_flags": "--qos=spare"}, "say how many with --up-to"),
+        ({"up_to": 2}, "--up-to 2 .* must be greater than --replicas"),
+        ({"method": "diloco"}, "with diloco, .* remove --up-to"),
+        ({"script": "my.py"}, "with a custom script, .* remove --up-to"),
+        ({"up_to": 0, "idle_flags": "--qos=spare"}, "set the maximum number of groups with --up-to"),
     ],
 )
 def test_what_cannot_be_is_refused(said: dict[str, Any], words: str) -> None:
@@ -47,4 +47,4 @@ def test_what_cannot_be_is_refused(said: dict[str, Any], words: str) -> None:
 def test_without_preemption_a_time_limit_is_needed(fake_run: FakeRun, kind: str, flags: str, *, is_told: bool) -> None:
     fake_run.on("scontrol", "show", "config", out=f"PreemptMode = REQUEUE\nPreemptType             = {kind}\n")
     lines = list(idle_nodes.preemption_warnings(resolve_settings({**USUAL, "idle_flags": flags}, {}), Slurm(fake_run)))
-    assert ("has no preemption" in lines[-1]) is is_told
+    assert ("preemption is disabled" in lines[-1]) is is_told

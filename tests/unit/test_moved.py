@@ -29,7 +29,7 @@ def test_an_environment_is_used_at_its_new_path(tmp_path: Path, is_quoted: bool)
     old.rename(new)
 
     move = [str(new / ".env/bin/python"), "-m", "launcher.tools.moved"]
-    for said in ("This clone was moved: its environment has the new path now.\n", ""):
+    for said in ("This clone was moved, so the paths in its environment were updated.\n", ""):
         done = subprocess.run(move, cwd=REPOSITORY, capture_output=True, text=True, check=True)
         assert done.stdout == said
 

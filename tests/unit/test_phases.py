@@ -140,7 +140,9 @@ def test_what_was_read_is_known_from_the_run_that_has_saved_the_checkpoint(run: 
     assert from_second(first, "--training.dataset=a") == []
 
     write_checkpoint(Path("elsewhere/step-100"))
-    with pytest.raises(UsageError, match="step-100 is older than the data of tft-60: name the run that has saved it"):
+    with pytest.raises(
+        UsageError, match="step-100 predates the current data phase of tft-60: pass the run that saved it"
+    ):
         from_second("--checkpoint.initial_load_path=elsewhere/step-100")
 
 
@@ -178,7 +180,7 @@ def test_a_checkpoint_with_which_a_run_begins_is_kept(run: RunDir) -> None:
 
 def test_mistakes_of_a_run_that_goes_on_are_named(run: RunDir) -> None:
     (run.path / "checkpoint" / "step-200").rename("good")
-    with pytest.raises(UsageError, match="name its folder step-N"):
+    with pytest.raises(UsageError, match="rename its directory to step-N"):
         resumed(f"--checkpoint.initial_load_path={Path('good').absolute()}", skip=10)
     with pytest.raises(UsageError, match="each dataset in a mix requires a weight"):
         resumed("--training.dataset=a,b")

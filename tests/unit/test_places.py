@@ -128,7 +128,10 @@ def test_an_environment_with_another_torch_is_refused(
     monkeypatch.setattr(packages, "requirements", lambda: [Requirement("torch>=2.13,<2.17")])
     environment = project / "other"
     install(environment, "torch", version)
-    words = f"{environment} has torch {version}, and this kit needs other versions: `.*bin/python -m pip install "
+    words = (
+        f"{environment} has torch {version}, but the launcher requires other versions: "
+        "run `.*bin/python -m pip install "
+    )
     with pytest.raises(UsageError, match=words + '"torch<2.17,>=2.13"`'):
         check_packages(Settings(environment=environment))
     check_packages(Settings(environment=environment, container="x.sif"))
@@ -154,7 +157,7 @@ def test_the_program_and_the_module_are_the_same_and_messages_name_the_program(f
 @pytest.mark.parametrize(
     ("prints", "says"),
     [
-        ("3.9\n2.5.0", "is Python 3.9, and the ranks need 3.10 or newer"),
+        ("3.9\n2.5.0", "is Python 3.9, but the ranks need 3.10 or newer"),
         ("3.12\n", "has no torch"),
         ("", "does not start: libpython3.12.so.1.0: cannot open"),
     ],

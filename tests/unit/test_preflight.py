@@ -85,12 +85,12 @@ def test_a_model_that_is_too_large_for_its_gpus_is_told(monkeypatch: pytest.Monk
         monkeypatch.setattr(
             checks, "run_model_check", lambda *details: ModelCheckResult(gpu_memory=gibibytes * 2.0**30)
         )
-        return next(line for line in checked(**said).messages if "GPU's memory" in line)
+        return next(line for line in checked(**said).messages if "memory per GPU" in line)
 
-    assert told(62) == "the training takes about 62 of the 79 GiB of a GPU's memory (calculated)"
+    assert told(62) == "training needs about 62 of the 79 GiB of memory per GPU (calculated)"
     assert "100 of the 140 GiB" in told(100, gpu_type="nvidia_h200")
     assert "about 100 GiB" in told(100, gpu_type="a100"), "there are two kinds of them"
-    assert told(100).endswith(": take `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
+    assert told(100).endswith(": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
 
 
 def test_what_a_run_is_about_to_do_is_said() -> None:
@@ -101,10 +101,10 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
         "7 steps read 458,752 tokens. By the end, the model will have read mine 448 times",
         "if a replica group is lost, a step takes 1.5 times as long until it rejoins (2 lost: 2, 3 lost: 4)",
         (
-            "without effect in this kit's trainer: profiling.enable_profiling "
-            f"(`{LAUNCHER} profile` writes what a rank does)"
+            "these settings have no effect in the built-in trainer: profiling.enable_profiling "
+            f"(use `{LAUNCHER} profile` to trace a rank)"
         ),
-        "checkpoints are off: the weights are gone when the run ends. To keep them: --checkpoint.enable",
+        "checkpoints are off, so the weights will be lost when the run ends: add --checkpoint.enable",
     )
     assert checked(groups=0).messages == ()
 
@@ -121,7 +121,7 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
         ("--training.dataset=mine=1,gone", r"--training.dataset: invalid dataset weight 'gone'"),
         (
             "--training.dataset_path=data/x",
-            r"in data/x \(--training.dataset_path\).*--name x .*, and name outputs/assets/x, or",
+            r"in data/x \(--training.dataset_path\).*--name x .*, and use outputs/assets/x, or",
         ),
         ("--validation.enable --validation.dataset=gone", r"assets/gone \(--validation.dataset\)"),
         ("--model.hf_assets_path=gone", r"no tokenizer in gone \(--model.hf_assets_path\)"),
@@ -134,10 +134,10 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
         ),
         ("--model.hf_assets_path=./outputs/assets/Llama-3.1-8B", "run `.* assets --model .*` on the login node$"),
         ("--model.hf_assets_path=a/Llama-3.2-1B", "run `.* assets --model meta-llama/Llama-3.2-1B` on the login node"),
-        ("--checkpoint.load_step=5", "load_step is not supported: name the folder"),
+        ("--checkpoint.load_step=5", "load_step is not supported: set checkpoint.initial_load_path"),
         (
             "--checkpoint.folder=x",
-            "folder is not supported: leave it out, because checkpoints are in the folder of the run",
+            "folder is not supported: remove it, because checkpoints are stored in the run directory",
         ),
         ("--training.local_batch_size=0", "training.local_batch_size must be at least 1"),
         ("--parallelism.tensor_parallel_degree=0", "tensor_parallel_degree must be at least 1"),
@@ -147,28 +147,28 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
             "--validation.enable --validation.dataset=mine --validation.seq_len=4096",
             "validation.seq_len must not be longer than training.seq_len",
         ),
-        ("--training.enable_cpu_offload", "enable_cpu_offload is not supported: take more nodes"),
+        ("--training.enable_cpu_offload", "enable_cpu_offload is not supported: use more nodes"),
         ("--lr_scheduler.total_steps=5", "must not be less than training.steps: the learning rate"),
         (
             "--debug.ordered_sums --parallelism.data_parallel_replicate_degree=4",
-            "debug.ordered_sums has no effect on the sums .*data_parallel_replicate_degree",
+            "debug.ordered_sums cannot order the sums .*data_parallel_replicate_degree",
         ),
         (
             "--debug.ordered_sums --parallelism.tensor_parallel_degree=4",
-            "debug.ordered_sums has no effect on the sums .*tensor_parallel_degree",
+            "debug.ordered_sums cannot order the sums .*tensor_parallel_degree",
         ),
         (
             "--parallelism.enable_async_tensor_parallel --parallelism.tensor_parallel_degree=16 --compile.enable",
-            "enable_async_tensor_parallel needs all GPUs that share tensors in one node: .* to a divisor of 8",
+            "enable_async_tensor_parallel requires each tensor-parallel group to be on one node: .* to a divisor of 8",
         ),
         ("--checkpoint.interval=0", "checkpoint.interval must be at least 1"),
         ("--metrics.log_freq=0", "metrics.log_freq must be at least 1"),
         ("--validation.enable --validation.dataset=mine --validation.freq=0", "validation.freq must be at least 1"),
         ("--fault_tolerance.process_group=Gloo", "process_group must be auto, gloo or nccl, not 'Gloo'"),
-        ("--comm.mode=fake_backend", "comm.mode is not supported: leave it out"),
-        ("--job.dump_folder=x", "--job.dump_folder is a flag that the kit sets itself: say --outputs"),
-        ("--fault_tolerance.no-enable", "for a job without replica groups: `sbatch"),
-        ("--comm.init_timeout_seconds=5", "process_group_timeout_ms must be shorter than comm.init"),
+        ("--comm.mode=fake_backend", "comm.mode is not supported: remove it"),
+        ("--job.dump_folder=x", "--job.dump_folder is reserved for the launcher: pass --outputs"),
+        ("--fault_tolerance.no-enable", "for a job without replica groups, run `sbatch"),
+        ("--comm.init_timeout_seconds=5", "process_group_timeout_ms must be less than comm.init"),
     ],
 )
 def test_what_cannot_work_is_refused(flags: str, words: str) -> None:
@@ -185,17 +185,17 @@ def test_an_empty_config_file_is_refused_unless_a_flag_names_a_model() -> None:
 
 
 def test_a_lowest_learning_rate_that_is_no_part_of_the_highest_is_told() -> None:
-    assert any("write 0.037" in line for line in checked("--lr_scheduler.min_lr_factor=3e-5").messages)
+    assert any("set it to 0.037" in line for line in checked("--lr_scheduler.min_lr_factor=3e-5").messages)
     assert not any("min_lr_factor" in line for line in checked("--lr_scheduler.min_lr_factor=0.1").messages)
 
 
 def test_weights_that_the_run_does_not_begin_with_are_told() -> None:
     def told(*flags: str) -> list[str]:
-        return [line.rpartition(". ")[2] for line in checked(*flags).messages if "has weights" in line]
+        return [line.rpartition(". ")[2] for line in checked(*flags).messages if "contains weights" in line]
 
     assert told() == []
     Path("tokenizer/model.safetensors").touch()
-    assert told() == told("--model.name=my:recipe") == ["To begin with them: --from tokenizer"]
+    assert told() == told("--model.name=my:recipe") == ["To load them, add --from tokenizer"]
     assert told("--checkpoint.initial_load_in_hf") == []
     assert told("--checkpoint.initial_load_path=tokenizer") == []
 
@@ -232,8 +232,9 @@ def test_settings_without_effect_are_named() -> None:
         file.write('[job]\ndump_folder = "mine"\n')
     lines = checked("--fault_tolerance.sync_steps=7", "--training.gc_freq=5").messages
     assert (
-        "without effect in this kit's trainer: job.dump_folder (runs are in the folder of --outputs), "
-        "training.gc_freq, fault_tolerance.sync_steps (not with method hsdp)"
+        "these settings have no effect in the built-in trainer: "
+        "job.dump_folder (runs are stored in the --outputs directory), "
+        "training.gc_freq, fault_tolerance.sync_steps (not used by method hsdp)"
     ) in lines
 
     (line,) = [line for line in checked("--checkpoint.last_save_in_hf").messages if "last_save_in_hf" in line]
@@ -292,7 +293,7 @@ def test_a_checkpoint_to_begin_with_must_be_one() -> None:
     write_checkpoint(Path("titan/step-5"), "layers.0.weight")
     assert checked("--checkpoint.initial_load_path=titan/step-5", "--checkpoint.initial_load_model_only")
     whole = "--checkpoint.no_initial_load_model_only"
-    with pytest.raises(UsageError, match=r"titan/step-5 has only weights: .*\(--from titan/step-5\)"):
+    with pytest.raises(UsageError, match=r"titan/step-5 contains only weights: .*\(--from titan/step-5\)"):
         checked("--checkpoint.initial_load_path=titan/step-5", whole)
 
     Path("run/checkpoint/step-5/__0_0.distcp").unlink()
@@ -324,21 +325,21 @@ def test_torchtitans_own_trainer_is_told_what_it_can_do() -> None:
             checked(*flags, trainer="torchtitan", **more)
         return str(caught.value)
 
-    assert "while a replica group is lost, a step has fewer samples" in checked(trainer="torchtitan").messages[2]
+    assert "while a replica group is down, steps have fewer samples" in checked(trainer="torchtitan").messages[2]
     assert "`-- --training.global_batch_size=72`" in said(groups=3)
-    assert "diloco does not: leave one of them out" in said(method="diloco")
-    assert "leave out --up-to" in said(up_to=8)
-    assert "--sums bfloat16 is for the trainer of this kit" in said(sums="bfloat16")
-    assert "a recipe needs 0.4: leave it out" in said("--model.name=llama3:llama3_8b")
-    assert "cannot train in a pipeline" in said("--parallelism.pipeline_parallel_degree=2")
+    assert "diloco does not: remove one of them" in said(method="diloco")
+    assert "remove --up-to" in said(up_to=8)
+    assert "--sums bfloat16 requires the built-in trainer" in said(sums="bfloat16")
+    assert "a recipe requires 0.4: remove --trainer" in said("--model.name=llama3:llama3_8b")
+    assert "does not support pipeline parallelism" in said("--parallelism.pipeline_parallel_degree=2")
 
 
 def test_groups_without_work_are_refused() -> None:
     with pytest.raises(UsageError, match=r"micro-batches \(8\) for 16 replica groups.*global_batch_size=128`"):
         checked(groups=16)
-    with pytest.raises(UsageError, match="some would have no work"):
+    with pytest.raises(UsageError, match="some would be idle"):
         checked(groups=16, method="diloco")
-    with pytest.raises(UsageError, match="with diloco they send none"):
+    with pytest.raises(UsageError, match="but diloco exchanges none"):
         checked(method="diloco", sums="float8")
     assert checked("--training.global_batch_size=128", groups=16).micro_batches == 16
 
@@ -353,7 +354,7 @@ def test_float8_needs_a_package_in_the_environment_of_the_tasks(monkeypatch: pyt
     Path("c.toml").write_text(
         Path("c.toml").read_text().replace("[training]", 'converters = ["quantize.linear.float8"]\n[training]')
     )
-    with pytest.raises(UsageError, match=r"quantize.linear.float8 .* needs torchao: type `.*/bin/pip install torchao`"):
+    with pytest.raises(UsageError, match=r"quantize.linear.float8 .* needs torchao: run `.*/bin/pip install torchao`"):
         checked(environment=sys.prefix)
     assert checked(environment=sys.prefix, container="image.sif"), "it may be in the container"
 
@@ -366,7 +367,7 @@ def test_float8_has_recipes_that_fsdp_cannot_send() -> None:
         "--quantize.linear.float8.enable_fsdp_float8_all_gather",
         "--quantize.linear.float8.recipe_name=rowwise",
     )
-    hint = "float8 and mxfp8 make only a compiled model faster: add --compile.enable"
+    hint = "float8 and mxfp8 speed up only a compiled model: add --compile.enable"
     assert hint in checked(fsdp, container="image.sif").messages
     assert hint not in checked(recipe, "--compile.enable", container="image.sif").messages
     with pytest.raises(UsageError, match="all_gather cannot be used with a recipe_name"):
@@ -381,19 +382,19 @@ def test_a_new_model_has_the_tokenizer_of_its_data_unless_another_one_is_chosen(
     made_with.write_text("[]")
     training = checked()
     assert training.flags[-1] == "--model.hf_assets_path=outputs/assets/mine/tokenizer"
-    assert "the tokenizer is that of the data: outputs/assets/mine/tokenizer" in training.messages
+    assert "using the dataset's tokenizer: outputs/assets/mine/tokenizer" in training.messages
 
-    with pytest.raises(UsageError, match="made with another tokenizer than tokenizer/tok"):
+    with pytest.raises(UsageError, match="created with a different tokenizer than tokenizer/tok"):
         checked("--model.hf_assets_path=tokenizer")
     write_checkpoint(Path("run/checkpoint/step-5"))
-    with pytest.raises(UsageError, match="made with another tokenizer than tokenizer/tok"):
+    with pytest.raises(UsageError, match="created with a different tokenizer than tokenizer/tok"):
         checked("--checkpoint.initial_load_path=run/checkpoint/step-5")
 
 
 def test_a_dataset_must_have_all_its_files() -> None:
     mark = Path("outputs/assets/mine") / INCOMPLETE_MARKER
     mark.touch()
-    with pytest.raises(UsageError, match="mine is not complete: wait for the end of"):
+    with pytest.raises(UsageError, match=r"mine is incomplete: wait for .* to finish"):
         checked()
 
 
@@ -412,7 +413,7 @@ def test_a_tokenizer_that_torchtitan_cannot_read_is_refused(content: str) -> Non
 
 def test_a_dataset_that_is_shorter_than_a_sample_is_refused() -> None:
     checked("--training.seq_len=1024")
-    with pytest.raises(UsageError, match=r"mine has 1,025 tokens, and one sample needs 1,026: add text"):
+    with pytest.raises(UsageError, match=r"mine has 1,025 tokens, but one sample needs 1,026: add data"):
         checked("--training.seq_len=1025")
     with pytest.raises(UsageError, match="one sample needs"):
         checked("--training.seq_len=4096", "--validation.enable", "--validation.dataset=mine")
@@ -423,13 +424,15 @@ def test_tokens_that_the_model_does_not_know_are_refused(monkeypatch: pytest.Mon
     write_tokens(Path("outputs/assets/mine/b"), [*[1] * 5100, 2047, *[1] * 5000])
     assert checked()
     write_tokens(Path("outputs/assets/mine/b"), [*[1] * 5100, 2048, *[1] * 5000])
-    with pytest.raises(UsageError, match="tokens up to number 2,048, and the model knows only 2,048 tokens: import"):
+    with pytest.raises(
+        UsageError, match="token IDs up to 2,048, but the model's vocabulary has only 2,048 tokens: import"
+    ):
         checked()
 
     monkeypatch.setattr(data_rules, "SCAN_WINDOW_TOKENS", 10)
     assert checked(), "too much to read it all"
     Path("outputs/assets/mine/b.source").write_text('{"largest": 2049}')
-    with pytest.raises(UsageError, match="up to number 2,049"):
+    with pytest.raises(UsageError, match="token IDs up to 2,049"):
         checked()
 
 
@@ -444,7 +447,7 @@ def test_a_user_of_gloo_learns_what_may_be_faster() -> None:
 def test_the_ranks_of_a_pipeline_read_the_same_samples() -> None:
     flags = ("--parallelism.pipeline_parallel_degree=2", "--training.local_batch_size=2")
     assert checked(*flags).messages[0].startswith("method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches")
-    with pytest.raises(UsageError, match="method diloco cannot be used in a pipeline: take hsdp"):
+    with pytest.raises(UsageError, match="method diloco does not support pipeline parallelism: use hsdp"):
         checked(*flags, method="diloco")
 
 
@@ -464,18 +467,18 @@ class TestMethods:
         with Path("c.toml").open("a") as file:
             file.write('[fault_tolerance]\nsemi_sync_method = "local_sgd"\n')
         assert checked().method == "local-sgd"
-        with pytest.raises(UsageError, match="semi_sync_method is not that of method hsdp"):
+        with pytest.raises(UsageError, match="semi_sync_method does not match method hsdp"):
             checked(method="hsdp")
 
     @pytest.mark.parametrize(
         ("method", "flags", "words"),
         [
             ("diloco", "num_fragments=3", r"sync_steps \(100\) must be a multiple of num_frag.* \(3\)"),
-            ("diloco", "num_fragments=4 fragment_sync_delay=25", "fragment_sync_delay must be less"),
+            ("diloco", "num_fragments=4 fragment_sync_delay=25", "fragment_sync_delay must be at least 0 and less"),
             ("diloco", "fragment_update_alpha=1.5", "from 0 to 1"),
-            ("diloco", "sync_steps=7", "what is learnt after the last sync"),
+            ("diloco", "sync_steps=7", "the updates after the last sync"),
             ("diloco", "should_quantize", "needs the process group nccl"),
-            ("local-sgd", "num_fragments=2", "are for method diloco"),
+            ("local-sgd", "num_fragments=2", "require method diloco"),
         ],
     )
     def test_what_does_not_fit_the_method_is_refused(self, method: str, flags: str, words: str) -> None:
@@ -493,7 +496,7 @@ class TestMethods:
 
     def test_a_group_of_ddp_is_one_gpu(self) -> None:
         assert checked(method="ddp", ranks_per_node=8).tokens_per_step == 8 * 1024
-        with pytest.raises(UsageError, match="ddp is one GPU, and not 2: add --nodes-per-replica 1"):
+        with pytest.raises(UsageError, match="ddp, a replica group is one GPU, not 2: add --nodes-per-replica 1"):
             checked(method="ddp", nodes_per_replica=2)
 
 

@@ -217,9 +217,9 @@ def test_the_index_of_an_earlier_save_does_not_matter(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("dim = 'wide'", "model.sizes.dim must be a whole number, and not 'wide'"),
-        ("tied_embeddings = 3", "model.sizes.tied_embeddings must be true or false, and not 3"),
-        ("rope_theta = true", "model.sizes.rope_theta must be a number, and not True"),
+        ("dim = 'wide'", "model.sizes.dim must be an integer, not 'wide'"),
+        ("tied_embeddings = 3", "model.sizes.tied_embeddings must be true or false, not 3"),
+        ("rope_theta = true", "model.sizes.rope_theta must be a number, not True"),
         ("dims = 3", "dims"),
         ("[model]\nsizes = 3", "model.sizes must be a table"),
     ],

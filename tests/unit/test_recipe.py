@@ -24,7 +24,7 @@ def test_a_recipe_is_the_name_of_the_model() -> None:
 
 @pytest.mark.parametrize("wrong", ["llama", "my_recipes.py:llama3 8b", "my/recipes:llama", ":llama"])
 def test_what_is_no_recipe_is_told(wrong: str) -> None:
-    with pytest.raises(UsageError, match="is no module:function"):
+    with pytest.raises(UsageError, match="expected module:function"):
         recipe_settings(wrong, "", [])
 
 

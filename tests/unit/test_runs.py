@@ -80,7 +80,7 @@ def test_a_run_grows_by_a_job_with_the_same_flags(run: RunDir, fake_run: FakeRun
     assert of_kind(fake_run, "sbatch") == [("sbatch", "--parsable", "--partition=p", "--array=2,3", *RECORD["job"])]
     assert environment == {"HOME": "/h", "TFT_DEVICE": "cpu", "TFT_RUN": "tft-50"}
     assert (run.array_job_ids(), events(run)) == ([50, 61], [("resize", 4)])
-    assert told == ["tft-50 grows to 4 replica groups: job 61 starts those that are missing"]
+    assert told == ["tft-50 grows to 4 replica groups: job 61 starts the missing groups"]
 
 
 def test_a_new_group_does_not_wait_for_the_hour_at_which_the_run_has_begun(
@@ -111,7 +111,7 @@ def test_new_groups_run_the_code_of_the_run_and_not_that_of_this_folder(
     assert (own / "place").read_text() == f"{own}\n\n"
 
     own.rename(tmp_path / "moved")
-    with pytest.raises(UsageError, match=r"/clone, .* is gone, put it back"):
+    with pytest.raises(UsageError, match=r"/clone no longer exists\. Restore it"):
         scale.scale(run, 2, Slurm(fake_run), env, print)
 
 
@@ -214,7 +214,7 @@ def test_groups_that_still_leave_are_started_anew(
     monkeypatch.setattr(scale, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     told: list[str] = []
     scale.scale(run, 2, Slurm(fake_run), {}, told.append)
-    assert "still ending" in told[0]
+    assert "still exiting" in told[0]
 
 
 def test_a_run_that_cannot_shrink_gets_no_new_tasks_first(run: RunDir, fake_run: FakeRun) -> None:
@@ -223,7 +223,7 @@ def test_a_run_that_cannot_shrink_gets_no_new_tasks_first(run: RunDir, fake_run:
     told = {"t": time.time(), "kind": "membership", "quorum_id": 3, "members": [[1, "replica_1:u", 7]]}
     commit = {"t": time.time(), "kind": "commit", "replica": 1, "step": 7, "committed": True}
     (run.path / "lighthouse.1.jsonl").write_text("".join(json.dumps(event) + "\n" for event in (told, commit)))
-    with pytest.raises(UsageError, match="only replica groups that would leave train now"):
+    with pytest.raises(UsageError, match="would remove all replica groups that are training"):
         scale.scale(run, 1, Slurm(fake_run), {}, print)
     assert of_kind(fake_run, "sbatch") == []
 
@@ -241,7 +241,7 @@ def test_a_run_shrinks_by_ending_the_highest_groups(run: RunDir, fake_run: FakeR
     ("replicas", "states", "words"),
     [
         (2, ("COMPLETED", "CANCELLED"), "tft-50 has ended"),
-        (3, ("RUNNING",), r"submitted by hand: .* `TFT_RUN=tft-50 sbatch --array=1,2 …"),
+        (3, ("RUNNING",), r"submitted with plain sbatch: .* `TFT_RUN=tft-50 sbatch --array=1,2 …"),
     ],
 )
 def test_a_size_that_cannot_be_is_refused(
@@ -257,7 +257,7 @@ def test_groups_without_work_are_refused(tmp_path: Path, fake_run: FakeRun) -> N
     small = Outputs(tmp_path).run_for_array(50)
     small.create(replace(MANIFEST, micro_batches=3))
     answer(fake_run, "RUNNING")
-    with pytest.raises(UsageError, match="tft-50 has no work for"):
+    with pytest.raises(UsageError, match=r"cannot scale tft-50 to .* micro-batches"):
         scale.scale(small, 4, Slurm(fake_run), {}, print)
 
 
@@ -345,7 +345,7 @@ def test_the_list_has_the_groups_and_the_steps_of_a_run(run: RunDir, old: RunDir
 
 @pytest.mark.parametrize(
     ("queued", "words"),
-    [("50\n40\n", r"which run.* tft-50, tft-40|which run.* tft-40, tft-50"), ("", "no run is active")],
+    [("50\n40\n", r"specify a run.* tft-50, tft-40|specify a run.* tft-40, tft-50"), ("", "no run is active")],
 )
 def test_without_a_name_there_must_be_one_live_run(
     old: RunDir, fake_run: FakeRun, tmp_path: Path, queued: str, words: str
@@ -358,7 +358,7 @@ def test_without_a_name_there_must_be_one_live_run(
 
 def test_which_run_is_meant_is_not_known_without_slurm(old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
     fake_run.on(*QUEUED, err="fatal: Could not establish a configuration source", code=1)
-    with pytest.raises(BlindError, match=r"configuration source.* in the shell of your sandbox"):
+    with pytest.raises(BlindError, match=r"configuration source.* in your sandbox shell"):
         runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
 
@@ -455,7 +455,7 @@ def test_a_run_without_a_checkpoint_cannot_be_continued(run: RunDir, tmp_path: P
 
 def test_a_script_goes_on_from_its_own_checkpoints(tmp_path: Path) -> None:
     Outputs(tmp_path).run_for_array(50).create(replace(MANIFEST, script="my_train.py", config=""))
-    with pytest.raises(UsageError, match=r"my_train\.py saves its own\. To go on, submit it again"):
+    with pytest.raises(UsageError, match=r"my_train\.py manages its own checkpoints\. To resume, submit it again"):
         resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
 
@@ -477,7 +477,7 @@ def test_a_run_that_goes_on_has_a_rank_for_each_gpu(tmp_path: Path) -> None:
 def test_a_checkpoint_is_chosen_by_its_step(tmp_path: Path) -> None:
     run = with_checkpoints(tmp_path, MANIFEST)
     assert find_checkpoint(run, 20).name == "step-20"
-    with pytest.raises(UsageError, match=r"there are 20, 100$"):
+    with pytest.raises(UsageError, match=r"available steps are 20, 100$"):
         find_checkpoint(run, 200)
 
 
@@ -494,7 +494,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_taken(damaged: RunD
     said: list[str] = []
     assert find_checkpoint(damaged, echo=said.append).name == "step-1"
     why = f"{damaged.path}/checkpoint/step-2 is corrupt: shard __0_0.distcp has 3 bytes, expected 5"
-    assert said == [f"{why}. Instead, step-1 is taken"]
+    assert said == [f"{why}. Using step-1 instead"]
 
 
 def test_a_damaged_checkpoint_that_was_chosen_is_refused(damaged: RunDir) -> None:
@@ -504,7 +504,7 @@ def test_a_damaged_checkpoint_that_was_chosen_is_refused(damaged: RunDir) -> Non
 
 def test_if_all_checkpoints_are_damaged_each_is_named(damaged: RunDir) -> None:
     (damaged.path / "checkpoint/step-1/.metadata").write_bytes(b"x")
-    with pytest.raises(UsageError, match=r"no checkpoint that is whole: .*step-2.*; .*step-1.*"):
+    with pytest.raises(UsageError, match=r"no intact checkpoint: .*step-2.*; .*step-1.*"):
         find_checkpoint(damaged)
 
 
@@ -551,7 +551,7 @@ def test_a_folder_without_weights_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_run_that_goes_on_has_its_weights(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="leave it out, or --from"):
+    with pytest.raises(UsageError, match="cannot be combined with --from"):
         resolve_run_settings({}, {}, "", "50", weights=tmp_path)
 
 
@@ -648,7 +648,7 @@ def test_a_script_may_save_before_it_is_cancelled(
     monkeypatch.setattr("time.sleep", ends)
     told: list[str] = []
     cancel.cancel(run, Slurm(fake_run), told.append)
-    assert told[0].startswith("tft-50 has up to four minutes to save its state. To end it at once: ")
+    assert told[0].startswith("tft-50 has up to four minutes to save its state. To stop it immediately: ")
 
 
 def test_a_cancel_waits_though_slurm_does_not_always_answer(

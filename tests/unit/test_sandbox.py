@@ -25,7 +25,7 @@ def test_only_the_folder_of_a_sandbox_is_used_or_removed(tmp_path: Path) -> None
     thesis.parent.mkdir()
     thesis.write_text("years of work")
     for act in (Sandbox(thesis.parent).down, Sandbox(thesis.parent).up, Sandbox(thesis).down):
-        with pytest.raises(UsageError, match="is not the folder of a sandbox"):
+        with pytest.raises(UsageError, match="is not a sandbox directory"):
             act()
     assert thesis.read_text() == "years of work"
 

@@ -54,9 +54,9 @@ def test_what_slurm_refuses_leaves_no_trace_in_the_run(run: RunDir, fake_run: Fa
     fake_run.on("scontrol", "update", err="50_0: Invalid user id\n", code=1)
     before = sorted(run.path.iterdir())
 
-    with pytest.raises(UsageError, match="tft-50 is of alice: Slurm obeys only alice, "):
+    with pytest.raises(UsageError, match="tft-50 belongs to alice: Slurm accepts changes only from alice, "):
         cancel.cancel(run, Slurm(fake_run), print)
-    with pytest.raises(UsageError, match="tft-50 is of alice"):
+    with pytest.raises(UsageError, match="tft-50 belongs to alice"):
         scale.scale(run, 2, Slurm(fake_run), {}, print)
     assert sorted(run.path.iterdir()) == before
 
@@ -66,7 +66,7 @@ def test_without_a_name_a_command_takes_no_run_of_another_user(run: RunDir, fake
     fake_run.on("squeue")
     fake_run.on("squeue", "--all", "--noheader", "--format=%F", out="50\n")
     outputs = Outputs(run.path.parent.parent)
-    with pytest.raises(UsageError, match=r"which run. These are active: tft-50"):
+    with pytest.raises(UsageError, match=r"specify a run\. Active runs: tft-50"):
         runs.find_run_or_active(outputs, "", Slurm(fake_run))
 
 

@@ -31,14 +31,14 @@ def test_flags_win_over_the_file_and_torch_is_not_loaded() -> None:
         (["--optimizer.lr", "fast"], "could not convert string to float: 'fast'$"),
         (["--training.steps", "five"], "--training.steps: .*: 'five'$"),
         (["--compile.enable=true"], "write --compile.enable alone, or --compile.no_enable for the opposite$"),
-        (["--compile.enable", "False", "--training.steps=5"], "--compile.enable takes no value, and not False: "),
+        (["--compile.enable", "False", "--training.steps=5"], "--compile.enable takes no value, but got False: "),
         (["--compile.no_enable", "true"], "write --compile.no_enable alone, or --compile.enable for"),
         (["--training.steps", "5", "6"], "Unrecognized options: 6$"),
         (["training.steps=5"], "write --training.steps=5$"),
     ],
 )
 def test_a_mistake_in_a_flag_is_one_line(flags: list[str], words: str) -> None:
-    with pytest.raises(UsageError, match=rf"^torchtitan refuses the flags: .*{words}"):
+    with pytest.raises(UsageError, match=rf"^torchtitan rejected the flags: .*{words}"):
         parse_job_config(CONFIG, flags)
 
 
@@ -57,7 +57,7 @@ def test_a_section_with_a_mistake_is_named(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text("[trainig]\nsteps = 5\nseq_len = 16\n")
     with pytest.raises(
-        UsageError, match=r"c\.toml, line 1: \[trainig\] is no section .*: did you mean \[training\]\?$"
+        UsageError, match=r"c\.toml, line 1: \[trainig\] is not a section .*: did you mean \[training\]\?$"
     ):
         parse_job_config(path, [])
 
@@ -65,7 +65,7 @@ def test_a_section_with_a_mistake_is_named(tmp_path: Path) -> None:
 def test_a_value_of_the_wrong_type_is_said_in_plain_words(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text("[training]\nsteps = 'many'\n")
-    with pytest.raises(UsageError, match=r"training\.steps must be a whole number, and not '?many"):
+    with pytest.raises(UsageError, match=r"training\.steps must be an integer, not '?many"):
         parse_job_config(path, [])
 
 
@@ -104,7 +104,7 @@ def test_a_module_may_extend_the_classes_of_torchtitan(tmp_path: Path, monkeypat
 
 @pytest.mark.parametrize(
     ("text", "words"),
-    [(b"# caf\xe9", "cannot be read: line 1 is not in UTF-8"), (b"steps = 5", "steps is in no section")],
+    [(b"# caf\xe9", "cannot be read: line 1 is not in UTF-8"), (b"steps = 5", "steps must be inside a section")],
 )
 def test_a_file_that_is_no_config_is_refused(tmp_path: Path, text: bytes, words: str) -> None:
     path = tmp_path / "c.toml"
@@ -118,7 +118,7 @@ def test_a_value_that_does_something_else_than_most_people_mean_is_told() -> Non
         return "\n".join(find_suspicious_values(parse_job_config(CONFIG, ["--training.steps=100", *flags])))
 
     assert told("--lr_scheduler.warmup_steps=10") == ""
-    assert "rises until the last step, and never falls" in told("--lr_scheduler.warmup_steps=200")
-    assert "rises for most of the run, and falls in 5 steps only" in told("--lr_scheduler.warmup_steps=95")
+    assert "warms up until the last step and never decays" in told("--lr_scheduler.warmup_steps=200")
+    assert "warms up for most of the run and decays for only 5 steps" in told("--lr_scheduler.warmup_steps=95")
     assert told("--lr_scheduler.warmup_steps=200", "--lr_scheduler.total_steps=9000") == "", "it goes on later"
-    assert "nothing is learnt" in told("--lr_scheduler.warmup_steps=10", "--training.max_norm=0")
+    assert "learns nothing" in told("--lr_scheduler.warmup_steps=10", "--training.max_norm=0")
