@@ -13,16 +13,19 @@ MAX_REQUEUE_DELAY_SECONDS = 120
 #: The values of PrivateData that affect recovery, each with its consequence and workaround.
 PRIVATE_DATA = {
     "jobs": (
-        "other users' jobs are hidden, so an elastic run cannot safely grow, and teammates cannot see your tasks",
+        "other users' jobs are hidden, so an elastic run does not grow, and teammates cannot see your tasks",
         "request a fixed number of nodes, and run the monitor as the user who submitted the run",
     ),
     "nodes": (
-        "node states are hidden, so a run cannot leave a drained node early or tell which nodes are free",
+        (
+            "node states are hidden, so a run cannot leave a drained node early or tell which nodes are free, and a "
+            "requeued task avoids only its last faulty node"
+        ),
         "ask the administrators for operator access, or exclude bad nodes with `sbatch_flags: --exclude=NODES`",
     ),
     "partitions": (
-        "partitions may be hidden, so their time limits and preemption grace times cannot be checked",
-        "set `partition` and `time_limit` explicitly, and save checkpoints often if your jobs can be preempted",
+        "partitions may be hidden, so their time limits cannot be checked; replica groups still react to preemption",
+        "set `partition` and `time_limit` explicitly",
     ),
 }
 
@@ -42,7 +45,8 @@ def find_weaknesses(config: Mapping[str, str]) -> Iterator[Weakness]:
         yield Weakness(
             "JobRequeue=0",
             "Slurm does not requeue a job after a node failure or preemption unless the job requests it",
-            "add `#SBATCH --requeue` to your own job scripts; the launcher's job scripts already have it",
+            "add `#SBATCH --requeue` to your own job scripts or use `launcher run --requeue`; the launcher's job "
+            "scripts already request it",
         )
 
     hidden = config.get("PrivateData", "").split(",")
@@ -54,7 +58,9 @@ def find_weaknesses(config: Mapping[str, str]) -> Iterator[Weakness]:
     if kill_wait and int(kill_wait[0]) > MAX_KILL_WAIT_SECONDS:
         yield Weakness(
             f"KillWait={kill_wait[0]}",
-            f"a process that ignores SIGTERM keeps a requeued job and its nodes in COMPLETING for {kill_wait[0]} s",
+            "a process that ignores SIGTERM can keep a job that Slurm requeues, and its nodes, in COMPLETING for up "
+            f"to {kill_wait[0]} s; the guardian can replace a replica group sooner, and a self-requeue by `launcher "
+            "run` does not wait this long",
             "make your job script and its background processes exit on SIGTERM, or ask the administrators to lower it",
         )
 
