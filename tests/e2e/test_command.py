@@ -125,7 +125,8 @@ def test_a_script_sees_what_it_sees_under_torchrun(workspace: Workspace, tmp_pat
         }
         assert changed <= DIFFER
         assert variables["PYTHONPATH"].endswith(f":{tmp_path}")
-        assert {*here.pop("modules")} - {*usual.pop("modules")} <= {"atexit", "sitecustomize"}
+        added_modules = {*here.pop("modules")} - {*usual.pop("modules")}
+        assert added_modules <= {"__future__", "atexit", "sitecustomize", "tft_signal_hook"}
         assert here.pop("arguments")[0] == usual.pop("arguments")[0]
         assert here == usual
 

@@ -98,7 +98,7 @@ def test_later_runs_begin_with_the_fastest_transport_that_holds(
         return [[(20_000, 9.0, 50, 0.5)]]
 
     for module in exchange, transport_choice:
-        monkeypatch.setattr(module, "REPORT", tmp_path / "gpu-check.json")
+        monkeypatch.setattr(module, "GPU_CHECK_REPORT", tmp_path / "gpu-check.json")
     monkeypatch.setattr(exchange, "both_groups", hold)
     said = []
     with pytest.raises(RuntimeError) if fails else contextlib.nullcontext():

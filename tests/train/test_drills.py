@@ -132,4 +132,4 @@ def test_a_rank_without_memory_says_so(tmp_path: Path) -> None:
         ranks.send(injected_faults.OUT_OF_MEMORY)
         assert wait_until(lambda: bool(poll_failures(ranks.parts, 0.0)), PATIENCE)
         (cause, *_) = poll_failures(ranks.parts, 0.0) or ()
-        assert cause.exit_info.cause is Cause.OUT_OF_MEMORY
+        assert cause.ending.cause is Cause.OUT_OF_MEMORY

@@ -152,7 +152,7 @@ def test_a_node_with_too_little_memory_is_refused(monkeypatch: pytest.MonkeyPatc
         SystemExit, match=r"needs 98 GiB .* has 64: .*--nodes-per-replica.*--checkpoint.no-enable"
     ) as end:
         memory.require_host_memory(LLAMA_8B, config(), on_gpu=True, micro_batches=8)
-    assert end.value.ending.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
+    assert end.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
     memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=8)
     with pytest.raises(SystemExit, match=r"sums of 8 and more micro-batches 96.*larger --training.local_batch_size"):
@@ -189,7 +189,7 @@ def test_a_model_that_is_too_large_for_its_gpu_says_what_to_do() -> None:
     advice = r"does not fit .* of a GPU: take more nodes .*activation_checkpoint.mode=full, or a smaller .*batch_size$"
     with pytest.raises(SystemExit, match=advice) as end, memory.explain_gpu_oom(config(rows=2)):
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
-    assert end.value.ending.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
+    assert end.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
 
 def test_method_ddp_has_no_more_nodes_for_a_group(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -294,7 +294,7 @@ class TestTrainer:
             next(made._model.module.parameters())[:] = float("inf")
         with pytest.raises(SystemExit, match="a gradient of step 1 is infinite") as end:
             made.run()
-        assert end.value.ending.cause is Cause.NOT_FINITE  # type: ignore[attr-defined]
+        assert end.value.exit_info.cause is Cause.NOT_FINITE  # type: ignore[attr-defined]
 
     @pytest.mark.parametrize(
         ("method", "syncs"),

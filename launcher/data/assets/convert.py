@@ -180,7 +180,9 @@ def convert_file(
     """
     path = fetch()
     try:
-        encoder = load_encoder(tokenizer, parse_special_tokens=reading.parse_special_tokens, end_token=reading.end_token)
+        encoder = load_encoder(
+            tokenizer, parse_special_tokens=reading.parse_special_tokens, end_token=reading.end_token
+        )
         reader = document_reader(path, reading, encoder.special_tokens)
         writer = TokenFileWriter(staging / name, encoder)
         try:
