@@ -1,6 +1,6 @@
-"""What a rank writes to the shared disk while it trains. Threads do that: the training never waits for the disk.
+"""Write a rank's events and logs from background threads, so that training never blocks on the shared file system.
 
-On NFS, even a short write waits while the server has not taken the one before.
+On NFS, even a short write blocks until the server has acknowledged the previous one.
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ from typing import Any
 from launcher.common.events import append_lines
 from launcher.common.files import track_folder
 
-#: Seconds between two tries to write to a disk that fails, or is full, and bytes that wait for it. Further lines are
-#: lost.
+#: Retry interval for a failing or full disk, and the limit on buffered bytes. Lines beyond the limit are dropped.
 RETRY_INTERVAL_SECONDS, MAX_BUFFER_BYTES = 1.0, 200_000_000
-#: Seconds for a disk that hangs, at the end of the process, and for one that fails. What is not written then is lost.
+#: How long a flush waits for a hung disk, and for a disk that returns errors. At exit, unwritten lines are lost.
 FLUSH_TIMEOUT_SECONDS, FAILING_DISK_TIMEOUT_SECONDS = 30.0, 3.0
 
 
 def enable_async_logging() -> None:
-    """Have a thread write what is logged from now on. torchft and torchtitan log a line in each step."""
+    """Move the root logger's handlers to a background thread. torchft and torchtitan log a line in every step."""
     root = logging.getLogger()
     records = SimpleQueue[Any]()
     writer = QueueListener(records, *root.handlers)
@@ -36,34 +35,35 @@ def enable_async_logging() -> None:
 
 
 class AsyncAppender:
-    """A file to which lines are appended, in the order in which it gets them."""
+    """Appends lines to a file, in order, from a background thread."""
 
     def __init__(self, path: str) -> None:
-        path = os.path.abspath(path)  # a script may change its folder
+        path = os.path.abspath(path)  # A script may change its working directory.
         self._folder = track_folder(Path(path).parent)
         self._name = os.path.basename(path)
         self._pending = bytearray()
-        """Lines that are not written yet."""
+        """Lines that have not been written yet."""
         self._changed = threading.Condition()
-        """Guards them, and tells of each change."""
+        """Guards `_pending` and is notified whenever it changes."""
         self._is_failing = False
-        """Whether the disk takes nothing."""
+        """True if the latest write failed or was incomplete."""
 
         self._writer = threading.Thread(target=self._writer_loop, daemon=True)
         self._writer.start()
         atexit.register(self.flush)
 
     def append(self, line: bytes) -> None:
-        """Have a line written soon. A process that is killed loses its last lines."""
+        """Queue a line for writing, or drop it if the buffer is full. Queued lines are lost if the process is
+        killed."""
         with self._changed:
             if len(self._pending) < MAX_BUFFER_BYTES:
                 self._pending += line
                 self._changed.notify_all()
-        if not self._writer.is_alive():  # a fork has no threads
+        if not self._writer.is_alive():  # A forked child does not inherit the thread.
             self._write_pending()
 
     def flush(self, timeout: float = FLUSH_TIMEOUT_SECONDS) -> None:
-        """Wait until all lines are written, but not for ever."""
+        """Wait up to ``timeout`` seconds for all queued lines to be written, or less if the disk is failing."""
         with self._changed:
             self._changed.wait_for(
                 lambda: not self._pending, min(timeout, FAILING_DISK_TIMEOUT_SECONDS) if self._is_failing else timeout
@@ -78,14 +78,16 @@ class AsyncAppender:
                 time.sleep(RETRY_INTERVAL_SECONDS)
 
     def _write_pending(self) -> None:
-        """Write as much as the disk takes."""
+        """Write the queued lines. Bytes that could not be written stay queued."""
         lines = bytes(self._pending)
         written = 0
         try:
             written = append_lines(self._folder.path / self._name, lines)
         except OSError as error:
             if not self._is_failing:
-                logging.getLogger(__name__).warning(f"events wait until they can be written: {error}")
+                logging.getLogger(__name__).warning(
+                    f"could not write events; buffering them until the disk recovers: {error}"
+                )
 
         with self._changed:
             self._is_failing = written < len(lines)

@@ -1,7 +1,8 @@
-"""Lets the launcher ask this rank what it does, also while it hangs.
+"""Serve debug requests from the launcher, such as stack traces and profiles, even while the rank is hung.
 
-torch's ``WorkerServer`` answers in a thread of its own, which needs neither the GIL nor the GPU. It has no password. So
-it listens on a Unix socket, in a folder that only this user can enter (`launcher/recovery/hangs/rank_stacks.py`).
+torch's ``WorkerServer`` responds from a separate thread that needs neither the GIL nor the GPU. It has no
+authentication, so it listens on a Unix socket in a directory that only this user can access. The client is
+`launcher/recovery/hangs/rank_stacks.py`.
 """
 
 from __future__ import annotations
@@ -16,30 +17,30 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-#: Collectives that torch's Flight Recorder remembers. To read 20,000, as torchtitan wants it to, takes a rank a second.
+#: Number of collectives that torch's Flight Recorder keeps. Dumping torchtitan's default of 20,000 takes a second.
 FLIGHT_RECORDER_SIZE = 500
-#: Variables for that number. torch 2.7 and older know only the second name. Who has set either of them has chosen.
+#: Variables that set this size. torch 2.7 and older support only the second. A value in either one is respected.
 BUFFER_SIZE_VARIABLES = "TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE"
-#: Seconds that the server has to begin.
+#: How long to wait for the server to start.
 START_TIMEOUT_SECONDS = 30.0
 #: Name of the handler that writes a profile.
 PROFILE_HANDLER = "tft_profile"
-#: Name of the handler that tells what NCCL does, and of torch's own one.
+#: Names of the handler that dumps NCCL's collectives and of the torch handler that it wraps.
 COLLECTIVES_HANDLER, NCCL_TRACE_HANDLER = "tft_collectives", "dump_nccl_trace_json"
-#: Description of process groups in which ranks wait for each other while they train on.
+#: Description that marks process groups whose collectives run in the background while training continues.
 BACKGROUND_GROUP_DESC = "beside the training"
 
 
 @contextlib.contextmanager
 def serve_debug_requests(env: Mapping[str, str] = os.environ) -> Iterator[None]:
-    """Answer while the rank trains. Training goes on without, if that is not possible."""
+    """Run the debug server for the duration of the context. If it cannot start, log the error and continue."""
     path = os.path.join(env.get("TFT_SOCKETS", ""), env.get("RANK", ""))
     server = None
     if env.get("TFT_SOCKETS"):
         try:
             server = start_server(path)
         except Exception as error:
-            print(f"this rank cannot be asked what it does: {error}", flush=True)
+            print(f"could not start this rank's debug server; continuing without it: {error}", flush=True)
 
     try:
         yield
@@ -51,8 +52,11 @@ def serve_debug_requests(env: Mapping[str, str] = os.environ) -> Iterator[None]:
 
 
 def wait_for_server(path: str) -> None:
-    """Without this, a script that fails at once may never end: torch's server begins in a thread, and if it is ended
-    before that, it goes on for ever."""
+    """Wait until the server responds to a request, so that it can be shut down.
+
+    torch starts the server in a thread. If it is shut down before it has started, it runs forever, so a script that
+    fails immediately would never exit.
+    """
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(START_TIMEOUT_SECONDS)
         connection.connect(path)
@@ -68,7 +72,7 @@ def start_server(path: str) -> Any:
         if NCCL_TRACE_HANDLER in torch_c10d._get_handler_names():
             handlers[COLLECTIVES_HANDLER] = partial(run_handler_on_device, torch_c10d._get_handler(NCCL_TRACE_HANDLER))
         for name, handler in handlers.items():
-            # torch lets go of it after the end of Python, and would crash if nobody else had it.
+            # Leak a reference: torch releases the handler after Python has shut down, and freeing it then would crash.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(handler))
             torch_c10d._register_handler(name, handler)
     with suppress_stderr():
@@ -76,11 +80,14 @@ def start_server(path: str) -> Any:
 
 
 def enable_flight_recorder(dump: Callable[[], object] | None) -> None:
-    """Have the Flight Recorder remember the newest collectives. ``dump`` reads what it remembers of gloo; it is None if
-    this torch remembers only what NCCL does.
+    """Enable the Flight Recorder, which keeps the most recent collectives.
 
-    The recorder reads the size of its memory when it is first used. That of gloo is used now: on a CPU, a configuration
-    may have turned it off with ``comm.trace_buf_size``, which is for NCCL."""
+    The recorder reads its buffer size on first use, so this function uses gloo's recorder immediately. Otherwise, on
+    CPU, ``comm.trace_buf_size`` in the configuration could disable it, although that setting is meant for NCCL.
+
+    Args:
+        dump: Dumps gloo's records, or None if this version of torch records only NCCL.
+    """
     if not os.environ.keys() & {*BUFFER_SIZE_VARIABLES}:
         os.environ[BUFFER_SIZE_VARIABLES[0] if dump else BUFFER_SIZE_VARIABLES[1]] = str(FLIGHT_RECORDER_SIZE)
     if dump:
@@ -89,45 +96,45 @@ def enable_flight_recorder(dump: Callable[[], object] | None) -> None:
 
 @contextlib.contextmanager
 def suppress_stderr() -> Iterator[None]:
-    """Drop what C++ writes to the log: that it listens, and that it does not any more."""
-    usual = os.dup(2)
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, 2)
+    """Temporarily discard file descriptor 2, to hide the C++ server's startup and shutdown messages."""
+    original = os.dup(2)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, 2)
     try:
         yield
     finally:
-        os.dup2(usual, 2)
-        os.close(usual)
-        os.close(nowhere)
+        os.dup2(original, 2)
+        os.close(original)
+        os.close(devnull)
 
 
 def set_thread_device() -> None:
-    """Have this thread use the GPU of its rank. Each new one begins with GPU 0, and would take memory there."""
+    """Select this rank's GPU in the current thread. New threads default to GPU 0 and would allocate memory there."""
     import torch
 
-    if torch.accelerator.is_available():  # a script may show each rank its own GPU only
+    if torch.accelerator.is_available():  # A script may expose only one GPU to each rank.
         torch.accelerator.set_device_index(int(os.environ.get("LOCAL_RANK", 0)) % torch.accelerator.device_count())
 
 
-def run_handler_on_device(write: Callable[[Any, Any], object], request: Any, response: Any) -> None:
-    """Answer as a handler of torch does that asks the GPU."""
+def run_handler_on_device(handler: Callable[[Any, Any], object], request: Any, response: Any) -> None:
+    """Select this rank's GPU, then run a torch handler that queries it."""
     set_thread_device()
-    write(request, response)
+    handler(request, response)
 
 
 def handle_profile_request(request: Any, response: Any) -> None:
-    """Note for some seconds what all threads and the GPU do, in a file that Perfetto opens."""
+    """Profile all threads and the GPU for the requested time, and write a trace that Perfetto can open."""
     from torch.profiler import _ExperimentalConfig, profile
 
     set_thread_device()
     seconds = float(request.get_param("seconds"))
     path = request.get_param("path")
-    with profile(experimental_config=_ExperimentalConfig(profile_all_threads=True)) as notes:
+    with profile(experimental_config=_ExperimentalConfig(profile_all_threads=True)) as profiler:
         time.sleep(seconds)
 
-    # torch takes line breaks and backslashes out of a path. So it gets one that has none.
+    # torch strips line breaks and backslashes from paths, so refer to the directory by file descriptor.
     folder = os.open(os.path.dirname(path), os.O_RDONLY)
-    notes.export_chrome_trace(f"/proc/self/fd/{folder}/{os.path.basename(path)}")
+    profiler.export_chrome_trace(f"/proc/self/fd/{folder}/{os.path.basename(path)}")
     os.close(folder)
     response.set_content(path, "text/plain")
     response.set_status(200)

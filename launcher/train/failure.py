@@ -1,4 +1,4 @@
-"""Why this rank fails, in fields that its launcher and the monitor read (`launcher/common/exit_causes.py`)."""
+"""Record why a rank failed, in fields that the launcher and the monitor read (`launcher/common/exit_causes.py`)."""
 
 from __future__ import annotations
 
@@ -16,23 +16,24 @@ from typing import NamedTuple
 
 from launcher.common.exit_causes import Cause, ExitInfo, is_oom_message
 
-#: Where this kit is.
+#: Directory of the `launcher` package.
 PACKAGE_DIR = f"{Path(__file__).parents[1]}/"
-#: Seconds for a rank to end that has failed. W&B may need ten.
+#: How long a failed rank may take to exit. W&B can need ten seconds.
 EXIT_TIMEOUT_SECONDS = 30
-#: Types of errors that another start may not meet: of the network, a file system, a GPU, the libraries between them, or
-#: a lost process.
+#: Exception types that may not recur after a restart: errors of the network, a file system, a GPU or a communication
+#: library, and lost processes.
 TRANSIENT_ERROR_TYPES = {"OSError", "DistError", "AcceleratorError", "RayActorError"}
-#: Where such an error has no type of its own, its text names the library.
+#: Matches transient errors that have no dedicated type, by the library name in their message.
 TRANSIENT_ERROR_PATTERN = re.compile("CUDA|CUDNN|CUBLAS|cuDNN|cuBLAS|NCCL|HIP|gloo")
-#: What Ray raises for a worker that a signal has ended. It does not say which, so none has this number.
+#: The exception that Ray raises for a worker killed by a signal, and a placeholder signal number, because Ray does not
+#: report the real one.
 RAY_ACTOR_DIED_ERROR, UNKNOWN_SIGNAL = "ActorDiedError", signal.NSIG
-#: Key under which the hooks pass the name of this node to `write`.
+#: Key under which the hooks pass the node name to `write_error_file`.
 NODE_NAME_KEY = "TFT_NODE_NAME"
 
 
 class KilledChild(NamedTuple):
-    """A process that a signal has killed: ``-status``. Who has started it says its pid or its rank."""
+    """A child process killed by signal ``-status``, identified by PID or rank, depending on what started it."""
 
     status: int = 0
     pid: int = 0
@@ -41,7 +42,7 @@ class KilledChild(NamedTuple):
 
 @contextlib.contextmanager
 def record_failures() -> Iterator[None]:
-    """Write why this rank fails to a file that the launcher reads."""
+    """If the body fails, write the rank's error file, arm the exit timeout and re-raise."""
     try:
         yield
     except BaseException as error:
@@ -52,12 +53,13 @@ def record_failures() -> Iterator[None]:
 
 
 def write_error_file(error: BaseException, env: Mapping[str, str] = os.environ) -> None:
-    says_why = not isinstance(getattr(error, "code", ""), int)  # else its last line does, as with argparse
-    message = format_error(error) if says_why else ""
+    """Write the message and cause of ``error`` to ``<rank>.error`` for the launcher. Write errors are ignored."""
+    # With a numeric exit code, as from argparse, the reason is in the last line of the log instead.
+    has_message = not isinstance(getattr(error, "code", ""), int)
+    message = format_error(error) if has_message else ""
     if any(map(is_torch_import_error, exception_chain(error))) and (folders := os.environ.get("LD_LIBRARY_PATH")):
         message += (
-            f" (LD_LIBRARY_PATH is {folders}: it may name other versions of what torch brings. Unset it, and "
-            "submit again)"
+            f" (LD_LIBRARY_PATH is {folders}: it may override the libraries bundled with torch. Unset it and resubmit)"
         )
     fields = {"t": time.time(), "message": message, **classify_error(error).as_fields()}
     fields |= {"pid": os.getpid(), "child": find_killed_child(error).status, "node": env.get(NODE_NAME_KEY, "")}
@@ -67,14 +69,17 @@ def write_error_file(error: BaseException, env: Mapping[str, str] = os.environ) 
 
 
 def arm_exit_timeout() -> None:
-    """Have the kernel end this rank if it does not do that itself. At its end, Python waits for threads, and that of
-    torchft may wait for a quorum for hours. Meanwhile, nobody would know that this rank has failed."""
+    """Set an alarm that kills this rank if it has not exited within `EXIT_TIMEOUT_SECONDS`.
+
+    At exit, Python joins its threads, and torchft's thread can wait hours for a quorum. The failure would go undetected
+    in the meantime.
+    """
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(EXIT_TIMEOUT_SECONDS)
 
 
 def classify_error(error: BaseException) -> ExitInfo:
-    """Why a rank ends that raises ``error``."""
+    """Return the exit cause and error signature of a rank that raised ``error``."""
     if known := getattr(error, "exit_info", None):
         return known if isinstance(known, ExitInfo) else ExitInfo()
 
@@ -91,28 +96,29 @@ def classify_error(error: BaseException) -> ExitInfo:
 
 
 def exception_chain(error: BaseException) -> Iterator[BaseException]:
-    """An exception, and those that have caused it."""
-    one: BaseException | None = error
-    while one is not None:
-        yield one
-        one = one.__cause__ or one.__context__
+    """Yield ``error``, followed by its chain of causes."""
+    current: BaseException | None = error
+    while current is not None:
+        yield current
+        current = current.__cause__ or current.__context__
 
 
 def find_killed_child(error: BaseException) -> KilledChild:
-    """What an error of subprocess, torch.multiprocessing or Ray Train says of a process that was killed."""
-    for each in exception_chain(error):
-        workers = getattr(each, "worker_failures", None)
-        for rank, why in workers.items() if isinstance(workers, dict) else ():
-            if type(getattr(why, "health_check_failure", why)).__name__ == RAY_ACTOR_DIED_ERROR:
+    """Return the killed child that a subprocess, torch.multiprocessing or Ray Train error reports (status 0 if
+    none)."""
+    for exception in exception_chain(error):
+        workers = getattr(exception, "worker_failures", None)
+        for rank, failure in workers.items() if isinstance(workers, dict) else ():
+            if type(getattr(failure, "health_check_failure", failure)).__name__ == RAY_ACTOR_DIED_ERROR:
                 return KilledChild(-UNKNOWN_SIGNAL, rank=rank)
-        status = getattr(each, "returncode", None) or getattr(each, "exit_code", None)
+        status = getattr(exception, "returncode", None) or getattr(exception, "exit_code", None)
         if isinstance(status, int) and status < 0:
-            return KilledChild(status, pid=getattr(each, "error_pid", 0))
+            return KilledChild(status, pid=getattr(exception, "error_pid", 0))
     return KilledChild()
 
 
 def format_error(error: BaseException) -> str:
-    """An exception in one line, with the one that has caused it."""
+    """Format an exception as one line, adding its root cause unless the message already contains it."""
     name = "" if isinstance(error, SystemExit) else f"{type(error).__name__}: "
     text = f"{name}{' '.join(str(error).split())}"[:500]
 
@@ -122,34 +128,34 @@ def format_error(error: BaseException) -> str:
 
 
 def format_config_error(error: BaseException) -> str:
-    """Why a configuration is refused, in one line. torchtitan's own errors do not say what they are about."""
-    words = " ".join(str(error).split()).removeprefix("error: ") or type(error).__name__
+    """Format a configuration error as one line. torchtitan's errors get a prefix, because they lack context."""
+    message = " ".join(str(error).split()).removeprefix("error: ") or type(error).__name__
     raised_in = traceback.extract_tb(error.__traceback__)[-1].filename
-    return words if raised_in.startswith(PACKAGE_DIR) else f"torchtitan refuses the configuration: {words}"
+    return message if raised_in.startswith(PACKAGE_DIR) else f"torchtitan rejected the configuration: {message}"
 
 
 def error_signature(error: BaseException) -> str:
-    """Equal if the same error comes again in another process: its type, and where it was raised."""
+    """Return the error's type, exit code and source location, which match if it recurs in another process."""
     frames = traceback.extract_tb(error.__traceback__)
-    place = f" at {frames[-1].filename}:{frames[-1].lineno}" if frames else ""
+    location = f" at {frames[-1].filename}:{frames[-1].lineno}" if frames else ""
     code = f" {error.code}" if isinstance(error, SystemExit) and isinstance(error.code, int) else ""
-    return f"{type(error).__name__}{code}{place}"
+    return f"{type(error).__name__}{code}{location}"
 
 
 def is_torch_import_error(error: BaseException) -> bool:
-    """Whether torch cannot be imported: it is missing, or a library that it needs."""
+    """Return True if ``error`` indicates that torch, or a library that it requires, could not be imported."""
     is_missing = isinstance(error, ImportError) or (isinstance(error, OSError) and error.errno is None)
     return is_missing and "torch" not in sys.modules
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether there was not enough memory, of the node or of a GPU. For some allocators torch says so in words only."""
+    """Return True for a host or GPU out-of-memory error. Some torch allocators indicate this only in the message."""
     return isinstance(error, MemoryError) or (isinstance(error, RuntimeError) and is_oom_message(repr(error)))
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether another start may not meet this error, though it runs the same lines."""
-    if isinstance(error, FileExistsError):  # nobody moves what is in the way
+    """Return True if ``error`` may not recur when the same code runs again."""
+    if isinstance(error, FileExistsError):  # The conflicting file will still exist after a restart.
         return False
     return any(kind.__name__ in TRANSIENT_ERROR_TYPES for kind in type(error).__mro__) or bool(
         TRANSIENT_ERROR_PATTERN.search(str(error))
@@ -157,6 +163,6 @@ def is_transient(error: BaseException) -> bool:
 
 
 def is_collective_timeout(error: BaseException) -> bool:
-    """Whether a collective has reached its time limit: another rank of this replica group has not come."""
+    """Return True if a collective timed out, which means that another rank of this group did not join it."""
     frames = traceback.extract_tb(error.__traceback__)
     return bool(frames) and "/torch/distributed/" in frames[-1].filename and "timed out" in str(error).lower()

@@ -1,9 +1,10 @@
-"""Sums of gradients in 8 bits: a float8 for each number, and a power of two for each block of 32 neighbours.
+"""Store gradient sums in 8 bits: one float8 per value, plus a power-of-two scale per block of 32 values.
 
-A replica group rounds each of its sums like this, whether it sends it or not. So the result does not depend on the
-groups. A rounded number also fits into a bfloat16: there it waits, and is added. To round it again does not change it.
+A replica group rounds every sum this way, whether or not it sends that sum, so the result does not depend on which
+groups take part. A rounded value is exactly representable in bfloat16, the type in which sums are stored and added.
+Rounding it again does not change it.
 
-All factors are powers of two. So every device finds the same bits.
+All scale factors are powers of two, so every device computes the same bits.
 """
 
 from __future__ import annotations
@@ -11,44 +12,43 @@ from __future__ import annotations
 import torch
 from torch.nn.functional import pad
 
-#: Numbers that share a power of two, and the bytes in which they travel.
+#: Number of values that share a scale, and the size of a packed block in bytes.
 BLOCK_SIZE, PACKED_BLOCK_BYTES = 32, 33
-#: The type of numbers that are not packed.
+#: Data type of unpacked values.
 UNPACKED_DTYPE = torch.bfloat16
 
 VALUE_DTYPE, SCALE_DTYPE = torch.float8_e4m3fn, torch.float8_e8m0fnu
-#: The bits of a float32 that are its power of two.
+#: The exponent bits of a float32.
 EXPONENT_MASK = 0x7F800000
-#: A block is scaled to less than 256. Larger numbers than this one would be rounded to 256, and the block would then
-#: get another power when it is rounded again.
+#: Blocks are scaled to below 256 and clamped to this value. Larger values could round up to 256, which would change the
+#: block's scale the next time it is rounded.
 MAX_SCALED_VALUE = 240.0
-#: No block is scaled as if its largest number were smaller. So a bfloat16 can hold the smallest one.
+#: Lower bound on the magnitude used to choose a block's scale, so that bfloat16 can hold the smallest value.
 MIN_BLOCK_MAGNITUDE = 2.0**-100
 
 
 def pack(sums: torch.Tensor) -> torch.Tensor:
-    """Numbers as they travel: in place of the last dimension come its blocks, and their bytes."""
-    numbers, units = _quantize(sums)
-    return torch.cat([numbers.view(torch.uint8), units.to(SCALE_DTYPE).view(torch.uint8)], -1)
+    """Pack values for transfer. The last dimension is replaced by two: blocks, and the bytes of each block."""
+    values, scales = _quantize(sums)
+    return torch.cat([values.view(torch.uint8), scales.to(SCALE_DTYPE).view(torch.uint8)], -1)
 
 
 def unpack(blocks: torch.Tensor) -> torch.Tensor:
-    """The numbers again. If the last block was not full, zeros follow. One infinite number makes its whole block
-    NaN."""
-    numbers, units = blocks[..., :BLOCK_SIZE].view(VALUE_DTYPE), blocks[..., BLOCK_SIZE:].view(SCALE_DTYPE)
-    return (numbers.float() * units.float()).to(UNPACKED_DTYPE).flatten(-2)
+    """Reverse `pack`. An incomplete last block is padded with zeros, and one infinite value makes its block NaN."""
+    values, scales = blocks[..., :BLOCK_SIZE].view(VALUE_DTYPE), blocks[..., BLOCK_SIZE:].view(SCALE_DTYPE)
+    return (values.float() * scales.float()).to(UNPACKED_DTYPE).flatten(-2)
 
 
 def round_(sums: torch.Tensor) -> torch.Tensor:
-    """Round numbers in their place, as if they were packed and unpacked."""
-    numbers, units = _quantize(sums)
-    return sums.copy_((numbers.float() * units).flatten(-2)[..., : sums.shape[-1]])
+    """Round values in place, with the same result as packing and unpacking them."""
+    values, scales = _quantize(sums)
+    return sums.copy_((values.float() * scales).flatten(-2)[..., : sums.shape[-1]])
 
 
 def _quantize(sums: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """The numbers of each block, and the power of two by which they are multiplied."""
+    """Return the float8 values of each block and the block's power-of-two scale."""
     blocks = pad(sums.float(), (0, -sums.shape[-1] % BLOCK_SIZE)).unflatten(-1, (-1, BLOCK_SIZE))
     largest = blocks.abs().amax(-1, keepdim=True)
     powers = (largest.view(torch.int32) & EXPONENT_MASK).view(torch.float32)
-    units = powers.clamp(min=MIN_BLOCK_MAGNITUDE) / 128
-    return (blocks / units).clamp(-MAX_SCALED_VALUE, MAX_SCALED_VALUE).to(VALUE_DTYPE), units
+    scales = powers.clamp(min=MIN_BLOCK_MAGNITUDE) / 128
+    return (blocks / scales).clamp(-MAX_SCALED_VALUE, MAX_SCALED_VALUE).to(VALUE_DTYPE), scales

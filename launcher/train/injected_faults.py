@@ -1,6 +1,6 @@
-"""What drills do to a rank that they cannot do from outside (`launcher/tools/drills.py`).
+"""Faults that drills (`launcher/tools/drills.py`) must inject from inside a rank.
 
-Each is a signal that no other program uses.
+Each fault is triggered by a real-time signal that no other program uses.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from typing import Any
 HANG = signal.SIGRTMIN + 10
 OUT_OF_MEMORY = signal.SIGRTMIN + 11
 WRONG_GRADIENTS = signal.SIGRTMIN + 12
-"""`launcher/train/sdc_check.py` listens for this one."""
+"""Handled in `launcher/train/sdc_check.py`."""
 HANG_IN_DATA = signal.SIGRTMIN + 13
 SKIP_COLLECTIVE = signal.SIGRTMIN + 14
 SLOW = signal.SIGRTMIN + 15
 SLOW_DISK = signal.SIGRTMIN + 16
 SLOW_SAVE = signal.SIGRTMIN + 17
 CPU_CONTENTION = signal.SIGRTMIN + 18
-END_SLOWDOWNS = signal.SIGRTMIN + 19  # ends what the four before it have begun
+END_SLOWDOWNS = signal.SIGRTMIN + 19  # Undoes the four faults above.
 
-#: Seconds after which a rank without memory asks for some again.
+#: Interval at which the out-of-memory fault repeats its allocation.
 OOM_INTERVAL_SECONDS = 0.37
-#: Seconds for which a slow rank waits each time, at least and at most. The other replica groups wait for a save, too:
-#: if it takes very long, they take the group for lost.
+#: Minimum and maximum of each injected delay. Saves get a lower maximum, because the other groups also wait for a save
+#: and would treat this group as lost.
 DELAY_RANGE_SECONDS = 0.5, 30.0
 SAVE_DELAY_RANGE_SECONDS = 2.0, 8.0
-#: Processes that take a rank its processor.
+#: Number of processes that compete with the rank for its CPU.
 NUM_CPU_HOGS = 4
-#: Each ends a slowness that has begun.
+#: Callbacks that undo the active slowdowns.
 undo_callbacks: list[Callable[[], None]] = []
 
 
@@ -56,7 +56,7 @@ def hang(*_: object) -> None:
 
 
 def trigger_out_of_memory(*_: object) -> None:
-    # Again and again, because torchft takes an error in a collective for a failed step, and goes on.
+    # Repeat the failure, because torchft treats an error inside a collective as a failed step and continues.
     signal.signal(signal.SIGALRM, trigger_out_of_memory)
     signal.setitimer(signal.ITIMER_REAL, OOM_INTERVAL_SECONDS)
     bytearray(1 << 60)
@@ -68,14 +68,14 @@ def end_slowdowns(*_: object) -> None:
 
 
 class InjectedDelay:
-    """Has a rank wait before it does something, for as long as it has not done that."""
+    """Delays each call of an operation by the time since the previous call, clamped to the range ``seconds``."""
 
     def __init__(
         self, before_each: Callable[[Callable[[], None]], None], seconds: tuple[float, float] = DELAY_RANGE_SECONDS
     ) -> None:
         self._delay_range = seconds
         self._since = time.monotonic()
-        """When it has done that last, or this began."""
+        """Monotonic time at which the previous delay ended, or at which the fault was injected."""
         undo_callbacks.append(self._undo)
         before_each(self._sleep)
 
@@ -83,13 +83,13 @@ class InjectedDelay:
         self._delay_range = 0.0, 0.0
 
     def _sleep(self) -> None:
-        least, most = self._delay_range
-        time.sleep(min(max(least, time.monotonic() - self._since), most))
+        minimum, maximum = self._delay_range
+        time.sleep(min(max(minimum, time.monotonic() - self._since), maximum))
         self._since = time.monotonic()
 
 
 class CpuContention:
-    """Has other processes use the processor of a rank."""
+    """Pins the rank to one CPU and starts busy processes on the same CPU."""
 
     def __init__(self) -> None:
         self._original_affinity = os.sched_getaffinity(0)
@@ -99,60 +99,60 @@ class CpuContention:
         undo_callbacks.append(self._undo)
 
     def _undo(self) -> None:
-        for other in self._hogs:
-            other.kill()
-            other.wait()
+        for process in self._hogs:
+            process.kill()
+            process.wait()
         set_cpu_affinity(self._original_affinity)
 
 
-def set_cpu_affinity(numbers: Collection[int]) -> None:
-    """Have all threads of this process, and what it starts, use only these."""
+def set_cpu_affinity(cpus: Collection[int]) -> None:
+    """Restrict all threads of this process, and its future children, to ``cpus``."""
     for thread in os.listdir("/proc/self/task"):
-        with contextlib.suppress(OSError):  # it has ended
-            os.sched_setaffinity(int(thread), numbers)
+        with contextlib.suppress(OSError):  # The thread has exited.
+            os.sched_setaffinity(int(thread), cpus)
 
 
-def before_each_micro_batch(do: Callable[[], None]) -> None:
-    """Do something whenever the rank begins to compute. Of a script, nobody knows that: there, when it reads data."""
+def before_each_micro_batch(hook: Callable[[], None]) -> None:
+    """Call ``hook`` before each micro-batch. In a user's script, which has no such entry point, hook data loading."""
     if trainer := sys.modules.get("launcher.train.loop"):
-        add_pre_hook(trainer.titan.TitanModel, "forward_backward", do)
+        add_pre_hook(trainer.titan.TitanModel, "forward_backward", hook)
     else:
-        before_each_sample(do)
+        before_each_sample(hook)
 
 
-def before_each_save(do: Callable[[], None]) -> None:
-    """Do something whenever the trainer copies its state for a checkpoint."""
+def before_each_save(hook: Callable[[], None]) -> None:
+    """Call ``hook`` before each checkpoint save of the built-in trainer."""
     if checkpoint := sys.modules.get("launcher.train.checkpoint"):
-        add_pre_hook(checkpoint.AsyncCheckpointer, "save", do)
+        add_pre_hook(checkpoint.AsyncCheckpointer, "save", hook)
 
 
-def before_each_sample(do: Callable[[], None]) -> None:
-    """Do something whenever the rank reads data: by the trainer's samples, or by a data loader of torch."""
+def before_each_sample(hook: Callable[[], None]) -> None:
+    """Call ``hook`` before each read from the built-in trainer's loader or from a torch data loader."""
     from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-    add_pre_hook(_BaseDataLoaderIter, "__next__", do)
+    add_pre_hook(_BaseDataLoaderIter, "__next__", hook)
     if trainer := sys.modules.get("launcher.train.micro_batches"):
-        add_pre_hook(trainer.MicroBatchLoader, "take", do)
+        add_pre_hook(trainer.MicroBatchLoader, "take", hook)
 
 
-def add_pre_hook(kind: Any, name: str, do: Callable[[], None]) -> None:
-    """Have a method do something first."""
-    usual = getattr(kind, name)
+def add_pre_hook(cls: Any, name: str, hook: Callable[[], None]) -> None:
+    """Patch the method ``name`` of class ``cls`` to call ``hook`` first."""
+    original = getattr(cls, name)
 
     def method(*args: Any, **kwargs: Any) -> Any:
-        do()
-        return usual(*args, **kwargs)
+        hook()
+        return original(*args, **kwargs)
 
-    setattr(kind, name, method)
+    setattr(cls, name, method)
 
 
 def skip_next_all_reduce(*_: object) -> None:
-    """Let the next all-reduce of this rank do nothing."""
+    """Turn this rank's next all-reduce into a no-op."""
     import torch.distributed as dist
 
-    usual = dist.all_reduce
+    original = dist.all_reduce
 
-    def nothing(*args: Any, **kwargs: Any) -> None:
-        dist.all_reduce = usual
+    def skip_once(*args: Any, **kwargs: Any) -> None:
+        dist.all_reduce = original
 
-    dist.all_reduce = nothing
+    dist.all_reduce = skip_once

@@ -1,4 +1,4 @@
-"""What this kit adds to torchtitan's models: sizes of your own, tied embeddings, and published weights."""
+"""Extend torchtitan's models with custom sizes, tied embeddings and Hugging Face weights."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from launcher.checkpoints.hf_model import (
     read_tensor_entries,
 )
 
-#: What torchtitan calls the sizes of a Llama, by their names in ``[model.sizes]``.
+#: Maps the keys of ``[model.sizes]`` to torchtitan's attribute names.
 TORCHTITAN_SIZE_NAMES = {
     "dim": "dim",
     "n_layers": "n_layers",
@@ -41,39 +41,41 @@ TORCHTITAN_SIZE_NAMES = {
 
 
 def with_sizes(arguments: Any, sizes: Any) -> Any:
-    """The ``arguments`` of ``model.flavor``, with sizes of the user's own: ``model.sizes`` of the configuration."""
-    own = copy.deepcopy(arguments)
+    """Return a copy of a flavor's model ``arguments`` with the overrides from ``[model.sizes]`` applied."""
+    resized = copy.deepcopy(arguments)
     for name, titan_name in TORCHTITAN_SIZE_NAMES.items():
         value = getattr(sizes, name)
         if value is not None:
-            place = own.rope_scaling_args if hasattr(own.rope_scaling_args, titan_name) else own
-            setattr(place, titan_name, value)
+            target = resized.rope_scaling_args if hasattr(resized.rope_scaling_args, titan_name) else resized
+            setattr(target, titan_name, value)
 
     if sizes.hidden_dim is not None:
-        # torchtitan calculates this width, and rounds it up to a multiple.
-        own.multiple_of = sizes.hidden_dim
-        own.ffn_dim_multiplier = 0.5 * sizes.hidden_dim / int(2 * 4 * own.dim / 3)
-    own.enable_weight_tying = sizes.tied_embeddings
-    _check_sizes(own)
-    return own
+        # torchtitan derives the hidden size from dim and rounds it up to multiple_of. Make it round up to hidden_dim.
+        resized.multiple_of = sizes.hidden_dim
+        resized.ffn_dim_multiplier = 0.5 * sizes.hidden_dim / int(2 * 4 * resized.dim / 3)
+    resized.enable_weight_tying = sizes.tied_embeddings
+    _check_sizes(resized)
+    return resized
 
 
 def _check_sizes(arguments: Any) -> None:
-    """Raise a ValueError if no Llama can have these sizes. torchtitan would build such a model, or fail with an error
-    that does not say why."""
+    """Raise ValueError if the sizes are invalid for a Llama.
+
+    torchtitan would either build the model anyway or fail with an unclear error.
+    """
     heads = arguments.n_heads
-    keys = arguments.n_kv_heads or heads
-    sizes = {"dim": arguments.dim, "n_layers": arguments.n_layers, "n_heads": heads, "n_kv_heads": keys}
+    kv_heads = arguments.n_kv_heads or heads
+    sizes = {"dim": arguments.dim, "n_layers": arguments.n_layers, "n_heads": heads, "n_kv_heads": kv_heads}
     if small := [name for name, value in sizes.items() if value < 1]:
-        raise ValueError(f"model.sizes: {small[0]} must be above 0, and not {sizes[small[0]]}")
+        raise ValueError(f"model.sizes: {small[0]} must be greater than 0, got {sizes[small[0]]}")
     if arguments.dim % (2 * heads):
         raise ValueError(f"model.sizes: dim ({arguments.dim}) must be a multiple of twice n_heads ({heads})")
-    if heads % keys:
-        raise ValueError(f"model.sizes: n_heads ({heads}) must be a multiple of n_kv_heads ({keys})")
+    if heads % kv_heads:
+        raise ValueError(f"model.sizes: n_heads ({heads}) must be a multiple of n_kv_heads ({kv_heads})")
 
 
 def model_sizes(arguments: Any, module: Any) -> Sizes:
-    """The sizes of a model, by their names in ``[model.sizes]``."""
+    """Return the sizes of a model, keyed as in ``[model.sizes]``."""
     scaling = arguments.rope_scaling_args
     sizes = {
         name: getattr(scaling if hasattr(scaling, titan_name) else arguments, titan_name)
@@ -88,22 +90,24 @@ def model_sizes(arguments: Any, module: Any) -> Sizes:
 
 
 def tie_embeddings(module: Any) -> None:
-    """Give the last layer the weights of the embeddings."""
+    """Make the output layer share the embedding weights."""
     module.output.weight = module.tok_embeddings.weight
 
 
 @contextlib.contextmanager
 def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterator[None]:
-    """Works around: torchtitan 0.2.2 makes the embeddings and the last layer two units of FSDP, and then each of them
-    has weights of its own. Here they are one unit."""
+    """Patch ``fully_shard`` for ``parallelize`` so that the embeddings and the output layer form one FSDP unit.
+
+    Works around: torchtitan 0.2.2 puts them in separate FSDP units, which unties their weights.
+    """
     names = parallelize.__globals__
-    if "fully_shard" not in names:  # some models are sharded by a function of another one
+    if "fully_shard" not in names:  # Some models reuse another model's sharding function.
         names = names["apply_fsdp"].__globals__
     fully_shard = names["fully_shard"]
 
     def shard(part: Any, **options: Any) -> Any:
         if part is module.tok_embeddings:
-            return part  # with the last layer, below
+            return part  # Sharded together with the output layer, below.
         if isinstance(part, list) and module.output in part:
             tie_embeddings(module)
             part = [module.tok_embeddings, *part]
@@ -120,31 +124,31 @@ def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterat
 def load_hf_weights(
     parameters: Mapping[str, torch.Tensor], adapter: Any, folder: Path, *, is_tied: bool = False
 ) -> None:
-    """Give a model the weights in safetensors. Each rank takes its part of them.
+    """Load safetensors weights into ``parameters``. Each rank keeps only its shards.
 
     Args:
-        parameters: those of this rank, by name.
-        adapter: torchtitan's, which knows how others name and order these weights.
-        is_tied: have the adapter know in each layer that the last one has the weights of the embeddings. That of
-            torchtitan 0.4 asks for one of both each time.
+        parameters: This rank's parameters, by name.
+        adapter: torchtitan's state dict adapter, which converts Hugging Face names and layouts.
+        is_tied: True to pass the adapter a placeholder output weight with each layer. For tied embeddings, the adapter
+            of torchtitan 0.4 requires either the embeddings or the output weight in every call.
     """
-    wanted = dict(parameters)
-    unused = torch.empty(0)
+    remaining = dict(parameters)
+    placeholder = torch.empty(0)
     for layer in group_by_layer(read_tensor_entries(folder)):
-        given = {name: read_weight(weight) for name, weight in layer.items()}
-        if is_tied and EMBEDDINGS_KEY not in given:
-            given.setdefault(LM_HEAD_KEY, unused)
-        # Less, if torchtitan calculates something: Llama 2 has the frequencies of its positions in its files.
-        for name, value in adapter.from_hf(given).items():
-            if name in wanted and value is not unused:  # not the last layer, if it is that of the embeddings
-                copy_local_shard(wanted.pop(name), value)
+        hf_weights = {name: read_weight(weight) for name, weight in layer.items()}
+        if is_tied and EMBEDDINGS_KEY not in hf_weights:
+            hf_weights.setdefault(LM_HEAD_KEY, placeholder)
+        # The adapter drops tensors that torchtitan computes itself, such as the RoPE frequencies in Llama 2 files.
+        for name, value in adapter.from_hf(hf_weights).items():
+            if name in remaining and value is not placeholder:  # Skips the output layer if it is tied.
+                copy_local_shard(remaining.pop(name), value)
 
-    if wanted:
-        raise ValueError(f"{folder} has no weights for {', '.join(wanted)}")
+    if remaining:
+        raise ValueError(f"{folder} has no weights for {', '.join(remaining)}")
 
 
 def group_by_layer(by_name: Mapping[str, TensorEntry]) -> Iterator[dict[str, TensorEntry]]:
-    """The weights of one layer after the other: torchtitan puts several of them into one."""
+    """Yield the weights layer by layer, because torchtitan fuses several weights of a layer into one."""
 
     def layer(name: str) -> str:
         return re.sub(r"(layers\.\d+\.).*", r"\1", name)
@@ -154,10 +158,10 @@ def group_by_layer(by_name: Mapping[str, TensorEntry]) -> Iterator[dict[str, Ten
 
 
 def read_weight(weight: TensorEntry) -> torch.Tensor:
-    """Read one weight.
+    """Read one weight from its safetensors file.
 
-    Not with the library safetensors, which maps its files into memory: Lustre and NFS are then asked for a few pages at
-    a time.
+    This avoids the safetensors library, which memory-maps files and so reads only a few pages at a time from Lustre and
+    NFS.
     """
     dtype: torch.dtype = getattr(torch, TORCH_DTYPES[weight.dtype])
     size = math.prod(weight.shape) * dtype.itemsize
@@ -167,12 +171,12 @@ def read_weight(weight: TensorEntry) -> torch.Tensor:
 
 @torch.no_grad()
 def copy_local_shard(parameter: torch.Tensor, value: torch.Tensor) -> None:
-    """Give a rank its part of a weight."""
+    """Copy this rank's shard of the full tensor ``value`` into ``parameter``."""
     if not isinstance(parameter, DTensor):
         parameter.copy_(value)
         return
 
     value = value.to(parameter.device, parameter.dtype)
-    # Every rank has read the whole: nothing is sent.
+    # Every rank has read the full tensor, so no communication is needed.
     parts = distribute_tensor(value, parameter.device_mesh, parameter.placements, src_data_rank=None)
     parameter.to_local().copy_(parts.to_local())

@@ -1,6 +1,6 @@
-"""Whether a model fits into the memory of its nodes and GPUs, and what to change if it does not.
+"""Estimate whether a model fits in host and GPU memory, and suggest what to change if it does not.
 
-Without this, a node would run out of memory at its first checkpoint, or a rank would start again and again.
+Without these checks, a node would run out of memory at its first checkpoint, or a rank would restart repeatedly.
 """
 
 from __future__ import annotations
@@ -26,25 +26,26 @@ from launcher.train.gradients import (
     sum_dtype,
 )
 
-#: Bytes of a parameter in float32: its weight, and two moments of the optimizer.
+#: Bytes per float32 parameter for the weight and the optimizer's two moments.
 STATE_BYTES_PER_PARAM = 12
-#: Bytes of it in DiLoCo's copy of the global weights, in host memory. The outer optimizer has as much, on the GPU.
+#: Bytes per parameter for DiLoCo's copy of the global weights in host memory. The outer optimizer needs the same amount
+#: on the GPU.
 OUTER_BYTES_PER_PARAM = 4
-#: Bytes of its gradient in a sum that is in host memory, and in one that travels, by the type to which sums are
-#: rounded.
+#: Bytes per parameter in a stored gradient sum and in its wire format, by the dtype to which sums are rounded.
 SUM_BYTES_PER_PARAM = {
     torch.float32: (4.0, 4.0),
     torch.bfloat16: (2.0, 2.0),
     float8_blocks.VALUE_DTYPE: (2.0, float8_blocks.PACKED_BLOCK_BYTES / float8_blocks.BLOCK_SIZE),
 }
-#: Bytes of its gradient, and of sums that wait for others. On a GPU they are not in host memory.
+#: Bytes per parameter for the gradient and its partial sums. They use host memory only when training on CPU.
 GRADIENT_BYTES_PER_PARAM = 16
-#: Bytes that each rank needs at least for Python and torch.
+#: Minimum memory per rank for Python and torch.
 RANK_OVERHEAD_BYTES = 1 << 30
-#: By how much torch's allocator takes more than the activations have. With this, `estimate_gpu_memory` gives what torchtitan has
-#: published of Llama 3.1 8B on H100: 82 GiB on 8 GPUs, and 67 GiB on 128, with two samples of 8,192 tokens.
+#: Ratio of the memory that torch's allocator reserves to the size of the activations. With this value,
+#: `estimate_gpu_memory` matches torchtitan's published results for Llama 3.1 8B on H100: 82 GiB on 8 GPUs and 67 GiB on
+#: 128, with two samples of 8,192 tokens.
 FRAGMENTATION_FACTOR = 1.25
-#: Bytes of GPU memory for CUDA, for NCCL, and for buffers of the exchange.
+#: GPU memory for CUDA and NCCL, and for the buffers of the gradient exchange.
 GPU_LIBRARY_BYTES, EXCHANGE_BUFFER_BYTES = 3 << 30, 2 << 30
 
 
@@ -59,48 +60,48 @@ def estimate_host_memory(
     groups: int = 1,
     sums: torch.dtype = torch.float32,
 ) -> dict[str, float]:
-    """Bytes of host memory that a training needs on each node, by what they are for (calculated).
+    """Estimate the host memory that each node needs, in bytes by purpose.
 
     Args:
-        ranks: on each node.
-        nodes: of each replica group.
-        micro_batches: of each step.
-        groups: that share a step.
-        sums: to which each sum of gradients is rounded.
+        ranks: Ranks per node.
+        nodes: Nodes per replica group.
+        micro_batches: Micro-batches per step.
+        groups: Number of replica groups that share a step.
+        sums: The dtype to which gradient sums are rounded.
     """
-    exchange = config.fault_tolerance
-    shares_steps = exchange.enable and not exchange.semi_sync_method
-    if exchange.enable and not shares_steps:
-        micro_batches = -(-micro_batches // groups)  # each group has its own part of a step
-    has_outer = exchange.enable and exchange.semi_sync_method == "diloco"
-    # Weights in bfloat16 have moments and copies in bfloat16, too.
+    fault_tolerance = config.fault_tolerance
+    shares_steps = fault_tolerance.enable and not fault_tolerance.semi_sync_method
+    if fault_tolerance.enable and not shares_steps:
+        micro_batches = -(-micro_batches // groups)  # Each group trains on its own share of the step.
+    has_outer = fault_tolerance.enable and fault_tolerance.semi_sync_method == "diloco"
+    # With bfloat16 weights, the moments and copies are also bfloat16.
     width = 0.5 if config.training.dtype == "bfloat16" else 1.0
 
-    own_parameters = parameters / nodes
-    of_sum, of_sent = SUM_BYTES_PER_PARAM[sums if shares_steps else torch.float32]
+    local_parameters = parameters / nodes
+    sum_bytes, wire_bytes = SUM_BYTES_PER_PARAM[sums if shares_steps else torch.float32]
 
     def buffers(size: float) -> float:
-        """Host memory for buffers of this size, from which a GPU reads."""
+        """Return the host memory that buffers of this total size occupy, allowing for pinning on GPU nodes."""
         return ranks * pinned_block_bytes(size / ranks) if on_gpu else size
 
     needs: dict[str, float] = {}
     if not on_gpu:
-        needs["the training"] = (STATE_BYTES_PER_PARAM * width + GRADIENT_BYTES_PER_PARAM) * own_parameters
-    sent = of_sent * own_parameters
-    if shares_steps:  # parts that are complete early wait for the last one
+        needs["training state"] = (STATE_BYTES_PER_PARAM * width + GRADIENT_BYTES_PER_PARAM) * local_parameters
+    sent = wire_bytes * local_parameters
+    if shares_steps:  # Parts that finish early are held until the last one is complete.
         exchanged = buffers(sent) * (max_subtrees_per_group(micro_batches, groups) - 1)
-    else:  # over TCP, a sync sends all gradients, and receives as many
-        exchanged = (buffers(sent) + sent) * (exchange.enable and exchange.process_group != "nccl")
+    else:  # Over TCP, a sync needs full-size send and receive buffers.
+        exchanged = (buffers(sent) + sent) * (fault_tolerance.enable and fault_tolerance.process_group != "nccl")
     if exchanged:
-        needs["the exchange of gradients"] = exchanged
+        needs["gradient exchange"] = exchanged
 
     if count := num_host_sums(micro_batches):
-        needs[f"sums of {OFFLOAD_THRESHOLD} and more micro-batches"] = buffers(of_sum * own_parameters) * count
+        needs[f"sums of {OFFLOAD_THRESHOLD} or more micro-batches"] = buffers(sum_bytes * local_parameters) * count
     if has_outer:
-        needs["the global weights"] = OUTER_BYTES_PER_PARAM * width * own_parameters
+        needs["global weights"] = OUTER_BYTES_PER_PARAM * width * local_parameters
     if config.checkpoint.enable:
-        needs["a copy for checkpoints"] = (
-            (STATE_BYTES_PER_PARAM + OUTER_BYTES_PER_PARAM * has_outer) * width * own_parameters
+        needs["checkpoint staging"] = (
+            (STATE_BYTES_PER_PARAM + OUTER_BYTES_PER_PARAM * has_outer) * width * local_parameters
         )
     return needs | {"processes": ranks * RANK_OVERHEAD_BYTES}
 
@@ -108,38 +109,38 @@ def estimate_host_memory(
 def estimate_gpu_memory(
     parameters: int, config: Any, activations: int, *, ranks: int, micro_batches: int, sums: torch.dtype = torch.float32
 ) -> dict[str, float]:
-    """Bytes of memory that a training needs on each GPU, by what they are for (calculated).
+    """Estimate the memory that each GPU needs, in bytes by purpose.
 
     Args:
-        activations: bytes of those of a micro-batch.
-        ranks: of each replica group.
-        micro_batches: of each step.
-        sums: to which each sum of gradients is rounded.
+        activations: Size of one micro-batch's activations, in bytes.
+        ranks: Ranks per replica group.
+        micro_batches: Micro-batches per step.
+        sums: The dtype to which gradient sums are rounded.
     """
-    exchange = config.fault_tolerance
-    shares_steps = exchange.enable and not exchange.semi_sync_method
+    fault_tolerance = config.fault_tolerance
+    shares_steps = fault_tolerance.enable and not fault_tolerance.semi_sync_method
     width = 0.5 if config.training.dtype == "bfloat16" else 1.0
-    own_parameters = parameters / ranks
-    of_sum, _ = SUM_BYTES_PER_PARAM[sums if shares_steps else torch.float32]
+    local_parameters = parameters / ranks
+    sum_bytes, _ = SUM_BYTES_PER_PARAM[sums if shares_steps else torch.float32]
     return {
         "weights and optimizer": (
-            STATE_BYTES_PER_PARAM + OUTER_BYTES_PER_PARAM * (exchange.semi_sync_method == "diloco")
+            STATE_BYTES_PER_PARAM + OUTER_BYTES_PER_PARAM * (fault_tolerance.semi_sync_method == "diloco")
         )
         * width
-        * own_parameters,
-        "sums of gradients": of_sum * own_parameters * (num_device_sums(micro_batches) if shares_steps else 1),
+        * local_parameters,
+        "gradient sums": sum_bytes * local_parameters * (num_device_sums(micro_batches) if shares_steps else 1),
         "activations": FRAGMENTATION_FACTOR * activations,
-        "libraries": float(GPU_LIBRARY_BYTES + EXCHANGE_BUFFER_BYTES * exchange.enable),
+        "libraries": float(GPU_LIBRARY_BYTES + EXCHANGE_BUFFER_BYTES * fault_tolerance.enable),
     }
 
 
 def pinned_block_bytes(size: float) -> int:
-    """Bytes that torch takes for a block of pinned memory: it rounds up to a power of two."""
+    """Return the bytes that torch allocates for pinned memory of this size: it rounds up to a power of two."""
     return 1 << (math.ceil(size) - 1).bit_length()
 
 
 def require_host_memory(parameters: int, config: Any, *, on_gpu: bool, micro_batches: int) -> None:
-    """End this rank if its node has too little memory for the model, before anything is allocated."""
+    """Raise `RankExit` if this node has too little memory for the model. Call this before allocating the model."""
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or "1")
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or "1")
     groups = int(os.environ.get("NUM_REPLICA_GROUPS") or "1")
@@ -162,43 +163,43 @@ def require_host_memory(parameters: int, config: Any, *, on_gpu: bool, micro_bat
 
     parts = ", ".join(f"{what} {size / 2**30:.0f}" for what, size in needs.items())
     raise out_of_memory_error(
-        f"this model needs {needed / 2**30:.0f} GiB of memory on each node ({parts}), and {socket.gethostname()} has "
-        f"{available / 2**30:.0f}",
+        f"this model needs {needed / 2**30:.0f} GiB of memory on each node ({parts}), but {socket.gethostname()} has "
+        f"{available / 2**30:.0f} GiB",
         "--checkpoint.no-enable" if config.checkpoint.enable else "",
         "a larger --training.local_batch_size" if num_host_sums(micro_batches) else "",
     )
 
 
 def host_memory_limit() -> int:
-    """Bytes of memory that this job may use here.
+    """Return the bytes of memory that this job may use on this node.
 
-    Slurm says it in this limit, which Linux ignores. SLURM_MEM_PER_NODE may be that of another job, in which somebody
-    has typed `sbatch`.
+    Slurm reports the job's limit in RLIMIT_RSS, which Linux does not enforce. SLURM_MEM_PER_NODE is unreliable, because
+    it may be inherited from another job in which `sbatch` was run.
     """
-    whole = int(psutil.virtual_memory().total)
+    total = int(psutil.virtual_memory().total)
     _, limit = resource.getrlimit(resource.RLIMIT_RSS)
-    return whole if limit == resource.RLIM_INFINITY else min(whole, limit)
+    return total if limit == resource.RLIM_INFINITY else min(total, limit)
 
 
 @contextlib.contextmanager
 def explain_gpu_oom(config: Any) -> Iterator[None]:
-    """Say what to change if the model does not fit into the GPU."""
+    """Convert a GPU out-of-memory error to a `RankExit` that suggests which settings to change."""
     try:
         yield
     except torch.OutOfMemoryError as error:
-        whole = (
-            f" of {torch.accelerator.get_memory_info()[1] / 2**30:.0f} GiB" if torch.accelerator.is_available() else ""
+        capacity = (
+            f" ({torch.accelerator.get_memory_info()[1] / 2**30:.0f} GiB)" if torch.accelerator.is_available() else ""
         )
         flags = ["--activation_checkpoint.mode=full"] if config.activation_checkpoint.mode != "full" else []
         if config.training.local_batch_size > 1:
             flags.append("a smaller --training.local_batch_size")
-        raise out_of_memory_error(f"the model does not fit into the memory{whole} of a GPU", *flags) from error
+        raise out_of_memory_error(f"the model does not fit in GPU memory{capacity}", *flags) from error
 
 
-def out_of_memory_error(what: str, *flags: str) -> RankExit:
-    """The end of a rank, which comes again wherever it starts."""
-    more = "more nodes for each replica group (--nodes-per-replica)"
-    if os.environ.get("TFT_METHOD") == "ddp":  # there a group is always one GPU
-        more = "--method hsdp"
-    advice = ", or ".join(filter(None, [more, *flags]))
-    return RankExit(f"error: {what}: take {advice}", Cause.OUT_OF_MEMORY)
+def out_of_memory_error(problem: str, *flags: str) -> RankExit:
+    """Return a `RankExit` for a memory shortage that would recur on any node, listing ``flags`` as further remedies."""
+    scale_up = "more nodes per replica group (--nodes-per-replica)"
+    if os.environ.get("TFT_METHOD") == "ddp":  # With DDP, a group is always one GPU.
+        scale_up = "--method hsdp"
+    advice = ", or ".join(filter(None, [scale_up, *flags]))
+    return RankExit(f"error: {problem}; use {advice}", Cause.OUT_OF_MEMORY)

@@ -1,5 +1,7 @@
-"""Figures of a training, and where they go. torchtitan computes them: its own objects for that come from who builds the
-model."""
+"""Send training metrics to the log, the monitor, TensorBoard and W&B.
+
+torchtitan's metrics processor computes them. The package that builds the model supplies that processor.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ logger = logging.getLogger()
 
 
 class MetricLoggers:
-    """The figures of one rank (tokens a second, memory, MFU), and the run's loss."""
+    """Logs the metrics of one rank (tokens per second, memory use, MFU) and the loss of the run."""
 
     def __init__(
         self,
@@ -35,17 +37,18 @@ class MetricLoggers:
         outlets: Any,
         writer: Callable[[], Any],
     ) -> None:
-        """
+        """Log the job configuration and set up the enabled loggers.
+
         Args:
-            processor: torchtitan's, which computes and logs them.
-            outlets: where they go; this adds some.
-            writer: makes torchtitan's writer for TensorBoard.
+            processor: torchtitan's metrics processor, which computes and logs the metrics.
+            outlets: torchtitan's logger container, to which the TensorBoard and W&B loggers are added.
+            writer: Creates torchtitan's TensorBoard writer.
         """
         _log_job_config(config, recorder)
         self._recorder = recorder
         self._model = model
         self._tokens_per_micro_batch = config.training.local_batch_size * config.training.seq_len
-        """Of a micro-batch, on this rank."""
+        """Tokens that this rank processes per micro-batch."""
 
         self._processor = processor
         self._processor.num_flops_per_token = model.flops_per_token
@@ -56,24 +59,24 @@ class MetricLoggers:
             outlets.add_logger(_create_wandb_run(config, recorder.rank))
 
         self._compute_seconds: list[float] = []
-        """Seconds that a micro-batch has taken this rank, in each step since the last log."""
+        """This rank's compute time per micro-batch, for each step since metrics were last logged."""
 
-    def log(self, step: int, loss: float, norm: float, rate: float, groups: int, measured: StepTiming) -> None:
-        """A step is committed."""
-        figures = self._processor
-        figures.ntokens_since_last_log += measured.micro_batches * self._tokens_per_micro_batch
-        figures.data_loading_times.append(measured.seconds["read"])
-        if measured.micro_batches:
-            self._compute_seconds.append(measured.seconds_per_micro_batch)
-        if not figures.should_log(step):
+    def log(self, step: int, loss: float, norm: float, rate: float, groups: int, timing: StepTiming) -> None:
+        """Accumulate the timing of a committed step, and log the metrics if they are due."""
+        processor = self._processor
+        processor.ntokens_since_last_log += timing.micro_batches * self._tokens_per_micro_batch
+        processor.data_loading_times.append(timing.seconds["read"])
+        if timing.micro_batches:
+            self._compute_seconds.append(timing.seconds_per_micro_batch)
+        if not processor.should_log(step):
             return
-        seconds = time.perf_counter() - figures.time_last_log
-        together = self._model.dims.non_data_parallel_size  # ranks that compute the same tokens
-        tokens_per_second = figures.ntokens_since_last_log / seconds / together
+        seconds = time.perf_counter() - processor.time_last_log
+        ranks_per_sample = self._model.dims.non_data_parallel_size  # Ranks that process the same tokens.
+        tokens_per_second = processor.ntokens_since_last_log / seconds / ranks_per_sample
 
         busy = round(statistics.mean(self._compute_seconds), 6) if self._compute_seconds else None
         self._compute_seconds.clear()
-        figures.log(step, loss, loss, norm, {"lr": rate, "replica_groups": groups})
+        processor.log(step, loss, loss, norm, {"lr": rate, "replica_groups": groups})
 
         if self._recorder.rank == 0:
             self._recorder.record(
@@ -89,32 +92,32 @@ class MetricLoggers:
             )
 
     def reset_throughput(self) -> None:
-        """A quorum begins. What the groups have waited for it says nothing of their speed."""
+        """Restart the throughput measurement, to exclude the time spent waiting for a quorum."""
         self._processor.ntokens_since_last_log = 0
         self._processor.time_last_log = time.perf_counter()
 
     def _mfu(self, tokens_per_second: float) -> float | None:
-        """Part of this GPU's speed that the model uses, in percent."""
+        """Return the model FLOPs utilization of this GPU in percent, or None on CPU."""
         if self._model.device.type == "cpu":
             return None
-        figures = self._processor
-        return round(100 * figures.num_flops_per_token * tokens_per_second / figures.gpu_peak_flops, 2)
+        processor = self._processor
+        return round(100 * processor.num_flops_per_token * tokens_per_second / processor.gpu_peak_flops, 2)
 
     def log_validation(self, step: int, losses: Mapping[str, float], tokens: int) -> None:
-        """Log the loss of each validation set. ``tokens`` is how many this rank has read for them."""
+        """Log the loss of each validation set. ``tokens`` is the number of validation tokens that this rank read."""
         self._processor.ntokens_since_last_log += tokens
-        several = {f"validation_metrics/loss ({name})": loss for name, loss in losses.items()}
-        self._processor.log_validation(next(iter(losses.values())), step, several if len(losses) > 1 else None)
+        per_dataset = {f"validation_metrics/loss ({name})": loss for name, loss in losses.items()}
+        self._processor.log_validation(next(iter(losses.values())), step, per_dataset if len(losses) > 1 else None)
 
     def close(self) -> None:
         self._processor.close()
 
 
 class AsyncTensorBoardLogger:
-    """Figures for TensorBoard. A thread writes them, because its files are on the shared disk.
+    """Writes TensorBoard metrics from a background thread, because the files are on the shared file system.
 
-    Works around: the writer of TensorBoard 2.22 raises in the training loop when its disk is full, and writes nothing
-    afterwards. Here it begins anew when there is room.
+    Works around: the writer of TensorBoard 2.22 raises in the training loop when the disk is full, and never writes
+    again. This class recreates the writer, so logging resumes once space is available.
     """
 
     def __init__(self, build: Callable[[], Any]) -> None:
@@ -128,7 +131,7 @@ class AsyncTensorBoardLogger:
         self._rows.put((metrics, step))
 
     def close(self) -> None:
-        """Wait until all is written, but not for ever."""
+        """Write the queued metrics and close the writer, waiting at most `FLUSH_TIMEOUT_SECONDS`."""
         self._rows.put(None)
         self._thread.join(FLUSH_TIMEOUT_SECONDS)
 
@@ -139,7 +142,7 @@ class AsyncTensorBoardLogger:
                 self._writer.log(*row)
             except OSError as error:
                 self._writer = None
-                logger.warning(f"TensorBoard gets no figures of step {row[1]}: {error}")
+                logger.warning(f"could not write the TensorBoard metrics of step {row[1]}: {error}")
 
         with contextlib.suppress(OSError):
             if self._writer is not None:
@@ -147,17 +150,18 @@ class AsyncTensorBoardLogger:
 
 
 def _create_wandb_run(config: Any, rank: int) -> WandbRun:
-    """A run in W&B of this rank. Its environment has the name of that of rank 0."""
+    """Create this rank's W&B run, replacing rank 0's run identity in the environment with this rank's."""
     os.environ |= run_identity_env(os.environ, "rank", rank)
     return WandbRun(logger.warning, config.job.dump_folder, config=config.to_dict())
 
 
 def _log_job_config(config: Any, recorder: Recorder) -> None:
-    """Log what is trained, as `job.description`, `job.print_config` and `job.save_config_file` say."""
+    """Log or save the job configuration according to `job.description`, `job.print_config` and
+    `job.save_config_file`."""
     logger.info(f"Starting job: {config.job.description}")
-    if recorder.replica:  # only one node writes the file
+    if recorder.replica:  # Only replica group 0 writes the file.
         config = dataclasses.replace(config, job=dataclasses.replace(config.job, save_config_file=None))
     try:
         config.maybe_log()
     except OSError as error:
-        logger.warning(f"job.save_config_file was not written: {error}")
+        logger.warning(f"could not write job.save_config_file: {error}")

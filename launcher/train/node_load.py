@@ -1,7 +1,6 @@
-"""What a rank gets from its node: processors, and a network. If a run becomes slower, the monitor says which of them is
-to blame.
+"""Measure a rank's CPU contention and network throughput, so that the monitor can explain a slowdown.
 
-Linux counts both anyway, so no step takes longer for it.
+Linux maintains both counters anyway, so measuring them does not slow training.
 """
 
 from __future__ import annotations
@@ -15,62 +14,71 @@ from typing import Any, NamedTuple
 
 from launcher.train.exchange.gloo import dup_inet_socket, open_sockets
 
-#: Where Linux says how many nanoseconds the main thread has run, and has waited for a processor.
+#: Contains the nanoseconds that the main thread has spent running and waiting for a CPU.
 SCHEDSTAT_PATH = Path("/proc/self/schedstat")
-#: Bytes that a connection must have sent since the last time: who sends little is not slowed down by a thin network.
+#: Minimum bytes that a connection must have sent since the previous report. A slow network does not limit a connection
+#: with little traffic.
 MIN_SAMPLE_BYTES = 1 << 20
-#: Places in Linux's ``struct tcp_info``: bytes that have arrived; microseconds in which there was something to send;
-#: and those of them in which the other side did not read.
+#: Offsets in Linux's ``struct tcp_info``: acknowledged bytes, microseconds with data to send, and how many of those
+#: microseconds were limited by the receive window.
 _BYTES_ACKED_OFFSET, _BUSY_TIME_OFFSET, _RWND_LIMITED_OFFSET = 120, 168, 176
 
 
 class TcpSendStats(NamedTuple):
-    """What one connection has sent since it began."""
+    """Cumulative send statistics of one TCP connection."""
 
     bytes_acked: int
-    """Bytes."""
+    """Bytes that the peer has acknowledged."""
     busy_us: int
-    """Microseconds that it took."""
+    """Microseconds spent sending, excluding time spent waiting for the peer to read."""
 
 
 class NodeLoad:
-    """Tells what has slowed this rank down since the last time."""
+    """Reports CPU wait time and network throughput since the previous report."""
 
     def __init__(self) -> None:
         self._cpu_wait = cpu_wait_seconds()
         self._send_stats: dict[tuple[Any, Any], TcpSendStats] = {}
 
     def take_report(self, steps: int) -> dict[str, float]:
-        """``delayed``: seconds of a step for which this process had no processor. ``sends``: bytes per second of its
-        fastest connection to another node; left out without one. ``steps``: how many there were since the last time."""
+        """Return the load since the previous report, and start a new interval.
+
+        Args:
+            steps: Number of steps since the previous report.
+
+        Returns:
+            ``delayed``, the seconds per step spent waiting for a CPU, and ``sends``, the bytes per second of the
+                fastest
+            connection to another node. ``sends`` is omitted if no such connection sent enough data.
+        """
         before, self._cpu_wait = self._cpu_wait, cpu_wait_seconds()
         load: dict[str, float] = {"delayed": round((self._cpu_wait - before) / steps, 4)}
 
         sent_before, self._send_stats = self._send_stats, dict(tcp_send_stats())
         speeds = []
-        for place, (arrived, busy) in self._send_stats.items():
-            earlier = sent_before.get(place, TcpSendStats(0, 0))
-            if arrived - earlier.bytes_acked >= MIN_SAMPLE_BYTES and busy > earlier.busy_us:
-                speeds.append(1e6 * (arrived - earlier.bytes_acked) / (busy - earlier.busy_us))
+        for addresses, (acked, busy) in self._send_stats.items():
+            earlier = sent_before.get(addresses, TcpSendStats(0, 0))
+            if acked - earlier.bytes_acked >= MIN_SAMPLE_BYTES and busy > earlier.busy_us:
+                speeds.append(1e6 * (acked - earlier.bytes_acked) / (busy - earlier.busy_us))
         return load | ({"sends": round(max(speeds))} if speeds else {})
 
 
 def cpu_wait_seconds() -> float:
-    """Seconds for which this process wanted to run, and other processes had the processors."""
-    with contextlib.suppress(OSError, IndexError, ValueError):  # a kernel that does not count it
+    """Return the total time that the main thread was runnable but waiting for a CPU, or 0 if unavailable."""
+    with contextlib.suppress(OSError, IndexError, ValueError):  # The kernel does not track it.
         return int(SCHEDSTAT_PATH.read_text().split()[1]) / 1e9
     return 0.0
 
 
 def tcp_send_stats() -> Iterator[tuple[tuple[Any, Any], TcpSendStats]]:
-    """The TCP connections of this process to other nodes."""
+    """Yield the address pair and send statistics of each TCP connection from this process to another node."""
     for copy in filter(None, map(dup_inet_socket, open_sockets().values())):
-        with copy, contextlib.suppress(OSError, struct.error):  # it is no connection
+        with copy, contextlib.suppress(OSError, struct.error):  # Not a connected TCP socket.
             info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
-            own, peer = copy.getsockname(), copy.getpeername()
-            arrived, busy, unread = (
-                struct.unpack_from("Q", info, at)[0]
-                for at in (_BYTES_ACKED_OFFSET, _BUSY_TIME_OFFSET, _RWND_LIMITED_OFFSET)
+            local, peer = copy.getsockname(), copy.getpeername()
+            acked, busy, rwnd_limited = (
+                struct.unpack_from("Q", info, offset)[0]
+                for offset in (_BYTES_ACKED_OFFSET, _BUSY_TIME_OFFSET, _RWND_LIMITED_OFFSET)
             )
-            if own[0] != peer[0]:
-                yield (own, peer), TcpSendStats(arrived, busy - unread)
+            if local[0] != peer[0]:
+                yield (local, peer), TcpSendStats(acked, busy - rwnd_limited)

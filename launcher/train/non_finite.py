@@ -44,7 +44,7 @@ class NonFiniteSteps:
         return table
 
     def merge(self, step: int, histories: torch.Tensor) -> None:
-        """Adopt what any group knows. ``histories`` is the sum of every group's `history`."""
+        """Merge the histories of all groups into this one. ``histories`` is the sum of every group's `history`."""
         has_failed, skipped = histories.amax(dim=0).tolist()
         if has_failed:
             self.record_failure(step)

@@ -1,8 +1,8 @@
-"""FSDP's sums of gradients, added in the order of the ranks.
+"""Make FSDP add gradients in rank order.
 
-NCCL adds in the order of its rings, and may connect the GPUs of another node in another order. With three and more
-ranks, the last bits of a sum depend on that. Here each rank gets the gradients of all ranks for its part of the model,
-and adds them itself. The ranks send as many bytes as for NCCL's own sums in a ring.
+NCCL adds in ring order, and the rings can differ between nodes. With three or more ranks, the last bits of a sum
+depend on that order. Here each rank receives every rank's gradients for its shard and adds them locally. This sends
+the same number of bytes as NCCL's ring reduce-scatter.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 
 
 def use_ordered_reduce_scatter(module: nn.Module) -> None:
-    """Have FSDP add all gradients of this model so."""
+    """Install `OrderedReduceScatter` in every FSDP unit of ``module``."""
     for part in module.modules():
         if isinstance(part, FSDPModule):
             part.set_force_sum_reduction_for_comms(True)
@@ -25,7 +25,7 @@ def use_ordered_reduce_scatter(module: nn.Module) -> None:
 
 
 class OrderedReduceScatter(ReduceScatter):
-    """Takes the place of NCCL's reduce-scatter."""
+    """Replaces NCCL's reduce-scatter with an all-to-all followed by additions in rank order."""
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
@@ -38,13 +38,13 @@ class OrderedReduceScatter(ReduceScatter):
         op: dist.ReduceOp,
         async_op: bool = False,
     ) -> None:
-        """FSDP calls this in a stream of its own, and waits for that stream."""
+        """Sum this rank's shard into ``output_tensor``. FSDP calls this on a separate stream and waits for it."""
         assert op == dist.ReduceOp.SUM
         assert not async_op
-        arrived = torch.empty_like(input_tensor)
-        dist.all_to_all_single(arrived, input_tensor, group=group)
+        received = torch.empty_like(input_tensor)
+        dist.all_to_all_single(received, input_tensor, group=group)
 
-        first, second, *others = arrived.chunk(group.size())
+        first, second, *others = received.chunk(group.size())
         torch.add(first, second, out=output_tensor)
         for part in others:
             output_tensor.add_(part)

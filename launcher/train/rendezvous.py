@@ -1,4 +1,4 @@
-"""The store through which all ranks of a replica group find each other, as ``torchrun`` has one."""
+"""Serve the rendezvous store for the ranks of a replica group, as ``torchrun`` does."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ import time
 from collections.abc import Iterator, Mapping
 from functools import partial
 
-#: Seconds at the end for which rank 0 waits for the others.
+#: How long rank 0 keeps the store open for the other ranks after it has finished.
 EXIT_BARRIER_TIMEOUT_SECONDS = 300.0
 
 
 @contextlib.contextmanager
 def serve_store(env: Mapping[str, str] = os.environ) -> Iterator[None]:
-    """Serve the store. Rank 0 has it, and so ends last."""
+    """Host the store on rank 0. On a normal exit, rank 0 waits for the other ranks before closing it."""
     from torch.distributed import TCPStore
 
-    place = (env["MASTER_ADDR"], int(env["MASTER_PORT"]))
-    connect = partial(TCPStore, *place, wait_for_workers=False)
-    served = connect(is_master=True) if env["RANK"] == "0" else None
+    address = (env["MASTER_ADDR"], int(env["MASTER_PORT"]))
+    connect = partial(TCPStore, *address, wait_for_workers=False)
+    server = connect(is_master=True) if env["RANK"] == "0" else None
     yield
 
     try:
-        ended = (served or connect(is_master=False)).add("tft/ended", 1)
-    except RuntimeError:  # rank 0 has ended long ago, and this rank has done its work, too
+        finished = (server or connect(is_master=False)).add("tft/ended", 1)
+    except RuntimeError:  # Rank 0 has already exited, and this rank has finished its work too.
         return
     deadline = time.monotonic() + EXIT_BARRIER_TIMEOUT_SECONDS
-    while served and ended < int(env["WORLD_SIZE"]) and time.monotonic() < deadline:
+    while server and finished < int(env["WORLD_SIZE"]) and time.monotonic() < deadline:
         time.sleep(0.05)
-        ended = served.add("tft/ended", 0)
+        finished = server.add("tft/ended", 0)

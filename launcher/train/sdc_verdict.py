@@ -1,20 +1,18 @@
-"""Which replica groups have silent data corruption, if their gradients of the same micro-batch differ. Pure, and
-without torch.
+"""Decide which replica groups have silent data corruption when their gradients for the same micro-batch differ.
 
-A broken GPU is not the only reason for such a difference. A compiled model, or an operation that adds in any order,
-gives healthy GPUs different gradients, too. So each group computes the micro-batch twice, and the first rule that
-fits decides:
+This module has no side effects and does not import torch.
 
-| the groups | follows |
-|---|---|
-| several differ from themselves | nobody moves: it is not the nodes |
-| one differs from itself | it moves to another node |
-| most agree, and each other one is alone with its gradients | the others move |
-| two differ, and each agrees with itself | the one that has joined the run first moves |
-| anything else, such as two and two | nobody moves: there are nodes of several kinds |
+A faulty GPU is not the only possible cause: compiled models and nondeterministic operations also make healthy GPUs
+disagree. Each group therefore computes the micro-batch twice, and the first matching rule applies:
 
-Where nobody moves, the comparison is off for the rest of the run. So it is if a group that has moved differs again, and
-if the next doubtful case comes soon after a move: the move has not helped then.
+1. Several groups cannot reproduce their result. No group moves, because the nodes are not the cause.
+2. One group cannot reproduce its result. That group moves to another node.
+3. A majority agrees, and each remaining group has a unique result. The remaining groups move.
+4. There are only two groups, and both results are reproducible. The group that joined the run first moves.
+5. In any other case, such as two against two, no group moves, because the nodes are probably of different types.
+
+If no group moves, comparison is disabled for the rest of the run. It is also disabled when a move did not help: the
+moved group is suspected again, or one uncertain verdict (rule 2 or 4) closely follows another.
 """
 
 from __future__ import annotations
@@ -23,9 +21,9 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-#: Steps after a doubtful move in which no second one follows.
+#: Number of steps after an uncertain move during which no second uncertain move is made.
 UNCERTAIN_MOVE_COOLDOWN_STEPS = 4096
-#: Stands for no replica group, and for no step.
+#: Placeholder for a missing replica group or step.
 NONE = -1
 
 
@@ -33,75 +31,77 @@ NONE = -1
 class GradientDigests:
     replica: int
     join_step: int
-    """Step at which it has joined the run."""
+    """Step at which the group joined the run."""
     first: int
-    """Number that stands for its gradients of the micro-batch."""
+    """Digest of the group's gradients for the micro-batch."""
     second: int
-    """Number that stands for these gradients after it has computed them again."""
+    """Digest after computing the same micro-batch again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SdcHistory:
-    """What earlier comparisons of the run have led to."""
+    """The outcome of the run's earlier comparisons."""
 
     is_disabled: bool = False
-    """Whether the groups compare nothing any more."""
+    """True if comparison is disabled for the rest of the run."""
     moved_replica: int = NONE
-    """Replica group that was sent to another node, and has not agreed with the others since."""
+    """The group that was moved to another node and has not matched the others since."""
     uncertain_move_step: int = NONE
-    """Step of the newest move that may have hit a healthy node."""
+    """Step of the latest move that may have been away from a healthy node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SdcVerdict:
-    """What follows from a difference, and why."""
+    """The action to take after a gradient mismatch, and its reason."""
 
     reason: str
     suspects: frozenset[int] = frozenset()
-    """Replica groups that must move to another node. Empty: the comparison is off."""
+    """The groups that must move to another node. If empty, comparison is disabled."""
     is_uncertain: bool = False
-    """Whether the node of that group may be healthy."""
+    """True if the suspect's node may be healthy."""
 
 
-def decide_verdict(answers: Sequence[GradientDigests], past: SdcHistory, step: int) -> SdcVerdict:
-    """Find who is to blame, if not all answers are equal."""
-    verdict = _find_suspects(answers)
-    if past.moved_replica in verdict.suspects:
-        reason = f"{verdict.reason}, after {_format_groups([past.moved_replica])} has moved to another node"
-        others = [answer.replica for answer in answers if answer.replica != past.moved_replica]
+def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step: int) -> SdcVerdict:
+    """Choose the groups to move, given digests that are not all equal. The module docstring lists the rules."""
+    verdict = _find_suspects(digests)
+    if history.moved_replica in verdict.suspects:
+        reason = f"{verdict.reason}, even after {_format_groups([history.moved_replica])} moved to another node"
+        others = [digest.replica for digest in digests if digest.replica != history.moved_replica]
         if len(others) == 1:
-            reason += f". Perhaps the node of {_format_groups(others)} is broken: test it, or drain it"
+            reason += f". The node of {_format_groups(others)} may be faulty; test or drain it"
         return SdcVerdict(reason=reason)
 
     if (
         verdict.is_uncertain
-        and past.uncertain_move_step != NONE
-        and step - past.uncertain_move_step < UNCERTAIN_MOVE_COOLDOWN_STEPS
+        and history.uncertain_move_step != NONE
+        and step - history.uncertain_move_step < UNCERTAIN_MOVE_COOLDOWN_STEPS
     ):
         return SdcVerdict(
-            reason=f"{verdict.reason}, though another group has moved {step - past.uncertain_move_step} steps ago"
+            reason=f"{verdict.reason}, although another group moved {step - history.uncertain_move_step} steps ago"
         )
     return verdict
 
 
-def _find_suspects(answers: Sequence[GradientDigests]) -> SdcVerdict:
-    unsteady = [answer.replica for answer in answers if answer.first != answer.second]
-    if unsteady:
-        reason = f"{_format_groups(unsteady)} computed other gradients when the same micro-batch was repeated"
-        return SdcVerdict(suspects=frozenset(unsteady if len(unsteady) == 1 else ()), reason=reason, is_uncertain=True)
-
-    counts = Counter(answer.first for answer in answers)
-    usual, most = counts.most_common(1)[0]
-    others = [answer.replica for answer in answers if answer.first != usual]
-    if 2 * most > len(answers) and len(counts) == 1 + len(others):
+def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
+    irreproducible = [digest.replica for digest in digests if digest.first != digest.second]
+    if irreproducible:
+        reason = f"{_format_groups(irreproducible)} computed different gradients when the same micro-batch was repeated"
         return SdcVerdict(
-            suspects=frozenset(others), reason=f"{_format_groups(others)} computed other gradients than most groups"
+            suspects=frozenset(irreproducible if len(irreproducible) == 1 else ()), reason=reason, is_uncertain=True
         )
 
-    reason = f"{_format_groups([answer.replica for answer in answers])} computed {len(counts)} different gradients"
-    if len(answers) > 2:
+    counts = Counter(digest.first for digest in digests)
+    most_common, count = counts.most_common(1)[0]
+    others = [digest.replica for digest in digests if digest.first != most_common]
+    if 2 * count > len(digests) and len(counts) == 1 + len(others):
+        return SdcVerdict(
+            suspects=frozenset(others), reason=f"{_format_groups(others)} computed different gradients than most groups"
+        )
+
+    reason = f"{_format_groups([digest.replica for digest in digests])} computed {len(counts)} different gradients"
+    if len(digests) > 2:
         return SdcVerdict(reason=reason)
-    first = min(answers, key=lambda answer: answer.join_step)
+    first = min(digests, key=lambda digest: digest.join_step)
     return SdcVerdict(suspects=frozenset({first.replica}), reason=reason, is_uncertain=True)
 
 

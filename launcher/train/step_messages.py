@@ -1,11 +1,11 @@
-"""What the ranks of a run tell each other in each step.
+"""The messages that ranks exchange in each step.
 
-All GPUs wait for each message, so there are only two. Each is a row of integers, which all who take part add up:
+Every message stalls all GPUs, so there are only two. Each is a vector of integers that the participants sum:
 
-1. `InterGroupMessage`: each rank to the same rank of all other replica groups, when it has the gradients of all
-2. `IntraGroupMessage`: the ranks of a group to each other, with their votes whether the step counts
+1. `InterGroupMessage` goes to the same rank of all other replica groups, once the summed gradients have arrived.
+2. `IntraGroupMessage` goes to the other ranks of the same group, together with the commit vote.
 
-Only `StepMessage` knows how the fields of a message become such a row, and the sums become fields again.
+`StepMessage` converts between the fields of a message and that vector.
 """
 
 from __future__ import annotations
@@ -18,24 +18,23 @@ from torch.distributed import ReduceOp
 
 
 class StepRequests(NamedTuple):
-    """What ranks want to happen before the next step: how many of them want each."""
+    """The number of ranks that request each action before the next step."""
 
     quorum: int = 0
-    """A new quorum, because another group waits to take part."""
+    """Requests for a new quorum, typically because another group is waiting to join."""
     leave: int = 0
-    """This group was told to leave, and does so when all ask for a new quorum."""
+    """Requests to leave the run. The group leaves when all groups next request a quorum."""
 
 
 class StepMessage:
-    """Numbers that many ranks add up at once. A message is a dataclass whose fields are tensors with 64 bits for each
-    number, integers or `StepRequests`."""
+    """Base class for dataclasses that are summed in one all-reduce. Fields are 64-bit tensors or `StepRequests`."""
 
     def to_tensor(self) -> torch.Tensor:
-        """All fields, one behind the other."""
+        """Concatenate the bits of all fields into one int64 vector."""
         return torch.cat([_to_int64(value) for value in self._values()])
 
     def from_tensor(self, row: torch.Tensor) -> Self:
-        """A message with these fields, and what has become of `row`."""
+        """Return a message with this message's field types and shapes, and the values from ``row``."""
         values = self._values()
         parts = row.split([_to_int64(value).numel() for value in values])
         return type(self)(*map(_from_int64, values, parts))
@@ -46,41 +45,41 @@ class StepMessage:
 
 @dataclass(frozen=True, slots=True)
 class DeviceResults(StepMessage):
-    """What a process has to know of its GPU at the end of a step. It waits for the GPU only once."""
+    """The values that the process needs from its GPU after a step, bundled so that it synchronizes only once."""
 
     loss: torch.Tensor
-    """This rank's part of the mean loss, in steps of 1 / LOSS_SCALE: a sum of integers does not depend on their
-    order."""
+    """This rank's contribution to the mean loss, in units of 1 / LOSS_SCALE. Integer sums are order-independent."""
     is_infinite: torch.Tensor
-    """1 if one of its summed gradients is infinite or not a number, else 0."""
+    """1 if any summed gradient on this rank is infinite or NaN, otherwise 0."""
     squared_norm: torch.Tensor
-    """What it adds to the square of the gradients' norm."""
+    """This rank's contribution to the squared gradient norm."""
     checksum: torch.Tensor
     """See `launcher.train.exchange.transfer_checksum`."""
     expert_token_counts: torch.Tensor
-    """How many tokens of the step each expert has had."""
+    """Number of tokens routed to each expert in this step."""
 
     def to_host(self) -> Self:
-        """A copy in host memory."""
+        """Return a copy in host memory, waiting for the device."""
         return self.from_tensor(self.to_tensor().cpu())
 
 
 @dataclass(frozen=True, slots=True)
 class InterGroupMessage(StepMessage):
-    """From a rank to the same rank of all other replica groups."""
+    """A message from one rank to the same rank of all other replica groups."""
 
     loss: torch.Tensor
     requests: StepRequests
     checksum: torch.Tensor
-    """The sum is 0, or the gradients are not those that were sent."""
+    """Sums to 0 unless the gradients were corrupted in transit."""
     ready_us: torch.Tensor
-    """For each group: microseconds from the last such message until it had computed its share."""
+    """For each group, the microseconds from the previous such message until it finished computing its share."""
     expert_token_counts: torch.Tensor
     non_finite: torch.Tensor
     """See `launcher.train.non_finite.NonFiniteSteps.history`."""
 
     def all_reduce(self, manager: Any) -> Self:
-        """The sums over all replica groups. If one is lost, ``manager`` has an error, and they may be anything."""
+        """Return the sum across all groups. If a group is lost, ``manager`` has an error and the result is
+        undefined."""
         row = self.to_tensor()
         manager.allreduce(row, reduce_op=ReduceOp.SUM).wait()
         return self.from_tensor(row)
@@ -88,33 +87,32 @@ class InterGroupMessage(StepMessage):
 
 @dataclass(frozen=True, slots=True)
 class IntraGroupMessage(StepMessage):
-    """From a rank to the others of its replica group."""
+    """A message from one rank to the other ranks of its replica group."""
 
     loss: torch.Tensor
     requests: StepRequests
     infinite: torch.Tensor
-    """How many ranks have an infinite gradient."""
+    """Number of ranks with a non-finite gradient."""
     squared_norms: torch.Tensor
-    """Of each rank, as floats: the others add zeros to its bits, which change nothing."""
+    """One float per rank. The integer sum preserves its bits, because all other ranks contribute zeros to that slot."""
 
 
 def one_hot_slot(value: torch.Tensor | int, number: int, *, size: int) -> torch.Tensor:
-    """Room for one value from each of so many senders, with that of sender ``number``. The sum over all senders has all
-    values."""
+    """Return a vector of ``size`` zeros with ``value`` at index ``number``. Summing such vectors gathers the values."""
     value = torch.as_tensor(value)
-    places = torch.zeros(size, dtype=value.dtype)
-    places[number] = value
-    return places
+    slots = torch.zeros(size, dtype=value.dtype)
+    slots[number] = value
+    return slots
 
 
 def _to_int64(value: torch.Tensor | StepRequests) -> torch.Tensor:
-    """A field as a row of integers with the same bits."""
+    """Reinterpret a field as a flat int64 tensor."""
     numbers = value if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=torch.int64)
     return numbers.flatten().view(torch.int64)
 
 
 def _from_int64(value: Any, row: torch.Tensor) -> Any:
-    """A row of integers as a field such as ``value``."""
+    """Reinterpret ``row`` as a field with the type and shape of ``value``."""
     if isinstance(value, torch.Tensor):
         return row.view(value.dtype).view(value.shape)
     return type(value)(*row.tolist())

@@ -1,12 +1,12 @@
-"""Where the time of a step goes.
+"""Split the time of each step into phases.
 
-The replica groups meet once in each step, when they tell each other that they have the gradients. The time from one
-meeting to the next one is the same for all of them. Each rank divides its own::
+The replica groups synchronize once per step, when they confirm that they have the summed gradients. The time between
+two of these barriers is the same for all groups, and each rank measures its own breakdown::
 
-    they meet ─► save ─► read and compute ─► wait for others ─► exchange ─► they meet
+    barrier ─► save ─► read and compute ─► wait for others ─► exchange ─► barrier
 
-A GPU runs behind its process. So events in its queue tell what it does, and they are read when the process has waited
-for the GPU anyway.
+A GPU runs asynchronously, so its work is timed with events in its stream. The events are read only after the process
+has synchronized with the GPU anyway.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from launcher.train.node_load import NodeLoad
 
 T = TypeVar("T")
 
-#: What a step consists of. ``read``: the GPU waits for data; ``wait``: for groups that compute for longer.
+#: The phases of a step. In ``read``, the GPU waits for data. In ``wait``, the rank waits for slower groups.
 STEP_PHASES = ("read", "compute", "exchange", "wait", "save", "other")
-#: Seconds between two events that say it.
+#: Minimum interval between timing reports.
 REPORT_INTERVAL_SECONDS = 10.0
 
 
 class StepTiming(NamedTuple):
-    """One step, as this rank has measured it."""
+    """The timing of one step on this rank."""
 
     micro_batches: int
-    """Number of micro-batches that it has computed."""
+    """Number of micro-batches that this rank computed."""
     seconds: Mapping[str, float]
-    """By part."""
+    """Duration of each phase."""
 
     @property
     def seconds_per_micro_batch(self) -> float:
-        """Seconds that each has taken; 0 if there was none."""
+        """Mean compute time per micro-batch, or 0 if this rank computed none."""
         return self.seconds["compute"] / self.micro_batches if self.micro_batches else 0.0
 
 
@@ -48,70 +48,72 @@ class StepTimer:
 
     def __init__(self) -> None:
         self._read_intervals: list[tuple[Any, Any]] = []
-        """Between which moments the GPU had to wait for data."""
+        """Start and end timestamps of the periods in which the GPU waited for data."""
         self._compute_start = self._compute_end = self._reduce_end = device_timestamp()
         self._phase_seconds = dict.fromkeys(STEP_PHASES, 0.0)
-        """Seconds of this step, by part."""
+        """Duration of each phase in the current step."""
         self._step_start = time.perf_counter()
-        """When the groups met last."""
+        """Time of the latest barrier."""
         self._ready_seconds = 0.0
-        """Seconds from then until this rank had computed its share."""
+        """Time from that barrier until this rank finished computing its share."""
         self._micro_batches = 0
         self.latest = StepTiming(0, dict.fromkeys(STEP_PHASES, 0.0))
 
         self._unreported_steps = 0
         self._unreported_seconds = dict.fromkeys(STEP_PHASES, 0.0)
-        """Seconds of so many steps."""
+        """Total duration of each phase over the unreported steps."""
         self._reported_at = -math.inf
         self._node_load = NodeLoad()
 
-    # -- a step, in the order of its calls ----------------------------------------------------
+    # -- Step methods, in call order -------------------------------------------------------------
 
     def reset(self) -> None:
-        """The groups have met in a new quorum. What came before is no part of a step."""
+        """Start timing a new step, discarding the time so far, such as the wait for a quorum."""
         self._phase_seconds = dict.fromkeys(STEP_PHASES, 0.0)
         self._step_start = time.perf_counter()
 
-    def add_elapsed(self, part: str, began: float) -> None:
-        """Count the time since ``began`` (`time.perf_counter`) as one part of the step."""
-        self._phase_seconds[part] += time.perf_counter() - began
+    def add_elapsed(self, phase: str, started: float) -> None:
+        """Add the time since ``started``, a `time.perf_counter` value, to ``phase``."""
+        self._phase_seconds[phase] += time.perf_counter() - started
 
     def start_compute(self) -> None:
-        """This rank begins to compute its share."""
+        """Mark the start of this rank's computation."""
         self._compute_start = device_timestamp()
         self._read_intervals.clear()
 
     def time_reads(self, micro_batches: Iterable[T]) -> Iterator[T]:
-        """Pass on micro-batches, and note how long the GPU has nothing to do before it gets each."""
-        coming = iter(micro_batches)
+        """Yield the micro-batches, timing how long the GPU is idle while each one is fetched."""
+        iterator = iter(micro_batches)
         while True:
             before = device_timestamp()
             try:
-                samples = next(coming)
+                samples = next(iterator)
             except StopIteration:
                 return
             self._read_intervals.append((before, device_timestamp()))
             yield samples
 
     def end_compute(self, micro_batches: int) -> None:
-        """This rank has computed its share."""
+        """Mark the end of this rank's computation of ``micro_batches`` micro-batches."""
         self._compute_end = device_timestamp()
         self._micro_batches = micro_batches
 
     def end_reduce(self) -> None:
-        """It has the gradients of all groups. From here on, its process waits for the GPU."""
+        """Mark the arrival of the summed gradients. The process synchronizes with the GPU right after this."""
         self._reduce_end = device_timestamp()
 
     def measure_ready_us(self) -> int:
-        """Microseconds from the last meeting until this rank had computed its share. The others want to know that."""
+        """Store and return the microseconds from the latest barrier until this rank finished computing its share."""
         self._ready_seconds = (
             time.perf_counter() - self._step_start - elapsed_seconds(self._compute_end, self._reduce_end)
         )
         return round(1e6 * self._ready_seconds)
 
     def end_step(self, ready_after: Sequence[int]) -> None:
-        """The groups have met: they have told each other that all have the gradients. ``ready_after`` is what the
-        method of this name has said in each of them."""
+        """Compute the step's phases after its barrier, store them in `latest`, and start timing the next step.
+
+        ``ready_after`` contains every group's result of `measure_ready_us`.
+        """
         now = time.perf_counter()
         slowest = max(ready_after) / 1e6
         spent = self._phase_seconds
@@ -121,47 +123,51 @@ class StepTimer:
         spent["exchange"] += now - self._step_start - slowest
         spent["other"] = now - self._step_start - sum(spent.values())
 
-        self._unreported_seconds = {part: total + spent[part] for part, total in self._unreported_seconds.items()}
+        self._unreported_seconds = {phase: total + spent[phase] for phase, total in self._unreported_seconds.items()}
         self._unreported_steps += 1
         self.latest = StepTiming(self._micro_batches, spent)
         self.reset()
 
-    # -- what the monitor gets --------------------------------------------------------------
+    # -- Reports for the monitor -----------------------------------------------------------------
 
     def take_report(self) -> dict[str, Any]:
-        """For an event: the mean seconds of the steps since the last time, by part, and what the node has to do with
-        that. Nothing if that was a moment ago."""
+        """Return the mean phase durations and node load since the previous report as event fields, and reset them.
+
+        Returns an empty dict if there are no new steps or the previous report is too recent.
+        """
         now = time.monotonic()
         if not self._unreported_steps or now - self._reported_at < REPORT_INTERVAL_SECONDS:
             return {}
         means = {
-            part: round(max(0.0, total / self._unreported_steps), 4) for part, total in self._unreported_seconds.items()
+            phase: round(max(0.0, total / self._unreported_steps), 4)
+            for phase, total in self._unreported_seconds.items()
         }
-        around = self._node_load.take_report(self._unreported_steps)
+        load = self._node_load.take_report(self._unreported_steps)
         self._reported_at = now
         self._unreported_steps = 0
         self._unreported_seconds = dict.fromkeys(STEP_PHASES, 0.0)
-        return {"seconds": means, **around}
+        return {"seconds": means, **load}
 
 
 class StepThrottle:
-    """Lets a small model take as long for a step as a larger one would, for tests. A group that computes more than its
-    share, because another one is lost, takes longer."""
+    """Slows a small model down to the step time of a larger one, for tests.
+
+    The delay is per micro-batch, so a group that takes over the work of a lost group takes longer.
+    """
 
     def __init__(self, share: float) -> None:
-        """``share``: micro-batches of each step that one group computes if none is lost."""
+        """Read TFT_MIN_STEP_SECONDS. ``share`` is a group's number of micro-batches per step when no group is lost."""
         self._seconds_per_micro_batch = float(os.environ.get("TFT_MIN_STEP_SECONDS") or "0") / share
-        """For each of them."""
         self._previous_end = -math.inf
 
     def sleep(self, computed: int) -> None:
-        """Sleep until so many micro-batches may be done, if ``TFT_MIN_STEP_SECONDS`` asks for that."""
+        """Sleep until the minimum time for ``computed`` micro-batches has passed since the previous call."""
         time.sleep(max(0.0, self._previous_end + self._seconds_per_micro_batch * computed - time.monotonic()))
         self._previous_end = time.monotonic()
 
 
 def device_timestamp() -> Any:
-    """Now, in the work of the device."""
+    """Return a timing event recorded on the current GPU stream, or the current time on CPU."""
     if not torch.accelerator.is_available():
         return time.perf_counter()
     event = torch.Event(enable_timing=True)
@@ -169,7 +175,7 @@ def device_timestamp() -> Any:
     return event
 
 
-def elapsed_seconds(one: Any, other: Any) -> float:
-    """Seconds from one moment to another. The device must have come to both."""
-    seconds: float = other - one if isinstance(one, float) else one.elapsed_time(other) / 1000
+def elapsed_seconds(start: Any, end: Any) -> float:
+    """Return the seconds between two `device_timestamp` values. The device must have reached both."""
+    seconds: float = end - start if isinstance(start, float) else start.elapsed_time(end) / 1000
     return seconds

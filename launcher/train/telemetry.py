@@ -1,15 +1,15 @@
-"""What a script of the user's own may report to the monitor, which sees commits and heals by itself.
+"""Functions with which a user's script can report to the monitor. Commits and heals are reported automatically.
 
 ::
 
     from launcher.train import telemetry
 
-    telemetry.weights(manager.current_step(), model)      # compared between the replica groups
+    telemetry.weights(manager.current_step(), model)      # compared across replica groups
     telemetry.metrics(manager.current_step(), loss=1.5)
-    with telemetry.busy("checkpoint"):                    # a group that others wait for may be taken for hung
+    with telemetry.busy("checkpoint"):                    # keeps a slow save from being treated as a hang
         save()
 
-Outside the kit these do nothing.
+They record nothing if the script was not started by the launcher.
 """
 
 from __future__ import annotations
@@ -23,23 +23,25 @@ from launcher.train.weight_hash import weight_hash
 
 
 def weights(step: int, *models: torch.nn.Module) -> None:
-    """Hash this rank's weights, where those of all replica groups must be equal. ``step`` is the manager's, which is
-    the same count in every group."""
-    shares = [weight for model in models for weight in model.parameters()]
-    recorder().record("weights", step=step, hash=weight_hash(shares))
+    """Record a hash of this rank's weights. Call this where the weights of all replica groups must be equal.
+
+    ``step`` must be the manager's step, which is the same in every group.
+    """
+    parameters = [weight for model in models for weight in model.parameters()]
+    recorder().record("weights", step=step, hash=weight_hash(parameters))
 
 
 def metrics(step: int, **values: float) -> None:
-    """Figures of this replica group: ``loss`` and ``tokens_per_second`` are shown."""
-    taken = ("t", "kind", "replica", "rank", "attempt", "host")  # by every event
-    own = {name: value for name, value in values.items() if name not in taken}
+    """Record metrics for this replica group, on rank 0 only. The monitor shows ``loss`` and ``tokens_per_second``."""
+    reserved = ("t", "kind", "replica", "rank", "attempt", "host")  # Fields that every event has.
+    fields = {name: value for name, value in values.items() if name not in reserved}
     if recorder().rank == 0:
-        recorder().record("metrics", step=step, **own)
+        recorder().record("metrics", step=step, **fields)
 
 
 def busy(what: str) -> AbstractContextManager[None]:
-    """Around work between two steps that may take longer than eight seconds, as a validation or a checkpoint.
+    """Return a context manager for work between steps that can exceed eight seconds, such as validation or a save.
 
-    Otherwise the other replica groups wait for this one, and the guardian takes it for hung and restarts it.
+    Without it, the guardian sees the other groups waiting for this one, treats it as hung and restarts it.
     """
     return recorder().busy(what)

@@ -1,4 +1,4 @@
-"""The name that scripts written for version 1.3 and before import. It is `launcher/train/telemetry.py`."""
+"""Alias of `launcher/train/telemetry.py` for scripts written for version 1.3 and earlier."""
 
 from launcher.train.recorder import Recorder, recorder
 from launcher.train.telemetry import busy, metrics, weights

@@ -1,4 +1,4 @@
-"""What torchft tells of its quorums, commits and errors, as events. It logs them with fields, and without a text."""
+"""Convert torchft's quorum, commit and error log records to events. These records have fields but no message."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any
 
 from launcher.train.torchtitan_program import find_running_trainer
 
-#: Loggers to which torchft writes them, and the events that they become.
+#: Maps each torchft logger to the kind of event that its records become.
 LOGGERS = {"torchft_errors": "error", "torchft_quorums": "quorum", "torchft_commits": "commit"}
-#: Fields that count.
+#: Record attributes that are copied to the event.
 FIELDS = ("quorum_id", "step", "commit_result", "error", "uuid")
 
 
@@ -38,21 +38,21 @@ class StepOffset:
 
 
 def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> None:
-    """Have them told from now on."""
+    """Install log filters that pass torchft's records to ``write`` as events."""
     offset = StepOffset()
     for name, kind in LOGGERS.items():
         logger = logging.getLogger(name)
         logger.addFilter(partial(_emit_event, write, kind, is_first_rank, offset))
-        logger.setLevel(logging.INFO)  # a script may have left that of all loggers at WARNING
+        logger.setLevel(logging.INFO)  # A script may leave the root logger at WARNING.
 
 
 def _emit_event(
     write: Callable[..., None], kind: str, is_first_rank: bool, offset: StepOffset, record: logging.LogRecord
 ) -> bool:
-    """Tell of one. It does not go to the text log, where it would be an empty line."""
+    """Write a log record as an event. Return False to keep it out of the text log, where it would be a blank line."""
     fields: dict[str, Any] = {name: getattr(record, name) for name in FIELDS if hasattr(record, name)}
     if "commit_result" in fields:
         fields["committed"] = bool(fields.pop("commit_result"))
-    if kind == "error" or is_first_rank:  # all ranks of a group have the same quorums and commits
+    if kind == "error" or is_first_rank:  # All ranks of a group have the same quorums and commits.
         write(kind, **offset.apply(kind, fields))
     return False

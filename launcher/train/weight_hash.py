@@ -1,4 +1,4 @@
-"""Hashes of weights, by which replica groups compare theirs."""
+"""Hash weights, so that they can be compared across replica groups."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from torch.distributed.tensor import DTensor
 
 
 def weight_hash(weights: Iterable[torch.Tensor]) -> str:
-    """Hash of this rank's shards of ``weights``, 16 hexadecimal digits.
+    """Return a hash of this rank's shards of ``weights``, as 16 hexadecimal digits.
 
-    Equal on the same rank of two replica groups exactly when each of their shards
-    has the same exclusive-or over its elements' bits (``torch.hash_tensor``), which
-    any single differing weight changes. Runs on the device; one small copy to the host.
+    Each shard is reduced to the XOR of its elements' bits (``torch.hash_tensor``), so changing any single weight
+    changes
+    the hash. The reduction runs on the device and needs only one small copy to the host.
     """
     return str(AsyncWeightHash(weights))
 
 
 class AsyncWeightHash:
-    """A hash of weights that the device computes while this process goes on."""
+    """A weight hash that the device computes asynchronously."""
 
     @torch.no_grad()
     def __init__(self, weights: Iterable[torch.Tensor]) -> None:
@@ -32,7 +32,7 @@ class AsyncWeightHash:
         self._ready = torch.accelerator.current_stream().record_event() if torch.accelerator.is_available() else None
 
     def __str__(self) -> str:
-        """Waits for it."""
+        """Wait for the device and return the hash."""
         if self._ready is not None:
             self._ready.synchronize()
         return hashlib.blake2b(repr(self._shard_hashes.tolist()).encode(), digest_size=8).hexdigest()

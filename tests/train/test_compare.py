@@ -72,9 +72,9 @@ def test_the_step_is_repeated_without_the_group_that_is_wrong(comparison: Any) -
     manager = ThreeGroups(lambda: RIGHT, lambda: RIGHT + 1)
     with pytest.raises(StepFailedError):  # it would be computed in vain
         comparison.run_if_due(manager, 0, right)
-    assert "replica group 2 computed other gradients than most groups (step 1)" in str(manager.error)
+    assert "replica group 2 computed different gradients than most groups (step 1)" in str(manager.error)
     signal.raise_signal(WRONG_GRADIENTS)
-    with pytest.raises(SystemExit, match=r"^unfit node: replica group 1 computed other gradients than most groups"):
+    with pytest.raises(SystemExit, match=r"^unfit node: replica group 1 computed different gradients than most groups"):
         comparison.run_if_due(ThreeGroups(), 4, right)
 
 
@@ -87,7 +87,7 @@ def test_groups_whose_gradients_differ_each_time_train_on_and_say_why(comparison
     assert manager.error is None
     (told,) = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
     assert told["kind"] == "comparison"
-    assert told["off"].startswith("replica groups 0, 1 and 2 computed other gradients")
+    assert told["off"].startswith("replica groups 0, 1 and 2 computed different gradients")
 
 
 def test_a_group_that_starts_again_learns_what_the_others_know(comparison: Any) -> None:

@@ -30,9 +30,9 @@ def test_a_group_with_other_settings_ends_and_the_others_train_on(trainer: Make)
     others.settings = [old._settings_digest, new._settings_digest]
 
     assert not old._confirm_quorum(), "it asks for another quorum"
-    with pytest.raises(SystemExit, match="other training data or settings than another one"):
+    with pytest.raises(SystemExit, match="another one have different training data, settings"):
         new._confirm_quorum()
-    with pytest.raises(SystemExit, match="other training data or settings than another one"):
+    with pytest.raises(SystemExit, match="another one have different training data, settings"):
         new._load_healed_state(old._state_for_heal())
     others.settings = [old._settings_digest]
     assert old._confirm_quorum()
@@ -46,7 +46,7 @@ def test_a_group_with_another_kind_of_gpu_ends(trainer: Make, monkeypatch: pytes
 
     monkeypatch.setattr("launcher.train.membership.gpu_signature", lambda device, is_compared: "114 multiprocessors")
     new = member(trainer(name="new"), others, Quorum(2))
-    with pytest.raises(SystemExit, match=r"another kind of GPU.* \(here: 114 multiprocessors\)"):
+    with pytest.raises(SystemExit, match=r"different .* GPU types.* \(here: 114 multiprocessors\)"):
         new._confirm_quorum()
 
 

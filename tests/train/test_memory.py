@@ -44,11 +44,11 @@ def test_the_memory_that_a_node_needs_is_known() -> None:
     assert sum(one.values()) / GIB == pytest.approx(98, abs=1)
 
     half = memory.estimate_host_memory(LLAMA_8B, config(), ranks=8, nodes=2, on_gpu=True)
-    assert half["a copy for checkpoints"] == one["a copy for checkpoints"] / 2
+    assert half["checkpoint staging"] == one["checkpoint staging"] / 2
 
     on_cpu = memory.estimate_host_memory(LLAMA_8B, config(saves=False), ranks=8, nodes=1, on_gpu=False)
-    assert on_cpu["the training"] / LLAMA_8B == 28
-    assert "a copy for checkpoints" not in on_cpu
+    assert on_cpu["training state"] / LLAMA_8B == 28
+    assert "checkpoint staging" not in on_cpu
 
     local_sgd, diloco = (
         sum(memory.estimate_host_memory(LLAMA_8B, config(method=method), ranks=8, nodes=1, on_gpu=True).values())
@@ -84,18 +84,18 @@ def test_only_what_is_used_counts() -> None:
         )
         return found[part] / (1 << 33)
 
-    exchange = "the exchange of gradients"
+    exchange = "gradient exchange"
     assert needs(exchange) == 4, (
         "two of the three groups have two parts: one waits for the other one, and both travel then"
     )
     assert needs(exchange, sums="bfloat16") == 2
     assert needs(exchange, sums="float8") == 2, "pinned memory has a power of two"
-    assert needs("sums of 8 and more micro-batches", sums="float8", count=16) == 2, "they wait as bfloat16"
+    assert needs("sums of 8 or more micro-batches", sums="float8", count=16) == 2, "they wait as bfloat16"
     assert needs(exchange, method="diloco") == 8, "the groups share no step"
     with pytest.raises(KeyError):
         needs(exchange, method="diloco", transport="nccl")
-    assert needs("a copy for checkpoints") == 12
-    assert needs("a copy for checkpoints", dtype="bfloat16") == 6
+    assert needs("checkpoint staging") == 12
+    assert needs("checkpoint staging", dtype="bfloat16") == 6
 
 
 def test_pinned_memory_counts_as_torch_takes_it() -> None:
@@ -106,7 +106,7 @@ def test_pinned_memory_counts_as_torch_takes_it() -> None:
         needs = memory.estimate_host_memory(
             9 << 30, config(), ranks=8, nodes=1, on_gpu=on_gpu, micro_batches=8, groups=3
         )
-        return needs["the exchange of gradients"] / GIB
+        return needs["gradient exchange"] / GIB
 
     assert exchange(on_gpu=True) == 8 * 8
     assert exchange(on_gpu=False) == 8 * 4.5
@@ -149,13 +149,13 @@ def test_a_node_with_too_little_memory_is_refused(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(memory, "host_memory_limit", lambda: 64 * GIB)
     monkeypatch.setitem(os.environ, "LOCAL_WORLD_SIZE", "8")
     with pytest.raises(
-        SystemExit, match=r"needs 98 GiB .* has 64: .*--nodes-per-replica.*--checkpoint.no-enable"
+        SystemExit, match=r"needs 98 GiB .* has 64 GiB; .*--nodes-per-replica.*--checkpoint.no-enable"
     ) as end:
         memory.require_host_memory(LLAMA_8B, config(), on_gpu=True, micro_batches=8)
     assert end.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
     memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=8)
-    with pytest.raises(SystemExit, match=r"sums of 8 and more micro-batches 96.*larger --training.local_batch_size"):
+    with pytest.raises(SystemExit, match=r"sums of 8 or more micro-batches 96.*larger --training.local_batch_size"):
         memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=64)
 
 
@@ -186,7 +186,9 @@ def test_a_model_that_is_too_large_for_its_gpu_says_what_to_do() -> None:
 
     from launcher.train import memory
 
-    advice = r"does not fit .* of a GPU: take more nodes .*activation_checkpoint.mode=full, or a smaller .*batch_size$"
+    advice = (
+        r"does not fit in GPU memory.*; use more nodes .*activation_checkpoint.mode=full, or a smaller .*batch_size$"
+    )
     with pytest.raises(SystemExit, match=advice) as end, memory.explain_gpu_oom(config(rows=2)):
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
     assert end.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
@@ -199,7 +201,7 @@ def test_method_ddp_has_no_more_nodes_for_a_group(monkeypatch: pytest.MonkeyPatc
     from launcher.train import memory
 
     monkeypatch.setenv("TFT_METHOD", "ddp")
-    advice = r"of a GPU: take --method hsdp, or --activation_checkpoint.mode=full$"
+    advice = r"in GPU memory( \(\d+ GiB\))?; use --method hsdp, or --activation_checkpoint.mode=full$"
     with pytest.raises(SystemExit, match=advice), memory.explain_gpu_oom(config()):
         raise torch.OutOfMemoryError
 
@@ -224,5 +226,5 @@ def test_a_step_without_enough_memory_says_what_to_do(monkeypatch: pytest.Monkey
     monkeypatch.setenv("TFT_DEVICE", "cpu")
     monkeypatch.setenv("TFT_BEGUN", "0")
     monkeypatch.delenv("TFT_EVENTS", raising=False)
-    with pytest.raises(SystemExit, match=r"does not fit .* of a GPU: take more nodes"):
+    with pytest.raises(SystemExit, match=r"does not fit in GPU memory.*; use more nodes"):
         trainer.main()

@@ -23,7 +23,7 @@ def test_another_phase_keeps_the_step_and_the_optimizer(trainer: Make, tmp_path:
     begin = (f"--checkpoint.initial_load_path={saved}", "--checkpoint.no_initial_load_model_only")
     longer = (*begin, "--training.steps=6", "--lr_scheduler.total_steps=9", "--checkpoint.enable")
     other = (*longer, "--training.seq_len=32", "--training.global_batch_size=4")
-    with pytest.raises(SystemExit, match="was saved with other training data"):
+    with pytest.raises(SystemExit, match="was saved with different training data"):
         trainer(*other, name="by accident")
 
     data = str(tmp_path / "data")

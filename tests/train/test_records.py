@@ -100,7 +100,7 @@ class TestDevice:
         monkeypatch.setattr(torch.cuda, "get_arch_list", built_for.split)
         monkeypatch.setattr(torch.cuda, "get_device_capability", lambda gpu: capability)
         monkeypatch.setattr(torch.cuda, "get_device_name", lambda gpu: "NVIDIA B200")
-        with contextlib.nullcontext() if fits else pytest.raises(SystemExit, match="is not for NVIDIA B200: install"):
+        with contextlib.nullcontext() if fits else pytest.raises(SystemExit, match="not support NVIDIA B200; install"):
             require_supported_gpu(3)
 
     @pytest.mark.parametrize(("driver", "fits"), [(12020, False), (13000, True), (13010, True)])
@@ -109,7 +109,7 @@ class TestDevice:
     ) -> None:
         monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
         monkeypatch.setattr(pynvml, "nvmlSystemGetCudaDriverVersion_v2", lambda: driver)
-        why = "is for CUDA 12.2, and this torch needs 13.0: type `make setup TORCH_CUDA=cu126`"
+        why = "supports CUDA 12.2, but torch requires 13.0; run `make setup TORCH_CUDA=cu126`"
         with contextlib.nullcontext() if fits else pytest.raises(RankExit, match=why):
             require_driver("13.0")
 

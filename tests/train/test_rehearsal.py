@@ -91,7 +91,7 @@ def test_the_vocabulary_of_the_model_is_told(found: Callable[..., Any]) -> None:
         ((TENSOR, "--training.seq_len=1022"), "Sequence length 1022 must be divisible"),
         ((*SMALL_LLAMA, TENSOR, "--model.sizes.n_kv_heads=1"), "must divide the 1 heads of keys and values"),
         ((*SMALL_LLAMA, "--model.sizes.n_heads=5"), "must be a multiple of twice n_heads (5)"),
-        ((*SMALL_LLAMA, "--model.sizes.dim=0"), "dim must be above 0"),
+        ((*SMALL_LLAMA, "--model.sizes.dim=0"), "dim must be greater than 0"),
         ((*EXPERTS, "--parallelism.expert_parallel_degree=3"), "mesh"),
         ((*PIPELINE, "--parallelism.pipeline_parallel_schedule=2F2B"), "Unknown schedule name '2F2B'"),
         ((*PIPELINE, "--training.local_batch_size=1"), "microbatches (1) must be greater than or equal to"),

@@ -57,7 +57,7 @@ def test_a_group_that_differs_on_another_node_too_does_not_move_again(said: Said
     (moved,) = before.suspects
     again = decide_verdict(answers(said), SdcHistory(moved_replica=moved), STEP)
     assert again.suspects == set()
-    assert f"group {moved} has moved" in again.reason
+    assert f"group {moved} moved" in again.reason
 
 
 def test_nodes_do_not_move_one_after_another_in_doubtful_cases() -> None:
@@ -73,9 +73,9 @@ def test_nodes_do_not_move_one_after_another_in_doubtful_cases() -> None:
 
 
 def test_it_says_why() -> None:
-    reason = "replica groups 0, 1 and 2 computed other gradients when the same micro-batch was repeated"
+    reason = "replica groups 0, 1 and 2 computed different gradients when the same micro-batch was repeated"
     assert decide_verdict(answers([(1, 2), (3, 4), (5, 6)]), SdcHistory(), STEP) == SdcVerdict(
         reason=reason, is_uncertain=True
     )
     broken = decide_verdict(answers([7, 8]), SdcHistory(moved_replica=0), STEP)
-    assert broken.reason.endswith("Perhaps the node of replica group 1 is broken: test it, or drain it")
+    assert broken.reason.endswith("The node of replica group 1 may be faulty; test or drain it")
