@@ -1,4 +1,4 @@
-"""What must be right before a command or a script of the user's own starts."""
+"""Preflight checks for a user-supplied command or script."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from launcher.preflight.checks import PreflightResult
 from launcher.preflight.packages import check_packages, check_user_python, inspect_image
 from launcher.settings import Settings
 
-#: An srun that says how many tasks or nodes it wants.
+#: Matches an srun call that specifies a task or node count.
 SIZED_SRUN_PATTERN = re.compile(r"(?m)^[^#\n]*\bsrun\b[^#\n]* (?:--ntasks|--nodes|-[nN])")
 
 
 def check_script(settings: Settings) -> PreflightResult:
-    """Check a training script of the user's own."""
+    """Run the preflight checks for the user's script or command. Raise `UsageError` if it cannot start."""
     words = [settings.script, *settings.flags]
     warnings = torchtitan_command.check_torchtitan_command(settings)
     lines = []
@@ -32,28 +32,32 @@ def check_script(settings: Settings) -> PreflightResult:
         check_packages(settings)
     if not settings.command and not settings.script.startswith("-m ") and not Path(settings.script).is_file():
         where = f"{settings.script!r} in {Path.cwd()}"
-        raise UsageError(f"there is no script {where}: give its path from this folder")
+        raise UsageError(f"script not found: {where}; use a path relative to this directory")
     if settings.command:
         lines += command_parser.gpu_usage_hints(words, settings.requested_gpus, settings.ranks_per_node)
         lines += _check_node_counts(settings)
-    # Flags in a profile may be meant for torchtitan, and would end the script.
+    # Show the flags, because those from a profile may be meant for torchtitan and would make the script fail.
     if settings.flags and settings.kind is RunKind.SCRIPT:
-        lines.append(f"{settings.script} gets the flags {shlex.join(settings.flags)}")
+        lines.append(f"{settings.script} will run with the flags {shlex.join(settings.flags)}")
     return PreflightResult(method=settings.method or "hsdp", messages=(*lines, *warnings))
 
 
 def _check_node_counts(settings: Settings) -> Iterator[str]:
-    """What a person should know who has typed two numbers of nodes."""
-    fewest = settings.min_nodes
-    most = settings.nodes_per_replica
-    if most == 1 and SIZED_SRUN_PATTERN.search(command_parser.read_command_script([settings.script, *settings.flags])):
-        yield "the job has one node, and its script calls srun: for two, add --nodes-per-replica 2 before the ` -- `"
-    if fewest < most and settings.hooks == "off":
-        raise UsageError(f"{fewest} to {most} nodes need the hooks: type one number of nodes, or leave --hooks off out")
-    if fewest < most:
-        yield (
-            f"it trains on {fewest} to {most} nodes, as many as are free when it starts. With fewer ranks, a step has "
-            "fewer samples, unless the script divides its batch by WORLD_SIZE"
+    """Yield notes about the command's node count. Raise `UsageError` for a node range without hooks."""
+    minimum = settings.min_nodes
+    maximum = settings.nodes_per_replica
+    if maximum == 1 and SIZED_SRUN_PATTERN.search(
+        command_parser.read_command_script([settings.script, *settings.flags])
+    ):
+        yield "the script calls srun, but the job has one node; for two, add --nodes-per-replica 2 before the ` -- `"
+    if minimum < maximum and settings.hooks == "off":
+        raise UsageError(
+            f"a node range ({minimum} to {maximum}) requires hooks; use a fixed node count or remove --hooks off"
         )
-    elif 0 < settings.fewest_nodes < most:
-        yield f"each replica group has {most} nodes: those that train together need the same number of ranks"
+    if minimum < maximum:
+        yield (
+            f"the job trains on {minimum} to {maximum} nodes, depending on how many are free. With fewer ranks, "
+            "a step has fewer samples, unless the script divides its batch by WORLD_SIZE"
+        )
+    elif 0 < settings.fewest_nodes < maximum:
+        yield f"each replica group uses {maximum} nodes, because all groups must have the same number of ranks"

@@ -1,5 +1,4 @@
-"""``submit … -- COMMAND``: a command of the user's own. Each node runs it as typed; here is read what Slurm must know
-of it."""
+"""Parse the user's command in ``submit … -- COMMAND`` to determine which resources to request from Slurm."""
 
 from __future__ import annotations
 
@@ -17,111 +16,122 @@ import yaml
 from launcher.common.errors import UsageError
 from launcher.own_command.shell_script import BOOLEAN_FLAGS, ParsedFlags, parse_positive_int, read_script_text
 
-#: What a person may type.
+#: Example shown in error messages.
 EXAMPLE_COMMAND = "torchrun --nproc-per-node 8 train.py"
-#: What torchrun starts one rank for each of, where its number has this name.
+#: Values of ``--nproc-per-node`` with which torchrun starts one rank per device.
 PER_DEVICE_NPROC_VALUES = ("gpu", "auto", "cpu", "xpu")
-#: Programs that run another one. All other programs may have flags of any name.
+#: Programs whose arguments contain another command. The arguments of other programs may mean anything.
 WRAPPER_PROGRAMS = (
     *("env", "nice", "ionice", "numactl", "taskset", "time", "timeout", "nohup", "stdbuf", "setsid"),
     *("uv", "uvx", "poetry", "pipenv", "pdm", "hatch", "pixi", "conda", "mamba", "micromamba"),
     *("apptainer", "singularity", "srun"),
 )
-#: Programs that submit a job of their own.
+#: Programs that submit a separate job.
 SUBMIT_PROGRAMS = ("sbatch", "salloc")
-#: Programs that run a command in an image, and the flag with which srun does so. The nodes have them, and this machine
-#: may not.
+#: Programs that run a command in a container, and the equivalent srun flag. They may be installed only on the compute
+#: nodes.
 APPTAINER_PROGRAMS, PYXIS_IMAGE_FLAG = ("apptainer", "singularity"), "--container-image"
-#: Programs that reach the other nodes themselves.
+#: Programs that start processes on other nodes.
 MULTI_NODE_LAUNCHERS = ("srun", "mpirun", "mpiexec")
-#: Flags that have a command run in another folder of its image.
+#: Flags that change the working directory inside a container.
 WORKDIR_FLAGS = ("--pwd", "--cwd", "--container-workdir")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandSize:
-    """What a command needs."""
+    """The node and rank counts that a command requires, and the script that it runs."""
 
     nodes: int = 1
     fewest_nodes: int = 0
-    """With which it trains if no more are there; 0: with all of them only."""
+    """Minimum node count of an elastic command, or 0 if the command requires all ``nodes``."""
     ranks: int | None = None
-    """On each node; None: the command does not say it."""
+    """Ranks per node, or None if the command does not specify a number."""
     script: str = ""
-    """File that Python runs; empty: it is not known."""
+    """Path of the Python script, or an empty string if it is unknown."""
 
 
 def settings_from_command(
     words: Sequence[str], env: Mapping[str, str] = os.environ, runner: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Settings that a command stands for; none if these are flags of torchtitan. ``runner``: words that run a command
-    in the image of the run."""
+    """Validate a command and return the settings that it implies.
+
+    The result is empty if ``words`` is empty or holds torchtitan flags instead of a command.
+
+    Args:
+        runner: The argument prefix that runs a command in the run's container, if there is one.
+
+    Raises:
+        UsageError: The command is malformed, or its program or script does not exist.
+    """
     if not words or words[0].startswith("-"):
         return {}
-    if re.match(r"\w+=", words[0]):  # as before a command of a shell
+    if re.match(r"\w+=", words[0]):  # A shell-style variable assignment.
         words = ["env", *words]
     if runner and not uses_container(words):
         words = _wrap_in_container(words, runner)
     name = Path(words[0]).name
     if name in SUBMIT_PROGRAMS:
-        raise UsageError(
-            f"{name} submits a job of its own: end the line with `-- bash job.sh`, or with `-- {EXAMPLE_COMMAND}`"
-        )
-    is_in_image = uses_container(words)
-    program = words[0] if is_in_image else shutil.which(words[0])
+        raise UsageError(f"{name} would submit a separate job; use `-- bash job.sh` or `-- {EXAMPLE_COMMAND}`")
+    is_containerized = uses_container(words)
+    program = words[0] if is_containerized else shutil.which(words[0])
     if program is None:
-        raise UsageError(f"there is no program {words[0]}: {_missing_program_hint(words[0])}")
+        raise UsageError(f"program not found: {words[0]}; {_missing_program_hint(words[0])}")
 
     size = parse_command_size(words, env)
-    is_of_image = is_in_image and (os.path.isabs(size.script) or any(word.startswith(WORKDIR_FLAGS) for word in words))
-    if size.script and not is_of_image and not Path(size.script).is_file():
-        raise UsageError(f"there is no script {size.script!r} in {Path.cwd()}: give its path from this folder")
+    is_container_path = is_containerized and (
+        os.path.isabs(size.script) or any(word.startswith(WORKDIR_FLAGS) for word in words)
+    )
+    if size.script and not is_container_path and not Path(size.script).is_file():
+        raise UsageError(f"script not found: {size.script!r} in {Path.cwd()}; use a path relative to this directory")
     return {
         "command": "1",
-        "python": "python3" if is_in_image else guess_interpreter(Path(program).absolute()),
-        "script": program if is_in_image else str(Path(program).absolute()),
+        "python": "python3" if is_containerized else guess_interpreter(Path(program).absolute()),
+        "script": program if is_containerized else str(Path(program).absolute()),
         "flags": list(words[1:]),
-        "replicas": "",  # only if somebody says how many
+        "replicas": "",  # Use replica groups only if the user specifies a count.
         "nodes_per_replica": str(size.nodes),
         "fewest_nodes": str(size.fewest_nodes),
         **({"ranks_per_node": str(size.ranks)} if size.ranks else {}),
     }
 
 
-def _missing_program_hint(typed: str) -> str:
-    if " " in typed:
-        return f"leave out the quotes, and type `-- {typed}`"
-    if Path(typed).is_file():
-        return f"type `chmod +x {typed}`, or the program that runs it, such as `-- bash {typed}`"
-    return "activate its environment, or give its path"
+def _missing_program_hint(program: str) -> str:
+    if " " in program:
+        return f"remove the quotes: `-- {program}`"
+    if Path(program).is_file():
+        return f"run `chmod +x {program}`, or specify an interpreter, as in `-- bash {program}`"
+    return "activate its environment or specify its full path"
 
 
 def _wrap_in_container(words: Sequence[str], runner: Sequence[str]) -> list[str]:
-    """The command in the image of the run."""
+    """Return the command, wrapped to run in the run's container."""
     program = os.path.basename(words[0])
     if program == runner[0]:  # srun takes the image as a flag
         return [*runner, *words[1:]]
     if program in MULTI_NODE_LAUNCHERS:
         raise UsageError(
-            f"{program} would run in the image, and is not there: type `{program} … {shlex.join(runner)} …`"
+            f"{program} would run inside the container, where it is not available; "
+            f"use `{program} … {shlex.join(runner)} …`"
         )
     return [*runner, *words]
 
 
 def uses_container(words: Sequence[str]) -> bool:
-    """Whether a command runs another one in an image."""
+    """Return True if the command uses Apptainer, Singularity or pyxis."""
     return any(os.path.basename(word) in APPTAINER_PROGRAMS or word.startswith(PYXIS_IMAGE_FLAG) for word in words)
 
 
 def rank_launcher_index(words: Sequence[str]) -> int | None:
-    """Position of the program that starts the ranks of one node; None: there is none, as in ``srun python
-    train.py``."""
-    for number, word in enumerate(words):
+    """Return the index of the program that starts a node's ranks, such as torchrun or ``accelerate launch``.
+
+    Return None if there is no such program, as in ``srun python train.py``.
+    """
+    for index, word in enumerate(words):
         name = os.path.basename(word)
-        rest = words[number + 1 : number + 3]
+        rest = words[index + 1 : index + 3]
         is_module = rest in (["-m", "torch.distributed.run"], ["-m", "torch.distributed.launch"])
         if name == "torchrun" or (name == "accelerate" and rest[:1] == ["launch"]) or (is_python(name) and is_module):
-            return number
+            return index
     return None
 
 
@@ -130,18 +140,17 @@ def is_python(program: str) -> bool:
 
 
 def container_python_argv(words: Sequence[str]) -> list[str]:
-    """Words that run the Python of the image in which a command trains; none: it trains in none, or nobody knows
-    where."""
-    at = next((number for number, word in enumerate(words) if is_python(word)), rank_launcher_index(words))
-    return [*words[:at], "python3"] if at and uses_container(words[:at]) else []
+    """Return the command that starts Python in the training container, or an empty list if none is recognized."""
+    position = next((index for index, word in enumerate(words) if is_python(word)), rank_launcher_index(words))
+    return [*words[:position], "python3"] if position and uses_container(words[:position]) else []
 
 
 def parse_command_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
-    """What the program needs that starts the ranks. Others may run it, such as ``uv run torchrun …``."""
-    is_run_by_others = os.path.basename(words[0]) in WRAPPER_PROGRAMS
-    for number, word in enumerate(words if is_run_by_others else words[:1]):
-        rest = words[number + 1 :]
-        if words[number - 1 : number] in (["--python"], ["-p"]):  # of uv: the environment
+    """Return the size requested by the program that starts the ranks, which may be wrapped: ``uv run torchrun …``."""
+    is_wrapped = os.path.basename(words[0]) in WRAPPER_PROGRAMS
+    for index, word in enumerate(words if is_wrapped else words[:1]):
+        rest = words[index + 1 :]
+        if words[index - 1 : index] in (["--python"], ["-p"]):  # This word selects uv's interpreter.
             continue
         name = os.path.basename(word)
         if name == "torchrun":
@@ -149,53 +158,54 @@ def parse_command_size(words: Sequence[str], env: Mapping[str, str]) -> CommandS
         if name == "accelerate" and rest[:1] == ["launch"]:
             return _parse_accelerate_size(rest[1:], env)
         if name == "srun":
-            size, at = _parse_srun_size(rest), rank_launcher_index(rest)
+            size, position = _parse_srun_size(rest), rank_launcher_index(rest)
             return (
                 size
-                if at is None
-                else replace(found := parse_command_size(rest[at:], env), nodes=max(found.nodes, size.nodes))
+                if position is None
+                else replace(found := parse_command_size(rest[position:], env), nodes=max(found.nodes, size.nodes))
             )
         if name == "deepspeed":
             flags = ParsedFlags.parse(rest)
             return CommandSize(nodes=flags.number("num-nodes") or 1, ranks=flags.number("num-gpus") or None)
         if is_python(name):
             return _parse_python_size(rest, env)
-    at = rank_launcher_index(words) or 0  # behind a profiler, for example; but it may be the value of a flag
-    if at and not re.fullmatch(r"--?\w[^=]*", words[at - 1]):
-        return parse_command_size(words[at:], env)
+    # An unknown wrapper, such as a profiler, may precede torchrun. Ignore a match that may be a flag's value.
+    position = rank_launcher_index(words) or 0
+    if position and not re.fullmatch(r"--?\w[^=]*", words[position - 1]):
+        return parse_command_size(words[position:], env)
     return CommandSize()
 
 
 def shell_index(words: Sequence[str]) -> int | None:
-    """Position of the shell that runs a script, or of the script itself; None: the command runs none."""
-    is_run_by_others = os.path.basename(words[0]) in WRAPPER_PROGRAMS
-    places = range(1, len(words[: rank_launcher_index(words)])) if is_run_by_others else [0]
-    return next((number for number in places if read_script_text(words[number:])), None)
+    """Return the index of the shell or directly executed shell script in a command, or None if there is neither."""
+    is_wrapped = os.path.basename(words[0]) in WRAPPER_PROGRAMS
+    candidates = range(1, len(words[: rank_launcher_index(words)])) if is_wrapped else [0]
+    return next((index for index in candidates if read_script_text(words[index:])), None)
 
 
 def read_command_script(words: Sequence[str]) -> str:
-    """Text of the shell script that a command runs; empty: it runs none."""
-    at = shell_index(words)
-    return "" if at is None else read_script_text(words[at:])
+    """Return the text of the shell script that a command runs, or an empty string if it runs none."""
+    position = shell_index(words)
+    return "" if position is None else read_script_text(words[position:])
 
 
 def _parse_torchrun_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
     flags = ParsedFlags.parse(words)
     if empty := [name for name, text in flags.values.items() if not text and name not in BOOLEAN_FLAGS]:
-        raise UsageError(f"torchrun's --{empty[0]}: expected one argument. Is a variable empty here?")
+        raise UsageError(f"torchrun's --{empty[0]}: expected one argument; check for an empty shell variable")
     if not flags.program:
-        raise UsageError(f"torchrun gets no script: end the line with `-- {EXAMPLE_COMMAND}`")
+        raise UsageError(f"torchrun requires a script, as in `-- {EXAMPLE_COMMAND}`")
 
-    def said(name: str) -> str:  # torchrun takes the begin of a name, too, and variables
+    def flag_value(name: str) -> str:  # torchrun also accepts abbreviated flags and PET_* variables.
         found = (text for short, text in flags.values.items() if name.startswith(short))
         return next(found, env.get(f"PET_{name.replace('-', '_').upper()}", ""))
 
-    fewest, _, most = (said("nnodes") or "1").rpartition(":")
-    nodes = parse_positive_int(most, "torchrun's --nnodes")
-    fewest_nodes = parse_positive_int(fewest, "torchrun's --nnodes") if fewest else 0
+    minimum, _, maximum = (flag_value("nnodes") or "1").rpartition(":")
+    nodes = parse_positive_int(maximum, "torchrun's --nnodes")
+    fewest_nodes = parse_positive_int(minimum, "torchrun's --nnodes") if minimum else 0
     if fewest_nodes > nodes:
-        raise UsageError(f"torchrun's --nnodes is {fewest}:{most}: write the smaller number first")
-    ranks = said("nproc-per-node")
+        raise UsageError(f"torchrun's --nnodes is {minimum}:{maximum}; put the smaller number first")
+    ranks = flag_value("nproc-per-node")
     return CommandSize(
         nodes=nodes,
         fewest_nodes=fewest_nodes,
@@ -208,19 +218,21 @@ def _parse_torchrun_size(words: Sequence[str], env: Mapping[str, str]) -> Comman
 
 def _parse_accelerate_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
     flags = ParsedFlags.parse(words).values
-    file: dict[str, Any] = {}
+    config: dict[str, Any] = {}
     cache = env.get("HF_HOME") or f"{env.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
-    usual = Path(cache, "accelerate/default_config.yaml").expanduser()  # of `accelerate config`
-    if path := flags.get("config-file") or (usual if usual.is_file() and "cpu" not in flags else None):
+    default_config = Path(cache, "accelerate/default_config.yaml").expanduser()  # Written by `accelerate config`.
+    if path := flags.get("config-file") or (
+        default_config if default_config.is_file() and "cpu" not in flags else None
+    ):
         try:
-            file = yaml.safe_load(Path(path).read_text()) or {}
+            config = yaml.safe_load(Path(path).read_text()) or {}
         except (OSError, ValueError, yaml.YAMLError) as error:
-            raise UsageError(f"accelerate's --config_file {path} cannot be read: {error}") from error
+            raise UsageError(f"cannot read accelerate's --config_file {path}: {error}") from error
 
     nodes = parse_positive_int(
-        flags.get("num-machines") or str(file.get("num_machines", 1)), "accelerate's --num_machines"
+        flags.get("num-machines") or str(config.get("num_machines", 1)), "accelerate's --num_machines"
     )
-    ranks = flags.get("num-processes") or file.get("num_processes")
+    ranks = flags.get("num-processes") or config.get("num_processes")
     return CommandSize(
         nodes=nodes, ranks=parse_positive_int(str(ranks), "accelerate's --num_processes") // nodes if ranks else None
     )
@@ -241,34 +253,38 @@ def _parse_python_size(words: Sequence[str], env: Mapping[str, str]) -> CommandS
     if rest[:1] in (["-m"], ["-c"], ["-"]):
         return CommandSize()
     if not rest:
-        raise UsageError(f"python gets no script: end the line with a command such as `-- {EXAMPLE_COMMAND}`")
+        raise UsageError(f"python requires a script; use a command such as `-- {EXAMPLE_COMMAND}`")
     return CommandSize(script=rest[0])
 
 
 def guess_interpreter(program: Path) -> str:
-    """The Python that probably trains: checks ask it for its torch."""
+    """Return the Python interpreter that ``program`` probably uses. The preflight checks inspect its torch."""
     if is_python(program.name):
         return str(program)
     with program.open("rb") as file:
-        begin = file.read(1000).decode(errors="replace")
-    found = re.match(r"#!(/\S*python\S*)\s", begin) or re.match(
-        r"#!/bin/sh\s+'''exec' [\"']?(/.+?)[\"']? \"\$0\"", begin
+        header = file.read(1000).decode(errors="replace")
+    found = re.match(r"#!(/\S*python\S*)\s", header) or re.match(
+        r"#!/bin/sh\s+'''exec' [\"']?(/.+?)[\"']? \"\$0\"", header
     )
     if found and Path(found[1]).is_file():
         return found[1]
-    beside = program.with_name("python")
-    return str(beside if beside.is_file() else shutil.which("python3") or program)
+    sibling = program.with_name("python")
+    return str(sibling if sibling.is_file() else shutil.which("python3") or program)
 
 
 def gpu_usage_hints(words: Sequence[str], gpus: int, ranks: int | None) -> Iterator[str]:
-    """What a person should know who has typed this. The job takes so many GPUs on each node, and ``ranks`` is what the
-    command says."""
-    has_each = re.search(rf"--nproc[-_]per[-_]node[ =]({'|'.join(PER_DEVICE_NPROC_VALUES)})\b", " ".join(words))
-    if ranks or has_each or gpus < 2:
+    """Yield hints if the job may allocate more GPUs than the command uses.
+
+    Args:
+        gpus: The number of GPUs that the job requests per node.
+        ranks: The number of ranks per node that the command specifies, if any.
+    """
+    is_per_device = re.search(rf"--nproc[-_]per[-_]node[ =]({'|'.join(PER_DEVICE_NPROC_VALUES)})\b", " ".join(words))
+    if ranks or is_per_device or gpus < 2:
         return
     if any(os.path.basename(word) == "torchrun" for word in words):
-        yield "torchrun starts one rank on each node, as it is typed: add --nproc-per-node gpu for one on each GPU"
+        yield "this torchrun command starts one rank per node; add --nproc-per-node gpu to start one per GPU"
     yield (
-        f"the job takes whole nodes, with {gpus} GPUs each: add --gpus-per-node 1 before the command to take one "
-        "GPU of a node"
+        f"the job requests full nodes with {gpus} GPUs each; add --gpus-per-node 1 before the command to use one "
+        "GPU per node"
     )

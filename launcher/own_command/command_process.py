@@ -1,5 +1,8 @@
-"""A command of the user's own on a node. It runs as typed, and starts the ranks itself. Hooks in its processes report
-them (`launcher/train/hooks`)."""
+"""Start, inspect and stop the user's command on one node.
+
+The command starts the ranks itself, so the launcher finds them through the records that the hooks write (see
+`launcher/train/hooks`).
+"""
 
 from __future__ import annotations
 
@@ -52,51 +55,52 @@ from launcher.recovery.hangs.rank_stacks import (
 from launcher.train.hooks.process_hooks import PID_SOCKET
 from launcher.train.hooks.rank_records import LAUNCHER_HOSTNAME, RankRecord, read_records
 
-#: Seconds after its start in which a command has the processors for itself.
+#: Delay before the standby torchrun starts, so that it does not compete for CPU with the command's startup.
 STANDBY_DELAY_SECONDS = 20.0
-#: Seconds for pyxis to unpack an image, and to remove it again.
+#: Timeout for pyxis to finish unpacking an image and to remove it.
 IMAGE_CLEANUP_TIMEOUT_SECONDS = 600.0
-#: Part of a processor that a command uses which does something. torchrun needs less to watch its ranks.
+#: Fraction of one CPU above which a command counts as busy. torchrun uses less than this to monitor its ranks.
 MIN_BUSY_CPU_FRACTION = 0.05
 #: Programs that start processes outside their own process tree, possibly on other nodes.
 REMOTE_STARTERS = {"srun", "mpirun", "mpiexec", "prterun", "orterun", "ssh"}
 #: Interval between checks for tasks that have died.
 SRUN_POLL_INTERVAL_SECONDS = 0.5
-#: After a task dies, the attempt fails once the survivors have been idle for STALL_SECONDS. Survivors that are still
-#: working after SURVIVOR_SECONDS are left to the ordinary hang detection.
+#: After a task dies, the attempt fails once the survivors have been idle for the first duration. Survivors that are
+#: still working after the second duration are left to the regular hang detection.
 STALL_TIMEOUT_SECONDS, SURVIVOR_WATCH_SECONDS = 5.0, 60.0
 #: Tasks that exit within this time after a stop signal are expected to exit, and the others may still be saving.
 STOP_SIGNAL_WINDOW_SECONDS = 300.0
 
 
-def create_node_ranks(start: LaunchSpec) -> Ranks:
-    """The ranks of this node, which the launcher starts, or a command."""
-    return CommandProcess(start) if start.python else Ranks(start)
+def create_node_ranks(spec: LaunchSpec) -> Ranks:
+    """Return the manager of this node's ranks: `CommandProcess` if a user command starts them, otherwise `Ranks`."""
+    return CommandProcess(spec) if spec.python else Ranks(spec)
 
 
 class CommandProcess(Ranks):
-    """The command of this node, with what `Ranks` has for ranks that this kit has started."""
+    """Implements the `Ranks` interface for the ranks that the user's command starts on this node."""
 
     _process: subprocess.Popen[bytes]
     _standby_start_at = math.inf
     _standby: ClassVar[StandbyTorchrun | None] = None
-    """For the next start on this node."""
+    """The standby torchrun for the next attempt on this node."""
     _last_cpu_sample = 0.0, 0.0
-    """When its processor time was last read, and how much that was."""
+    """Monotonic time of the last CPU sample, and the total CPU seconds at that time."""
     _busy_polls = 0
-    """Looks at which it had worked."""
+    """Number of polls at which the command was, or may have been, busy."""
     _is_stalled = False
     """Whether a rank has died and the remaining ranks are only waiting for it."""
 
     def fork(self) -> None:
-        start = self._spec
+        """Remove stale files, then start the command and the threads that support it."""
+        spec = self._spec
         self._initial_oom_kills = oom_kill_count()
         self._sockets_dir = self._exit_stack.enter_context(temporary_socket_dir())
         self._exit_stack.enter_context(serve_peer_pids(self._sockets_dir / PID_SOCKET))
         log = self._log_path(0)
-        hook_env = {**start.env, LAUNCHER_HOSTNAME: os.uname().nodename}
-        self._env = node_environment(replace(start, env=hook_env), self._sockets_dir, log)
-        stale_files.remove_stale_files(start)
+        hook_env = {**spec.env, LAUNCHER_HOSTNAME: os.uname().nodename}
+        self._env = node_environment(replace(spec, env=hook_env), self._sockets_dir, log)
+        stale_files.remove_stale_files(spec)
         self._spawn(log)
         if self._spans_nodes:
             self._exit_stack.enter_context(background_thread(self._watch_for_dead_ranks))
@@ -119,26 +123,30 @@ class CommandProcess(Ranks):
         return RankExits(self._spec, self._log_path(0), self._all_records)
 
     def _spawn(self, log: Path) -> None:
-        """Start the command. Its output goes to ``log``."""
-        start = self._spec
-        spare, CommandProcess._standby = CommandProcess._standby, None
-        waiting = spare.activate(start, self._env, log) if spare else None
-        self._process = waiting or spawn_command(node_argv(start), self._env, log, stdin=subprocess.DEVNULL)
+        """Start the command, or activate the standby torchrun, with its output appended to ``log``."""
+        spec = self._spec
+        standby, CommandProcess._standby = CommandProcess._standby, None
+        activated = standby.activate(spec, self._env, log) if standby else None
+        self._process = activated or spawn_command(node_argv(spec), self._env, log, stdin=subprocess.DEVNULL)
         self._standby_start_at = (
-            time.monotonic() + STANDBY_DELAY_SECONDS if supports_standby(start, self._env) else math.inf
+            time.monotonic() + STANDBY_DELAY_SECONDS if supports_standby(spec, self._env) else math.inf
         )
-        if start.node == 0:
+        if spec.node == 0:
             self._exit_stack.enter_context(self._forwarding_output())
 
-    # -- how it ends -----------------------------------------------------------------------------
+    # -- Failure detection -------------------------------------------------------------------------
 
     def failures(self, seconds: float = 0.0) -> list[Failure] | None:
+        """Wait up to ``seconds`` for the command, and return its failures, or None while it is still running.
+
+        The list is empty on success. This also starts the standby torchrun when it is due.
+        """
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(seconds)
         code = self._process.poll()
         is_one_node = not self._spans_nodes or self._env.get("SLURM_JOB_NUM_NODES", "1") == "1"
         if code is None and is_srun(self._spec.flags) and is_one_node and self._exits.reported_by_torchrun():
-            code = 1  # srun ends later: pyxis removes the image first
+            code = 1  # Do not wait for srun, which exits only after pyxis has removed the image.
         if code is None and self._is_stalled:
             code = 1
         if code:
@@ -148,84 +156,88 @@ class CommandProcess(Ranks):
             CommandProcess._standby = StandbyTorchrun(self._spec, self._env)
         return self._hidden_failures() if code == 0 else self._poll_stopped() or None
 
-    def _watch_for_dead_ranks(self, over: threading.Event) -> None:
+    def _watch_for_dead_ranks(self, stop: threading.Event) -> None:
         """Fail the attempt if a task dies and srun keeps waiting for the others, which with NCCL takes ten minutes."""
         seen = dict[int, ProcessExit]()
-        while not over.wait(SRUN_POLL_INTERVAL_SECONDS):
-            before, seen = seen, self._exits.reported_by_srun()
-            if seen and seen != before and self._survivors_stall(over):
+        while not stop.wait(SRUN_POLL_INTERVAL_SECONDS):
+            previous, seen = seen, self._exits.reported_by_srun()
+            if seen and seen != previous and self._survivors_stall(stop):
                 self._is_stalled = True
                 return
 
-    def _survivors_stall(self, over: threading.Event) -> bool:
+    def _survivors_stall(self, stop: threading.Event) -> bool:
         """Watch the surviving ranks, and return True once they have been idle for `STALL_TIMEOUT_SECONDS`.
 
         Survivors that keep working are left alone: they may be saving a checkpoint.
         """
         if {rank.world_size for rank in self._all_records().values()} == {1}:
             return False  # Each task trains on its own.
-        began = changed = time.monotonic()
-        signs: Hashable = None
-        while not over.wait(SRUN_POLL_INTERVAL_SECONDS) and time.monotonic() - began < SURVIVOR_WATCH_SECONDS:
-            stop = latest_stop_signal(Path(self._spec.folder))
-            if (stop and time.time() - stop.t < STOP_SIGNAL_WINDOW_SECONDS) or not self._exits.reported_by_srun():
+        started_at = changed = time.monotonic()
+        fingerprint: Hashable = None
+        while not stop.wait(SRUN_POLL_INTERVAL_SECONDS) and time.monotonic() - started_at < SURVIVOR_WATCH_SECONDS:
+            stop_signal = latest_stop_signal(Path(self._spec.folder))
+            if (
+                stop_signal and time.time() - stop_signal.t < STOP_SIGNAL_WINDOW_SECONDS
+            ) or not self._exits.reported_by_srun():
                 return False
             ranks, _ = self._inspect(with_stacks=True, is_last=False)
             if not self._exits.is_srun_command and all(rank.trouble in (UNRESPONSIVE, EXITED) for rank in ranks):
                 return False  # The step is over, and the shell script has moved on.
-            before, signs = signs, stall_detector.activity_fingerprint(ranks) or self._exits.log_size
-            if signs != before:
+            previous, fingerprint = fingerprint, stall_detector.activity_fingerprint(ranks) or self._exits.log_size
+            if fingerprint != previous:
                 changed = time.monotonic()
             elif time.monotonic() - changed > STALL_TIMEOUT_SECONDS:
                 return True
         return False
 
     def _hidden_failures(self) -> list[Failure]:
-        """Why a training has failed, though the command has ended with 0, as behind a pipe. Without a sign, it may have
-        ended by itself."""
+        """Return the training failures that the command masked by exiting with 0, for example in a pipeline.
+
+        Without evidence of a failure, the training is assumed to have exited normally.
+        """
         folders = [self._sockets_dir, *self._remote.folders()]
         trained = {path.stem for folder in folders for path in folder.glob(f"*{parent.TRAINING_MARKER_SUFFIX}")}
-        trained |= {str(rank.own_pid) for rank in self._all_records().values()}  # before its first step
+        trained |= {str(rank.own_pid) for rank in self._all_records().values()}  # Ranks that have not run a step yet.
         errors = [path.read_text() for path in Path(self._spec.folder).glob("*.error")]
         has_failed = any(f'"pid": {pid},' in error for error in errors for pid in trained)
         has_died = self._exits.reported_by_torchrun() or self._exits.reported_by_srun().keys() & self._all_records()
         return self._diagnose_failures(1) if has_failed or has_died else []
 
     def _diagnose_failures(self, code: int) -> list[Failure]:
-        """Why the command has failed: what torchrun or srun says of its ranks, or they themselves."""
+        """Return the failures reported by torchrun, srun or the ranks, with the root cause first."""
         if code == parent.STILL_TRAINING_EXIT_CODE:
-            why = "the command has ended, and its training still ran: add `wait` at the end of the job script"
-            return [Failure(reason=why, ending=ExitInfo(error="no wait", is_mistake=True), t=time.time())]
+            reason = "the command exited while its training was still running; add `wait` at the end of the job script"
+            return [Failure(reason=reason, ending=ExitInfo(error="no wait", is_mistake=True), t=time.time())]
         exits = self._exits.merged_exits(code)
         ranks = self._all_records()
-        if not exits:  # neither torchrun nor a Python process has said that it fails
+        if not exits:  # Neither torchrun, srun nor a Python process reported a failure.
             first = self._spec.first_rank
-            ended = ProcessExit(
+            exited = ProcessExit(
                 t=time.time(), node=self._exits.node_of_error(first), status=code, pid=self._process.pid
             )
-            failure = self._rank_failure(first, ended, ranks)
+            failure = self._rank_failure(first, exited, ranks)
             return [replace(failure, is_sudden=failure.is_sudden or bool(read_command_script(self._spec.flags)))]
 
-        failures = {rank: self._rank_failure(rank, ended, ranks) for rank, ended in exits.items()}
+        failures = {rank: self._rank_failure(rank, exited, ranks) for rank, exited in exits.items()}
         # A task that died while srun was killing the step can be the cause only if no other failure can.
         causes = [failure for rank, failure in failures.items() if not exits[rank].is_in_teardown]
         return sort_root_cause_first(failures.values() if all(failure.lost_peer for failure in causes) else causes)
 
-    def _rank_failure(self, rank: int, ended: ProcessExit, ranks: Mapping[int, RankRecord]) -> Failure:
+    def _rank_failure(self, rank: int, exited: ProcessExit, ranks: Mapping[int, RankRecord]) -> Failure:
         log = Path(self._spec.folder, f"{rank}.log")
-        # In a container, torchrun knows another pid.
-        known = ranks.get(rank, RankRecord(pid=ended.pid, own_pid=ended.pid))
-        status = unwrap_exit_code(log.with_suffix(".error"), known.own_pid, ended.status)
-        is_here = ended.node in ("", self._node)
-        # This node's count of OOM kills says nothing about another node.
-        kills_before = -1 if ended.is_out_of_memory else self._initial_oom_kills if is_here else sys.maxsize
+        # In a container, torchrun may see a different pid than the launcher.
+        record = ranks.get(rank, RankRecord(pid=exited.pid, own_pid=exited.pid))
+        status = unwrap_exit_code(log.with_suffix(".error"), record.own_pid, exited.status)
+        is_local = exited.node in ("", self._node)
+        # This node's OOM kill count does not apply to another node.
+        kills_before = -1 if exited.is_out_of_memory else self._initial_oom_kills if is_local else sys.maxsize
         failure = diagnose_rank_failure(
-            log, known.pid or None, status, self._spec.name if is_here else ended.node, kills_before
+            log, record.pid or None, status, self._spec.name if is_local else exited.node, kills_before
         )
         has_own_time = not failure.killed and log.with_suffix(".error").exists()
-        return replace(failure, output=str(self._log_path(0)), t=failure.t if has_own_time else ended.t)
+        return replace(failure, output=str(self._log_path(0)), t=failure.t if has_own_time else exited.t)
 
-    # -- what it does ----------------------------------------------------------------------------
+    # -- Inspection --------------------------------------------------------------------------------
 
     def _local_records(self) -> dict[int, RankRecord]:
         """Return the records of the ranks that are visible from this node, by rank number."""
@@ -248,27 +260,27 @@ class CommandProcess(Ranks):
         ]
 
     def _pids(self) -> list[int]:
-        """The ranks, and what has started them: if somebody stops that, nobody notices a lost rank."""
+        """Return the pids of the ranks and their parents. If a parent is stopped, it cannot report a failed rank."""
         ranks = [rank.pid for rank in self._live_processes()]
         parents = {int(stat[1]) for pid in ranks if (stat := parent.proc_stat(pid))}
         return [*ranks, *parents - {self._process.pid}]
 
     def inspect_ranks(self, *, with_stacks: bool = True, is_last: bool = False) -> list[RankSnapshot]:
-        found, reports = self._inspect(with_stacks=with_stacks, is_last=is_last)
+        snapshots, reports = self._inspect(with_stacks=with_stacks, is_last=is_last)
         if is_last or not with_stacks:
-            return found
+            return snapshots
         now, used = time.monotonic(), self._child_cpu_seconds() + sum(report.cpu_seconds for report in reports)
         is_unknown = any(report.is_unknown for report in reports) or self._has_unseen_ranks()
         if is_unknown or used - self._last_cpu_sample[1] > MIN_BUSY_CPU_FRACTION * (now - self._last_cpu_sample[0]):
             self._busy_polls += 1
         self._last_cpu_sample = now, used
-        first, *others = found or [RankSnapshot(rank=0)]
+        first, *others = snapshots or [RankSnapshot(rank=0)]
         return [replace(first, works=self._busy_polls), *others]
 
     def _inspect(self, *, with_stacks: bool, is_last: bool) -> tuple[list[RankSnapshot], list[NodeReport]]:
         """Return the ranks of all nodes, and the reports of the remote nodes among them."""
         nodes = {number: record.node for number, record in self._local_records().items()}
-        dead = {(ended.node, ended.pid) for ended in self._exits.reported_by_srun().values()}
+        dead = {(exited.node, exited.pid) for exited in self._exits.reported_by_srun().values()}
         with ThreadPoolExecutor(1) as pool:
             local = pool.submit(super().inspect_ranks, with_stacks=with_stacks, is_last=is_last)
             reports = self._remote.inspect(dead, with_stacks=with_stacks, is_last=is_last)
@@ -285,8 +297,7 @@ class CommandProcess(Ranks):
         return not REMOTE_STARTERS.isdisjoint(map(parent.process_name, parent.descendants(self._process.pid)))
 
     def _child_cpu_seconds(self) -> float:
-        """What the processes have used that the ranks have started. If no rank is known yet, or ever: all of the
-        command."""
+        """Return the CPU time of the ranks' child processes, or of the entire command if no live rank is registered."""
         return child_cpu_seconds([rank.pid for rank in self._live_processes()] or [self._process.pid])
 
     def profile(self, number: int, seconds: float, path: str) -> str | None:
@@ -294,15 +305,18 @@ class CommandProcess(Ranks):
         return self._remote.profile(number, seconds, path) if problem is None else problem
 
     def non_torch_trainer_pid(self) -> int:
-        """The process that trains if none has loaded torch: the one that has computed most; 0 if one has."""
+        """Return the pid of the command's process with the most CPU time, or 0 if a torch rank has registered."""
         if self._local_records() or self._remote.folders():
             return 0
         return max(parent.descendants(self._process.pid), key=cpu_seconds, default=0)
 
-    # -- how it is ended -------------------------------------------------------------------------
+    # -- Shutdown ----------------------------------------------------------------------------------
 
     def leave(self) -> None:
-        """Have the ranks save, and end. torchrun would give them 30 s."""
+        """Send SIGTERM directly to the ranks, or to the command's process group if no rank is known.
+
+        If the signal went through torchrun, the ranks would have only 30 s to save.
+        """
         ranks = self._live_processes()
         for rank in ranks:
             with contextlib.suppress(ProcessLookupError):
@@ -311,24 +325,25 @@ class CommandProcess(Ranks):
             self._signal_process_group(signal.SIGTERM)
 
     def interrupt(self) -> None:
-        """What Ctrl-C does to a command in a terminal."""
+        """Send SIGINT to the command's process group, as Ctrl-C does in a terminal."""
         self._signal_process_group(signal.SIGINT)
 
     def _signal_process_group(self, number: signal.Signals) -> None:
-        """Tell the command, and what it has in its process group."""
         for pid in parent.descendants(self._process.pid)[:1]:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, number)
 
     def abort(self) -> None:
+        """Terminate the command's process tree. If srun runs the rank launcher, `wait` does that instead."""
         if rank_launcher_index(self._spec.flags) is None or not is_srun(self._spec.flags):
-            self._process.terminate()  # it ends all that it has started
+            self._process.terminate()  # The wrapper process then kills all its descendants.
 
     def wait(self) -> None:
+        """Kill whatever remains of the command, wait for it to exit, and release its resources."""
         deadline = time.monotonic() + IMAGE_CLEANUP_TIMEOUT_SECONDS
         while is_srun(self._spec.flags) and self._process.poll() is None and time.monotonic() < deadline:
-            # pyxis removes the unpacked image when the last process in it has ended. If Slurm ended the step, 20 GB
-            # would stay.
+            # pyxis removes the unpacked image when the last process in the container exits. If Slurm killed the step
+            # instead, about 20 GB would be left behind.
             for pid in container_pids(str(self._sockets_dir)):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
@@ -341,30 +356,30 @@ class CommandProcess(Ranks):
 
 
 @contextlib.contextmanager
-def serve_peer_pids(place: Path) -> Iterator[None]:
-    """Tell each process that asks on a socket which pid it has here."""
+def serve_peer_pids(path: Path) -> Iterator[None]:
+    """Serve a Unix socket that returns each client's pid as seen from this process's pid namespace."""
 
-    def answer(_: threading.Event) -> None:
-        with contextlib.suppress(OSError):  # it is shut down
+    def serve(_: threading.Event) -> None:
+        with contextlib.suppress(OSError):  # The socket was shut down.
             while True:
-                asking, _address = server.accept()
-                with asking, contextlib.suppress(OSError):
-                    pid, _, _ = struct.unpack("3i", asking.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-                    asking.sendall(str(pid).encode())
+                client, _address = server.accept()
+                with client, contextlib.suppress(OSError):
+                    pid, _, _ = struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+                    client.sendall(str(pid).encode())
 
     with socket.socket(socket.AF_UNIX) as server:
-        server.bind(str(place))
+        server.bind(str(path))
         server.listen()
-        with background_thread(answer):
+        with background_thread(serve):
             yield
             server.shutdown(socket.SHUT_RDWR)
 
 
 def container_pids(variable: str) -> Iterator[int]:
-    """Processes in images that have this text in their variables."""
-    own = os.stat("/")
+    """Yield the pids of the containerized processes whose environment contains the string ``variable``."""
+    host_root = os.stat("/")
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             root = os.stat(f"/proc/{pid}/root")
-            if not os.path.samestat(root, own) and variable.encode() in Path(f"/proc/{pid}/environ").read_bytes():
+            if not os.path.samestat(root, host_root) and variable.encode() in Path(f"/proc/{pid}/environ").read_bytes():
                 yield int(pid)

@@ -1,4 +1,4 @@
-"""The command of `launcher run` on this node. It reads, writes and hears what it would without this kit."""
+"""Run the command of `launcher run`, passing its standard streams and signals through."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from launcher.own_command.shell_script import SHELLS
 from launcher.run import run_from_rank_log_dir
 from launcher.slurm import Slurm
 
-#: Seconds in which Slurm sends a signal to all processes of a job, or a terminal to all of a command line.
+#: Delay before a signal is forwarded. Within this time, Slurm or the terminal may also signal the command directly.
 SIGNAL_FORWARD_DELAY_SECONDS = 0.3
-#: Seconds for the last output of a command that has ended.
+#: Timeout for copying the remaining output after the command exits.
 OUTPUT_DRAIN_TIMEOUT_SECONDS = 5.0
-#: Bytes that a pipe holds, and flag by which Linux does not wait for more (``SPLICE_F_NONBLOCK``).
+#: Capacity of a pipe, and the flag that makes ``tee(2)`` non-blocking.
 PIPE_BYTES, SPLICE_F_NONBLOCK = 1 << 16, 2
 
 #: Prefixes of the names of MPI launchers.
@@ -33,7 +33,7 @@ MPI_LAUNCHERS = ("mpirun", "mpiexec", "prterun", "orterun")
 
 
 class ReplayableStdin:
-    """What the command reads. Each start gets it from the beginning, as far as that can be had again."""
+    """The command's stdin, replayed for each attempt if it is a file or data that was already in a pipe at startup."""
 
     def __init__(self) -> None:
         self._start_offset: int | None = None
@@ -43,50 +43,50 @@ class ReplayableStdin:
             mode = os.fstat(0).st_mode
             if stat.S_ISREG(mode):
                 self._start_offset = os.lseek(0, 0, os.SEEK_CUR)
-            elif stat.S_ISFIFO(mode):  # a short text in a script (<<) is in a pipe
+            elif stat.S_ISFIFO(mode):  # A short here-document (<<) arrives in a pipe.
                 self._pipe_content = _peek_stdin_pipe()
 
     def open(self) -> int | None:
-        """A file for the next start; None: that of this process."""
+        """Prepare stdin for the next attempt. Return a file descriptor, or None to inherit this process's stdin."""
         is_first, self._is_used = not self._is_used, True
         if self._start_offset is not None and not is_first:
             os.lseek(0, self._start_offset, os.SEEK_SET)
         if not self._pipe_content or is_first:
             return None
-        end, begin = os.pipe()
-        os.write(begin, self._pipe_content)
-        os.close(begin)
-        return end
+        read_fd, write_fd = os.pipe()
+        os.write(write_fd, self._pipe_content)
+        os.close(write_fd)
+        return read_fd
 
 
 def _peek_stdin_pipe() -> bytes:
-    """What is in the pipe now from which this process reads. It stays there."""
-    end, begin = os.pipe()
-    found = ctypes.CDLL(None).tee(0, begin, PIPE_BYTES, SPLICE_F_NONBLOCK)
-    os.close(begin)
-    with open(end, "rb") as copy:
-        return copy.read() if found > 0 else b""
+    """Return the data that is currently in the stdin pipe, without consuming it."""
+    read_fd, write_fd = os.pipe()
+    size = ctypes.CDLL(None).tee(0, write_fd, PIPE_BYTES, SPLICE_F_NONBLOCK)
+    os.close(write_fd)
+    with open(read_fd, "rb") as copy:
+        return copy.read() if size > 0 else b""
 
 
 class ForegroundCommand(CommandProcess):
-    """The command, as its launcher sees it."""
+    """A command that shares the launcher's session and standard streams."""
 
     _stdin: ReplayableStdin | None = None
 
     @property
     def exit_code(self) -> int:
-        """As a shell has it. 1: the launcher has ended the command."""
+        """The exit code as a shell would report it, or 1 if the command is still running and has to be killed."""
         code = self._process.poll()
         return 1 if code is None else code if code >= 0 else 128 - code
 
     def _spawn(self, log: Path) -> None:
         ForegroundCommand._stdin = ForegroundCommand._stdin or ReplayableStdin()
         file = ForegroundCommand._stdin.open()
-        typed = [*self._spec.flags, *self._spec.resume_flags]
+        argv = [*self._spec.flags, *self._spec.resume_flags]
         words = parent.die_with_parent_argv(
-            with_script_copy(typed, run_from_rank_log_dir(self._spec.folder).script), parent.SAME_SESSION_FLAG
+            with_script_copy(argv, run_from_rank_log_dir(self._spec.folder).script), parent.SAME_SESSION_FLAG
         )
-        # A progress bar needs the terminal itself. In one file, the lines must stay in their order.
+        # Progress bars need the real terminal. If both streams go to one file, a single pipe keeps the lines in order.
         out, err = (None if os.isatty(stream) else subprocess.PIPE for stream in (1, 2))
         with contextlib.suppress(OSError):  # one of them is closed
             err = subprocess.STDOUT if out and err and os.path.sameopenfile(1, 2) else err
@@ -96,13 +96,13 @@ class ForegroundCommand(CommandProcess):
         for stream, output in ((1, self._process.stdout), (2, self._process.stderr)):
             if output is None:
                 continue
-            copies = threading.Thread(target=_tee_output, args=(output.fileno(), stream, log), daemon=True)
-            copies.start()
+            copier = threading.Thread(target=_tee_output, args=(output.fileno(), stream, log), daemon=True)
+            copier.start()
             self._exit_stack.callback(output.close)
-            self._exit_stack.callback(copies.join, OUTPUT_DRAIN_TIMEOUT_SECONDS)
+            self._exit_stack.callback(copier.join, OUTPUT_DRAIN_TIMEOUT_SECONDS)
 
     def forward_signal(self, number: int) -> None:
-        """Hand a signal on to the command, unless it was sent to the command, too."""
+        """Forward a signal to the command after a short delay, unless the command also received it directly."""
         time.sleep(SIGNAL_FORWARD_DELAY_SECONDS)
         if parent.has_pending_signal(self._process.pid, number):
             return
@@ -110,9 +110,8 @@ class ForegroundCommand(CommandProcess):
             return
         pids = parent.descendants(self._process.pid)[:1]
         if number == signal.SIGTERM and {*map(parent.process_name, pids)} & {*SHELLS, "slurm_script"}:
-            pids = [
-                rank.pid for rank in self._live_processes()
-            ] or pids  # the shell would end, and its ranks could not save
+            # Signal the ranks instead, because the shell would exit before they could save.
+            pids = [rank.pid for rank in self._live_processes()] or pids
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -124,8 +123,11 @@ class ForegroundCommand(CommandProcess):
             self.forward_signal(signal.SIGTERM)
 
     def _terminate_steps(self) -> bool:
-        """Send SIGTERM to the tasks of the command's srun processes and to its own ranks. Return False if there are no
-        such tasks, or if they are the daemons of an MPI launcher, which forwards the signal itself."""
+        """Send SIGTERM to the tasks of the command's srun processes and to its local ranks.
+
+        Return False if there are no such tasks, or if they are the daemons of an MPI launcher, which forwards the
+        signal itself.
+        """
         names = {pid: parent.process_name(pid) for pid in parent.descendants(self._process.pid)}
         sruns = [pid for pid, name in names.items() if name == "srun"]
         if (
@@ -152,13 +154,13 @@ class ForegroundCommand(CommandProcess):
 
 
 def _tee_output(source: int, stream: int, log: Path) -> None:
-    """Write what the command says to where it would go without this kit, and to a log."""
+    """Copy the command's output to both the launcher's ``stream`` and ``log``."""
     with contextlib.ExitStack() as opened, contextlib.suppress(OSError):
         file = None
         with contextlib.suppress(OSError):  # a full disk
             file = opened.enter_context(log.open("ab", buffering=0))
-        while text := os.read(source, PIPE_BYTES):
+        while data := os.read(source, PIPE_BYTES):
             with contextlib.suppress(OSError):
-                file and file.write(text)
-            while text:
-                text = text[os.write(stream, text) :]
+                file and file.write(data)
+            while data:
+                data = data[os.write(stream, data) :]

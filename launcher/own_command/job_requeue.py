@@ -31,12 +31,14 @@ CHECK_TIMEOUT_SECONDS = 3.0
 class JobRequeue:
     """Requeues the job in which this process runs."""
 
-    def __init__(self, place: TaskContext, env: Mapping[str, str]) -> None:
-        self._context = place
-        self._slurm = place.slurm
-        self._helper_step = helper_step_argv(env.get("SLURM_JOB_ID", ""), env.get("SLURMD_NODENAME") or place.nodes[0])
+    def __init__(self, context: TaskContext, env: Mapping[str, str]) -> None:
+        self._context = context
+        self._slurm = context.slurm
+        self._helper_step = helper_step_argv(
+            env.get("SLURM_JOB_ID", ""), env.get("SLURMD_NODENAME") or context.nodes[0]
+        )
         self._script_pid = int(env.get("SLURM_TASK_PID") or os.getppid())
-        self.is_possible = bool(place.task_id)
+        self.is_possible = bool(context.task_id)
         """Whether Slurm would requeue the job. This is assumed until slurmctld responds."""
 
     def check_job(self, *, is_requested: bool) -> None:
@@ -148,11 +150,11 @@ class JobRequeue:
 
 def retry_while_unreachable(action: Callable[[], None], seconds: float) -> None:
     """Call ``action`` until it raises no `BlindError`. After ``seconds``, the error propagates."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     while True:
         try:
             return action()
         except BlindError:
-            if time.monotonic() - began > seconds:
+            if time.monotonic() - started_at > seconds:
                 raise
-        time.sleep(RETRY_INTERVAL_SECONDS + (time.monotonic() - began) / 10)
+        time.sleep(RETRY_INTERVAL_SECONDS + (time.monotonic() - started_at) / 10)

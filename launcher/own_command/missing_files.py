@@ -1,7 +1,7 @@
-"""Decide whether a save wrote only some of the files that a checkpoint needs, by comparing it with the previous one.
+"""Decide whether a save wrote only some of a checkpoint's files, by comparing it with the previous checkpoint.
 
-A save is given as a mapping from each file to its role (see `launcher.train.hooks.saved_files.classify_files`). Files of
-different saves correspond if their paths differ only in numbers.
+A save is given as a mapping from each file to its role (see `launcher.train.hooks.saved_files.classify_files`). Files
+of different saves correspond if their paths differ only in numbers.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def is_same_series(written: Roles, previous: Roles) -> bool:
     """Return True if ``written`` is, or was going to be, the next version of the checkpoint ``previous``."""
     written, previous = without_best(written), without_best(previous)
     folders = {*map(os.path.dirname, previous)}
-    # In a directory of its own, even a small tensor file identifies the checkpoint.
+    # In a separate directory, even a small tensor file identifies the checkpoint.
     moved = {
         path_pattern(path) for path, role in written.items() if role == SMALL and os.path.dirname(path) not in folders
     }

@@ -1,6 +1,6 @@
 """Collect which ranks of a command exited abnormally, and on which nodes.
 
-There are three sources. torchrun knows the exit status of its ranks, srun knows that of its tasks, and a rank that
+There are three sources. torchrun reports the exit status of its ranks, srun reports failed tasks, and a rank that
 raises an exception writes an error file.
 """
 
@@ -27,22 +27,22 @@ SUSPECT_WINDOW_SECONDS = 60.0
 class RankExits:
     """The abnormal exits of one attempt. Methods return them by rank number."""
 
-    def __init__(self, start: LaunchSpec, log: Path, records: Callable[[], Mapping[int, RankRecord]]) -> None:
+    def __init__(self, spec: LaunchSpec, log: Path, records: Callable[[], Mapping[int, RankRecord]]) -> None:
         """
         Args:
             log: The file that receives the command's output.
             records: Returns the ranks that have registered so far, on all nodes.
         """
-        self._spec = start
-        self._node = start.nodes[start.node]
-        self._folder = Path(start.folder)
+        self._spec = spec
+        self._node = spec.nodes[spec.node]
+        self._folder = Path(spec.folder)
         self._records = records
         self._log = SrunLog(log)
         self._lock = threading.Lock()
         self._rank_exits = dict[int, ProcessExit]()
         self._non_rank_exits = dict[int, ProcessExit]()
         """The latest failure of each task of a shell script that contained no rank."""
-        self.is_srun_command = "srun" in map(os.path.basename, start.flags)
+        self.is_srun_command = "srun" in map(os.path.basename, spec.flags)
         """Whether the command itself is an srun, so that every failed task makes it fail. A shell script may tolerate
         failed steps, so only tasks that contain a registered rank count there."""
 
@@ -61,22 +61,22 @@ class RankExits:
         return exits
 
     def reported_by_srun(self) -> dict[int, ProcessExit]:
-        """Return an exit for each rank of each failed task, except for ranks that a later step has started again."""
+        """Return an exit for each rank of each failed task, except for ranks that a later step has restarted."""
         with self._lock:
             new = self._log.read_new_exits() if "SLURM_JOB_ID" in self._spec.env else []
             if not (new or self._rank_exits):
                 return {}
             records = self._records()
-            for task, ended in new:
-                ranks = [rank for rank, record in records.items() if (record.node, record.task) == (ended.node, task)]
+            for task, exited in new:
+                ranks = [rank for rank, record in records.items() if (record.node, record.task) == (exited.node, task)]
                 for rank in ranks:
-                    self._rank_exits[rank] = replace(ended, pid=records[rank].pid)
+                    self._rank_exits[rank] = replace(exited, pid=records[rank].pid)
                 if not ranks and task not in records:
-                    (self._rank_exits if self.is_srun_command else self._non_rank_exits)[task] = ended
+                    (self._rank_exits if self.is_srun_command else self._non_rank_exits)[task] = exited
             self._rank_exits = {
-                rank: ended
-                for rank, ended in self._rank_exits.items()
-                if rank not in records or records[rank].pid == ended.pid
+                rank: exited
+                for rank, exited in self._rank_exits.items()
+                if rank not in records or records[rank].pid == exited.pid
             }
             return dict(self._rank_exits)
 
@@ -90,24 +90,24 @@ class RankExits:
                 task: e for task, e in [*self._non_rank_exits.items()] if time.time() - e.t < SUSPECT_WINDOW_SECONDS
             }
         exits = {
-            rank: ended
-            for rank, ended in by_srun.items()
-            if not (ended.is_in_teardown and ended.status == -signal.SIGTERM)
+            rank: exited
+            for rank, exited in by_srun.items()
+            if not (exited.is_in_teardown and exited.status == -signal.SIGTERM)
         }
         for rank in (int(path.stem) for path in self._folder.glob("*.error") if path.stem.isdecimal()):
             node = self.node_of_error(rank)
             # A task that fails before it registers does not know its rank, and writes the error file of rank 0.
-            unregistered = [task for task, ended in exits.items() if ended.node == node and task not in records]
+            unregistered = [task for task, exited in exits.items() if exited.node == node and task not in records]
             if rank in records and records[rank].node in ("", node):
                 exits.setdefault(rank, ProcessExit(t=time.time(), node=node, status=code))
             elif unregistered:
                 exits[rank] = exits.pop(unregistered[0])
-        explained = {ended.node for ended in by_torchrun.values()}
-        return {rank: ended for rank, ended in exits.items() if ended.node not in explained} | by_torchrun
+        explained = {exited.node for exited in by_torchrun.values()}
+        return {rank: exited for rank, exited in exits.items() if exited.node not in explained} | by_torchrun
 
     def node_of_error(self, rank: int) -> str:
         """Return the node that wrote a rank's error file, or an empty string if there is no such file."""
         with contextlib.suppress(OSError, ValueError):
-            said = json.loads((self._folder / f"{rank}.error").read_text())
-            return str(said.get("node") or self._node)
+            error = json.loads((self._folder / f"{rank}.error").read_text())
+            return str(error.get("node") or self._node)
         return ""

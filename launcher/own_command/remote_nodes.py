@@ -1,6 +1,6 @@
 """The launcher's view of the ranks that a command started on other nodes, for example with srun or mpirun.
 
-`launcher/recovery/hangs/node_watcher.py` is the other end.
+`launcher/recovery/hangs/node_watcher.py` handles the requests on those nodes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class NodeReport:
     cpu_seconds: float = 0.0
     """CPU time used by the child processes of the ranks."""
     is_unknown: bool = False
-    """True if the ranks could not be inspected for a reason that says nothing about their state."""
+    """True if the ranks could not be inspected for a reason that is unrelated to their state."""
 
 
 class RemoteNodes:

@@ -22,18 +22,22 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
     """Return the outputs directory for a run. By default it is below the directory from which the job was submitted.
 
     The working directory is used instead if the job already has a run there, if the submit directory is not writable,
-    or if the command was typed in an interactive allocation.
+    or if the command was run in an interactive allocation.
     """
-    here, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
+    in_cwd, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
     if (
         env.get("TFT_OUTPUTS")
         or not (job and submit_dir)
         or os.isatty(0)
-        or exists_in_listing(_numbered_run(here, job, 1).command_file)
+        or exists_in_listing(_numbered_run(in_cwd, job, 1).command_file)
     ):
-        return here
-    there = Path(submit_dir, configured)
-    return Outputs(there) if os.access(there if there.exists() else submit_dir, os.W_OK) else here
+        return in_cwd
+    in_submit_dir = Path(submit_dir, configured)
+    return (
+        Outputs(in_submit_dir)
+        if os.access(in_submit_dir if in_submit_dir.exists() else submit_dir, os.W_OK)
+        else in_cwd
+    )
 
 
 def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count: str) -> RunDir:
@@ -68,7 +72,7 @@ def _similarity(first: Sequence[str], second: Sequence[str]) -> int:
     """Return the number of equal words if the commands differ only in their digits, otherwise -1."""
     if _without_digits(first) != _without_digits(second):
         return -1
-    return sum(one == other for one, other in zip(first, second, strict=False))
+    return sum(left == right for left, right in zip(first, second, strict=False))
 
 
 def _without_digits(words: Sequence[str]) -> str:
@@ -77,5 +81,5 @@ def _without_digits(words: Sequence[str]) -> str:
 
 def _runs_other_script(first: Sequence[str], second: Sequence[str]) -> bool:
     """Return True if both commands name Python scripts and have none in common, ignoring directories and digits."""
-    one, other = ({*re.findall(r"[\w-]+\.py\b", _without_digits(words))} for words in (first, second))
-    return bool(one and other) and one.isdisjoint(other)
+    left, right = ({*re.findall(r"[\w-]+\.py\b", _without_digits(words))} for words in (first, second))
+    return bool(left and right) and left.isdisjoint(right)

@@ -1,5 +1,4 @@
-"""A copy of the shell script that a command runs. Whoever edits the file does not change a run that waits or trains, as
-with sbatch."""
+"""Copy a command's shell script so that, as with sbatch, later edits do not affect a pending or running job."""
 
 from __future__ import annotations
 
@@ -14,9 +13,9 @@ from launcher.own_command.command_parser import read_command_script, shell_index
 from launcher.own_command.shell_script import SHELLS, script_index
 from launcher.run import RunDir
 
-#: In a script that bash reads from its file, these are the same. In the copy, only the second one is the typed path.
+#: Matches ``$BASH_SOURCE``, which normally equals ``$0``. In the sourced copy, only ``$0`` holds the original path.
 BASH_SOURCE_PATTERN = re.compile(r"(\$\{?)BASH_SOURCE(?:\[0\])?(?![\w[])")
-#: Variable of a shell that runs a copy.
+#: Shell variable that is set while the copy runs.
 COPY_MARKER_VARIABLE = "launched"
 
 
@@ -25,13 +24,16 @@ def rewrite_bash_source(text: str) -> str:
 
 
 def command_script_index(words: Sequence[str]) -> int:
-    """Position of the script that a command runs."""
-    begin = shell_index(words) or 0
-    return begin + script_index(words[begin:])
+    """Return the index of the shell script in a command, which may start with a wrapper program."""
+    shell_position = shell_index(words) or 0
+    return shell_position + script_index(words[shell_position:])
 
 
 def save_script_copy(run: RunDir, words: Sequence[str]) -> None:
-    """Keep the script of a command with its run, if it has one. An image may have another file with its name."""
+    """Copy the command's shell script, if any, to the run directory.
+
+    Containerized commands are skipped, because the same path may refer to a different file inside the container.
+    """
     if (
         (text := read_command_script(words))
         and not uses_container(words)
@@ -41,13 +43,21 @@ def save_script_copy(run: RunDir, words: Sequence[str]) -> None:
 
 
 def with_script_copy(words: Sequence[str], copy: Path) -> list[str]:
-    """The command with this copy of its script, if there is one. ``$0`` stays the path that was typed."""
+    """Return the command, rewritten to run ``copy`` if that file exists. ``$0`` remains the original path."""
     if not exists_in_listing(copy):
         return [*words]
-    begin, at = shell_index(words) or 0, command_script_index(words)
-    first = copy.read_text(errors="replace").partition("\n")[0]
-    said = first.removeprefix("#!").split() if first.startswith("#!") else []
-    shell = next((number for number, word in enumerate(said) if os.path.basename(word) in SHELLS), len(said))
-    typed = words[begin:at] or said[shell : shell + 1] or ["sh"]
-    run = f"{COPY_MARKER_VARIABLE}=1; . {shlex.quote(str(copy))}"
-    return [*words[:begin], typed[0], *said[shell + 1 :], *typed[1:], "-c", run, *words[at:]]
+    shell_position, script_position = shell_index(words) or 0, command_script_index(words)
+    first_line = copy.read_text(errors="replace").partition("\n")[0]
+    shebang = first_line.removeprefix("#!").split() if first_line.startswith("#!") else []
+    shell = next((index for index, word in enumerate(shebang) if os.path.basename(word) in SHELLS), len(shebang))
+    shell_argv = words[shell_position:script_position] or shebang[shell : shell + 1] or ["sh"]
+    source_command = f"{COPY_MARKER_VARIABLE}=1; . {shlex.quote(str(copy))}"
+    return [
+        *words[:shell_position],
+        shell_argv[0],
+        *shebang[shell + 1 :],
+        *shell_argv[1:],
+        "-c",
+        source_command,
+        *words[script_position:],
+    ]

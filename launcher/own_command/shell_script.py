@@ -1,4 +1,4 @@
-"""The shell script that a command runs, and flags of programs that run others."""
+"""Read the shell script that a command runs, and parse the flags of programs such as torchrun and srun."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from dataclasses import dataclass
 
 from launcher.common.errors import UsageError
 
-#: Programs that run such a script, and how one begins that runs by itself.
+#: Supported shells, and a pattern for the shebang line of a shell script.
 SHELLS, SHEBANG = ("bash", "sh", "zsh", "dash", "ksh"), re.compile(r"#!.*\b(?:ba|z|da|k)?sh\b")
-#: A line that starts processes on all nodes of a job. Between quotes, the program must stand where a command can begin.
+#: Matches a line that starts processes on all nodes of a job. Inside quotes, the program name counts only where a
+#: command can start.
 MULTI_NODE_LAUNCH_PATTERN = re.compile(
     r"""^(?!\s*(?:echo|printf|module)\b)(?:(?:[^#\n"']|"[^"\n]*"|'[^'\n]*')*?(?<![\w.$-])|[^#\n]*["';&|(]\s*)"""
     r"(?:srun|mpirun|mpiexec|orterun|prterun)(?![\w.-])",
     re.MULTILINE,
 )
-#: GPUs in a flag, such as ``gpus=8``, ``gpus-per-node=h100:8``, ``gres=tmp:9,gpu:h100:8``.
+#: Matches the GPU count in a flag, such as ``gpus=8``, ``gpus-per-node=h100:8`` or ``gres=tmp:9,gpu:h100:8``.
 GPU_COUNT_PATTERN = re.compile(r"(?:^gpus.*=|\bgpu\b:?)(?:[A-Za-z][\w.-]*(?::|$))?(\d*)")
-#: Short flags of sbatch and srun that say how much they want.
+#: Long names of the short resource flags of sbatch and srun.
 SHORT_TO_LONG_FLAGS = {"G": "gpus", "N": "nodes", "n": "ntasks"}
-#: Common flags without a value, also of torchrun, accelerate and deepspeed.
+#: Common flags of srun, torchrun, accelerate and deepspeed that take no value.
 BOOLEAN_FLAGS = (
     *("cpu", "debug", "downcast-bf16", "enable-cpu-affinity", "module", "multi-gpu", "no-python", "quiet", "m"),
     *("same-network", "use-deepspeed", "use-fsdp", "use-megatron-lm", "use-parallelism-config", "use-env"),
@@ -32,87 +33,87 @@ BOOLEAN_FLAGS = (
 
 
 def script_index(words: Sequence[str]) -> int:
-    """Position of the script, or of its text, in a command that is a script or begins with a shell."""
-    at = 1 if os.path.basename(words[0]) in SHELLS else 0
-    while at and words[at:] and words[at].startswith(("-", "+")):
-        flag = words[at]
-        at += 2 if re.fullmatch(r"[-+]\w*o", flag) else 1  # with the name of an option
-        if re.fullmatch(r"-\w*c", flag):  # the text itself follows
+    """Return the index of the script's path or ``-c`` text in a command that starts with a shell, otherwise 0."""
+    position = 1 if os.path.basename(words[0]) in SHELLS else 0
+    while position and words[position:] and words[position].startswith(("-", "+")):
+        flag = words[position]
+        position += 2 if re.fullmatch(r"[-+]\w*o", flag) else 1  # -o takes an option name.
+        if re.fullmatch(r"-\w*c", flag):  # The script text follows.
             break
-    return at
+    return position
 
 
 def read_script_text(words: Sequence[str]) -> str:
-    """Text of the script that this command runs in a shell; empty: it runs none."""
-    at = script_index(words)
-    if not words[at:]:
+    """Return the text of the shell script that ``words`` runs directly, or an empty string if there is none."""
+    position = script_index(words)
+    if not words[position:]:
         return ""
-    if at and re.fullmatch(r"-\w*c", words[at - 1]):
-        return words[at]
+    if position and re.fullmatch(r"-\w*c", words[position - 1]):
+        return words[position]
     try:
-        with open(words[at], errors="replace") as file:
-            begin = file.readline(200)
-            return begin + file.read() if at or SHEBANG.match(begin) else ""
+        with open(words[position], errors="replace") as file:
+            first_line = file.readline(200)
+            return first_line + file.read() if position or SHEBANG.match(first_line) else ""
     except OSError:
         return ""
 
 
 @dataclass(frozen=True, slots=True)
 class ParsedFlags:
-    """Flags of a program that runs another one, as torchrun and srun, and flags of sbatch."""
+    """The flags of sbatch, or of a program that runs another command, such as torchrun or srun."""
 
     values: Mapping[str, str]
-    """By their long names. Those without a value have an empty one."""
+    """Flag values by name, with hyphens for underscores. A flag without a value maps to an empty string."""
     program: Sequence[str] = ()
-    """The other program, with its own flags."""
+    """The wrapped command and its arguments."""
 
     @classmethod
     def parse(cls, words: Sequence[str]) -> ParsedFlags:
-        found: dict[str, str] = {}
+        values: dict[str, str] = {}
         name = ""
-        for number, word in enumerate(words):
+        for index, word in enumerate(words):
             if flag := re.match(r"--([^=]+)(=?)(.*)|-(\w)()(.*)", word):
                 name = (flag[1] or SHORT_TO_LONG_FLAGS.get(flag[4], flag[4])).replace("_", "-")
-                found[name] = flag[3] or flag[6] or ""
-                name = "" if found[name] or flag[2] or name in BOOLEAN_FLAGS else name
+                values[name] = flag[3] or flag[6] or ""
+                name = "" if values[name] or flag[2] or name in BOOLEAN_FLAGS else name
             elif not name or word.endswith((".py", ".sh")):
-                return cls(found, words[number:])
+                return cls(values, words[index:])
             else:
-                found[name] = word
+                values[name] = word
                 name = ""
-        return cls(found)
+        return cls(values)
 
     def number(self, name: str) -> int:
-        """Number in a flag; 0: the flag is not there."""
+        """Return a flag's integer value (the upper bound of a range), or 0 if the flag is absent."""
         return parse_positive_int(self.values[name].rpartition("-")[2], f"--{name}") if name in self.values else 0
 
     def requested_resources(self) -> tuple[int, int, int]:
-        """For how much sbatch or srun is asked: nodes (the most), and tasks and GPUs on each (0: that is not said)."""
-        tasks, on_each = self.number("ntasks"), self.number("ntasks-per-node")
-        nodes = self.number("nodes") or -(-tasks // (on_each or tasks or 1)) or 1
-        on_each = on_each or -(-tasks // nodes)
-        shares = {"gpus-per-node": 1.0, "gres": 1.0, "gpus": 1 / nodes, "gpus-per-task": on_each or 1}
+        """Return the maximum node count, and the tasks and GPUs per node (each 0 if unspecified)."""
+        tasks, tasks_per_node = self.number("ntasks"), self.number("ntasks-per-node")
+        nodes = self.number("nodes") or -(-tasks // (tasks_per_node or tasks or 1)) or 1
+        tasks_per_node = tasks_per_node or -(-tasks // nodes)
+        shares = {"gpus-per-node": 1.0, "gres": 1.0, "gpus": 1 / nodes, "gpus-per-task": tasks_per_node or 1}
         for name in shares:
-            if found := name in self.values and GPU_COUNT_PATTERN.search(f"{name}={self.values[name]}"):
-                return nodes, on_each, math.ceil(int(found[1] or 1) * shares[name])
-        return nodes, on_each, 0
+            if match := name in self.values and GPU_COUNT_PATTERN.search(f"{name}={self.values[name]}"):
+                return nodes, tasks_per_node, math.ceil(int(match[1] or 1) * shares[name])
+        return nodes, tasks_per_node, 0
 
 
 def parse_positive_int(text: str, flag: str) -> int:
-    """A number that somebody has typed for a flag."""
+    """Parse the value of ``flag``. Raise `UsageError` unless it is a positive integer."""
     if not text.isdecimal() or not int(text):
-        raise UsageError(f"{flag} is {text or 'nothing'}: give a number")
+        raise UsageError(f"{flag} is {text or 'empty'}; expected a positive integer")
     return int(text)
 
 
 def override_flags(words: Sequence[str], flags: Mapping[str, str]) -> list[str]:
-    """Words behind a program that runs another one, with these flags in place of typed ones."""
+    """Return the arguments of a program such as srun, with ``flags`` replacing the user's flags of the same names."""
 
-    def is_typed(word: str) -> bool:
+    def is_overridden(word: str) -> bool:
         return word.lstrip("-").partition("=")[0].replace("_", "-") in names
 
     names = {name.replace("_", "-") for name in flags}
-    own = words[: len(words) - len(ParsedFlags.parse(words).program)]
-    values = {number + 1 for number, word in enumerate(own) if is_typed(word) and "=" not in word}
-    kept = [word for number, word in enumerate(own) if number not in values and not is_typed(word)]
-    return [*(f"--{name}={text}" for name, text in flags.items()), *kept, *words[len(own) :]]
+    wrapper_args = words[: len(words) - len(ParsedFlags.parse(words).program)]
+    values = {index + 1 for index, word in enumerate(wrapper_args) if is_overridden(word) and "=" not in word}
+    kept = [word for index, word in enumerate(wrapper_args) if index not in values and not is_overridden(word)]
+    return [*(f"--{name}={text}" for name, text in flags.items()), *kept, *words[len(wrapper_args) :]]

@@ -66,14 +66,14 @@ class SrunLog:
             self._teardown_until = time.monotonic() + TEARDOWN_WINDOW_SECONDS
         if not (match := TASK_FAILED.search(line)):
             return []
-        node, tasks, how = match.groups()
-        code = how.removeprefix(EXIT_CODE_PREFIX)
-        ended = ProcessExit(
+        node, tasks, message = match.groups()
+        code = message.removeprefix(EXIT_CODE_PREFIX)
+        exited = ProcessExit(
             t=time.time(),
             node=node,
-            status=int(code) if code.isdecimal() else STATUS_BY_MESSAGE.get(how, 1),
-            is_out_of_memory=how == OUT_OF_MEMORY,
+            status=int(code) if code.isdecimal() else STATUS_BY_MESSAGE.get(message, 1),
+            is_out_of_memory=message == OUT_OF_MEMORY,
             is_in_teardown=time.monotonic() < self._teardown_until,
         )
         spans = re.findall(r"(\d+)(?:-(\d+))?", tasks)
-        return [(task, ended) for first, last in spans for task in range(int(first), int(last or first) + 1)]
+        return [(task, exited) for first, last in spans for task in range(int(first), int(last or first) + 1)]

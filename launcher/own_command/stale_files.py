@@ -1,4 +1,4 @@
-"""What killed ranks have left, and what would stop each later start."""
+"""Remove the locks, shared memory and rendezvous files of killed ranks, which would block later attempts."""
 
 from __future__ import annotations
 
@@ -10,28 +10,32 @@ from pathlib import Path
 from launcher.node.launch_spec import LaunchSpec
 from launcher.train.hooks.made_files import SHM_PREFIX
 
-#: Seconds between the note of a process (`launcher/train/hooks/made_files.py`) and the time of its file. After more,
-#: somebody else has made it.
+#: Maximum difference between a file's mtime and the time at which `launcher/train/hooks/made_files.py` recorded its
+#: creation. A larger difference suggests that the file belongs to another process.
 MTIME_TOLERANCE_SECONDS = 5.0
 
 
-def remove_stale_files(start: LaunchSpec) -> None:
-    """Remove it before the ranks of this node start."""
-    remove_from_earlier_attempts(Path(start.folder), start.node)
+def remove_stale_files(spec: LaunchSpec) -> None:
+    """Remove the stale files of earlier attempts. Call this before the ranks of this node start."""
+    remove_from_earlier_attempts(Path(spec.folder), spec.node)
 
 
 def remove_from_earlier_attempts(folder: Path, node: int = 0) -> None:
-    """Remove it after all starts before that of a folder. On a shared disk, the first node does so."""
+    """Remove the stale files of all attempts before the one whose ranks directory is ``folder``.
+
+    Each node removes its own shared memory. Other files may be on a shared file system, so only node 0 removes them. A
+    lock file is removed only if it is empty.
+    """
     replica, _, attempt = folder.name.partition(".")
     for record in [
         file for number in range(1, int(attempt)) for file in folder.parent.glob(f"{replica}.{number}/*.made")
     ]:
-        with contextlib.suppress(OSError, ValueError):  # the disk is away, or full
-            for made in map(json.loads, record.read_text().splitlines()):
-                path = Path(made["path"])
-                is_memory = made["path"].startswith(SHM_PREFIX)
-                is_elsewhere = record.stem != os.uname().nodename if is_memory else node > 0
-                if not is_elsewhere and path.is_file():
-                    is_same = abs(path.stat().st_mtime - made["at"]) < MTIME_TOLERANCE_SECONDS
-                    if made["meets"] or (is_same and (is_memory or not path.stat().st_size)):
+        with contextlib.suppress(OSError, ValueError):  # The file system is unavailable or full.
+            for entry in map(json.loads, record.read_text().splitlines()):
+                path = Path(entry["path"])
+                is_shared_memory = entry["path"].startswith(SHM_PREFIX)
+                is_for_other_node = record.stem != os.uname().nodename if is_shared_memory else node > 0
+                if not is_for_other_node and path.is_file():
+                    is_same_file = abs(path.stat().st_mtime - entry["at"]) < MTIME_TOLERANCE_SECONDS
+                    if entry["meets"] or (is_same_file and (is_shared_memory or not path.stat().st_size)):
                         path.unlink()

@@ -1,5 +1,7 @@
-"""A torchrun that has done its imports, and waits until the ranks start again. Without it, each restart would first
-wait for the import of torch in torchrun, and then for the same in the ranks."""
+"""Start the next attempt's torchrun in advance, so that its imports are complete before a restart.
+
+Without a standby, every restart would wait for two consecutive imports of torch: in torchrun, then in the ranks.
+"""
 
 from __future__ import annotations
 
@@ -18,34 +20,40 @@ from launcher.train.hooks.torchrun_agent import STANDBY_VARIABLE
 
 
 class StandbyTorchrun:
-    """One that waits on this node."""
+    """A torchrun process that waits on this node for the next attempt."""
 
-    def __init__(self, start: LaunchSpec, env: Mapping[str, str]) -> None:
-        """``env``: that of the ranks that train now."""
-        self._argv = start.flags
+    def __init__(self, spec: LaunchSpec, env: Mapping[str, str]) -> None:
+        """Start the standby process. ``env`` is the environment of the current attempt's command."""
+        self._argv = spec.flags
         self._env = env
         hook_env = json.loads(env[HOOKS_VARIABLE]) | {STANDBY_VARIABLE: "1"}
-        log = Path(start.folder, f"spare-{start.node}.log")
+        log = Path(spec.folder, f"spare-{spec.node}.log")
         self._process = spawn_command(
-            start.flags, {**env, HOOKS_VARIABLE: json.dumps(hook_env)}, log, stdin=subprocess.PIPE
+            spec.flags, {**env, HOOKS_VARIABLE: json.dumps(hook_env)}, log, stdin=subprocess.PIPE
         )
 
-    def activate(self, start: LaunchSpec, env: Mapping[str, str], log: Path) -> subprocess.Popen[bytes] | None:
-        """Have it start the ranks now. Returns its process; None: it has ended, or waits with another command."""
-        changed = {name: text for name, text in env.items() if self._env.get(name) != text}
-        message = {"env": changed, "log": str(log), "flags": [*start.resume_flags]}
+    def activate(self, spec: LaunchSpec, env: Mapping[str, str], log: Path) -> subprocess.Popen[bytes] | None:
+        """Make the standby start its ranks, and return its process.
+
+        Return None if the standby has exited or was started with a different command. Its stdin is closed in every
+        case, which makes an unused standby exit.
+        """
+        changed = {name: value for name, value in env.items() if self._env.get(name) != value}
+        message = {"env": changed, "log": str(log), "flags": [*spec.resume_flags]}
         assert self._process.stdin is not None
         with self._process.stdin as pipe, contextlib.suppress(OSError):
-            if self._process.poll() is None and self._argv == start.flags:
+            if self._process.poll() is None and self._argv == spec.flags:
                 pipe.write(json.dumps(message).encode() + b"\n")
                 return self._process
         return None
 
 
-def supports_standby(start: LaunchSpec, env: Mapping[str, str]) -> bool:
-    """Whether a command is torchrun itself, outside of images. Anything else may do some work before it starts
-    ranks."""
-    words = start.flags
+def supports_standby(spec: LaunchSpec, env: Mapping[str, str]) -> bool:
+    """Return True if the command is a plain torchrun, with hooks and outside a container.
+
+    Any other command might do work before it starts the ranks, so it cannot be started early.
+    """
+    words = spec.flags
     return (
         HOOKS_VARIABLE in env
         and rank_launcher_index(words) == 0
@@ -55,7 +63,7 @@ def supports_standby(start: LaunchSpec, env: Mapping[str, str]) -> bool:
 
 
 def spawn_command(words: Sequence[str], env: Mapping[str, str], log: Path, *, stdin: int) -> subprocess.Popen[bytes]:
-    """Start a command that ends with this process, with all that it has started."""
+    """Start a command that appends its output to ``log``. Its process tree is killed when this process exits."""
     with log.open("ab") as file:
         return subprocess.Popen(
             parent.die_with_parent_argv(words, parent.KILL_TREE_FLAG), env=env, stdin=stdin, stdout=file, stderr=file

@@ -44,7 +44,7 @@ def check_torchtitan_command(settings: Settings) -> list[str]:
     if not ("{replica}" in command and "group_size" in command):
         flags = "--fault_tolerance.replica_id={replica} --fault_tolerance.group_size={replicas}"
         raise UsageError(
-            f"torchtitan's trainer must be told which replica group it is: run {alternative}"
+            f"torchtitan's trainer requires its replica ID and the group count: run {alternative}"
             + (f", or add {flags}" if settings.command else "")
         )
 

@@ -1,12 +1,13 @@
-"""Keeps one replica group going. ARCHITECTURE.md has the steps in their order.
+"""Run and supervise one replica group. ARCHITECTURE.md describes the sequence of steps.
 
-- `join.py`: finds the run to which an array task belongs, or begins it
-- `launcher_loop.py`: start after start, until the group has finished. It begins with a picture
-- `attempt.py`: one start, from the check of the node to the end of the ranks
-- `training_kinds.py`: what differs for a script or a command of the user's own
-- `all_ranks.py`: the ranks of all its nodes; `remote_ranks.py`: those that srun starts
-- `leave_requests.py`: when it must leave its node, and how long it may take
+- `join.py`: finds or creates the run that an array task belongs to
+- `launcher_loop.py`: runs attempts until the group finishes; its docstring has a diagram
+- `attempt.py`: runs one attempt, from the node health check until the ranks exit
+- `training_kinds.py`: specializes an attempt for a user's script or command
+- `all_ranks.py`: starts, polls and inspects the ranks on all nodes of the group
+- `remote_ranks.py`: controls the ranks that srun starts on other nodes or in a container
+- `leave_requests.py`: tracks when the group must leave its nodes, and how long it may take
 - `guardian_requests.py`: responds to the guardian's probe, and submits a replacement task for another group
-- `classic.py`: a job without replica groups
-- `in_job_script.py`: `launcher run`, a command in a job script of the user's own
+- `classic.py`: runs a job without replica groups
+- `in_job_script.py`: implements `launcher run`, which wraps a command in the user's job script
 """

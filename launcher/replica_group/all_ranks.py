@@ -1,4 +1,4 @@
-"""The ranks of all nodes of a replica group: started together, and ended together if one fails."""
+"""Manage the ranks on all nodes of a replica group, which start together and are killed together after a failure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from launcher.recovery.failures import Failure, sort_root_cause_first
 from launcher.recovery.hangs.blamed_rank import RankSnapshot
 from launcher.replica_group.remote_ranks import RemoteRanks
 
-#: Seconds in which srun tells that ranks on another node have failed, too, and between two looks.
+#: How long to wait after a failure for the other nodes to report theirs, and the polling interval.
 FAILURE_REPORT_TIMEOUT_SECONDS, POLL_INTERVAL_SECONDS = 2.0, 0.2
 
 NodeRanks = Ranks | RemoteRanks
@@ -25,61 +25,70 @@ NodeRanks = Ranks | RemoteRanks
 
 
 @contextlib.contextmanager
-def launch_ranks(start: LaunchSpec) -> Iterator[list[NodeRanks]]:
-    """Run the ranks of all nodes; this node's are the first. At the end they are killed."""
-    Path(start.folder).mkdir(parents=True, exist_ok=True)
-    here = None if start.image else create_node_ranks(start)
-    parts: list[NodeRanks] = [here] if here else []
+def launch_ranks(spec: LaunchSpec) -> Iterator[list[NodeRanks]]:
+    """Start the ranks on all nodes, yield one handle per node (this node first), and kill the ranks on exit.
+
+    A command that launches on all nodes itself has a single handle.
+    """
+    Path(spec.folder).mkdir(parents=True, exist_ok=True)
+    local = None if spec.image else create_node_ranks(spec)
+    handles: list[NodeRanks] = [local] if local else []
 
     try:
-        reaches_others = start.python and launches_on_all_nodes(start.flags)
-        for node in range(len(parts), 1 if reaches_others else len(start.nodes)):
-            parts.append(RemoteRanks(start.for_node(node)))
-        if here:
-            for part in parts:  # the rendezvous timeout must not run while another node is still in its Prolog
-                if isinstance(part, RemoteRanks):
-                    part.wait_until_reached()
-            here.fork()
-        yield parts
+        is_self_launching = spec.python and launches_on_all_nodes(spec.flags)
+        for node in range(len(handles), 1 if is_self_launching else len(spec.nodes)):
+            handles.append(RemoteRanks(spec.for_node(node)))
+        if local:
+            for handle in handles:  # the rendezvous timeout must not run while another node is still in its Prolog
+                if isinstance(handle, RemoteRanks):
+                    handle.wait_until_reached()
+            local.fork()
+        yield handles
     finally:
-        for part in parts:
-            part.abort()
-        for part in parts:
-            part.wait()
+        for handle in handles:
+            handle.abort()
+        for handle in handles:
+            handle.wait()
 
 
-def poll_failures(parts: Sequence[NodeRanks], seconds: float) -> list[Failure] | None:
-    """Wait up to ``seconds`` for an end. None while the ranks run, else why they have failed, the cause first; empty if
-    all have ended well."""
-    found = [part.failures(seconds) for part in parts]
-    failures = [failure for part in found for failure in part or ()]
-    if failures and None in found and not any(failure.killed for failure in failures):
-        # The first rank that has failed is the cause. It may be on a node that is yet to tell of it.
+def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure] | None:
+    """Wait about ``seconds`` for the ranks to exit, and return their failures with the root cause first.
+
+    Return an empty list if all ranks succeeded, or None if some are still running and none has failed.
+    """
+    results = [handle.failures(seconds) for handle in handles]
+    failures = [failure for handle in results for failure in handle or ()]
+    if failures and None in results and not any(failure.killed for failure in failures):
+        # The earliest failure is the root cause, and its node may not have reported it yet.
         wait_until(
-            lambda: all(part.failures() is not None for part in parts),
+            lambda: all(handle.failures() is not None for handle in handles),
             FAILURE_REPORT_TIMEOUT_SECONDS,
             POLL_INTERVAL_SECONDS,
         )
-        failures = [failure for part in parts for failure in part.failures() or ()]
+        failures = [failure for handle in handles for failure in handle.failures() or ()]
 
     if failures:
         return sort_root_cause_first(failures)
-    return None if None in found else []
+    return None if None in results else []
 
 
 def inspect_all_ranks(
-    parts: Sequence[NodeRanks], *, with_stacks: bool = True, is_last: bool = False
+    handles: Sequence[NodeRanks], *, with_stacks: bool = True, is_last: bool = False
 ) -> list[RankSnapshot]:
-    """What all ranks of the group do, and ``with_stacks`` also which line each executes. If this look ``is_last``, they
-    are ended after it."""
-    with ThreadPoolExecutor(max(1, len(parts))) as pool:
-        looks = [pool.submit(part.inspect_ranks, with_stacks=with_stacks, is_last=is_last) for part in parts]
-        return sorted((rank for each in looks for rank in each.result()), key=lambda rank: rank.rank)
+    """Inspect all nodes in parallel, and return a snapshot of each rank in rank order.
+
+    Args:
+        with_stacks: Whether to include stack traces.
+        is_last: True if the ranks will be killed after this inspection.
+    """
+    with ThreadPoolExecutor(max(1, len(handles))) as pool:
+        futures = [pool.submit(handle.inspect_ranks, with_stacks=with_stacks, is_last=is_last) for handle in handles]
+        return sorted((rank for future in futures for rank in future.result()), key=lambda rank: rank.rank)
 
 
-def profile_rank(parts: Sequence[NodeRanks], number: int, seconds: float, path: str) -> str:
-    """Have a rank write to a file what it does for some seconds; returns why it could not, or nothing."""
-    for part in parts:
-        if (problem := part.profile(number, seconds, path)) is not None:
+def profile_rank(handles: Sequence[NodeRanks], number: int, seconds: float, path: str) -> str:
+    """Profile rank ``number`` for ``seconds`` into ``path``. Return an error message, or an empty string on success."""
+    for handle in handles:
+        if (problem := handle.profile(number, seconds, path)) is not None:
             return problem
-    return f"rank {number} does not run: `{LAUNCHER} stacks` shows those that do"
+    return f"rank {number} is not running; run `{LAUNCHER} stacks` to list the running ranks"

@@ -1,4 +1,4 @@
-"""A job without replica groups: one training on all its nodes, which any failure ends."""
+"""Run a job without replica groups: all nodes train together, and any failure stops the job."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from launcher.slurm import Slurm
 
 
 def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
-    """Run the job from its first node; returns its exit code."""
+    """Run the training from the job's first node, and return the job's exit code."""
     if "SLURM_JOB_ID" not in env:
         raise UsageError("not in a Slurm job: submit with `sbatch -N 2 llama3.1-8b-pretraining.sh`")
-    site = Settings.from_task_env({**env, "TFT_METHOD": ""})
+    settings = Settings.from_task_env({**env, "TFT_METHOD": ""})
     nodes = job_node_names(env, slurm)
-    training = checks.check_training(site.model_copy(update={"nodes_per_replica": len(nodes)}))
+    training = checks.check_training(settings.model_copy(update={"nodes_per_replica": len(nodes)}))
     log_line(f"launching on {', '.join(nodes)}")
     for line in training.messages:
         log_line(line)
 
-    with launch_ranks(_build_launch_spec(site, training, nodes, env)) as parts:
-        while (failures := poll_failures(parts, 1.0)) is None:
+    with launch_ranks(_build_launch_spec(settings, training, nodes, env)) as node_ranks:
+        while (failures := poll_failures(node_ranks, 1.0)) is None:
             pass
 
     if failures:
@@ -39,24 +39,23 @@ def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
 
 
 def _build_launch_spec(
-    site: Settings, training: PreflightResult, nodes: Sequence[str], env: Mapping[str, str]
+    settings: Settings, training: PreflightResult, nodes: Sequence[str], env: Mapping[str, str]
 ) -> LaunchSpec:
-    """The start of the ranks on all nodes."""
-    folder = site.outputs.absolute() / "classic" / env["SLURM_JOB_ID"]
+    folder = settings.outputs.absolute() / "classic" / env["SLURM_JOB_ID"]
     attempt = str(int(env.get("SLURM_RESTART_COUNT") or "0") + 1)
-    own = {
+    job_env = {
         "REPLICA_GROUP_ID": "0",
-        "TFT_STORAGE": "",  # nobody copies the checkpoints of such a job, so the ranks remove old ones
+        "TFT_STORAGE": "",  # Nothing uploads these checkpoints, so the ranks delete old ones.
         "TFT_ATTEMPT": attempt,
         "TFT_EVENTS": str(folder / "classic.events.jsonl"),
     }
     wandb = wandb_flags(env, training.file_values)
     return LaunchSpec(
         entry=TRAINER_MODULE,
-        flags=trainer_flags(site.config, folder, *wandb, *training.flags, "--fault_tolerance.no_enable"),
-        env={**common_environment(env, site, deterministic=training.deterministic), **own},
+        flags=trainer_flags(settings.config, folder, *wandb, *training.flags, "--fault_tolerance.no_enable"),
+        env={**common_environment(env, settings, deterministic=training.deterministic), **job_env},
         folder=str(folder / "ranks" / attempt),
-        ranks=site.local_world_size,
-        master=f"{site.node_address}:{free_port()}",
+        ranks=settings.local_world_size,
+        master=f"{settings.node_address}:{free_port()}",
         nodes=nodes,
     )

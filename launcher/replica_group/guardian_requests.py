@@ -40,40 +40,41 @@ OVERSUBSCRIBE_FLAGS = {
 }
 
 
-def ping(place: TaskContext, request: Mapping[str, Any]) -> bool:
+def ping(context: TaskContext, request: Mapping[str, Any]) -> bool:
     """Return whether this node can reach the lighthouse. It may have lost its network but not the file system."""
-    _, problem = LighthouseDir.for_run(place.run, place.manifest).locate(place.manifest.lighthouse)
+    _, problem = LighthouseDir.for_run(context.run, context.manifest).locate(context.manifest.lighthouse)
     return not problem
 
 
-def resubmit(place: TaskContext, request: Mapping[str, Any]) -> dict[str, str]:
+def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, str]:
     """Submit a copy of this task for another replica group. The reply's ``error`` is empty on success.
 
     A run that was submitted with plain ``sbatch`` has no record of its flags and environment, and the environment may
     contain secrets that must not be written to disk. Only a running task can reproduce both.
     """
     try:
-        _submit_copy(place, int(request["replica"]), [str(node) for node in request["exclude"]])
+        _submit_copy(context, int(request["replica"]), [str(node) for node in request["exclude"]])
     except (KitError, OSError) as error:
         return {"error": str(error)}
     return {"error": ""}
 
 
-def _submit_copy(place: TaskContext, replica: int, exclude: list[str]) -> None:
-    job = place.slurm.job_fields(place.task_id)
-    flags = [*sbatch_flags(job), f"--nodes={place.manifest.nodes_per_group}", f"--array={replica}", "--export=ALL"]
+def _submit_copy(context: TaskContext, replica: int, exclude: list[str]) -> None:
+    job = context.slurm.job_fields(context.task_id)
+    flags = [*sbatch_flags(job), f"--nodes={context.manifest.nodes_per_group}", f"--array={replica}", "--export=ALL"]
     if exclude:
         flags.append(f"--exclude={','.join(exclude)}")
-    arguments = [place.manifest.script, *place.manifest.script_args] if place.manifest.script else []
+    arguments = [context.manifest.script, *context.manifest.script_args] if context.manifest.script else []
 
     slurm = Slurm(
-        env={**without_job_variables(os.environ), "TFT_RUN": place.run.name}, folder=os.environ.get("SLURM_SUBMIT_DIR")
+        env={**without_job_variables(os.environ), "TFT_RUN": context.run.name},
+        folder=os.environ.get("SLURM_SUBMIT_DIR"),
     )
     with tempfile.TemporaryDirectory(prefix="tft-job-") as directory:
         # Use Slurm's copy of the job script, because the original may have been edited since.
         script = Path(directory, Path(job.get("Command", "job.sh").split()[0]).name)
-        script.write_text(place.slurm.batch_script(place.task_id), encoding="utf-8")
-        slurm.submit_to_run(place.run, flags, str(script), arguments)
+        script.write_text(context.slurm.batch_script(context.task_id), encoding="utf-8")
+        slurm.submit_to_run(context.run, flags, str(script), arguments)
 
 
 def sbatch_flags(job: Mapping[str, str]) -> list[str]:

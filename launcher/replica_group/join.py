@@ -1,4 +1,4 @@
-"""The run to which an array task belongs. The first task of an array begins one."""
+"""Find the run that an array task belongs to. The first task of an array to start creates the run."""
 
 from __future__ import annotations
 
@@ -26,153 +26,169 @@ from launcher.run import Manifest, Outputs, RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
 
-#: Settings that a run takes over if it goes on from the checkpoint of another one.
+#: Settings that a run inherits when it continues from another run's checkpoint.
 HARDWARE_SETTINGS = {"device", "gpus_per_node", "gpu_type", "partition"}
-#: Seconds between two looks for a lighthouse.
+#: Interval between searches for a lighthouse.
 POLL_INTERVAL_SECONDS = 1.0
-#: Packages whose versions a run remembers. A script may need no torchtitan.
+#: Packages whose versions the manifest records, if installed. A script may not need torchtitan.
 RECORDED_PACKAGES = ("torch", "torchft-nightly", "torchtitan")
 
 LighthouseRef = tuple[str, LighthouseDir | None]
-"""URL and folder of the lighthouse of a run; ``("", None)``: it needs none."""
+"""The URL and directory of a run's lighthouse, or ``("", None)`` if the run needs none."""
 
 
 def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -> TaskContext:
-    """Find the run that this task is to train in. The first task of an array begins one. ``script`` is a training
-    script of the user's own and its arguments; empty: torchtitan trains."""
-    site = Settings.from_task_env(env)
+    """Find or create this array task's run, claim its lighthouse, and return the task's context.
+
+    Args:
+        script: The user's training script and its arguments, or empty to train with torchtitan.
+
+    Raises:
+        UsageError: This process is not an array task, or the task does not match the run.
+    """
+    settings = Settings.from_task_env(env)
     if "SLURM_ARRAY_TASK_ID" not in env:
         job = f"{SCRIPT_JOB} my_train.py" if script else TORCHTITAN_JOB
         raise UsageError(
-            f"not in a Slurm array: submit with `sbatch --array=0-3 {job}` for four replica groups. If you did so, and "
-            "use Apptainer: it hides Slurm's variables, so leave out --cleanenv (APPTAINER_CLEANENV)"
+            f"not in a Slurm array: submit with `sbatch --array=0-3 {job}` for four replica groups. If you already did "
+            "and use Apptainer, remove --cleanenv (APPTAINER_CLEANENV), which hides Slurm's variables"
         )
     array = int(env["SLURM_ARRAY_JOB_ID"])
     replica = int(env["SLURM_ARRAY_TASK_ID"])
     nodes = job_node_names(env, slurm)
 
-    if site.device == "cuda" and site.local_world_size > 1 and gpus.count_mig_slices():
+    if settings.device == "cuda" and settings.local_world_size > 1 and gpus.count_mig_slices():
         raise UsageError(
-            f"this task has slices of GPUs (MIG) for {site.local_world_size} ranks, and CUDA lets a process see only one: submit "
-            "with --gpus-per-node=1, or with --method=ddp"
+            f"this task has GPU slices (MIG) for {settings.local_world_size} ranks, but CUDA exposes only one slice "
+            "per process; submit with --gpus-per-node=1 or --method=ddp"
         )
 
-    outputs = Outputs(site.outputs)
-    run = outputs.find(site.run) if site.run else outputs.run_for_array(array)
+    outputs = Outputs(settings.outputs)
+    run = outputs.find(settings.run) if settings.run else outputs.run_for_array(array)
     if not exists_in_listing(run.manifest_path):
-        of_script = {"script": script[0], "flags": list(script[1:])} if script else {"script": ""}
-        size = {"nodes_per_replica": len(nodes)} if "nodes_per_replica" not in site.model_fields_set else {}
-        _create_run(site.model_copy(update={**size, **of_script}), run, env, slurm)
+        script_settings = {"script": script[0], "flags": list(script[1:])} if script else {"script": ""}
+        size = {"nodes_per_replica": len(nodes)} if "nodes_per_replica" not in settings.model_fields_set else {}
+        _create_run(settings.model_copy(update={**size, **script_settings}), run, env, slurm)
     manifest = run.manifest()
     if manifest.uses_torchft:
         _claim_lighthouse(run, manifest, slurm)
-    if site.spare_nodes:
+    if settings.spare_nodes:
         nodes = nodes[: manifest.nodes_per_group]
 
-    if why := _mismatch_reason(manifest, replica, len(nodes), site.local_world_size):
-        if array in run.array_job_ids():  # the guardian sees this task, and must not start it again
-            _record_rejection(run, replica, why)
-        raise UsageError(why)
+    if reason := _mismatch_reason(manifest, replica, len(nodes), settings.local_world_size):
+        if array in run.array_job_ids():  # The guardian monitors this task and must not restart it.
+            _record_rejection(run, replica, reason)
+        raise UsageError(reason)
 
-    if site.run:
+    if settings.run:
         run.register_array(array)
-    return TaskContext(site, _relative_to_cwd(run), manifest, replica, nodes, f"{array}_{replica}", slurm)
+    return TaskContext(settings, _relative_to_cwd(run), manifest, replica, nodes, f"{array}_{replica}", slurm)
 
 
 def _relative_to_cwd(run: RunDir) -> RunDir:
-    """A run with paths from the folder of this process: they stay right if somebody renames the clone."""
-    here = Path.cwd()
-    return RunDir(run.path.relative_to(here)) if run.path.is_relative_to(here) else run
+    """Make the run's path relative to the working directory if possible, so that it survives renaming the clone."""
+    cwd = Path.cwd()
+    return RunDir(run.path.relative_to(cwd)) if run.path.is_relative_to(cwd) else run
 
 
 def job_node_names(env: Mapping[str, str], slurm: Slurm) -> tuple[str, ...]:
-    """Names of the nodes of this job. A batch script runs on the first one."""
+    """Return the names of this job's nodes. The batch script runs on the first node."""
     if int(env.get("SLURM_JOB_NUM_NODES") or "1") > 1:
         return tuple(slurm.hostnames(env["SLURM_JOB_NODELIST"]))
     return (env.get("SLURMD_NODENAME") or os.uname().nodename,)
 
 
 def _claim_lighthouse(run: RunDir, manifest: Manifest, slurm: Slurm) -> None:
-    """Make the lighthouse of a run serve it."""
+    """Claim the lighthouse for this run. If it is unreachable, only log that, because it may be restarting."""
     lighthouse = LighthouseDir.for_run(run, manifest)
     url, problem = lighthouse.locate(manifest.lighthouse)
     if problem:
-        log_error(
-            f"{unreachable_message(url, problem)}. This replica group waits for it"
-        )  # it may be about to start again
+        log_error(f"{unreachable_message(url, problem)}. This replica group will wait for it")
     lighthouse.claim(run.array_job_id, manifest.method, slurm)
 
 
 def _mismatch_reason(manifest: Manifest, replica: int, nodes: int, ranks: int) -> str:
-    """Why a run cannot have such a replica group, with so many ranks on each node; empty if it can."""
+    """Return why a group of this size (``ranks`` is per node) cannot join the run, or an empty string if it can."""
     if replica >= manifest.group_size and not manifest.can_grow:
         return (
-            f"{manifest.run} cannot have a replica {replica}: the {manifest.group_size} replica groups "
-            "that it started with share its data"
+            f"{manifest.run} cannot add replica {replica}: its data is split among the {manifest.group_size} "
+            "replica groups that it started with"
         )
 
-    usual_nodes = manifest.nodes_per_group
-    usual_ranks = manifest.ranks_per_node
-    if not manifest.min_nodes <= nodes <= usual_nodes or ranks != usual_ranks:
+    run_nodes = manifest.nodes_per_group
+    run_ranks = manifest.ranks_per_node
+    if not manifest.min_nodes <= nodes <= run_nodes or ranks != run_ranks:
         return (
-            f"replica {replica} has {nodes} nodes of {ranks} ranks, and those of run {manifest.run} have "
-            f"{usual_nodes} of {usual_ranks}: `export TFT_RANKS_PER_NODE={usual_ranks}` (--exclusive gives a job all "
-            f"GPUs of its nodes), and submit with --nodes={usual_nodes} --gpus-per-node={usual_ranks}"
+            f"replica {replica} has {nodes} nodes of {ranks} ranks, but run {manifest.run} requires "
+            f"{run_nodes} of {run_ranks}; run `export TFT_RANKS_PER_NODE={run_ranks}` (--exclusive gives a job all "
+            f"GPUs of its nodes), and submit with --nodes={run_nodes} --gpus-per-node={run_ranks}"
         )
     return ""
 
 
-def _record_rejection(run: RunDir, replica: int, why: str) -> None:
-    follows = {"next": Next.NEVER.value, "may_pass": False}
-    record_event(run.events(replica), "exit", replica=replica, code=2, reason=why, **follows, **ExitInfo().as_fields())
+def _record_rejection(run: RunDir, replica: int, reason: str) -> None:
+    outcome = {"next": Next.NEVER.value, "may_pass": False}
+    record_event(
+        run.events(replica), "exit", replica=replica, code=2, reason=reason, **outcome, **ExitInfo().as_fields()
+    )
 
 
-# -- a new run -----------------------------------------------------------------------------------
+# -- Run creation ----------------------------------------------------------------------------------
 
 
-def _create_run(site: Settings, run: RunDir, env: Mapping[str, str], slurm: Slurm) -> None:
-    """Check everything, and write the manifest of the run. Several tasks may do so at the same time."""
+def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: Slurm) -> None:
+    """Run the preflight checks, claim a lighthouse if needed, and write the manifest.
+
+    Several tasks may do this concurrently.
+    """
     count = int(env["SLURM_ARRAY_TASK_COUNT"])
     first = int(env["SLURM_ARRAY_TASK_MIN"])
     last = int(env["SLURM_ARRAY_TASK_MAX"])
     if (first, last) != (0, count - 1):
         raise UsageError(
-            f"the array's indices run from {first} to {last} in {count} tasks, and must be 0 to N-1: "
-            f"submit with --array=0-{count - 1} (or set TFT_RUN to the run that they are to join)"
+            f"the array's indices run from {first} to {last} in {count} tasks, but must be 0 to N-1; "
+            f"submit with --array=0-{count - 1} (or set TFT_RUN to join an existing run)"
         )
 
-    is_without_torchft = site.kind.has_own_environment and count == 1 and not site.lighthouse
-    site = site.model_copy(update={"replicas": 0 if is_without_torchft else count})
-    training = command_check.check_script(site) if site.kind.is_user_code else checks.check_training(site)
-    meeting: LighthouseRef = ("", None)
-    if site.uses_torchft:
+    is_without_torchft = settings.kind.has_own_environment and count == 1 and not settings.lighthouse
+    settings = settings.model_copy(update={"replicas": 0 if is_without_torchft else count})
+    training = command_check.check_script(settings) if settings.kind.is_user_code else checks.check_training(settings)
+    lighthouse: LighthouseRef = ("", None)
+    if settings.uses_torchft:
         login = env.get("SLURM_SUBMIT_HOST")
-        meeting = _, folder = wait_for_lighthouse(site, format_url(login, site.lighthouse_port) if login else "")
+        lighthouse = _, folder = wait_for_lighthouse(
+            settings, format_url(login, settings.lighthouse_port) if login else ""
+        )
         folder.claim(run.array_job_id, training.method, slurm)
-    write_manifest(site, training, run, meeting, env.get("SLURM_JOB_USER", ""))
-    for line in (*training.messages, *unused_settings.warn_for_kind(site, site.kind)):
+    write_manifest(settings, training, run, lighthouse, env.get("SLURM_JOB_USER", ""))
+    for line in (*training.messages, *unused_settings.warn_for_kind(settings, settings.kind)):
         log_line(line)
 
 
-def wait_for_lighthouse(site: Settings, usual: str) -> tuple[str, LighthouseDir]:
-    """URL and folder of the lighthouse for a run. It may start later than this task. If none is published, one of
-    torchft is looked for at the ``usual`` URL."""
-    outputs = Outputs(site.outputs)
-    deadline = time.monotonic() + site.start_wait
+def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, LighthouseDir]:
+    """Wait up to ``start_wait`` seconds for a lighthouse, and return its URL and directory.
+
+    The lighthouse may start after this task. If none is published, a plain torchft lighthouse is tried at
+    ``fallback_url``.
+    """
+    outputs = Outputs(settings.outputs)
+    deadline = time.monotonic() + settings.start_wait
     log_once, log_error_once = cache(log_line), cache(log_error)
     while True:
         try:
-            return discover_lighthouse(outputs, site.lighthouse, log_once, usual)
+            return discover_lighthouse(outputs, settings.lighthouse, log_once, fallback_url)
         except NoLighthouseError as error:
             if time.monotonic() >= deadline:
                 raise
-            log_error_once(f"{error}. This replica group waits {site.start_wait} s for it")
+            log_error_once(f"{error}. This replica group will wait {settings.start_wait} s for it")
         time.sleep(POLL_INTERVAL_SECONDS)
 
 
-def write_manifest(site: Settings, training: PreflightResult, run: RunDir, meeting: LighthouseRef, user: str) -> None:
-    """Write what is fixed for the whole life of a run."""
-    url, folder = meeting
+def write_manifest(
+    settings: Settings, training: PreflightResult, run: RunDir, lighthouse: LighthouseRef, user: str
+) -> None:
+    """Create the run directory and its manifest, which holds the settings that never change during the run."""
+    url, folder = lighthouse
     manifest = Manifest(
         **training.plan_fields(),
         run=run.name,
@@ -180,35 +196,35 @@ def write_manifest(site: Settings, training: PreflightResult, run: RunDir, meeti
         folder=str(run.path),
         submitted_by=user,
         created=time.time(),
-        # What trains:
-        config="" if site.kind.is_user_code else str(site.config),
+        # Training:
+        config="" if settings.kind.is_user_code else str(settings.config),
         settings=training.file_values,
         extra_args=training.flags,
-        script=site.script,
-        script_args=tuple(site.flags) if site.kind.is_user_code else (),
-        python=site.python,
-        trainer=site.trainer,
+        script=settings.script,
+        script_args=tuple(settings.flags) if settings.kind.is_user_code else (),
+        python=settings.python,
+        trainer=settings.trainer,
         sums="tree",
         versions=_package_versions(training.flags),
-        # On what:
-        group_size=site.num_array_tasks,
-        ranks_per_group=site.local_world_size * site.nodes_per_replica,
-        nodes_per_group=site.nodes_per_replica,
-        fewest_nodes=site.min_nodes,
-        hardware=site.model_dump(include=HARDWARE_SETTINGS, exclude_unset=True),
+        # Resources:
+        group_size=settings.num_array_tasks,
+        ranks_per_group=settings.local_world_size * settings.nodes_per_replica,
+        nodes_per_group=settings.nodes_per_replica,
+        fewest_nodes=settings.min_nodes,
+        hardware=settings.model_dump(include=HARDWARE_SETTINGS, exclude_unset=True),
         lighthouse=url,
         lighthouse_name=folder.path.name if folder else "",
         has_secret=bool(folder and folder.ensure_secret()),
-        # Its checkpoints:
-        after_checkpoint=site.after_checkpoint,
-        on_alert=site.on_alert,
-        storage=f"{site.storage}/{run.name}" if site.storage and training.saves else "",
-        keep_every=site.keep_every,
+        # Checkpoints:
+        after_checkpoint=settings.after_checkpoint,
+        on_alert=settings.on_alert,
+        storage=f"{settings.storage}/{run.name}" if settings.storage and training.saves else "",
+        keep_every=settings.keep_every,
     )
-    run.create(manifest, None if site.kind.is_user_code else site.config)
+    run.create(manifest, None if settings.kind.is_user_code else settings.config)
 
 
 def _package_versions(flags: Sequence[str]) -> dict[str, str]:
-    """Versions of the packages that decide the result. ``flags`` are the trainer's."""
-    found = {name: version for name in RECORDED_PACKAGES if (version := installed_version(name))}
-    return found | ({"torchtitan": recipes.titan4_version()} if recipes.is_recipe(flags) else {})
+    """Return the versions of the packages that affect the training result. ``flags`` are the trainer's flags."""
+    versions = {name: version for name in RECORDED_PACKAGES if (version := installed_version(name))}
+    return versions | ({"torchtitan": recipes.titan4_version()} if recipes.is_recipe(flags) else {})

@@ -1,5 +1,4 @@
-"""When a replica group must leave its node: because of a signal, because its run ends, or because another job needs the
-node."""
+"""Track when a replica group must leave its nodes: after a signal, a cancellation or a preemption."""
 
 from __future__ import annotations
 
@@ -18,30 +17,29 @@ from launcher.common.exit_causes import CANCELLED_REASON, MOVES, TIME_IS_UP
 from launcher.common.parent import die_with_parent_argv
 from launcher.slurm import STEP_RESOURCE_VARIABLES, Slurm, srun_on_node
 
-#: Seconds for ranks to end after SIGTERM. Slurm kills them after KillWait, 30 s by default.
+#: Time for the ranks to exit after SIGTERM. Slurm kills them after KillWait, which is 30 s by default.
 SIGTERM_GRACE_SECONDS = 20.0
-#: Least seconds for ranks to finish their step and leave, where Slurm does not wait. The last group saves a checkpoint.
+#: Minimum time for the ranks to finish their step and exit when Slurm is not about to kill them. The last group to
+#: leave also saves a checkpoint.
 LEAVE_TIMEOUT_SECONDS = 240.0
-#: Least seconds to leave if a whole run of the kit's own trainer ends: the checkpoint may be large, and nothing waits
+#: Time for the built-in trainer to exit when the run is cancelled. The checkpoint may be large, and nothing is waiting
 #: for the node.
 CANCEL_TIMEOUT_SECONDS = 3700.0
-#: The replica group that is the last to leave when a time limit is near. So is one that trains alone: nobody has its
-#: state.
+#: Index of the replica group that leaves last before a time limit. A group that trains alone uses the same schedule,
+#: because no other group holds its state.
 LAST_TO_LEAVE = 1
-#: A step of a job that only waits for the signal of Slurm, and what it prints then.
+#: Script of a job step that only waits for Slurm's SIGTERM, and the marker that it prints on receiving the signal.
 PREEMPTION_LISTENER_SCRIPT, PREEMPTION_MARKER = "trap 'echo wanted; kill $!' TERM; sleep infinity & wait", b"wanted"
 
 
 class LeaveRequests:
-    """Whether a replica group must leave its node, and why.
+    """Tracks whether a replica group must leave its nodes, and why.
 
-    ==================  ==========================================================
-    SIGTERM and others  the task ends
-    SIGUSR1             the group moves to another node
-    SIGUSR2             its time limit is near: it leaves in time, and starts anew
-    ==================  ==========================================================
+    - SIGTERM, SIGINT or SIGHUP: the task exits.
+    - SIGUSR1: the group moves to another node.
+    - SIGUSR2: the time limit is near, so the group leaves before it and is requeued.
 
-    Some clusters also send SIGUSR2 when another job needs the node (``send_user_signal``).
+    Some clusters also send SIGUSR2 on preemption (``send_user_signal``).
     """
 
     def __init__(
@@ -53,10 +51,10 @@ class LeaveRequests:
     ) -> None:
         """
         Args:
-            replica: number of the group; `LAST_TO_LEAVE`: it trains alone.
-            notice: seconds between SIGUSR2 and the time limit.
-            end: asks Slurm when it will end this task, Unix seconds; None: it has no time limit.
-            last_leave: seconds for the ranks to leave when the whole run ends.
+            replica: The group's index, or `LAST_TO_LEAVE` if it trains alone.
+            notice: Seconds from SIGUSR2 to the time limit.
+            query_end_time: Returns the Unix time at which Slurm will stop this task, or None without a time limit.
+            cancel_timeout: Seconds for the ranks to exit when the run is cancelled.
         """
         self._replica = replica
         self._notice_seconds = notice
@@ -64,13 +62,13 @@ class LeaveRequests:
         self._cancel_timeout = cancel_timeout
         self._started_at = time.monotonic()
         self.has_running_ranks = False
-        """Whether other groups count on this one, so that it must not end at once."""
+        """Whether ranks are running. Other groups depend on them, so a stop signal must not exit immediately."""
 
         self.stop_signal: signal.Signals | None = None
-        """Signal that ends the task."""
+        """The signal that requested the task's exit, if any."""
         self.run_is_cancelled = False
         self._must_move = False
-        """Whether another job needs the node, or a person."""
+        """Whether the group must vacate its nodes, for example for another job or an operator."""
         self._leave_at = math.inf
 
     def install_signal_handlers(self) -> None:
@@ -80,7 +78,7 @@ class LeaveRequests:
         signal.signal(signal.SIGUSR2, self._on_time_limit_signal)
 
     def leave_reason(self) -> str:
-        """Why the group must leave now; empty if it need not."""
+        """Return why the group must leave now, or an empty string if it can stay."""
         if self.stop_signal is not None:
             return self.stop_signal.name
         if self.run_is_cancelled:
@@ -90,7 +88,7 @@ class LeaveRequests:
         return TIME_IS_UP if time.monotonic() > self._leave_at else ""
 
     def leave_timeout(self) -> float:
-        """Seconds for the ranks to leave."""
+        """Return how many seconds the ranks have to exit before they are killed."""
         if self.stop_signal:
             return SIGTERM_GRACE_SECONDS
         if self.run_is_cancelled:
@@ -101,11 +99,11 @@ class LeaveRequests:
 
     @property
     def is_near_time_limit(self) -> bool:
-        """Whether the group leaves soon, because of its time limit."""
+        """Whether the group is scheduled to leave because of its time limit."""
         return self._leave_at < math.inf
 
     def leave_early(self) -> None:
-        """Its time limit is near, and this is a good moment."""
+        """Make the group leave now instead of at its scheduled time before the time limit."""
         self._leave_at = min(self._leave_at, time.monotonic())
 
     def _on_stop_signal(self, number: int, frame: FrameType | None) -> None:
@@ -118,27 +116,31 @@ class LeaveRequests:
 
     def _on_time_limit_signal(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if now - self._started_at > self._notice_seconds:  # else the next time limit would be as short
+        # Otherwise, the time limit is too short for a requeue to help.
+        if now - self._started_at > self._notice_seconds:
             self._leave_at = now + self._notice_seconds * leave_delay_fraction(self._replica)
         threading.Thread(target=self._leave_if_preempted, daemon=True).start()
 
     def _leave_if_preempted(self) -> None:
-        """Slurm ends the task much sooner than at its time limit, or it has none."""
+        """Treat SIGUSR2 as a preemption if the task has no end time, or will be stopped much sooner than expected."""
         with contextlib.suppress(KitError):
             end = self._query_end_time()
             if end is None or end - time.time() < self._notice_seconds / 2:
                 self._must_move = True
 
 
-# -- another job needs the node --------------------------------------------------------------------
-# Where a partition or a QOS has a GraceTime, Slurm first tells the steps of a job, and only at the end of that time the
-# batch script, in which the launcher runs. Without a step that listens, the other job would wait the whole time.
+# -- Preemption ------------------------------------------------------------------------------------
+# If a partition or QOS has a GraceTime, Slurm signals the job's steps first. It signals the batch script, where the
+# launcher runs, only when that time expires. Without a listening step, the preempting job would wait for the full
+# GraceTime.
 
 
 def listen_for_preemption(slurm: Slurm, node: str, on_preemption: Callable[[], None]) -> bool:
-    """Call ``make_room`` from a thread when Slurm wants the nodes of this task back. False: it gives no time, or does
-    not say."""
-    with contextlib.suppress(KitError):  # then the group is told at the end of that time
+    """Start a job step that detects preemption, and call ``on_preemption`` from a thread when it does.
+
+    Return False, without starting the step, if Slurm grants no grace time or cannot be queried.
+    """
+    with contextlib.suppress(KitError):  # The group is then signaled when the grace time expires.
         if slurm.may_give_grace_time():
             threading.Thread(target=_await_preemption, args=(node, on_preemption), daemon=True).start()
             return True
@@ -146,36 +148,37 @@ def listen_for_preemption(slurm: Slurm, node: str, on_preemption: Callable[[], N
 
 
 def prevent_requeue(slurm: Slurm, task: str) -> None:
-    """Have Slurm not start a task again that ends now for good.
+    """Keep Slurm from requeuing a task that is exiting permanently.
 
-    Works around: since 24.05, Slurm starts it once more if it has ever taken its node back with a GraceTime, also after
-    a requeue. To those who wait for the success of the task, it has not succeeded then. So for them it may start again,
-    and end.
+    Works around: since 24.05, Slurm restarts a task once more if it was ever preempted with a GraceTime, even if it has
+    been requeued since. With requeuing disabled, such a task does not count as successful for dependent jobs. So if any
+    job depends on it, the task is allowed to restart and exit again.
     """
     with contextlib.suppress(KitError):
         if int(task.partition("_")[0]) not in slurm.dependency_job_ids():
             slurm.disable_requeue(task)
 
 
-def _await_preemption(node: str, make_room: Callable[[], None]) -> None:
-    env = {name: text for name, text in os.environ.items() if name not in STEP_RESOURCE_VARIABLES}
+def _await_preemption(node: str, on_preemption: Callable[[], None]) -> None:
+    env = {name: value for name, value in os.environ.items() if name not in STEP_RESOURCE_VARIABLES}
     argv = die_with_parent_argv(srun_on_node(node, ["sh", "-c", PREEMPTION_LISTENER_SCRIPT]))
     pipe = subprocess.PIPE
-    nowhere = subprocess.DEVNULL
-    with subprocess.Popen(argv, env=env, stdin=nowhere, stdout=pipe, stderr=nowhere) as step:
+    devnull = subprocess.DEVNULL
+    with subprocess.Popen(argv, env=env, stdin=devnull, stdout=pipe, stderr=devnull) as step:
         assert step.stdout is not None
-        if any(PREEMPTION_MARKER in line for line in step.stdout):  # a site's TaskProlog may print others before
-            make_room()
+        if any(PREEMPTION_MARKER in line for line in step.stdout):  # A site's TaskProlog may print other lines first.
+            on_preemption()
 
 
-# -- a time limit is near --------------------------------------------------------------------------
+# -- Time limit ------------------------------------------------------------------------------------
 
 
 def leave_delay_fraction(replica: int) -> float:
-    """When a replica group leaves whose time limit is near, as a part of the time that is left.
+    """Return the fraction of the time-limit notice period for which a replica group waits before it leaves.
 
-    Half of the groups leave at once. The others leave when those are back, so that somebody always has the state of the
-    run. In each half, one group stays a little longer: if no other one trains by then, it saves a checkpoint.
+    Even-numbered groups leave first. Odd-numbered groups leave halfway through, when the others should have rejoined,
+    so that some group always holds the training state. In each half, one group stays slightly longer and saves a
+    checkpoint if no other group is training by then.
     """
     is_in_second_half = replica % 2 == 1
     stays_longer = replica < 2

@@ -180,4 +180,4 @@ def test_a_strange_optimizer_trains_on(counter: StepCounter, capfd: pytest.Captu
 
     optimizer = Strange([torch.nn.Parameter(torch.ones(2))])
     trained(optimizer, 2)
-    assert capfd.readouterr().err.count("cannot count these steps") == 1
+    assert capfd.readouterr().err.count("cannot count optimizer steps") == 1

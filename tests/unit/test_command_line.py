@@ -143,22 +143,22 @@ def test_torchrun_takes_its_flags_from_variables_too() -> None:
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("torchrun", "gets no script"),
-        ("torchrun --nproc-per-node 8", "gets no script"),
-        ("torchrun --nproc-per-node all train.py", "--nproc-per-node is all: give a number"),
-        ("torchrun --nnodes=0 train.py", "--nnodes is 0: give a number"),
-        ("torchrun --nnodes=8:6 train.py", "--nnodes is 8:6: write the smaller number first"),
-        ("torchrun --nnodes=6: train.py", "--nnodes is nothing: give a number"),
+        ("torchrun", "requires a script"),
+        ("torchrun --nproc-per-node 8", "requires a script"),
+        ("torchrun --nproc-per-node all train.py", "--nproc-per-node is all; expected a positive integer"),
+        ("torchrun --nnodes=0 train.py", "--nnodes is 0; expected a positive integer"),
+        ("torchrun --nnodes=8:6 train.py", "--nnodes is 8:6; put the smaller number first"),
+        ("torchrun --nnodes=6: train.py", "--nnodes is empty; expected a positive integer"),
         (
             "torchrun --rdzv_id --nnodes=4 --nproc_per_node=8 train.py",
-            "expected one argument. Is a variable empty here?",
+            "expected one argument; check for an empty shell variable",
         ),
-        ("torchrun --nproc-per-node 8 trian.py", "there is no script 'trian.py'"),
-        ("python3 trian.py", "there is no script 'trian.py'"),
-        ("python3", "python gets no script"),
-        ("accelerate launch --config_file none.yaml train.py", "none.yaml cannot be read"),
-        ("sbatch job.sh", "sbatch submits a job of its own"),
-        ("/nowhere/torchrun train.py", "there is no program /nowhere/torchrun"),
+        ("torchrun --nproc-per-node 8 trian.py", "script not found: 'trian.py'"),
+        ("python3 trian.py", "script not found: 'trian.py'"),
+        ("python3", "python requires a script"),
+        ("accelerate launch --config_file none.yaml train.py", "cannot read accelerate's --config_file none.yaml"),
+        ("sbatch job.sh", "sbatch would submit a separate job"),
+        ("/nowhere/torchrun train.py", "program not found: /nowhere/torchrun"),
     ],
 )
 def test_what_cannot_run_gets_one_clear_line(line: str, told: str) -> None:
@@ -223,7 +223,7 @@ def test_a_range_of_nodes_means_what_torchrun_means(monkeypatch: pytest.MonkeyPa
     told = ["\n".join(command_check.check_script(found("6:8", **more)).messages) for more in ({}, {"replicas": "2"})]
     assert "trains on 6 to 8 nodes" in told[0]
     assert "a step has fewer samples" in told[0]
-    assert "each replica group has 8 nodes" in told[1]
+    assert "each replica group uses 8 nodes" in told[1]
     assert not [line for line in command_check.check_script(found("8")).messages if "nodes" in line]
 
 

@@ -46,6 +46,6 @@ def test_a_torchrun_for_more_nodes_than_there_are_says_what_to_type(
     with pytest.raises(SystemExit):
         configured(4, TFT_RANKS=str(tmp_path))
     said = json.loads((tmp_path / "0.error").read_text())
-    assert "submit again with `--nodes-per-replica 4`" in said["message"]
+    assert "resubmit with `--nodes-per-replica 4`" in said["message"]
     assert said["cause"] == "ARGUMENTS"
     assert (tmp_path / "node-0.failed").exists(), "the script may go on, and end well"

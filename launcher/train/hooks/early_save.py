@@ -1,8 +1,9 @@
-"""Has a script save before it leaves its node: all ranks after the same step.
+"""Make a script save a checkpoint before the job leaves its nodes, with all ranks saving after the same step.
 
-The launcher asks for it by a file. The first rank names a step that is far enough ahead for all others to learn of it.
-After that step, the Trainer of transformers has to save. Other scripts ask at each step whether the file in `SAVE_NOW_VARIABLE`
-is there.
+The launcher requests the save by creating a file. Rank 0 then publishes a step in the process group's store, far enough
+ahead for every rank to read it in time. If a rank misses it, rank 0 retries with twice the lead. After the agreed step,
+the transformers Trainer is made to save. Other scripts must check at every step whether the file named by
+`SAVE_NOW_VARIABLE` exists.
 """
 
 from __future__ import annotations
@@ -19,38 +20,38 @@ from typing import Any
 
 from launcher.train.hooks.step_counter import StepCounter, default_store_and_size
 
-#: File in the folder of the ranks by which the launcher asks, and those by which the first rank answers.
+#: Files in the ranks directory: the launcher's request, and rank 0's two possible responses.
 REQUEST_FILE, SAVED_FILE, NOT_SAVED_FILE = "save", "save.yes", "save.no"
-#: Variable of a script with the path of a file that is there while it is to save.
+#: Variable that gives the script the path of a file that exists while a save is due.
 SAVE_NOW_VARIABLE = "TFT_SAVE_NOW"
-#: Seconds between two looks for news, and steps until all ranks have them. If not all have, there is another try.
+#: Interval between checks for a request, and the initial number of steps that the ranks get to learn of it.
 POLL_INTERVAL_SECONDS, STEPS_AHEAD = 1.0, 4
-#: Seconds that a rank which has saved waits for its end. What it trained meanwhile would be repeated.
+#: How long a rank waits to be stopped after saving. Any steps trained in that time would have to be repeated.
 POST_SAVE_WAIT_SECONDS = 20.0
 
 
 class EarlySave:
-    """A save that the script would not make at this step."""
+    """Coordinates a checkpoint save outside the script's regular schedule."""
 
     def __init__(self, env: Mapping[str, str], steps: StepCounter, finish_save: Callable[[], bool]) -> None:
         """
         Args:
-            finish_save: completes a save that is under way, and says whether there was one.
+            finish_save: Waits for the open save, and returns True if it wrote a checkpoint.
         """
         self._env = env
         self._steps = steps
         self._finish_save = finish_save
         self._is_requested = False
-        """Whether the launcher has asked for it. Only the first rank knows."""
+        """Whether a save request is waiting to be scheduled. Only rank 0 sets this."""
         self._save_after: int | None = None
-        """Step of this process after which all ranks save."""
+        """The local step after which all ranks save, or None if no save is scheduled."""
         self._round = 0
         self._last_poll_at = 0.0
         # The script checks for this file at every step, so it is node-local even on a node without the directory.
         separator = "/" if os.path.isdir(env["TFT_SOCKETS"]) else "."
         self._flag_file = f"{env['TFT_SOCKETS']}{separator}save-now.{os.getpid()}"
         self.is_due = False
-        """Whether the script is to save now."""
+        """Whether the script should save now."""
 
     def on_torch_import(self, torch: Any) -> None:
         from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -60,22 +61,22 @@ class EarlySave:
         self._steps.after_step.append(self.after_step)
 
     def on_transformers_import(self, module: Any) -> None:
-        """``transformers.trainer_callback`` is imported."""
-        usual = module.CallbackHandler.on_step_end
+        """Patch ``transformers.trainer_callback`` so that the Trainer saves when a save is due."""
+        original = module.CallbackHandler.on_step_end
 
-        @functools.wraps(usual)
+        @functools.wraps(original)
         def on_step_end(handler: Any, args: Any, state: Any, control: Any) -> Any:
-            control = usual(handler, args, state, control)
+            control = original(handler, args, state, control)
             control.should_save |= self.is_due and args.save_strategy != "no"
             return control
 
         module.CallbackHandler.on_step_end = on_step_end
 
-    # -- the ranks agree on a step -----------------------------------------------------------------
+    # -- Agreeing on a step ------------------------------------------------------------------------
 
     @property
     def _is_first_rank(self) -> bool:
-        """The script may say which rank this is when the ranks meet."""
+        """Whether this is rank 0. Not cached, because the script may set its rank in ``init_process_group``."""
         return self._env["RANK"] == "0"
 
     def after_step(self) -> None:
@@ -97,13 +98,13 @@ class EarlySave:
             self._round += 1
 
     def _wait_for_request(self) -> None:
-        """Shared files may hang, and the training must not wait for them."""
+        """Wait for the request file. This runs in a thread so that a hung file system cannot block training."""
         while REQUEST_FILE not in os.listdir(self._env["TFT_RANKS"]):
             time.sleep(POLL_INTERVAL_SECONDS)
         self._is_requested = True
 
     def _schedule_save(self, step: int) -> None:
-        """Choose a step, or learn which one the first rank has chosen."""
+        """Choose and publish the step on rank 0, or read and acknowledge it on the other ranks."""
         store, ranks = default_store_and_size()
         if self._is_first_rank and self._is_requested:
             self._is_requested = False
@@ -115,11 +116,11 @@ class EarlySave:
             if planned >= step:
                 self._save_after = planned
                 store.add(self._store_key("known"), 1)
-            else:  # too late: the first rank sees that one is missing
+            else:  # Too late. Rank 0 will detect the missing acknowledgment and retry.
                 self._round += 1
 
     def _confirm_with_all_ranks(self) -> bool:
-        """Whether no rank has missed it. The first one decides, and the others wait for that."""
+        """Return True if all ranks acknowledged the step. Rank 0 decides, and the other ranks block until it has."""
         store, ranks = default_store_and_size()
         if ranks == 1:
             return True
@@ -131,10 +132,10 @@ class EarlySave:
     def _store_key(self, name: str) -> str:
         return f"launcher/save/{self._round}/{name}"
 
-    # -- the save ----------------------------------------------------------------------------------
+    # -- Saving ------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """The script is about to make a step. If it has saved, that would be repeated: wait for the end."""
+        """If a save was due, wait for it and respond to the launcher. After a successful save, pause to be stopped."""
         if not self.is_due:
             return
         self.is_due = False

@@ -3,7 +3,7 @@
 A rank on the launcher's node registers in the launcher's node-local socket directory. A rank that cannot see that
 directory is *remote*: srun or mpirun started it on another node, or it runs in a container with its own /dev/shm. It
 registers in ``nodes/<node>/`` below the attempt's ranks directory, on the shared file system, and starts
-`launcher/recovery/hangs/node_watcher.py` to answer the launcher's requests.
+`launcher/recovery/hangs/node_watcher.py` to handle the launcher's requests.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
     Slurm kills all processes of a step at once, so nothing could remove a socket file from a remote node. The file is
     therefore unlinked immediately. It stays reachable through /proc, and only for this user.
     """
-    parent = next((place for place in ("/dev/shm", "/tmp") if os.access(place, os.W_OK)), None)  # noqa: S108
+    parent = next((path for path in ("/dev/shm", "/tmp") if os.access(path, os.W_OK)), None)  # noqa: S108
     with contextlib.suppress(OSError), tempfile.TemporaryDirectory(prefix="tft-ranks-", dir=parent) as folder:
         stack.enter_context(serve_debug_requests({"TFT_SOCKETS": folder, "RANK": "socket"}))
         wait_for_server(f"{folder}/socket")

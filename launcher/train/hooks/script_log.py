@@ -1,4 +1,4 @@
-"""What the hooks say in the log of the script. An error of theirs must never reach the script itself."""
+"""Write the hooks' messages and errors to the script's log. A hook's error must never propagate to the script."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ def log(text: str) -> None:
 
 @contextlib.contextmanager
 def errors_logged(task: str) -> Iterator[None]:
-    """Let the script go on if a hook fails.
+    """Log and suppress any exception from a hook, so that the script continues.
 
     Args:
-        task: what this kit cannot do then.
+        task: A verb phrase that completes the message "cannot …".
     """
     try:
         yield
@@ -29,7 +29,7 @@ def errors_logged(task: str) -> Iterator[None]:
 
 
 def abort_rank(problem: str, cause: Cause, env: Mapping[str, str]) -> None:
-    """End this process at once: a script may catch an exception, or it may end a thread only."""
+    """Report ``problem`` and exit the process immediately. An exception could be caught, or stop only one thread."""
     error = RankExit(problem, cause)
     print(f"error: {error}", file=sys.stderr, flush=True)
     failure.write_error_file(error, env)

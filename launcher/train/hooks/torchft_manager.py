@@ -1,4 +1,4 @@
-"""Several replica groups that train one model, through the ``Manager`` of torchft in the user's script."""
+"""Observe the torchft ``Manager`` through which the user's script trains one model across replica groups."""
 
 from __future__ import annotations
 
@@ -16,35 +16,35 @@ ASSIGN_REPLICA_ID_VARIABLE = "TFT_NAMES_REPLICA"
 
 
 class TorchftManagerHook:
-    """Whether this rank trains together with the other replica groups."""
+    """Detects whether this rank trains together with the other replica groups."""
 
     def __init__(self, record_event: Callable[..., None], env: Mapping[str, str]) -> None:
         self._record_event = record_event
         self._env = env
         self._num_groups = int(env.get("NUM_REPLICA_GROUPS", "1"))
         self.is_used = False
-        """Whether the script has made a ``Manager``. Then torchft knows the steps."""
+        """Whether the script has created a ``Manager``. If so, torchft reports the steps."""
 
     def on_torchft_import(self, module: Any) -> None:
-        """The script has imported `torchft.manager`."""
-        usual = module.Manager.__init__
+        """Wrap ``Manager.__init__`` in `torchft.manager`, and forward torchft's records to the event log."""
+        original = module.Manager.__init__
 
-        @functools.wraps(usual)
+        @functools.wraps(original)
         def init(manager: Any, *args: Any, **kwargs: Any) -> None:
             self.is_used = True
             if ASSIGN_REPLICA_ID_VARIABLE in self._env:
                 kwargs["replica_id"] = f"replica_{self._env['TFT_REPLICA']}"
-            usual(manager, *args, **kwargs)
+            original(manager, *args, **kwargs)
 
         module.Manager.__init__ = init
         torchft_records.forward_to_events(self._record_event, is_first_rank=self._env["RANK"] == "0")
 
     def abort_if_unused(self) -> None:
-        """End this rank if the groups train apart."""
+        """Exit this rank if the run has several replica groups but the script has not created a ``Manager``."""
         if self._num_groups > 1 and not self.is_used:
             abort_rank(
-                f"its script makes no Manager of torchft, so each of the {self._num_groups} replica groups would train a "
-                "model of its own: submit again without --replicas, or change the script as docs/own-script.md says",
+                f"the script creates no torchft Manager, so each of the {self._num_groups} replica groups would train "
+                "a separate model; resubmit without --replicas, or adapt the script (see docs/own-script.md)",
                 Cause.GROUPS_APART,
                 self._env,
             )

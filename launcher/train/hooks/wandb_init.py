@@ -69,7 +69,7 @@ class WandbInit:
         def init(*args: Any, **kwargs: Any) -> Any:
             arguments = dict(zip(inspect.signature(original).parameters, args, strict=False))
             if len(arguments) < len(args) or arguments.keys() & kwargs.keys():
-                return original(*args, **kwargs)  # This raises the usual TypeError.
+                return original(*args, **kwargs)  # This raises the normal TypeError.
             return self._init(original, arguments | kwargs)
 
         wandb.init = init
@@ -137,8 +137,8 @@ class WandbInit:
 
     def _run_key(self, arguments: Mapping[str, Any]) -> str:
         """Return what must be equal for two calls of ``wandb.init`` to belong to the same W&B run."""
-        place = [self._user_value(arguments, option) for option in ("entity", "project")]
-        return repr([os.path.basename(sys.argv[0]), *place, arguments.get("job_type")])
+        destination = [self._user_value(arguments, option) for option in ("entity", "project")]
+        return repr([os.path.basename(sys.argv[0]), *destination, arguments.get("job_type")])
 
     def _claim_previous_run(self, purpose: str) -> str | None:
         """Return the ID of the run to resume, if there is one. Only one call in each attempt gets it."""
