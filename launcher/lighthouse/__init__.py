@@ -1,21 +1,25 @@
-"""The lighthouse: torchft's server that tells replica groups who trains with whom.
+"""Run and locate the lighthouse, the torchft server that decides which replica groups form the quorum.
 
 ::
 
-    replica group ─► relay on its node ─► relay of the supervisor ─► server (torchft)
-                                                                       │ what it prints
-    monitor ◄────────────── events in the folder of the run ◄──────────┘
+    replica group ─► relay on its node ─► supervisor's relay ─► server (torchft)
+                                                                  │ log output
+    monitor ◄────────────── events in the run directory ◄─────────┘
 
-The supervisor starts the server again when it dies. The relays hold the replica groups meanwhile.
+The supervisor restarts the server when it dies. Meanwhile, the relays hold new connections from the replica groups.
 
-- `registry.py`: the files that say where each lighthouse is, and which run it serves
-- `client.py`: asks a lighthouse; `discovery.py`: finds the one for a run
-- `process.py`: starts and ends the supervisor; `lighthouse_defaults.py`: which one is meant if a command names none
-- `supervisor.py`: keeps the server running; `guardian_process.py`: runs the guardian beside it
-- `server_output.py`: makes events of what the server prints; `log_parser.py`: reads that, and those events;
-  `group_numbers.py`: which replica group is meant
-- `relay.py`: an address that stays when the server moves
-- `server.py`: the server, in a process of its own
+- `registry.py`: records on shared storage of each lighthouse's address and the run that it serves
+- `client.py`: URL helpers and HTTP queries to a lighthouse
+- `discovery.py`: selects the lighthouse for a run
+- `process.py`: starts and stops the supervisor process
+- `lighthouse_defaults.py`: the default port and default lighthouse for commands, and startup warnings
+- `supervisor.py`: keeps the server running and writes its events
+- `guardian_process.py`: keeps the guardian (`launcher monitor --act`) running
+- `server_output.py`: reads the server's output in a background thread
+- `log_parser.py`: parses a lighthouse log into events
+- `group_numbers.py`: maps torchft replica IDs to replica group numbers
+- `relay.py`: a TCP relay that provides a stable address and access control
+- `server.py`: runs torchft's server in a separate process
 """
 
 from launcher.lighthouse.registry import Address, LighthouseDir

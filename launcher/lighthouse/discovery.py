@@ -1,4 +1,4 @@
-"""Finds the lighthouse for a run, among those that are published."""
+"""Select the lighthouse for a run from those whose addresses are published in the outputs directory."""
 
 from __future__ import annotations
 
@@ -19,21 +19,23 @@ from launcher.slurm import Slurm
 
 
 class NoLighthouseError(UsageError):
-    """There is none yet, or it cannot be reached yet."""
+    """No usable lighthouse exists or is reachable yet, so a later retry may succeed."""
 
 
 def discover_lighthouse(
     outputs: Outputs, requested_url: str, echo: Callable[[str], None] = print, default_url: str = ""
 ) -> tuple[str, LighthouseDir]:
-    """URL and folder of the lighthouse for a run.
+    """Select the lighthouse for a run, check that it is reachable, and return its URL and directory.
 
     Args:
-        named: URL that the user has set; empty: take the only lighthouse that is published.
-        usual: URL at which people start torchft's own command; it is taken if none is published, and no other run uses
-            it.
+        requested_url: The URL that the user set. If empty, a published lighthouse is selected.
+        echo: Receives a warning if no guardian can restart the run's replica groups.
+        default_url: Where users normally start torchft's own lighthouse. It is used if no lighthouse is published and
+            no other run uses it.
 
     Raises:
-        NoLighthouseError: there is none, or it cannot be reached.
+        NoLighthouseError: No lighthouse was found, or the selected one is unreachable.
+        UsageError: Several published lighthouses are equally suitable.
     """
     url, folder = (
         _find_by_url(outputs, requested_url, echo) if requested_url else _find_default(outputs, echo, default_url)
@@ -43,25 +45,31 @@ def discover_lighthouse(
     return url, folder
 
 
-def _find_by_url(outputs: Outputs, named: str, echo: Callable[[str], None]) -> tuple[str, LighthouseDir]:
-    """The lighthouse at a URL, which may be published under another name of the same machine."""
+def _find_by_url(outputs: Outputs, requested_url: str, echo: Callable[[str], None]) -> tuple[str, LighthouseDir]:
+    """Return the URL and directory of the lighthouse at ``requested_url``, with a warning if it is not published.
+
+    The lighthouse may be published under another hostname of the same machine.
+    """
     matches = [
         (folder, address.url)
         for folder, address in published_lighthouses(outputs)
-        if is_same_endpoint(address.url, named)
+        if is_same_endpoint(address.url, requested_url)
     ]
-    if matches:  # the address of a lighthouse that was killed is still published
-        folder, url = next((each for each in matches if not each[0].reachability_problem(each[1])), matches[0])
+    if matches:  # Prefer a reachable match, because a killed lighthouse leaves its address published.
+        folder, url = next((match for match in matches if not match[0].reachability_problem(match[1])), matches[0])
         return url, folder
-    echo(f"the lighthouse {named} is not published here: no guardian looks after the run")
-    return named, LighthouseDir.for_url(outputs, named)
+    echo(f"the lighthouse {requested_url} is not published here, so the run has no guardian")
+    return requested_url, LighthouseDir.for_url(outputs, requested_url)
 
 
-def _find_default(outputs: Outputs, echo: Callable[[str], None], usual: str) -> tuple[str, LighthouseDir]:
-    """The only lighthouse that is published, and was not started for one run. One of this user is better than others.
-    If none is published, the one at the usual address."""
+def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: str) -> tuple[str, LighthouseDir]:
+    """Return the URL and directory of the only suitable published lighthouse, or fall back to ``default_url``.
+
+    Lighthouses that were started for a single run are ignored. Among several candidates, reachable ones are preferred,
+    then those of the current user.
+    """
     matches = [(folder, address) for folder, address in published_lighthouses(outputs) if not address.with_run]
-    if len(matches) > 1:  # the address of a lighthouse that was killed is still published
+    if len(matches) > 1:  # A killed lighthouse leaves its address published.
         matches = [
             (folder, address) for folder, address in matches if not folder.reachability_problem(address.url)
         ] or matches
@@ -74,32 +82,35 @@ def _find_default(outputs: Outputs, echo: Callable[[str], None], usual: str) -> 
             "TORCHFT_LIGHTHOUSE to the one to use"
         )
     if not matches:
-        why = _unusable_reason(usual) if usual else ""
-        if usual and not why:
-            return _find_by_url(outputs, usual, echo)
+        reason = _unusable_reason(default_url) if default_url else ""
+        if default_url and not reason:
+            return _find_by_url(outputs, default_url, echo)
         raise NoLighthouseError(
-            f"no lighthouse is published under {outputs.lighthouses}{why}: run "
+            f"no lighthouse is published under {outputs.lighthouses}{reason}: run "
             f"`{LAUNCHER} lighthouse up --detach` on the login node, or set TORCHFT_LIGHTHOUSE"
         )
 
     folder, address = matches[0]
     if address.user != getpass.getuser():
-        echo(f"the lighthouse is of {address.user}: its guardian cannot start lost replica groups of other users again")
+        echo(f"the lighthouse belongs to {address.user}; its guardian cannot restart other users' replica groups")
     return address.url, folder
 
 
 def _unusable_reason(url: str) -> str:
-    """Why a run cannot use a lighthouse that somebody may have started by hand; empty if it can."""
+    """Query a manually started lighthouse. Return a clause explaining why it is unusable, or an empty string."""
     try:
-        # One of this kit says its name. It was started in another folder, for the runs there.
-        is_of_others = bool(query_group_count(url) or query_name(url))
+        # A lighthouse with a name was started by the launcher for runs in another outputs directory.
+        is_in_use = bool(query_group_count(url) or query_name(url))
     except KitError as error:
-        return f", and none answers at {url} ({error})"
-    return f", and the one at {url} serves another run" if is_of_others else ""
+        return f", and none responds at {url} ({error})"
+    return f", and the one at {url} serves another run" if is_in_use else ""
 
 
 def find_idle_lighthouse(outputs: Outputs, slurm: Slurm) -> tuple[str, LighthouseDir] | None:
-    """URL and folder of a lighthouse that this user has started, and that serves no run."""
+    """Return the URL and directory of one of this user's lighthouses that is up and idle, or None.
+
+    Releases the lighthouse's claim if the run that it served has no tasks left.
+    """
     for folder, address in reusable_lighthouses(outputs):
         is_up = not (folder.reachability_problem(address.url) or status_problem(address.url))
         if is_up and folder.release_if_ended(slurm):

@@ -1,4 +1,4 @@
-"""Numbers of replica groups, by the ids under which torchft knows them."""
+"""Map torchft replica IDs to replica group numbers."""
 
 from __future__ import annotations
 
@@ -13,42 +13,47 @@ _NUMBER = re.compile(r"(?<!\d)\d{1,6}$", re.ASCII)
 
 
 @functools.lru_cache(10_000)
-def parse_group_number(full: str) -> int | None:
-    """The number of a replica group: the digits (six at most) at the end of its name. torchft's id of a copy of it,
-    ``full``, is ``name:uuid``; the name alone; until 2025-03 the name with the uuid at its end; or a bare uuid."""
-    name = full.partition(":")[0]
+def parse_group_number(replica_id: str) -> int | None:
+    """Return the number (up to six digits) at the end of the name in a torchft replica ID, or None.
+
+    An ID identifies one instance of a group. It is ``name:uuid``, the name alone, the name directly followed by the
+    UUID (torchft before 2025-03), or a bare UUID.
+    """
+    name = replica_id.partition(":")[0]
     number = _NUMBER.search(_UUID.sub("", name))
     return int(number[0]) if number else None
 
 
 class GroupNumbering:
-    """Numbers of replica groups, by the ids in the quorums of one run.
+    """Assigns replica group numbers to the IDs in one run's quorums.
 
-    The digits at the end of a name are the number. Without them, or where groups share them, a new copy takes the
-    lowest number that no other member has: that of the group that was lost.
+    The trailing digits of a name are normally the group's number. If a name has none, or several groups share them, a
+    new instance gets the lowest number that no other quorum member has, which is normally the lost group's number.
     """
 
     def __init__(self) -> None:
         self._assigned: dict[str, int] = {}
-        """Numbers of the copies that have got one here."""
+        """Numbers assigned to IDs that have no usable number in their name."""
         self._ambiguous: set[int | None] = {None}
-        """Digits at the end of several names."""
+        """Trailing numbers that do not identify a group because several names share them."""
 
     def assign_numbers(self, ids: Sequence[str]) -> list[int]:
-        # A group of this kit may be there twice, when its old copy has just asked for the quorum and died.
-        count = Counter(parse_group_number(full) for full in ids if not full.startswith("replica_"))
+        """Return the group number of each member of a quorum, assigning and remembering new numbers as needed."""
+        # The launcher's groups (``replica_N``) are never ambiguous. One can appear twice if its previous instance died
+        # just after requesting the quorum.
+        count = Counter(parse_group_number(replica_id) for replica_id in ids if not replica_id.startswith("replica_"))
         self._ambiguous |= {number for number in count if count[number] > 1}
 
         taken = set(map(self.lookup, ids))
         free = (number for number in itertools.count() if number not in taken)
-        for full in ids:
-            if self.lookup(full) is None:
-                self._assigned[full] = next(free)
-        return [self.lookup(full) or 0 for full in ids]
+        for replica_id in ids:
+            if self.lookup(replica_id) is None:
+                self._assigned[replica_id] = next(free)
+        return [self.lookup(replica_id) or 0 for replica_id in ids]
 
-    def lookup(self, full: str) -> int | None:
-        """The number of an id, or of a name, if it has one already."""
-        if full in self._assigned:
-            return self._assigned[full]
-        number = parse_group_number(full)
+    def lookup(self, replica_id: str) -> int | None:
+        """Return the group number for an ID or name, or None if it has none yet."""
+        if replica_id in self._assigned:
+            return self._assigned[replica_id]
+        number = parse_group_number(replica_id)
         return None if number in self._ambiguous else number

@@ -1,7 +1,7 @@
-"""The guardian of a run, as a child process that is started again if it fails.
+"""Run the guardian (`launcher monitor --act`) as a child process and restart it when it fails.
 
-Its parent is the supervisor of the lighthouse. A run without torchft has none: then `start` runs this module in the
-background.
+The parent is normally the lighthouse supervisor. A run without torchft has no lighthouse, so `start_standalone` runs
+this module in the background instead.
 """
 
 from __future__ import annotations
@@ -16,41 +16,42 @@ from pathlib import Path
 from launcher.common.system import start_detached, terminate_processes
 from launcher.run import Outputs, RunDir
 
-#: Exit codes of a guardian whose run has ended.
+#: Guardian exit codes that mean that the run is over.
 RUN_OVER_EXIT_CODES = (0, 3)
-#: Seconds after which such a guardian is started again, because a task may be put back into the queue. (Sooner, the
-#: guardian would send its last alerts again.)
+#: Restart delay after the run is over. The guardian is restarted because a task may still be requeued. With a shorter
+#: delay, it would resend its last alerts.
 RESTART_AFTER_RUN_SECONDS = 900.0
-#: Seconds after which a guardian with any other exit code is started again.
+#: Restart delay after any other exit code.
 RESTART_DELAY_SECONDS = 5.0
-#: Seconds for a child process to end.
+#: Time that a child process gets to exit after SIGTERM.
 STOP_TIMEOUT_SECONDS = 5.0
 
 
-#: Seconds between two looks at it.
+#: Interval at which the standalone parent checks the guardian.
 POLL_INTERVAL_SECONDS = 1.0
 
 
 def guardian_argv(outputs: Outputs) -> list[str]:
-    """Looks after a run, given its name, until that or this process ends."""
-    until_this_ends = ["--with-parent", f"--parent={os.getpid()}"]
-    return [sys.executable, "-m", "launcher", "monitor", f"--outputs={outputs.root}", "--act", *until_this_ends]
+    """Return the command, without the run name, for a guardian that exits when this process does."""
+    parent_flags = ["--with-parent", f"--parent={os.getpid()}"]
+    return [sys.executable, "-m", "launcher", "monitor", f"--outputs={outputs.root}", "--act", *parent_flags]
 
 
 class GuardianProcess:
-    """`launcher monitor --act` for one run."""
+    """Manages the guardian process of one run."""
 
     def __init__(self, command: Sequence[str], run: RunDir, log: Path) -> None:
-        """``command``: gets the name of the run as its last argument."""
+        """The run name is appended to ``command``, and the guardian's output is appended to ``log``."""
         self.run_is_over = False
         self.start_at = 0.0
-        """When to start it (again), by the monotonic clock."""
+        """Earliest time of the next start or restart, on the monotonic clock."""
         self._command = [*command, run.name]
         self._run = run
         self._log_path = log
         self._process: subprocess.Popen[bytes] | None = None
 
     def ensure_running(self) -> None:
+        """Start the guardian if it is not running, its restart delay has passed, and the run may still need it."""
         if self._process is not None and (code := self._process.poll()) is not None:
             self._process = None
             self.run_is_over = code in RUN_OVER_EXIT_CODES
@@ -58,7 +59,7 @@ class GuardianProcess:
                 RESTART_AFTER_RUN_SECONDS if self.run_is_over else RESTART_DELAY_SECONDS
             )
 
-        has_finished = self.run_is_over and self._run.finished.exists()  # such a run needs no guardian
+        has_finished = self.run_is_over and self._run.finished.exists()  # A finished run needs no guardian.
         if self._process is None and not has_finished and time.monotonic() >= self.start_at:
             with self._log_path.open("ab") as log:
                 self._process = start_detached(self._command, log)
@@ -68,11 +69,11 @@ class GuardianProcess:
             terminate_processes([self._process], STOP_TIMEOUT_SECONDS)
 
 
-# -- without a lighthouse ------------------------------------------------------------------------
+# -- Runs without a lighthouse -------------------------------------------------------------------
 
 
 def start_standalone(run: RunDir, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    """Look after a run in the background, until it is over."""
+    """Start a detached process that keeps the guardian of ``run`` running until the run is over."""
     with guardian_log_path(run).open("ab") as log:
         return start_detached([sys.executable, "-m", __name__, str(run.path)], log, env)
 

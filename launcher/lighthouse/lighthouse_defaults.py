@@ -1,4 +1,4 @@
-"""Which port a lighthouse gets, and which lighthouse ends, if the command names none. Also warnings at startup."""
+"""Choose the port for `lighthouse up` and the target of `lighthouse down`, and produce startup warnings."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ from launcher.lighthouse.relay import listen_address, open_listener
 from launcher.run import Outputs
 from launcher.slurm import Slurm
 
-#: The first port that is tried, and how many are.
+#: The first port to try, and the number of consecutive ports to try.
 DEFAULT_PORT, PORT_SEARCH_RANGE = 29510, 200
 
 
 def choose_port(outputs: Outputs, host: str, name: str) -> int:
-    """The usual port for a new lighthouse, or the next one that is free.
+    """Return the port for a new lighthouse: the default port, or the next free one.
 
-    If this user has a lighthouse for any run in these outputs, its port, which is taken: jobs that are submitted by
-    hand would not know which of two is theirs. So a second one needs a port that a person has chosen.
+    If the search reaches one of this user's running, reusable lighthouses, its port is returned even though it is in
+    use, so that starting another one fails. Manually submitted jobs could not choose between two lighthouses, so a
+    second one requires an explicit port.
     """
-    own = {
+    own_paths = {
         folder.path for folder, address in reusable_lighthouses(outputs) if not folder.reachability_problem(address.url)
     }
     for port in range(DEFAULT_PORT, DEFAULT_PORT + PORT_SEARCH_RANGE):
@@ -36,11 +37,11 @@ def choose_port(outputs: Outputs, host: str, name: str) -> int:
             if name
             else LighthouseDir.for_url(outputs, format_url(host, port))
         )
-        if folder.path.exists() and not os.access(folder.path, os.W_OK):  # of another user
+        if folder.path.exists() and not os.access(folder.path, os.W_OK):  # It belongs to another user.
             continue
-        if folder.path in own or _is_port_free(host, port):
+        if folder.path in own_paths or _is_port_free(host, port):
             return port
-    return DEFAULT_PORT  # to open it fails, and says why
+    return DEFAULT_PORT  # Binding to this port will fail with an explanatory error.
 
 
 def _is_port_free(host: str, port: int) -> bool:
@@ -50,9 +51,15 @@ def _is_port_free(host: str, port: int) -> bool:
     return False
 
 
-def choose_lighthouse_to_stop(outputs: Outputs, usual: LighthouseDir, host: str) -> LighthouseDir:
-    """The lighthouse that `up` has started on this machine: the one at the usual port, else the only one. ``host`` is
-    its address for the nodes; empty: any."""
+def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: str) -> LighthouseDir:
+    """Return the lighthouse that `lighthouse down` should stop when the user names none.
+
+    The candidates are this user's reusable lighthouses on this machine. If ``host`` is not empty, they must be
+    published under it. Returns the only candidate if there is exactly one, otherwise ``default``.
+
+    Raises:
+        UsageError: There are several candidates, and ``default`` is not among them.
+    """
     candidates = [
         folder
         for folder, address in reusable_lighthouses(outputs)
@@ -60,10 +67,10 @@ def choose_lighthouse_to_stop(outputs: Outputs, usual: LighthouseDir, host: str)
         and host in ("", parse_url(address.url)[0])
         and not is_known_dead(address)
     ]
-    if len(candidates) > 1 and usual.path not in [folder.path for folder in candidates]:
+    if len(candidates) > 1 and default.path not in [folder.path for folder in candidates]:
         commands = ", ".join(f"`{LAUNCHER} lighthouse down --name {folder.name}`" for folder in candidates)
-        raise UsageError(f"{len(candidates)} lighthouses are up here: end the one that you mean by {commands}")
-    return candidates[0] if len(candidates) == 1 else usual
+        raise UsageError(f"{len(candidates)} lighthouses are up on this machine; stop one with {commands}")
+    return candidates[0] if len(candidates) == 1 else default
 
 
 def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> Iterator[str]:

@@ -1,7 +1,7 @@
-"""Reads what a lighthouse says: which replica groups are in the quorum, and for which groups the others wait.
+"""Parse a lighthouse log into events: quorum membership, committed steps, and waits for replica groups.
 
-`LighthouseLogParser` reads the log of any torchft lighthouse since 2024-10. Our supervisor has one, and writes the events
-that it finds, because a lighthouse prints a line with all members for each quorum. ``docs/programs.md`` has them.
+`LighthouseLogParser` supports the log of any torchft lighthouse since 2024-10. The supervisor stores these events
+instead of the raw log, which repeats the full member list for every quorum. ``docs/programs.md`` describes them.
 """
 
 from __future__ import annotations
@@ -41,17 +41,17 @@ def parse_shortage(status: str) -> QuorumShortage | None:
 
 @dataclass(slots=True)
 class QuorumWait:
-    """What happened since the newest quorum: who asked for the next one, and since when."""
+    """The pending requests for the next quorum."""
 
     since: float | None = None
-    """First request after the newest quorum, Unix seconds."""
+    """Unix time of the first request after the latest quorum, or None if there was no request."""
     requested: list[int] = field(default_factory=list)
     status: str = ""
-    """Newest status line that explains why there is no quorum; empty: there is none."""
+    """The latest status line if it explains why no quorum has formed, otherwise empty."""
 
     @classmethod
     def from_event(cls, event: Event) -> Self:
-        """What an event says of it, which may come from a file."""
+        """Return the event's ``waited`` field, which is a plain dict if the event was read from a file."""
         waited = event.get("waited") or {}
         return cls(**waited) if isinstance(waited, dict) else waited
 
@@ -60,67 +60,76 @@ _REQUEST = b" quorum request for replica "
 _QUORUM = b"Quorum! Quorum { quorum_id: "
 _STATUS = b"uorum status: "
 _LISTENING = b"Lighthouse listening on: "
-#: Bytes at the start of a line in which these words begin.
+#: The markers above are searched for in this many bytes at the start of a line.
 _MARKER_SEARCH_BYTES = 200
-#: Bytes at the start of a line in which its time stands.
+#: The timestamp is searched for in this many bytes at the start of a line.
 _TIMESTAMP_SEARCH_BYTES = 60
 _MEMBER = re.compile(
     rb'QuorumMember \{ replica_id: "([^"]{1,300})", address: "[^"]{0,1000}", '
     rb'store_address: "[^"]{0,1000}", step: (\d{1,15})\b'
 )
-#: Quorums after a change in which the first commit of the members is looked for.
+#: Limit on the number of quorums after a membership change that are searched for each member's first commit.
 MAX_QUORUMS_AFTER_CHANGE = 64
 
 
 class LighthouseLogParser:
-    """Finds the events in the log of a lighthouse. At each step, its lines are like these::
+    """Incremental parser that turns a lighthouse log into events.
+
+    A typical step logs these lines::
 
         … Received quorum request for replica train_0:3f-a
         … Received quorum request for replica train_1:81-c
         … Quorum status: Fast quorum found! …
         … Quorum! Quorum { quorum_id: 4, participants: [QuorumMember { replica_id: "train_0:3f-a", … step: 302, … }, …
 
-    As long as the same replica groups train together, the id of the quorum stays, and these lines tell nothing new.
-    Around a change, they tell which steps the groups have committed.
+    While the same replica groups train together, the quorum ID stays the same and these lines produce no events. Around
+    a membership change, they show which steps the groups committed.
     """
 
     def __init__(self, numbering: GroupNumbering | None = None, *, utc: bool = False) -> None:
-        """``names`` gets the groups' numbers, for readers of their text logs. ``utc``: its times are UTC, not local."""
+        """Create a parser for one log.
+
+        Args:
+            numbering: Receives the group numbers, so that parsers of the groups' text logs can share them.
+            utc: Interpret timestamps without a time zone as UTC instead of local time.
+        """
         self.quorum = Quorum()
-        """The newest one."""
+        """The latest quorum."""
         self._numbering = GroupNumbering() if numbering is None else numbering
         self._utc = utc
         self._latest_time = 0.0
-        """Time of the newest line whose time was needed: to read it takes longer than all else. 0: no line has had
-        one."""
+        """The most recently parsed timestamp, or 0 if there is none. Timestamps are parsed only when needed, because
+        that is the slowest part of reading a line."""
         self._latest_line = b""
-        """The newest one, but for empty ones."""
+        """The latest non-empty line."""
         self._deferred_lines = b""
-        """Lines of the last two quorums that were not read yet: they count if something new follows, or nothing at
-        all."""
+        """Unparsed lines of the last two quorums. They are parsed only if the next block cannot be skipped or the
+        current state is queried."""
 
-        # Of the newest quorum:
+        # State of the latest quorum:
         self._quorum_id = b""
         self._quorum_line = b""
-        """Its newest line. Most programs ask for a quorum at each step, and ours only when the members change."""
+        """The latest "Quorum!" line. Most trainers request a quorum at every step; the built-in trainer requests one
+        only when the membership changes."""
         self._previous_quorum_line = b""
-        """The line before that, perhaps of the quorum before."""
+        """The "Quorum!" line before that, which may have an earlier quorum ID."""
         self._quorum_requested_at: float | None = None
-        """When the first member has asked for that."""
+        """Time of the first request for the quorum in ``_quorum_line``."""
         self._uncommitted: dict[int, int] = {}
-        """Members that have not committed a step since they are together, with their steps at the change."""
+        """Members that have not committed since the membership change, mapped to their step at the change."""
         self._quorums_left = 0
-        """How long they are waited for."""
+        """Number of further quorums in which to wait for those commits."""
 
-        # Since that line:
+        # State since the latest "Quorum!" line:
         self._requests: set[bytes] = set()
-        """Ids of the members that have asked for the next quorum."""
+        """IDs of the replica groups that have requested the next quorum."""
         self._next_requested_at: float | None = None
-        """When the first of them did."""
+        """Time of the first of those requests."""
         self._status = b""
         self._reported_shortage: QuorumShortage | None = None
 
     def read(self, block: bytes) -> Iterator[Event]:
+        """Consume the next block of complete log lines and yield its events."""
         if start := self._skippable_bytes(block):
             self._deferred_lines = block[start:]
         else:
@@ -128,23 +137,26 @@ class LighthouseLogParser:
 
     def _read_lines(self, lines: bytes) -> Iterator[Event]:
         self._deferred_lines = b""
-        # What stands before the first time of all happened before it.
+        # Lines before the log's first timestamp are given that timestamp.
         self._latest_time = self._latest_time or self._parse_time(lines) or 0.0
         if not self._latest_time:
-            return  # nobody has told when anything has happened
+            return  # No timestamp has been seen yet, so events could not be dated.
 
         for line in lines.splitlines():
             yield from self._read_line(line)
             self._latest_line = line or self._latest_line
 
     def _skippable_bytes(self, block: bytes) -> int:
-        """How many bytes at its begin tell nothing new, because the same groups train on. That is most of a log."""
-        known = b"%s%s," % (_QUORUM, self._quorum_id)
-        newest = block.rfind(known)
-        # The ids of a lighthouse only grow.
-        if self._uncommitted or newest < 0 or newest != block.rfind(_QUORUM) or _LISTENING in block:
+        """Return how many leading bytes of ``block`` can be skipped because the quorum did not change.
+
+        This applies to most of a log. The last two "Quorum!" lines are never skipped.
+        """
+        current_marker = b"%s%s," % (_QUORUM, self._quorum_id)
+        last_match = block.rfind(current_marker)
+        # Quorum IDs only increase until a restart, so checking the block's last quorum is enough.
+        if self._uncommitted or last_match < 0 or last_match != block.rfind(_QUORUM) or _LISTENING in block:
             return 0
-        return block.rfind(b"\n", 0, max(0, block.rfind(known, 0, newest))) + 1
+        return block.rfind(b"\n", 0, max(0, block.rfind(current_marker, 0, last_match))) + 1
 
     def _read_line(self, line: bytes) -> Iterator[Event]:
         if (at := line.find(_REQUEST, 0, _MARKER_SEARCH_BYTES)) >= 0:
@@ -159,22 +171,22 @@ class LighthouseLogParser:
             url = _decode(line.partition(_LISTENING)[2])
             last = self._advance_time(self._latest_line)
             yield Event(t=self._advance_time(line), kind="listening", fields={"url": url, "last": last})
-            # A new lighthouse counts quorum ids from one again. No replica group has asked it yet.
+            # A restarted lighthouse numbers its quorums from 1 again and has no pending requests.
             self._quorum_id = b""
             self._clear_requests()
 
     def _read_quorum(self, line: bytes, at: int, t: float) -> Iterator[Event]:
-        """``at``: where its id begins."""
+        """Process a "Quorum!" line whose quorum ID starts at offset ``at``, and yield its events."""
         quorum_id = line[at : line.find(b",", at, at + 24)]
         if not quorum_id.isdigit():
-            return  # the line was cut off when the server died
+            return  # The line was truncated when the server died.
 
         members = [] if quorum_id == self._quorum_id else self._parse_members(line)
         if members:
             yield from self._read_new_quorum(line, quorum_id, members, t)
             return
 
-        # The same members ask for a quorum, mostly because they have committed a step.
+        # The same members requested another quorum, usually because they committed a step.
         self._record_quorum(line, t)
         if self._uncommitted:
             yield from self._steps_around_change()
@@ -187,7 +199,7 @@ class LighthouseLogParser:
             yield last
         self._record_quorum(line, t)
         self._quorum_id = quorum_id
-        self.quorum = Quorum(int(quorum_id), tuple(full for _, full, _ in members))
+        self.quorum = Quorum(int(quorum_id), tuple(replica_id for _, replica_id, _ in members))
 
         self._uncommitted = {number: step for number, _, step in members}
         self._quorums_left = MAX_QUORUMS_AFTER_CHANGE
@@ -196,7 +208,7 @@ class LighthouseLogParser:
         yield Event(t=t, kind="membership", fields=fields)
 
     def _record_quorum(self, line: bytes, t: float) -> None:
-        """There is a quorum: the requests until here were for that."""
+        """Store a "Quorum!" line and clear the pending requests, which that quorum satisfied."""
         self._previous_quorum_line = self._quorum_line
         self._quorum_line = line
         self._quorum_requested_at = self._next_requested_at or t
@@ -222,40 +234,46 @@ class LighthouseLogParser:
             if step <= self._uncommitted.get(number, -1)
         }
 
-    # -- how it stands -----------------------------------------------------------------------
+    # -- Current state -----------------------------------------------------------------------
 
     @property
     def waiting(self) -> QuorumWait:
-        """Who has asked for the next quorum, and why there is none."""
+        """The groups that have requested the next quorum, and the reason why it has not formed."""
         self._read_deferred_lines()
         numbers = {self._numbering.lookup(_decode(member)) for member in self._requests}
         status = _decode(self._status.partition(_STATUS)[2])
-        says_why = "need at least half" in status or "not participating stragglers" in status or parse_shortage(status)
+        explains_wait = (
+            "need at least half" in status or "not participating stragglers" in status or parse_shortage(status)
+        )
         return QuorumWait(
             since=self._next_requested_at,
             requested=sorted(number for number in numbers if number is not None),
-            status=status if says_why else "",
+            status=status if explains_wait else "",
         )
 
     @property
     def latest_steps_event(self) -> Event | None:
-        """The steps in the newest quorum, at the time at which the first member asked for it.
+        """A ``steps`` event for the latest quorum, dated at its first request, or None if there is no quorum.
 
-        That one had just committed a step, if the quorum before was for that step. Otherwise others may lie between.
+        ``just_committed`` is True if a member is exactly one step ahead of the previous quorum, so that the time of the
+        request is also the time of a commit. Otherwise, the commit may have happened earlier.
         """
         self._read_deferred_lines()
         steps = [(number, step) for number, _, step in self._parse_members(self._quorum_line)]
         if not steps or self._quorum_requested_at is None:
             return None
-        before = dict(_MEMBER.findall(self._previous_quorum_line))
-        now = _MEMBER.findall(self._quorum_line)
-        just_committed = any(full in before and int(step) == int(before[full]) + 1 for full, step in now)
+        previous_steps = dict(_MEMBER.findall(self._previous_quorum_line))
+        current_steps = _MEMBER.findall(self._quorum_line)
+        just_committed = any(
+            replica_id in previous_steps and int(step) == int(previous_steps[replica_id]) + 1
+            for replica_id, step in current_steps
+        )
         return Event(
             t=self._quorum_requested_at, kind="steps", fields={"steps": steps, "just_committed": just_committed}
         )
 
     def trailing_events(self) -> Iterator[Event]:
-        """Events that otherwise come with the next quorum: the newest steps, and which groups wait for it."""
+        """Yield the latest steps and pending requests, which would otherwise be reported only with the next quorum."""
         if self.latest_steps_event is not None:
             yield self.latest_steps_event
         if self.latest_steps_event is not None or parse_shortage(self.waiting.status):
@@ -274,20 +292,20 @@ class LighthouseLogParser:
         return Event(t=t, kind="waiting", fields={"waited": waiting})
 
     def _read_deferred_lines(self) -> None:
-        """They have no events."""
+        """Parse the deferred lines to update the state. They never produce events."""
         if self._deferred_lines:
             list(self._read_lines(self._deferred_lines))
 
-    # -- parts of a line ---------------------------------------------------------------------
+    # -- Parsing within a line ---------------------------------------------------------------
 
     def _parse_members(self, line: bytes) -> list[tuple[int, str, int]]:
-        """The members that a quorum line names: number, id and step."""
-        members = [(_decode(full), int(step)) for full, step in _MEMBER.findall(line)]
-        numbers = self._numbering.assign_numbers([full for full, _ in members])
-        return [(number, full, step) for number, (full, step) in zip(numbers, members, strict=True)]
+        """Return the group number, replica ID and step of each member in a "Quorum!" line."""
+        members = [(_decode(replica_id), int(step)) for replica_id, step in _MEMBER.findall(line)]
+        numbers = self._numbering.assign_numbers([replica_id for replica_id, _ in members])
+        return [(number, replica_id, step) for number, (replica_id, step) in zip(numbers, members, strict=True)]
 
     def _advance_time(self, line: bytes) -> float:
-        """Time of a line: its own, or that of the line before."""
+        """Store and return the time of ``line``, falling back to the previous line and then the last known time."""
         self._latest_time = (
             self._parse_time(line[:_TIMESTAMP_SEARCH_BYTES])
             or self._parse_time(self._latest_line[:_TIMESTAMP_SEARCH_BYTES])
@@ -299,5 +317,5 @@ class LighthouseLogParser:
         return time_in(_decode(text), utc=self._utc)
 
 
-def _decode(words: bytes) -> str:
-    return words.decode(errors="replace").strip("\r")
+def _decode(data: bytes) -> str:
+    return data.decode(errors="replace").strip("\r")

@@ -1,4 +1,4 @@
-"""Starts and ends the process of a lighthouse: its supervisor."""
+"""Start and stop a lighthouse's supervisor process."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from launcher.common.system import CommandRunner, run, start_detached, wait_unti
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import Address, LighthouseDir, is_supervisor_alive
 
-#: Seconds for a lighthouse to serve.
+#: Timeout for a new lighthouse to start serving.
 START_TIMEOUT_SECONDS = 30.0
-#: Seconds for its supervisor to end.
+#: Timeout for the supervisor to exit after a signal.
 STOP_TIMEOUT_SECONDS = 15.0
-#: Asks systemd whether it ends what a user has started, when this user logs out.
+#: Command that queries whether systemd kills a user's processes at logout.
 KILL_USER_PROCESSES_QUERY = (
     "busctl",
     "get-property",
@@ -30,58 +30,68 @@ KILL_USER_PROCESSES_QUERY = (
     "org.freedesktop.login1.Manager",
     "KillUserProcesses",
 )
-#: Users for whom systemd keeps what `systemd-run --user` has started.
+#: Contains a file for each user whose `systemd-run --user` services keep running after logout.
 LINGER_DIR = Path("/var/lib/systemd/linger")
-#: Where systemd has put this process.
+#: Shows whether this process belongs to a login session or to the user's service manager.
 CGROUP_FILE = Path("/proc/self/cgroup")
 
 
 def early_exit_risk(run: CommandRunner = run) -> str:
-    """Why a lighthouse would end on this machine before its run does; empty if it would not."""
+    """Return why a lighthouse started here might be killed before its run finishes, or an empty string."""
     if "SLURMD_NODENAME" in os.environ:
-        return "this shell is a job of Slurm, which ends all your programs here with the job"
+        return "this shell runs inside a Slurm job, and its processes are killed when that job ends"
 
     seconds, _ = resource.getrlimit(resource.RLIMIT_CPU)
     if seconds != resource.RLIM_INFINITY:
-        return f"a program on this machine may use the CPU for {seconds / 60:.0f} min only (`ulimit -t`)"
+        return f"processes on this machine are limited to {seconds / 60:.0f} min of CPU time (`ulimit -t`)"
 
-    with contextlib.suppress(BlindError):  # a machine without systemd
+    with contextlib.suppress(BlindError):  # The machine may not have systemd.
         if run(KILL_USER_PROCESSES_QUERY).stdout.strip() == "b true" and not _survives_logout():
-            return "this machine ends your programs when you log out"
+            return "this machine kills your processes when you log out"
     return ""
 
 
 def _survives_logout() -> bool:
-    """Whether this process may stay when its user logs out.
+    """Return True if this process would survive a logout when systemd's ``KillUserProcesses`` is on.
 
-    systemd then ends all that was started in the session of this login, also if the user lingers.
+    systemd kills everything in the login session even if lingering is enabled, so the process must also run outside
+    that session.
     """
-    is_outside = "/user@" in CGROUP_FILE.read_text()
-    return is_outside and (LINGER_DIR / getpass.getuser()).exists()
+    is_outside_session = "/user@" in CGROUP_FILE.read_text()
+    return is_outside_session and (LINGER_DIR / getpass.getuser()).exists()
 
 
 def check_name_ownership(folder: LighthouseDir) -> None:
-    """Refuse a name that a lighthouse of another user has. If that one can be replaced, it would end, and its run would
-    have a guardian without rights."""
-    is_closed = folder.path.exists() and not os.access(folder.path, os.W_OK)
-    address = None if is_closed else folder.address()
-    is_of_another = (
+    """Raise UsageError if the lighthouse directory is not writable or another user's lighthouse is running in it.
+
+    Replacing that lighthouse would stop it and leave its run with a guardian that has no permission to manage the run.
+    """
+    is_read_only = folder.path.exists() and not os.access(folder.path, os.W_OK)
+    address = None if is_read_only else folder.address()
+    belongs_to_other_user = (
         address is not None and address.user != getpass.getuser() and not folder.reachability_problem(address.url)
     )
-    if is_closed or is_of_another:
+    if is_read_only or belongs_to_other_user:
         raise UsageError(
-            f"another user has a lighthouse with the name {folder.name}: choose another one with --name, or with "
+            f"another user has a lighthouse named {folder.name}: choose a different name with --name, or with "
             "TFT_LIGHTHOUSE_NAME for a job"
         )
 
 
-def start_lighthouse(words: Sequence[str], folder: LighthouseDir, env: Mapping[str, str] | None = None) -> Address:
-    """Run ``launcher lighthouse up …`` in the background, given its words from ``lighthouse`` on, and wait until the
-    lighthouse answers. If it does not, raise a KitError with the output of its supervisor."""
-    command = [sys.executable, "-m", "launcher", *(word for word in words if word != "--detach")]
+def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[str, str] | None = None) -> Address:
+    """Run ``launcher lighthouse up …`` in the background, wait until it responds, and return its address.
+
+    Args:
+        args: The command-line arguments, starting with ``lighthouse``. ``--detach`` is removed.
+
+    Raises:
+        KitError: The lighthouse did not start or is unreachable. The supervisor is terminated, and the message is its
+            output or a diagnosis. This is a UsageError if the supervisor exited with one.
+    """
+    command = [sys.executable, "-m", "launcher", *(arg for arg in args if arg != "--detach")]
     folder.path.mkdir(parents=True, exist_ok=True)
     with folder.supervisor_log.open("ab") as log:
-        old_output = log.tell()
+        log_offset = log.tell()
         process = start_detached(command, log, env)
 
     try:
@@ -97,27 +107,30 @@ def start_lighthouse(words: Sequence[str], folder: LighthouseDir, env: Mapping[s
 
     problem = _unreachable_reason(folder, process.pid) if process.poll() is None else ""
     process.terminate()
-    output = folder.supervisor_log.read_bytes()[old_output:].decode(errors="replace").strip()
-    kind = UsageError if process.wait(STOP_TIMEOUT_SECONDS) == UsageError.exit_code else KitError
+    output = folder.supervisor_log.read_bytes()[log_offset:].decode(errors="replace").strip()
+    error_type = UsageError if process.wait(STOP_TIMEOUT_SECONDS) == UsageError.exit_code else KitError
     if problem:
         raise KitError(problem)
-    why = f" ({full})" if (full := probe_disk_full(folder.path)) else ", and said nothing"
-    raise kind(output.removeprefix("error: ") or f"the lighthouse did not start{why}")
+    detail = f" ({disk_error})" if (disk_error := probe_disk_full(folder.path)) else " and produced no output"
+    raise error_type(output.removeprefix("error: ") or f"the lighthouse did not start{detail}")
 
 
 def _unreachable_reason(folder: LighthouseDir, pid: int) -> str:
-    """Why nobody reaches a lighthouse that was started here; empty if one can, or if it is not ready."""
+    """Return why the lighthouse of supervisor ``pid`` is unreachable.
+
+    Returns an empty string if it responds or has not published its address yet.
+    """
     address = folder.address()
-    if address is None or address.pid != pid or not (why := status_problem(address.url)):
+    if address is None or address.pid != pid or not (problem := status_problem(address.url)):
         return ""
     return (
-        f"the lighthouse has started on {os.uname().nodename}, and {address.url} does not answer ({why}): if "
+        f"the lighthouse started on {os.uname().nodename}, but {address.url} does not respond ({problem}): if "
         "`lighthouse_host` is set, it must be an address of this machine"
     )
 
 
 def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
-    """Where the lighthouse of a supervisor answers; None while it does not."""
+    """Return the address that supervisor ``pid`` published if the lighthouse responds there, otherwise None."""
     address = folder.address()
     if address is None or address.pid != pid or folder.reachability_problem(address.url) or status_problem(address.url):
         return None
@@ -125,21 +138,24 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 
 
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
-    """End a lighthouse; returns whether there was one."""
+    """Stop a lighthouse and withdraw its address. Return True if it was running.
+
+    Sends SIGTERM, then SIGKILL after a timeout. Raises BlindError if the lighthouse is on another machine.
+    """
     address = folder.address()
-    number = folder.latest_generation()
+    generation = folder.latest_generation()
     if address is None:
         return False
 
     if not is_supervisor_alive(address):
-        folder.withdraw(number)
+        folder.withdraw(generation)
         echo(f"{address.url} was published, but its process {address.pid} is gone: cleaned up")
         return False
 
-    for kind in (signal.SIGTERM, signal.SIGKILL):
+    for stop_signal in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
-            os.kill(address.pid, kind)
+            os.kill(address.pid, stop_signal)
         if wait_until(lambda: not is_supervisor_alive(address), STOP_TIMEOUT_SECONDS):
-            folder.withdraw(number)
+            folder.withdraw(generation)
             return True
-    raise KitError(f"process {address.pid} does not end, not even by SIGKILL")
+    raise KitError(f"lighthouse process {address.pid} did not exit, even after SIGKILL")

@@ -1,4 +1,4 @@
-"""Turns the output of torchft's server into events."""
+"""Read the output of torchft's lighthouse server and turn it into events."""
 
 from __future__ import annotations
 
@@ -14,28 +14,29 @@ from launcher.common.events import Event
 from launcher.lighthouse.client import parse_url
 from launcher.lighthouse.log_parser import LighthouseLogParser, QuorumWait
 
-#: Seconds between two looks at how the server stands.
+#: Interval between checks of the parser's state.
 POLL_INTERVAL_SECONDS = 1.0
-#: Seconds after which a wait for a quorum becomes an event.
+#: Minimum duration of a wait for a quorum before it is reported as an event.
 WAIT_EVENT_THRESHOLD_SECONDS = 1.0
-#: Seconds between two events with the newest steps.
+#: Minimum interval between events that report the latest steps.
 STEPS_EVENT_INTERVAL_SECONDS = 30.0
-#: Bytes that are read in one go.
+#: Maximum size of one read from the pipe.
 CHUNK_BYTES = 1 << 20
 
 
 class ServerOutputReader:
-    """Reads what the servers print, one after the other.
+    """Reads the output of successive server processes from one pipe and queues the resulting events.
 
-    A thread does this, and never touches a shared file, which may hang: a server whose output is not read stops.
+    A server blocks when its output is not read. Reading therefore happens in a dedicated thread that does not write the
+    events to shared storage, which can hang.
     """
 
     def __init__(self, echo: Callable[[str], None]) -> None:
-        """``echo``: gets the lines that mean no event, such as errors."""
+        """Start the reader thread. ``echo`` receives every line except torchft's INFO lines, for example errors."""
         self._read_fd, self.write_fd = os.pipe()
-        """``output`` is where the servers print."""
+        """The servers write their output to ``write_fd``."""
         self.endpoint: tuple[str, int] | None = None
-        """Host and port of the server; None while there is none."""
+        """Host and port of the server, or None while no server is listening."""
         self.events: queue.SimpleQueue[Event] = queue.SimpleQueue()
         self.parser = LighthouseLogParser(utc=True)
         self._echo = echo
@@ -45,20 +46,20 @@ class ServerOutputReader:
         threading.Thread(target=self._read_loop, name="listener", daemon=True).start()
 
     def reset(self) -> None:
-        """Discard the state: another run is served from now on."""
+        """Discard the parser's state when the lighthouse switches to another run."""
         self.parser = LighthouseLogParser(utc=True)
 
     def _read_loop(self) -> None:
-        half_line = b""
-        looked_at = 0.0
+        partial_line = b""
+        polled_at = 0.0
         while True:
             has_output = select.select([self._read_fd], [], [], POLL_INTERVAL_SECONDS)[0]
             if has_output:
-                lines, newline, half_line = (half_line + os.read(self._read_fd, CHUNK_BYTES)).rpartition(b"\n")
+                lines, newline, partial_line = (partial_line + os.read(self._read_fd, CHUNK_BYTES)).rpartition(b"\n")
                 if lines:
                     self._handle_lines(lines + newline)
-            if time.monotonic() - looked_at >= POLL_INTERVAL_SECONDS:
-                looked_at = time.monotonic()
+            if time.monotonic() - polled_at >= POLL_INTERVAL_SECONDS:
+                polled_at = time.monotonic()
                 self.emit_state_events(time.time())
 
     def _handle_lines(self, lines: bytes) -> None:
@@ -72,7 +73,7 @@ class ServerOutputReader:
                 self._echo(line.decode(errors="replace"))
 
     def emit_state_events(self, now: float) -> None:
-        """Make events of a long wait for groups, and now and then of the newest steps."""
+        """Queue an event when a long quorum wait starts, changes or ends, and periodically for the latest steps."""
         waiting = self.parser.waiting
         if waiting.since is None or now - waiting.since < WAIT_EVENT_THRESHOLD_SECONDS:
             waiting = QuorumWait()
@@ -81,8 +82,8 @@ class ServerOutputReader:
             self.events.put(Event(t=now, kind="waiting", fields={"waited": waiting}))
 
         steps = self.parser.latest_steps_event
-        is_time = time.monotonic() - self._reported_steps_at >= STEPS_EVENT_INTERVAL_SECONDS
-        if steps is not None and steps != self._reported_steps and is_time:
+        is_due = time.monotonic() - self._reported_steps_at >= STEPS_EVENT_INTERVAL_SECONDS
+        if steps is not None and steps != self._reported_steps and is_due:
             self._reported_steps = steps
             self._reported_steps_at = time.monotonic()
             self.events.put(replace(steps, kind="newest"))

@@ -185,7 +185,7 @@ def test_after_a_restart_all_groups_go_on_together(workspace: Workspace, port: s
             assert after
             assert {size for _, size in after} == {3}
             assert after[0][0] > newest + 50, "a manager that gets an id again stalls"
-        assert "starting it again" in folder.supervisor_log.read_text()
+        assert "restarting it" in folder.supervisor_log.read_text()
         # The supervisor writes what the server says a little later.
         newest_events = [("membership", 3), ("listening", 0), ("membership", 3)]
         eventually(lambda: told(folder)[-3:] == newest_events, 20, "the story is written")
@@ -226,7 +226,7 @@ def test_who_does_not_know_the_secret_is_kept_out_of_a_run(
         count = len(ours.quorums)
         eventually(lambda: len(ours.quorums) > count + 3, 20, "its group goes on")
         assert (ours.size, len(stranger.quorums)) == (1, before)
-        assert "127.0.0.1 was refused" in folder.supervisor_log.read_text()
+        assert "127.0.0.1 was rejected" in folder.supervisor_log.read_text()
 
         address = folder.address()
         assert address is not None

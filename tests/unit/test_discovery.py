@@ -51,7 +51,7 @@ def test_without_a_published_lighthouse_one_of_torchft_is_taken_if_no_other_run_
     deadline = time.monotonic() + 20
     while "refused" not in status_problem(url) and time.monotonic() < deadline:
         time.sleep(0.01)
-    with pytest.raises(NoLighthouseError, match=f"and none answers at {url} .Connection refused"):
+    with pytest.raises(NoLighthouseError, match=f"and none responds at {url} .Connection refused"):
         discover_lighthouse(Outputs(tmp_path), "", print, url)
 
 
@@ -82,7 +82,7 @@ def test_a_lighthouse_of_this_user_is_better_than_that_of_another_one(tmp_path: 
 
     own.withdraw(own.latest_generation())
     assert discover_lighthouse(outputs, "", said.append)[0] == urls[0]
-    assert said == ["the lighthouse is of alice: its guardian cannot start lost replica groups of other users again"]
+    assert said == ["the lighthouse belongs to alice; its guardian cannot restart other users' replica groups"]
 
 
 def test_a_lighthouse_of_another_user_is_better_than_one_that_was_killed(tmp_path: Path, urls: list[str]) -> None:
@@ -96,7 +96,7 @@ def test_a_lighthouse_of_another_user_is_better_than_one_that_was_killed(tmp_pat
         own = Address(url=url, host="login", pid=1, identity="", user=getpass.getuser())
         LighthouseDir.for_url(outputs, urls[1]).publish(own)
         assert discover_lighthouse(outputs, "", said.append)[0] == urls[0]
-    assert [line[:28] for line in said] == ["the lighthouse is of alice: "]
+    assert [line[:33] for line in said] == ["the lighthouse belongs to alice; "]
 
 
 def test_a_lighthouse_that_another_user_keeps_closed_is_left_out(
@@ -125,7 +125,7 @@ def test_a_lighthouse_that_is_not_published_has_no_guardian(tmp_path: Path) -> N
     said: list[str] = []
     url = f"http://127.0.0.1:{Relay(lambda: None, name='of another folder').port}"
     assert discover_lighthouse(Outputs(tmp_path), url, said.append)[0] == url
-    assert said == [f"the lighthouse {url} is not published here: no guardian looks after the run"]
+    assert said == [f"the lighthouse {url} is not published here, so the run has no guardian"]
 
 
 def test_a_lighthouse_whose_run_has_ended_is_free(

@@ -47,12 +47,12 @@ def test_a_machine_may_end_it_at_logout(fake_run: FakeRun, tmp_path: Path) -> No
 
 def test_a_machine_may_limit_its_time(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (3600, 3600))
-    assert "may use the CPU for 60 min only" in early_exit_risk(fake_run)
+    assert "limited to 60 min of CPU time" in early_exit_risk(fake_run)
 
 
 def test_in_a_job_it_ends_with_the_job(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SLURMD_NODENAME", "w1")
-    assert "is a job of Slurm" in early_exit_risk(fake_run)
+    assert "runs inside a Slurm job" in early_exit_risk(fake_run)
 
 
 def test_a_lighthouse_with_the_address_of_another_machine_is_explained(tmp_path: Path) -> None:

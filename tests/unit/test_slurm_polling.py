@@ -101,7 +101,8 @@ def test_the_lighthouse_is_asked_where_it_is_now(
     assert slurm_polling.query_cluster_status(recorded, Slurm(fake_run)).lighthouse_error == f"{url} refuses"
     folder.publish(moved, "killed")
     assert (
-        "another program has its port" in slurm_polling.query_cluster_status(recorded, Slurm(fake_run)).lighthouse_error
+        "another program is using its port"
+        in slurm_polling.query_cluster_status(recorded, Slurm(fake_run)).lighthouse_error
     )
 
 
