@@ -187,7 +187,7 @@ def test_near_its_time_limit_a_group_leaves_between_two_steps(going: Training) -
 @pytest.mark.release
 def test_a_task_whose_launcher_was_killed_is_requeued(going: Training) -> None:
     gone = going.after(lambda: copy_of(going.rank(1))[0].kill())
-    assert "its launcher ended without a word" in gone.why
+    assert "the group's launcher exited without reporting a reason" in gone.why
     assert "guardian: replica 1 is requeued" in going.workspace.launcher("monitor", going.run.name, "--once")
 
 

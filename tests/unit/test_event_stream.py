@@ -180,7 +180,7 @@ def test_the_log_of_another_program_does_not_look_healthy(tmp_path: Path, is_of_
     said: list[str] = []
     with Watcher.for_log_files(log, []) if is_of_lighthouse else Watcher.for_log_files(None, [log]) as watcher:
         assert print_status(watcher, echo=said.append) == BlindError.exit_code
-    assert "nothing in it is of torchft" in "\n".join(said)
+    assert "the file contains no torchft output" in "\n".join(said)
 
 
 def test_a_log_of_errors_may_have_nothing_of_torchft(tmp_path: Path) -> None:

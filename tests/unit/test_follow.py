@@ -101,7 +101,7 @@ def test_a_run_that_was_cancelled_has_an_exit_code_of_its_own(over: RunDir, fake
     over.guardian_events.write_text('{"t": 1795183700, "kind": "cancel", "replica": null}\n')
     code, text = follow(over, fake_run)
     assert code == CriticalError.exit_code
-    assert "the run is cancelled at step 1" in text
+    assert "the run was cancelled at step 1" in text
     assert "ended_early" not in text
 
 

@@ -334,7 +334,7 @@ def test_a_hang_begins_with_the_last_commit() -> None:
 def test_the_loss_of_the_lighthouse_begins_with_its_last_word() -> None:
     state = training()
     happen(state, 150.0, "listening", url="http://l:1", last=149.0)
-    assert "the lighthouse is back, 1.5 s after its loss" in commit(state, 150.5, 21, 0)
+    assert "the lighthouse recovered 1.5 s after its loss" in commit(state, 150.5, 21, 0)
 
 
 def test_groups_that_are_lost_without_a_word_are_missed() -> None:

@@ -1,8 +1,9 @@
-"""From log files and Slurm to events.
+"""Turn log files and Slurm's status into events.
 
-- `event_stream.py`: all log files of a run, as one stream of events; `line_reader.py`: their lines
-- `text_logs.py`: events in the text logs of any training with torchft; `line_prefixes.py`: what other programs put
-  before their lines
-- `standalone_logs.py`: logs of other programs, with clocks of their own
-- `slurm_polling.py`: asks Slurm, and makes events of its answers
+- `event_stream.py`: merges the log files of a run into one event stream
+- `line_reader.py`: reads a growing, rotated or compressed log file
+- `line_prefixes.py`: strips the prefixes that log collectors add to lines
+- `text_logs.py`: parses the text logs of any torchft training job
+- `standalone_logs.py`: classifies individual log files and corrects their clock offsets
+- `slurm_polling.py`: queries Slurm and derives events from its responses
 """

@@ -1,4 +1,4 @@
-"""The log files of a run, read as they grow, and turned into one stream of events."""
+"""Read the log files of a run as they grow, and merge them into one stream of events."""
 
 from __future__ import annotations
 
@@ -17,53 +17,64 @@ from launcher.monitor.logs.line_reader import LineReader
 from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TextLogParser
 from launcher.run import FINISHED_FILE
 
-#: What logrotate and people add to the name of an old log.
+#: The suffix that logrotate or a user adds to a rotated or compressed log.
 _ROTATION_SUFFIX = re.compile(r"(?:[.-]\d+)*(?:\.(?:gz|bz2|xz))?$")
 
 
 class LogFile:
     def __init__(
-        self, path: Path, reader: LighthouseLogParser | TextLogParser | None = None, ahead: float | None = None
+        self, path: Path, reader: LighthouseLogParser | TextLogParser | None = None, clock_offset: float | None = None
     ) -> None:
-        """``reader`` makes events of the file's lines; None: they are events. ``ahead``: seconds by which the clock of
-        a single file is ahead of the lighthouse's; None: the file may grow."""
+        """Prepare to read the file incrementally.
+
+        Args:
+            reader: The parser for a text log, or None if the file contains JSON events.
+            clock_offset: For a standalone log, the seconds by which its clock is ahead of the lighthouse's. None for a
+                file in a run directory, which is never checked for reversed line order.
+        """
         self.path = path
         self.reader = reader
         self.has_events = False
-        self._clock_offset = ahead or 0.0
+        self._clock_offset = clock_offset or 0.0
         self._latest_time = 0.0
-        self._lines = LineReader(path, is_static=ahead is not None)
+        self._lines = LineReader(path, is_static=clock_offset is not None)
 
-    def events(self, blind: dict[str, str]) -> Iterator[Event]:
-        """Events in the lines that are new and complete; ``blind`` gets why the file cannot be read."""
+    def events(self, read_errors: dict[str, str]) -> Iterator[Event]:
+        """Yield the events in new, complete lines. A read error is stored in ``read_errors`` instead of raised."""
         try:
             for data, is_past in self._lines.read_blocks():
                 events = self.reader.read(data) if self.reader else read_events(data, is_past=is_past)
                 for event in events:
                     self.has_events = True
-                    # Version 1.2 wrote no time if two programs wrote into one line of a lighthouse's log.
+                    # Version 1.2 wrote events without a time when two processes wrote to the same lighthouse log line.
                     self._latest_time = event.t or self._latest_time
                     t = self._latest_time - self._clock_offset
                     yield event if event.t == t else replace(event, t=t)
         except OSError as error:
-            blind[str(self.path)] = error.strerror or str(error)
+            read_errors[str(self.path)] = error.strerror or str(error)
 
 
 class EventSource:
+    """A set of log files that are read together as one event stream."""
+
     def __init__(self, logs: Sequence[LogFile] = ()) -> None:
         self.read_errors: dict[str, str] = {}
-        """What could not be read at the last look, with why."""
+        """Error messages from the latest read, keyed by path."""
         self.clock_offsets: Mapping[Path, float] = {}
-        """Logs whose clocks are ahead of that of the lighthouse, and by how many seconds."""
+        """Seconds by which each skewed log's clock is ahead of the lighthouse's."""
         self.logs_without_events: Sequence[str] = ()
-        """Files that could be read, and have no events."""
+        """Files that are readable but contain no events."""
         self.has_finished = False
-        """Whether the run has the file that marks it as finished."""
+        """Whether the run directory contains the marker file of a finished run."""
         self._logs = [*logs]
 
     def read_new_events(self, *, final: bool) -> Iterator[Event]:
-        """What is new in all files, nearly in the order of time. ``final``: also tell what the next quorum would, as of
-        the newest commits."""
+        """Yield the new events from all files in approximate time order, and refresh ``read_errors``.
+
+        Args:
+            final: Also yield the lighthouse events that would otherwise wait for the next quorum, such as the latest
+                steps.
+        """
         self.read_errors.clear()
         self._discover_files()
         yield from heapq.merge(*(log.events(self.read_errors) for log in self._logs), key=attrgetter("t"))
@@ -75,20 +86,19 @@ class EventSource:
             )
 
     def _discover_files(self) -> None:
-        """Before the logs are read: look for new ones."""
+        """Update the list of log files. Subclasses override this hook, which runs before each read."""
 
     def _validate_files(self) -> None:
-        """After the logs were read: see whether they are what they should be."""
+        """Check that the logs had the expected content. Subclasses override this hook, which runs after each read."""
 
 
-# -- a run of this kit -----------------------------------------------------------------------
+# -- Run directories -------------------------------------------------------------------------
 
 
 class RunDirSource(EventSource):
-    """The files in the folder of a run.
+    """The log files in a run directory.
 
-    They are found by listing the folder, because on a network file system a name that was asked for too early seems to
-    be missing for a minute.
+    Files are found by listing the directory, because a network file system can cache a failed lookup for a minute.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -104,10 +114,10 @@ class RunDirSource(EventSource):
             return
 
         self.has_finished = FINISHED_FILE in names
-        self._logs = [log for log in self._logs if log.path.name in names]  # somebody may have removed some
+        self._logs = [log for log in self._logs if log.path.name in names]  # Drop deleted files.
 
         new = names - {log.path.name for log in self._logs}
-        if self._has_listed:  # a log that is packed now was read before
+        if self._has_listed:  # A newly rotated log was already read under its original name.
             new = {name for name in new if name == unrotated_name(name)}
         self._has_listed = True
         logs = (_make_log_file(self._folder / name) for name in sorted(new, key=_log_sort_key))
@@ -115,36 +125,36 @@ class RunDirSource(EventSource):
 
 
 def _log_sort_key(name: str) -> tuple[int, str, bool]:
-    """Sorts files. The numbers in their names grow, and an old part comes before what follows it."""
-    usual = unrotated_name(name)
-    return len(usual), usual, name == usual
+    """Return a key that sorts log names by their numbers, with rotated parts before the current file."""
+    base_name = unrotated_name(name)
+    return len(base_name), base_name, name == base_name
 
 
 def _make_log_file(path: Path) -> LogFile | None:
-    usual = unrotated_name(path.name)
-    if usual.startswith("lighthouse."):
-        return LogFile(path, None if usual.endswith(".jsonl") else LighthouseLogParser())
-    if usual.endswith(".jsonl"):
+    base_name = unrotated_name(path.name)
+    if base_name.startswith("lighthouse."):
+        return LogFile(path, None if base_name.endswith(".jsonl") else LighthouseLogParser())
+    if base_name.endswith(".jsonl"):
         return LogFile(path)
-    if usual.endswith((".out", ".err")):
+    if base_name.endswith((".out", ".err")):
         return LogFile(path, TextLogParser(replica_from_filename(path), EXTERNAL_PATTERNS))
     return None
 
 
-# -- names of files --------------------------------------------------------------------------
+# -- File names ------------------------------------------------------------------------------
 
 
 def unrotated_name(name: str) -> str:
-    """The name that an old log had before logrotate, or a person, has packed it."""
+    """Return a log's file name without rotation and compression suffixes."""
     return _ROTATION_SUFFIX.sub("", name)
 
 
 def is_event_log(path: Path) -> bool:
-    """Whether a file has events of this kit, and not a text."""
+    """Return True if the file name indicates JSON events instead of a text log."""
     return unrotated_name(path.name).endswith(".jsonl")
 
 
 def replica_from_filename(path: Path) -> int | None:
-    """The number of a replica group. Logs of array tasks end in it, as ``tft-12_3.err``."""
+    """Return the replica group number from an array task's log name, such as 3 for ``tft-12_3.err``, or None."""
     number = re.search(r"_(\d+)\.\w+$", unrotated_name(path.name))
     return int(number[1]) if number else None

@@ -1,7 +1,7 @@
-"""The lines of one log file, as they are written.
+"""Read the lines of a log file incrementally as it grows.
 
-A file is opened anew for each part, because only then a network file system shows what another node has written. A log
-may be replaced by an empty one of the same name, as logrotate does.
+The file is reopened for each chunk, because a network file system guarantees to show another node's writes only after
+an open. If the file is replaced or truncated, as logrotate does, reading restarts from the top.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from launcher.common.decompress import open_decompressed
 from launcher.common.timestamps import time_in
 from launcher.monitor.logs.line_prefixes import TIMESTAMP_SEARCH_BYTES, PrefixStripper
 
-#: Bytes that are read in one go, at least.
+#: Initial read size. It grows if a line does not fit.
 CHUNK_BYTES = 1 << 19
-#: Lines whose times are compared, to see in which order they are.
+#: Maximum number of lines that are sampled to detect reverse chronological order.
 ORDER_SAMPLE_LINES = 200
 
 
 def is_reversed(block: bytes) -> bool:
-    """Whether the newest line comes first, as where Grafana or Kibana has saved a log."""
+    """Return True if the lines are in reverse chronological order, as in an export from Grafana or Kibana."""
     lines = block.split(b"\n")
     times = [
         time_in(line[:TIMESTAMP_SEARCH_BYTES].decode(errors="replace"))
@@ -39,14 +39,14 @@ def is_reversed(block: bytes) -> bool:
 
 
 def read_lines_reversed(file: IO[bytes]) -> Iterator[bytes]:
-    """The lines of a file, the last one first, many at a time."""
+    """Yield blocks of a file's lines in reverse order, starting with the last line."""
     rest = b""
     end = file.seek(0, os.SEEK_END)
     while end:
         start = max(0, end - CHUNK_BYTES)
         file.seek(start)
         block = file.read(end - start) + rest
-        # The first line may begin in the block before.
+        # The first line may start in the preceding block.
         first = (block.find(b"\n") + 1 or len(block)) if start else 0
         if lines := block[first:].removesuffix(b"\n"):
             yield b"\n".join(reversed(lines.split(b"\n"))) + b"\n"
@@ -55,24 +55,27 @@ def read_lines_reversed(file: IO[bytes]) -> Iterator[bytes]:
 
 
 class LineReader:
-    """The lines of one file that were not read yet."""
+    """Reads one log file and tracks the position between reads."""
 
     def __init__(self, path: Path, *, is_static: bool = False) -> None:
-        """``is_saved``: another program may have saved the file, which does not grow."""
+        """Set ``is_static`` if the file may be an export from another program, whose lines may be in reverse order."""
         self._path = path
         self._is_static = is_static
         self._offset = 0
-        """Of the first line that was not read yet."""
+        """Byte offset of the first unread line."""
         self._read_size = CHUNK_BYTES
         self._inode: int | None = None
-        """Number that the file system gave the file."""
+        """Inode number at the previous read, used to detect that the file was replaced."""
         self._is_read_once = False
         self._strip_prefixes: PrefixStripper | None = None
-        """None: the file was never open."""
+        """None until the first read."""
 
     def read_blocks(self) -> Iterator[tuple[bytes, bool]]:
-        """What is new and complete: whole lines, and whether they are past, because much more follows or the file is
-        packed. Raises OSError if the file cannot be read."""
+        """Yield ``(lines, is_past)`` for each block of new, complete lines, with collector prefixes removed.
+
+        ``is_past`` is True if the block is not near the end of the file, or if the file had to be converted (see
+        `_read_converted_lines`). Raises OSError if the file cannot be read.
+        """
         if self._strip_prefixes is None:
             self._strip_prefixes = PrefixStripper(self._path.stat().st_mtime)
             for lines in self._read_converted_lines():
@@ -86,26 +89,29 @@ class LineReader:
                 self._offset += len(lines)
                 yield self._strip_prefixes(lines), is_past
             elif len(data) < self._read_size:
-                return  # half a line at most
+                return  # At most a partial line remains.
             else:
-                self._read_size *= 16  # with many replica groups, a line has a megabyte
+                self._read_size *= 16  # With many replica groups, one line can be a megabyte long.
 
     def _read_chunk(self) -> tuple[bytes, int]:
-        """What follows, and the size of the whole file."""
+        """Return the next chunk and the file size. Resets the offset if the file was replaced or truncated."""
         with self._path.open("rb", buffering=0) as file:
-            state = os.fstat(file.fileno())
-            is_another_file = self._inode not in (None, state.st_ino) or state.st_size < self._offset
-            if is_another_file:
+            stat = os.fstat(file.fileno())
+            was_replaced = self._inode not in (None, stat.st_ino) or stat.st_size < self._offset
+            if was_replaced:
                 self._offset = 0
-            self._inode = state.st_ino
-            return os.pread(file.fileno(), self._read_size, self._offset), state.st_size
+            self._inode = stat.st_ino
+            return os.pread(file.fileno(), self._read_size, self._offset), stat.st_size
 
     def _read_converted_lines(self) -> Iterator[bytes]:
-        """Everything in the file, if it is packed: such a file does not grow."""
+        """Yield all lines of a compressed, UTF-16 or reversed file, and nothing for a plain file.
+
+        Such a file is assumed not to grow, so it is read only once.
+        """
         with self._path.open("rb") as file:
             try:
                 content: Any = open_decompressed(file)
-                if content.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):  # as PowerShell writes it
+                if content.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):  # PowerShell writes UTF-16.
                     content = codecs.EncodedFile(content, "utf-8", "utf-16")
                 self._is_read_once = content is not file
                 rest = content.read(CHUNK_BYTES) if self._is_static else b""
@@ -121,6 +127,6 @@ class LineReader:
                     lines, end, rest = (rest + data).rpartition(b"\n")
                     yield lines + end
                 if self._is_read_once and rest:
-                    yield rest[: rest.rfind(b"\n") + 1]  # a small file
+                    yield rest[: rest.rfind(b"\n") + 1]  # A small file fits entirely in the first read.
             except (EOFError, LZMAError, zlib.error) as error:
-                raise OSError(0, f"it cannot be unpacked: {error}") from error
+                raise OSError(0, f"decompression failed: {error}") from error

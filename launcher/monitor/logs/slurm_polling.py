@@ -1,4 +1,4 @@
-"""Asks Slurm how the tasks and nodes of a run are, and makes events of what is new in its answers."""
+"""Query Slurm for the tasks and nodes of a run, and derive events from changes in their status."""
 
 from __future__ import annotations
 
@@ -19,37 +19,40 @@ from launcher.monitor.state.snapshot import ClusterStatus
 from launcher.run import RunDir
 from launcher.slurm import Slurm
 
-#: Seconds that Slurm's answers may be old while all is well. It can wait a little longer that a node is drained.
+#: Maximum age of cached task and node data while the run is healthy. Detecting a drained node is less urgent.
 IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0
 
 
-def query_cluster_status(run: RunDir, slurm: Slurm, seconds: float = 0.0) -> ClusterStatus:
-    """What Slurm says of a run, whether its lighthouse answers, and whether its disk has room. Slurm's answer may be so
-    many seconds old."""
-    asked = time.time()
-    about_tasks = slurm.with_shared_cache(seconds)
-    about_nodes = slurm.with_shared_cache(seconds if seconds < IDLE_CACHE_SECONDS else NODE_CACHE_SECONDS)
-    try:
-        nodes = {} if run.is_local else {node.name: node for node in about_nodes.nodes()}
-        answer = ClusterStatus(jobs=about_tasks.tasks(run), nodes=nodes)
-    except (KitError, OSError) as error:  # the latter: the folder of the run is away
-        answer = ClusterStatus(problem=str(error))
+def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> ClusterStatus:
+    """Query Slurm, probe the run's lighthouse, and check whether its disk is full.
 
-    may_run = bool(answer.problem) or any(job.is_active for job in answer.jobs)
-    return answer._replace(
-        queried_at=round(min(asked, about_tasks.oldest_query_time), 3),  # as it is written down
+    Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node data uses
+    `NODE_CACHE_SECONDS` instead. A failed query is reported in the result's ``problem`` field.
+    """
+    started_at = time.time()
+    task_client = slurm.with_shared_cache(max_age)
+    node_client = slurm.with_shared_cache(max_age if max_age < IDLE_CACHE_SECONDS else NODE_CACHE_SECONDS)
+    try:
+        nodes = {} if run.is_local else {node.name: node for node in node_client.nodes()}
+        status = ClusterStatus(jobs=task_client.tasks(run), nodes=nodes)
+    except (KitError, OSError) as error:  # OSError means that the run directory is unavailable.
+        status = ClusterStatus(problem=str(error))
+
+    may_run = bool(status.problem) or any(job.is_active for job in status.jobs)
+    return status._replace(
+        queried_at=round(min(started_at, task_client.oldest_query_time), 3),  # Rounded like the time of a stored event.
         lighthouse_error=_probe_lighthouse(run) if may_run else "",
-        # Every node lists the folder of the run each second. On a network file system, a new file there has all of them
-        # read the whole list again.
+        # Probe in a subdirectory if possible. Every node lists the run directory once per second, and on a network file
+        # system, a new file there makes all of them fetch the listing again.
         disk_error=probe_disk_full(run.groups if os.path.isdir(run.groups) else run.path),
         moved_from=run.moved_from if may_run else "",
     )
 
 
 def _probe_lighthouse(run: RunDir) -> str:
-    """Why the lighthouse of a run does not answer; empty if it does, or if the files of the run are away.
+    """Return why the run's lighthouse does not respond, looking up its current address in case it has moved.
 
-    It may have moved since the run was submitted.
+    Returns an empty string if it responds, if the run has no lighthouse, or if the run's files are unavailable.
     """
     with contextlib.suppress(KitError, OSError):
         manifest = run.manifest()
@@ -60,46 +63,47 @@ def _probe_lighthouse(run: RunDir) -> str:
     return ""
 
 
-# -- events ----------------------------------------------------------------------------------
+# -- Events ----------------------------------------------------------------------------------
 
 
-def events_from_status(state: RunState, answer: ClusterStatus) -> Iterator[Event]:
-    """New events that follow from the answer of Slurm."""
-    yield from _requeue_events(state, answer)
-    yield from _node_failure_events(state, answer)
-    yield from _suspension_events(state, answer)
+def events_from_status(state: RunState, status: ClusterStatus) -> Iterator[Event]:
+    """Yield events for the requeues, node failures and suspensions in ``status`` that ``state`` does not
+    reflect yet."""
+    yield from _requeue_events(state, status)
+    yield from _node_failure_events(state, status)
+    yield from _suspension_events(state, status)
 
 
-def _requeue_events(state: RunState, answer: ClusterStatus) -> Iterator[Event]:
+def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
     known = (GroupState.REQUEUED, GroupState.DONE)
-    for job in answer.jobs:
+    for job in status.jobs:
         group = None if job.task is None else state.groups.get(job.task)
         if group is None or not group.attempt or group.state in known:
             continue
-        if job.state == "PENDING" and group.latest_attempt.launched_at < answer.queried_at:
-            yield Event(t=answer.queried_at, kind="queued", replica=job.task, fields={"reason": job.reason})
+        if job.state == "PENDING" and group.latest_attempt.launched_at < status.queried_at:
+            yield Event(t=status.queried_at, kind="queued", replica=job.task, fields={"reason": job.reason})
 
 
-def _node_failure_events(state: RunState, answer: ClusterStatus) -> Iterator[Event]:
-    """Nodes that are down or silent, and on which a lost group ran."""
+def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
+    """Yield an event when a lost group's node is down or not responding, unless that is already recorded."""
     for incident in state.recent_incidents:
-        nodes = [answer.nodes[name] for name in incident.nodes if name in answer.nodes]
-        bad = next((node for node in nodes if not (node.is_up and node.is_responding)), None)
-        if incident.recovered_at is not None or bad is None:
+        nodes = [status.nodes[name] for name in incident.nodes if name in status.nodes]
+        bad_node = next((node for node in nodes if not (node.is_up and node.is_responding)), None)
+        if incident.recovered_at is not None or bad_node is None:
             continue
 
-        # A node that could still tell of the end of a group has not caused it by its silence.
-        was_cut_off = not bad.is_responding and incident.ended_at is None
-        is_known = any(sign.cause is Cause.NODE_UNREACHABLE for sign in incident.evidence)
+        # If the node still reported the group's exit, the loss was not caused by the node being unreachable.
+        was_cut_off = not bad_node.is_responding and incident.ended_at is None
+        is_known = any(evidence.cause is Cause.NODE_UNREACHABLE for evidence in incident.evidence)
         if not incident.host or (was_cut_off and not is_known):
-            fields = {"host": bad.name, "state": bad.state, "silent": was_cut_off}
-            yield Event(t=answer.queried_at, kind="node", replica=incident.replica, fields=fields)
+            fields = {"host": bad_node.name, "state": bad_node.state, "silent": was_cut_off}
+            yield Event(t=status.queried_at, kind="node", replica=incident.replica, fields=fields)
 
 
-def _suspension_events(state: RunState, answer: ClusterStatus) -> Iterator[Event]:
-    """Lost groups whose tasks Slurm has stopped, to let other jobs run."""
-    suspended = [job for job in answer.jobs if job.state == "SUSPENDED" and job.task is not None]
+def _suspension_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
+    """Yield an event for each lost group whose task Slurm suspended to run other jobs."""
+    suspended = [job for job in status.jobs if job.state == "SUSPENDED" and job.task is not None]
     for job in suspended:
         incident = state.unresolved_incident(job.task)
         if incident is not None and incident.cause is not Cause.PREEMPTED:
-            yield Event(t=answer.queried_at, kind="suspended", replica=job.task)
+            yield Event(t=status.queried_at, kind="suspended", replica=job.task)

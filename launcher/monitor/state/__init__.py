@@ -1,10 +1,14 @@
-"""The state of a run. Pure data, and pure rules that change it.
+"""The state of a run and the rules that update it. Nothing in this package performs I/O.
 
-- `run_state.py`: the run; `group_state.py`: its replica groups; `progress.py`: speed and loss
-- `event_handlers/`: what each event changes in that
-- `incidents.py`: what was lost, why, when it was back, and what that cost; `culprits.py`: the rank to blame for a hang
-- `weight_comparison.py`: whether all groups have the same weights
-- `late_groups.py`: how long others wait for a group; `requeues.py`: whether a failed task comes back
-- `guardian_actions.py`: what the guardian can do for a group
-- `snapshot.py`: all that is known at one moment
+- `run_state.py`: the state of the run as a whole
+- `group_state.py`: the state of one replica group and its latest attempt
+- `progress.py`: training speed and loss
+- `event_handlers/`: updates the state for each kind of event
+- `incidents.py`: each failure's cause, recovery timeline and cost
+- `culprits.py`: the rank that caused a hang or slowdown
+- `weight_comparison.py`: checks that all groups have the same weights
+- `late_groups.py`: decides when a group that others wait for counts as stalled
+- `requeues.py`: decides whether a failed task is requeued
+- `guardian_actions.py`: the actions that the guardian can take for a group
+- `snapshot.py`: the run state and cluster status at one point in time
 """

@@ -1,5 +1,7 @@
-"""The rank to blame for a hang, and what all ranks did then: as their launcher tells it
-(`launcher/recovery/hangs/blamed_rank.py`)."""
+"""The rank that caused a hang or slowdown, and the stack traces of its replica group.
+
+The group's launcher identifies that rank (`launcher/recovery/hangs/blamed_rank.py`) and reports it in an event.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +14,16 @@ from launcher.common.events import Event
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StackSummary:
-    """What one rank did, or several that did the same."""
+    """The stack trace of one rank, or of several ranks that were at the same place."""
 
     ranks: str
-    """Which: ``0-3, 5``."""
+    """The rank numbers, such as ``0-3, 5``."""
     trouble: str = ""
-    """Why they did not run: ``is stopped``, for example."""
+    """Why the ranks were not running, such as ``is stopped``."""
     line: str = ""
-    """In which line of the user's code they were."""
+    """The line of user code that the ranks were executing."""
     lines: tuple[str, ...] = ()
-    """What their main thread executed, the innermost line first."""
+    """The main thread's stack, innermost frame first."""
 
     @property
     def who(self) -> str:
@@ -31,19 +33,19 @@ class StackSummary:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Culprit:
-    """The rank for which the others of its replica group wait."""
+    """The rank that the other ranks in its replica group are waiting for."""
 
     text: str
-    """Which one, what it did not do, and where it is, for people."""
+    """A human-readable description of the rank, what it failed to do, and its location."""
     rank: int
     node: str
     gpu: int
     line: str
-    """``my_loss.py:40``; empty if it could not say."""
+    """The source location, such as ``my_loss.py:40``, or empty if it is unknown."""
     is_slow: bool
-    """Whether it comes late again and again. Otherwise it hangs."""
+    """True if the rank is repeatedly late, False if it hangs."""
     stacks: tuple[StackSummary, ...] = ()
-    """What all ranks did, this one first."""
+    """The stack traces of all ranks, starting with this one."""
 
     @classmethod
     def from_event(cls, event: Event) -> Self:
@@ -59,5 +61,5 @@ class Culprit:
 
 
 def parse_stacks(entries: Iterable[dict[str, Any]]) -> tuple[StackSummary, ...]:
-    """Stacks from an event, or from the answer of a launcher."""
-    return tuple(StackSummary(**{**one, "lines": tuple(one["lines"])}) for one in entries)
+    """Convert the stack entries of an event or a launcher's response to `StackSummary` objects."""
+    return tuple(StackSummary(**{**entry, "lines": tuple(entry["lines"])}) for entry in entries)

@@ -1,4 +1,4 @@
-"""What a guardian can do for a replica group."""
+"""The actions that the guardian can take for a replica group."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from launcher.slurm import Job
 
 class ActionKind(NamedTuple):
     log_text: str
-    """How it is logged."""
+    """The text that follows the group's name in the notice."""
     retry_seconds: float
-    """Seconds before it is done again for the same start of the group, if nothing has come of it."""
+    """Delay before the action is repeated for the same attempt if it had no effect."""
 
 
 ACTIONS = {
@@ -31,11 +31,11 @@ ACTIONS = {
 
 class GuardianAction(NamedTuple):
     kind: str
-    """One of `ACTIONS`."""
+    """A key of `ACTIONS`."""
     replica: int
     why: str
     exclude: Sequence[str] = ()
     cause: Cause | None = None
-    """Why the group is lost by it, if that is known."""
+    """The cause to record for the resulting loss of the group, if it is known."""
     tasks: Sequence[Job] = ()
     """The tasks to cancel."""

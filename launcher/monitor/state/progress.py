@@ -1,4 +1,4 @@
-"""How far a training is, how fast it goes on, and how well the model learns. Pure data."""
+"""Track the speed and loss of a training run, and detect loss spikes."""
 
 from __future__ import annotations
 
@@ -9,36 +9,37 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-#: Seconds, and changes of the step, from which the speed follows.
+#: The time window for measuring speed, and the minimum number of samples to keep even if they are older.
 SPEED_WINDOW_SECONDS = 600.0
 MIN_SPEED_SAMPLES = 20
-#: Losses before a jump that tell what is usual.
+#: Number of losses before a spike that form its baseline.
 BASELINE_LOSSES = 50
-#: Losses that must be high in a row.
+#: Number of consecutive high losses that make a spike.
 SPIKE_LOSSES = 3
-#: How much higher they must be: in standard deviations, and as a part of the loss.
+#: A spike must exceed the baseline by both margins: a multiple of the median change between consecutive losses, and a
+#: fraction of the baseline.
 SPIKE_DEVIATIONS = 8.0
 SPIKE_FRACTION = 0.1
 
 
 @dataclass(slots=True)
 class TrainingProgress:
-    """Step, speed and loss of the training."""
+    """Recent step times, training losses and validation losses."""
 
     loss: tuple[int, float] | None = None
-    """Newest step with a known loss, and that loss."""
+    """The latest step with a reported loss, and that loss."""
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=BASELINE_LOSSES + SPIKE_LOSSES))
     loss_spike: tuple[int, float, float] | None = None
-    """Step at which the loss has jumped, the usual loss before, and the first one after."""
+    """For an ongoing spike: the step at which it was detected, the baseline loss, and the first high loss."""
     validation: dict[str, tuple[int, float]] = field(default_factory=dict)
-    """Newest step and loss of each validation set."""
+    """The latest step and loss of each validation set."""
     step_times: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=10 * MIN_SPEED_SAMPLES))
-    """When the newest steps were done."""
+    """Completion time and number of each recent step."""
 
     def record_step(self, t: float, step: int) -> None:
         if self.step_times:
-            newest_t, newest_step = self.step_times[-1]
-            if step <= newest_step or t <= newest_t:
+            latest_t, latest_step = self.step_times[-1]
+            if step <= latest_step or t <= latest_t:
                 return
         self.step_times.append((t, step))
 
@@ -46,7 +47,8 @@ class TrainingProgress:
             self.step_times.popleft()
 
     def record_loss(self, step: int, loss: float) -> None:
-        if self.loss is not None and step <= self.loss[0] and step:  # 0: nobody knows the step
+        """Record the loss of a new step, and start or clear a loss spike. Losses for earlier steps are ignored."""
+        if self.loss is not None and step <= self.loss[0] and step:  # Step 0 means that the step is unknown.
             return
         self.loss = step, loss
         if not math.isfinite(loss):
@@ -54,43 +56,43 @@ class TrainingProgress:
 
         self.losses.append(loss)
         if self.loss_spike is not None:
-            _, before, _ = self.loss_spike
-            if loss < before * (1 + SPIKE_FRACTION / 2):
-                self.loss_spike = None  # it has come down again
-        elif before_and_after := detect_loss_spike(list(self.losses)):
-            self.loss_spike = step, *before_and_after
+            _, baseline, _ = self.loss_spike
+            if loss < baseline * (1 + SPIKE_FRACTION / 2):
+                self.loss_spike = None  # The loss has recovered.
+        elif spike := detect_loss_spike(list(self.losses)):
+            self.loss_spike = step, *spike
 
     @property
     def steps_per_second(self) -> float | None:
-        """Over the newest minutes, with everything that has delayed them."""
+        """The recent average speed including all delays, or None if there are fewer than two samples."""
         if len(self.step_times) < 2:
             return None
-        began, first_step = self.step_times[0]
-        ended, last_step = self.step_times[-1]
-        return (last_step - first_step) / (ended - began)
+        first_time, first_step = self.step_times[0]
+        last_time, last_step = self.step_times[-1]
+        return (last_step - first_step) / (last_time - first_time)
 
     def is_stalled(self, now: float) -> bool:
-        """Whether the next step should have been done long ago."""
+        """Return True if no step has completed for both `SPEED_WINDOW_SECONDS` and three average sample intervals."""
         if len(self.step_times) < 2:
             return False
-        usual = (self.step_times[-1][0] - self.step_times[0][0]) / (len(self.step_times) - 1)
-        return now - self.step_times[-1][0] > max(SPEED_WINDOW_SECONDS, 3 * usual)
+        mean_interval = (self.step_times[-1][0] - self.step_times[0][0]) / (len(self.step_times) - 1)
+        return now - self.step_times[-1][0] > max(SPEED_WINDOW_SECONDS, 3 * mean_interval)
 
 
 def detect_loss_spike(losses: Sequence[float]) -> tuple[float, float] | None:
-    """Whether the newest losses are far above those before: the usual loss, and the first high one.
+    """Return the baseline and the first high loss if the latest losses are a spike, otherwise None.
 
-    One high loss alone may be a strange text.
+    A single high loss is not a spike, because one unusual document can cause it.
     """
-    before = losses[:-SPIKE_LOSSES]
-    newest = losses[-SPIKE_LOSSES:]
-    if len(before) < BASELINE_LOSSES // 2:
+    earlier = losses[:-SPIKE_LOSSES]
+    latest = losses[-SPIKE_LOSSES:]
+    if len(earlier) < BASELINE_LOSSES // 2:
         return None
 
-    usual = statistics.median(before)
-    # From one loss to the next, because the loss also falls with time.
-    noise = statistics.median(abs(one - other) for one, other in itertools.pairwise(before))
-    limit = usual + max(SPIKE_DEVIATIONS * noise, SPIKE_FRACTION * abs(usual))
+    baseline = statistics.median(earlier)
+    # Measure noise between consecutive losses, so that the downward trend does not inflate it.
+    noise = statistics.median(abs(previous - current) for previous, current in itertools.pairwise(earlier))
+    limit = baseline + max(SPIKE_DEVIATIONS * noise, SPIKE_FRACTION * abs(baseline))
 
-    is_far_above = min(newest) > limit and min(newest) > max(before[-SPIKE_LOSSES:])
-    return (usual, newest[0]) if is_far_above else None
+    is_far_above = min(latest) > limit and min(latest) > max(earlier[-SPIKE_LOSSES:])
+    return (baseline, latest[0]) if is_far_above else None

@@ -1,4 +1,4 @@
-"""Whether a replica group whose task has failed is to be requeued. Pure."""
+"""Decide whether the guardian should requeue a replica group whose task failed."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.run_state import RunState
 from launcher.slurm import Job
 
-#: Requeues of a group without a new step in between.
+#: Limit on a group's requeues without progress.
 MAX_REQUEUES = 10
-#: States of a task that failed, or that Slurm has ended for good. (A person cancels.)
+#: States of a task that failed or that Slurm terminated. CANCELLED is excluded because it is a user's decision.
 FAILED_STATES = ("FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "BOOT_FAIL", "PREEMPTED", "TIMEOUT")
-#: Seconds for which a task must have run if it is to start again after its time limit. A shorter limit would only come
-#: again: the task can only have missed the signal before it, because slurmctld was away.
+#: Minimum runtime for requeuing a task that hit its time limit. A longer task can only have missed the warning signal
+#: because slurmctld was down, whereas a shorter one would just time out again.
 MIN_RUNTIME_FOR_REQUEUE_SECONDS = 1200.0
 
 
 def should_requeue_task(state: RunState, job: Job) -> bool:
-    """Whether a guardian puts a task back into the queue that has failed, or that Slurm has ended for good."""
+    """Return True if ``job`` failed or was terminated by Slurm, and the guardian should requeue it."""
     group = None if job.task is None else state.groups.get(job.task)
     if group is None or job.state not in FAILED_STATES or state.finished or state.cancelled:
         return False
@@ -27,8 +27,11 @@ def should_requeue_task(state: RunState, job: Job) -> bool:
 
 
 def can_requeue_group(state: RunState, group: GroupStatus) -> bool:
-    """Whether a failed group is to be requeued: not if it was given up, or has ended well. Nor if it never ran, unless
-    others train: then its node is to blame, and no mistake of the user."""
+    """Return True if a failed group is eligible for another requeue.
+
+    A group is not eligible if its launcher gave up, it exited cleanly, or it reached `MAX_REQUEUES`. A group that never
+    launched is eligible only if other groups are in a quorum, which points to a faulty node instead of a user error.
+    """
     if group.latest_attempt.fatal_error or group.latest_attempt.ended_cleanly:
         return False
     has_run = bool(group.attempt or state.members)

@@ -1,4 +1,4 @@
-"""All that is known of a run at one moment. Findings and the guardian decide by this alone."""
+"""The state of a run and its cluster at one point in time, as input for the diagnosis and the guardian."""
 
 from __future__ import annotations
 
@@ -13,46 +13,46 @@ from launcher.slurm import Job, Node
 
 
 class ClusterStatus(NamedTuple):
-    """What Slurm says of a run, and how its lighthouse and its disk are."""
+    """Slurm's view of a run, and the health of the run's lighthouse and disk."""
 
     queried_at: float = 0.0
-    """When it was asked, Unix seconds."""
+    """Unix time at which Slurm was queried."""
     jobs: Sequence[Job] = ()
-    """The tasks of the run. None, if Slurm does not answer."""
+    """The run's tasks, or empty if the query failed."""
     nodes: Mapping[str, Node] = MappingProxyType({})
     problem: str = ""
     lighthouse_error: str = ""
-    """Why the lighthouse of the run does not answer."""
+    """Why the run's lighthouse does not respond."""
     disk_error: str = ""
-    """Why nothing can be written into the folder of the run."""
+    """Why the run directory cannot be written to."""
     moved_from: str = ""
-    """Where that folder was when its tasks began, if they do not find it there."""
+    """The path at which the tasks expect the run directory, if it was moved after they started."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """All that is known of a run at one moment."""
+    """The run state, cluster status and read errors at one point in time."""
 
     state: RunState
     now: float
-    """When to judge the run: one that has ended, at its end."""
+    """The time at which to evaluate the run. For a run that is over, this is the time of its last event."""
     wall_time: float = -math.inf
     slurm: ClusterStatus = field(default_factory=ClusterStatus)
     read_errors: Mapping[str, str] = field(default_factory=dict)
-    """What cannot be read or asked, with why."""
+    """Error messages for unavailable sources, keyed by path or "Slurm"."""
     clock_offsets: Mapping[str, float] = field(default_factory=dict)
-    """Logs whose times were wrong, and by how many seconds."""
+    """Seconds by which each skewed log's clock was ahead."""
     logs_without_events: Sequence[str] = ()
-    """Logs in which nothing was found."""
+    """Logs that are readable but contain no events."""
     lighthouse_error: str = ""
-    """Why the lighthouse has not answered for a while."""
+    """Why the lighthouse is unresponsive. Brief outages are omitted, except after a final poll."""
     may_lack_events: bool = False
-    """Whether events were held up until just now, or the disk is full: nobody knows how the replica groups stand."""
+    """Whether the group states may be out of date because the disk is full or events were recently delayed."""
     has_ended: bool = False
 
     @property
     def has_unreadable_logs(self) -> bool:
-        """Whether a log cannot be read. (That Slurm does not answer hides nothing that a replica group says.)"""
+        """Whether a log cannot be read. Slurm errors do not count, because they hide no replica group events."""
         return any(name != "Slurm" for name in self.read_errors)
 
     @property

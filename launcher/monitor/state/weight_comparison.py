@@ -1,4 +1,4 @@
-"""Compares the weights of replica groups, by the hashes that their ranks tell after each step. Pure."""
+"""Compare the weights of replica groups using the hashes that their ranks report."""
 
 from __future__ import annotations
 
@@ -6,29 +6,29 @@ from dataclasses import dataclass, field
 
 from launcher.common.events import fingerprint
 
-#: Steps whose hashes are remembered. Groups tell of a step within seconds of each other.
+#: Number of steps whose hashes are kept. Groups report the same step within seconds of each other.
 STEPS_KEPT = 128
 
 
 @dataclass(slots=True)
 class WeightLedger:
-    """The hashes of the newest steps. Those of the same step and rank must be equal in all replica groups."""
+    """Weight hashes of recent steps. For a given step and rank, all replica groups must report the same hash."""
 
     compared: int = 0
-    """Pairs of step and rank whose hashes at least two replica groups have reported."""
+    """Number of (step, rank) pairs for which at least two replica groups reported a hash."""
     first_mismatch: tuple[int, int] | None = None
     """The first step and rank whose hashes differ."""
     ranks: int = 0
-    """Ranks of a replica group; 0 while it is not known."""
+    """Number of ranks per replica group, or 0 if it is unknown."""
     _hashes: dict[int, dict[int, dict[int, str]]] = field(default_factory=dict)
     """Hashes by step, rank and replica group."""
     _latest_steps: dict[tuple[int, int], int] = field(default_factory=dict)
-    """Newest step of each (replica group, rank)."""
+    """The latest reported step of each (replica group, rank)."""
 
     def add(self, replica: int, step: int, rank: int, digest: str) -> bool:
-        """Take in one hash. Returns whether it is the first that differs from another group's."""
+        """Record a hash. Return True if it reveals the run's first mismatch between groups."""
         if step < self._latest_steps.get((replica, rank), step):
-            # The group trains from an earlier step again. What is known of later ones is of the training before.
+            # The group rolled back, so this rank's hashes from this step onward are obsolete.
             for later in [known for known in self._hashes if known >= step]:
                 self._hashes[later].pop(rank, None)
         self._latest_steps[replica, rank] = step
@@ -48,15 +48,15 @@ class WeightLedger:
         return True
 
     def clear_hashes(self) -> None:
-        """All groups train again from a checkpoint, and not to the same weights."""
+        """Discard all hashes, for a rollback after which the groups will not reproduce the same weights."""
         self._hashes.clear()
 
     def latest_fingerprint(self) -> tuple[str, int] | None:
-        """Fingerprint of the newest step of which all ranks of a replica group have told, and that step."""
+        """Return the fingerprint and number of the latest step that all ranks of one group reported, or None."""
         for step, ranks in sorted(self._hashes.items(), reverse=True):
             if not ranks or len(ranks) != self.ranks:
                 continue
-            if whole_groups := set.intersection(*map(set, ranks.values())):
-                group = min(whole_groups)
+            if complete_groups := set.intersection(*map(set, ranks.values())):
+                group = min(complete_groups)
                 return fingerprint(ranks[rank][group] for rank in sorted(ranks)), step
         return None

@@ -1,4 +1,4 @@
-"""A start of a replica group, from its launch to its end, and what the guardian or Slurm does then."""
+"""Handle the events of an attempt from launch to exit, and the subsequent actions of Slurm and the guardian."""
 
 from __future__ import annotations
 
@@ -10,14 +10,18 @@ from launcher.monitor.state.guardian_actions import ACTIONS
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight
 from launcher.monitor.state.run_state import RunState
 
-# -- the start -------------------------------------------------------------------------------
+# -- Startup ---------------------------------------------------------------------------------
 
 
 def on_launch(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Its launcher starts the group on its nodes. (Any event of a new start shows that, too.)"""
+    """Start a new attempt, and open an incident if the previous attempt failed without one.
+
+    Also called for any other event that has a new attempt number, in case the launch event was lost.
+    """
     incident = state.unresolved_incident(group.replica)
     failed_before_quorum = group.attempt and group.latest_attempt.evidence and group.state is not GroupState.DONE
-    if incident is None and failed_before_quorum and not state.is_surplus(group):  # else it has made room for others
+    # A surplus group did not fail; it released its nodes for other jobs.
+    if incident is None and failed_before_quorum and not state.is_surplus(group):
         incident = state.record_group_loss(group, event.t)
 
     attempt = event.get("attempt", 1)
@@ -38,25 +42,25 @@ def on_model_ready(state: RunState, group: GroupStatus, event: Event) -> None:
     group.latest_attempt.record_startup_phase("model", event.t)
 
 
-# -- hangs -----------------------------------------------------------------------------------
+# -- Hangs -----------------------------------------------------------------------------------
 
 
 def on_hang(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Its launcher has asked all ranks what they do, before it ends them."""
+    """Report a hang that the group's launcher diagnosed before stopping the ranks."""
     return f"{group.name} hung: {event.get('text')}"
 
 
 def on_blocking_rank(state: RunState, group: GroupStatus, event: Event) -> str:
-    """All its ranks wait for one, or, without a text, do not any more."""
+    """Record the rank that the group's other ranks are waiting for, or clear it if the event has no text."""
     if text := event.get("text"):
         group.latest_attempt.blocking_rank = Culprit.from_event(event)
     else:
         group.latest_attempt.blocking_rank = None
-        text = "its ranks do not wait for one of them any more"
+        text = "no longer waiting on a slow or hung rank"
     return f"{group.name}: {text}"
 
 
-# -- the end ---------------------------------------------------------------------------------
+# -- Exit ------------------------------------------------------------------------------------
 
 
 def on_leave(state: RunState, group: GroupStatus, event: Event) -> None:
@@ -64,24 +68,25 @@ def on_leave(state: RunState, group: GroupStatus, event: Event) -> None:
 
 
 def on_training_end(state: RunState, group: GroupStatus, event: Event) -> None:
-    """A rank has trained to the last step. The exit of its launcher has the last word, if there is one."""
+    """Record that a rank reached the last step. If the group has a launcher, its exit event sets the final state."""
     group.latest_attempt.ended_cleanly = True
     if not group.attempt:
         group.set_state(GroupState.DONE, event.t)
 
 
 def on_exit(state: RunState, group: GroupStatus, event: Event) -> str:
-    follows = event.get("next")
+    """Record the exit of an attempt and the launcher's next action, as either an expected exit or a failure."""
+    next_action = event.get("next")
     group.latest_attempt.has_ended = True
-    group.latest_attempt.restarts_in_place = follows == Next.HERE.value
-    if follows == Next.ELSEWHERE.value:
+    group.latest_attempt.restarts_in_place = next_action == Next.HERE.value
+    if next_action == Next.ELSEWHERE.value:
         group.requeue_requested_at = event.t
         group.vacated_nodes |= dict.fromkeys(state.nodes_to_leave(group), event.t)
-        # Its launcher has asked for the requeue, and no person.
+        # The launcher requested this requeue, so do not attribute it to a user.
         group.latest_attempt.evidence = [
-            sign for sign in group.latest_attempt.evidence if sign.cause is not Cause.REQUEUED
+            item for item in group.latest_attempt.evidence if item.cause is not Cause.REQUEUED
         ]
-    group.latest_attempt.fatal_error = _describe_failure(group, event) if follows == Next.NEVER.value else ""
+    group.latest_attempt.fatal_error = _describe_failure(group, event) if next_action == Next.NEVER.value else ""
 
     if event.get("code") == 0 or state.cancelled or state.is_surplus(group):
         return _record_expected_exit(state, group, event)
@@ -89,8 +94,8 @@ def on_exit(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def _record_expected_exit(state: RunState, group: GroupStatus, event: Event) -> str:
-    """A start has finished, or the run goes on without it: it was on an idle node, for example."""
-    if event.get("finished"):  # on a full disk, the events of its last steps were lost
+    """Mark the group as done because it finished, was cancelled or is surplus, and return the notice."""
+    if event.get("finished"):  # The events of the last steps may have been lost to a full disk.
         group.step = max(group.step, state.last_step or 0)
         state.step = max(state.step, group.step)
     if event.get("code") == 0:
@@ -98,13 +103,16 @@ def _record_expected_exit(state: RunState, group: GroupStatus, event: Event) -> 
     if event.get("code") != 0 or event.get("cause") == Cause.CANCELLED.name:
         group.latest_attempt.has_left = True
     group.set_state(GroupState.DONE, event.t)
-    how = f"{'left' if group.latest_attempt.has_left else 'finished'} at {state.step_unit} {group.step}"
-    but = f". WARNING: after the end of its script, {problem}" if (problem := event.get("problem")) else ""
-    return group.latest_attempt.fatal_error or f"{group.name} (attempt {group.attempt}) {how}{but}"
+    outcome = f"{'left' if group.latest_attempt.has_left else 'finished'} at {state.step_unit} {group.step}"
+    warning = f". WARNING: after its script finished, {problem}" if (problem := event.get("problem")) else ""
+    return group.latest_attempt.fatal_error or f"{group.name} (attempt {group.attempt}) {outcome}{warning}"
 
 
 def _record_failure(state: RunState, group: GroupStatus, event: Event) -> str:
-    """A start has failed: that is a loss, if the group had come to a quorum. Its node may be to blame."""
+    """Mark the group as lost, record its node if that may be faulty, and return the notice.
+
+    Opens an incident if the group was training or was leaving the run.
+    """
     if group.replica in state.active_replicas or group.latest_attempt.has_left:
         state.record_group_loss(group, event.t)
     incident = state.unresolved_incident(group.replica)
@@ -120,13 +128,13 @@ def _record_failure(state: RunState, group: GroupStatus, event: Event) -> str:
             state.record_node_failure(node, group, event.t, str(event.get("reason")), is_certain=False)
     elif event.get("code") == 1:
         state.failures_since_progress.setdefault(group.replica, []).append(_exit_reason(event))
-        # If no other group trains, a failure says nothing about the node. Of a command that trains alone, only another
-        # node can tell.
+        # A failure implicates the node only if other groups keep training. Without torchft there are no other groups,
+        # so the node is suspected until the command has been tried on another one.
         others = [state.group(replica) for replica in state.members if replica != group.replica]
-        may_be_its_node = any(other.state in IN_QUORUM for other in others) or not state.manifest.uses_torchft
-        if needed := event.get("needs_nodes"):  # its checkpoint is to blame
+        may_be_node_fault = any(other.state in IN_QUORUM for other in others) or not state.manifest.uses_torchft
+        if needed := event.get("needs_nodes"):  # The checkpoint caused the failure, not the node.
             group.required_nodes = needed
-        elif event.get("next") == Next.ELSEWHERE.value and may_be_its_node and not is_drill:
+        elif event.get("next") == Next.ELSEWHERE.value and may_be_node_fault and not is_drill:
             group.vacated_nodes[node] = event.t
             state.record_node_failure(
                 node, group, event.t, f"{event.get('why')}: {event.get('reason')}", is_certain=False
@@ -141,11 +149,11 @@ def _record_failure(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def _describe_failure(group: GroupStatus, event: Event) -> str:
-    """Where and why the start has failed, where its whole output is, and what follows."""
+    """Return a message with the failure's nodes, reason and output file, and the next action."""
     where = event.get("node") or ", ".join(group.nodes)
-    text = f"{group.name} (attempt {group.attempt}) on {where} ended: {_exit_reason(event)}"
-    if follows := event.get("next"):
-        text += f"; {follows}"
+    text = f"{group.name} (attempt {group.attempt}) on {where} exited: {_exit_reason(event)}"
+    if next_action := event.get("next"):
+        text += f"; {next_action}"
         if (why := event.get("why")) is not None:
             text += f" ({why})"
     return text
@@ -157,8 +165,8 @@ def _exit_reason(event: Event) -> str:
 
 
 def on_fenced(state: RunState, group: GroupStatus, event: Event) -> str:
-    """An old copy of the group has seen that a newer one runs, and has ended."""
-    old = f"its old copy (attempt {event.get('attempt')}) on {event.get('host')}"
+    """Report that an earlier attempt was fenced: it detected a newer attempt of its group and exited."""
+    old = f"its stale instance (attempt {event.get('attempt')}) on {event.get('host')}"
     return f"{group.name}: {old} was fenced"
 
 
@@ -166,27 +174,31 @@ def on_fenced(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def on_requeued(state: RunState, group: GroupStatus, event: Event) -> str | None:
+    """Mark the group as requeued, and open an incident if it was still training."""
     if group.state is GroupState.DONE or event.t < group.latest_attempt.launched_at:
         return None
 
-    is_news = group.state is not GroupState.REQUEUED
+    is_new = group.state is not GroupState.REQUEUED
     if group.replica in state.active_replicas and not group.latest_attempt.has_left:
         state.record_group_loss(group, event.t)
     if incident := state.unresolved_incident(group.replica):
         incident.requeued_at = incident.requeued_at or event.t
     group.set_state(GroupState.REQUEUED, event.t)
     state.clear_quorum_if_all_lost(event.t)
-    return f"{group.name} requeued by Slurm, waiting ({event.get('reason')})" if is_news else None
+    return f"{group.name} requeued by Slurm, waiting ({event.get('reason')})" if is_new else None
 
 
 def on_node_failure(state: RunState, group: GroupStatus, event: Event) -> None:
-    """Slurm says which of its nodes is down, and so to blame for a loss."""
+    """Attribute the group's open incident to the node that Slurm reports as down, unless it already has a host."""
     if incident := state.unresolved_incident(group.replica):
         incident.host = incident.host or event.get("host")
 
 
 def on_guardian_action(state: RunState, group: GroupStatus, event: Event) -> str | None:
-    """The guardian has done something. (It knows that before it is read in the file.)"""
+    """Record an action of the guardian, ignoring duplicates.
+
+    The guardian applies its own event immediately and later reads the same event from the file.
+    """
     action = event.get("action")
     if event.t <= group.latest_attempt.action_times.get(action, 0.0):
         return None

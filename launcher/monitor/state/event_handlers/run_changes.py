@@ -1,4 +1,4 @@
-"""What a person does with the whole run."""
+"""Handle events that concern the whole run: user commands, hook failures and checkpoint uploads."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from launcher.monitor.state.run_state import RunState
 
 
 def on_resize(state: RunState, event: Event) -> str:
+    """Set the new number of replica groups, readmit the groups within it, and retire the surplus ones."""
     state.past_participation = state.participation_seconds(event.t)
     state.quorum_since = event.t if state.members else None
     size_before = state.size
@@ -19,23 +20,25 @@ def on_resize(state: RunState, event: Event) -> str:
         group.latest_attempt.has_left = True
         group.latest_attempt.ended_cleanly = True
         if group.replica in state.members:
-            continue  # it says itself when it has left
+            continue  # The group will report its own exit.
         group.set_state(GroupState.DONE, event.t)
         if incident := state.unresolved_incident(group.replica):
             incident.recovered_at = event.t
             incident.recovered_at_step = state.step
             incident.is_removed = True
-    return f"the run is resized from {size_before} to {state.size} replica groups"
+    return f"the run was resized from {size_before} to {state.size} replica groups"
 
 
 def on_move(state: RunState, event: Event) -> str:
+    """Mark the nodes that a user asked the run to vacate."""
     nodes = event.get("nodes")
     state.avoided_nodes |= dict.fromkeys(nodes, event.t)
-    return f"replica groups are to leave {', '.join(nodes)}"
+    return f"replica groups were asked to leave {', '.join(nodes)}"
 
 
 def on_drill(state: RunState, event: Event) -> str:
-    if event.get("loses", True):  # events of version 1.1 do not say it
+    """Record whether the target's next incident is the expected result of a drill."""
+    if event.get("loses", True):  # Version 1.1 events lack this field.
         state.pending_drills.add(event.replica)
     else:
         state.pending_drills.discard(event.replica)
@@ -46,29 +49,29 @@ def on_drill(state: RunState, event: Event) -> str:
 def on_cancel(state: RunState, event: Event) -> str:
     state.cancelled = True
     who = f" by {event.get('by')}" if event.get("by") else ""
-    return f"the run is cancelled{who} at {state.step_unit} {state.step}"
+    return f"the run was cancelled{who} at {state.step_unit} {state.step}"
 
 
 def on_checkpoint_hook_failure(state: RunState, event: Event) -> str:
-    """The user's own, after a checkpoint."""
+    """Report that the user's ``--after-checkpoint`` command failed."""
     return str(event.get("problem"))
 
 
 def on_alert_hook_status(state: RunState, event: Event) -> None:
-    """The user's command for alerts begins to fail, or works again."""
+    """Record that the user's ``--on-alert`` command failed or works again."""
     state.alert_problem = event.get("problem")
 
 
 def on_finished(state: RunState, event: Event) -> str:
-    """The run has trained to its last step, and some of the events of its end are missing."""
+    """Mark all groups as done for a run that finished but whose final events are missing."""
     state.step = max(state.step, state.last_step or 0)
     for group in state.groups.values():
         group.step = max(group.step, state.step)
         group.latest_attempt.ended_cleanly = True
         group.set_state(GroupState.DONE, event.t)
-    return "the run has finished. (Events of its end are missing: their files were removed)"
+    return "the run has finished (its final events are missing because their files were removed)"
 
 
 def on_upload_status(state: RunState, event: Event) -> None:
-    """Of a checkpoint, to object storage."""
+    """Record the progress of a checkpoint upload to object storage."""
     state.uploads.record_upload_event(state.manifest, event)
