@@ -1,18 +1,19 @@
-"""What the launcher of a replica group is told while its ranks train, beside signals.
+"""File-based requests to the launcher of a replica group while its ranks train, and fencing of old attempts.
 
-All of it is a new file in one small folder, which the launcher lists once a second: shared disks show new files in a
-list at once. So the launcher needs no open port, and whoever tells it something needs no way to its node.
+Each request is a new file in one small directory, which the launcher lists once per second. Shared file systems show
+new files in a listing immediately. The launcher therefore needs no open port, and the sender needs no network route to
+its node.
 
 ============================  ===============================  =======================================================
-in ``groups/<a>.lease/``      written by                       what it says
+In ``groups/<a>.lease/``      Written by                       Meaning
 ============================  ===============================  =======================================================
-``<n>``                       start number ``n`` of the group  older copies of the group end (fencing)
-``restart-<n>-<t>``           the guardian                     start ``n`` hangs, and is to end
-``leave``                     `cancel`                         the run ends: save its state, and leave
-``ask-<t>``, ``answer-<t>``   `stacks`, `profile`, guardian    a question. The launcher answers it
+``<n>``                       attempt ``n`` of the group       older attempts must exit (fencing)
+``restart-<n>-<t>``           the guardian                     attempt ``n`` hangs and must exit
+``leave``                     `cancel`                         the run is cancelled: save a checkpoint and exit
+``ask-<t>``, ``answer-<t>``   `stacks`, `profile`, guardian    a query, and the response that the launcher writes
 ============================  ===============================  =======================================================
 
-``t`` is the time in milliseconds. Orders are empty files: a full disk has room for them.
+``t`` is a timestamp in milliseconds. Restart and leave requests are empty files, so they also work on a full disk.
 """
 
 from __future__ import annotations
@@ -32,30 +33,33 @@ from launcher.common.files import create_once, exists_in_listing, read_json
 from launcher.run import RunDir
 
 RESTART_PREFIX, LEAVE_FILE, REQUEST_PREFIX, RESPONSE_PREFIX = "restart-", "leave", "ask-", "answer-"
-#: Seconds between two looks for answers.
+#: Interval between checks for responses.
 POLL_INTERVAL_SECONDS = 0.1
 
 RequestHandler = Callable[[Mapping[str, Any]], Any]
 
 
-# -- fencing -----------------------------------------------------------------------------------
-# Slurm gives up a node that it cannot reach, and starts the task elsewhere, while the old processes may live
-# on. So each start creates a file of its own in the group's folder, named by a number that only grows. The
-# highest number wins, and the other copies end. It is also the number of the group's attempt.
+# -- Fencing -----------------------------------------------------------------------------------
+# When Slurm cannot reach a node, it restarts the task elsewhere, but the old processes may still be running. To keep
+# two copies of a group from training at once, each attempt atomically creates a file in the group's lease directory,
+# named with the next higher number. That is its attempt number. An attempt exits when it sees a higher number.
 
 
 def claim_next_attempt(folder: Path, host: str) -> int:
-    """Make this start the newest one; returns its number. Raises KitError or OSError if the folder cannot be read or
-    written."""
+    """Create the lease file for the group's next attempt, which fences all older attempts, and return its number.
+
+    Raises:
+        KitError, OSError: The directory cannot be read or written.
+    """
     folder.mkdir(parents=True, exist_ok=True)
-    while (before := latest_attempt(folder)) is not None:
-        if create_once(folder / str(before + 1), f"{host}\n"):
-            return before + 1
+    while (latest := latest_attempt(folder)) is not None:
+        if create_once(folder / str(latest + 1), f"{host}\n"):
+            return latest + 1
     raise KitError(f"{folder} cannot be read")
 
 
 def latest_attempt(folder: Path) -> int | None:
-    """Number of the newest start, 0 before the first; None if it cannot be seen."""
+    """Return the latest attempt number, 0 if there is none yet, or None if the directory cannot be listed."""
     with contextlib.suppress(OSError):
         return _highest_attempt(os.listdir(folder))
     return None
@@ -65,66 +69,72 @@ def _highest_attempt(names: Iterable[str]) -> int:
     return max((int(name) for name in names if name.isdigit()), default=0)
 
 
-# -- who tells a launcher something ------------------------------------------------------------
+# -- Sending requests --------------------------------------------------------------------------
 
 
 def request_restart(folder: Path, attempt: int) -> None:
-    """Have this start of a group end, because it hangs. The group then starts again."""
+    """Request that a hung attempt exit, so that its replica group restarts."""
     _post_request(folder, f"{RESTART_PREFIX}{attempt}-{_now_ms()}")
 
 
 def request_shutdown(run: RunDir, replicas: Iterable[int]) -> None:
-    """Have these replica groups finish their step, save the state of the run, and end. Raises OSError if that cannot be
-    written."""
-    run.cancel_marker.touch()  # for ranks, and for groups that start only now
+    """Mark the run as cancelled, and request that these groups finish their step, save a checkpoint and exit.
+
+    Raises:
+        OSError: The request cannot be written.
+    """
+    run.cancel_marker.touch()  # Read by the ranks, and by groups that start later.
     for replica in replicas:
         _post_request(run.lease_dir(replica), LEAVE_FILE)
 
 
 def _post_request(folder: Path, name: str) -> None:
-    folder.mkdir(parents=True, exist_ok=True)  # the group may just be starting
+    folder.mkdir(parents=True, exist_ok=True)  # The group may still be starting.
     (folder / name).touch()
 
 
 def query_groups(run: RunDir, question: Mapping[str, Any], replicas: Iterable[int], seconds: float) -> dict[int, Any]:
-    """What the launchers of these replica groups answer within so many seconds. Those that do not are left out."""
-    number = _now_ms()
-    answers = dict[int, Any]()
-    asked = {replica: run.lease_dir(replica) for replica in replicas if run.lease_dir(replica).is_dir()}
+    """Send a query to the launchers of these replica groups, and return their responses by group number.
+
+    Groups that do not respond within ``seconds`` are omitted. The query and response files are removed afterwards.
+    """
+    request_id = _now_ms()
+    responses = dict[int, Any]()
+    lease_dirs = {replica: run.lease_dir(replica) for replica in replicas if run.lease_dir(replica).is_dir()}
     try:
-        for folder in asked.values():
-            create_once(folder / f"{REQUEST_PREFIX}{number}", json.dumps(question))
+        for folder in lease_dirs.values():
+            create_once(folder / f"{REQUEST_PREFIX}{request_id}", json.dumps(question))
 
         deadline = time.monotonic() + seconds
-        while len(answers) < len(asked) and time.monotonic() < deadline:
+        while len(responses) < len(lease_dirs) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_SECONDS)
-            for replica, folder in asked.items():
-                path = folder / f"{RESPONSE_PREFIX}{number}"
-                if replica not in answers and exists_in_listing(path) and (reply := read_json(path)):
-                    answers[replica] = reply["answer"]
-        return answers
+            for replica, folder in lease_dirs.items():
+                path = folder / f"{RESPONSE_PREFIX}{request_id}"
+                if replica not in responses and exists_in_listing(path) and (reply := read_json(path)):
+                    responses[replica] = reply["answer"]
+        return responses
     finally:
-        for folder in asked.values():
+        for folder in lease_dirs.values():
             for name in (REQUEST_PREFIX, RESPONSE_PREFIX):
                 with contextlib.suppress(OSError):
-                    (folder / f"{name}{number}").unlink(missing_ok=True)
+                    (folder / f"{name}{request_id}").unlink(missing_ok=True)
 
 
 def _now_ms() -> int:
     return round(1000 * time.time())
 
 
-# -- the launcher ------------------------------------------------------------------------------
+# -- Receiving requests ------------------------------------------------------------------------
 
 
 class Mailbox:
-    """What one start of a replica group is told."""
+    """Receives the requests for one attempt of a replica group."""
 
     def __init__(self, folder: Path, attempt: int, answer: RequestHandler) -> None:
         self.is_fenced = False
-        """Whether a newer copy of the group has started."""
+        """Whether a newer attempt of the group has started."""
         self.restart_requested = False
-        """Whether the guardian wants this start to end."""
+        """Whether the guardian has requested a restart of this attempt."""
         self.shutdown_requested = False
 
         self._folder = folder
@@ -132,14 +142,14 @@ class Mailbox:
         self._handler = answer
         self._handled_requests = set[str]()
         self._seen_restart_requests = set[str]()
-        """Orders to restart that were there at the last look."""
+        """Restart requests that existed at the previous poll."""
         self._polled_at = time.monotonic()
 
     def poll(self) -> None:
-        """Note what is new, and answer questions."""
+        """Update the request flags from the lease directory, and start a thread to respond to each new query."""
         try:
             names = os.listdir(self._folder)
-        except OSError:  # the disk is away
+        except OSError:  # The file system is unavailable.
             return
 
         self.is_fenced = _highest_attempt(names) > self._attempt
@@ -148,25 +158,26 @@ class Mailbox:
         for name in names:
             if name.startswith(REQUEST_PREFIX) and name not in self._handled_requests:
                 self._handled_requests.add(name)
-                # To find the answer may take a while.
+                # The handler may be slow, so it must not block polling.
                 threading.Thread(target=self._respond, args=(name.removeprefix(REQUEST_PREFIX),), daemon=True).start()
 
     def _consume_restart_requests(self, names: Collection[str]) -> bool:
-        """Whether there is a new order for this start. If the last look was long ago, its reason may be gone.
+        """Mark this attempt's restart requests as seen, and return True if one of them is new and recent.
 
-        The time in its name does not tell that: the clocks of two nodes differ.
+        If the previous poll was more than `RESTART_SECONDS` ago, the hang may be over, so new requests are ignored. The
+        timestamp in the file name cannot be used for this, because clocks differ between nodes.
         """
-        orders = {name for name in names if name.startswith(f"{RESTART_PREFIX}{self._attempt}-")}
+        requests = {name for name in names if name.startswith(f"{RESTART_PREFIX}{self._attempt}-")}
         now = time.monotonic()
-        is_new = not orders <= self._seen_restart_requests and now - self._polled_at < RESTART_SECONDS
+        is_new = not requests <= self._seen_restart_requests and now - self._polled_at < RESTART_SECONDS
 
-        self._seen_restart_requests = orders
+        self._seen_restart_requests = requests
         self._polled_at = now
         return is_new
 
-    def _respond(self, number: str) -> None:
+    def _respond(self, request_id: str) -> None:
         with contextlib.suppress(KitError, OSError, ValueError, LookupError):
-            if question := read_json(self._folder / f"{REQUEST_PREFIX}{number}"):
+            if request := read_json(self._folder / f"{REQUEST_PREFIX}{request_id}"):
                 create_once(
-                    self._folder / f"{RESPONSE_PREFIX}{number}", json.dumps({"answer": self._handler(question)})
+                    self._folder / f"{RESPONSE_PREFIX}{request_id}", json.dumps({"answer": self._handler(request)})
                 )

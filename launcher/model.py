@@ -1,4 +1,4 @@
-"""Names that programs written for version 1.0 import from here. The kit itself imports them from where they are."""
+"""Re-exports for programs written against version 1.0. Internal code imports these names from their own modules."""
 
 from launcher.common.errors import LAUNCHER, BlindError, CriticalError, KitError, UsageError
 from launcher.common.events import Event, append_events, as_line, fingerprint, parse_event, read_events

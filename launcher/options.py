@@ -1,4 +1,4 @@
-"""Commands that have an option for each setting, and how their help shows these."""
+"""Typer command classes that add an option for each setting and group the help into sections."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OPTION_SECTIONS: Mapping[str, Sequence[str]] = {
 }
 #: Options of `submit` that are not settings and apply only to the trainers.
 TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps")
-#: Flags of sbatch that have no option here, and that people often need.
+#: Matches commonly used sbatch flags that have no launcher option.
 SBATCH_FLAG_PATTERN = re.compile(
     r"--(mem|gres|constraint|cpus-per-task|exclude|nodelist|reservation|dependency)(?![\w-])"
 )
@@ -52,8 +52,11 @@ class GroupedCommands(typer.core.TyperGroup):
 
 
 class SettingsCommand(typer.core.TyperCommand):
-    """A command that has an option for each setting. What was said is in ``context.obj``, and what follows ` -- ` in
-    ``context.args``: flags of torchtitan, or of a script."""
+    """A command that accepts every setting as an option.
+
+    The option values are stored in ``context.obj``. The arguments after ` -- ` (torchtitan flags, script flags or a
+    command) are stored in ``context.args``.
+    """
 
     def get_params(self, ctx: Any) -> list[Any]:
         *own, help_option = super().get_params(ctx)
@@ -65,21 +68,21 @@ class SettingsCommand(typer.core.TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
-        if titan := next((word for word in args[:end] if re.match(r"--\w+\.\w", word)), ""):
-            raise UsageError(f"{titan} is a flag of torchtitan: `{LAUNCHER} {ctx.info_name} … -- {titan} …`")
+        if titan_flag := next((arg for arg in args[:end] if re.match(r"--\w+\.\w", arg)), ""):
+            raise UsageError(f"{titan_flag} is a torchtitan flag; use `{LAUNCHER} {ctx.info_name} … -- {titan_flag} …`")
         if flag := next(filter(None, map(SBATCH_FLAG_PATTERN.match, args[:end])), None):
-            raise UsageError(f"{flag[0]} is a flag of sbatch: type --sbatch-flags={flag[0]}=…")
+            raise UsageError(f"{flag[0]} is an sbatch flag; use --sbatch-flags={flag[0]}=…")
         super().parse_args(ctx, args[:end])
         ctx.args = list(args[end + 1 :])
         return list(ctx.args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        known = {each.name: each for each in self.get_params(ctx)}
-        arguments = [name for name, each in known.items() if each.param_type_name == "argument"]
-        named = {"Arguments": arguments, **OPTION_SECTIONS, **_sections_by_kind()}
-        others = [name for name in known if not any(name in names for names in named.values())]
-        for heading, names in {**named, "Advanced options": others}.items():
-            if rows := [known[name].get_help_record(ctx) for name in names if name in known]:
+        params = {param.name: param for param in self.get_params(ctx)}
+        arguments = [name for name, param in params.items() if param.param_type_name == "argument"]
+        sections = {"Arguments": arguments, **OPTION_SECTIONS, **_sections_by_kind()}
+        others = [name for name in params if not any(name in names for names in sections.values())]
+        for heading, names in {**sections, "Advanced options": others}.items():
+            if rows := [params[name].get_help_record(ctx) for name in names if name in params]:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
 
@@ -99,13 +102,13 @@ def _sections_by_kind() -> dict[str, list[str]]:
 
 @functools.cache
 def _settings_options() -> list[Any]:
-    """As typer makes them for something that is called with all settings. They stay text, which `Settings` checks."""
-    from launcher.settings import OPTIONS  # takes a quarter of a second, which other commands save
+    """Build a Typer option for each setting. The values remain strings, which `Settings` validates later."""
+    from launcher.settings import OPTIONS  # Imported lazily: it takes 0.25 s, and most commands do not need it.
 
     arguments = [
         (name, Annotated[str | None, typer.Option(help=text, metavar=value)], None)
         for name, (value, text) in OPTIONS.items()
     ]
-    of_settings = typer.Typer(add_completion=False)
-    of_settings.command()(make_dataclass("Said", arguments))
-    return list(typer.main.get_command(of_settings).params)
+    app = typer.Typer(add_completion=False)
+    app.command()(make_dataclass("SettingsOptions", arguments))
+    return list(typer.main.get_command(app).params)

@@ -1,7 +1,7 @@
-"""Answers of commands that all programs of this user on this machine share: one asks, and the others read its answer.
+"""A cache of command output that all of one user's processes on this machine share.
 
-They are files in the memory of this machine. On a shared disk, they could be late, and their age would depend on the
-clocks of several machines.
+One process runs the command, and the others read its result. The cache is stored in ``/dev/shm``. On a shared file
+system, entries could appear late, and their age would depend on the clocks of several machines.
 """
 
 from __future__ import annotations
@@ -22,75 +22,84 @@ from launcher.common.files import write_atomic
 from launcher.common.locks import acquire_lock
 from launcher.common.system import DEFAULT_TIMEOUT, CommandRunner
 
-#: Where each user has a folder for them.
+#: Parent of the per-user cache directories.
 CACHE_ROOT = Path("/dev/shm")  # noqa: S108
-#: Seconds to wait while another program asks. Its command has a shorter limit, so that program was stopped.
+#: How long to wait while another process runs the command. The command's own timeout is shorter, so a process that
+#: holds the lock for this long must have been suspended.
 LOCK_TIMEOUT_SECONDS = DEFAULT_TIMEOUT + 5.0
-#: Seconds for which a lasting error is reused. Job IDs start over when a cluster is rebuilt.
+#: How long a permanent error is cached. It must expire because job IDs restart when a cluster is rebuilt.
 PERMANENT_ERROR_TTL_SECONDS = 3600.0
 
 
 class CommandCache:
-    """Runs commands, but for those of which there is an answer that is new enough."""
+    """A `CommandRunner` that returns a cached result if there is a recent one, and runs the command otherwise."""
 
     def __init__(self, run: CommandRunner, max_age: float, source: str, permanent_error: str) -> None:
-        """
+        """Create a view of the cache that accepts results up to ``max_age`` seconds older than this call.
+
         Args:
-            seconds: that an answer may be old. 0: nobody asked for it before now.
-            source: who answers. The same command may ask several clusters.
-            lasting: an error with these words is reused for `PERMANENT_ERROR_TTL_SECONDS`.
+            run: Runs a command on a cache miss.
+            max_age: With 0, only results of commands that start after this call are reused.
+            source: Part of the cache key. It distinguishes identical commands that query different clusters.
+            permanent_error: A result whose stderr contains this text is reused for `PERMANENT_ERROR_TTL_SECONDS`.
         """
         self._run, self._source, self._permanent_error = run, source, permanent_error
         self.created_at = time.time()
         self.fresh_since = self.created_at - max_age
         self.oldest_query_time = math.inf
-        """When the oldest answer was asked for, Unix seconds."""
+        """Unix time at which the oldest result used so far was queried. Cached permanent errors do not count."""
 
     def __call__(self, argv: Sequence[str]) -> CompletedProcess[str]:
-        """Run a command, or take the answer to another program. Raises a BlindError if neither could ask."""
+        """Return the command's cached result, or run it and cache the result.
+
+        Raises:
+            BlindError: The command could not be run or timed out, here or in the process that cached the result.
+        """
         try:
             path = self._ensure_cache_dir() / hashlib.sha256("\0".join([self._source, *argv]).encode()).hexdigest()
-            answer = self._read_cached(path)
-            if answer is None:
+            result = self._read_cached(path)
+            if result is None:
                 with acquire_lock(path.with_suffix(".lock"), LOCK_TIMEOUT_SECONDS) or contextlib.nullcontext():
-                    answer = self._read_cached(path) or self._run_and_cache(argv, path)
-        except OSError:  # nothing can be shared here
-            answer = self._run_and_cache(argv)
-        if answer[0] is None:
-            raise BlindError(answer[2])
-        return CompletedProcess(argv, *answer)
+                    result = self._read_cached(path) or self._run_and_cache(argv, path)
+        except OSError:  # The cache is unusable on this machine.
+            result = self._run_and_cache(argv)
+        if result[0] is None:
+            raise BlindError(result[2])
+        return CompletedProcess(argv, *result)
 
     def _ensure_cache_dir(self) -> Path:
-        """The folder of this user, which nobody else can change. Raises an OSError if there is none."""
+        """Create and return this user's private cache directory. Raises OSError if it is unusable."""
         folder = CACHE_ROOT / f"tft-answers-{os.geteuid()}"
         with contextlib.suppress(FileExistsError):
             folder.mkdir(mode=0o700)
         if folder.lstat().st_uid != os.geteuid():
-            raise PermissionError(f"{folder} is of somebody else")
+            raise PermissionError(f"{folder} belongs to another user")
         return folder
 
     def _read_cached(self, path: Path) -> list[Any] | None:
-        """Exit code, output and errors in a file; None if they are too old, damaged, or of the future: the clock was
-        set back."""
+        """Return the cached exit code, stdout and stderr, or None if the entry is missing, stale or corrupt.
+
+        An entry with a future timestamp is also ignored, because the clock must have been set back.
+        """
         with contextlib.suppress(OSError, ValueError, TypeError, LookupError):
-            answer: list[Any] = json.loads(path.read_bytes())
-            asked = answer.pop(0)
-            if self._permanent_error in answer[2] and 0 <= time.time() - asked < PERMANENT_ERROR_TTL_SECONDS:
-                return answer
-            if self.fresh_since <= asked <= time.time():
-                self.oldest_query_time = min(self.oldest_query_time, asked)
-                return answer
+            result: list[Any] = json.loads(path.read_bytes())
+            queried_at = result.pop(0)
+            if self._permanent_error in result[2] and 0 <= time.time() - queried_at < PERMANENT_ERROR_TTL_SECONDS:
+                return result
+            if self.fresh_since <= queried_at <= time.time():
+                self.oldest_query_time = min(self.oldest_query_time, queried_at)
+                return result
         return None
 
     def _run_and_cache(self, argv: Sequence[str], path: Path | None = None) -> list[Any]:
-        asked = time.time()
-        self.oldest_query_time = min(self.oldest_query_time, asked)
+        queried_at = time.time()
+        self.oldest_query_time = min(self.oldest_query_time, queried_at)
         try:
-            done = self._run(argv)
-            answer = [done.returncode, done.stdout, done.stderr]
+            process = self._run(argv)
+            result = [process.returncode, process.stdout, process.stderr]
         except BlindError as error:
-            answer = [None, "", str(error)]
+            result = [None, "", str(error)]
         if path is not None:
-            with contextlib.suppress(KitError):  # the others ask themselves
-                write_atomic(path, json.dumps([asked, *answer]), mode=0o600)
-        return answer
+            with contextlib.suppress(KitError):  # Other processes then run the command themselves.
+                write_atomic(path, json.dumps([queried_at, *result]), mode=0o600)
+        return result

@@ -1,4 +1,4 @@
-"""Unpacks files. How one is packed is told by its first bytes, and not by its name."""
+"""Read compressed files. The format is detected from the magic bytes, not from the file name."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-#: A file may be packed more than once.
+#: Limit on nested compression, as in a file that was gzipped twice.
 MAX_COMPRESSION_LAYERS = 3
-#: Bytes that are unpacked at once.
+#: Buffer size for reading and decompressing.
 BLOCK_BYTES = 1 << 16
 
 
 def open_decompressed(file: io.BufferedReader) -> io.BufferedReader:
-    """What is in an open file; the same file if it is not packed."""
+    """Return a reader for the decompressed content of ``file``, or ``file`` itself if it is not compressed."""
     for _ in range(MAX_COMPRESSION_LAYERS):
         start = file.peek(BLOCK_BYTES)
-        unpack = next((unpack for packed, unpack in OPENERS_BY_MAGIC.items() if packed.match(start)), None)
-        if unpack is None:
+        opener = next((opener for magic, opener in OPENERS_BY_MAGIC.items() if magic.match(start)), None)
+        if opener is None:
             break
-        file = io.BufferedReader(unpack(file), BLOCK_BYTES)
+        file = io.BufferedReader(opener(file), BLOCK_BYTES)
     return file
 
 
 class _MultiStreamReader(io.RawIOBase):
-    """What is in a file whose packed parts stand one after the other, also with zeros between them.
+    """Decompresses a file of concatenated streams, which may be separated by zero padding.
 
-    Python's own readers of bz2 and xz take anything between two parts for the end of the file, and say nothing.
+    Python's own bz2 and xz readers silently treat any bytes between two streams as the end of the file.
     """
 
     def __init__(self, file: io.BufferedReader, decompressor: Callable[[], Any]) -> None:
@@ -45,24 +45,24 @@ class _MultiStreamReader(io.RawIOBase):
         content = b""
         while not content:
             if self._stream.eof:
-                packed = self._read_next_stream_start()
-                if not packed:
+                compressed = self._read_next_stream_start()
+                if not compressed:
                     return 0
                 self._stream = self._new_decompressor()
             else:
-                packed = self._file.read(BLOCK_BYTES) if self._stream.needs_input else b""
-                if self._stream.needs_input and not packed:
-                    raise EOFError("its end is missing")
-            content = self._stream.decompress(packed, len(buffer))
+                compressed = self._file.read(BLOCK_BYTES) if self._stream.needs_input else b""
+                if self._stream.needs_input and not compressed:
+                    raise EOFError("the file is truncated")
+            content = self._stream.decompress(compressed, len(buffer))
 
         buffer[: len(content)] = content
         return len(content)
 
     def _read_next_stream_start(self) -> bytes:
-        packed: bytes = self._stream.unused_data.lstrip(b"\0")
-        while not packed and (block := self._file.read(BLOCK_BYTES)):
-            packed = block.lstrip(b"\0")
-        return packed
+        compressed: bytes = self._stream.unused_data.lstrip(b"\0")
+        while not compressed and (block := self._file.read(BLOCK_BYTES)):
+            compressed = block.lstrip(b"\0")
+        return compressed
 
 
 def _arrow_opener(compression: str) -> Callable[[Any], Any]:
@@ -74,7 +74,7 @@ def _arrow_opener(compression: str) -> Callable[[Any], Any]:
     return unpack
 
 
-#: How packed files begin.
+#: Maps the magic bytes of each supported format to a function that opens it.
 OPENERS_BY_MAGIC: dict[re.Pattern[bytes], Callable[[Any], Any]] = {
     re.compile(rb"\x1f\x8b"): gzip.open,
     re.compile(rb"BZh\d1AY&SY"): lambda file: _MultiStreamReader(file, bz2.BZ2Decompressor),

@@ -1,73 +1,104 @@
-"""What happens in a run, as events: one line of JSON each, in files that only grow.
+"""The event log of a run: append-only files with one JSON object per line.
 
-Each kind, with its fields and what has happened. All have `t` (Unix seconds), and those of a replica group also
-`replica`, `attempt` (number of the start) and `host`:
+Every event has `t` (Unix time) and `kind`. Events that a replica group writes also have `replica`, `attempt` and
+`host`. The lists below give each kind with its other fields.
 
-- launch (nodes): a replica group starts
-- start (rank, pid, begun): a process has loaded torch
-- ready (rank): the model is built
-- quorum (quorum_id, step): the group has joined a new quorum
-- heal (step, source): it has copied the state of the group `source`
-- gathered (seconds): it has waited until all groups of the quorum had the state
-- network (groups, transport, exchange, nccl_given_up, nccl_problem, overlap, overlap_given_up, overlap_problem): the
-  groups have agreed how to exchange gradients: over `gloo` or `nccl`. `groups` is how many do so. `exchange` is the
-  time for a part of them, in micro-batches. `overlap` says whether NCCL sends them during the backward pass: `taken`,
-  `off` or `given_up`. The problems are what this rank knows of a failure
-- commit (step, committed): a step was committed, or has failed. This `step` is one less than that of `metrics` and
-  `weights`. With torchtitan's own program, `step_offset` is the difference between `step` and torchft's step
-- metrics (step, loss, grad_norm, lr, participants, tokens_per_second, busy_seconds, mfu, pid): figures of the training.
-  `busy_seconds`: time for one micro-batch. `pid`: the process, if it trains without torch
-- validation (step, dataset, loss): loss of a validation set
-- weights (step, hash, seconds, delayed, sends): hash of the weights of a process. With 32 replica groups or more, not
-  after every step. Every 10 s also what the time of a step has gone into, for how many seconds of it other processes
-  had the processors, and bytes per second of the fastest connection to another node
-- skipped (step, in_a_row, data): the optimizer update of this step was skipped because its gradient is not finite
-- comparison (step, off): the groups no longer check for silent data corruption, and why
-- progress (titan_step or joining): with `local-sgd` and `diloco`: a step between two syncs
-- checkpoint (step, problem): a checkpoint was written. With a `problem`, it was not
-- loaded (step): the group resumes from the checkpoint of this step
-- damaged (problem, what): a checkpoint could not be read, and the one before it is tried. With `state`: a group that
-  heals did not get it whole, and it is sent again
-- anew (step, checkpoint): a script trains from scratch, though there is this checkpoint
-- copying (step, part, problem): a checkpoint is being copied to object storage; `part` is from 0 to 1. With a
-  `problem`, that has failed
-- copied (step, address, bytes, seconds): object storage has all of a checkpoint
-- after_checkpoint (problem): the command of `--after-checkpoint` has failed
-- on_alert (problem): the command of `--on-alert` has failed. With an empty `problem`, it works again
-- busy (what, seconds): the others may have to wait for so long: a heal, a sync, a validation, a checkpoint, or the
-  first micro-batch, for which a model is compiled. With an empty `what`, it is over
-- error (error, unreached): why a step has failed, and whether that is because another group does not answer. With
-  `process_group_abort`, torchft has ended the connections between the groups
-- gpu (gpu, slowed): why a GPU is slower than it could be, every 15 s
-- xid (gpu, xid): the driver has reported an error. (Not 45: that only says that a process has ended while its GPU
-  computed)
-- leaving (why): the launcher is to have the group leave: its node may be lost, and Slurm knows more
-- leave (step): the group left the run after this step, because it got SIGTERM
-- end (titan_step, or code and threads): a process has finished the training. `threads` are those of a script for
-  which Python waits then
+Lifecycle of a replica group:
+
+- launch (nodes): an attempt started
+- start (rank, pid, begun): a process finished importing torch
+- ready (rank): the model was built
+- leaving (why): the launcher is about to make the group leave the run. Its node may be failing, in which case Slurm has
+  the details
+- leave (step): the group left the run after this step because it received SIGTERM
+- end (titan_step, or code and threads): a process finished training. `threads` lists the script's threads that Python
+  still waits for
 - exit (code, reason, cause, error, step, may_pass, next, why, node, output, finished, problem, is_mistake,
-  needs_nodes): the group has ended, when so many steps of the run were done; with `finished`, after the last one, and
-  `problem` is what has happened to its script after its end. `reason` says it in words, `cause` for programs. `error`
-  is equal if the same error comes again, and with `is_mistake`, it would come on any node. `next` says what follows.
-  `may_pass` is false if the group is given up. `needs_nodes`: its checkpoint can be read on this number of nodes only
-- hang (text, fault, rank, ranks, node, gpu, collective, line, file, stacks): the group hangs, and this rank is to
-  blame. `gpu` is its number on the node
-- held_up (the same without stacks): the other ranks wait for this one, again and again or for long. With an empty
-  `text`, that is over
-- grow (nodes): a torchrun command starts again, because these nodes are free, too
-- fenced: an old copy of the group was shut out, because a newer one runs
-- action (action, why, exclude, cause): the guardian has done something for the group. `cause` is `HANG` if Slurm had
-  to end it, because its launcher did not
-- queued (reason): Slurm has put the group back into its queue
-- suspended: Slurm has suspended the task of a group that is lost
-- node (host, state, silent): Slurm says that a node is down, or does not answer
-- resize, move, cancel, drill (replicas, nodes, by, does and loses): a person has used `scale`, `move`, `cancel` or
-  `drill`
-- membership (quorum_id, members, waited): lighthouse: there is a new quorum
-- steps (steps, in_a_row, just_committed): lighthouse: steps of all groups, around a change of the quorum. With
-  `just_committed`, they have committed the step before at this time, and otherwise some time earlier
-- listening (url, last): lighthouse: it has started
-- waiting, newest (waited, steps): lighthouse: which groups it waits for, and their newest steps
+  needs_nodes): the attempt exited when the run had completed `step` steps. `reason` is a message for users, and `cause`
+  is the name of a `Cause`. `error` is a signature that is the same whenever the same error recurs, and `is_mistake`
+  means that it would recur on any node. `next` is the action taken, and `may_pass` is false if the group gave up.
+  `finished` means that the last step was trained; `problem` then describes any failure of the script after that.
+  `needs_nodes` is the only node count that can load the checkpoint
+- hang (text, fault, rank, ranks, node, gpu, collective, line, file, stacks): the group hangs, and this rank is at
+  fault. `gpu` is the GPU's index on its node
+- held_up (as for hang, without stacks): the other ranks wait for this rank, repeatedly or for a long time. An empty
+  `text` means that they no longer do
+- grow (nodes): a torchrun command restarts to include these nodes, which became free
+- fenced: an old attempt was shut out because a newer attempt of the group is running
+
+Training:
+
+- quorum (quorum_id, step): the group joined a new quorum
+- heal (step, source): the group copied the training state from the group `source`
+- gathered (seconds): the group waited this long until all groups in the quorum had the state
+- network (groups, transport, exchange, nccl_given_up, nccl_problem, overlap, overlap_given_up, overlap_problem): the
+  groups agreed on a `transport` for gradients, `gloo` or `nccl`. `groups` is the number of groups. `exchange` is the
+  time to exchange a part of the gradients, measured in micro-batches. `overlap` is `taken`, `off` or `given_up`, and
+  records whether NCCL sends gradients during the backward pass. The `_problem` fields describe a failure as this rank
+  saw it
+- commit (step, committed): a step was committed or failed. This `step` is one less than in `metrics` and `weights`.
+  With torchtitan's own program, `step_offset` is the difference between `step` and torchft's step
+- metrics (step, loss, grad_norm, lr, participants, tokens_per_second, busy_seconds, mfu, pid): training metrics.
+  `busy_seconds` is the time per micro-batch. `pid` identifies a process that trains without torch
+- validation (step, dataset, loss): the loss on a validation set
+- weights (step, hash, seconds, delayed, sends): the hash of one process's weights. With 32 or more replica groups, it
+  is not written after every step. Every 10 s, the event also has a breakdown of the step time (`seconds`), the time
+  spent waiting for a CPU (`delayed`), and the bytes per second of the fastest connection to another node (`sends`)
+- skipped (step, in_a_row, data): the optimizer update of this step was skipped because its gradient is not finite
+- comparison (step, off): the groups stopped checking for silent data corruption; `off` is the reason
+- progress (titan_step or joining): with `local-sgd` and `diloco`, a local step between two syncs
+- busy (what, seconds): the group started a slow operation, and the others may have to wait up to `seconds`. The
+  operation is a heal, a sync, a validation, a checkpoint, or the first micro-batch, which compiles the model. An empty
+  `what` means that it is complete
+- error (error, unreached): why a step failed, and whether another group was unreachable. `process_group_abort` means
+  that torchft aborted the connections between the groups
+- gpu (gpu, slowed): why a GPU is throttled; sampled every 15 s
+- xid (gpu, xid): the driver reported an error. Xid 45 is omitted, because it only means that a process exited while its
+  GPU was busy
+
+Checkpoints:
+
+- checkpoint (step, problem): a checkpoint was written or, if `problem` is set, could not be written
+- loaded (step): the group resumed from the checkpoint of this step
+- damaged (problem, what): a checkpoint was unreadable, so the previous one is tried. If `what` is `state`, a healing
+  group received corrupt state, which is sent again
+- anew (step, checkpoint): a script trains from scratch although this checkpoint exists
+- incomplete (what, place): the ranks exited while saving the path `what`, so it was moved to `place`
+- copying (step, part, problem): a checkpoint is being uploaded to object storage, and `part` is the fraction done. If
+  `problem` is set, the upload failed
+- copied (step, address, bytes, seconds): a checkpoint upload is complete
+
+Guardian, monitor and Slurm:
+
+- action (action, why, exclude, cause): the guardian acted on the group. `cause` is `HANG` if Slurm had to stop the
+  group because its launcher did not
+- after_checkpoint (problem): the `--after-checkpoint` command failed
+- on_alert (problem): the `--on-alert` command failed. An empty `problem` means that it works again
+- queued (reason): Slurm requeued the group
+- suspended: Slurm suspended the task of a lost group
+- node (host, state, silent): Slurm reports a node as down or not responding
+- finished: the run finished, but its final events were deleted. The monitor creates this event in memory only
+
+User commands:
+
+- resize (replicas), move (nodes), cancel (by), drill (does, loses): a user ran `scale`, `move`, `cancel` or `drill`
+
+Lighthouse:
+
+- listening (url, last): the lighthouse started
+- membership (quorum_id, members, waited): a new quorum formed
+- steps (steps, in_a_row, just_committed): the steps of all groups around a quorum change. With `just_committed`, the
+  groups committed the previous step at this time; otherwise they did so earlier
+- waiting (waited): the groups that the lighthouse is waiting for
+- newest (steps): the latest steps of the groups
+
+Derived by the monitor from text logs (`launcher/monitor/logs/text_logs.py`), in memory only:
+
+- slurm_cancelled (due): Slurm cancelled the task, for the reason `due` if it gave one
+- kill_request (text): the group received a torchft kill request
+- out_of_memory (text): a process was killed for lack of memory
+- rank_failed (exit_code): torchrun reported a failed rank
+- exception (text): the log contains an exception or a fatal error
 """
 
 from __future__ import annotations
@@ -86,7 +117,7 @@ from typing import Any
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
     t: float
-    """Unix seconds."""
+    """Unix time, in seconds."""
     kind: str
     replica: int | None = None
     fields: Mapping[str, Any] = field(default_factory=dict)
@@ -95,89 +126,95 @@ class Event:
         return self.fields.get(name, default)
 
 
-#: Numbers that are written as text.
+#: JSON has no non-finite numbers, so they are stored as these strings.
 _NON_FINITE_STRINGS = ("NaN", "Infinity", "-Infinity")
 
 
 def as_line(event: Event) -> str:
-    """An event as a line of a file. `parse_event` reads it again."""
+    """Serialize an event as one line of JSON, including the newline. `parse_event` is the inverse."""
     raw = {"t": round(event.t, 3), "kind": event.kind, "replica": event.replica, **event.fields}
     line = json.dumps(raw, default=_json_default, separators=(",", ":"))
-    if "NaN" in line or "Infinity" in line:  # JSON has no such numbers, and no text for `float` is lost
+    if "NaN" in line or "Infinity" in line:  # Not valid JSON, so quote them. `float` parses these strings.
         line = json.dumps(json.loads(line, parse_constant=str), separators=(",", ":"))
     return f"{line}\n"
 
 
 def _json_default(value: Any) -> Any:
-    """What JSON does not know: our own dataclasses, and whatever a script tells of itself."""
+    """Convert a dataclass to a dict, and any other value that JSON does not support (from a script) to a string."""
     return asdict(value) if is_dataclass(value) and not isinstance(value, type) else str(value)
 
 
 def append_events(path: Path, *events: Event) -> None:
-    """Add events to a file. Raises OSError if not all of them could be written."""
+    """Append events to a file. Raises OSError unless all of them were written."""
     lines = "".join(map(as_line, events)).encode()
     if append_lines(path, lines) < len(lines):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
 def append_lines(path: Path | str, lines: bytes) -> int:
-    """Add lines to a file, and close it: a network file system shows them to others then. Returns how many bytes of
-    whole lines were written."""
+    """Append lines to a file and return the number of bytes written as complete lines.
+
+    The file is closed after each call, because a network file system only then shows the new data to other nodes.
+    """
     with open(path, "ab", buffering=0) as file:
         written = file.write(lines)
     return lines.rfind(b"\n", 0, written) + 1
 
 
-#: Every event begins so. In a text of an event, quotes have backslashes.
+#: The start of every event. It cannot occur inside a string value, where quotes are escaped.
 _EVENT_PREFIX = b'{"t":'
-#: So ends a commit that has not failed.
+#: The end of a successful commit event.
 _COMMITTED_SUFFIX = b'"committed":true}'
-#: Samples of GPUs, and weights except those of each hundredth step, and those that say where the time goes: of these,
-#: 20 s of each 1000 s are enough.
+#: Matches the events to skip when reading history: GPU samples, and most `weights` events. The `weights` of every 100th
+#: step are kept, and so are those with a step time breakdown that fall in the first 20 s of each 1000 s.
 _STALE = re.compile(
     rb'\{"t":(?!\d{7}0[01]\d[.,].*"seconds":)[\d.]+,"kind":"(?:gpu"|weights".*"step":\d*(?:[1-9]\d|\d[1-9]),)'
 )
-#: What a replica group tells while nothing happens, beside its commits.
+#: Matches the events, other than commits, that a replica group writes during normal training.
 _ROUTINE_EVENT = re.compile(rb'\{"t":[\d.]+,"kind":"(?:metrics|weights)"')
-#: Commits that are read at each end of an unbroken row, and one of so many between them. They tell how long a step
-#: takes, and how long the pause after them was.
+#: In an uninterrupted sequence of commits, keep this many at each end, and every Nth in between. That is enough to
+#: measure the step time and the pause that followed.
 _EDGE_COMMITS, _COMMIT_STRIDE = 3, 20
 
 
 def read_events(block: bytes, *, is_past: bool = False) -> Iterator[Event]:
-    """Events that this kit has written, in whole lines. ``is_past`` leaves out events that mean nothing any more: a
-    long run has hundreds of millions of them."""
+    """Parse the events in a block of complete lines, skipping invalid lines.
+
+    With ``is_past``, routine events that no longer matter are skipped, because a long run has hundreds of millions of
+    them.
+    """
     lines = block.splitlines()
     yield from filter(None, map(parse_event, _downsample_history(lines) if is_past else lines))
 
 
 def _downsample_history(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """Lines without what is stale, and without commits in the middle of an unbroken row."""
+    """Drop stale events, and most commits in the middle of each uninterrupted sequence of commits."""
     kept: list[bytes] = []
-    row: list[int] = []  # where in ``kept`` the commits are since something else has happened
+    streak: list[int] = []  # Indices in ``kept`` of the commits since the last non-routine event.
     for line in [*lines, b""]:
         if _STALE.match(line) and line.rfind(_EVENT_PREFIX) == 0:
             continue
 
         if line.endswith(_COMMITTED_SUFFIX):
-            row.append(len(kept))
+            streak.append(len(kept))
         elif not _ROUTINE_EVENT.match(line):
-            for number, middle in enumerate(row[_EDGE_COMMITS:-_EDGE_COMMITS], 1):
+            for number, middle in enumerate(streak[_EDGE_COMMITS:-_EDGE_COMMITS], 1):
                 if number % _COMMIT_STRIDE:
                     kept[middle] = b""
-            row = []
+            streak = []
         kept.append(line)
     return filter(None, kept)
 
 
 def parse_event(line: bytes) -> Event | None:
-    """The event that a line tells; None if it tells none.
+    """Parse one line of an event log, or return None if it contains no valid event.
 
-    A full disk cuts off an event in the middle. The next one, of whoever writes it, then follows on the same line.
+    A full disk can truncate an event. The next event, from any writer, then continues on the same line and is the one
+    returned.
     """
     event = _parse(line)
-    if event is None and (begin := line.rfind(_EVENT_PREFIX)) > 0:
-        event = _parse(line[begin:])
+    if event is None and (start := line.rfind(_EVENT_PREFIX)) > 0:
+        event = _parse(line[start:])
     return event
 
 
@@ -188,18 +225,18 @@ def _parse(line: bytes) -> Event | None:
         replica = None if replica is None else int(replica)
     except (ValueError, TypeError, KeyError, AttributeError):
         return None
-    if b'"NaN"' in line or b'Infinity"' in line:  # JSON has no such numbers (`as_line`)
+    if b'"NaN"' in line or b'Infinity"' in line:  # Restore the non-finite numbers that `as_line` quoted.
         raw = {name: float(value) if value in _NON_FINITE_STRINGS else value for name, value in raw.items()}
     return Event(t=t, kind=kind, replica=replica, fields=raw)
 
 
 def fingerprint(hashes: Iterable[str]) -> str:
-    """One fingerprint of the whole model, from the hashes in the ``weights`` events of all ranks, in their order."""
+    """Combine the hashes in the ``weights`` events of all ranks, in rank order, into a fingerprint of the model."""
     return hashlib.blake2b(" ".join(hashes).encode(), digest_size=8).hexdigest()
 
 
 def node_events_path(first: Path, node: int) -> Path:
-    """Structured events of another node of the replica group whose first node writes ``first``."""
+    """Return the event log path for one node of a replica group, given the path ``first`` for its node 0."""
     if node == 0:
         return first
     return first.with_name(f"{first.name.removesuffix('.events.jsonl')}.node-{node}.events.jsonl")

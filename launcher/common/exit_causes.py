@@ -1,7 +1,8 @@
-"""Why a replica group ended, and what follows: enums, and their words.
+"""Why a replica group exited (`Cause`), and the action taken next (`Next`).
 
-The launcher of the group says it in the ``exit`` event, in fields. The sentence beside them is for people, and no
-decision reads it. Version 1.0 wrote the sentence alone: `parse_legacy_reason` is for its runs.
+The group's launcher records both as fields of the ``exit`` event. The event's ``reason`` is a message for users, and
+decisions do not depend on it. Version 1.0 wrote only that message, so `parse_legacy_reason` derives the cause for its
+runs.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from typing import Self  # ranks in an environment of the user's own may have Python 3.10
+    from typing import Self  # Ranks in a user's environment may run Python 3.10.
 
 
 class Cause(enum.Enum):
-    """Why a replica group was lost. Events have the names, people read the values."""
+    """Why a replica group was lost. Events store the names, and users see the values. Neither may change."""
 
     NODE_DOWN = "node down"
     NODE_UNREACHABLE = "node unreachable"
@@ -36,91 +37,91 @@ class Cause(enum.Enum):
     ARGUMENTS = "wrong arguments"
     NOT_FINITE = "a gradient is not finite"
     DIVERGES = "the training diverges"
-    STARTS_OVER = "the script begins anew"  # version 1.4 has ended runs for that
+    STARTS_OVER = "the script begins anew"  # Version 1.4 stopped runs for this cause.
     GROUPS_APART = "the replica groups train apart"
     UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExitInfo:
-    """Why the ranks of a replica group have ended, in fields."""
+    """Machine-readable description of why the ranks of a replica group exited."""
 
     cause: Cause = Cause.CRASH
     error: str = ""
-    """Which error it was, and where it was raised. Equal if the same error comes again; empty: it is not known."""
+    """Signature of the error and where it was raised, or empty if unknown. A recurring error has the same signature."""
     is_mistake: bool = False
-    """Whether a program fails with it again, on any node."""
+    """True if the error is a bug in the program that would recur on any node."""
 
     @classmethod
     def from_event(cls, event: Mapping[str, Any]) -> Self:
-        """What an ``exit`` event says."""
+        """Build an instance from the fields of an ``exit`` event, including one from version 1.0."""
         if "cause" not in event:
             return cls(cause=parse_legacy_reason(str(event.get("reason"))))
-        known = Cause.__members__.get(event["cause"], Cause.UNKNOWN)
-        return cls(cause=known, error=event.get("error", ""), is_mistake=event.get("is_mistake", False))
+        cause = Cause.__members__.get(event["cause"], Cause.UNKNOWN)
+        return cls(cause=cause, error=event.get("error", ""), is_mistake=event.get("is_mistake", False))
 
     def as_fields(self) -> dict[str, Any]:
-        """This ending for an event, or for a file."""
+        """Return the fields to store in an event or a JSON file."""
         return {"cause": self.cause.name, "error": self.error, "is_mistake": self.is_mistake}
 
 
 class Next(enum.Enum):
-    """What follows a failure of a replica group."""
+    """The action taken after a replica group fails. Both the names and the values are stored on disk."""
 
     HERE = "restarted in place"
     ELSEWHERE = "requeued"
     NEVER = "given up"
 
 
-#: Seconds for which a node obeys the guardian when that wants a group to restart. Later, the reason may be gone.
+#: How long a restart request from the guardian remains valid. After that, the hang may have resolved itself.
 RESTART_SECONDS = 60.0
 
 
 class RankExit(SystemExit):
-    """Ends a rank for a cause that is known, with a line for its log."""
+    """Exits a rank with a known cause and a message for its log."""
 
     def __init__(self, line: str, cause: Cause, error: str = "") -> None:
         super().__init__(line)
         self.exit_info = ExitInfo(cause=cause, error=error or cause.name)
 
 
-# -- sentences -----------------------------------------------------------------------------------
+# -- Reason messages -----------------------------------------------------------------------------
 
-#: What the reason of a group begins with that has hung, by what was seen of it.
+#: Prefixes of the reason for a hung group, one for each way in which a hang is observed.
 HANG_PREFIXES = ("hung: ", "stopped: ", "stuck: ")
-#: Why a group leaves that comes near its time limit: a requeue gives it another one.
+#: Reason for leaving shortly before the time limit. A requeue gives the group a new time limit.
 TIME_IS_UP = "its time limit is near"
-#: Why a group leaves whose run is cancelled.
+#: Reason for leaving when the run is cancelled.
 CANCELLED_REASON = "the run is cancelled"
-#: Why a group leaves whose node is wanted back, or may fail soon.
+#: Reason for leaving a node that is needed for something else or may fail soon.
 MOVES = "it moves to another node"
 
 
 def format_reason(cause: Cause, text: str) -> str:
-    """A reason that begins with its cause."""
+    """Return ``text`` prefixed with the description of ``cause``."""
     return f"{cause.value}: {text}"
 
 
 def strip_cause_prefix(cause: Cause, text: str) -> str:
-    """A reason without the words for its cause, where these are printed beside it."""
-    for start in (f"{cause.value}: ", *HANG_PREFIXES):
-        text = text.removeprefix(start)
+    """Remove the cause or hang prefix from a reason, for output that shows the cause separately."""
+    for prefix in (f"{cause.value}: ", *HANG_PREFIXES):
+        text = text.removeprefix(prefix)
     return text
 
 
-def is_oom_message(words: str) -> bool:
-    """Whether a library says that there was not enough memory."""
-    return bool(_OOM_PATTERN.search(words))
+def is_oom_message(message: str) -> bool:
+    """Return True if an error message reports that memory ran out."""
+    return bool(_OOM_PATTERN.search(message))
 
 
 _OOM_PATTERN = re.compile(r"out of memory|OutOfMemory|allocate memory|MemoryError|bad_alloc", re.IGNORECASE)
 
 
-# -- runs of version 1.0 -------------------------------------------------------------------------
+# -- Runs of version 1.0 -------------------------------------------------------------------------
 
 
 def parse_legacy_reason(reason: str) -> Cause:
-    """The cause of an ending, from the sentence that version 1.0 has written."""
+    """Derive the cause of an exit from the reason message that version 1.0 wrote."""
     if "stopped by" in reason:
         return Cause.UNKNOWN
     if reason.startswith(HANG_PREFIXES):

@@ -1,5 +1,8 @@
-"""The job script that sbatch gets. Its lines are for people who submit it by hand; flags win over them, but for those
-that sbatch does not take beside each other."""
+"""Remove flags from a job script that conflict with the flags of a submission.
+
+The ``#SBATCH`` directives in the job scripts are defaults for users who run sbatch by hand. Command-line flags override
+them, but sbatch rejects mutually exclusive flags, so those directives must be removed.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,10 @@ import tempfile
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
-#: Stands for a flag with two numbers, such as ``--nodes=6-8``. Slurm gives the job no more than six if it has a number
-#: of tasks.
+#: Placeholder for a node range, such as ``--nodes=6-8``. If the job also sets a task count, Slurm allocates only the
+#: minimum number of nodes.
 NODE_RANGE_FLAG = "--nodes=FEWEST-MOST"
-#: Flags that a job script or this kit gives, and what excludes each of them.
+#: Maps each flag that a job script or the launcher sets to the flags that conflict with it.
 CONFLICTING_FLAGS = {
     "--mem": {"--mem-per-cpu", "--mem-per-gpu"},
     "--exclusive": {"--oversubscribe"},
@@ -21,7 +24,10 @@ CONFLICTING_FLAGS = {
 
 
 def conflicting_flags(flags: Sequence[str], env: Mapping[str, str]) -> set[str]:
-    """Names of flags that sbatch would refuse beside these, or that would win over a variable of the shell."""
+    """Return the names of the default flags that conflict with ``flags`` or with ``SBATCH_`` variables in ``env``.
+
+    sbatch would reject these flags, or let them override the user's variable.
+    """
     given = {flag.partition("=")[0] for flag in flags}
     given |= {NODE_RANGE_FLAG for flag in flags if re.match(r"--nodes=\d+-", flag)}
     given |= {
@@ -31,25 +37,28 @@ def conflicting_flags(flags: Sequence[str], env: Mapping[str, str]) -> set[str]:
 
 
 def without_flags(flags: Sequence[str], names: Collection[str]) -> list[str]:
-    """Flags as this kit writes them (``--name=value``), but for these."""
+    """Return ``flags`` without those in ``names``. Values must be attached, as in ``--name=value``."""
     return [flag for flag in flags if flag.partition("=")[0] not in names]
 
 
 def directive_pattern(names: Collection[str]) -> str:
-    """Finds the lines of a job script that give these flags, for Python and for sed."""
+    """Return a regular expression, valid in Python and sed, for the ``#SBATCH`` lines that set these flags."""
     return "|".join(f"^#SBATCH {name}(=|$)" for name in sorted(names))
 
 
 @contextlib.contextmanager
 def script_without_flags(path: str, folder: str | None, names: Collection[str]) -> Iterator[str]:
-    """The job script at ``path``, seen from ``folder``. If it gives one of these flags: a copy that does not."""
+    """Yield the path of a temporary copy of a job script without the directives for the flags in ``names``.
+
+    If ``names`` is empty, ``path`` itself is yielded. A relative ``path`` is resolved against ``folder``.
+    """
     if not names:
         yield path
         return
 
     lines = Path(folder or "", path).read_text(encoding="utf-8").splitlines(keepends=True)
-    with tempfile.TemporaryDirectory(prefix="tft-job-") as place:
-        copy = Path(place, *Path(path).parts[-2:])  # Slurm shows this name, by which runs are found
+    with tempfile.TemporaryDirectory(prefix="tft-job-") as temp_dir:
+        copy = Path(temp_dir, *Path(path).parts[-2:])  # Slurm shows this name, which is used to find runs.
         copy.parent.mkdir(exist_ok=True)
         copy.write_text(
             "".join(line for line in lines if not re.search(directive_pattern(names), line)), encoding="utf-8"

@@ -1,4 +1,4 @@
-"""Locks of which one process has each, for as long as it lives."""
+"""Exclusive locks that are released automatically when the process that holds them exits."""
 
 from __future__ import annotations
 
@@ -9,25 +9,26 @@ import time
 from pathlib import Path
 from typing import IO
 
-#: What holds a lock as long as it is open.
+#: A handle that holds a lock until it is closed.
 Lock = IO[str] | socket.socket
-#: Seconds between two tries to take a lock.
+#: Interval between attempts to acquire a lock.
 POLL_INTERVAL_SECONDS = 0.05
 
 
 def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
-    """Take the lock at ``path``, for as long as what is returned is open.
+    """Acquire the lock at ``path``, creating the file if necessary.
 
-    Where the file system has no locks, the lock is one of this machine only.
+    If the file system does not support locks, the lock only excludes processes on this machine.
 
     Args:
-        seconds: for which to wait until somebody else gives it up.
+        path: The lock file.
+        timeout: Seconds to wait for another holder to release the lock.
 
     Returns:
-        None while somebody else has it.
+        A handle that holds the lock until it is closed, or None if the lock is still held elsewhere.
 
     Raises:
-        OSError: the file cannot be made.
+        OSError: The file cannot be opened or created.
     """
     deadline = time.monotonic() + timeout
     while (lock := _try_acquire(path)) is None and time.monotonic() < deadline:
@@ -49,10 +50,10 @@ def _try_acquire(path: Path) -> Lock | None:
 
 
 def is_lock_held(path: Path) -> bool:
-    """Whether a process has the lock at ``path``."""
+    """Return True if a process holds the lock at ``path``. Raises OSError if the file does not exist."""
     with path.open() as lock:
         try:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # others may ask at the same time
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Shared, so that concurrent checks do not conflict.
         except BlockingIOError:
             return True
         except OSError:
@@ -61,7 +62,7 @@ def is_lock_held(path: Path) -> bool:
 
 
 def _acquire_socket_lock(path: Path) -> Lock | None:
-    """Take a lock of this machine: a name that only one socket can have."""
+    """Acquire a machine-local lock by binding a socket name, which only one socket can hold at a time."""
     lock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         lock.bind(_socket_name(path))
@@ -72,10 +73,10 @@ def _acquire_socket_lock(path: Path) -> Lock | None:
 
 
 def _is_socket_lock_held(path: Path) -> bool:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as asks:
-        return asks.connect_ex(_socket_name(path)) == 0
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+        return probe.connect_ex(_socket_name(path)) == 0
 
 
 def _socket_name(path: Path) -> bytes:
-    """Name of a socket that is no file (it begins with a zero)."""
+    """Return the name for ``path`` in Linux's abstract socket namespace, which a leading null byte selects."""
     return b"\0tft-" + hashlib.sha256(bytes(path.resolve())).hexdigest().encode()

@@ -1,4 +1,4 @@
-"""What a run trains, as far as others than the trainer must know it."""
+"""The facts about a run's training that are needed outside the trainer."""
 
 from __future__ import annotations
 
@@ -6,47 +6,46 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-#: Methods whose groups train by themselves between two syncs: torchtitan's name of each, and the steps between
-#: two syncs where nobody says them, as in arXiv:1808.07217 and arXiv:2501.18512.
+#: Methods in which groups train independently between syncs. Each maps to its name in torchtitan and its default sync
+#: interval in steps, taken from arXiv:1808.07217 and arXiv:2501.18512.
 SEMI_SYNC = {"local-sgd": ("local_sgd", 10), "diloco": ("diloco", 100)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """Preflight finds it in the configuration, and the manifest of the run keeps it."""
+    """Summary of the training configuration. Preflight derives it, and the run's manifest stores it."""
 
     method: str = "hsdp"
-    """How the replica groups train together."""
+    """How the replica groups synchronize: hsdp, ddp, local-sgd or diloco."""
     sync_every: int = 1
-    """Steps of a replica group between two syncs with the others."""
+    """Number of steps that a replica group trains between syncs with the other groups."""
     steps: int | None = None
-    """Last step, when the configuration says it."""
+    """The final step, or None if the configuration does not specify it."""
     tokens_per_step: int = 0
     micro_batches: int = 0
-    """Of one step, which the replica groups share. 0: each group has its own, or it is not known."""
+    """Micro-batches per step, divided among the replica groups, or 0 if each group has its own or it is unknown."""
     datasets: Sequence[Mapping[str, Any]] = ()
-    """Name, share of the samples and number of tokens of each dataset, and how many of them were read in earlier
-    phases."""
+    """For each dataset: its name, share of the samples, token count, and how much of it earlier phases read."""
     phases: Sequence[Mapping[str, Any]] = ()
-    """Stretches of steps with the same data, batch size and sequence length; the last one is this run's."""
+    """Step ranges with the same data, batch size and sequence length. The last phase belongs to this run."""
     saves: bool = False
-    """Whether it writes checkpoints."""
+    """Whether the run writes checkpoints."""
     keep_latest: int = 0
-    """How many of them stay on the disk, the newest ones; 0: all."""
+    """Number of most recent checkpoints to keep on disk, or 0 to keep all."""
     deterministic: bool = False
-    """Whether its GPUs are to compute the same result each time."""
+    """Whether the GPUs must compute deterministically."""
     collective_seconds: float = 60.0
-    """Time limit of a sum between replica groups."""
+    """Timeout of a collective between replica groups."""
     transport: str = "auto"
-    """What carries the gradients between them: gloo, nccl, or what works (auto)."""
+    """Backend that transfers gradients between groups: gloo, nccl, or auto to select one that works."""
     has_only_fsdp: bool = False
-    """Whether the ranks of a replica group share the model in no other way."""
+    """Whether FSDP is the only form of parallelism within a replica group."""
 
     def plan_fields(self) -> dict[str, Any]:
-        """The fields of a plan, for another kind of plan."""
+        """Return only the fields that `Plan` defines, for example to construct a subclass."""
         return {field.name: getattr(self, field.name) for field in fields(Plan)}
 
 
 def count_fragments(config: Any) -> int:
-    """Parts of the model that are synced one after the other."""
+    """Return the number of model fragments that are synchronized in turn, according to a torchtitan config."""
     return len(config.fault_tolerance.module_fqns_per_model_fragment) or int(config.fault_tolerance.num_fragments)

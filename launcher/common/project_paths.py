@@ -1,7 +1,8 @@
-"""Where the clone is, and the files of the kit: configurations, cluster profiles, job scripts and examples.
+"""Locate the clone and the project's configs, cluster profiles, job scripts and examples.
 
-A file in the current folder wins. What is not there comes from the package, so that a run can be submitted from any
-folder. (In a clone, `launcher/packaged` has links to the files in its root. A wheel has the files themselves.)
+A file in the current directory takes precedence. Missing files come from the package, so a run can be submitted from
+any directory. In a clone, `launcher/packaged` contains symlinks to the files in the repository root; a wheel contains
+copies.
 """
 
 from __future__ import annotations
@@ -14,60 +15,64 @@ from pathlib import Path
 from launcher.common.errors import LAUNCHER, UsageError
 
 PACKAGED_DIR = Path(__file__).parents[1] / "packaged"
-#: Job script of the groups that torchtitan trains, and of those that a script of the user's own trains.
+#: Job scripts for replica groups that run torchtitan, and for those that run a user's script.
 TORCHTITAN_JOB, SCRIPT_JOB = "llama3.1-8b-pretraining-torchft.sh", "slurm/replica-group.sbatch"
-#: Where Slurm opens the logs of tasks, from the root of the repository.
+#: Directory in which Slurm opens task logs, relative to the repository root.
 SLURM_LOGS = Path("outputs/torchft/.slurm")
-#: What `launcher init` writes.
+#: What `launcher init` writes by default.
 DEFAULT_INIT_FILES = ("configs", "slurm", TORCHTITAN_JOB, "llama3.1-8b-pretraining.sh")
-#: Functions of the job scripts, which they read when they start.
+#: Shell functions that the job scripts source at startup.
 COMMON_SCRIPT = "slurm/common.sh"
 
 
 def clone_root() -> Path:
-    """The root of the clone in which this folder is. Outside of a clone, this folder."""
-    here = Path.cwd()
-    return next((folder for folder in (here, *here.parents) if (folder / TORCHTITAN_JOB).is_file()), here)
+    """Return the root of the clone that contains the current directory, or the current directory outside a clone."""
+    cwd = Path.cwd()
+    return next((folder for folder in (cwd, *cwd.parents) if (folder / TORCHTITAN_JOB).is_file()), cwd)
 
 
 def default_outputs() -> Path:
-    """Where runs write if nobody says anything else. Commands may be typed in any folder of the clone."""
-    with contextlib.suppress(OSError):  # this folder was deleted
+    """Return the default output directory, which is the same from any subdirectory of a clone."""
+    with contextlib.suppress(OSError):  # The current directory was deleted.
         if (root := clone_root()) != Path.cwd():
             return root / "outputs"
     return Path("outputs")
 
 
 def find_file(path: str | Path) -> Path:
-    """The file of that name: in the current folder, else in the package. If it is in neither, the path as it is."""
+    """Resolve ``path`` in the current directory or else in the package. Return it unchanged if neither has it."""
     packaged = PACKAGED_DIR / path
     return packaged if not Path(path).exists() and packaged.is_file() else Path(path)
 
 
 def is_clone() -> bool:
-    """Whether this code is that of a clone, and not that of a package."""
+    """Return True if this code runs from a clone instead of an installed wheel."""
     return (PACKAGED_DIR / "configs").is_symlink()
 
 
 def list_files(folder: str, pattern: str) -> list[str]:
-    """Names of the files in a folder, here and in the package."""
-    return sorted({path.name for place in (Path(folder), PACKAGED_DIR / folder) for path in place.glob(pattern)})
+    """Return the sorted names that match ``pattern`` in ``folder``, in both the current directory and the package."""
+    return sorted(
+        {path.name for directory in (Path(folder), PACKAGED_DIR / folder) for path in directory.glob(pattern)}
+    )
 
 
 def lighthouse_job_command() -> str:
-    """Command that starts the lighthouse as a job, for messages."""
+    """Return the shell command that starts the lighthouse as a Slurm job, for use in messages."""
     script = "slurm/lighthouse.sbatch"
     return f"sbatch {script}" if Path(script).is_file() else f"{LAUNCHER} init && sbatch {script}"
 
 
 def scripts_root() -> str:
-    """Folder in which the job scripts find `COMMON_SCRIPT`; empty: where they were submitted."""
+    """Return the directory in which job scripts find `COMMON_SCRIPT`, or "" for the submission directory."""
     return "" if Path(COMMON_SCRIPT).is_file() else str(PACKAGED_DIR)
 
 
 def shadowing_module() -> str:
-    """A module in this folder that has the name of the launcher, and is another one; empty: there is none.
-    ``python -m launcher`` would run it."""
+    """Return the path of an unrelated module named ``launcher`` in the current directory, or "" if there is none.
+
+    ``python -m launcher`` would run that module instead of this package.
+    """
     package = Path("launcher/__init__.py")
     if package.is_file() and not package.with_name("task.py").is_file():
         return str(package.parent.absolute())
@@ -77,15 +82,19 @@ def shadowing_module() -> str:
 
 
 def copy_packaged_files(names: Sequence[str]) -> Iterator[str]:
-    """Write files of the package, or folders with all their files, to the current folder. Those that are there already
-    stay as they are. Yields the names of the files that are written."""
-    for name in names:
-        place = PACKAGED_DIR / name
-        if not place.exists():
-            known = ", ".join(sorted(path.name for path in PACKAGED_DIR.iterdir()))
-            raise UsageError(f"the package has no file {name}: choose one of {known}, or a file in these folders")
+    """Copy packaged files or directories to the current directory, and yield the name of each file written.
 
-        sources = sorted(place.rglob("*")) if place.is_dir() else [place]
+    Existing files are not overwritten.
+    """
+    for name in names:
+        packaged = PACKAGED_DIR / name
+        if not packaged.exists():
+            available = ", ".join(sorted(path.name for path in PACKAGED_DIR.iterdir()))
+            raise UsageError(
+                f"the package has no file {name}; choose one of {available}, or a file in one of these directories"
+            )
+
+        sources = sorted(packaged.rglob("*")) if packaged.is_dir() else [packaged]
         for source in sources:
             target = source.relative_to(PACKAGED_DIR)
             if source.is_file() and source.suffix != ".pyc" and not target.exists():

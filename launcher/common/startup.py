@@ -1,34 +1,40 @@
-"""What `python -m launcher` and its relatives do before all other imports: those take less time, and the environment
-comes before PYTHONPATH."""
+"""Interpreter setup that runs before all other imports of `python -m launcher` and its submodules.
+
+It speeds up imports, and gives the Python environment precedence over PYTHONPATH.
+"""
 
 import gc
 import os
 import sys
 
-#: A folder of PYTHONPATH that has one of these is meant to win: people try changed versions of them.
+#: A PYTHONPATH entry that contains one of these packages keeps its precedence, so users can try modified versions.
 TRAINING_PACKAGES = ("torch", "torchft", "torchtitan")
-#: New objects after which Python looks for garbage. Imports make many, all of which stay: with Python's usual 700, a
-#: seventh of the time for loading torch goes into that.
+#: Allocations between garbage collections. Imports create many long-lived objects: with Python's default of 700,
+#: collection takes a seventh of the time needed to import torch.
 GC_THRESHOLD = 100_000
 
 
 def configure_interpreter() -> None:
-    """Do it if Python is about to run this package, a module of it, or the program ``launcher``."""
+    """Raise the GC threshold and reorder ``sys.path`` if Python was started with ``-m`` or as ``launcher``."""
     if sys.argv and os.path.basename(sys.argv[0]) in ("-m", "launcher"):
         gc.set_threshold(GC_THRESHOLD)
-        trains = any(word.startswith("launcher.train") for word in sys.orig_argv[1:3])
-        demote_pythonpath(also_for_torch=not trains)
+        is_training = any(arg.startswith("launcher.train") for arg in sys.orig_argv[1:3])
+        demote_pythonpath(also_for_torch=not is_training)
 
 
 def demote_pythonpath(*, also_for_torch: bool = False) -> None:
-    """Look for packages in the environment first, and then in PYTHONPATH. Modules of a site name folders there with
-    older versions of what this kit needs. ``also_for_torch``: the environment also wins over a folder with torch, as
-    where nothing trains."""
-    named = {os.path.abspath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder}
-    late = [
-        folder for folder in sys.path[1:] if folder in named and (also_for_torch or not has_training_packages(folder))
+    """Move the PYTHONPATH entries to the end of ``sys.path``, so that packages in the environment take precedence.
+
+    A site's environment modules often add directories with outdated versions of the launcher's dependencies.
+
+    Args:
+        also_for_torch: Also move entries that contain one of `TRAINING_PACKAGES`. Used by processes that do not train.
+    """
+    entries = {os.path.abspath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder}
+    demoted = [
+        folder for folder in sys.path[1:] if folder in entries and (also_for_torch or not has_training_packages(folder))
     ]
-    sys.path[1:] = [folder for folder in sys.path[1:] if folder not in late] + late
+    sys.path[1:] = [folder for folder in sys.path[1:] if folder not in demoted] + demoted
 
 
 def has_training_packages(folder: str) -> bool:

@@ -1,4 +1,4 @@
-"""The times in logs of Slurm, torchft and others."""
+"""Parse timestamps in the logs of Slurm, torchft and other programs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T _]\d\d:\d\d:\d\d(?:[.,]\d{3,9})?(?:Z
 
 @cache
 def system_timezone() -> tzinfo | None:
-    """The time zone of this machine, in which Slurm's daemons write. That of a user may be another one (``TZ``)."""
+    """Return this machine's time zone, or None if it cannot be read.
+
+    Slurm's daemons log in this zone, which may differ from the user's ``TZ``.
+    """
     try:
         with Path("/etc/localtime").open("rb") as file:
             return ZoneInfo.from_file(file)
@@ -22,8 +25,10 @@ def system_timezone() -> tzinfo | None:
 
 
 def time_in(text: str, *, utc: bool = False, zone: tzinfo | None = None) -> float | None:
-    """Unix seconds of the first time stamp in ``text``; None without one. If it names no zone, it is in local time, in
-    UTC, or in ``zone``."""
+    """Return the first timestamp in ``text`` as Unix time, or None if it is missing or invalid.
+
+    A timestamp without an offset is read as UTC if ``utc`` is set, otherwise in ``zone``, which defaults to local time.
+    """
     match = _TIMESTAMP.search(text)
     if match is None:
         return None

@@ -131,7 +131,7 @@ class Terminal:
         return self._log.read_text()
 
     def run(self) -> RunDir:
-        self.shows("Ctrl-C ends the run")
+        self.shows("press Ctrl-C to stop it")
         (name,) = re.findall(r"^run (\S+): ", self.text, re.MULTILINE)
         return self._outputs.find(name)
 

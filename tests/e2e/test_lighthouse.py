@@ -52,7 +52,7 @@ def test_up_status_down(workspace: Workspace, port: str, folder: LighthouseDir) 
     address = folder.address()
     assert address is not None
     try:
-        assert "answers; serves no run yet" in workspace.launcher("lighthouse", "status")
+        assert ": responding; serves no run yet" in workspace.launcher("lighthouse", "status")
         second = workspace.launcher("lighthouse", "up", *where, code=2)
         assert f"port {port} is taken by pid {address.pid} " in second
         # It listens where it was told to, and nowhere else.

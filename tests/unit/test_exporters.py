@@ -151,7 +151,7 @@ def test_a_call_that_hangs_or_fails_delays_nobody(monkeypatch: pytest.MonkeyPatc
     for step in range(5):
         run.log({}, step)
     run.close()
-    assert said[1:] == ["W&B is too slow: some of its data is dropped", "W&B did not finish within 0 s"]
+    assert said[1:] == ["W&B is too slow; dropping some data", "W&B did not finish within 0 s"]
     stuck.set()
 
 
@@ -163,7 +163,7 @@ def test_a_login_that_no_node_gets_is_told_with_the_command_that_hands_it_on(tmp
     login.write_text("machine api.wandb.ai\n  login user\n  password secret\n")
     said = unused_login_warning(env, is_configured=False)
     assert "secret" not in said
-    command = f"{said.partition('To turn it on: ')[2]}; echo $WANDB_API_KEY"
+    command = f"{said.partition('To enable logging, run: ')[2]}; echo $WANDB_API_KEY"
     assert (
         subprocess.run(["sh", "-c", command], env=env, capture_output=True, text=True, check=True).stdout == "secret\n"
     )

@@ -59,7 +59,7 @@ def test_a_machine_whose_name_nobody_knows_is_reached_by_its_address(monkeypatch
     assert network.advertised_host("ib") == "10.1.0.5"
     network.advertised_host.cache_clear()
     monkeypatch.setattr(network, "_interface_addresses", lambda: {"lo": "127.0.0.1"})
-    with pytest.raises(KitError, match="stands for no address: add it to /etc/hosts"):
+    with pytest.raises(KitError, match="does not resolve; add it to /etc/hosts"):
         network.advertised_host()
 
 
@@ -79,7 +79,7 @@ def test_free_ports_differ_and_nobody_listens_there(monkeypatch: pytest.MonkeyPa
 
 def test_there_may_be_too_few_free_ports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "PORT_RANGE", range(20_000, 20_040))
-    with pytest.raises(KitError, match="no 41 free ports from 20000 to 20039"):
+    with pytest.raises(KitError, match="fewer than 41 free ports from 20000 to 20039"):
         free_ports(41)
 
 

@@ -150,7 +150,7 @@ def test_the_program_and_the_module_are_the_same_and_messages_name_the_program(f
             timeout=60,
             check=False,
         )
-        assert "is a flag of torchtitan: `launcher submit" in done.stderr
+        assert "is a torchtitan flag; use `launcher submit" in done.stderr
         assert done.returncode == 2
 
 

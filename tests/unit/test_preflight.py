@@ -179,7 +179,7 @@ def test_what_cannot_work_is_refused(flags: str, words: str) -> None:
 
 def test_an_empty_config_file_is_refused_unless_a_flag_names_a_model() -> None:
     Path("empty.toml").touch()
-    with pytest.raises(UsageError, match=r"empty.toml is empty: write it again"):
+    with pytest.raises(UsageError, match=r"empty.toml is empty, .* write the file again"):
         checked(config="empty.toml")
     reject_empty_config("empty.toml", {}, ["--model.flavor=debugmodel"])
 

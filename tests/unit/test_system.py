@@ -56,7 +56,7 @@ def test_a_process_that_may_not_be_looked_at_is_not_gone(monkeypatch: pytest.Mon
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(Path, "read_bytes", refuse)
-    with pytest.raises(BlindError, match="cannot be looked at"):
+    with pytest.raises(BlindError, match="could not inspect process"):
         system.process_identity(1)
 
 

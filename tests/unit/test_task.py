@@ -15,9 +15,12 @@ from tests.conftest import REPOSITORY
     ("words", "says"),
     [
         (["replica"], "error: not in a Slurm array"),
-        (["replicas"], "replicas is none of replica, classic and script"),
-        (["script", "--"], "no script: submit with `sbatch"),
-        (["script", "--", ""], "no script: submit with `sbatch"),  # `sbatch … "$SCRIPT"`, and SCRIPT is not set
+        (["replicas"], "invalid task mode: replicas; expected replica, classic or script"),
+        (["script", "--"], "no script was given; submit with `sbatch"),
+        (
+            ["script", "--", ""],
+            "no script was given; submit with `sbatch",
+        ),  # `sbatch … "$SCRIPT"`, and SCRIPT is not set
         (["script", "--", "train.py"], "sbatch --array=0-3 slurm/replica-group.sbatch"),
     ],
 )

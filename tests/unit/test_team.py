@@ -131,7 +131,7 @@ def test_a_refusal_names_who_can_help(run: RunDir, monkeypatch: pytest.MonkeyPat
     with monkeypatch.context() as patch:
         patch.setattr(Path, "stat", lambda path: SimpleNamespace(st_uid=4711))
         told = owner_hint(error)
-    assert told.startswith(". It is of user 4711, who can share it")
+    assert told.startswith(". It belongs to user 4711, who can share it")
     assert owner_hint(FileNotFoundError(2, "No such file or directory", "x")) == ""
 
 

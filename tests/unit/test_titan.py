@@ -104,7 +104,7 @@ def test_a_module_may_extend_the_classes_of_torchtitan(tmp_path: Path, monkeypat
 
 @pytest.mark.parametrize(
     ("text", "words"),
-    [(b"# caf\xe9", "cannot be read: line 1 is not in UTF-8"), (b"steps = 5", "steps must be inside a section")],
+    [(b"# caf\xe9", "cannot be read: line 1 is not valid UTF-8"), (b"steps = 5", "steps must be inside a section")],
 )
 def test_a_file_that_is_no_config_is_refused(tmp_path: Path, text: bytes, words: str) -> None:
     path = tmp_path / "c.toml"
