@@ -95,7 +95,8 @@ def test_a_model_goes_to_transformers_and_back(titan: Any, recipe: str, tmp_path
 def test_other_families_are_refused_by_name(titan: Any, tmp_path: Path) -> None:
     config = titan.load_config(flags(f"{RECIPES}.muse_glimmer:muse_glimmer_debugmodel"))
     with pytest.raises(
-        ValueError, match=r"MuseGlimmerModel cannot be exported.* as Llama3Model, .*: transformers has it only"
+        ValueError,
+        match=r"MuseGlimmerModel cannot be exported.*: transformers implements it only.* families: Llama3Model, ",
     ):
         titan.convert_to_hf(config, tmp_path)
 

@@ -78,18 +78,21 @@ def test_the_vocabulary_of_the_model_is_told(found: Callable[..., Any]) -> None:
 @pytest.mark.parametrize(
     ("flags", "words"),
     [
-        (("--model.name=moe",), "no model.name 'moe': choose one of deepseek_v3, "),
-        (("--model.flavor=9B",), "no model.flavor '9B' of llama3: choose one of 405B, "),
-        (("--model.converters=float8",), "no 'float8' for model.converters: choose of quantize.grouped_mm.float8, "),
+        (("--model.name=moe",), "unknown model.name 'moe'; choose one of deepseek_v3, "),
+        (("--model.flavor=9B",), "unknown model.flavor '9B' for llama3; choose one of 405B, "),
+        (
+            ("--model.converters=float8",),
+            "converter 'float8' in model.converters; choose from quantize.grouped_mm.float8, ",
+        ),
         (("--optimizer.name=Muon",), "Muon"),
         (("--experimental.custom_import=nonsense",), "No module named 'nonsense'"),
         (("--activation_checkpoint.mode=memory_budget",), "requires model to be compiled"),
         ((TENSOR, "--parallelism.enable_async_tensor_parallel"), "--compile.enable"),
         (("--parallelism.data_parallel_shard_degree=3",), "dp_shard(3) * cp(1) * tp(1) * pp(1) != WORLD_SIZE(8)"),
-        (("--parallelism.data_parallel_replicate_degree=8",), "FSDP needs at least two of the ranks"),
-        (("--parallelism.tensor_parallel_degree=8",), "FSDP needs at least two of the ranks"),
+        (("--parallelism.data_parallel_replicate_degree=8",), "FSDP needs at least two ranks"),
+        (("--parallelism.tensor_parallel_degree=8",), "FSDP needs at least two ranks"),
         ((TENSOR, "--training.seq_len=1022"), "Sequence length 1022 must be divisible"),
-        ((*SMALL_LLAMA, TENSOR, "--model.sizes.n_kv_heads=1"), "must divide the 1 heads of keys and values"),
+        ((*SMALL_LLAMA, TENSOR, "--model.sizes.n_kv_heads=1"), "must divide the model's 1 key/value heads"),
         ((*SMALL_LLAMA, "--model.sizes.n_heads=5"), "must be a multiple of twice n_heads (5)"),
         ((*SMALL_LLAMA, "--model.sizes.dim=0"), "dim must be greater than 0"),
         ((*EXPERTS, "--parallelism.expert_parallel_degree=3"), "mesh"),
@@ -97,9 +100,9 @@ def test_the_vocabulary_of_the_model_is_told(found: Callable[..., Any]) -> None:
         ((*PIPELINE, "--training.local_batch_size=1"), "microbatches (1) must be greater than or equal to"),
         ((*PIPELINE, "--parallelism.pipeline_parallel_layers_per_stage=2"), "pipeline_parallel_layers_per_stage"),
         ((*PIPELINE, "--parallelism.pipeline_parallel_schedule=ZBVZeroBubble"), "needs --activation_checkpoint.mode"),
-        ((*PIPELINE, "--model.sizes.tied_embeddings"), "tied embeddings cannot be in a pipeline"),
-        ((*PIPELINE, "--model.name=qwen3", "--model.flavor=0.6B"), "cannot divide qwen3"),
-        ((*PIPELINE, "--model.flavor=debugmodel_varlen_attn"), "(varlen) cannot be in a pipeline"),
+        ((*PIPELINE, "--model.sizes.tied_embeddings"), "tied embeddings cannot be pipelined"),
+        ((*PIPELINE, "--model.name=qwen3", "--model.flavor=0.6B"), "cannot split qwen3"),
+        ((*PIPELINE, "--model.flavor=debugmodel_varlen_attn"), "varlen attention, which cannot be pipelined"),
         ((*PIPELINE, "--model.converters=quantize.grouped_mm.float8"), "quantize.grouped_mm cannot be used"),
         ((*DILOCO, "--model.sizes.tied_embeddings", "--fault_tolerance.num_fragments=2"), "must be in one fragment"),
     ],
@@ -118,14 +121,14 @@ def test_each_part_of_the_model_belongs_to_one_fragment(found: Callable[..., Any
         'module_fqns_per_model_fragment = [["tok_embeddings", "layers.0"], ["norm", "output"]]\n'
     )
     (problem,) = found(DILOCO[0], config=str(config))["problems"]
-    assert "must name each part of the model once: look at layers.1, layers.2" in problem
+    assert "must list each module of the model exactly once; check layers.1, layers.2" in problem
 
 
 def test_some_models_need_gpus(found: Callable[..., Any]) -> None:
     for flags in (["--model.flavor=debugmodel_flex_attn"], ["--parallelism.context_parallel_degree=2"]):
         assert found(*flags)["problems"] == []
         (problem,) = found(*flags, gpu="")["problems"]
-        assert "CPUs" in problem
+        assert "on CPU" in problem
 
 
 @pytest.mark.parametrize(

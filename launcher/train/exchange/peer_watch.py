@@ -1,7 +1,7 @@
-"""Connections between the members of a process group that carry nothing. They end when a member is lost.
+"""Detect lost members of a process group through idle TCP connections with keepalive.
 
-Connections with data cannot tell: their kernel also waits for a peer that is alive and does not read, because it
-computes. Here a thread always reads.
+The data connections cannot do this, because the kernel also stalls on a live peer that is busy computing and not
+reading. On the idle connections, a thread is always reading.
 """
 
 from __future__ import annotations
@@ -15,24 +15,26 @@ from collections.abc import Callable, Sequence
 
 from launcher.common.network import enable_keepalive
 
-#: Seconds after which a member is lost if its node does not answer.
+#: A member counts as lost if its node does not respond for this long.
 PEER_TIMEOUT_SECONDS = 3.0
-#: Seconds for the thread that reads to end.
+#: How long `close` waits for the reader thread to exit.
 JOIN_TIMEOUT_SECONDS = 1.0
-#: What a member sends before it leaves without a failure.
+#: Sent by a member before it leaves gracefully.
 GOODBYE = b"."
 
 
 class PeerWatch:
-    """Connections to all other members of one process group."""
+    """Idle connections to all other members of one process group, and a thread that watches them."""
 
     def __init__(self, on_loss: Sequence[Callable[[], object]], host: str) -> None:
-        """``on_loss`` is called once, in another thread, when a member is lost or has left after a failure. ``host`` is
-        the address of this rank."""
+        """Start listening on ``host``, the address of this rank.
+
+        The ``on_loss`` callbacks run once, in the reader thread, when a member is lost or leaves after a failure.
+        """
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, 0), family=family, backlog=1024)
         self.address = host, int(self._listener.getsockname()[1])
-        """Where other members connect."""
+        """The host and port to which other members connect."""
 
         self._on_loss = on_loss
         self._peers: list[socket.socket] = []
@@ -40,15 +42,18 @@ class PeerWatch:
         self._wakeup_writer, self._wakeup_reader = socket.socketpair()
         self._reader = threading.Thread(target=self._reader_loop, name="watch", daemon=True)
 
-    def connect(self, places: Sequence[tuple[str, int]], rank: int, seconds: float) -> None:
-        """Connect to all others, which do the same. ``places`` are those of all members. Raises an OSError if not all
-        came in time."""
+    def connect(self, addresses: Sequence[tuple[str, int]], rank: int, seconds: float) -> None:
+        """Connect to all other members and start the reader thread. Every member must call this.
+
+        ``addresses`` lists all members in rank order. Each member connects to the lower ranks and accepts the higher
+        ones. Raises OSError if a member does not connect within ``seconds``.
+        """
         deadline = time.monotonic() + seconds
         with self._listener:
-            for host, port in places[:rank]:
+            for host, port in addresses[:rank]:
                 self._add_peer(socket.create_connection((host, port), _seconds_until(deadline)))
-            # If a stranger connects, and leaves, this is taken for a loss. Then the members meet again.
-            while len(self._peers) < len(places) - 1:
+            # An unrelated client that connects and disconnects looks like a lost member, and causes a new rendezvous.
+            while len(self._peers) < len(addresses) - 1:
                 self._listener.settimeout(_seconds_until(deadline))
                 self._add_peer(self._listener.accept()[0])
         self._reader.start()
@@ -59,42 +64,42 @@ class PeerWatch:
         self._peers.append(peer)
 
     def _reader_loop(self) -> None:
-        """Read until a member is lost, or this one leaves."""
-        waiting = {peer.fileno(): peer for peer in self._peers}
+        """Watch the connections until a member is lost, which runs the callbacks, or until `close` is called."""
+        peers_by_fd = {peer.fileno(): peer for peer in self._peers}
         poll = select.poll()
-        for number in (*waiting, self._wakeup_reader.fileno()):
-            poll.register(number, select.POLLIN)
+        for fd in (*peers_by_fd, self._wakeup_reader.fileno()):
+            poll.register(fd, select.POLLIN)
 
         while True:
-            for number, _ in poll.poll():
+            for fd, _ in poll.poll():
                 if self._closed.is_set():
                     return
-                said = b""
-                with contextlib.suppress(OSError):  # its node is lost
-                    said = waiting[number].recv(64)
-                if said != GOODBYE:
-                    for act in self._on_loss:
-                        act()
+                data = b""
+                with contextlib.suppress(OSError):  # the peer's node is lost
+                    data = peers_by_fd[fd].recv(64)
+                if data != GOODBYE:
+                    for callback in self._on_loss:
+                        callback()
                     return
-                poll.unregister(number)
+                poll.unregister(fd)
 
     def close(self, *, graceful: bool) -> None:
-        """End the connections. The others take this for a loss, unless it leaves in peace."""
+        """Close all connections. Unless ``graceful`` is set, the other members treat this as a lost peer."""
         self._closed.set()
-        self._wakeup_writer.close()  # the reader wakes up
+        self._wakeup_writer.close()  # wakes the reader thread
 
         for peer in self._peers:
-            with contextlib.suppress(OSError):  # it is gone already
+            with contextlib.suppress(OSError):  # the peer has already disconnected
                 if graceful:
                     peer.sendall(GOODBYE)
                 peer.shutdown(socket.SHUT_RDWR)
 
         if self._reader.ident is not None and self._reader is not threading.current_thread():
             self._reader.join(JOIN_TIMEOUT_SECONDS)
-        for each in (*self._peers, self._wakeup_reader, self._listener):
-            each.close()
+        for sock in (*self._peers, self._wakeup_reader, self._listener):
+            sock.close()
 
 
 def _seconds_until(deadline: float) -> float:
-    """Seconds."""
+    """Return the time left until ``deadline``, but at least 10 ms, so that it is a valid socket timeout."""
     return max(0.01, deadline - time.monotonic())

@@ -1,10 +1,11 @@
-"""Finds silent data corruption (SDC) of gradients that travel: whether all have arrived as they were sent.
+"""Detect silent data corruption (SDC) of gradients in transit.
 
-In each step, every rank adds up the bits of the gradients wherever they come by::
+In each step, every rank sums the raw bits of the gradients at each stage of the exchange::
 
-    + what it has computed     - what has arrived     + what it has summed, for each group     - the totals
+    + computed parts     - received parts     + summed piece, once per group     - totals
 
-Over all replica groups that is 0. If one bit was lost on the way, or somebody has read a number too early, it is not.
+Everything that is sent is also received, so these checksums add up to 0 over all replica groups. A flipped bit, or a
+buffer that was read too early, makes the sum nonzero.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from __future__ import annotations
 import torch
 from torch.nn.functional import pad
 
-#: Bytes that are added up at once. Smaller words would be copied to such ones first.
+#: Word size of the checksum. torch would first copy smaller integers to this size in order to sum them.
 WORD_BYTES = 8
 
 
-def word_sum(numbers: torch.Tensor) -> torch.Tensor:
-    """The sum of their bits, in words. Zeros at the end do not change it, nor the order of the words."""
-    flat = numbers.detach().flatten().view(torch.uint8)
+def word_sum(tensor: torch.Tensor) -> torch.Tensor:
+    """Sum the raw bytes of ``tensor`` as 64-bit words. Trailing zeros and word order do not affect the result."""
+    flat = tensor.detach().flatten().view(torch.uint8)
     end = len(flat) // WORD_BYTES * WORD_BYTES
     total = flat[:end].view(torch.int64).sum()
     if end < len(flat):
@@ -27,17 +28,18 @@ def word_sum(numbers: torch.Tensor) -> torch.Tensor:
 
 
 class TransferChecksum:
-    """The balance of one rank, in one step."""
+    """One rank's checksum for one step."""
 
     def __init__(self) -> None:
         self._entries: list[torch.Tensor] = []
 
-    def add(self, numbers: torch.Tensor, times: int = 1) -> None:
-        """Add the bits of these numbers, in the stream that works on them."""
-        self._entries.append(times * word_sum(numbers))
+    def add(self, tensor: torch.Tensor, times: int = 1) -> None:
+        """Add the bits of ``tensor``, multiplied by ``times``. Call this in the stream that works on the tensor."""
+        self._entries.append(times * word_sum(tensor))
 
     def total(self, device: torch.device) -> torch.Tensor:
-        """What this rank adds to the sum over all groups."""
+        """Synchronize the device and return this rank's contribution to the sum over all groups."""
         if device.type != "cpu":
-            torch.accelerator.synchronize()  # of all streams: a wait that is missing elsewhere must not be missed here
+            # Wait for all streams, so that the checksum cannot suffer from the same race that it should detect.
+            torch.accelerator.synchronize()
         return torch.stack(self._entries).sum() if self._entries else torch.zeros((), dtype=torch.int64, device=device)

@@ -1,10 +1,12 @@
-"""What the trainer takes from torchtitan 0.2.2. No other package of the trainer imports torchtitan.
+"""The trainer's adapter for torchtitan 0.2.2. Other trainer code uses that version only through this package.
 
-- `config.py`: its configuration, and the models that this stands for
-- `titan_model.py`: a model with its optimizer, on the ranks of a replica group; `device_mesh.py` connects them
-- `model_rules.py`: what would fail on a rank
-- `upstream_trainer.py`: torchtitan's own trainer, which `launcher.train.torchtitan_trainer` uses
-- `titan_metrics.py`: computes speed, memory and loss
+- `config.py`: loads the configuration, and builds the model and tokenizer that it describes
+- `titan_model.py`: a model and its optimizer, sharded over the ranks of a replica group
+- `device_mesh.py`: connects the ranks of a replica group
+- `model_rules.py`: preflight checks for configurations that would fail on a rank
+- `activations.py`: estimates the GPU memory of a micro-batch
+- `upstream_trainer.py`: wraps torchtitan's own trainer for `launcher.train.torchtitan_trainer`
+- `titan_metrics.py`: throughput, memory and loss metrics
 """
 
 from torchtitan.config import JobConfig

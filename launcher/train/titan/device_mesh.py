@@ -1,4 +1,4 @@
-"""The ranks of a replica group, as torchtitan connects them to share a model."""
+"""Set up the ranks of a replica group for torchtitan: process group, parallelism and determinism."""
 
 from __future__ import annotations
 
@@ -18,8 +18,11 @@ from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:
-    """Connect the ranks of this replica group. Returns how they share the model and its data."""
-    if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user has chosen no other size
+    """Initialize this replica group's process group, and return its parallelism layout.
+
+    Exits if the group has several ranks but the layout does not use FSDP.
+    """
+    if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user kept the default
         config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
     utils.init_distributed(config.comm, enable_cpu_backend=device_type != "cpu", base_folder=config.job.dump_folder)
 
@@ -36,8 +39,8 @@ def init_parallel_dims(config: JobConfig) -> ParallelDims:
     )
     if dims.world_size > 1 and not dims.fsdp_enabled:
         sys.exit(
-            "error: FSDP needs at least two of the ranks: set parallelism.data_parallel_shard_degree to -1, lower "
-            "another degree, or take more nodes (--nodes-per-replica)"
+            "error: FSDP needs at least two ranks; set parallelism.data_parallel_shard_degree to -1, lower "
+            "another degree, or use more nodes (--nodes-per-replica)"
         )
     tensor = dims.get_optional_mesh("tp")
     if tensor is not None and parallelism.enable_async_tensor_parallel and device_type != "cpu":
@@ -46,21 +49,23 @@ def init_parallel_dims(config: JobConfig) -> ParallelDims:
 
 
 def enable_symmetric_memory(group: dist.ProcessGroup) -> None:
-    """Let the GPUs that share tensors read the memory of each other.
+    """Allow the GPUs of a tensor-parallel group to access each other's memory.
 
-    Works around: torchtitan 0.2.2 does not ask for that. Without it, torch 2.13 leaves out asynchronous tensor
-    parallelism, and says nothing.
+    Works around: torchtitan 0.2.2 does not enable symmetric memory, and without it torch 2.13 silently skips
+    asynchronous tensor parallelism.
     """
     from torch.distributed import _symmetric_memory
 
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", FutureWarning)  # torch says that nobody needs this any more
+        warnings.simplefilter("ignore", FutureWarning)  # torch marks this call as no longer necessary
         _symmetric_memory.enable_symm_mem_for_group(group.group_name)
 
 
 def patch_histc_for_cpu() -> None:
-    """Works around: torch 2.13 has no histogram of integers on a CPU. torchtitan's experts count their tokens with
-    it."""
+    """Replace ``torch.histc`` with a version that accepts integer tensors on CPU.
+
+    Works around: torch 2.13 has no integer histogram on CPU, and torchtitan's MoE layers use it to count tokens.
+    """
     histogram = torch.histc
 
     def histc(values: torch.Tensor, **options: Any) -> torch.Tensor:
@@ -72,7 +77,10 @@ def patch_histc_for_cpu() -> None:
 
 
 def set_determinism(dims: ParallelDims, device: torch.device, config: JobConfig) -> None:
-    """As torchtitan does, but it overwrites what the user may have set, and each new tensor would be filled."""
+    """Apply torchtitan's seed and determinism settings, and undo two of their side effects.
+
+    torchtitan overwrites the user's ``CUBLAS_WORKSPACE_CONFIG``, and deterministic mode would fill every new tensor.
+    """
     name = "CUBLAS_WORKSPACE_CONFIG"
     before = os.environ.get(name)
     utils.set_determinism(dims, device, config.debug, distinct_seed_mesh_dims=["pp"])

@@ -1,4 +1,4 @@
-"""torchtitan's figures of a training."""
+"""Training metrics computed by torchtitan 0.2.2."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import dataclasses
 import functools
 from types import SimpleNamespace
 
-from torchtitan.components import metrics as titans
+from torchtitan.components import metrics as titan_metrics
 from torchtitan.components.metrics import DeviceMemStats, LoggerContainer, MetricsProcessor, _build_metric_logger
 from torchtitan.config import JobConfig
 from torchtitan.tools.utils import device_type
@@ -16,11 +16,11 @@ from launcher.train.recorder import Recorder
 from launcher.train.titan.titan_model import TitanModel
 
 if device_type == "cpu":
-    # Works around: torchtitan 0.2.2 asks ``torch.cpu`` for figures that only GPUs have.
+    # Works around: torchtitan 0.2.2 queries ``torch.cpu`` for memory statistics that exist only for GPUs.
     cpu_memory_monitor = SimpleNamespace(
         device_name="cpu", get_peak_stats=lambda: DeviceMemStats(0, 0, 0, 0, 0, 0), reset_peak_stats=lambda: None
     )
-    titans.build_device_memory_monitor = lambda: cpu_memory_monitor
+    titan_metrics.build_device_memory_monitor = lambda: cpu_memory_monitor
 
 
 class TitanMetrics(MetricLoggers):
@@ -33,6 +33,6 @@ class TitanMetrics(MetricLoggers):
 
 
 def _with_loggers(config: JobConfig, *, tensorboard: bool) -> JobConfig:
-    """A configuration for torchtitan's own code, which is to log to TensorBoard at most."""
+    """Return a copy of ``config`` with W&B disabled and TensorBoard set as given, for torchtitan's loggers."""
     metrics = dataclasses.replace(config.metrics, enable_tensorboard=tensorboard, enable_wandb=False)
     return dataclasses.replace(config, metrics=metrics)

@@ -1,4 +1,4 @@
-"""torchtitan's own trainer, on the ranks of a replica group: it builds the model, and computes the steps."""
+"""Run torchtitan's own trainer on the ranks of a replica group, to build the model and compute the steps."""
 
 from __future__ import annotations
 
@@ -21,45 +21,48 @@ from launcher.train.titan.titan_model import TitanModel
 
 
 class UpstreamTrainer(train.Trainer):
-    """torchtitan's trainer. Data, checkpoints and other replica groups are left to this kit."""
+    """torchtitan's trainer without data loading, checkpoints and fault tolerance, which the launcher provides."""
 
     def __init__(self, config: JobConfig) -> None:
-        off = {
+        disabled = {
             "checkpoint": config.checkpoint,
             "validation": config.validation,
             "fault_tolerance": config.fault_tolerance,
         }
-        parts: dict[str, Any] = {name: dataclasses.replace(part, enable=False) for name, part in off.items()}
-        parts["job"] = dataclasses.replace(config.job, print_config=False, save_config_file=None)  # said already
-        parts["metrics"] = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
-        # The norm is limited before, and alike in all groups: see `launcher.train.gradient_clipping`.
-        parts["training"] = dataclasses.replace(config.training, max_norm=math.inf)
-        super().__init__(dataclasses.replace(config, **parts))
+        sections: dict[str, Any] = {
+            name: dataclasses.replace(section, enable=False) for name, section in disabled.items()
+        }
+        # The configuration has already been printed and saved.
+        sections["job"] = dataclasses.replace(config.job, print_config=False, save_config_file=None)
+        sections["metrics"] = dataclasses.replace(config.metrics, enable_tensorboard=False, enable_wandb=False)
+        # Gradients are clipped earlier, identically in all groups. See `launcher.train.gradient_clipping`.
+        sections["training"] = dataclasses.replace(config.training, max_norm=math.inf)
+        super().__init__(dataclasses.replace(config, **sections))
         self.metrics_processor.should_log = lambda step: False
         torch.utils.deterministic.fill_uninitialized_memory = False  # see `device_mesh.set_determinism`
         self.losses: list[torch.Tensor] = []
-        """Of the micro-batches of this step, each divided by the tokens of all."""
+        """Losses of this step's micro-batches, each divided by the token count of all of them."""
         self.before_optimizer_step: Callable[[], None] = lambda: None
-        """Is called when all gradients of this group are there. If it raises something, nothing is learnt."""
+        """Called once this group has computed all its gradients. If it raises, the optimizer step is skipped."""
 
     @property
     def train_spec(self) -> Any:
-        """What torchtitan knows of this kind of model."""
+        """torchtitan's train spec. The setter applies custom model sizes and removes the tokenizer and data loader."""
         return self._spec
 
     @train_spec.setter
-    def train_spec(self, usual: Any) -> None:
+    def train_spec(self, spec: Any) -> None:
         model = self.job_config.model
-        sizes = usual.model_args[model.flavor]
+        sizes = spec.model_args[model.flavor]
         if model.name == "llama3":
             sizes = llama.with_sizes(sizes, model.sizes)
         is_tied = getattr(sizes, "enable_weight_tying", False)
         self._spec = dataclasses.replace(
-            usual,
+            spec,
             model_args={model.flavor: sizes},
-            parallelize_fn=functools.partial(_parallelize_tied, usual.parallelize_fn)
+            parallelize_fn=functools.partial(_parallelize_tied, spec.parallelize_fn)
             if is_tied
-            else usual.parallelize_fn,
+            else spec.parallelize_fn,
             build_tokenizer_fn=None,
             build_dataloader_fn=None,
         )
@@ -75,15 +78,15 @@ class UpstreamTrainer(train.Trainer):
         return loss
 
 
-def _parallelize_tied(parallelize: Callable[..., Any], module: Any, *details: Any) -> Any:
-    """Divide a model among the ranks whose last layer has the weights of the embeddings."""
+def _parallelize_tied(parallelize: Callable[..., Any], module: Any, *args: Any) -> Any:
+    """Shard a model with tied embeddings, and patch its ``to_empty`` to keep them tied."""
     with llama.keep_embeddings_tied(parallelize, module):
-        model = parallelize(module, *details)
-    usual = model.to_empty
+        model = parallelize(module, *args)
+    original_to_empty = model.to_empty
 
     def to_empty(**options: Any) -> None:
-        """Each module gets memory of its own there."""
-        usual(**options)
+        """Allocate the weights and tie them again, because ``to_empty`` gives each module separate storage."""
+        original_to_empty(**options)
         llama.tie_embeddings(model)
 
     model.to_empty = to_empty
@@ -91,7 +94,7 @@ def _parallelize_tied(parallelize: Callable[..., Any], module: Any, *details: An
 
 
 class UpstreamModel(TitanModel):
-    """The model of torchtitan's trainer."""
+    """A `TitanModel` that torchtitan's own trainer builds and steps."""
 
     def __init__(self, config: JobConfig, local_rank: int) -> None:
         ReplicaModel.__init__(self)
@@ -107,7 +110,7 @@ class UpstreamModel(TitanModel):
         self._precision = trainer.maybe_enable_amp
         self._spec = trainer.train_spec
         self.model_args = trainer.model_args
-        if getattr(self.model_args, "attn_type", "sdpa") in ("flex", "varlen"):  # for masks between texts
+        if getattr(self.model_args, "attn_type", "sdpa") in ("flex", "varlen"):  # for document masks
             trainer.tokenizer = self._tokenizer
         self._converters = build_model_converters(config, dims)
         self.flops_per_token = trainer.metrics_processor.num_flops_per_token
@@ -123,13 +126,16 @@ class UpstreamModel(TitanModel):
     def train_step(
         self, step: int, samples: Iterable[torch.Tensor], count: int, agree: Callable[[torch.Tensor], None]
     ) -> None:
-        """Compute a step with so many micro-batches. ``agree`` gets this rank's part of the mean loss, when all
-        gradients of this group are there. If it raises something, nothing is learnt."""
-        for tokens in self.expert_token_counts():  # it counts those of this step
+        """Run one training step over ``count`` micro-batches.
+
+        ``agree`` is called with this rank's share of the mean loss once this group has computed all its gradients. If
+        it raises, the optimizer step is skipped.
+        """
+        for tokens in self.expert_token_counts():  # count only this step's tokens
             tokens.zero_()
         trainer = self._trainer
-        trainer.gc_handler.run(step)  # torchtitan has switched off Python's own garbage collection
+        trainer.gc_handler.run(step)  # torchtitan disables automatic garbage collection
         trainer.gradient_accumulation_steps = count
         trainer.losses.clear()
         trainer.before_optimizer_step = lambda: agree(torch.stack(list(map(self._local_loss, trainer.losses))).sum())
-        trainer.train_step(({"input": each[:, :-1]}, each[:, 1:]) for each in samples)
+        trainer.train_step(({"input": batch[:, :-1]}, batch[:, 1:]) for batch in samples)

@@ -1,5 +1,8 @@
-"""Trials without a GPU. torchtitan 0.4 computes some things with GPUs only, and others in bfloat16, for which many CPUs
-need 50 times as long."""
+"""CPU implementations for trying a recipe without a GPU.
+
+torchtitan 0.4 implements some operations only for GPUs, and runs others in bfloat16, which is 50 times slower on many
+CPUs.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +18,18 @@ from torchtitan.models.common.attention import attention
 from torchtitan.models.common.linear.linear import GroupedLinear
 from torchtitan.observability.metrics import DeviceMemStats
 
-#: torch, but for a type of numbers.
+#: A stand-in for the torch module in which ``bfloat16`` means float32.
 FLOAT32_TORCH = SimpleNamespace(**{**vars(torch), "bfloat16": torch.float32})
 
 
 def patch_for_cpu(recipe: Any) -> None:
-    """Have a CPU compute a recipe."""
+    """Switch ``recipe`` to float32 without compilation, and patch torchtitan's GPU-only functions process-wide."""
     recipe.training.mixed_precision_param = recipe.training.mixed_precision_reduce = "float32"
     recipe.model.local_compile_regions = []
-    figures = SimpleNamespace(
+    memory_monitor = SimpleNamespace(
         device_name="cpu", reset_peak_stats=lambda: None, get_peak_stats=lambda: DeviceMemStats(*[0] * 6)
     )
-    training_engine.build_device_memory_monitor = lambda: figures
+    training_engine.build_device_memory_monitor = lambda: memory_monitor
     attention._varlen_attn = varlen_attention
     GroupedLinear._grouped_mm = grouped_mm
     dist_muon._zeropower_via_newtonschulz = lambda update, **options: FLOAT32_NEWTON_SCHULZ(update, **options).to(
@@ -51,25 +54,27 @@ def varlen_attention(
     return_aux: Any = None,
     **__: Any,
 ) -> Any:
-    """Each token sees those before it in its text, or only the last of them. If there is a ``return_aux``, somebody
-    also wants the logarithm of the sum by which the weights of all tokens were divided."""
-    most, after = window_size
-    if after != 0:
-        raise NotImplementedError("this attention needs a GPU")
+    """Compute causal attention within each document, optionally limited to a sliding window.
+
+    If ``return_aux`` is given, also return the log-sum-exp of the attention scores.
+    """
+    left_window, right_window = window_size
+    if right_window != 0:
+        raise NotImplementedError("non-causal attention requires a GPU")
     outputs = []
-    sums = []
-    for begin, end in pairwise(starts.tolist()):
-        query, key, value = (each[begin:end].transpose(0, 1).float() for each in (q, k, v))
+    log_sums = []
+    for start, end in pairwise(starts.tolist()):
+        query, key, value = (tensor[start:end].transpose(0, 1).float() for tensor in (q, k, v))
         if enable_gqa:
-            key, value = (each.repeat_interleave(len(query) // len(each), 0) for each in (key, value))
-        distance = torch.arange(end - begin)[:, None] - torch.arange(end - begin)
-        sees = (distance >= 0) & (distance <= (most if most >= 0 else end))
-        outputs.append(scaled_dot_product_attention(query, key, value, sees, scale=scale).transpose(0, 1))
+            key, value = (tensor.repeat_interleave(len(query) // len(tensor), 0) for tensor in (key, value))
+        distance = torch.arange(end - start)[:, None] - torch.arange(end - start)
+        mask = (distance >= 0) & (distance <= (left_window if left_window >= 0 else end))
+        outputs.append(scaled_dot_product_attention(query, key, value, mask, scale=scale).transpose(0, 1))
         if return_aux is not None:
             scores = query @ key.mT * (query.shape[-1] ** -0.5 if scale is None else scale)
-            sums.append(scores.masked_fill(~sees, -torch.inf).logsumexp(-1))
-    whole = torch.cat(outputs).to(q.dtype)
-    return whole if return_aux is None else (whole, torch.cat(sums, dim=1))
+            log_sums.append(scores.masked_fill(~mask, -torch.inf).logsumexp(-1))
+    output = torch.cat(outputs).to(q.dtype)
+    return output if return_aux is None else (output, torch.cat(log_sums, dim=1))
 
 
 def grouped_mm(
@@ -79,10 +84,10 @@ def grouped_mm(
     weight_EOI: torch.Tensor,  # noqa: N803
     offsets_E: torch.Tensor,  # noqa: N803
 ) -> torch.Tensor:
-    """Each expert has its own rows; those after the last are padding."""
+    """Multiply each expert's input rows by its weights. Rows after the last offset are padding and yield zeros."""
     ends = [0, *offsets_E.tolist(), len(input_RI)]
     weights = [*weight_EOI, torch.zeros_like(weight_EOI[0])]
     rows = input_RI.float()
     return torch.cat(
-        [rows[begin:end] @ weight.mT for (begin, end), weight in zip(pairwise(ends), weights, strict=True)]
+        [rows[start:end] @ weight.mT for (start, end), weight in zip(pairwise(ends), weights, strict=True)]
     ).to(input_RI.dtype)

@@ -1,5 +1,6 @@
-"""Fields of a recipe of torchtitan 0.4 that this kit does not follow: it refuses them, or names them as without effect.
-A test goes through all fields, so that none is ignored in silence.
+"""Fields of a torchtitan 0.4 recipe that the launcher rejects or reports as ignored.
+
+A test goes through all recipe fields to ensure that none is ignored silently.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from torchtitan.trainer import Trainer
 from launcher.common.errors import LAUNCHER
 from launcher.data.batches import MODEL_PARALLEL_DEGREES
 
-#: Settings that a recipe has itself.
+#: Run settings that must keep their defaults because the recipe defines them.
 RECIPE_OWNED_SETTINGS = (
     "optimizer",
     "lr_scheduler",
@@ -33,7 +34,7 @@ RECIPE_OWNED_SETTINGS = (
     "experimental.custom_import",
 )
 
-#: Fields that the launcher must know as well, and how the settings call them.
+#: Recipe fields that the launcher also needs, mapped to the run setting that must match.
 MIRRORED_FIELDS = {
     **{f"parallelism.{name}": f"parallelism.{name}" for name in MODEL_PARALLEL_DEGREES},
     "training.max_context_length": "training.seq_len",
@@ -42,16 +43,16 @@ MIRRORED_FIELDS = {
     "debug.deterministic_warn_only": "debug.deterministic_warn_only",
 }
 
-#: Fields that ask for what this kit cannot do, and what to do instead.
+#: Recipe fields that the launcher does not support, mapped to advice for the user.
 UNSUPPORTED_FIELDS: Mapping[str, str] = {
-    "training.enable_cpu_offload": "take more nodes for each replica group (--nodes-per-replica)",
-    "optim.ema": "leave it out, because checkpoints would not have these weights",
-    "optim.gradient_clipper": "leave it out, because all replica groups must limit gradients in the same way",
-    "comm.backend": "leave it out: this kit trains for real",
-    "create_seed_checkpoint": "debug.seed gives all replica groups the same weights",
+    "training.enable_cpu_offload": "use more nodes per replica group (--nodes-per-replica)",
+    "optim.ema": "remove it, because checkpoints would not contain the averaged weights",
+    "optim.gradient_clipper": "remove it, because all replica groups must clip gradients in the same way",
+    "comm.backend": "remove it, because the launcher needs the default backend to train",
+    "create_seed_checkpoint": "use debug.seed to give all replica groups the same weights",
 }
 
-#: Fields that have no effect, and what says it instead.
+#: Recipe fields that have no effect, mapped to the setting or command that replaces them.
 IGNORED_FIELDS: Mapping[str, str] = {
     "dataloader": "training.dataset",
     "tokenizer": "model.hf_assets_path",
@@ -72,24 +73,24 @@ IGNORED_FIELDS: Mapping[str, str] = {
     "debug.save_config_file": "job.save_config_file",
 }
 
-#: Parts of a model that keep something of all samples which one replica group has computed in a step. (`Model` finds
-#: others when it has computed the first.)
+#: Modules whose state depends on all the samples that one replica group computed in a step. `TitanModel` detects other
+#: such modules at run time, in its second micro-batch.
 GROUP_DEPENDENT_MODULES = (QuantileBalancedTopKRouter, QKClipFlexInnerAttention)
 
 
 def find_problems(config: Any, recipe: Any) -> Iterator[str]:
-    """Why a recipe cannot be trained. Otherwise, nobody would notice that something of it is ignored."""
-    usual = type(config)()
+    """Yield the reasons why ``recipe`` cannot be trained with ``config``, so that nothing is ignored silently."""
+    defaults = type(config)()
     for name in RECIPE_OWNED_SETTINGS:
-        if attrgetter(name)(config) != attrgetter(name)(usual):
-            yield f"a recipe has its own {name}: change it there, and leave it out here"
+        if attrgetter(name)(config) != attrgetter(name)(defaults):
+            yield f"the recipe defines {name}; change it in the recipe and remove it from the settings"
     if not isinstance(recipe, Trainer.Config):
-        yield f"it returns a {type(recipe).__qualname__}, and a recipe returns a Trainer.Config"
+        yield f"the function returns a {type(recipe).__qualname__}, but a recipe must return a Trainer.Config"
         return
     if recipe._owner is not Trainer:
         yield (
-            f"it is for {recipe._owner.__name__}, and this kit trains language models with torchtitan's own Trainer "
-            "only"
+            f"the recipe is for {recipe._owner.__name__}, but the launcher supports only language models that use "
+            "torchtitan's Trainer"
         )
         return
 
@@ -101,16 +102,16 @@ def find_problems(config: Any, recipe: Any) -> Iterator[str]:
 
 
 def find_ignored_fields(recipe: Any) -> list[str]:
-    """What the recipe says in vain, and what says it instead, if that has another name."""
+    """Return the ignored fields that the recipe sets, each with its replacement if that has a different name."""
     return [
-        name if instead == name else f"{name} ({instead})"
-        for name, instead in IGNORED_FIELDS.items()
+        name if replacement == name else f"{name} ({replacement})"
+        for name, replacement in IGNORED_FIELDS.items()
         if _differs_from_default(recipe, name)
     ]
 
 
 def _differs_from_default(recipe: Any, name: str) -> bool:
-    """Whether a field has another value than usual."""
+    """Return True if the recipe field with the dotted ``name`` differs from its default."""
     *sections, last = name.split(".")
     owner = attrgetter(".".join(sections))(recipe) if sections else recipe
     field = type(owner).__dataclass_fields__[last]
@@ -119,20 +120,20 @@ def _differs_from_default(recipe: Any, name: str) -> bool:
 
 
 def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
-    """Where the settings and the recipe do not fit."""
+    """Yield conflicts between the run settings and the recipe."""
     missing = [
         f"--{setting}={wanted}"
         for name, setting in MIRRORED_FIELDS.items()
-        # A seed that the recipe leaves open may be any.
+        # Debug fields, such as the seed, must match only if the recipe sets them.
         if (wanted := attrgetter(name)(recipe)) != attrgetter(setting)(config)
         and (not name.startswith("debug.") or _differs_from_default(recipe, name))
     ]
     if missing:
-        yield f"add {' '.join(missing)}, as in the recipe"
+        yield f"add {' '.join(missing)} to match the recipe"
     if recipe.parallelism.pipeline_parallel_degree > 1:
-        yield "recipes cannot be in a pipeline yet: take tensor_parallel_degree or more nodes for each replica group"
+        yield "recipes cannot be pipelined yet; use tensor_parallel_degree or more nodes per replica group"
     if config.fault_tolerance.semi_sync_method:
-        yield "recipes are for the methods hsdp and ddp: leave --method out"
+        yield "recipes support only the hsdp and ddp methods; remove --method"
 
     tokens = config.training.local_batch_size * config.training.seq_len // recipe.parallelism.context_parallel_degree
     if isinstance(recipe.loss, ChunkedLossWrapper.Config) and tokens % recipe.loss.num_chunks:
@@ -141,9 +142,9 @@ def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
 
 def _check_model(recipe: Any) -> Iterator[str]:
     if getattr(recipe.dataloader, "num_mtp_layers", 0):
-        yield "it predicts several tokens at once (MTP), and this kit has one loss"
+        yield "the recipe uses multi-token prediction (MTP), but the launcher supports only one loss"
     if getattr(recipe.model, "vision_encoder", None) is not None:
-        yield "it learns from images, and this kit reads text only: set model.vision_encoder to None in the recipe"
+        yield "the recipe trains on images, but the launcher reads only text; set model.vision_encoder to None"
     for kind in GROUP_DEPENDENT_MODULES:
         if next(recipe.model.traverse(kind.Config), None):
             yield f"{kind.__name__} is not supported: the result would depend on which replica groups take part"

@@ -1,4 +1,4 @@
-"""What ``config.json`` says of a model, for each family of torchtitan that the library transformers has as well."""
+"""Build the Hugging Face ``config.json`` for each model family that both torchtitan and transformers implement."""
 
 from __future__ import annotations
 
@@ -9,17 +9,19 @@ HfConfig = dict[str, Any]
 
 
 def build_hf_config(model: Any) -> HfConfig:
-    """What ``config.json`` says of a model. Raises a ValueError if its family cannot be described."""
+    """Return the contents of ``config.json`` for ``model``. Raise ValueError if its family is not supported."""
     family = model._owner.__name__
-    describe = FAMILIES.get(family, "nobody has written its config.json yet")
+    describe = FAMILIES.get(family, "its config.json conversion is not implemented")
     if isinstance(describe, str):
         known = ", ".join(name for name, value in FAMILIES.items() if not isinstance(value, str))
-        raise ValueError(f"{family} cannot be exported, nor begin with published weights, as {known} can: {describe}")
+        raise ValueError(
+            f"{family} cannot be exported or start from published weights: {describe}. Supported families: {known}"
+        )
     return _decoder_config(model) | describe(model)
 
 
 def _decoder_config(model: Any) -> HfConfig:
-    """What all families say in the same way."""
+    """Return the fields that all families share."""
     return {
         "vocab_size": model.vocab_size,
         "hidden_size": model.dim,
@@ -55,7 +57,7 @@ def _llama_config(model: Any) -> HfConfig:
 
 
 def _qwen3_config(model: Any) -> HfConfig:
-    dense = [number for number, layer in enumerate(model.layers) if hasattr(layer.feed_forward, "w13")]
+    dense = [index for index, layer in enumerate(model.layers) if hasattr(layer.feed_forward, "w13")]
     description = {**_attention_head_config(model), "rope_theta": float(model.layers[0].attention.rope.theta)}
     if dense:
         description["intermediate_size"] = model.layers[dense[0]].feed_forward.w13.out_features
@@ -143,17 +145,18 @@ def _gpt_oss_config(model: Any) -> HfConfig:
     }
 
 
-#: Each family for which torchtitan has a converter, by torchtitan's name of it: its description, or why it has none.
+#: Every family that has a torchtitan state dict adapter, by class name. The value is a function that builds its config,
+#: or the reason why the family is not supported.
 FAMILIES: Mapping[str, Callable[[Any], HfConfig] | str] = {
     "Llama3Model": _llama_config,
     "Qwen3Model": _qwen3_config,
     "DeepSeekV3Model": _deepseek_v3_config,
     "GptOssModel": _gpt_oss_config,
-    "DeepSeekV4Model": "torchtitan gives its weights DeepSeek's own names, which this kit cannot read",
-    "Qwen35Model": "torchtitan computes it on GPUs only, and nobody has compared it with transformers there",
-    "MuseGlimmerModel": "transformers has it only with an encoder of images, which this kit does not train",
-    "MuseSparkModel": "transformers has it only with encoders of images and sound, which this kit does not train",
-    "KimiK25Model": "this kit cannot train it, because it clips queries and keys",
-    "KimiK3Model": "transformers does not have it",
-    "FluxModel": "it is no language model",
+    "DeepSeekV4Model": "torchtitan uses DeepSeek's own weight names, which the launcher cannot read",
+    "Qwen35Model": "torchtitan runs it only on GPUs, where it has not been compared with transformers",
+    "MuseGlimmerModel": "transformers implements it only with an image encoder, which the launcher does not train",
+    "MuseSparkModel": "transformers implements it only with image and audio encoders, which are not trained here",
+    "KimiK25Model": "the launcher cannot train it because it uses QK clipping",
+    "KimiK3Model": "transformers does not implement it",
+    "FluxModel": "it is not a language model",
 }

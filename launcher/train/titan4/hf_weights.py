@@ -1,5 +1,6 @@
-"""Published models of torchtitan's families, as the library transformers has them. torchtitan knows the names and the
-order of their weights, and `families` their ``config.json``.
+"""Import and export the weights of torchtitan 0.4 models in Hugging Face format.
+
+torchtitan's state dict adapters convert the weight names and layouts, and `hf_configs` builds ``config.json``.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from launcher.train.titan4.hf_configs import HfConfig, build_hf_config
 
 
 def convert_to_hf(config: Any, checkpoint: Path) -> tuple[dict[str, torch.Tensor], HfConfig]:
-    """The weights of a checkpoint with the names of the library transformers, and what its ``config.json`` says of the
-    model. Raises a ValueError if this model cannot be described."""
+    """Load a checkpoint, and return its weights under Hugging Face names and the contents of ``config.json``.
+
+    Raises ValueError if the model family is not supported.
+    """
     recipe = config.recipe
     description = build_hf_config(recipe.model)
     with torch.device("meta"), set_default_dtype(TORCH_DTYPE_MAP[recipe.training.dtype]):
@@ -32,22 +35,24 @@ def convert_to_hf(config: Any, checkpoint: Path) -> tuple[dict[str, torch.Tensor
 
 
 def move_to_hf_names(model: Any, module: nn.Module, weights: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Weights with the names of the library transformers, each in memory of its own. ``weights`` has them by
-    torchtitan's names. It is empty afterwards, so that the memory is not needed twice."""
+    """Return ``weights`` under Hugging Face names, each in separate storage, and empty the ``weights`` dict.
+
+    ``weights`` uses torchtitan's names. Emptying it avoids holding two copies of the model in memory.
+    """
     converted = state_dict_adapter(model).to_hf(with_tied_aliases(module, weights))
     weights.clear()
-    for name in converted:  # torchtitan has several in one
+    for name in converted:  # torchtitan fuses several weights into one tensor
         converted[name] = converted[name].clone(memory_format=torch.contiguous_format)
     return dict(converted)
 
 
 def load(module: nn.Module, model: Any, folder: Path) -> None:
-    """Give a model the weights in safetensors. ``model`` is what the recipe says of it."""
+    """Load the safetensors weights in ``folder`` into ``module``. ``model`` is the recipe's model config."""
     load_hf_weights(unique_weights(module), state_dict_adapter(model), folder, is_tied=model.enable_weight_tying)
 
 
 def find_mismatch(folder: Path, model: Any) -> str:
-    """Why a model cannot begin with the weights in a folder; empty if it can."""
+    """Return why ``model`` cannot start from the weights in ``folder``, or an empty string if it can."""
     try:
         _require_matching_model(folder, model)
     except (OSError, ValueError) as error:
@@ -56,16 +61,16 @@ def find_mismatch(folder: Path, model: Any) -> str:
 
 
 def _require_matching_model(folder: Path, model: Any) -> None:
-    """Refuse another model than that of the recipe."""
+    """Raise ValueError if the model in ``folder`` differs from the recipe's model."""
     from transformers import AutoConfig
 
-    own_config = AutoConfig.for_model(**build_hf_config(model))
-    their_config = AutoConfig.from_pretrained(folder)
+    recipe_config = AutoConfig.for_model(**build_hf_config(model))
+    published_config = AutoConfig.from_pretrained(folder)
     names = [name for name in build_hf_config(model) if name not in ("architectures", "rope_scaling", "rope_theta")]
     for name in (*names, "rope_parameters"):
-        published, wanted = (getattr(each, name, None) for each in (their_config, own_config))
-        if published != wanted:
-            raise ValueError(f"their model has {name} {published}, and that of the recipe {wanted}")
+        published, expected = (getattr(config, name, None) for config in (published_config, recipe_config))
+        if published != expected:
+            raise ValueError(f"{name} is {published} in the published model but {expected} in the recipe")
 
     with torch.device("meta"):
         module = model.build()
@@ -73,23 +78,25 @@ def _require_matching_model(folder: Path, model: Any) -> None:
     check_shapes(read_tensor_entries(folder), {name: weight.shape for name, weight in needed.items()})
     if model.enable_weight_tying and has_untied_head(folder):
         raise ValueError(
-            "their last layer differs from the embeddings: set enable_weight_tying to False in the recipe's model"
+            "the output layer differs from the embeddings; set enable_weight_tying to False in the recipe's model"
         )
 
 
 def state_dict_adapter(model: Any) -> Any:
-    """torchtitan's, which knows how others name and order the weights of this model."""
+    """Return torchtitan's adapter between this model's weights and the Hugging Face names and layouts."""
     return model._owner.state_dict_adapter_cls(model, None)
 
 
 def unique_weights(module: nn.Module) -> dict[str, torch.Tensor]:
-    """All that a checkpoint has of a model, by name. Tied weights are there once."""
-    kept = module.state_dict().keys()
-    return {name: tensor for name, tensor in (*module.named_parameters(), *module.named_buffers()) if name in kept}
+    """Return the parameters and buffers that a checkpoint stores, by name. Tied weights appear once."""
+    saved_names = module.state_dict().keys()
+    return {
+        name: tensor for name, tensor in (*module.named_parameters(), *module.named_buffers()) if name in saved_names
+    }
 
 
 def with_tied_aliases(module: nn.Module, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Weights with both names of tied ones, as torchtitan's adapters want them."""
-    first = {id(tensor): name for name, tensor in module.named_parameters()}
-    every = module.named_parameters(remove_duplicate=False)
-    return {**weights, **{name: weights[first[id(tensor)]] for name, tensor in every}}
+    """Return ``weights`` with each tied weight under all of its names, as torchtitan's adapters expect."""
+    first_names = {id(tensor): name for name, tensor in module.named_parameters()}
+    all_parameters = module.named_parameters(remove_duplicate=False)
+    return {**weights, **{name: weights[first_names[id(tensor)]] for name, tensor in all_parameters}}

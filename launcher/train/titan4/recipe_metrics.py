@@ -1,4 +1,4 @@
-"""torchtitan's figures of a training."""
+"""Training metrics computed by torchtitan 0.4."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from launcher.train.titan4.recipe_model import TitanModel
 
 
 class TitanMetrics(MetricLoggers):
-    """Figures that torchtitan 0.4 computes."""
+    """Metrics that torchtitan 0.4 computes."""
 
     def __init__(self, config: Any, model: TitanModel, recorder: Recorder) -> None:
         def processor(*, tensorboard: bool) -> Any:
@@ -33,4 +33,4 @@ class TitanMetrics(MetricLoggers):
     def log(self, step: int, loss: float, norm: float, rate: float, groups: int, measured: StepTiming) -> None:
         super().log(step, loss, norm, rate, groups, measured)
         if self._processor.step_last_log == step:
-            self._processor.reset()  # torchtitan's own trainer does so
+            self._processor.reset()  # as torchtitan's own trainer does after logging

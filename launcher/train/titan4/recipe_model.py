@@ -1,4 +1,4 @@
-"""A model that torchtitan 0.4 builds, on the ranks of a replica group."""
+"""A torchtitan 0.4 model, sharded over the ranks of a replica group."""
 
 from __future__ import annotations
 
@@ -19,20 +19,23 @@ from launcher.data import mix
 from launcher.train.replica_model import ReplicaModel, fsdp_modules
 from launcher.train.titan4 import hf_weights
 
-#: Tokens that each expert has had. The trainer sums them over all replica groups.
+#: Buffer with the number of tokens routed to each expert. The trainer sums it over all replica groups.
 EXPERT_TOKENS_SUFFIX = ".tokens_per_expert_E"
-#: Tokens in the micro-batches so far, for `BatchWiseLoadBalanceLoss`. It begins anew with each micro-batch: the
-#: result would depend on which ones a replica group computes.
+#: Buffer in which `BatchWiseLoadBalanceLoss` accumulates token counts across micro-batches. It is reset before each
+#: micro-batch; otherwise the result would depend on which micro-batches a replica group computes.
 CUMULATIVE_COUNTS_SUFFIX = "._cumulative_expert_counts_E"
-#: Buffers that a micro-batch may change. The last one is only a figure.
+#: Buffers that a micro-batch is allowed to modify. The last one is only a metric.
 MUTABLE_BUFFER_SUFFIXES = (EXPERT_TOKENS_SUFFIX, CUMULATIVE_COUNTS_SUFFIX, ".instance_acc")
 
 
 class TitanModel(ReplicaModel):
-    """torchtitan's engine. It computes micro-batches; the trainer of this kit does all else."""
+    """Wraps torchtitan's training engine, which computes the micro-batches. The launcher's trainer does the rest."""
 
     def __init__(self, config: Any, local_rank: int, *, dry_run: bool = False) -> None:
-        """With ``is_rehearsal``, only try whether the model can be built. Then its weights take no memory."""
+        """Connect the group's ranks, and build the model and optimizer.
+
+        With ``dry_run``, only check that the model can be built, without allocating its weights.
+        """
         super().__init__()
         self.config = config
         self.engine = _create_engine(config, local_rank)
@@ -40,10 +43,10 @@ class TitanModel(ReplicaModel):
         self.dims = dims = self.engine.parallelism_context
         self._init_parallel_ranks(dims.get_mesh("dp") if dims.dp_enabled else None, dims.get_optional_mesh("tp"))
 
-        described = config.recipe.model
+        model_config = config.recipe.model
         with dims.activate_spmd(), torch.device("meta"):
-            module = described.build()
-        self.num_parameters, self.flops_per_token = described.get_nparams_and_flops(module, config.training.seq_len)
+            module = model_config.build()
+        self.num_parameters, self.flops_per_token = model_config.get_nparams_and_flops(module, config.training.seq_len)
         if dry_run:
             return
 
@@ -54,28 +57,29 @@ class TitanModel(ReplicaModel):
             self._configure_fsdp_reduction(part)
 
         self._deferred_grad_hooks: list[Callable[[Any], None]] = []
-        """Who takes the gradient of tied embeddings. Works around: FSDP hands it over in two portions, and the first is
-        no sum."""
-        if getattr(described, "enable_weight_tying", False):
+        """Gradient hooks of the tied embeddings, which `forward_backward` calls after the backward pass.
+
+        Works around: FSDP delivers this gradient in two portions, so a normal hook would first see an incomplete sum.
+        """
+        if getattr(model_config, "enable_weight_tying", False):
             self.module.lm_head.weight.register_post_accumulate_grad_hook = self._deferred_grad_hooks.append
 
         self.optimizer = self.engine.optim.optimizers
-        self._lr_lambda = self.engine.optim.lr_schedulers.schedulers[0].lr_lambdas[0]  # one for all optimizers
+        self._lr_lambda = self.engine.optim.lr_schedulers.schedulers[0].lr_lambdas[0]  # shared by all optimizers
         self._init_optimizer_state()
 
         _, self._eos_id = mix.boundary_token_ids(config.training.dataset, config.training.dataset_path) or (None, None)
-        """The token that ends a text."""
+        """ID of the token that ends a document, or None if the dataset does not specify one."""
         self._cumulative_counts = [
             buffer for name, buffer in self._buffers() if name.endswith(CUMULATIVE_COUNTS_SUFFIX)
         ]
         self._micro_batches_done = 0
-        """Micro-batches so far."""
 
     def expert_token_counts(self) -> list[torch.Tensor]:
         return [buffer for name, buffer in self._buffers() if name.endswith(EXPERT_TOKENS_SUFFIX)]
 
     def on_weights_changed(self) -> None:
-        """Nothing follows from them here."""
+        """Do nothing, because no state is derived from the weights."""
 
     def _load_hf_weights(self, folder: Path) -> None:
         hf_weights.load(self.module, self.config.recipe.model, folder)
@@ -89,15 +93,15 @@ class TitanModel(ReplicaModel):
             global_loss_token_counts=tokens,
             global_routing_token_counts=torch.tensor([tokens]),
         )
-        for take in self._deferred_grad_hooks:
-            take(self.module.lm_head.weight)
+        for hook in self._deferred_grad_hooks:
+            hook(self.module.lm_head.weight)
         self._micro_batches_done += 1
-        if self._micro_batches_done == 2:  # in the first one, a part may have prepared itself
+        if self._micro_batches_done == 2:  # the first micro-batch may initialize buffers lazily
             self._require_unchanged_buffers(before)
         return self._local_loss(result.loss)
 
     def _buffer_versions(self) -> Mapping[str, tuple[int, int]]:
-        """Which tensor each buffer is, and how often it was changed. Not those that may change."""
+        """Return the identity and version counter of each buffer that must not change."""
         return {
             name: (id(buffer), buffer._version)
             for name, buffer in self._buffers()
@@ -105,8 +109,10 @@ class TitanModel(ReplicaModel):
         }
 
     def _require_unchanged_buffers(self, before: Mapping[str, tuple[int, int]]) -> None:
-        """End this rank if the model has kept something of a micro-batch. The other replica groups would not have it,
-        and their weights would differ. ``before`` is what `_buffer_versions` was."""
+        """Exit if a buffer has changed since the `_buffer_versions` snapshot ``before``.
+
+        The other replica groups would not have that state, so their weights would diverge.
+        """
         if changed := [name for name, version in self._buffer_versions().items() if version != before[name]]:
             sys.exit(
                 f"error: {self.config.model.name} cannot be trained by replica groups: {changed[0]} changes with each "
@@ -125,21 +131,21 @@ class TitanModel(ReplicaModel):
             )
             loss, _ = self.engine.loss_fn(self.module(inputs, **extra), labels)
         for unit in fsdp_modules(self.module):
-            unit.reshard()  # else some layers would keep these weights after the next heal
+            unit.reshard()  # otherwise some layers would keep stale weights after the next heal
         self.module.train()
         return self._local_loss(loss)
 
     def _pack_micro_batch(self, samples: torch.Tensor) -> TokenizedTrainingMicrobatch:
-        """All samples in one row. The positions say where a text begins: the model sees each text by itself."""
+        """Pack all samples into one row. Positions restart at each document, which keeps their attention separate."""
         inputs = samples[:, :-1]
-        places = torch.arange(inputs.shape[1]).expand_as(inputs)
-        begins = torch.zeros_like(places)
+        indices = torch.arange(inputs.shape[1]).expand_as(inputs)
+        starts = torch.zeros_like(indices)
         if self._eos_id is not None:
-            begins[:, 1:] = torch.where(inputs[:, :-1] == self._eos_id, places[:, 1:], 0)
+            starts[:, 1:] = torch.where(inputs[:, :-1] == self._eos_id, indices[:, 1:], 0)
         return TokenizedTrainingMicrobatch(
             input=inputs.flatten(),
             labels=samples[:, 1:].flatten(),
-            positions=(places - begins.cummax(1).values).flatten(),
+            positions=(indices - starts.cummax(1).values).flatten(),
             padding_mask=torch.zeros(inputs.numel(), dtype=torch.bool),
             loss_token_counts=torch.tensor(inputs.numel()),
             routing_token_counts=torch.tensor([inputs.numel()]),
@@ -147,14 +153,14 @@ class TitanModel(ReplicaModel):
 
 
 def _create_engine(config: Any, local_rank: int) -> TrainingEngine:
-    """Connect the ranks of this replica group."""
+    """Initialize this replica group's process group, and create torchtitan's training engine."""
     recipe = config.recipe
     folder = config.job.dump_folder
     os.environ["LOCAL_RANK"] = str(local_rank)  # torchtitan reads it
     device_module.set_device(get_local_device())
-    # The engine would connect the ranks of GPUs with NCCL only, and this trainer also sums on the CPU.
+    # On GPUs the engine would initialize only NCCL, but the trainer also reduces CPU tensors.
     init_distributed(recipe.comm, enable_cpu_backend=device_type != "cpu", base_folder=folder)
     engine = TrainingEngine(recipe, model_config=recipe.model, max_num_documents=None, output_dir=folder)
-    torch.utils.deterministic.fill_uninitialized_memory = False  # it would fill each new tensor
-    gc.enable()  # the engine would look for garbage at its own steps, which do not count here
+    torch.utils.deterministic.fill_uninitialized_memory = False  # avoids filling every new tensor
+    gc.enable()  # the engine collects garbage only in its own step loop, which is not used
     return engine

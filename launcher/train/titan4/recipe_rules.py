@@ -1,4 +1,7 @@
-"""What would fail on each rank before its first step. Most of that, `fields.py` and torchtitan say themselves."""
+"""Preflight checks for recipes that would fail on every rank before the first step.
+
+`fields.py` and torchtitan itself raise most of these errors.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,15 @@ from launcher.train.titan4 import hf_weights
 from launcher.train.titan4.recipe_model import TitanModel
 from launcher.train.titan4.recipe_settings import load_config
 
-#: Part of a GPU's speed that trainings with torchtitan reach: that of version 0.2.2, because nobody has measured this
-#: one here.
+#: Typical model FLOPs utilization (MFU). This is the value for torchtitan 0.2.2; version 0.4 has not been measured.
 TYPICAL_MFU = 0.35
 
 
 def check_model(flags: Sequence[str], *, gpu: str) -> dict[str, Any]:
-    """Build the model of a recipe, as `launcher.train.titan.model_rules.check_model` does with that of a TOML file."""
+    """Build a recipe's model without allocating weights, and return its problems and resource estimates.
+
+    This is the counterpart of `launcher.train.titan.model_rules.check_model` for recipes.
+    """
     try:
         config = load_config(flags)
         model = TitanModel(config, 0, dry_run=True)
@@ -35,5 +40,5 @@ def check_model(flags: Sequence[str], *, gpu: str) -> dict[str, Any]:
         "vocabulary": config.recipe.model.vocab_size,
         "parameters": model.num_parameters,
         "speed": TYPICAL_MFU * get_peak_flops(gpu.upper()) / model.flops_per_token if gpu else 0.0,
-        "note": f"of the recipe, these have no effect, because the settings say them: {ignored}" if ignored else "",
+        "note": f"these recipe fields are ignored in favor of the run settings: {ignored}" if ignored else "",
     }

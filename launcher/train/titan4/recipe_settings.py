@@ -1,4 +1,7 @@
-"""The settings of a run with its recipe. The recipe says which model learns, and how; the settings say the rest."""
+"""Load a recipe and merge it with the run's settings.
+
+The recipe defines the model and how it is optimized. The settings define everything else.
+"""
 
 from __future__ import annotations
 
@@ -23,20 +26,23 @@ from launcher.preflight import titan_config
 from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 from launcher.train.titan4 import fields
 
-#: Where torchtitan 0.4 is.
+#: The ``sys.path`` entry that contains torchtitan 0.4.
 TORCHTITAN_DIR = str(Path(torchtitan.__file__).parents[1])
-#: Seed of a configuration that names none: all replica groups must begin with equal weights.
+#: Seed used if the configuration sets none. All replica groups must start with identical weights.
 DEFAULT_SEED = 0
 
 
 def load_config(flags: Sequence[str]) -> Any:
-    """The settings. Their field ``recipe`` has the recipe, ``ignored`` what it says in vain, and others what the
-    trainer must know of it. Raises a ValueError if there is no such recipe, this kit cannot train it, or it does not
-    fit the settings."""
+    """Load the run's settings and their recipe. On CPU, also patch torchtitan with `cpu_fallbacks`.
+
+    The result holds the recipe in ``recipe`` and its ignored fields in ``ignored``. Recipe values that the trainer
+    needs are copied into the regular settings. Raises ValueError if the recipe does not exist, is not supported, or
+    conflicts with the settings.
+    """
     init_logger()
-    file, *others = flags
+    file, *overrides = flags
     with _use_older_torchtitan():
-        config = titan_config.parse_job_config(Path(file.partition("=")[2]), others)
+        config = titan_config.parse_job_config(Path(file.partition("=")[2]), overrides)
 
     recipe = _load_recipe(config.model.name, config.training.seq_len)
     if problems := list(fields.find_problems(config, recipe)):
@@ -56,19 +62,19 @@ def load_config(flags: Sequence[str]) -> Any:
 
 
 def count_parameters(config: Any) -> int:
-    """Number of the model's parameters, which take no memory here."""
+    """Count the model's parameters without allocating them."""
     with torch.device("meta"):
-        return sum(each.numel() for each in config.recipe.model.build().parameters())
+        return sum(parameter.numel() for parameter in config.recipe.model.build().parameters())
 
 
 def build_tokenizer(config: Any) -> Any:
-    """The tokenizer of a model, which knows the tokens that begin and end a text."""
+    """Build the model's tokenizer, including its BOS and EOS token IDs."""
     return HuggingFaceTokenizer.Config().build(tokenizer_path=config.model.hf_assets_path)
 
 
 @contextlib.contextmanager
 def _use_older_torchtitan() -> Iterator[None]:
-    """The settings are those of torchtitan 0.2.2, whose modules have the same names."""
+    """Temporarily hide torchtitan 0.4, so that imports find version 0.2.2, which defines the settings."""
     newer = {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] == "torchtitan"}
     sys.path.remove(TORCHTITAN_DIR)
     try:
@@ -79,58 +85,61 @@ def _use_older_torchtitan() -> Iterator[None]:
 
 
 def _load_recipe(name: str, length: int) -> Any:
-    """Call the function that makes a recipe. Its ``name`` is ``module:function``. ``length`` is the tokens of a sample,
-    for functions that take it."""
+    """Import and call the recipe function ``name``, given as ``module:function``.
+
+    ``length`` is passed as ``seq_len`` if the function accepts that parameter.
+    """
     module_name, _, function_name = name.partition(":")
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
-        if not module_name.startswith(str(error.name)):  # it was found, and needs another one
+        if not module_name.startswith(str(error.name)):  # the module exists, but one of its imports is missing
             raise
         raise ValueError(
-            f"there is no module {module_name} for the recipe {name}: it must be in this folder or in PYTHONPATH"
+            f"cannot find module {module_name} for recipe {name}; put it in the working directory or on PYTHONPATH"
         ) from None
 
-    make = getattr(module, function_name, None)
-    if not callable(make):
+    recipe_fn = getattr(module, function_name, None)
+    if not callable(recipe_fn):
         known = [
-            each
-            for each, value in vars(module).items()
+            attribute
+            for attribute, value in vars(module).items()
             if inspect.isfunction(value) and value.__module__ == module_name
         ]
         raise ValueError(
-            f"there is no recipe {function_name!r} in {module_name}: it has {', '.join(sorted(known)) or 'none'}"
+            f"no recipe {function_name!r} in {module_name}; available: {', '.join(sorted(known)) or 'none'}"
         )
-    takes_length = "seq_len" in inspect.signature(make).parameters
-    return make(seq_len=length) if takes_length else make()
+    takes_length = "seq_len" in inspect.signature(recipe_fn).parameters
+    return recipe_fn(seq_len=length) if takes_length else recipe_fn()
 
 
 def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
-    """Let the settings say what the trainer and the replica groups must know of the recipe."""
+    """Copy the recipe values that the trainer and the replica groups need into ``config``, and fill in defaults."""
     if config.checkpoint.initial_load_in_hf and not config.checkpoint.initial_load_path:
         config.checkpoint.initial_load_path = config.model.hf_assets_path  # as with torchtitan 0.2.2
     config.debug.seed = config.debug.seed or DEFAULT_SEED
     config.training.max_norm = recipe.optim.max_norm
     config.training.dtype = recipe.training.dtype
-    config.activation_checkpoint.mode = "full"  # or it would be the advice if the memory is too small
-    # The groups compare this: all of them must have the same recipe. The addresses of functions differ.
+    config.activation_checkpoint.mode = "full"  # keeps out-of-memory errors from suggesting this setting
+    # The groups compare the flavor, so a hash of the recipe ensures that all use the same one. Function addresses
+    # differ between processes and are removed first.
     content = re.sub(" at 0x[0-9a-f]+", "", repr(recipe))
     config.model.flavor = hashlib.blake2b(content.encode(), digest_size=7).hexdigest()
 
 
 def _copy_config_to_recipe(recipe: Any, config: Any) -> None:
-    """Let the recipe say what the settings do."""
+    """Copy the run's settings into ``recipe``, disable the features that the launcher replaces, and validate it."""
     training = recipe.training
     training.steps = config.training.steps
     training.num_tokens_per_microbatch_per_dp_rank = config.training.local_batch_size * config.training.seq_len
-    training.disable_cuda_graphs = True  # gradients leave for the other groups during the backward pass
+    training.disable_cuda_graphs = True  # gradients are sent to other groups during the backward pass
     training.cuda_graph_per_microbatch_group = False
-    recipe.optim.enable_cuda_graph = False  # the learning rate is set from outside
-    recipe.checkpointer = recipe.sdc_replayer = None  # this kit has its own
+    recipe.optim.enable_cuda_graph = False  # the trainer sets the learning rate
+    recipe.checkpointer = recipe.sdc_replayer = None  # the launcher provides both
     recipe.comm.init_timeout_seconds = config.comm.init_timeout_seconds
-    chosen = config.comm.trace_buf_size
-    recipe.comm.trace_buf_size = FLIGHT_RECORDER_SIZE if chosen == CommConfig().trace_buf_size else chosen
+    trace_size = config.comm.trace_buf_size
+    recipe.comm.trace_buf_size = FLIGHT_RECORDER_SIZE if trace_size == CommConfig().trace_buf_size else trace_size
     recipe.debug.seed = config.debug.seed
     recipe.debug.deterministic = config.debug.deterministic
     recipe.debug.deterministic_warn_only = config.debug.deterministic_warn_only
-    recipe.__post_init__()  # torchtitan looks whether all that fits together
+    recipe.__post_init__()  # reruns torchtitan's validation
