@@ -1,5 +1,4 @@
-"""The GPUs of this node, asked through NVIDIA's library NVML: which are broken, and what they do while the ranks
-run."""
+"""Check the health of this node's GPUs through NVML, and sample them while the ranks run."""
 
 from __future__ import annotations
 
@@ -13,34 +12,36 @@ from typing import Any
 from launcher.common.system import background_thread, wait_until
 from launcher.common.xids import CLEANUP_XID
 
-#: Seconds between two samples.
+#: Interval between GPU samples.
 SAMPLE_INTERVAL_SECONDS = 15.0
-#: Seconds for ranks that were killed to give back the memory of each GPU.
+#: How long to wait, per GPU, for killed ranks to release their memory.
 MEMORY_RELEASE_TIMEOUT_SECONDS = 5.0
-#: Seconds for the last look at them. A driver that has failed may not answer.
+#: Timeout for the final sample. A failed driver may never respond.
 FINAL_SAMPLE_TIMEOUT_SECONDS = 2.0
-#: Reasons of NVML for which a GPU is slower than it could be, by their bits.
+#: NVML clock throttling reasons, by bit mask.
 THROTTLE_REASONS = {
     0x08: "hardware slowdown",
     0x20: "software thermal slowdown",
     0x40: "hardware thermal slowdown",
     0x80: "power brake",
 }
-#: NVML's number for the question what a GPU needs before programs can use it again, and for the answers. (Images may
-#: have an older pynvml, without names for them.)
+#: NVML field ID of the recovery action that a GPU needs before it can be used again, and the field's values. They are
+#: numeric because an image may have an older pynvml without these constants.
 RECOVERY_ACTION_FIELD = 230
-RECOVERY_ACTIONS = {1: "a reset", 2: "a reboot of the node", 6: "a reset of its bus", 7: "a reboot of the node"}
+RECOVERY_ACTIONS = {1: "a reset", 2: "a node reboot", 6: "a bus reset", 7: "a node reboot"}
 
 
 def visible_gpus(nvml: Any) -> list[int]:
-    """Numbers of the whole GPUs that this task may use. They may be named by a number, or by the begin of their
-    UUID."""
-    named = _cuda_visible_devices()
-    if named and all(name.isdecimal() for name in named):
-        return [int(name) for name in named]
-    numbers = range(nvml.nvmlDeviceGetCount())
-    uuids = [nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(number)) for number in numbers] if named else []
-    return [number for number in numbers if not named or uuids[number].startswith(tuple(named))]
+    """Return the indices of the GPUs that this task may use, excluding MIG slices.
+
+    CUDA_VISIBLE_DEVICES may list GPUs by index or by UUID prefix.
+    """
+    names = _cuda_visible_devices()
+    if names and all(name.isdecimal() for name in names):
+        return [int(name) for name in names]
+    indices = range(nvml.nvmlDeviceGetCount())
+    uuids = [nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)) for index in indices] if names else []
+    return [index for index in indices if not names or uuids[index].startswith(tuple(names))]
 
 
 def _cuda_visible_devices() -> list[str]:
@@ -48,45 +49,53 @@ def _cuda_visible_devices() -> list[str]:
 
 
 def count_mig_slices() -> int:
-    """How many slices of GPUs (MIG) this task may use. NVML tells their users little."""
+    """Count the MIG slices that this task may use. NVML reports little about them to unprivileged users."""
     return sum(name.startswith("MIG-") for name in _cuda_visible_devices())
 
 
-# -- before the ranks start ----------------------------------------------------------------------
+# -- Health check before the ranks start ---------------------------------------------------------
 
 
 def health_problem(nvml: Any, ranks: int) -> str:
-    """Why the GPUs cannot run so many ranks; empty if they can. With 0 ranks, check only for faulty hardware."""
+    """Return why the GPUs cannot run ``ranks`` ranks, or an empty string if they can.
+
+    With 0 ranks, check only for faulty hardware.
+    """
     try:
         nvml.nvmlInit()
     except nvml.NVMLError as error:
         if ranks or not isinstance(error, nvml.NVMLError_LibraryNotFound):
             raise
         return ""
-    numbers = visible_gpus(nvml)
-    problems = [_gpu_problem(nvml, number, needs_memory=ranks > 0) for number in numbers]
-    count = len(numbers) + count_mig_slices()
+    indices = visible_gpus(nvml)
+    problems = [_gpu_problem(nvml, index, needs_memory=ranks > 0) for index in indices]
+    count = len(indices) + count_mig_slices()
     if count < ranks:
-        problems.append(f"{count} GPUs are seen, and {ranks} are needed")
+        problems.append(f"found {count} GPUs but need {ranks}")
 
-    links = {number: sum(_nvlink_states(nvml, number)) for number in numbers}
-    most = max(links.values(), default=0)
-    problems += [f"GPU {number} has {count} of {most} NVLinks" for number, count in links.items() if 0 < count < most]
+    links = {index: sum(_nvlink_states(nvml, index)) for index in indices}
+    max_links = max(links.values(), default=0)
+    problems += [
+        f"GPU {index} has {count} of {max_links} NVLinks" for index, count in links.items() if 0 < count < max_links
+    ]
     return "; ".join(filter(None, problems))
 
 
-def _gpu_problem(nvml: Any, number: int, *, needs_memory: bool) -> str:
-    """What is wrong with one GPU."""
-    with contextlib.suppress(nvml.NVMLError):  # older GPUs cannot be sliced
-        is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(number))
-        if is_sliced:  # only administrators may ask for more
+def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str:
+    """Return the problem with one GPU, or an empty string if there is none.
+
+    With ``needs_memory``, wait briefly for half of the GPU's memory to be free.
+    """
+    with contextlib.suppress(nvml.NVMLError):  # older GPUs do not support MIG
+        is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(index))
+        if is_sliced:  # further queries require administrator rights
             return ""
 
     try:
-        device = nvml.nvmlDeviceGetHandleByIndex(number)
+        device = nvml.nvmlDeviceGetHandleByIndex(index)
         memory = nvml.nvmlDeviceGetMemoryInfo(device)
     except nvml.NVMLError as error:
-        return f"GPU {number} does not answer ({error})"
+        return f"GPU {index} is not responding ({error})"
     if needs_memory and not wait_until(
         lambda: nvml.nvmlDeviceGetMemoryInfo(device).free >= memory.total / 2,
         MEMORY_RELEASE_TIMEOUT_SECONDS,
@@ -94,75 +103,75 @@ def _gpu_problem(nvml: Any, number: int, *, needs_memory: bool) -> str:
     ):
         free = memory.free / 2**30
         total = memory.total / 2**30
-        return f"GPU {number} has {free:.0f} of {total:.0f} GiB free: another process uses it"
+        return f"GPU {index} has {free:.0f} of {total:.0f} GiB free: another process is using it"
 
-    with contextlib.suppress(nvml.NVMLError):  # older drivers do not say it
-        (needed,) = nvml.nvmlDeviceGetFieldValues(device, [RECOVERY_ACTION_FIELD])
-        if not needed.nvmlReturn and needed.value.uiVal in RECOVERY_ACTIONS:
-            return f"GPU {number} needs {RECOVERY_ACTIONS[needed.value.uiVal]}, says its driver"
+    with contextlib.suppress(nvml.NVMLError):  # older drivers lack this field
+        (action,) = nvml.nvmlDeviceGetFieldValues(device, [RECOVERY_ACTION_FIELD])
+        if not action.nvmlReturn and action.value.uiVal in RECOVERY_ACTIONS:
+            return f"GPU {index} needs {RECOVERY_ACTIONS[action.value.uiVal]}, according to its driver"
 
     with contextlib.suppress(nvml.NVMLError):  # older GPUs do not remap rows
-        # Rows that wait for a reset to be remapped do no harm: the driver uses them no more.
+        # Rows with a pending remap are harmless, because the driver no longer uses them.
         _, _, _, failed = nvml.nvmlDeviceGetRemappedRows(device)
         if failed:
-            return f"GPU {number} has broken memory (rows could not be remapped): it needs a repair"
+            return f"GPU {index} has faulty memory (row remapping failed) and needs repair"
     return ""
 
 
-def _nvlink_states(nvml: Any, number: int) -> Iterator[int]:
-    """For each NVLink of a GPU whether it is up: 1 or 0."""
-    with contextlib.suppress(nvml.NVMLError):  # it has no more
+def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
+    """Yield 1 for each NVLink of a GPU that is up, and 0 for each that is down."""
+    with contextlib.suppress(nvml.NVMLError):  # raised after the GPU's last link
         for link in range(nvml.NVML_NVLINK_MAX_LINKS):
-            yield nvml.nvmlDeviceGetNvLinkState(nvml.nvmlDeviceGetHandleByIndex(number), link)
+            yield nvml.nvmlDeviceGetNvLinkState(nvml.nvmlDeviceGetHandleByIndex(index), link)
 
 
-# -- while they run ------------------------------------------------------------------------------
+# -- Sampling while the ranks run ----------------------------------------------------------------
 
 
-def sample_in_background(device: str, note: Callable[..., None]) -> contextlib.AbstractContextManager[None]:
-    """Record what the GPUs of this node do: events ``gpu`` and ``xid``."""
+def sample_in_background(device: str, record: Callable[..., None]) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which a thread records ``gpu`` and ``xid`` events. It does nothing without CUDA."""
     return (
-        background_thread(partial(_sample_loop, note), FINAL_SAMPLE_TIMEOUT_SECONDS)
+        background_thread(partial(_sample_loop, record), FINAL_SAMPLE_TIMEOUT_SECONDS)
         if device == "cuda"
         else contextlib.nullcontext()
     )
 
 
-def _sample_loop(note: Callable[..., None], over: threading.Event) -> None:
-    """Ask all GPUs again and again, and once more at the end: an error of a GPU soon ends its rank."""
+def _sample_loop(record: Callable[..., None], stop: threading.Event) -> None:
+    """Sample all GPUs until ``stop`` is set, then once more to catch a GPU error that killed a rank."""
     import pynvml as nvml
 
-    with contextlib.suppress(nvml.NVMLError):  # the health check says what is wrong
+    with contextlib.suppress(nvml.NVMLError):  # the health check reports NVML failures
         nvml.nvmlInit()
-        devices = {number: nvml.nvmlDeviceGetHandleByIndex(number) for number in visible_gpus(nvml)}
-        errors = {number: _register_xid_events(nvml, device) for number, device in devices.items()}
+        devices = {index: nvml.nvmlDeviceGetHandleByIndex(index) for index in visible_gpus(nvml)}
+        errors = {index: _register_xid_events(nvml, device) for index, device in devices.items()}
         while True:
-            is_last = over.is_set()
-            for number in devices:  # first of all, because a broken GPU may not answer other questions
-                _emit_xid_errors(nvml, number, errors[number], note)
-            for number, device in devices.items():
-                _emit_throttle_reasons(nvml, number, device, note)
+            is_last = stop.is_set()
+            for index in devices:  # Xid errors first, because a faulty GPU may not respond to other queries
+                _emit_xid_errors(nvml, index, errors[index], record)
+            for index, device in devices.items():
+                _emit_throttle_reasons(nvml, index, device, record)
             if is_last:
                 return
-            over.wait(SAMPLE_INTERVAL_SECONDS)
+            stop.wait(SAMPLE_INTERVAL_SECONDS)
 
 
 def _register_xid_events(nvml: Any, device: Any) -> Any:
-    """Where NVML puts the critical errors (Xid) of a GPU from now on."""
+    """Subscribe to a GPU's critical (Xid) errors, and return the NVML event set that collects them."""
     errors = nvml.nvmlEventSetCreate()
     nvml.nvmlDeviceRegisterEvents(device, nvml.nvmlEventTypeXidCriticalError, errors)
     return errors
 
 
-def _emit_throttle_reasons(nvml: Any, number: int, device: Any, note: Callable[..., None]) -> None:
-    with contextlib.suppress(nvml.NVMLError):  # not every GPU and driver says it
+def _emit_throttle_reasons(nvml: Any, index: int, device: Any, record: Callable[..., None]) -> None:
+    with contextlib.suppress(nvml.NVMLError):  # not supported by every GPU and driver
         reasons = nvml.nvmlDeviceGetCurrentClocksEventReasons(device)
-        note("gpu", gpu=number, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit])
+        record("gpu", gpu=index, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit])
 
 
-def _emit_xid_errors(nvml: Any, number: int, errors: Any, note: Callable[..., None]) -> None:
-    with contextlib.suppress(nvml.NVMLError):  # there is no other one
+def _emit_xid_errors(nvml: Any, index: int, errors: Any, record: Callable[..., None]) -> None:
+    with contextlib.suppress(nvml.NVMLError):  # raised when no events are left
         while True:
             error = int(nvml.nvmlEventSetWait_v2(errors, 0).eventData)
             if error != CLEANUP_XID:
-                note("xid", gpu=number, xid=error)
+                record("xid", gpu=index, xid=error)

@@ -1,4 +1,4 @@
-"""Health check of a node before each start of the ranks."""
+"""Check the health of a node before each attempt."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ from launcher.common.launcher_log import log_error
 from launcher.common.system import run
 from launcher.node import gpus
 
-#: Bytes of memory that a rank needs at least, for Python and torch.
+#: Minimum host memory that a rank needs for Python and torch.
 MIN_BYTES_PER_RANK = 1 << 30
-#: Seconds for one check.
+#: Timeout for each individual check.
 CHECK_TIMEOUT_SECONDS = 60.0
-#: The site's own check, from the root of the repository. It is run if it is there.
+#: Optional site-specific check, relative to the repository root.
 NODE_CHECK_SCRIPT = Path("slurm/node-check.sh")
 INFINIBAND_SYSFS = Path("/sys/class/infiniband")
-#: Ports that had a link at an earlier check of this process.
+#: InfiniBand devices that had an active port in an earlier check by this process.
 PORTS_SEEN_ACTIVE = set[str]()
 
 
 def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
-    """Why ``ranks`` ranks cannot run on this node; empty if they can. An image (``is_image``) lacks what the site's own
-    check needs."""
-    import psutil  # here, and not in a check with its time limit: libraries are on the shared file system
+    """Return why this node cannot run ``ranks`` ranks, or an empty string if it can.
+
+    ``skip_script`` skips the site's check script. Use it inside an image, which lacks the tools that the script needs.
+    """
+    import psutil  # outside the timed checks, because imports read from the shared file system
 
     checks: dict[str, Callable[[], str]] = {
         "the memory": partial(_check_memory, psutil.virtual_memory().available, ranks),
@@ -53,27 +55,30 @@ def check_node_for_user_command(device: str) -> tuple[str, str]:
 
 
 def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
-    """What a check says. A device that does not answer is broken. But the disk and the site's script may wait for a
-    shared file system. If that hangs, another node would not help. So these two count only if they answer."""
-    answers = ["" if check in (_check_disk, _run_check_script) else f"{name} did not answer in time"]
+    """Run ``check`` in a thread, and return the problem that it found or an empty string.
 
-    def ask() -> None:
+    A timeout counts as a problem, because an unresponsive device is faulty. The disk check and the site's script are
+    exceptions: they may be blocked on a shared file system, and then moving to another node would not help.
+    """
+    results = ["" if check in (_check_disk, _run_check_script) else f"{name} did not respond in time"]
+
+    def run_check() -> None:
         try:
-            answers.append(check())
+            results.append(check())
         except Exception as error:
-            answers.append(f"{name} gives an error: {error}")
+            results.append(f"checking {name} failed: {error}")
 
-    thread = threading.Thread(target=ask, daemon=True)
+    thread = threading.Thread(target=run_check, daemon=True)
     thread.start()
     thread.join(CHECK_TIMEOUT_SECONDS)
-    return answers[-1]
+    return results[-1]
 
 
 def _check_memory(free: int, ranks: int) -> str:
     needed = MIN_BYTES_PER_RANK * ranks
     if free >= needed:
         return ""
-    return f"{free / 2**30:.1f} GiB of memory are free, and {ranks} ranks need {needed / 2**30:.0f}"
+    return f"only {free / 2**30:.1f} GiB of memory is free, but {ranks} ranks need {needed / 2**30:.0f} GiB"
 
 
 def _check_disk() -> str:
@@ -83,27 +88,28 @@ def _check_disk() -> str:
 
 
 def _run_check_script() -> str:
+    """Run the site's check script if it exists. If it fails, return a problem that quotes its last line of output."""
     if not NODE_CHECK_SCRIPT.is_file():
         return ""
-    # What it has started may use the GPUs. So all of that ends before `_run_with_timeout` gives up.
+    # The script's child processes may use the GPUs, so kill them all before `_run_with_timeout` stops waiting.
     limit = 0.9 * CHECK_TIMEOUT_SECONDS
-    began = time.monotonic()
-    done = run(["timeout", "--signal=KILL", f"{limit:g}", "bash", str(NODE_CHECK_SCRIPT)], 2 * CHECK_TIMEOUT_SECONDS)
-    if time.monotonic() - began >= limit:
+    started = time.monotonic()
+    result = run(["timeout", "--signal=KILL", f"{limit:g}", "bash", str(NODE_CHECK_SCRIPT)], 2 * CHECK_TIMEOUT_SECONDS)
+    if time.monotonic() - started >= limit:
         return ""
 
-    last = (done.stdout + done.stderr).strip().rpartition("\n")[2]
-    return f"{NODE_CHECK_SCRIPT} says: {last or done.returncode}" if done.returncode else ""
+    last_line = (result.stdout + result.stderr).strip().rpartition("\n")[2]
+    return f"{NODE_CHECK_SCRIPT} failed: {last_line or result.returncode}" if result.returncode else ""
 
 
 def _check_infiniband() -> str:
-    """Ports that have lost their link while the run was on this node.
+    """Return a problem if an InfiniBand device has lost its link since an earlier check by this process.
 
-    If a port has lost it earlier, nobody knows whether it is broken or not in use any more. That is only told.
+    A link that went down before the first check may be either faulty or unused, so it is only logged.
     """
     up, unplugged = set[str](), set[str]()
     for port in sorted(INFINIBAND_SYSFS.glob("*/ports/*")):
-        with contextlib.suppress(OSError):  # not every device tells all this
+        with contextlib.suppress(OSError):  # not every device provides these files
             if "InfiniBand" not in (port / "link_layer").read_text():
                 continue
             if "ACTIVE" in (port / "state").read_text():
@@ -113,9 +119,9 @@ def _check_infiniband() -> str:
 
     lost = sorted(PORTS_SEEN_ACTIVE - up)
     PORTS_SEEN_ACTIVE.update(up)
-    if lost and up:  # else the whole network is down, and another node would not help
-        return f"InfiniBand has lost its link at {', '.join(lost)}"
+    if lost and up:  # if no link is up, the whole fabric is down and another node would not help
+        return f"InfiniBand link lost on {', '.join(lost)}"
     if unplugged and up:
         names = ", ".join(sorted(unplugged))
-        log_error(f"InfiniBand has no link at {names}, but had one since this node was started: is a cable loose?")
+        log_error(f"InfiniBand link on {names} went down after this node booted; check for a loose cable")
     return ""

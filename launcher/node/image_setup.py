@@ -1,9 +1,9 @@
-"""What runs first in an image of NVIDIA's, or in another one with torch: with the standard library alone.
+"""Entry point inside a container image that provides torch, such as NVIDIA's. It uses only the standard library.
 
 ::
 
-    python -m launcher.node.image_setup setup              `make setup` does this in an image
-    python -m launcher.node.image_setup MODULE WORDS…      runs a module, or says in one line what the image lacks
+    python -m launcher.node.image_setup setup             install missing packages (`make setup` in an image)
+    python -m launcher.node.image_setup MODULE ARGS…      run a module, or report in one line what the image lacks
 """
 
 import importlib.metadata
@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn
 
-#: Packages that ranks need, by their modules. (The others in requirements.txt are for the login node.)
+#: Packages that the ranks need, by import name. The rest of requirements.txt is needed only on the login node.
 REQUIRED_PACKAGES = {
     "torchft": "torchft-nightly",
     "torchtitan": "torchtitan",
@@ -31,50 +31,51 @@ REQUIRED_PACKAGES = {
     "yaml": "pyyaml",
     "pydantic": "pydantic",
 }
-#: Of these, only the version that requirements.txt names will do. Of the others, the image may have another one.
+#: Packages that must match the version in requirements.txt. For the others, the image's version is acceptable.
 PINNED_PACKAGES = ("torchft-nightly", "torchtitan", "opentelemetry-sdk")
-#: The release of torchtitan that works. NVIDIA's images from 26.07 on have ``0.2.2+git…``, a later state of it.
+#: The supported torchtitan release. NVIDIA's images since 26.07 contain ``0.2.2+git…``, which is a later commit.
 TORCHTITAN_VERSION = "0.2.2"
-#: What is built for each other: the image keeps its own.
+#: Packages that are built against each other, so the image's versions must be kept.
 PRESERVED_PACKAGES = ("torch", "numpy", "triton")
-#: The first version of torch with which this kit works, and the first one with which it does not, as in pyproject.toml.
+#: Supported torch versions, as in pyproject.toml. The lower bound is inclusive and the upper bound is exclusive.
 TORCH_VERSION_RANGE = (2, 13), (2, 17)
-#: An image with such a torch.
+#: An image with a supported torch version.
 EXAMPLE_IMAGE = "nvcr.io#nvidia/pytorch:26.07-py3"
 
 
 def missing_packages() -> list[str]:
-    """Packages that this image lacks."""
+    """Return the required packages that are not installed in this image."""
     return [name for module, name in {"torch": "torch", **REQUIRED_PACKAGES}.items() if find_spec(module) is None]
 
 
 def check_torch() -> None:
-    """Refuse an image with a torch that does not fit: the ranks would fail with an error that does not say why."""
+    """Exit if the image's torch version is unsupported. The ranks would otherwise fail with an obscure error."""
     version = installed_version("torch")
     first, too_new = TORCH_VERSION_RANGE
     if version and not first <= tuple(map(int, version.split(".")[:2])) < too_new:
         fail(
-            f"this image has torch {version}, and this kit needs 2.13 to 2.16: choose another one, such as {EXAMPLE_IMAGE}"
+            f"this image has torch {version}, but the launcher needs 2.13 to 2.16; use another image, such as "
+            f"{EXAMPLE_IMAGE}"
         )
 
 
-def exec_module(module: str, words: list[str]) -> None:
-    """Run a module in place of this one."""
+def exec_module(module: str, args: list[str]) -> None:
+    """Check the image's packages, then replace this process with ``python -m module``."""
     check_torch()
     if names := missing_packages():
         fail(f"the image lacks {', '.join(names)}: run `make setup` in it (docs/containers.md)")
     if (version := installed_version("torchtitan")) != TORCHTITAN_VERSION:
         fail(
-            f"the image has torchtitan {version}, and this kit needs {TORCHTITAN_VERSION}: run `make setup` in it "
+            f"the image has torchtitan {version}, but the launcher needs {TORCHTITAN_VERSION}; run `make setup` in it "
             "(docs/containers.md)"
         )
-    os.environ["PYTHONNOUSERSITE"] = "1"  # packages in the home folder are for the Python of the node
-    os.execv(sys.executable, [sys.executable, "-m", module, *words])  # noqa: S606
+    os.environ["PYTHONNOUSERSITE"] = "1"  # the user's site-packages belong to the host's Python
+    os.execv(sys.executable, [sys.executable, "-m", module, *args])  # noqa: S606
 
 
-def fail(why: str) -> NoReturn:
-    """Another try would not help: the launcher knows that by the exit code."""
-    print(f"error: {why}", file=sys.stderr)
+def fail(message: str) -> NoReturn:
+    """Print an error and exit with code 2, which the launcher treats as a failure that a retry cannot fix."""
+    print(f"error: {message}", file=sys.stderr)
     sys.exit(2)
 
 
@@ -82,51 +83,55 @@ def fail(why: str) -> NoReturn:
 
 
 def create_venv() -> None:
-    """Make an environment beside that of the node. It has what this image lacks, and all else comes from the image."""
+    """Create a virtual environment next to the host's, and install the packages that this image lacks.
+
+    All other packages come from the image. An existing environment at that path is replaced.
+    """
     if platform.machine() != "x86_64":
-        fail(f"there is no torchft for the processors of this node ({platform.machine()}): take nodes with x86-64")
+        fail(f"torchft is not available for this node's architecture ({platform.machine()}); use x86-64 nodes")
     if find_spec("torch") is None:
-        fail(f"this image has no torch: choose another one, such as {EXAMPLE_IMAGE}")
+        fail(f"this image has no torch; use another image, such as {EXAMPLE_IMAGE}")
     check_torch()
 
     folder = Path(f"{os.environ.get('TFT_ENV') or '.env'}-image")
-    print(f"Installing in {folder} what this image lacks. Its own torch stays.", flush=True)
+    print(f"Installing missing packages in {folder}. The image's torch is kept.", flush=True)
 
-    # Many images have no package for `ensurepip`. Their own pip can be used from the environment.
+    # Many images lack `ensurepip`. The environment can use the image's pip instead.
     subprocess.run(
         [sys.executable, "-m", "venv", "--clear", "--without-pip", "--system-site-packages", str(folder)], check=True
     )
 
-    kept = folder / "kept.txt"
-    kept.write_text(
+    constraints = folder / "kept.txt"
+    constraints.write_text(
         "".join(f"{name}=={version}\n" for name in PRESERVED_PACKAGES if (version := installed_version(name)))
     )
     pip = [str(folder / "bin" / "python"), "-s", "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
-    # NVIDIA's images name in PIP_CONSTRAINT the version of each package that they have.
-    env = {name: text for name, text in os.environ.items() if name != "PIP_CONSTRAINT"}
-    done = subprocess.run(
-        [*pip, "--constraint", str(kept), *requirements_to_install(Path("requirements.txt").read_text())], env=env
+    # NVIDIA's images pin every installed package through PIP_CONSTRAINT.
+    env = {name: value for name, value in os.environ.items() if name != "PIP_CONSTRAINT"}
+    result = subprocess.run(
+        [*pip, "--constraint", str(constraints), *requirements_to_install(Path("requirements.txt").read_text())],
+        env=env,
     )
-    if done.returncode:
-        sys.exit(done.returncode)
+    if result.returncode:
+        sys.exit(result.returncode)
 
-    print(f"All is installed in {folder}. Runs with this image use it by themselves.")
+    print(f"Everything is installed in {folder}. Runs with this image use it automatically.")
 
 
 def requirements_to_install(requirements: str) -> list[str]:
-    """What pip is to install, out of the lines of requirements.txt."""
+    """Return the pip requirements for this image, given the contents of requirements.txt."""
     found = []
     for line in requirements.splitlines():
         name = re.split(r"[=<>]", line)[0].strip()
         if name in REQUIRED_PACKAGES.values():
-            # For pip, 0.2.2+git… is 0.2.2, unless one writes three of these signs.
+            # pip accepts 0.2.2+git… for ==0.2.2, but not for ===0.2.2.
             exact = line.strip().replace("==", "===") if name in PINNED_PACKAGES else line.strip()
             found.append(name if installed_version(name) and name not in PINNED_PACKAGES else exact)
     return found
 
 
 def installed_version(name: str) -> str:
-    """Version of a package that is installed; empty: it is not."""
+    """Return the installed version of a package, or an empty string if it is not installed."""
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:

@@ -1,4 +1,4 @@
-"""Where an array task is: its run, its replica group and its nodes."""
+"""The context of an array task: its run, its replica group and its nodes."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from launcher.slurm import Slurm
 
 @dataclass(frozen=True, slots=True)
 class TaskContext:
-    """The place of an array task in its run."""
+    """The settings, run and Slurm allocation of one array task."""
 
     settings: Settings
     run: RunDir
     manifest: Manifest
     replica: int
     nodes: tuple[str, ...]
-    """All nodes of the task. The launcher runs on the first one."""
+    """All nodes of the task. The launcher runs on the first node."""
     task_id: str
-    """Name of the task for Slurm's commands."""
+    """The task's ID, as used in Slurm commands."""
     slurm: Slurm
 
     @property
     def survives_node_loss(self) -> bool:
-        """Whether Slurm leaves the task its other nodes if one is lost."""
+        """Whether the task keeps its remaining nodes when one node is lost."""
         manifest = self.manifest
         return not manifest.uses_torchft and manifest.min_nodes < manifest.nodes_per_group + self.settings.spare_nodes

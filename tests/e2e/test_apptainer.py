@@ -109,7 +109,7 @@ def test_replica_groups_find_the_python_that_has_their_packages(shell: Workspace
         )
         return said.splitlines()[-1]
 
-    assert "has torchft, and that of nowhere does not run there" in chosen(Path("nowhere"), code=2)
+    assert "has torchft, and the Python in nowhere does not run there" in chosen(Path("nowhere"), code=2)
     beside = Path(sys.prefix)
     assert chosen(beside) == f"{beside}/bin/python"
     (package,) = folder.glob("usr/lib/python*/site-packages")
@@ -128,7 +128,7 @@ def test_make_setup_installs_what_an_image_lacks(shell: Workspace, folder: Path,
     run = ["apptainer", "exec", "--pwd", str(tmp_path), str(folder)]
 
     said = in_job.sh(*run, "make", "setup", timeout=800)
-    assert "All is installed in .env-image" in said
+    assert "Everything is installed in .env-image" in said
     ask = "import torch; from launcher.node.image_setup import missing_packages as missing; print(torch.__file__, missing())"
     python = tmp_path / ".env-image/bin/python"
     told = in_job.sh(*run, str(python), "-s", "-c", ask).splitlines()[-1]

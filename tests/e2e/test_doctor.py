@@ -64,7 +64,7 @@ def test_a_torchrun_command_and_a_node_that_is_unfit(shell: Workspace) -> None:
         check.unlink()
     assert re.search(r"ok       training: torchrun .* my_train.py; .*/python is Python 3\.\d+ with torch 2", told)
     assert len(re.findall(r"ok       worker-\d: torch 2.13.0\+cpu runs on CPU\n", told)) == 1
-    assert re.search(r"failed   worker-\d: slurm/node-check.sh says: nvme0 is worn out\n +-> drain the node", told)
+    assert re.search(r"failed   worker-\d: slurm/node-check.sh failed: nvme0 is worn out\n +-> drain the node", told)
     assert re.search(r"ok       network: 2 ranks reach each other, and each sends [\d.]+ GB/s", told)
     assert not re.search("lighthouse|quorum|replica", told)
 

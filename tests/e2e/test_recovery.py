@@ -119,7 +119,7 @@ def test_an_unfit_node_was_left_out(going: Training) -> None:
     unfit, host = [event.get("host") for event in events if event.kind == "launch"][:2]
     assert host != unfit
     told = going.workspace.launcher("monitor", going.run.name, "--once")
-    assert "unfit node: slurm/node-check.sh says: the fan is off; requeued" in told
+    assert "unfit node: slurm/node-check.sh failed: the fan is off; requeued" in told
     assert f"excluding {unfit})" in told
 
 

@@ -13,10 +13,10 @@ from tests.unit.test_health import nvml  # noqa: F401
 @pytest.mark.usefixtures("nvml")
 def test_gpu_in_use_is_accepted_but_a_faulty_one_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
-    assert "another process uses it" in health_check.check_node("cuda", 1)
+    assert "another process is using it" in health_check.check_node("cuda", 1)
     assert health_check.check_node_for_user_command("cuda") == ("", "")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
-    assert health_check.check_node_for_user_command("cuda") == ("", "GPU 5 does not answer (GPU is lost)")
+    assert health_check.check_node_for_user_command("cuda") == ("", "GPU 5 is not responding (GPU is lost)")
 
 
 def test_missing_nvidia_library_is_accepted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

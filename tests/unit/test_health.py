@@ -99,7 +99,7 @@ def test_gpus_may_be_named_by_their_uuids_and_be_slices(
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", names)
     assert health_check.check_node("cuda", 2) == ""
-    assert health_check.check_node("cuda", 3) == "2 GPUs are seen, and 3 are needed"
+    assert health_check.check_node("cuda", 3) == "found 2 GPUs but need 3"
 
 
 def test_a_gpu_in_slices_keeps_its_memory_secret(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,10 +134,10 @@ def test_a_port_of_infiniband_that_loses_its_link_is_named(
     )
     monkeypatch.setattr(health_check, "INFINIBAND_SYSFS", folder)
     assert health_check.check_node("cpu", 1) == ""
-    assert "no link at mlx5_4, " in capsys.readouterr().err
+    assert "link on mlx5_4 went down" in capsys.readouterr().err
 
     infiniband(tmp_path, mlx5_3=(down, "InfiniBand", 1))
-    assert health_check.check_node("cpu", 1) == "InfiniBand has lost its link at mlx5_3"
+    assert health_check.check_node("cpu", 1) == "InfiniBand link lost on mlx5_3"
 
     infiniband(tmp_path, mlx5_0=(down, "InfiniBand", 3))
     assert health_check.check_node("cpu", 1) == "", "the whole network is down, and another node would not help"
@@ -153,7 +153,7 @@ def test_ranks_that_were_killed_may_hold_their_gpus_for_a_moment(nvml: Nvml, mon
 def test_a_gpu_that_needs_a_reset_is_named(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.needs[2] = 1
-    assert health_check.check_node("cuda", 3) == "GPU 2 needs a reset, says its driver"
+    assert health_check.check_node("cuda", 3) == "GPU 2 needs a reset, according to its driver"
 
 
 def test_a_gpu_trains_on_though_it_will_remap_memory_at_its_next_reset(
@@ -217,24 +217,24 @@ def test_everything_wrong_with_a_node_is_named(nvml: Nvml) -> None:
     Path("slurm/node-check.sh").write_text('echo "the fan is off"; exit 1\n')
     found = health_check.check_node("cuda", 8)
     for part in (
-        "6 GPUs are seen, and 8 are needed",
-        "GPU 1 has 12 of 80 GiB free: another process uses it",
-        "GPU 4 has broken memory",
-        "GPU 5 does not answer (GPU is lost)",
-        "slurm/node-check.sh says: the fan is off",
+        "found 6 GPUs but need 8",
+        "GPU 1 has 12 of 80 GiB free: another process is using it",
+        "GPU 4 has faulty memory",
+        "GPU 5 is not responding (GPU is lost)",
+        "slurm/node-check.sh failed: the fan is off",
     ):
         assert part in found
 
 
 def test_a_node_with_too_little_memory_is_unfit() -> None:
-    assert "GiB of memory are free, and 1000000 ranks need" in health_check.check_node("cpu", 1_000_000)
+    assert "GiB of memory is free, but 1000000 ranks need" in health_check.check_node("cpu", 1_000_000)
 
 
 def test_a_driver_that_hangs_is_not_waited_for(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     give_up_soon(monkeypatch, "the NVIDIA driver")
     hangs = threading.Event()
     monkeypatch.setattr(nvml, "nvmlInit", lambda: hangs.wait(10), raising=False)
-    assert health_check.check_node("cuda", 1) == "the NVIDIA driver did not answer in time"
+    assert health_check.check_node("cuda", 1) == "the NVIDIA driver did not respond in time"
     hangs.set()
 
 

@@ -105,17 +105,17 @@ def test_the_command_that_installs_in_an_image_asks_for_what_the_run_asks_for(cl
 
 
 def test_what_pyxis_would_refuse_is_refused_first(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(UsageError, match=r"there is no image away\.sqsh"):
+    with pytest.raises(UsageError, match=r"image away\.sqsh does not exist"):
         image.check_pyxis_settings(Settings(container="away.sqsh"))
     image.check_pyxis_settings(Settings(container="there.sqsh"))
 
     (clone / "a,b" / "launcher").mkdir(parents=True)
     monkeypatch.chdir(clone / "a,b")
-    with pytest.raises(UsageError, match="neither a comma nor a colon"):
+    with pytest.raises(UsageError, match="without commas or colons"):
         image.check_pyxis_settings(Settings(container=PYTORCH))
 
     monkeypatch.chdir("/")
-    with pytest.raises(UsageError, match="need a clone of this kit"):
+    with pytest.raises(UsageError, match="requires a clone of the repository"):
         image.check_pyxis_settings(Settings(container=PYTORCH))
 
 
@@ -163,7 +163,7 @@ def test_an_image_with_a_later_state_of_torchtitan_is_refused(
     monkeypatch.setattr(image_setup, "installed_version", has.get)
     with pytest.raises(SystemExit, match="2"):
         image_setup.exec_module("launcher.task", [])
-    assert "torchtitan 0.2.2+gitebfceebe, and this kit needs 0.2.2: run `make setup`" in capsys.readouterr().err
+    assert "torchtitan 0.2.2+gitebfceebe, but the launcher needs 0.2.2; run `make setup`" in capsys.readouterr().err
 
 
 def test_images_and_environments_take_the_same_torch_and_torchtitan() -> None:
