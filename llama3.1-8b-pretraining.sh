@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 #
-# Classic multi-node pretraining on the same training config, for comparison: one
-# training over all nodes, which a lost node ends as a whole.
+# Classic multi-node pretraining with the same config, for comparison. One job spans all nodes, so losing any node stops
+# all training.
 #
 #   sbatch -N 2 llama3.1-8b-pretraining.sh
 #
-# Submit from the repository's root. Flags of sbatch win over the lines below. The variables
-# are those of llama3.1-8b-pretraining-torchft.sh.
+# Submit from the repository root. sbatch flags override the #SBATCH lines below. This job accepts the same variables as
+# llama3.1-8b-pretraining-torchft.sh.
 #
 #SBATCH --job-name=classic
 #SBATCH --nodes=2

@@ -1,9 +1,8 @@
-"""Recipes of your own for torchtitan 0.4: Llamas of torchtitan that learn with Muon, and with AdamW what is no matrix
-of a layer.
+"""Custom torchtitan 0.4 recipes: Llama models that use Muon for the layers' matrices and AdamW for everything else.
 
     launcher submit --recipe examples.my_recipes:llama3_8b_muon --replicas 2 -- --training.steps 1000
 
-docs/recipes.md has more.
+See docs/recipes.md for details.
 """
 
 from typing import Any
@@ -21,28 +20,28 @@ def llama3_8b_muon(seq_len: int = 8192) -> Any:
 
 
 def llama3_debug_muon(seq_len: int = 128) -> Any:
-    """A tiny one, to try it on CPUs."""
+    """Return a tiny model for trying Muon on CPU."""
     return with_muon(llama3_debugmodel(seq_len))
 
 
 def with_muon(recipe: Any) -> Any:
-    """Change the optimizer of a Llama's recipe, and keep its learning rate."""
-    # Muon needs a whole matrix at once. So one of the ranks computes it, or each rank some of those that are stacked.
-    whole = ComputeLayout(shardings_by_mesh_axis={"dp_shard": Owned()}, compute_dtype=torch.bfloat16)
+    """Switch a Llama recipe to Muon in place, keeping its learning rate, and return it."""
+    # Muon operates on full matrices. A single matrix is assigned to one rank; stacked matrices are split among ranks.
+    single = ComputeLayout(shardings_by_mesh_axis={"dp_shard": Owned()}, compute_dtype=torch.bfloat16)
     stacked = ComputeLayout(shardings_by_mesh_axis={"dp_shard": Shard(0)}, compute_dtype=torch.bfloat16)
-    of_layer = {
-        "attention.qkv_linear.wqkv": whole,
-        "attention.wo": whole,
+    layer_layouts = {
+        "attention.qkv_linear.wqkv": single,
+        "attention.wo": single,
         "feed_forward.w13": stacked,
-        "feed_forward.w2": whole,
+        "feed_forward.w2": single,
     }
 
     layouts: dict[str, ComputeLayout] = {}
     buckets = []
-    for number in range(len(recipe.model.layers)):
-        matrices = {f"layers.{number}.{name}.weight": layout for name, layout in of_layer.items()}
+    for index in range(len(recipe.model.layers)):
+        matrices = {f"layers.{index}.{name}.weight": layout for name, layout in layer_layouts.items()}
         layouts |= matrices
-        buckets.append(BucketConfig(name=f"layers.{number}", patterns=tuple(matrices)))
+        buckets.append(BucketConfig(name=f"layers.{index}", patterns=tuple(matrices)))
 
     rate = recipe.optim.optimizer.optimizers[0].lr
     muon = DistMuon.Config(

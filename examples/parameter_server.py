@@ -1,13 +1,14 @@
-"""A parameter server in a page: it keeps the weights, and workers come and go. torchft's own
-``ParameterServer`` gives every worker a process group of two, so that one that dies takes nobody along.
-It needs no lighthouse and no replica groups, and runs plainly, or as jobs of their own:
+"""A minimal parameter server that holds the weights while workers join and leave.
+
+torchft's ``ParameterServer`` gives each worker a separate two-member process group, so a worker that dies does not
+affect the others. No lighthouse or replica groups are needed. Run the processes directly or as separate jobs:
 
     python examples/parameter_server.py serve --port 29700
     python examples/parameter_server.py work http://SERVER:29700/new_session    # any number, any time
 
-Workers compute on a GPU if there is one (each on its own: CUDA_VISIBLE_DEVICES). The weights travel over TCP
-(gloo), and the server needs no GPU. It notices a lost worker at once. NCCL would not say that a gradient never came:
-the server would learn from whatever was in its memory.
+Workers use a GPU if one is available; give each its own with CUDA_VISIBLE_DEVICES. Weights are sent over TCP (gloo), so
+the server needs no GPU and detects a lost worker immediately. NCCL would not report a gradient that never arrived, and
+the server would apply whatever was in the buffer.
 """
 
 import argparse
@@ -23,9 +24,9 @@ from torchft.parameter_server import ParameterServer
 from torchft.process_group import ProcessGroup
 
 SERVER, WORKER = 0, 1  # ranks in a session
-DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")  # of a worker
-#: Seconds that workers get to take the last weights.
-LAST_WORDS = 30.0
+DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")  # used by workers
+#: Seconds that the server waits for workers to receive the final weights.
+SHUTDOWN_SECONDS = 30.0
 
 
 def new_model() -> nn.Module:
@@ -37,7 +38,7 @@ class Server(ParameterServer):
     def __init__(self, port: int, updates: int) -> None:
         self.weights = parameters_to_vector(new_model().parameters()).detach()
         self.optimizer = torch.optim.Adam([self.weights], lr=1e-3)
-        self.left = updates
+        self.remaining = updates
         self.sessions = self.lost = 0
         self.changed = threading.Condition()
         super().__init__(port)
@@ -47,25 +48,28 @@ class Server(ParameterServer):
         return ProcessGroupGloo()
 
     def forward(self, session_id: str, pg: ProcessGroup) -> None:
-        """One worker, in a thread of its own, until there is nothing left to do. (After it torchft's
-        HTTP handler says ``I/O operation on closed file``, which means nothing.)"""
+        """Serve one worker, in a separate thread, until all updates are done or the worker is lost.
+
+        Afterwards, torchft's HTTP handler logs ``I/O operation on closed file``, which is harmless.
+        """
         with self.changed:
             self.sessions += 1
         try:
-            while self._turn(pg):
+            while self._serve_update(pg):
                 pass
         except Exception as error:
             print(f"lost a worker: {error!s:.90}")
             self.lost += 1
-        # Freed here, in its own thread: while Python ends it would take the server down.
+        # Free the group in this thread. Freeing it during interpreter shutdown would crash the server.
         pg.abort(errored=False)
         with self.changed:
             self.sessions -= 1
             self.changed.notify_all()
 
-    def _turn(self, pg: ProcessGroup) -> bool:
+    def _serve_update(self, pg: ProcessGroup) -> bool:
+        """Send the weights and a continue flag, then apply the worker's gradient. Return False when finished."""
         with self.changed:
-            more = self.left > 0
+            more = self.remaining > 0
             weights = torch.cat([self.weights, self.weights.new_tensor([float(more)])])
         pg.broadcast_one(weights, root=SERVER).wait()
         if not more:
@@ -73,10 +77,10 @@ class Server(ParameterServer):
         gradient = torch.empty_like(self.weights)
         pg.broadcast_one(gradient, root=WORKER).wait()
         with self.changed:
-            if self.left > 0:
+            if self.remaining > 0:
                 self.weights.grad = gradient
                 self.optimizer.step()
-                self.left -= 1
+                self.remaining -= 1
                 self.changed.notify_all()
         return True
 
@@ -85,11 +89,11 @@ def serve(port: int, updates: int) -> None:
     server = Server(port, updates)
     print(f"serving at {server.address()}")
     with server.changed:
-        server.changed.wait_for(lambda: not server.left)
-        server.changed.wait_for(lambda: not server.sessions, LAST_WORDS)
+        server.changed.wait_for(lambda: not server.remaining)
+        server.changed.wait_for(lambda: not server.sessions, SHUTDOWN_SECONDS)
     print(f"done: {updates} updates, {server.lost} workers lost", flush=True)
-    # A session whose worker died may still be in its process group, which ends an ordinary exit by
-    # SIGABRT now and then.
+    # The session of a dead worker may still be blocked in its process group, which sometimes turns a normal exit into
+    # SIGABRT.
     os._exit(0)
 
 
@@ -118,7 +122,7 @@ if __name__ == "__main__":
     roles = parser.add_subparsers(dest="role", required=True)
     serving = roles.add_parser("serve")
     serving.add_argument("--port", type=int, default=29700)
-    serving.add_argument("--updates", type=int, default=10_000, help="gradients to take in all")
+    serving.add_argument("--updates", type=int, default=10_000, help="total number of gradient updates")
     roles.add_parser("work").add_argument("address")
     arguments = parser.parse_args()
     if arguments.role == "serve":

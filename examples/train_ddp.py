@@ -1,9 +1,9 @@
-"""The loop of torchft's README: its `DistributedDataParallel` and its `Optimizer` do all that it takes.
+"""The training loop from torchft's README, in which `DistributedDataParallel` and `Optimizer` handle all failures.
 
     TFT_MIN_STEP_SECONDS=0.1 launcher submit --script examples/train_ddp.py --method ddp --replicas 2
 
-(It has so little to compute that one group could be done before the other one starts.) Each GPU is a replica group.
-`zero_grad` asks for a quorum, `backward` averages the gradients of all groups, and `step` changes the weights only if
+The minimum step time keeps one group from finishing this tiny job before the other starts. Each GPU is a replica group.
+`zero_grad` requests a quorum, `backward` averages the gradients of all groups, and `step` updates the weights only if
 no group was lost.
 """
 

@@ -1,11 +1,11 @@
-"""Fault-tolerant LocalSGD in a page: every replica group trains by itself, and every few steps
-their weights are averaged. Little traffic; a group that is lost costs the others nothing until then.
+"""Minimal fault-tolerant LocalSGD: replica groups train independently and average their weights every few steps.
+
+This needs little network traffic, and a lost group does not affect the others until the next sync.
 
     launcher submit --script examples/train_local_sgd.py --method local-sgd --replicas 2
 
-On GPUs it uses NCCL, on CPUs (`--device cpu`) gloo. The manager's step counts synchronisations. With
-`--method local-sgd`, the groups wait for each other for up to an hour: more than the time between two
-of them.
+It uses NCCL on GPUs and gloo on CPUs (`--device cpu`). The manager's step counts syncs. With `--method local-sgd`, the
+groups wait up to an hour for each other, which must be longer than the interval between syncs.
 """
 
 import argparse
@@ -18,12 +18,12 @@ from torch import nn
 from torchft import Manager, ProcessGroupGloo, ProcessGroupNCCL
 from torchft.local_sgd import LocalSGD
 
-from launcher.train import telemetry  # for the monitor; leave it out where this kit is not
+from launcher.train import telemetry  # reports to the monitor; remove it to run without the launcher
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-parser.add_argument("--syncs", type=int, default=100, help="committed synchronisations")
-parser.add_argument("--every", type=int, default=10, help="steps between two of them")
-parser.add_argument("--batch", type=int, default=32, help="of one rank")
+parser.add_argument("--syncs", type=int, default=100, help="number of syncs to commit")
+parser.add_argument("--every", type=int, default=10, help="steps between syncs")
+parser.add_argument("--batch", type=int, default=32, help="batch size per rank")
 arguments = parser.parse_args()
 
 group = int(os.environ["REPLICA_GROUP_ID"])
@@ -31,10 +31,10 @@ device = torch.device("cpu")
 if torch.cuda.is_available():
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.cuda.set_device(device)
-dist.init_process_group()  # the ranks of this group; those of the others are torchft's matter
+dist.init_process_group()  # this group's ranks only; torchft connects the groups
 rank, ranks = dist.get_rank(), dist.get_world_size()
 
-torch.manual_seed(0)  # the same model in every rank of a group; group 0's is everybody's at first
+torch.manual_seed(0)  # identical weights on all ranks of a group; every group starts from group 0's
 model = nn.Sequential(nn.Linear(16, 128), nn.ReLU(), nn.Linear(128, 1)).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
@@ -49,18 +49,18 @@ def load_state(state: dict[str, dict[str, object]]) -> None:
 
 
 manager = Manager(
-    # A group that hangs is noticed when the others' collective has lasted this long.
+    # A hung group is detected when the other groups' collective reaches this timeout.
     pg=(ProcessGroupNCCL if device.type == "cuda" else ProcessGroupGloo)(timedelta(seconds=30)),
     load_state_dict=load_state,
     state_dict=state,
-    min_replica_size=1,  # train on with one group
-    use_async_quorum=False,  # who joins heals before it takes part in an average
+    min_replica_size=1,  # keep training with a single group
+    use_async_quorum=False,  # a joining group heals before it takes part in an average
 )
 
-# Every rank of every group draws samples of its own.
+# Each rank of each group draws different samples.
 generator = torch.Generator().manual_seed(1 + group * ranks + rank)
 with LocalSGD(manager, model, optimizer, sync_every=arguments.every) as method:
-    method.sync()  # a group that came back asks for the others' weights now, and not when they wait for it
+    method.sync()  # a restarted group fetches the weights now, instead of making the others wait later
     while manager.current_step() < arguments.syncs:
         synced = manager.current_step()
         values = torch.randn(arguments.batch, 16, generator=generator).to(device)
@@ -70,7 +70,7 @@ with LocalSGD(manager, model, optimizer, sync_every=arguments.every) as method:
         for parameter in model.parameters():  # within the group, at every step
             dist.all_reduce(parameter.grad)
             parameter.grad /= ranks
-        optimizer.step()  # and between the groups, in every tenth of these
+        optimizer.step()  # also averages between the groups, every --every steps
         if manager.current_step() > synced:
             step = manager.current_step()
             telemetry.weights(step, model)

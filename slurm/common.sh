@@ -1,49 +1,51 @@
 # shellcheck shell=bash
 #
-# Shared by the job scripts, which source it first. They begin in the folder of the submission, with these functions:
+# Shared setup that every job script sources first. It changes to the submission directory and defines:
 #
-#   tft_replica_group WORD…   run this array task as a replica group: `python -m launcher.task WORD…`
-#   tft_may_come_back         have Slurm start this task again if it loses its node
-#   tft_outlive_first_node    the same for a task that keeps its other nodes then
-#   tft_keep_logs DIR NAME    show this task's Slurm logs as DIR/NAME.out and .err
-#   tft_activate              load modules, activate the virtual environment, or say what is missing
-#   tft_run COMMAND…          run a command: in the container of Apptainer, where there is one
-#   tft_python                print the Python that has this kit's packages there
-#   tft_has_pyxis_image       whether the image is for pyxis, which only srun can run
+#   tft_replica_group ARG…    run this array task as a replica group: `python -m launcher.task ARG…`
+#   tft_may_come_back         make sure that Slurm requeues this task if it loses its node
+#   tft_outlive_first_node    requeue a task that loses its first node but keeps the others
+#   tft_keep_logs DIR NAME    link this task's Slurm logs as DIR/NAME.out and .err
+#   tft_activate              load modules and activate the virtual environment, or fail with the reason
+#   tft_run COMMAND…          replace the shell with a command, inside the Apptainer container if one is set
+#   tft_python                print the Python interpreter to use with tft_run
+#   tft_has_pyxis_image       succeed if the image needs pyxis, and therefore srun
 #
 #   variable       default  meaning
 #   TFT_MODULES             environment modules to load
-#   TFT_ENV        .env     virtual environment, as `make setup` makes it. If there is no .env: the environment from
-#                           which the job was submitted
-#   TFT_KIT                 folder with slurm/common.sh, if the job was submitted from a folder without it
-#   TFT_CONTAINER           image to run in: of Apptainer, with the environment in it or beside it, or for pyxis
+#   TFT_ENV        .env     virtual environment created by `make setup`. If .env does not exist, the default is the
+#                           environment from which the job was submitted
+#   TFT_KIT                 directory that contains slurm/common.sh, if the submission directory does not
+#   TFT_CONTAINER           image to run in: a pyxis image, or an Apptainer image with the environment inside or
+#                           next to it
 
 set -euo pipefail
 cd "$SLURM_SUBMIT_DIR"
-# Slurm brings the limits of the login node, which are often low: for CPU time (t), memory (d, l, v), sizes of files (f),
-# open files (n) and processes (u). Take as much as the node allows.
+# Slurm propagates the login node's resource limits, which are often low. Raise them to this node's hard limits: CPU
+# time (t), memory (d, l, v), file size (f), open files (n) and processes (u).
 for limit in t d l v f n u; do
     ulimit -S "-$limit" hard
 done
 
-unset SLURM_JWT # a pass of the login node that soon ends; Slurm knows its own nodes
+unset SLURM_JWT # a short-lived token from the login node; compute nodes authenticate without it
 
-# One line that says what and how to mend it, and the end of the task.
+# Print a one-line error, and exit the task.
 tft_fail() {
     echo "[$(date '+%F %T')] error: $*" >&2
-    # As `_end_for_good` in launcher/task.py.
+    # Keep Slurm from holding a user's command that failed, like `_disable_command_requeue` in launcher/task.py.
     [ -z "${TFT_COMMAND:-}" ] || [ -n "${SLURM_RESTART_COUNT:-}" ] ||
         scontrol update JobId="${SLURM_ARRAY_JOB_ID:-}_${SLURM_ARRAY_TASK_ID:-}" Requeue=0 || :
     exit 2
 }
 
 tft_replica_group() {
-    trap '' USR1 USR2 # the launcher's: to move to another node, and a time limit that is near
+    trap '' USR1 USR2 # for the launcher: USR1 requests a move to another node, USR2 warns of the time limit
     [ -n "${SLURM_ARRAY_JOB_ID:-}" ] ||
         tft_fail "not in an array: submit with 'sbatch --array=0-3 …' for four replica groups"
     tft_may_come_back
     tft_outlive_first_node
-    # pyxis names an unpacked image after its job and step. After a requeue, the old one may still be there, and would be in the way.
+    # pyxis names an unpacked image after its job and step. After a requeue, the old copy may still exist and must be
+    # overwritten.
     [ -z "${SLURM_RESTART_COUNT:-}" ] || export ENROOT_FORCE_OVERRIDE=yes
     local run=${TFT_RUN:-tft-$SLURM_ARRAY_JOB_ID}
     tft_keep_logs "${TFT_OUTPUTS:-outputs}/torchft/$run" "${run}_$SLURM_ARRAY_TASK_ID"
@@ -53,7 +55,7 @@ tft_replica_group() {
     tft_run "$python" -m launcher.task "$@"
 }
 
-# A variable in the shell of the submission wins over the line `#SBATCH --requeue` of a job script.
+# SBATCH_NO_REQUEUE in the submitting shell overrides `#SBATCH --requeue`, so turn requeuing back on.
 tft_may_come_back() {
     local task=${SLURM_JOB_ID:-}
     [ -n "${SBATCH_NO_REQUEUE+set}" ] || return 0
@@ -61,42 +63,42 @@ tft_may_come_back() {
     scontrol update JobId="$task" Requeue=1 || :
 }
 
-# With --no-kill, Slurm leaves a job its other nodes if one is lost, also if that was the first one, and this script with it. Nobody
-# would train then, and the nodes would be paid for until the time limit. So they look whether the first one is still there.
+# With --no-kill, a job keeps its other nodes when one is lost, even if that is the first node, which runs this script.
+# The job would then hold idle nodes until its time limit. To prevent that, the other nodes watch the first node.
 tft_outlive_first_node() {
     [ "${SLURM_JOB_NUM_NODES:-1}" -gt 1 ] && [ $((${TFT_FEWEST_NODES:-0} + ${TFT_SPARE_NODES:-0})) -gt 0 ] || return 0
     until srun --no-kill --overlap --nodes=$((SLURM_JOB_NUM_NODES - 1)) --exclude="$SLURMD_NODENAME" \
         --ntasks-per-node=1 --cpu-bind=none --mpi=none bash -c \
         "$(declare -f tft_requeue_without); tft_requeue_without $SLURMD_NODENAME ${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"; do
-        sleep 30 # Slurm may be away for a moment
+        sleep 30 # Slurm may be briefly unavailable
     done </dev/null >/dev/null 2>&1 &
 }
 
-# Requeue the task $2 once it has lost the node $1. The nodes look one after the other, in case several are lost.
+# Requeue task $2 when it has lost node $1. Every remaining node checks in turn, in case several nodes are lost.
 tft_requeue_without() {
     local first=$1 task=$2
-    look() {
-        local state left # none if the task waits already
+    check_first_node() {
+        local state left # the remaining nodes; empty if the task is already pending
         read -r state left < <(squeue --noheader --jobs="$task" --format='%T %N') && [ -n "$left" ] || return 0
         ! scontrol show hostnames "$left" | grep -qx "$first" || return 0
-        # A task that ends, as when it is cancelled, shows only the nodes that are not ready yet.
+        # A completing task, such as a cancelled one, lists only the nodes that have not finished yet.
         [ "$state" = RUNNING ] || sinfo --noheader --nodes="$first" --format=%t | grep -q ^down || return 0
         scontrol requeue "$task"
     }
-    trap 'look; exit' TERM # Slurm ends the task if somebody has set its first node DOWN, and that can still say so
+    # If the first node is set to DOWN while it is still reachable, Slurm terminates the task. Check once more then.
+    trap 'check_first_node; exit' TERM
     # The first of these nodes polls every 30 s. The others take turns, so that together they add one query a minute.
     local delay=$((SLURM_PROCID ? 60 * SLURM_PROCID : 30))
     while sleep "$delay" & wait $!; do
-        look
+        check_first_node
         delay=$((SLURM_PROCID ? 60 * (SLURM_NTASKS - 1) : 30))
     done
 }
 
-# Slurm opens a task's logs before any command runs, and older versions create no
-# folders: it opens them in outputs/torchft/.slurm, and here they get a second name
-# (hard link, or symbolic where the file system has none) in the run's own folder.
-# Appending after a requeue goes to the same file. Where the run has a log of that
-# name already, of another job's task, this one's words are appended to it.
+# Slurm opens a task's logs before any command runs, and older versions do not create directories. The logs are
+# therefore opened in outputs/torchft/.slurm and hard-linked into the run directory here, or symlinked if the file
+# system has no hard links. Output after a requeue is appended to the same file. If the run already has a log of that
+# name from another job's task, this task's output is appended to that log.
 tft_keep_logs() {
     local folder=$1 name=$2 fd stream target
     mkdir -p "$folder" || tft_fail "cannot create $folder: check that the file system is writable"
@@ -119,7 +121,7 @@ tft_keep_logs() {
     done
 }
 
-# `module` is a function, which only some shells hand on: not zsh, Jupyter and cron.
+# `module` is a shell function, and jobs submitted from zsh, Jupyter or cron do not inherit it.
 tft_find_module() {
     local path=$PATH
     if [ -f "${MODULESHOME:-}/init/bash" ]; then
@@ -134,16 +136,16 @@ tft_find_module() {
 
 tft_load_modules() {
     local name
-    set +eu # scripts of a site may fail on the way, and use variables that are not set
+    set +eu # site scripts may contain failing commands and unset variables
     command -v module >/dev/null || tft_find_module >/dev/null
-    command -v module >/dev/null || tft_fail "TFT_MODULES is set, and this node has no 'module' command"
+    command -v module >/dev/null || tft_fail "TFT_MODULES is set, but this node has no 'module' command"
     for name in $TFT_MODULES; do
         module load "$name" || tft_fail "module $name cannot be loaded (TFT_MODULES)"
     done
     set -eu
 }
 
-# The environment of the tasks. Slurm brings the PATH of the submission.
+# Print the path of the tasks' virtual environment. Slurm propagates the PATH of the submitting shell.
 tft_environment() {
     local launcher
     if [ -z "${TFT_ENV:-}${TFT_CONTAINER:-}" ] && [ ! -f .env/bin/activate ] && launcher=$(command -v launcher); then
@@ -159,24 +161,24 @@ tft_activate() {
     [ -z "${TFT_MODULES:-}" ] || tft_load_modules
     if tft_has_apptainer_image; then
         command -v apptainer >/dev/null ||
-            tft_fail "TFT_CONTAINER is set, and this node has no 'apptainer' command"
+            tft_fail "TFT_CONTAINER is set, but this node has no 'apptainer' command"
         [ -e "$TFT_CONTAINER" ] || tft_fail "no container image at $TFT_CONTAINER (TFT_CONTAINER)"
-        [ -f "$environment/bin/activate" ] || return 0 # all is in the image
+        [ -f "$environment/bin/activate" ] || return 0 # the image contains everything
     elif [ -L "$environment/bin/python" ] && [ ! -e "$environment/bin/python" ]; then
         tft_fail "$environment needs $(readlink -m "$environment/bin/python"), which this node does not have:" \
-            "make it with a Python that all nodes have (docs/cluster.md, Python)"
+            "recreate it with a Python that all nodes have (docs/cluster.md, Python)"
     fi
     if [ -f "$environment/bin/activate" ]; then
         # shellcheck disable=SC1091
         source "$environment/bin/activate"
-    elif [ -x "$environment/bin/python" ]; then # one of conda, for example
+    elif [ -x "$environment/bin/python" ]; then # for example, a conda environment
         PATH=$(cd "$environment/bin" && pwd):$PATH
     else
         tft_fail "no virtual environment at $environment: run 'make setup' on the login node, or set TFT_ENV"
     fi
 }
 
-# As `is_for_pyxis` in launcher/node/image.py.
+# Keep in sync with `uses_pyxis` in launcher/node/image.py.
 tft_has_pyxis_image() {
     case ${TFT_CONTAINER:-} in
     *.sqsh | *.squashfs) return 0 ;;
@@ -189,7 +191,7 @@ tft_has_apptainer_image() {
     [ -n "${TFT_CONTAINER:-}" ] && ! tft_has_pyxis_image
 }
 
-# Apptainer sets the PATH of the image. So an environment beside the image is not found by its name.
+# Apptainer uses the image's PATH, so an environment outside the image must be addressed by its path.
 tft_python() {
     tft_has_apptainer_image || { echo python && return; }
     local environment=${TFT_ENV:-.env} found
@@ -197,9 +199,9 @@ tft_python() {
     found=$(tft_run sh -c 'for python; do
         "$python" -c "import importlib.util as of; exit(not of.find_spec(\"torchft\"))" 2>/dev/null && echo "$python" && break
     done; :' sh python python3 "$environment-image/bin/python" "$environment/bin/python") ||
-        tft_fail "$TFT_CONTAINER does not start, for the reason above"
+        tft_fail "$TFT_CONTAINER failed to start; see the error above"
     [ -n "$found" ] ||
-        tft_fail "no Python in $TFT_CONTAINER has torchft, and that of $environment does not run there (docs/containers.md)"
+        tft_fail "no Python in $TFT_CONTAINER has torchft, and the Python in $environment does not run there (docs/containers.md)"
     echo "$found"
 }
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 #
-# What `launcher doctor` submits: it looks at one node, or at two and the network between them. It asks for
-# what a replica group asks for.
+# The job that `launcher doctor` submits. It tests one node, or two nodes and the network between them, and requests the
+# same resources as a replica group.
 #
-#   doctor.sbatch http://HOST:PORT [SCRIPT]      address of the lighthouse, which nodes must reach, and the user's own script
+#   doctor.sbatch http://HOST:PORT [SCRIPT]      the lighthouse address that nodes must reach, and the user's script
 #
 #SBATCH --job-name=tft-doctor
 #SBATCH --nodes=1
@@ -21,15 +21,15 @@ elif [ "$SLURM_NNODES" -gt 1 ]; then
     MASTER_ADDR=${TFT_NODE_ADDRESS:-$(hostname)}
     MASTER_PORT=$((20000 + SLURM_JOB_ID % 10000))
     export MASTER_ADDR MASTER_PORT
-    # If a node fails, the other one has two minutes more to print what it has found.
+    # If one node fails, the other gets two more minutes to print its results.
     tft_has_pyxis_image ||
         exec srun --quiet --kill-on-bad-exit=0 --wait=120 --cpu-bind=none \
             bash "${TFT_KIT:-.}/slurm/doctor.sbatch" task "$@"
 fi
 tft_activate
 if tft_has_pyxis_image; then
-    python -m launcher.tools.probe # whether the node is fit can be seen from outside of the image only
-    # The first time, a node loads the whole image.
+    python -m launcher.tools.probe # node health can only be checked outside the image
+    # On first use, the node has to load the entire image.
     exec timeout 1800 python -m launcher.node.image launcher.tools.probe "$@"
 fi
 python=$(tft_python)

@@ -1,22 +1,22 @@
-# A Slurm cluster of nodes with eight H100 each. Copy it under the name of your cluster, and say what is different
-# there. Every key: docs/settings.md.
+# Profile for a Slurm cluster with eight H100 GPUs per node. Copy this file, name it after your cluster, and adjust the
+# values. docs/settings.md lists all keys.
 
 partition: h100
 # account: my-team
-time_limit: 1-00:00:00    # of each start of a replica group. The run goes on after it
-# gpus_per_node: 4        # if it is not 8
-# gpu_type: h100          # if your Slurm refuses jobs that do not name the type
+time_limit: 1-00:00:00    # per Slurm allocation of a replica group; the run continues afterwards
+# gpus_per_node: 4        # default: 8
+# gpu_type: h100          # if your Slurm rejects jobs without a GPU type
 
 # Replica groups exchange gradients at every step, so set this to the fastest network that all nodes share. To list the
 # interfaces, run `srun --nodes=1 ip -brief address`. By default, TCP uses the network of the node's host name.
 # interface: ib0
-# environment: /shared/me/env     # if it is not .env, nor the one in which you type `submit`
+# environment: /shared/me/env     # default: .env, or the environment in which you run `submit`
 # lighthouse_host: 10.0.0.5       # if the nodes cannot reach this machine by its host name
 
-# flags: --debug.deterministic    # the same result after failures (docs/same-result.md)
+# flags: --debug.deterministic    # identical results despite failures (docs/same-result.md)
 
 variables:
   WANDB_PROJECT: llama-pretraining
-  # If some InfiniBand ports lead to the storage, or not to the other nodes, leave them out (`ibstat` lists all):
+  # Exclude InfiniBand ports that connect to storage or do not reach the other nodes (`ibstat` lists all ports):
   # NCCL_IB_HCA: ^=mlx5_2,mlx5_7
-  # NCCL_DEBUG: INFO      # the log then says which network NCCL has chosen
+  # NCCL_DEBUG: INFO      # logs which network NCCL selects

@@ -1,4 +1,4 @@
-# The one-machine Slurm of `launcher sandbox up`: no GPUs, a small model.
+# Profile for the single-machine Slurm cluster of `launcher sandbox up`, which trains a small model without GPUs.
 
 device: cpu
 ranks_per_node: 1

@@ -1,12 +1,12 @@
-# Slurm on Kubernetes by Soperator: login and worker pods on one jail file system, eight
-# H100 and InfiniBand on each worker. Every key: docs/settings.md.
+# Profile for Soperator (Slurm on Kubernetes). Login and worker pods share one jail file system, and each worker has
+# eight H100 GPUs and InfiniBand. docs/settings.md lists all keys.
 
 partition: main
 
-interface: eth0           # the pods' own network
+interface: eth0           # the pod network
 
-# The login pods share one address, and a lighthouse lives in one of them: publish that
-# pod's own address (`hostname -i` in it).
+# The login pods share one address, but the lighthouse runs in only one of them. Set this to that pod's own
+# address (run `hostname -i` in the pod).
 # lighthouse_host: 10.0.0.5
 
 variables:

@@ -42,7 +42,7 @@ def make(clone: Path, *words: str) -> subprocess.CompletedProcess[str]:
         ("python3.10", "x86_64", "python3.10 is not Python 3.11, 3.12 or 3.13"),
         ("python3.99", "x86_64", "python3.99 is not Python 3.11, 3.12 or 3.13"),
         ("", "x86_64", "Python 3.11, 3.12 or 3.13 is needed"),
-        (sys.executable, "aarch64", "There is no torchft for the processor of this machine (aarch64)"),
+        (sys.executable, "aarch64", "torchft is not available for this machine's architecture (aarch64)"),
     ],
 )
 def test_what_cannot_work_changes_nothing(clone: Path, python: str, machine: str, says: str) -> None:
