@@ -2,7 +2,7 @@
 
     launcher submit --recipe examples.my_recipes:llama3_8b_muon --replicas 2 -- --training.steps 1000
 
-See docs/recipes.md for details.
+See docs/guides/torchtitan.md for details.
 """
 
 from typing import Any

@@ -166,7 +166,7 @@ tft_activate() {
         [ -f "$environment/bin/activate" ] || return 0 # the image contains everything
     elif [ -L "$environment/bin/python" ] && [ ! -e "$environment/bin/python" ]; then
         tft_fail "$environment needs $(readlink -m "$environment/bin/python"), which this node does not have:" \
-            "recreate it with a Python that all nodes have (docs/cluster.md, Python)"
+            "recreate it with a Python that all nodes have (docs/getting-started/installation.md, Python)"
     fi
     if [ -f "$environment/bin/activate" ]; then
         # shellcheck disable=SC1091
@@ -201,7 +201,7 @@ tft_python() {
     done; :' sh python python3 "$environment-image/bin/python" "$environment/bin/python") ||
         tft_fail "$TFT_CONTAINER failed to start; see the error above"
     [ -n "$found" ] ||
-        tft_fail "no Python in $TFT_CONTAINER has torchft, and the Python in $environment does not run there (docs/containers.md)"
+        tft_fail "no Python in $TFT_CONTAINER has torchft, and the Python in $environment does not run there (docs/guides/containers.md)"
     echo "$found"
 }
 

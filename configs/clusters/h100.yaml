@@ -1,5 +1,5 @@
 # Profile for a Slurm cluster with eight H100 GPUs per node. Copy this file, name it after your cluster, and adjust the
-# values. docs/settings.md lists all keys.
+# values. docs/reference/settings.md lists all keys.
 
 partition: h100
 # account: my-team
@@ -13,7 +13,7 @@ time_limit: 1-00:00:00    # per Slurm allocation of a replica group; the run con
 # environment: /shared/me/env     # default: .env, or the environment in which you run `submit`
 # lighthouse_host: 10.0.0.5       # if the nodes cannot reach this machine by its host name
 
-# flags: --debug.deterministic    # identical results despite failures (docs/same-result.md)
+# flags: --debug.deterministic    # identical results despite failures (docs/concepts/reproducibility.md)
 
 variables:
   WANDB_PROJECT: llama-pretraining

@@ -1,5 +1,5 @@
 # Profile for Soperator (Slurm on Kubernetes). Login and worker pods share one jail file system, and each worker has
-# eight H100 GPUs and InfiniBand. docs/settings.md lists all keys.
+# eight H100 GPUs and InfiniBand. docs/reference/settings.md lists all keys.
 
 partition: main
 

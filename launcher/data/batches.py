@@ -47,7 +47,7 @@ def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: 
         raise ValueError(
             f"training.global_batch_size ({global_batch_size}) must be a multiple of a micro-batch: "
             f"local_batch_size {local_batch_size} x {readers} data-parallel ranks = {micro_batch_size} samples; "
-            f"use {nearest}, for example, or change --ranks-per-node"
+            f"use {nearest}, for example"
         )
     return global_batch_size // micro_batch_size
 

@@ -23,7 +23,7 @@ MAX_RUNS_SEARCHED = 20
 #: Bytes sent per gradient element, by ``--sums``. float8 adds one scale per 32 elements.
 GRADIENT_BYTES_PER_PARAMETER = {"bfloat16": 2.0, "float8": 33 / 32}
 #: Bytes per second per GPU over InfiniBand (80% of the line rate), and per node over Ethernet. Ethernet is CPU-bound
-#: (docs/network.md, "How the speed is calculated"): TCP saturates one core for each of 8 ranks, and one core sent 0.9
+#: (docs/guides/network.md, "Step time formula"): TCP saturates one core for each of 8 ranks, and one core sent 0.9
 #: GB/s while receiving as much (`python benchmarks/exchange.py --megabits 0 --groups 2`).
 INFINIBAND_GPU_BANDWIDTH, ETHERNET_NODE_BANDWIDTH = 40e9, 7e9
 #: Display names of the torch backends that transfer gradients.

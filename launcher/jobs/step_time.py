@@ -1,6 +1,6 @@
 """Model the time of a failure-free step: compute time, time spent waiting for gradients, and ways to reduce the wait.
 
-docs/network.md gives the formula.
+docs/guides/network.md gives the formula.
 """
 
 from __future__ import annotations

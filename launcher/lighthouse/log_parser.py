@@ -1,7 +1,8 @@
 """Parse a lighthouse log into events: quorum membership, committed steps, and waits for replica groups.
 
 `LighthouseLogParser` supports the log of any torchft lighthouse since 2024-10. The supervisor stores these events
-instead of the raw log, which repeats the full member list for every quorum. ``docs/programs.md`` describes them.
+instead of the raw log, which repeats the full member list for every quorum.
+``docs/reference/monitor-output.md`` describes them.
 """
 
 from __future__ import annotations

@@ -63,11 +63,11 @@ def exec_module(module: str, args: list[str]) -> None:
     """Check the image's packages, then replace this process with ``python -m module``."""
     check_torch()
     if names := missing_packages():
-        fail(f"the image lacks {', '.join(names)}: run `make setup` in it (docs/containers.md)")
+        fail(f"the image lacks {', '.join(names)}: run `make setup` in it (docs/guides/containers.md)")
     if (version := installed_version("torchtitan")) != TORCHTITAN_VERSION:
         fail(
             f"the image has torchtitan {version}, but the launcher needs {TORCHTITAN_VERSION}; run `make setup` in it "
-            "(docs/containers.md)"
+            "(docs/guides/containers.md)"
         )
     os.environ["PYTHONNOUSERSITE"] = "1"  # the user's site-packages belong to the host's Python
     os.execv(sys.executable, [sys.executable, "-m", module, *args])  # noqa: S606

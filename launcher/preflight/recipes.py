@@ -37,5 +37,7 @@ def recipe_settings(recipe: str, config: str, flags: Sequence[str]) -> dict[str,
     """Return the settings that select a recipe as the model. An empty ``config`` selects `DEFAULT_RECIPE_CONFIG`."""
     if not re.fullmatch(r"\w+(\.\w+)*:\w+", recipe):
         example = "torchtitan_recipes.models.llama3:llama3_8b"
-        raise UsageError(f"invalid --recipe {recipe!r}: expected module:function, such as {example} (docs/recipes.md)")
+        raise UsageError(
+            f"invalid --recipe {recipe!r}: expected module:function, such as {example} (docs/guides/torchtitan.md)"
+        )
     return {"config": config or DEFAULT_RECIPE_CONFIG, "flags": [f"--model.name={recipe}", *flags]}

@@ -129,7 +129,8 @@ def test_make_setup_installs_what_an_image_lacks(shell: Workspace, folder: Path,
 
     said = in_job.sh(*run, "make", "setup", timeout=800)
     assert "Everything is installed in .env-image" in said
-    ask = "import torch; from launcher.node.image_setup import missing_packages as missing; print(torch.__file__, missing())"
+    ask = "import torch; from launcher.node.image_setup import missing_packages; "
+    ask += "print(torch.__file__, missing_packages())"
     python = tmp_path / ".env-image/bin/python"
     told = in_job.sh(*run, str(python), "-s", "-c", ask).splitlines()[-1]
     assert re.fullmatch(r"/usr/lib/\S+ \[\]", told), "the image keeps its torch"

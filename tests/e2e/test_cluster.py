@@ -46,7 +46,7 @@ def test_the_sandbox_starts_without_a_cgroup_file_system(cluster: Workspace) -> 
 def test_one_rank_a_group_stays_identical_and_a_killed_rank_is_never_silent(
     cluster: Workspace, sandbox: Sandbox
 ) -> None:
-    """Groups of one GPU each on one node, submitted as docs/guides/cluster-setup.md says: the script asks for whole nodes."""
+    """One-GPU groups share a node, as in docs/guides/cluster-setup.md, although the script requests whole nodes."""
     cluster = cluster.having(
         {
             "TFT_METHOD": "ddp",

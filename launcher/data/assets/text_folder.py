@@ -123,7 +123,7 @@ def classify_files(folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) ->
     ]
     known = set(known_format)
     rest = [file for file in files if file not in known and not NON_DATA_FILE_PATTERN.match(file.name)]
-    other = [file for file, is_text in zip(rest, map_in_threads(_is_text, rest), strict=True) if is_text]
+    other = [file for file, is_text in zip(rest, map_in_threads(_is_utf8_text, rest), strict=True) if is_text]
     text_files = (
         known_format
         if (with_code := _texts_in_code_folder(known_format, other, reading)) is None
@@ -223,7 +223,7 @@ def reject_broken_symlink(path: Path) -> None:
         raise UsageError(f"{path} is a link to {path.readlink()}, which does not exist; restore that file")
 
 
-def _is_text(file: Path) -> bool:
+def _is_utf8_text(file: Path) -> bool:
     """Return True if a file starts with UTF-8 text and is not in an unsupported format."""
     try:
         with open_decompressed(file) as opened:

@@ -194,27 +194,27 @@ class SlowSaveDetector:
 
     baseline_seconds: float = math.inf
     """The lowest maximum duration of any `SAVE_WINDOW` consecutive saves so far."""
-    newest: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SAVE_WINDOW + 1))
+    recent_saves: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SAVE_WINDOW + 1))
     """Start time and duration in seconds of the latest saves."""
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> Slowdown | None:
         """Record a save, and return a `Slowdown` if the latest saves are slow, otherwise None."""
-        self.newest.append((t, seconds))
-        durations = [seconds for _, seconds in self.newest][-SAVE_WINDOW:]
+        self.recent_saves.append((t, seconds))
+        durations = [seconds for _, seconds in self.recent_saves][-SAVE_WINDOW:]
         before = self.baseline_seconds
         if len(durations) == SAVE_WINDOW:
             self.baseline_seconds = min(before, max(durations))
-        if len(self.newest) <= SAVE_WINDOW or min(durations) < max(
+        if len(self.recent_saves) <= SAVE_WINDOW or min(durations) < max(
             SLOW_SAVE_FACTOR * before, before + MIN_SAVE_DELAY_SECONDS
         ):
             return None
 
         median_seconds = statistics.median(durations)
         cost = SAVE_WINDOW * (median_seconds - before)
-        elapsed = t + seconds - self.newest[0][0]
+        elapsed = t + seconds - self.recent_saves[0][0]
         if elapsed <= 0 or cost < MIN_SAVE_COST_FRACTION * elapsed:
             return None
-        return Slowdown(self.newest[1][0], "save", before, median_seconds, cost / elapsed, replica, host)
+        return Slowdown(self.recent_saves[1][0], "save", before, median_seconds, cost / elapsed, replica, host)
 
 
 @dataclass(slots=True)

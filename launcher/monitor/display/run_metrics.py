@@ -1,4 +1,4 @@
-"""Compute a run's metrics for the screen, the JSON output and the exporters (``docs/programs.md``).
+"""Compute a run's metrics for the screen, the JSON output and the exporters (``docs/reference/monitor-output.md``).
 
 No function has side effects. None means that a value is unknown or has not been measured yet.
 """
@@ -60,7 +60,7 @@ def failure_metrics(state: RunState, now: float | None = None) -> dict[str, floa
 
 
 def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | None:
-    """Return the mean seconds per step phase across ``groups``, or None if unmeasured (docs/programs.md)."""
+    """Return the mean seconds per step phase across ``groups``, or None if unmeasured."""
     # Use the rank that reads longest: the other ranks of its group measure their wait for it as compute time.
     measured = [
         max(group.latest_attempt.step_times_by_rank.values(), key=itemgetter("read"))

@@ -1,4 +1,4 @@
-"""Publish a run's alerts, and export its metrics to W&B and Prometheus (``docs/programs.md``)."""
+"""Publish a run's alerts, and export its metrics to W&B and Prometheus (``docs/reference/monitor-output.md``)."""
 
 from __future__ import annotations
 

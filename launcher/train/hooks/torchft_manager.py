@@ -44,7 +44,8 @@ class TorchftManagerHook:
         if self._num_groups > 1 and not self.is_used:
             abort_rank(
                 f"the script creates no torchft Manager, so each of the {self._num_groups} replica groups would train "
-                "a separate model; resubmit without --replicas, or adapt the script (see docs/own-script.md)",
+                "a separate model; resubmit without --replicas, or adapt the script "
+                "(see docs/guides/torchft-scripts.md)",
                 Cause.GROUPS_APART,
                 self._env,
             )
