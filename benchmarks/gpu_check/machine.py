@@ -154,7 +154,10 @@ def require_torch() -> None:
     Raises:
         NoGpuError: it does not work. Each part would find that out for itself, after minutes.
     """
-    advice = "with an NVIDIA driver before 580, `make setup TORCH_CUDA=cu126`; for the rest see docs/getting-started/installation.md, GPUs"
+    advice = (
+        "with an NVIDIA driver before 580, `make setup TORCH_CUDA=cu126`; "
+        "for the rest see docs/getting-started/installation.md, GPUs"
+    )
     try:
         tried = subprocess.run(
             [sys.executable, "-c", USES_GPU], capture_output=True, text=True, timeout=LOAD_SECONDS, check=False
