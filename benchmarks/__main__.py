@@ -1,7 +1,6 @@
-"""Runs the most important benchmarks one after the other: ``python -m benchmarks "2 cores, Debian 12"``.
+"""Run the main benchmarks in sequence: ``python -m benchmarks "2 cores, Debian 12"``.
 
-What they measure goes to the page ``benchmarks/results/README.md``. Root; it takes more than an hour, in which the
-machine must have nothing else to do.
+The results go to ``benchmarks/results/README.md``. Requires root and an idle machine for more than an hour.
 """
 
 import argparse
@@ -12,7 +11,7 @@ from pathlib import Path
 BENCHMARKS = ("command_speed.py", "overhead.py", "exchange.py", "recovery.py --runs 3", "goodput.py")
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-parser.add_argument("machine", help="in words, for the page")
+parser.add_argument("machine", help="description of this machine for the results page")
 machine = parser.parse_args().machine
 for benchmark in BENCHMARKS:
     script, *flags = benchmark.split()

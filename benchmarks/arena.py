@@ -1,4 +1,4 @@
-"""A sandbox with a lighthouse and one run in it, for benchmarks: what a user does, as methods."""
+"""Shared benchmark helpers: a Slurm sandbox with a lighthouse and a run, and the code that saves results."""
 
 from __future__ import annotations
 
@@ -178,18 +178,39 @@ class Training:
         self.arena.sh(sys.executable, "-m", "launcher", "lighthouse", "up", "--detach")
 
 
+def current_commit() -> str:
+    """Return the checked-out commit, with ``-dirty`` appended if there are uncommitted changes, or ``unknown``.
+
+    Changes in ``benchmarks/results`` are ignored, because the benchmarks themselves write there.
+    """
+
+    def git(*args: str) -> str:
+        return subprocess.check_output(["git", *args], cwd=REPOSITORY, text=True, timeout=60).strip()
+
+    try:
+        commit = git("rev-parse", "--short=8", "HEAD")
+        changes = git("status", "--porcelain", "--", ".", ":!benchmarks/results")
+    except (OSError, subprocess.SubprocessError):
+        return "unknown"
+    return f"{commit}-dirty" if changes else commit
+
+
 def keep(name: str, machine: str, data: Mapping[str, Any], text: str) -> None:
-    """Write the results of a benchmark to ``benchmarks/results/NAME.json``, and to the page of all results, with the
-    picture NAME.svg if there is one. Without a machine's name, do not."""
+    """Save a benchmark's results, with the date and commit, to ``benchmarks/results/NAME.json`` and the results page.
+
+    The page section includes the plot ``NAME.svg`` if it exists. Nothing is saved if ``machine`` is empty.
+    """
     if not machine:
         return
 
     made = f"{time.strftime('%Y-%m-%d')}, {machine}"
-    (RESULTS / f"{name}.json").write_text(json.dumps({"made": made, **data}, indent=1) + "\n")
+    commit = current_commit()
+    # The stamp comes last because `data` may have been loaded from the previous results, with their stamp.
+    (RESULTS / f"{name}.json").write_text(json.dumps({**data, "made": made, "commit": commit}, indent=1) + "\n")
 
     title = name.replace("_", " ").capitalize()
     picture = f"![{title}]({name}.svg)\n\n" if (RESULTS / f"{name}.svg").exists() else ""
-    section = f"## {title}\n\n{made}; `python benchmarks/{name}.py`.\n\n{picture}{text}"
+    section = f"## {title}\n\n{made}; measured at commit `{commit}`; `python benchmarks/{name}.py`.\n\n{picture}{text}"
 
     page = RESULTS / "README.md"
     head, *sections = re.split(r"(?m)^(?=## )", page.read_text())

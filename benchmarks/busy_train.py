@@ -1,8 +1,8 @@
-"""An ordinary script for torchrun, which trains in turns: ``torchrun --nproc-per-node 2 busy_train.py FOLDER WIDTH ROWS
-STEPS``.
+"""A plain torchrun script that trains on request, for ``hooks.py``.
 
-Its layers have that width, and its batches so many rows. For each file ``FOLDER/go`` it takes so many steps, and writes
-to ``FOLDER/took`` how long one of them has taken, and how much processor time of all ranks.
+Usage: ``torchrun --nproc-per-node 2 busy_train.py FOLDER WIDTH ROWS STEPS``. WIDTH is the layer width and ROWS the
+batch size. Whenever ``FOLDER/go`` appears, the script runs STEPS steps, then writes the wall time per step and the CPU
+time of all ranks to ``FOLDER/took``.
 """
 
 import os

@@ -1,9 +1,8 @@
-"""How long does a checkpoint stop the training, on a disk that takes 60 s longer than usual?
+"""Measure how long a checkpoint pauses training on a disk with 60 s of added latency.
 
     python benchmarks/checkpoint.py [--keep MACHINE]
 
-With the debug model, and with one of 1.1 GB. Two replica groups. Root; about five minutes. With ``--keep`` the
-results go to ``benchmarks/results``.
+Two replica groups train the debug model, then a model with 1.1 GB of state. Requires root; takes about five minutes.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from launcher.checkpoints.on_disk import list_checkpoints
 
 SAVES = ["--experimental.custom_import=benchmarks.slow_disk", "--checkpoint.enable", "--checkpoint.interval=10"]
 MODELS = {"6M": ["--training.steps=100000"], "94M": FLAGS[1:]}
-HEAD = "| parameters | usual step, s | longest step, s | a save stops the training, s |"
+HEAD = "| parameters | median step (s) | longest step (s) | longest pause for a save (s) |"
 
 
 def measure(arena: Arena, flags: Sequence[str]) -> list[float]:
@@ -50,7 +49,7 @@ def measure(arena: Arena, flags: Sequence[str]) -> list[float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     with Arena(nodes=2) as arena:

@@ -1,9 +1,9 @@
-"""What the start of one node reads from the shared file system if its memory has nothing of that yet.
+"""Measure what one node reads from the shared file system when it starts with a cold cache.
 
     python benchmarks/cold_start.py [--keep MACHINE]
 
-The clone, with its environment and the folder of the run, is mounted once more for the node (bindfs). So its caches are
-empty, and strace counts what the kernel asks for. Root, bindfs and strace; some minutes.
+The clone, including its environment and the run directory, is remounted with bindfs so that its caches are empty, and
+strace counts the file system requests. Requires root, bindfs and strace; takes a few minutes.
 """
 
 from __future__ import annotations
@@ -84,12 +84,12 @@ def main() -> None:
     from launcher.data.assets import debug
 
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     debug.build_debug_corpus(REPOSITORY / "outputs")
     found = {}
-    rows = ["| start of a node | MB | files and folders | names that were looked for |", "|---|---|---|---|"]
+    rows = ["| command | MB read | files and directories opened | paths looked up |", "|---|---|---|---|"]
     for name, command in STARTS.items():
         found[name] = files, names, megabytes = measure(command)
         rows.append(f"| {name} | {megabytes:,.0f} | {files:,} | {names:,} |")
@@ -97,9 +97,10 @@ def main() -> None:
     rows += [
         "",
         (
-            f"Until {STEPS} steps of a tiny model with two ranks are done. The file system has the clone with its "
-            "environment (torch for CPUs: that for GPUs is much larger), and the folder of the run. Python itself is "
-            "on the node. 64 nodes that start together read 64 times as much."
+            f"Reads by one node with a cold cache, from startup until a tiny model with two ranks completes {STEPS} "
+            "steps. The shared file system holds the clone, its environment and the run directory; Python itself is"
+            " on the node. This is the CPU build of torch, and the GPU build is much larger. Starting 64 nodes at "
+            "once reads 64 times as much."
         ),
     ]
     text = "\n".join(rows)

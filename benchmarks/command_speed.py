@@ -1,12 +1,12 @@
-"""How long do two commands take, as multiples of what they cannot do without?
+"""Measure the CPU time of two commands relative to a baseline for the work that they cannot avoid.
 
     python benchmarks/command_speed.py [--keep MACHINE]
 
-- `launcher --help`, beside a program that imports typer, the library of the command line, and ends
-- `launcher monitor --once` for the log of a lighthouse, 300 MB of 64 replica groups, beside `grep -c 'Quorum!'`
+The baseline for `launcher --help` is importing typer, the CLI library. `launcher monitor --once` reads a 300 MB
+lighthouse log of 64 replica groups, and its baseline is `grep -c 'Quorum!'` on the same log.
 
-Both take turns, and a ratio is that of their medians. All are programs of one thread, so the time of the processor is
-counted: neither the machine nor what else it does changes a ratio much.
+Each command alternates with its baseline, and the result is the ratio of their medians. All are single-threaded and CPU
+time is measured, so the ratio depends little on the machine or its load.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def ratio(command: Sequence[str], other: Sequence[str]) -> tuple[float, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     launcher = [sys.executable, "-m", "launcher"]
@@ -102,7 +102,13 @@ def main() -> None:
         }
 
     rows = [f"| `{name}` | {s:.2f} s | {times:.1f} | {LIMITS[name]:g} |" for name, (s, times) in measured.items()]
-    table = "\n".join(["| command | time | times as long | limit |", "|---|---|---|---|", *rows]) + "\n"
+    header = "| command | CPU time | ratio to baseline | maximum allowed ratio |"
+    note = (
+        f"The baseline for `launcher --help` is `python -c 'import typer'`. `launcher monitor` reads a {MEGABYTES} "
+        f"MB lighthouse log, and its baseline is `grep -c 'Quorum!'` on the same log. Medians of {TURNS} alternating"
+        " runs."
+    )
+    table = "\n".join([header, "|---|---|---|---|", *rows, "", note]) + "\n"
     print(table, end="")
     keep("command_speed", options.keep, measured, table)
 

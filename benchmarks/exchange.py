@@ -1,11 +1,11 @@
-"""How long do replica groups need to sum their gradients, as a multiple of what their links allow?
+"""Measure how long replica groups take to sum gradients, relative to the minimum that their links allow.
 
     python benchmarks/exchange.py [--megabits 200] [--groups 2 4 8] [--keep MACHINE]
     python benchmarks/exchange.py --megabits 0 --groups 2
 
-Each group is a process with a link of a fixed rate. It sums 64 MB with the others: as the trainer does, with 8
-micro-batches a step, and with gloo's float32 all-reduce. Both in turn, in one run. Without a limit, it says what one
-processor can send. Root; two minutes. With ``--keep`` the results go to ``benchmarks/results``.
+Each group is a process with a rate-limited link. The groups sum 64 MB, alternating between the trainer's method (8
+micro-batches per step) and gloo's float32 all-reduce. With ``--megabits 0``, the benchmark reports the throughput of
+one core instead. Requires root; takes two minutes.
 """
 
 from __future__ import annotations
@@ -156,9 +156,9 @@ def heard(line: Connection) -> Any:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--megabits", type=int, default=200, help="a second, of each link")
+    parser.add_argument("--megabits", type=int, default=200, help="link speed in Mbit/s, or 0 for no limit")
     parser.add_argument("--groups", type=int, nargs="+", default=GROUPS)
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     found = {}
@@ -166,7 +166,7 @@ def main() -> None:
         found[groups] = measure(groups, options.megabits)
         print(groups, {name: round(ratio, 2) for name, ratio in found[groups].items()}, flush=True)
     if not options.megabits:
-        print("GB a second that one processor sends, and as many that it receives")
+        print("Values are the GB/s that one core sends while receiving at the same rate.")
         return
 
     names = list(found[options.groups[0]])
@@ -174,10 +174,11 @@ def main() -> None:
     for groups, ratios in found.items():
         rows.append(f"| {groups} | {' | '.join(f'{ratios[name]:.2f}' for name in names)} |")
     text = (
-        f"Time to sum 64 MB over links of {options.megabits} Mbit/s, as a multiple of what an all-reduce needs at "
-        f"least. Median of {ROUNDS} sums, slowest group. The headers of TCP take 0.05. Where the shares of the groups "
-        "cut the tree (3 groups), a group sends several parts. Here they travel together; in a training, all but the "
-        "last travel while the group computes.\n\n" + "\n".join(rows)
+        f"Time to sum 64 MB over {options.megabits} Mbit/s links, as a multiple of the theoretical minimum for an "
+        f"all-reduce. Each value is the median of {ROUNDS} sums for the slowest group. TCP headers account for 0.05."
+        " If a group's micro-batches span several subtrees of the summation tree (as with 3 groups), it sends "
+        "several partial sums. This benchmark sends them together; in training, all but the last overlap with "
+        "computation.\n\n" + "\n".join(rows)
     )
     print(text)
     keep("exchange", options.keep, {"megabits": options.megabits, "ratios": found}, text)

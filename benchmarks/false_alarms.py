@@ -1,14 +1,13 @@
-"""Is a busy machine ever taken for a failing or a slow one? Trains under CPU pressure and counts alarms.
+"""Count false alarms while training on overloaded CPUs.
 
     python benchmarks/false_alarms.py [--minutes 10] [--burners-per-core 2] [--changing] [--keep MACHINE]
 
-Two replica groups train in a sandbox with the default timeouts while other processes keep every
-core busy several times over. Nothing fails, so whatever is noticed is a false alarm: a group left
-out of a quorum, a failed commit, an order or a requeue of the guardian, a restart, a group that is said to slow down
-the run. Root.
+Two replica groups train in a sandbox with the default timeouts while other processes oversubscribe every core. No
+failure is injected, so each of these is a false alarm: a group left out of a quorum, a failed commit, a guardian order
+or requeue, a restart, or a reported slowdown. Requires root.
 
-With ``--changing``, there are between none and all of these processes, which changes every minute or so. The ranks
-compute as with GPUs (`like_a_gpu.py`).
+With ``--changing``, the number of load processes varies between zero and the maximum about once a minute, and the ranks
+simulate GPU computation (`like_a_gpu.py`).
 """
 
 from __future__ import annotations
@@ -94,8 +93,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--burners-per-core", type=int, default=2)
-    parser.add_argument("--changing", action="store_true", help="the load changes")
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--changing", action="store_true", help="vary the load over time")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     burners = options.burners_per_core * (os.cpu_count() or 1)
@@ -105,7 +104,7 @@ def main() -> None:
     with Arena(nodes=2) as arena, arena.lighthouse(), arena.run(2, settings) as training:
         result = soak(training, 60 * options.minutes, burners, 1 if options.changing else None)
 
-    rows = ["| what | measured |", "|---|---|", *(f"| {k} | {v:g} |" for k, v in result.items())]
+    rows = ["| metric | value |", "|---|---|", *(f"| {k} | {v:g} |" for k, v in result.items())]
     print("\n".join(rows))
     keep("false_alarms", options.keep, result, "\n".join(rows))
 

@@ -1,12 +1,12 @@
-"""How much training gets done while things fail: this kit, and what a user would pick instead.
+"""Compare the goodput of this kit and its alternatives under failures.
 
     python benchmarks/goodput.py [--seeds 1 2] [--schedules kill,kills,node,outage]
         [--systems kit,kit_titan,titan,classic] [--keep MACHINE]
 
-The same training, the same failures at the same moments, in the same sandbox, one after the other;
-compared with the same without any failure. Every run's figures are appended to ``--runs`` and are not
-measured again, so that a benchmark can be continued. ``--keep`` replaces what was measured, and keeps the rest
-of the table. It says first how long all takes. Root.
+Each system runs the same training with the same failure schedule in the same sandbox, and is compared with a
+failure-free run. Each run's results are appended to ``--runs`` and are not measured again, so an interrupted benchmark
+can be resumed. ``--keep`` updates the measured cells and preserves the rest of the table. Requires root; prints its
+expected duration first.
 """
 
 from __future__ import annotations
@@ -206,19 +206,19 @@ def measure(arena: Arena, ledger: Ledger, options: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--window", type=float, help="seconds of a run that count, to try this out")
+    parser.add_argument("--window", type=float, help="measurement window in seconds, for trial runs")
     parser.add_argument("--groups", type=int, default=3)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
     parser.add_argument("--schedules", default=",".join(COUNTS))
     parser.add_argument("--systems", default=",".join(SYSTEMS))
-    parser.add_argument("--pace", type=float, default=1.0, help="seconds of a step, at least")
+    parser.add_argument("--pace", type=float, default=1.0, help="minimum step time in seconds")
     parser.add_argument("--seq-len", type=int, default=128)
     parser.add_argument("--batch", type=int, default=1)
-    parser.add_argument("--starts", type=int, default=3, help="bare starts that are measured")
-    parser.add_argument("--requeue-delay", type=int, default=121, help="Slurm's own, seconds")
+    parser.add_argument("--starts", type=int, default=3, help="number of startup times to measure")
+    parser.add_argument("--requeue-delay", type=int, default=121, help="Slurm's requeue delay in seconds")
     parser.add_argument("--runs", type=Path, default=REPOSITORY / "outputs" / "goodput.jsonl")
     parser.add_argument("--report-only", action="store_true")
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
     options.schedules = options.schedules.split(",")
     options.systems = options.systems.split(",")
@@ -226,7 +226,7 @@ def main() -> None:
     ledger = Ledger(options.runs)
     if not options.report_only:
         minutes = 3 + sum(window_of(name, options) + AROUND for _, _, name in contests(options)) / 60
-        print(f"This takes about {minutes:.0f} minutes, in which the machine must have nothing else to do.", flush=True)
+        print(f"This takes about {minutes:.0f} minutes and requires an otherwise idle machine.", flush=True)
         with Arena(nodes=options.groups + 1, requeue_delay=options.requeue_delay) as arena:
             measure(arena, ledger, options)
 

@@ -1,4 +1,4 @@
-"""What a training has got done in a window of time, and where the rest of it went. Pure."""
+"""Pure functions that compute the useful work in a time window and attribute the lost time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table and the picture of ``goodput.py``."""
+"""Build the tables and the plot for ``goodput.py``."""
 
 from __future__ import annotations
 
@@ -14,19 +14,17 @@ NAMES = {
     "kit": "this kit",
     "kit_titan": "this kit, `--trainer torchtitan`",
     "titan": "torchtitan with torchft",
-    "classic": "classic job, checkpoints",
+    "classic": "checkpoint and restart",
 }
-#: Names that begin so are those of this kit.
-OWN = "kit"
 SCHEDULES = {
-    "kill": "a process killed",
+    "kill": "one process killed",
     "kills": "four processes killed",
-    "node": "a node lost",
-    "outage": "the lighthouse down for 10 s",
+    "node": "node marked down",
+    "outage": "lighthouse down for 10 s",
 }
 #: Without a step in the last seconds of its window, a training has not come back.
 BACK_SECONDS = 10.0
-NOT_BACK = "not back within the window"
+NOT_BACK = "no recovery within the window"
 COLOURS = {"kit": "#1b6e3c", "kit_titan": "#7fb08f", "titan": "#3b6fb6", "classic": "#c2802f"}
 
 
@@ -93,7 +91,7 @@ def page(data: dict[str, Any]) -> str:
         _what_is_shown(data),
         _table(data),
         _explanations(data),
-        "Where the time went with this kit, in % of the window:",
+        "Time breakdown for this kit, as a percentage of the window:",
         _table_of_losses(data),
     ]
     return "\n\n".join(sections) + "\n"
@@ -101,9 +99,9 @@ def page(data: dict[str, Any]) -> str:
 
 def _what_is_shown(data: dict[str, Any]) -> str:
     return (
-        "Useful tokens per second, as a share of the same training without failures "
-        f"({data['groups']} replica groups, steps of {data['pace']:g} s). Mean of the seeds, with the worst and "
-        "the best."
+        f"Goodput relative to a failure-free run ({data['groups']} replica groups with two ranks each, tiny model, "
+        f"each step padded to {data['pace']:g} s with a sleep). Cells show the mean over the seeds, with the range if "
+        "it is visible after rounding. A dash means not measured."
     )
 
 
@@ -120,65 +118,62 @@ def _table(data: dict[str, Any]) -> str:
 
     ideals = [f"{100 * part['ideal']:.1f} %" for part in parts]
     ratios = [f"{100 * part['kit_of_ideal']:.1f} %" for part in parts]
-    ahead = [_ahead(part) for part in parts]
     windows = [f"{part['window']:g}" for part in parts]
     counts = [", ".join(map(str, part["failures"].values())) for part in parts]
     lines += [
-        f"| seconds of a window | {' | '.join(windows)} |",
+        f"| window (s) | {' | '.join(windows)} |",
         f"| ideal | {' | '.join(ideals)} |",
-        f"| this kit, of the ideal | {' | '.join(ratios)} |",
-        f"| lead over the best alternative, in percentage points, for each seed | {' | '.join(ahead)} |",
-        f"| failures of each seed | {' | '.join(counts)} |",
+        f"| this kit, relative to the ideal | {' | '.join(ratios)} |",
+        f"| failures per seed | {' | '.join(counts)} |",
     ]
     return "\n".join(lines)
-
-
-def _ahead(part: dict[str, Any]) -> str:
-    """Points by which the kit is ahead, at the same failures at the same moments."""
-    others = [found["seeds"] for name, found in part["systems"].items() if not name.startswith(OWN)]
-    kit = part["systems"].get("kit", {"seeds": {}})["seeds"]
-    best = {seed: max((seeds[seed] for seeds in others if seed in seeds), default=None) for seed in sorted(kit)}
-    return ", ".join(f"{100 * (kit[seed] - share):+.1f}" for seed, share in best.items() if share is not None)
 
 
 def _cell(found: dict[str, Any] | None) -> str:
     if found is None:
         return "-"
     shares = [100 * share for share in found["seeds"].values()]
-    star = "*" if found.get("apart") else ""
-    spread = f"{min(shares):.0f} to {max(shares):.0f}" if len(shares) > 1 else "one seed"
     times = found.get("not_back", 0)
     if times == len(shares):
         return NOT_BACK
-    return f"{100 * found['mean']:.1f} %{star} ({spread})" + (
-        f"; {NOT_BACK}, {times} of {len(shares)} times" if times else ""
-    )
+    low, high = f"{min(shares):.0f}", f"{max(shares):.0f}"
+    seeds = f"{len(shares)} seeds" if len(shares) > 1 else "1 seed"
+    spread = f"{low} to {high}, " if low != high else ""
+    failed = f"; {NOT_BACK} in {times} of {len(shares)} runs" if times else ""
+    return f"{100 * found['mean']:.1f} % ({spread}{seeds}){failed}"
 
 
 def _explanations(data: dict[str, Any]) -> str:
     """How the ideal, the classic job and torchtitan's trainer are to be read."""
-    intervals = ", ".join(f"{part['interval']} ({SCHEDULES[name]})" for name, part in data["schedules"].items())
-    of_the_ideal = (
-        f"- Ideal: survivors never pause, and a lost group is down for a bare start only (median "
-        f"{statistics.median(data['starts']):.1f} s of {len(data['starts'])}, with no other group beside it). This kit "
-        "can beat that, because a killed process starts again without loading torch: read it as a reference, not as "
-        "a limit."
+    intervals = ", ".join(
+        f"{part['interval']} ({SCHEDULES[name]})"
+        for name, part in data["schedules"].items()
+        if "classic" in part["systems"]
     )
-    of_titan = (
-        '- torchtitan with torchft: as in "Recovery". All groups have two ranks, and all train the same tiny model. '
-        f"The share is that of its own speed without failures: {_steps(data, 'titan')} steps a minute (this kit: "
-        f"{_steps(data, 'kit')}). It has no checkpoints: where all groups were lost at once and "
-        f"training began anew, what had been committed counts all the same ({_anew(data, 'titan')} times; this kit: "
-        f"{_anew(data, 'kit')})."
+    untuned = (
+        "- **The baselines are untuned.** torchtitan with torchft uses a 5 s heartbeat timeout, while this kit uses "
+        "1.5 s, and the checkpoint-and-restart job waits for Slurm's requeue delay. The lost node is marked `DOWN` "
+        "with `scontrol`, so Slurm detects the failure immediately."
     )
-    of_classic = (
-        f"- The classic job saves every {intervals} steps (Young and Daly, from a measured "
-        f"{data['checkpoint_s']:.2f} s a checkpoint and {data['step_s']:.2f} s a step), and starts "
-        "again in its allocation one second after a failure; after a lost node Slurm requeues it. All nodes "
-        "share this machine, so its processes take longer to start together than on a cluster."
+    ideal_note = (
+        "- The ideal assumes that survivors never pause and that a lost group is down only for its startup time "
+        f"({statistics.median(data['starts']):.1f} s, the median of {len(data['starts'])} starts with no other group "
+        "running). It is a reference rather than an upper bound, because this kit restarts a killed process without "
+        "importing torch again."
     )
-    apart = {found.get("apart") for part in data["schedules"].values() for found in part["systems"].values()} - {None}
-    return "\n".join([of_the_ideal, of_titan, of_classic, *(f"- \\* {how}" for how in sorted(apart))])
+    titan_note = (
+        "- torchtitan with torchft is set up as in [Recovery](#recovery). Its goodput is relative to its own "
+        f"failure-free speed of {_steps(data, 'titan')} group steps per minute (this kit: {_steps(data, 'kit')}). It "
+        "saves no checkpoints. When all groups were lost at once and training restarted from scratch, the steps "
+        f"already committed still count ({_anew(data, 'titan')} times; this kit: {_anew(data, 'kit')})."
+    )
+    classic_note = (
+        f"- The checkpoint-and-restart job uses the Young/Daly checkpoint interval, in steps: {intervals}. It is based "
+        f"on a measured {data['checkpoint_s']:.2f} s per checkpoint and {data['step_s']:.2f} s per step. The job "
+        "restarts in its allocation one second after a failure, and Slurm requeues it after a lost node. All nodes "
+        "share one machine, so its processes take longer to start together than on a cluster."
+    )
+    return "\n".join([untuned, ideal_note, titan_note, classic_note])
 
 
 def _steps(data: dict[str, Any], system: str) -> int:
@@ -236,7 +231,7 @@ def picture(data: dict[str, Any], path: Path) -> None:
                   linestyle=(0, (3, 2)), label="ideal" if index == 0 else None)  # fmt: skip
 
     axes.set_xticks(range(len(names)), [SCHEDULES[name] for name in names], fontsize=8)
-    axes.set_ylabel("useful tokens, % of no failures", fontsize=8)
+    axes.set_ylabel("goodput, % of a failure-free run", fontsize=8)
     axes.set_ylim(0, 105)
     axes.tick_params(labelsize=8)
     axes.spines[["top", "right"]].set_visible(False)

@@ -1,4 +1,4 @@
-"""The systems that ``goodput.py`` compares: how each is started, and hit, and what it has committed."""
+"""The systems that ``goodput.py`` compares: how to start each, inject failures and read its commits."""
 
 from __future__ import annotations
 

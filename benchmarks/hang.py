@@ -1,11 +1,10 @@
-"""How soon the guilty rank of a hang is named, and what it costs that ranks can be asked.
+"""Measure how quickly a hung rank is identified, and the CPU cost of polling the ranks.
 
     python benchmarks/hang.py [--ranks 8 64] [--keep MACHINE]
 
-Processes that only play the collectives of a training take the place of ranks. One of them falls asleep, and the others
-wait for it. The time runs from the question to the name and the line. Then all ranks are looked at again and again, as
-the launcher does every minute, and the processor time of that is measured. With ``--keep`` the results go to
-``benchmarks/results``.
+The ranks are processes that only run collectives. One sleeps while the others wait for it. The benchmark times the
+query that identifies the rank and its source line. It then polls all ranks repeatedly, as the launcher does every
+minute, and measures the CPU time.
 """
 
 from __future__ import annotations
@@ -123,7 +122,7 @@ def spent() -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--ranks", type=int, nargs="+", default=[8, 64])
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     rows = list[dict[str, Any]]()
@@ -133,7 +132,7 @@ def main() -> None:
 
     text = "\n".join(
         [
-            "| ranks on one machine | guilty rank named after, s | worst, s | a look costs a rank, ms | that is |",
+            "| ranks | median time to find the hung rank (s) | worst (s) | CPU per rank and poll (ms) | overhead |",
             "|---|---|---|---|---|",
             *(
                 f"| {row['ranks']} | {row['named_s']} | {row['named_worst_s']} | {row['look_of_a_rank_ms']} "

@@ -1,10 +1,9 @@
-"""A replica group is killed and gets 1.1 GB of state from the other one: how long does that one wait?
+"""Measure how long the survivor waits while a killed replica group receives 1.1 GB of state.
 
     python benchmarks/heal.py [--seconds 100] [--keep MACHINE]
 
-Twice: over a fast link, and over one that is so slow that the transfer takes ``--seconds``. Nobody else may
-be lost. The nodes of the sandbox have networks of their own. Root; about five minutes. With ``--keep`` the
-results go to ``benchmarks/results``.
+The transfer runs once over a fast link and once over a link throttled so that it takes ``--seconds``. The survivor must
+not fail. Each sandbox node has its own network namespace. Requires root; takes about five minutes.
 """
 
 from __future__ import annotations
@@ -74,11 +73,11 @@ def heal(training: Training, seconds: float) -> tuple[float, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=100.0, help="of the slow transfer")
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--seconds", type=float, default=100.0, help="duration of the throttled transfer")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
-    rows = ["| link | the other replica group waited, s | its longest pause between two steps, s |", "|---|---|---|"]
+    rows = ["| link | survivor's wait (s) | survivor's longest gap between steps (s) |", "|---|---|---|"]
     waits = {}
     with (
         Arena(nodes=2, network=True) as arena,
@@ -94,8 +93,8 @@ def main() -> None:
         starts = [len(training.told(replica, "start")) for replica in (0, 1)]
 
     text = (
-        f"{STATE_BYTES / 1e9:.2f} GB of state. Starts of the group that waited: {starts[0]}, of "
-        f"the one that was killed twice: {starts[1]}. Weights that differ: {weights.first_mismatch or 'none'}."
+        f"{STATE_BYTES / 1e9:.2f} GB of state. Attempts by the survivor: {starts[0]}; by "
+        f"the group that was killed twice: {starts[1]}. Weight mismatches: {weights.first_mismatch or 'none'}."
     )
     rows += ["", text]
     print("\n".join(rows))

@@ -1,9 +1,9 @@
-"""What it costs a torchrun job to run under this kit, while nothing fails.
+"""Measure the overhead of running a torchrun job under this kit when nothing fails.
 
     python benchmarks/hooks.py [--starts 5] [--turns 10] [--keep MACHINE]
 
-The same script (``benchmarks/busy_train.py``) trains in a usual job, and with ``launcher submit -- torchrun``. Both are
-up at once, and take turns of a few seconds. So a noisy machine disturbs both. Root.
+The same script (``benchmarks/busy_train.py``) runs as a plain Slurm job and under ``launcher submit -- torchrun``. Both
+jobs stay up and alternate every few seconds, so background load affects both. Requires root.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ RANKS = 2
 #: Width of the layers, rows of a batch, and steps in a turn.
 STEPS: Mapping[str, tuple[int, int, int]] = {"short": (8, 1, 100), "long": (512, 1024, 5)}
 EXPLANATION = """\
-The same script with two ranks, in a usual job and with `launcher submit -- torchrun …`. Both are up at once, and
-take turns, so other work slows both down, and so do the launcher and the guardian. Median of five starts, with the
-least and the most. The first row has a model of 288 weights. It shows what the hooks cost in each step, however
-long that is: processor time, because the ranks mostly wait for each other there."""
+The same two-rank script runs as a plain Slurm job (the baseline) and under `launcher submit -- torchrun …`. Both
+jobs stay up and take turns, so background load, including the launcher and the guardian, affects both. Values are
+the median and range of five launches. The first row uses a model with 288 weights to expose the fixed cost of the
+hooks per step. CPU time is the better measure there, because the ranks mostly wait for each other."""
 
 Turn = tuple[float, float]
 """Seconds of a step, and seconds of processor time of all ranks in it."""
@@ -103,7 +103,7 @@ def measure(arena: Arena, place: Path, kind: str, turns: int, *, is_first: bool)
 def table(found: Sequence[Mapping[str, Any]]) -> str:
     """Of each start counts the median of its turns. The table has the median of the starts, with the least and the
     most."""
-    lines = ["| a step takes | with this kit | processor time of a rank | with this kit |"]
+    lines = ["| baseline step time | change with this kit | baseline CPU time per rank | change with this kit |"]
     lines.append("|---" * 4 + "|")
     for kind in dict.fromkeys(start["kind"] for start in found):
         starts = [start["turns"] for start in found if start["kind"] == kind]
@@ -121,8 +121,8 @@ def table(found: Sequence[Mapping[str, Any]]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--starts", type=int, default=5)
-    parser.add_argument("--turns", type=int, default=10, help="of each start")
-    parser.add_argument("--keep", default="", metavar="MACHINE", help="in words; the results go to benchmarks/results")
+    parser.add_argument("--turns", type=int, default=10, help="turns per launch")
+    parser.add_argument("--keep", default="", metavar="MACHINE", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     found = []

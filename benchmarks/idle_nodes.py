@@ -1,10 +1,10 @@
-"""What does a run gain from idle nodes, and how long do other jobs wait for them?
+"""Measure how much a run gains from idle nodes, and how long other jobs wait for those nodes.
 
     python benchmarks/idle_nodes.py [--minutes 3] [--seed 1] [--keep MACHINE]
 
-A run of one replica group trains in a sandbox of four nodes, first by itself, and then with up to three more groups on
-idle nodes. Both times, other jobs come at the same random moments, and need one to three nodes for a while. After each
-step, the weights of both runs must be the same. With ``--keep`` the results go to ``benchmarks/results``. Root.
+A run trains in a four-node sandbox, first with one replica group and then with up to three more on idle nodes. In both
+cases, other jobs that need one to three nodes arrive at the same random times. The weights of the two runs must match
+after every step. Requires root.
 """
 
 from __future__ import annotations
@@ -102,11 +102,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--minutes", type=float, default=3.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     others = jobs(options.seed, options.minutes)
-    rows = ["| | steps | longest wait of another job, s | median |", "|---|---|---|---|"]
+    rows = ["| | steps | longest wait of other jobs (s) | median wait (s) |", "|---|---|---|---|"]
     data, weights = {}, []
     with Arena(nodes=NODES) as arena:
         for name, up_to in ("one replica group", 1), (f"up to {NODES}, on idle nodes", NODES):
@@ -120,7 +120,7 @@ def main() -> None:
     differ = sum(len(weights[0][step] | weights[1][step]) > 1 for step in both)
     text = (
         f"{options.minutes:g} minutes with {len(others)} other jobs of one to {NODES - 1} nodes on a cluster of "
-        f"{NODES}. The weights differ after {differ} of {len(both)} steps that both have done."
+        f"{NODES}. The weights differed at {differ} of {len(both)} steps that both runs completed."
     )
     rows += ["", text]
     print(rows[-1])

@@ -154,13 +154,13 @@ def heal(name: str, gigabytes: float, megabits: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--gigabytes", type=float, nargs="+", default=[0.5, 1], help="of each state")
-    parser.add_argument("--megabits", type=int, default=10_000, help="a second, of each link; 0: no limit")
-    parser.add_argument("--repetitions", type=int, default=3, help="of each transfer; the median is reported")
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--gigabytes", type=float, nargs="+", default=[0.5, 1], help="state sizes")
+    parser.add_argument("--megabits", type=int, default=10_000, help="link speed in Mbit/s, or 0 for no limit")
+    parser.add_argument("--repetitions", type=int, default=3, help="runs per transfer; the median is reported")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
-    head = ["transport", "state, GB", "seconds", "Gbit/s", "more memory of the sender, GB", "of the receiver, GB"]
+    head = ["transport", "state (GB)", "seconds", "Gbit/s", "extra sender memory (GB)", "extra receiver memory (GB)"]
     rows = [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
     found = []
     for gigabytes in options.gigabytes:

@@ -1,11 +1,11 @@
-"""How many replica groups one lighthouse serves, and what the relay in a group's launcher costs.
+"""Measure how the lighthouse scales with the number of replica groups, and the cost of a launcher's relay.
 
     python benchmarks/lighthouse_scale.py [--groups 2 16 128 512 1024] [--keep MACHINE]
 
-A real lighthouse, started and read as the supervisor does it, and as many simulated managers, in
-one process: ten heartbeats a second each, and a quorum request a step, all at once, as after a
-collective. The first group goes through a launcher's relay. CPU is each process's own, from the
-kernel's counters; the simulator runs on the same machine, so latencies on few cores are upper bounds.
+The lighthouse is real, and is started and its log parsed as under the supervisor. One process simulates all managers.
+Each sends ten heartbeats per second and one quorum request per step; the requests are simultaneous, as they are after a
+collective. The first group connects through a launcher's relay. CPU times come from the kernel's per-process counters.
+The simulator shares the machine, so latencies on few cores are upper bounds.
 """
 
 from __future__ import annotations
@@ -224,12 +224,11 @@ def measure(groups: int, steps: int, seconds: float, step_seconds: float) -> Mea
 
 def report(rows: Sequence[Measured], step_seconds: float) -> str:
     """The results as Markdown."""
-    head = ["groups", "quorum, ms: median", "p99", "all, in the fastest step", "left out", ("lighthouse: heartbeats, "
-                                                                                            "of a core"),
-            "a step, CPU ms", "memory, MB", "log a step, kB", "answers a step, MB",
-            "reading the log, CPU ms a step", "simulator, of a core"]  # fmt: skip
+    head = ["groups", "median quorum latency (ms)", "p99 (ms)", "fastest step, all groups (ms)", "left out of a quorum",
+            "lighthouse core usage for heartbeats", "lighthouse CPU per step (ms)", "memory (MB)", "log per step (kB)",
+            "responses per step (MB)", "log parsing CPU per step (ms)", "simulator core usage"]  # fmt: skip
     lines = [
-        f"A step every {step_seconds:g} s (at most as fast as quorums come); members of {RANKS} ranks.\n",
+        f"Simulated groups of {RANKS} ranks request a quorum every {step_seconds:g} s, or as fast as quorums form.\n",
         f"| {' | '.join(head)} |",
         "|---" * len(head) + "|",
     ]
@@ -248,19 +247,19 @@ def report(rows: Sequence[Measured], step_seconds: float) -> str:
     lines += [
         "",
         (
-            f"The lighthouse needs {1e6 * beat:.0f} µs of processor time for each heartbeat. For each new quorum it "
+            f"The lighthouse needs {1e6 * beat:.0f} µs of CPU time per heartbeat. For each new quorum it "
             f"sends a list of all replica groups to every group, with {last.answer_bytes_step / last.groups**2:.0f} "
-            "bytes for each entry. So twice as many groups cause four times as much traffic."
+            "bytes per entry, so doubling the number of groups quadruples the traffic."
         ),
         "",
-        "The times of a step are what it adds to heartbeats alone.",
+        "Per-step CPU times exclude the cost of heartbeats.",
         "",
         (
-            f"The relay of one launcher: at most {100 * relay:.2f} % of a core for ten heartbeats a "
-            f"second, and {1000 * max(row.relay_cpu_step_s for row in rows):.1f} ms of CPU a step."
+            f"One launcher's relay uses at most {100 * relay:.2f} % of a core for ten heartbeats per "
+            f"second, and {1000 * max(row.relay_cpu_step_s for row in rows):.1f} ms of CPU per step."
         ),
         "",
-        "The same cores play the lighthouse and all groups. Numbers that they cannot play in time are left out.",
+        "The lighthouse and the simulator share the same cores. Group counts that overload them are omitted.",
     ]
     return "\n".join(lines) + "\n"
 
@@ -269,9 +268,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--groups", type=int, nargs="+", default=[2, 16, 128])
     parser.add_argument("--steps", type=int, default=20)
-    parser.add_argument("--seconds", type=float, default=10.0, help="of heartbeats alone")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of the heartbeat-only phase")
     parser.add_argument("--step-seconds", type=float, default=1.0)
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     rows: list[Measured] = []
@@ -280,7 +279,7 @@ def main() -> None:
         print(json.dumps(asdict(rows[-1])), flush=True)
         if rows[-1].fastest_step_ms > 1000 * options.step_seconds:
             rows.pop()
-            print(f"{groups} groups are left out: this machine is too slow to play them")
+            print(f"{groups} groups are omitted: this machine is too slow to simulate them")
 
     text = report(rows, options.step_seconds)
     print(text)

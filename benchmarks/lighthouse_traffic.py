@@ -1,8 +1,8 @@
-"""Simulated managers at the least cost: what one lighthouse sees of many replica groups.
+"""Lightweight simulated managers that generate the lighthouse traffic of many replica groups.
 
-A real manager decodes every member of every quorum; a thousand of them on one machine would
-measure themselves. These speak just enough HTTP/2 and protobuf to send what a manager sends, on
-a connection each (a heartbeat every 100 ms, a quorum request a step), and skip over the answers.
+A real manager decodes every member of every quorum, so a thousand of them on one machine would be the bottleneck. These
+implement just enough HTTP/2 and protobuf to send a manager's requests (a heartbeat every 100 ms and a quorum request
+per step), each over its own connection, and skip the responses without decoding them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Has a rank compute as with a GPU: that takes time, and hardly any processor. So many ranks fit on a small machine.
+"""Simulate GPU computation, which takes time but almost no CPU, so that many ranks fit on a small machine.
 
-Runs import this with ``--experimental.custom_import=benchmarks.like_a_gpu``. ``MICRO_BATCH_SECONDS`` says how long it
-takes.
+Enable it with ``--experimental.custom_import=benchmarks.like_a_gpu``. ``MICRO_BATCH_SECONDS`` sets the duration.
 """
 
 import os

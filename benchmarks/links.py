@@ -1,4 +1,4 @@
-"""Hosts on one machine, each with a link of a fixed rate: what replica groups send each other, on a slow network.
+"""Simulate hosts with rate-limited links on one machine, to measure replica group traffic on a slow network.
 
 ::
 

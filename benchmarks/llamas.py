@@ -1,7 +1,7 @@
-"""Llamas for benchmarks, with the small vocabulary of the debug corpus, for ``--experimental.custom_import``.
+"""Llama models for benchmarks, with the debug corpus's small vocabulary, for ``--experimental.custom_import``.
 
-The state has 12 bytes for each parameter: 1.1 GB for 94M, 6 GB for 500M, and 12 GB for 1B. The tiny one takes no time
-on a CPU.
+The training state takes 12 bytes per parameter: 1.1 GB for 94M, 6 GB for 500M and 12 GB for 1B. The tiny model needs
+negligible CPU time.
 """
 
 from torchtitan.models.llama3 import TransformerModelArgs, llama3_args

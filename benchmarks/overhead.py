@@ -1,11 +1,10 @@
-"""What the trainer costs while nothing fails, beside torchtitan's own trainers.
+"""Compare the trainer's failure-free step time with that of torchtitan's own trainers.
 
     python benchmarks/overhead.py [--rounds 10] [--steps 2] [--device cuda] [--keep MACHINE]
 
-The same model, data and batches. On CPU, a replica group has two ranks; on GPUs there is only one group, with a rank
-for each GPU. All trainings are up at once and take turns of a few steps, so a noisy machine disturbs all of them. What
-counts is the ratio of neighbours in time. The ranks write to ``outputs/overhead.log``. With ``--keep`` the results go
-to ``benchmarks/results``.
+All trainers use the same model, data and batches. On CPUs, each replica group has two ranks; on GPUs, there is one
+group with one rank per GPU. All trainers stay up and alternate every few steps, so background load affects them all,
+and the result is the ratio between adjacent turns. The ranks log to ``outputs/overhead.log``.
 """
 
 from __future__ import annotations
@@ -159,7 +158,7 @@ def measure(device: str, training: Training, trainers: Sequence[Trainer], rounds
 
 def report(training: Training, trainers: Sequence[Trainer], rounds: list[list[Turn]], steps: int) -> str:
     """Medians of each trainer, and of its ratios to the neighbour of torchtitan, with their ranges."""
-    lines = ["| replica groups | trainer | step, s | CPU, s | time | CPU time | tokens a second |", "|---" * 7 + "|"]
+    lines = ["| replica groups | trainer | step (s) | CPU (s) | time ratio | CPU ratio | tokens/s |", "|---" * 7 + "|"]
     noise = 0.0
     for number, (name, groups, _) in enumerate(trainers):
         first = [one[1] for one in trainers].index(groups)
@@ -174,16 +173,16 @@ def report(training: Training, trainers: Sequence[Trainer], rounds: list[list[Tu
 
         tokens = training.samples * training.seq_len / wall
         lines.append(f"| {groups} | {name} | {wall:.2f} | {cpu:.2f} | {cells[0]} | {cells[1]} | {tokens:,.0f} |")
-    turns = f"Medians of {len(rounds)} turns of {steps} steps, with the least and the most of single turns."
-    return "\n".join([*lines, "", f"{turns} A difference below {100 * noise:.0f} % is noise here."])
+    turns = f"Medians of {len(rounds)} turns of {steps} steps, with ranges. Ratios are relative to torchtitan."
+    return "\n".join([*lines, "", f"{turns} Differences below {100 * noise:.0f} % are within the noise."])
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=10)
-    parser.add_argument("--steps", type=int, default=2, help="of a turn")
+    parser.add_argument("--steps", type=int, default=2, help="steps per turn")
     parser.add_argument("--device", choices=["cuda", "cpu"], default="cpu")
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     os.chdir(REPOSITORY)

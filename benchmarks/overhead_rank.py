@@ -1,4 +1,4 @@
-"""One rank of a training that ``benchmarks/overhead.py`` measures: of this kit, or of torchtitan."""
+"""One rank of this kit's trainer or of torchtitan's, as measured by ``benchmarks/overhead.py``."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""An ordinary script for torchrun, which knows nothing of this kit: ``torchrun --nproc-per-node 2 plain_train.py
-FOLDER``.
+"""A plain torchrun script that does not use this kit: ``torchrun --nproc-per-node 2 plain_train.py FOLDER``.
 
-It saves every ten steps, and goes on from there. With a file ``sleep`` or ``error`` in FOLDER, its last rank has a bug.
-A collective fails after ten minutes, as with NCCL, or after ``--limit`` seconds.
+It saves every ten steps and resumes from the latest save. Creating a file named ``sleep`` or ``error`` in FOLDER makes
+the last rank hang or fail. Collectives time out after ten minutes, as with NCCL, or after ``--limit`` seconds.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""How a training of ``benchmarks/plain_train.py`` stands, by the files that it writes, and how it is broken."""
+"""Read the progress of ``benchmarks/plain_train.py`` from its files, and inject failures into it."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""How long failures cost a run of replica groups: with this kit, and with torchtitan's own trainer and torchft.
+"""Compare the recovery times of replica groups under this kit and under torchtitan's own trainer with torchft.
 
     python benchmarks/recovery.py [--runs 5] [--failures …] [--systems …] [--keep MACHINE]
 
-Both train the same model in a sandbox on this machine, and fail in turn. Every failure is a real one; the times are
-read from the commits of the replica groups. ``--keep`` replaces what was measured, and keeps the rest of the tables.
-Root; the whole takes about an hour, in which the machine must have nothing else to do.
+Each system trains the same model in a sandbox on this machine. The failures are real, and the times come from the
+groups' commits. ``--keep`` updates the measured cells and preserves the rest of the tables. Requires root and an idle
+machine for about an hour.
 """
 
 from __future__ import annotations
@@ -49,18 +49,19 @@ REST = 10.0
 #: Seconds after which a system does not come back any more.
 MOST = 400.0
 EXPLANATION = f"""\
-Two replica groups, of which one is lost. Median, with the shortest and the longest, and how often it was measured.
-Slurm's delay for a requeue is 121 s, as on most clusters.
+Two replica groups with {RANKS} ranks each train the same tiny model, and one group or the lighthouse fails. Cells show
+the median, range and number of runs.
 
-- Each group has {RANKS} ranks, and all train the same tiny model. "Fast": a group counts as lost 0.6 s after its last
-  heartbeat.
-- torchtitan 0.2.2 with torchft: its own trainer (`torchtitan.experiments.ft.train`) under `torchrun --max_restarts=10`
-  with `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, in an array of Slurm, and `torchft_lighthouse --min_replicas 1
-  --quorum_tick_ms 100 --join_timeout_ms 10000`, as [its guide][guide] says. A loop starts missing groups every ten
-  seconds, as in [torchft's example for Slurm][slurm]. All time limits are the defaults.
-- What has a dash there was measured earlier, with torchtitan's debug model.
-- For CPUs, this was changed in it: gloo in place of NCCL, float32, sums that gloo can do in FSDP, and no figures of
-  a GPU's memory (`benchmarks/titan_on_cpu.py`).
+- **The baseline is untuned.** Its timeouts are at their defaults, so it uses a 5 s heartbeat timeout, while this kit
+  uses 1.5 s. That difference accounts for the gap in the survivor's pause after a killed process or a lost node.
+- The lost node is marked `DOWN` with `scontrol`, so Slurm detects the failure immediately. This does not measure a
+  silent failure such as a power loss. Slurm's requeue delay is 121 s, as on most clusters; this kit shortens it.
+- The baseline is torchtitan 0.2.2 with torchft. It runs `torchtitan.experiments.ft.train` in a Slurm job array under
+  `torchrun --max_restarts=10` with `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and `torchft_lighthouse --min_replicas 1
+  --quorum_tick_ms 100 --join_timeout_ms 10000`, following [its guide][guide]. A loop resubmits missing groups every
+  ten seconds, as in [torchft's Slurm example][slurm].
+- To run on CPUs, the baseline is patched to use gloo instead of NCCL, float32, and FSDP reductions that gloo supports,
+  and to skip GPU memory metrics (`benchmarks/titan_on_cpu.py`).
 
 [guide]: https://github.com/pytorch/torchtitan/blob/v0.2.2/torchtitan/experiments/ft/torchft.md
 [slurm]: https://github.com/meta-pytorch/torchft/tree/main/torchft/examples/slurm"""
@@ -251,6 +252,15 @@ SCENES = {
 }
 CUT = "a node is cut off, and comes back"
 FAILURES = (*SCENES, CUT)
+#: Row labels for the page. The keys are `--failures` values, and are stored in the results.
+LABELS = {
+    "a process is killed": "process killed",
+    "a process is killed, fast": "process killed, 0.6 s heartbeat timeout",
+    "a node is lost": "node marked down with `scontrol`",
+    "a process hangs": "process hung",
+    **{f"the lighthouse is away for {seconds} s": f"lighthouse down for {seconds} s" for seconds in (2, 10, 60)},
+    CUT: "node disconnected, then reconnected",
+}
 SYSTEMS: Mapping[str, Callable[..., AbstractContextManager[Run]]] = {
     "this kit": kit,
     "this kit, `--trainer torchtitan`": kit_with_titans_trainer,
@@ -276,18 +286,20 @@ def cell(values: Sequence[float]) -> str:
     if not values:
         return "-"
     if len(values) == 1:
-        return f"{values[0]:.1f} s (once)"
-    return f"{statistics.median(values):.1f} s ({min(values):.1f} to {max(values):.1f}, {len(values)} times)"
+        return f"{values[0]:.1f} s (1 run)"
+    low, high = f"{min(values):.1f}", f"{max(values):.1f}"
+    spread = f"{low} to {high}, " if low != high else ""
+    return f"{statistics.median(values):.1f} s ({spread}{len(values)} runs)"
 
 
 def stall(result: Result) -> str:
-    """How long the other group has waited, in words."""
+    """Format the surviving group's pause as a table cell."""
     times = len(result.stall) + result.lost
     words = [cell(result.stall)] if result.stall else []
     if result.died:
-        words.append("it ended, too" + (f", {result.died} of {times} times" if times > 1 else ""))
+        words.append("the survivor also exited" + (f" in {result.died} of {times} runs" if times > 1 else ""))
     if result.lost:
-        words.append(f"no step within {MOST:.0f} s, {result.lost} of {times} times")
+        words.append(f"no step within {MOST:.0f} s in {result.lost} of {times} runs")
     return "; ".join(words)
 
 
@@ -297,13 +309,15 @@ def table(found: Found, words: Callable[[Result], str]) -> str:
         results = [found.get((failure, system)) for system in SYSTEMS]
         cells = ["-" if result is None else words(result) for result in results]
         if {*cells} != {"-"}:
-            rows.append([failure, *cells])
+            rows.append([LABELS[failure], *cells])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
 def page(found: Found) -> str:
     stalls, returns = table(found, stall), table(found, lambda result: cell(result.full))
-    return f"The other group waits:\n\n{stalls}\n\nThe lost one trains again after:\n\n{returns}\n\n{EXPLANATION}"
+    return (
+        f"Pause of the surviving group:\n\n{stalls}\n\nTime until the lost group rejoins:\n\n{returns}\n\n{EXPLANATION}"
+    )
 
 
 def measured_before() -> Found:
@@ -317,7 +331,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--failures", nargs="+", choices=FAILURES, default=list(FAILURES))
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=[*SYSTEMS])
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     found = measured_before()

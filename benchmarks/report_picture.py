@@ -1,6 +1,6 @@
-"""Draws the picture of the README: the upper part of the report of a run. Needs Chromium.
+"""Render the manual's screenshot of the top of a run's HTML report. Requires Chromium.
 
-Draw it again when the report looks different, and look at it. In a sandbox with three nodes, type::
+Rerun this when the report changes, and check the image. In a sandbox with three nodes, run::
 
     export TFT_MIN_STEP_SECONDS=1    # so that the nodes do not share the speed of this machine
     launcher submit configs/debug-cpu.toml --replicas 3 --ranks-per-node 1 -- --training.steps 110

@@ -1,4 +1,4 @@
-"""The disk takes 60 s longer for each file, for ``--experimental.custom_import``. Brings `llamas` along."""
+"""Add 60 s of disk latency per file, for ``--experimental.custom_import``. Also imports `llamas`."""
 
 import os
 import time

@@ -1,10 +1,10 @@
-"""Does the monitor say why a run has become slower? Slows down real runs, and counts the right answers.
+"""Slow down real runs and count how often the monitor diagnoses the cause correctly.
 
     python benchmarks/slowdowns.py [--times 10] [--together 3] [--kinds slow-disk,slow] [--keep MACHINE]
 
-Runs with three replica groups train in a sandbox. Each is slowed down in every way, one after the other, by `launcher
-drill`. That waits until the monitor knows how fast the run usually is, and checks the reason and the rank or node that
-the monitor names. Root. Several runs share the machine, so their ranks hardly use its processors (`like_a_gpu.py`).
+Runs with three replica groups train in a sandbox, and `launcher drill` injects each kind of slowdown in turn. The drill
+waits until the monitor has a baseline speed, then checks the reported cause and rank or node. Several runs share the
+machine, so their ranks simulate GPU computation (`like_a_gpu.py`). Requires root.
 """
 
 from __future__ import annotations
@@ -75,10 +75,10 @@ def life(place: Arena, kinds: Sequence[str], number: int) -> Iterator[Trial]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--times", type=int, default=10, help="of each cause")
-    parser.add_argument("--together", type=int, default=3, help="runs at the same time")
+    parser.add_argument("--times", type=int, default=10, help="trials per cause")
+    parser.add_argument("--together", type=int, default=3, help="number of concurrent runs")
     parser.add_argument("--kinds", type=lambda text: text.split(","), default=CAUSES)
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="keep the results")
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
     arena.patience_factor = 2.0
 
@@ -98,7 +98,7 @@ def main() -> None:
                 found.extend(life(place, [ALONE] * min(AGAIN, options.times - first), first))
 
     rows = [
-        "| what slows a run down | cause and place were right | named after, median and longest, s |",
+        "| injected slowdown | correct cause and location | time to diagnose: median, maximum (s) |",
         "|---|---|---|",
     ]
     for kind in options.kinds:

@@ -1,8 +1,8 @@
-"""How often quiet runs ask Slurm's controller, with a guardian and two open monitors each.
+"""Count the Slurm controller queries of failure-free runs, each with a guardian and two open monitors.
 
     python benchmarks/slurm_load.py [--keep MACHINE]
 
-Stand-ins for squeue and sinfo on the PATH count their calls, and answer. So it needs no Slurm.
+Fake squeue and sinfo commands on the PATH count their calls, so Slurm is not required.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ PROGRAMS = 3
 #: A minute, after that in which the start of the runs is news.
 SETTLE, MEASURED = FAST_POLL_WINDOW_SECONDS + 10, 60.0
 EXPLANATION = f"""\
-Calls in a minute in which nothing happens, for all runs of a user. Each run has a guardian and two open monitors,
-as {PROGRAMS} watchers in one process. Stand-ins for `squeue` and `sinfo` count them."""
+Slurm queries in one failure-free minute, totaled over all of a user's runs. Each run has a guardian and two open
+monitors, simulated by {PROGRAMS} watchers in one process. Fake `squeue` and `sinfo` commands count the calls."""
 
 
 def calls(runs: int) -> Counter[str]:

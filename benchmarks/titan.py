@@ -1,4 +1,4 @@
-"""Replica groups as torchtitan and torchft describe them: an array of Slurm, their own trainer, and a plain lighthouse.
+"""The baseline from the torchtitan and torchft guides: a Slurm job array, their trainer and a stock lighthouse.
 
 - the trainer: https://github.com/pytorch/torchtitan/blob/v0.2.2/torchtitan/experiments/ft/torchft.md
 - the lighthouse, and a loop that starts missing groups:

@@ -1,4 +1,4 @@
-"""The script ``benchmarks/plain_train.py`` as the guide of NVIDIA's resiliency extension wants it: it sends heartbeats.
+"""Run ``benchmarks/plain_train.py`` with the heartbeats that NVIDIA's resiliency extension expects.
 
 https://nvidia.github.io/nvidia-resiliency-ext/fault_tolerance/integration/heartbeats.html
 """

@@ -1,4 +1,4 @@
-"""Runs the parts, and writes the report: ``python -m benchmarks.gpu_check``."""
+"""Run the GPU checks and write the report: ``python -m benchmarks.gpu_check``."""
 
 from __future__ import annotations
 
@@ -47,32 +47,30 @@ class Part(NamedTuple):
 
 #: The most dangerous questions come first: a borrowed machine may be taken away after ten minutes.
 PARTS = (
-    Part("trainers", "Do both trainers learn?", "benchmarks.gpu_check.trainers", 300),
-    Part("exchange", "Does the exchange between the groups hold?", "benchmarks.gpu_check.exchange", 300),
-    Part("averages", "Does it hold for torchtitan's own trainer?", "benchmarks.gpu_check.averages", 240),
-    Part("memory", "Does Llama 3.1 8B fit, and how fast is it?", "benchmarks.gpu_check.memory", 120),
-    Part("torchrun", "Does a torchrun script come back?", "benchmarks.gpu_check.torchrun", 300),
-    Part("hooks", "What do the hooks in a script cost?", "benchmarks.gpu_check.hooks", 200),
-    Part("overhead", "What does a step cost beyond its micro-batches?", "benchmarks.gpu_check.overhead", 180),
-    Part("losses", "What does a loss cost?", "benchmarks.gpu_check.losses", 300),
-    Part("gradients", "Does a gradient repeat?", "benchmarks.gpu_check.gradients", 300),
-    Part("weights", "Does a loss change the weights?", "benchmarks.gpu_check.weights", 400),
-    Part("hang", "Is a rank found that hangs?", "benchmarks.gpu_check.hang", 120),
-    Part(
-        "parallel", "Do GPUs learn the same if they share a model in other ways?", "benchmarks.gpu_check.parallel", 240
-    ),
-    Part("health", "What does the health check say?", "benchmarks.gpu_check.health", 60),
+    Part("trainers", "Training with both trainers", "benchmarks.gpu_check.trainers", 300),
+    Part("exchange", "Gradient exchange between replica groups", "benchmarks.gpu_check.exchange", 300),
+    Part("averages", "Gradient exchange with torchtitan's trainer", "benchmarks.gpu_check.averages", 240),
+    Part("memory", "Llama 3.1 8B memory and speed", "benchmarks.gpu_check.memory", 120),
+    Part("torchrun", "Recovery of a torchrun script", "benchmarks.gpu_check.torchrun", 300),
+    Part("hooks", "Hook overhead", "benchmarks.gpu_check.hooks", 200),
+    Part("overhead", "Step overhead", "benchmarks.gpu_check.overhead", 180),
+    Part("losses", "Recovery time", "benchmarks.gpu_check.losses", 300),
+    Part("gradients", "Gradient reproducibility", "benchmarks.gpu_check.gradients", 300),
+    Part("weights", "Weights after a failure", "benchmarks.gpu_check.weights", 400),
+    Part("hang", "Hang detection", "benchmarks.gpu_check.hang", 120),
+    Part("parallel", "Other kinds of parallelism", "benchmarks.gpu_check.parallel", 240),
+    Part("health", "Health check", "benchmarks.gpu_check.health", 60),
 )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.gpu_check")
     parser.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
-    parser.add_argument("--only", type=chosen, default=PARTS, help=f"some parts: {','.join(p.name for p in PARTS)}")
+    parser.add_argument("--only", type=chosen, default=PARTS, help=f"checks to run: {','.join(p.name for p in PARTS)}")
     parser.add_argument(
-        "--patience", type=factor, default=1.0, help="on a busy machine: 3 gives each part three times as long"
+        "--patience", type=factor, default=1.0, help="multiplier for all timeouts, such as 3 on a busy machine"
     )
-    parser.add_argument("--small", action="store_true", help="small models, to try the check itself")
+    parser.add_argument("--small", action="store_true", help="use small models, to test the checks themselves")
     parser.add_argument("--answer", nargs="+", help=argparse.SUPPRESS)  # this process is one part
     options = parser.parse_args()
 
@@ -92,7 +90,7 @@ def main() -> None:
     debug.build_debug_corpus(REPOSITORY / "outputs")
     seconds = sum(part.seconds for part in options.only) * options.patience
     print(
-        f"This takes {seconds / 60:.0f} minutes at most. {REPORT.relative_to(REPOSITORY)} has the answers so far.\n",
+        f"This takes up to {seconds / 60:.0f} minutes. Results so far are in {REPORT.relative_to(REPOSITORY)}.\n",
         flush=True,
     )
     with REPORT.open("w", encoding="utf-8") as report:
@@ -104,7 +102,7 @@ def main() -> None:
         echo(f"# GPU check, {time.strftime('%Y-%m-%d')}\n\n{machine}")
         failed = check(options.only, machine, options.patience, echo)
         names = f": {', '.join(failed)}" if failed else ""
-        echo(f"\n**{len(failed) or 'None'} of {len(options.only)} parts failed**{names}")
+        echo(f"\n**{len(failed) or 'None'} of {len(options.only)} checks failed**{names}")
     print(f"\nPlease paste {REPORT.relative_to(REPOSITORY)} into an issue.")
     sys.exit(1 if failed else 0)
 
@@ -121,7 +119,7 @@ def chosen(names: str) -> Sequence[Part]:
     """Parts by their names, such as ``exchange,memory``."""
     by_name = {part.name: part for part in PARTS}
     if unknown := set(names.split(",")) - by_name.keys():
-        raise argparse.ArgumentTypeError(f"there is no part {min(unknown)!r}")
+        raise argparse.ArgumentTypeError(f"unknown check {min(unknown)!r}")
     return [by_name[name] for name in names.split(",")]
 
 
@@ -161,9 +159,9 @@ def run(part: Part, machine: Machine, patience: float, echo: Callable[[str], Non
         why = ""
         try:
             code = process.wait(seconds)
-            why = f"it ended with code {code}" if code else ""
+            why = f"the check exited with code {code}" if code else ""
         except subprocess.TimeoutExpired:
-            why = f"it has not ended within {seconds:.0f} s. On a busy machine, try --patience {2 * patience:g}"
+            why = f"the check timed out after {seconds:.0f} s. On a busy machine, try --patience {2 * patience:g}"
         finally:
             end(process)
 
@@ -172,7 +170,7 @@ def run(part: Part, machine: Machine, patience: float, echo: Callable[[str], Non
     if why:
         last = log.read_text(errors="replace")[-TAIL:].strip()
         echo(f"- **FAILED** after {time.monotonic() - began:.0f} s: {why}. Please open an issue with this report")
-        echo(f"\n<details><summary>The end of its output</summary>\n\n```\n{last}\n```\n</details>")
+        echo(f"\n<details><summary>Last lines of output</summary>\n\n```\n{last}\n```\n</details>")
     return not why
 
 

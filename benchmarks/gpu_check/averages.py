@@ -1,7 +1,7 @@
-"""Does NCCL between the replica groups hold as torchtitan's own trainer uses it? And would torchft's own group?
+"""Stress NCCL between replica groups as torchtitan's own trainer uses it, with this kit's and torchft's groups.
 
-Each gradient is summed by itself, during the backward pass. `launcher.train.exchange.nccl` says what this kit changes
-in torchft's group, and why. Only the group of this kit has to hold here.
+Each gradient is summed separately during the backward pass. `launcher.train.exchange.nccl` explains what this kit
+changes in torchft's process group, and why. Only this kit's process group has to pass.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SECONDS = START + 70.0
 def answers(machine: Machine) -> Iterator[str]:
     sums, aborts, width = SMALL if machine.is_small else LARGE
     is_on_gpu = machine.device == "cuda"
-    ways = {"the group of this kit": {**NO_WATCHDOG_ENV, **ORDERED_LAUNCH_ENV}, "torchft's own group": {}}
+    ways = {"this kit's process group": {**NO_WATCHDOG_ENV, **ORDERED_LAUNCH_ENV}, "torchft's own group": {}}
     for name, env in ways.items() if is_on_gpu else [("gloo", {})]:
         is_ours = name != "torchft's own group"
         details = (machine.device, sums, aborts if is_on_gpu else 0, width, is_ours)
@@ -39,7 +39,7 @@ def answers(machine: Machine) -> Iterator[str]:
                 raise
             continue
         done, took, ended, _ = found[0][0]
-        yield f"- {name}: {done:,} sums in {took:.0f} s, and it was ended in the middle {ended} times. All were right"
+        yield f"- {name}: {done:,} sums in {took:.0f} s, with {ended} aborts. All sums were correct"
 
 
 def hold(device: str, sums: int, aborts: int, width: int, is_ours: bool) -> tuple[int, float, int, float]:
@@ -68,7 +68,7 @@ class OfTorchft(SumsAlone):
 
         super().__init__(device, overlaps, width)
         for name in ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"):
-            os.environ.pop(name, None)  # the group of this kit wants them
+            os.environ.pop(name, None)  # this kit's process group wants them
         self.members = ProcessGroupNCCL(timedelta(seconds=PATIENCE))
 
     def end(self) -> None:

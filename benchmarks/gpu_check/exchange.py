@@ -1,8 +1,8 @@
-"""Does the exchange between the replica groups hold?
+"""Stress the gradient exchange between replica groups.
 
-NCCL between the groups is what a machine without GPUs cannot try. So this uses it as often as a day of training does:
-beside the traffic of FSDP and the work of a layer, after a backward pass and during it. Then it is ended in the middle,
-again and again, as when a group is lost. Later runs begin with the fastest way that holds.
+NCCL between groups cannot be tested without GPUs. This check runs as many exchanges as a day of training, alongside
+FSDP traffic and a layer's computation, both after and during the backward pass. It then aborts exchanges repeatedly, as
+happens when a group is lost. Later runs start with the fastest transport that passed.
 """
 
 from __future__ import annotations
@@ -72,9 +72,9 @@ def answers(machine: Machine) -> Iterator[str]:
 
             works = Transport.OVERLAP if overlaps else Transport.NCCL
             done, took, ended, connecting = found[0][0]
-            yield f"- {when} the backward pass: {done:,} exchanges in {took:.0f} s. None hung, and all sums were right"
+            yield f"- {when} the backward pass: {done:,} exchanges in {took:.0f} s. None hung; all sums were correct"
             if ended:
-                yield f"- ended in the middle {ended} times: it always connected again, in {connecting:.1f} s at most"
+                yield f"- {ended} aborts: the groups always reconnected within {connecting:.1f} s"
             if not overlaps and (network := network_of(Path(logs))):
                 yield f"- NCCL used the network {network} between the groups"
     yield note(machine, works)
@@ -85,7 +85,7 @@ def answers(machine: Machine) -> Iterator[str]:
 def note(machine: Machine, works: Transport) -> str:
     """Write down with which transport runs on this cluster are to begin, and say it."""
     if machine.is_small:
-        return "- this was a small check: no run relies on it"
+        return "- this was a reduced check, so later runs do not use its result"
     GPU_CHECK_REPORT.write_text(json.dumps({"transport": works.name, "with": node_fingerprint()}) + "\n")
     return f"- runs on this cluster will send gradients {SENDS[works]}"
 

@@ -1,4 +1,4 @@
-"""Does a step's gradient repeat, bit for bit, with and without each setting?"""
+"""Check whether a step's gradient is bitwise reproducible, with and without each setting."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Setting(NamedTuple):
     without: tuple[str, ...] = ()
     """Variables that the kit sets, and that are left out."""
     is_shuffled: bool = False
-    """Whether the second group has its GPUs in another order. NCCL then adds in another order, as it may on another
+    """Whether the second group has its GPUs in a different order. NCCL then adds in another order, as it may on another
     node."""
 
     @property
@@ -42,7 +42,7 @@ class Setting(NamedTuple):
         if self.without:
             words.append(f"without {' and '.join(self.without)}")
         if self.is_shuffled:
-            words.append("GPUs in another order")
+            words.append("GPUs in a different order")
         return ", ".join(words)
 
 
@@ -67,13 +67,13 @@ def answers(machine: Machine) -> Iterator[str]:
     is_same = {}
 
     missing = missing_compile_dependencies()
-    yield "| setting | repeats in one process | same in the other replica group | seconds |"
+    yield "| setting | reproducible in one process | same in the other replica group | seconds |"
     yield "|---|---|---|---|"
     for setting in SETTINGS:
         if ranks < setting.needed_ranks or not (not machine.is_small or is_for_small(setting)):
             continue
         if missing and COMPILED in setting.flags:
-            yield f"| {setting} | not tried: this node lacks {missing} | | |"
+            yield f"| {setting} | skipped: this node lacks {missing} | | |"
             continue
 
         env = gpu_env_defaults({}, deterministic=DETERMINISTIC in setting.flags) if on_gpu else {}
@@ -117,15 +117,17 @@ def need_of_order(is_same: bool | None, is_same_with_it: bool | None) -> str:
     """Whether FSDP must add in the order of the ranks.
 
     Args:
-        is_same: whether gradients are the same if NCCL has the GPUs in another order; None: that is not known.
+        is_same: whether gradients are the same if NCCL has the GPUs in a different order; None: that is not known.
         is_same_with_it: the same, if FSDP adds in the order of the ranks.
     """
     if is_same is None:
-        return "this machine cannot tell whether it is needed. That takes six GPUs"
+        return "this machine cannot tell whether it is needed; that requires six GPUs"
     if is_same:
         return "not needed"
     return (
-        "NEEDED, if your nodes are not all alike" if is_same_with_it else "does not help: something else has an order"
+        "NEEDED, if your nodes are not identical"
+        if is_same_with_it
+        else "does not help: another operation depends on the GPU order"
     )
 
 

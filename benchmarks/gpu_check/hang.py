@@ -1,4 +1,4 @@
-"""Does a run say which rank hangs, if the others wait for it in NCCL?"""
+"""Check that a run identifies a hung rank while the other ranks wait for it in NCCL."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from launcher.train.injected_faults import HANG_IN_DATA
 
 def answers(machine: Machine) -> Iterator[str]:
     if machine.ranks < 2:
-        yield "- takes four GPUs: two in each replica group"
+        yield "- skipped: requires four GPUs, two per replica group"
         return
 
     # As in the configurations for GPUs: without it, NCCL's Flight Recorder is off.
@@ -21,8 +21,8 @@ def answers(machine: Machine) -> Iterator[str]:
         training.full(2, more_steps=2)
         rank = training.told(1, "start")[-1]
         os.kill(rank["pid"], HANG_IN_DATA)
-        until(lambda: training.told(1, "hang"), "the run says which rank hangs")
+        until(lambda: training.told(1, "hang"), "the run identifies the hung rank")
         found = training.told(1, "hang")[0]
 
-    verdict = "names it" if found["rank"] == rank["rank"] else "names ANOTHER one"
+    verdict = "identified it" if found["rank"] == rank["rank"] else "blamed a DIFFERENT rank"
     yield f"- rank {rank['rank']} was made to hang, and the run {verdict}: {found['text']}"

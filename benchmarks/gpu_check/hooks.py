@@ -1,6 +1,6 @@
-"""Do the launcher and its hooks in an ordinary torchrun script cost time, or memory of the GPUs?
+"""Measure the time and GPU memory that the launcher and its hooks add to a plain torchrun script.
 
-The same script trains without them, too, and both take turns.
+The same script also trains without them, and the two alternate.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ def answers(machine: Machine) -> Iterator[str]:
         while time.monotonic() - began < (FEW_SECONDS if machine.is_small else SECONDS):
             took.append((take(usual)[0], take(kit)[0]))
         more = median(with_hooks / without for without, with_hooks in took) - 1
-        yield f"- a step takes {1000 * median(without for without, _ in took):.2f} ms, and with hooks {more:+.1%}"
+        yield f"- a step takes {1000 * median(without for without, _ in took):.2f} ms; with hooks: {more:+.1%}"
         if machine.gpus:
             new = [now - earlier for now, earlier in zip(processes(machine.gpus), before, strict=True)]
-            is_right = "as it should be" if {*new} <= {0, 1} else "**more than its rank**"
+            is_right = "as expected" if {*new} <= {0, 1} else "**more than one per GPU**"
             yield f"- after two minutes, the command with hooks has {new} processes on the GPUs: {is_right}"
 
 

@@ -1,4 +1,4 @@
-"""Does the other replica group live when a rank is killed or stopped, and how long does it pause?"""
+"""Check that the other replica group survives a killed or stopped rank, and measure its pause."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LATE_DEATH = {"nccl": 70.0, "gloo": 2.0}
 
 
 class Memory(threading.Thread):
-    """The most memory that the first GPU and a rank of each replica group have used since `begin`, GiB."""
+    """The peak memory that the first GPU and a rank of each replica group have used since `begin`, GiB."""
 
     def __init__(self, training: Training, machine: Machine) -> None:
         super().__init__(daemon=True)
@@ -60,7 +60,7 @@ def answers(machine: Machine) -> Iterator[str]:
         memory = Memory(training, machine)
         training.full(2, more_steps=2)
         seconds = training.state.groups[0].step_seconds
-        yield f"- {'small' if machine.is_small else model} model, {seconds:.2f} s a step; most memory: {memory}"
+        yield f"- {'small' if machine.is_small else model} model, {seconds:.2f} s per step; peak memory: {memory}"
 
         survivor = training.rank(0)
         for name, number in (("killed", signal.SIGKILL), ("stopped", signal.SIGSTOP)):
@@ -71,12 +71,12 @@ def answers(machine: Machine) -> Iterator[str]:
             training.rank(1).send_signal(number)
             until(lambda t=t: any(e["t"] > t for e in training.told(1, "heal")), "it heals")  # type: ignore[misc]
             training.full(2, more_steps=1)
-            yield f"- a rank was {name}: {story(training)}; most memory: {memory}"
+            yield f"- a rank was {name}: {story(training)}; peak memory: {memory}"
 
         while survivor.is_running() and time.time() < t + LATE_DEATH[between]:
             time.sleep(0.5)
-        lives = "lives" if survivor.is_running() else "HAS DIED"
-        yield f"- {time.time() - t:.0f} s after the last loss, the other replica group {lives}"
+        lives = "is still running" if survivor.is_running() else "DIED"
+        yield f"- {time.time() - t:.0f} s after the last failure, the other replica group {lives}"
 
 
 def story(training: Training) -> str:
@@ -84,6 +84,6 @@ def story(training: Training) -> str:
     loss = training.state.incidents[-1]
     boot = ", ".join(f"{phase} {seconds:.1f} s" for phase, seconds in loss.startup_phases.items())
     return (
-        f"the other group paused {loss.others_paused_s:.1f} s in all, {loss.others_waited_s:.1f} s of that for the "
-        f"transfer of the state. The return: {boot}"
+        f"the other group paused {loss.others_paused_s:.1f} s in total, {loss.others_waited_s:.1f} s of that for the "
+        f"state transfer. Restart phases: {boot}"
     )

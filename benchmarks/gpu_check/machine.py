@@ -1,4 +1,4 @@
-"""The machine of the check, and how two replica groups share it."""
+"""Detect this machine's GPUs and divide them between two replica groups."""
 
 from __future__ import annotations
 
@@ -71,18 +71,22 @@ class Machine:
             pynvml.nvmlInit()
         except pynvml.NVMLError as error:
             raise NoGpuError(
-                f"the NVIDIA driver does not answer ({error}): --device cpu tries the check itself"
+                f"the NVIDIA driver is not responding ({error}): use --device cpu to test without a GPU"
             ) from None
 
         every = map(str, range(pynvml.nvmlDeviceGetCount()))
         gpus = tuple(filter(None, os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(every)).split(",")))
         if not gpus:
-            raise NoGpuError("there is no GPU, or CUDA_VISIBLE_DEVICES hides it: --device cpu tries the check itself")
+            raise NoGpuError(
+                "there is no GPU, or CUDA_VISIBLE_DEVICES hides it: use --device cpu to test without a GPU"
+            )
 
         first = handle(gpus[0])
         with contextlib.suppress(pynvml.NVMLError):  # a part of a GPU has no mode
             if pynvml.nvmlDeviceGetComputeMode(first) != pynvml.NVML_COMPUTEMODE_DEFAULT:
-                raise NoGpuError("each GPU takes only one process, and this check needs more: `nvidia-smi -c DEFAULT`")
+                raise NoGpuError(
+                    "the GPUs are in exclusive mode, but this check shares them: run `nvidia-smi -c DEFAULT`"
+                )
         name, memory = pynvml.nvmlDeviceGetName(first), pynvml.nvmlDeviceGetMemoryInfo(first).total
         return cls(device, gpus, str(name), memory, is_small)
 
@@ -155,15 +159,15 @@ def require_torch() -> None:
         NoGpuError: it does not work. Each part would find that out for itself, after minutes.
     """
     advice = (
-        "with an NVIDIA driver before 580, `make setup TORCH_CUDA=cu126`; "
-        "for the rest see docs/getting-started/installation.md, GPUs"
+        "with an NVIDIA driver older than 580, run `make setup TORCH_CUDA=cu126`; "
+        "otherwise see docs/getting-started/installation.md, GPUs"
     )
     try:
         tried = subprocess.run(
             [sys.executable, "-c", USES_GPU], capture_output=True, text=True, timeout=LOAD_SECONDS, check=False
         )
     except subprocess.TimeoutExpired:
-        raise NoGpuError(f"torch has not used the GPU within {LOAD_SECONDS:.0f} s: {advice}") from None
+        raise NoGpuError(f"torch could not use the GPU within {LOAD_SECONDS:.0f} s: {advice}") from None
     if tried.returncode:
         errors = [line for line in tried.stderr.splitlines() if "Error: " in line] or [f"code {tried.returncode}"]
         raise NoGpuError(f"torch cannot use the GPU ({errors[-1]}): {advice}")

@@ -1,7 +1,7 @@
-"""Does Llama 3.1 8B fit into this GPU, and how fast does it learn?
+"""Check that Llama 3.1 8B fits on this GPU, and measure its training speed.
 
-One GPU is enough for that: it is rank 0 of eight, and torch's group ``fake`` stands for the others. All shapes and
-kernels are those of a real run. The numbers are not, and nobody looks at them.
+One GPU is enough: it acts as rank 0 of eight, and torch's ``fake`` process group simulates the others. Shapes and
+kernels match a real run, but the computed values are meaningless and are not checked.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ def answers(machine: Machine) -> Iterator[str]:
     try:
         seconds, tokens = learn(SMALL if machine.is_small else LARGE)
     except torch.OutOfMemoryError as error:
-        yield f"- the 8B model does **NOT** fit into this GPU: {str(error).partition('.')[0]}. It fits into 80 GB"
+        yield f"- the 8B model does **NOT** fit on this GPU: {str(error).partition('.')[0]}. It fits in 80 GB"
         return
 
-    speed = f"a micro-batch takes {seconds:.2f} s, which are {tokens / seconds:,.0f} tokens/s for each GPU"
+    speed = f"a micro-batch takes {seconds:.2f} s, or {tokens / seconds:,.0f} tokens/s per GPU"
     if machine.is_small:
         yield f"- a small model: {speed}"
         return

@@ -1,4 +1,4 @@
-"""What does a step cost beyond its micro-batches? And is it shorter if gradients travel during the backward pass?"""
+"""Measure a step's overhead beyond its micro-batches, with and without overlapping the gradient exchange."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def answers(machine: Machine) -> Iterator[str]:
             seconds = measured(training)
         steps[overlap] = sum(seconds.values())
         rest = ", ".join(f"{part} {1000 * took:.0f}" for part, took in seconds.items() if part != "compute")
-        yield f"- `overlap` {overlap}: a step takes {1000 * steps[overlap]:.0f} ms. Not for computing (ms): {rest}"
+        yield f"- `overlap` {overlap}: a step takes {1000 * steps[overlap]:.0f} ms. Overhead (ms): {rest}"
     saved = 1 - steps["on"] / steps["off"]
-    yield f"- so the setting `overlap` makes a step {abs(saved):.0%} {'shorter' if saved > 0 else 'longer'}"
+    yield f"- the setting `overlap` makes a step {abs(saved):.0%} {'shorter' if saved > 0 else 'longer'}"
     if saved < -LEAST and not machine.is_shared and verified_transport(node_fingerprint()) is Transport.OVERLAP:
         yield note(machine, Transport.NCCL)
 
@@ -42,5 +42,5 @@ def measured(training: Training) -> dict[str, float]:
         return [event["seconds"] for event in training.told(0, "weights") if "seconds" in event]
 
     before = len(told())
-    until(lambda: len(told()) > before + 1, "the replica groups say where their time goes")
+    until(lambda: len(told()) > before + 1, "the replica groups report their time breakdown")
     return told()[-1]

@@ -1,6 +1,6 @@
-"""Do GPUs that share a model in other ways learn the same as with FSDP alone?
+"""Check that other kinds of parallelism produce the same losses as FSDP alone.
 
-Context parallelism has no other test that uses torch's own attention: on a CPU, torch has no rule for it.
+This is the only test of context parallelism with torch's own attention, for which torch has no sharding rule on CPUs.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ def answers(machine: Machine) -> Iterator[str]:
         for name, flags in WAYS.items():
             needed = 2 * 2 ** len(flags)  # FSDP takes two
             if machine.is_small and CONTEXT in flags:
-                yield f"- {name}: not on a CPU: torch has no rule for its attention there"
+                yield f"- {name}: skipped: torch has no sharding rule for its attention on CPUs"
                 continue
             if 2 * ranks < needed:
-                yield f"- {name}: takes {needed} GPUs"
+                yield f"- {name}: skipped: requires {needed} GPUs"
                 continue
 
             model = EXPERTS if EXPERT in flags else ()
@@ -61,8 +61,8 @@ def answers(machine: Machine) -> Iterator[str]:
                 yield f"- {name}: FAILED: {last_line(error)}"
                 continue
 
-            verdict = "the SAME" if is_same(found, usual[model]) else "something ELSE"
-            yield f"- {name} learns {verdict} as FSDP alone: losses {losses(found)}, and {losses(usual[model])}"
+            verdict = "MATCHES" if is_same(found, usual[model]) else "DIFFERS from"
+            yield f"- {name} {verdict} FSDP alone: losses {losses(found)} versus {losses(usual[model])}"
 
 
 def rows(flags: Sequence[str]) -> list[str]:

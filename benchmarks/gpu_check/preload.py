@@ -1,4 +1,4 @@
-"""Imports for the process from which the ranks of a check are forked."""
+"""Imports for the fork server that starts a check's ranks."""
 
 from launcher.train import trainer
 

@@ -1,4 +1,4 @@
-"""Processes that stand for the ranks of two replica groups, for questions that need no whole run."""
+"""Processes that act as the ranks of two replica groups, for checks that do not need a full run."""
 
 from __future__ import annotations
 

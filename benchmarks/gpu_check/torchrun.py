@@ -1,5 +1,4 @@
-"""Does an ordinary torchrun script come back if a rank is stopped, and if another one sleeps in its code? Is that line
-named?"""
+"""Check that a plain torchrun script recovers from a stopped rank and from a hang, and that the line is reported."""
 
 from __future__ import annotations
 
@@ -39,22 +38,22 @@ def answers(machine: Machine) -> Iterator[str]:
         until(lambda: progress.newest > SOME, "it trains")
         yield f"- `submit -- torchrun --nproc-per-node {ranks} {SCRIPT.name}` trains"
         time.sleep(POLL_INTERVAL_SECONDS)  # until the launcher has looked for a slow rank
-        yield f"- it trains on, and the monitor warns of {alarms(progress.folder) or 'nothing'}"
+        yield f"- training continues; monitor warnings: {alarms(progress.folder) or 'none'}"
 
         progress.signal(ranks - 1, signal.SIGSTOP)
-        yield f"- a rank was stopped, and {seconds_to_a_new_step(progress):.0f} s later there was a new step"
+        yield f"- a rank was stopped, and {seconds_to_a_new_step(progress):.0f} s later training resumed"
 
         progress.bug.touch()
         until(lambda: not progress.bug.exists(), "a rank sleeps")
         yield f"- a rank sleeps in its code, and the run {verdict(progress.folder, ranks - 1)}"
         late = seconds_to_a_new_step(progress)
-        yield f"- {late:.0f} s later there was a new step: the script may stand still for {HANG_AFTER} s here"
+        yield f"- {late:.0f} s later training resumed, with a hang timeout of {HANG_AFTER} s"
 
     with tempfile.TemporaryDirectory(prefix="gpu-check-") as folder:
         subprocess.run(command(machine, ranks, FREES, Path(folder)), cwd=REPOSITORY, check=True)
         left = max(int(path.read_text()) >> 20 for path in Path(folder).glob("*.left"))
         frees = "frees its memory" if left < LIBRARIES else "does NOT free its memory"
-        yield f"- a script that has trained {frees}: {left} MiB are left"
+        yield f"- after training, the script {frees}: {left} MiB remain allocated"
 
 
 def alarms(outputs: Path) -> str:
@@ -102,9 +101,9 @@ def running(words: Sequence[str], log: Path) -> Iterator[None]:
 
 
 def verdict(outputs: Path, rank: int) -> str:
-    """Whether ``stacks`` names the line in which a rank sleeps."""
+    """Whether ``stacks`` reports the line in which a rank sleeps."""
     asked = [*LAUNCHER, "stacks", f"--outputs={outputs}"]
     said = subprocess.run(asked, cwd=REPOSITORY, capture_output=True, text=True, timeout=60, check=True).stdout
     bug = next(n for n, line in enumerate(SCRIPT.read_text().splitlines(), 1) if BUG in line)
     is_right = re.search(rf"^{re.escape(SCRIPT.name)}:{bug} .*\brank {rank}\b", said, re.MULTILINE)
-    return f"{'names the line' if is_right else 'does NOT name the line'}: {'; '.join(said.splitlines())}"
+    return f"{'reports the line' if is_right else 'does NOT report the line'}: {'; '.join(said.splitlines())}"

@@ -1,4 +1,4 @@
-"""Do both trainers learn on these GPUs, and does a lost replica group come back?"""
+"""Check that both trainers train on these GPUs and that a lost replica group rejoins."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from benchmarks.gpu_check.machine import Machine, run
 #: What is tried: the name of a trainer, and the settings `trainer` and `overlap`.
 WAYS = {
     "torchtitan's own trainer": ("torchtitan", "off"),
-    "the same, which sends gradients during the backward pass": ("torchtitan", "on"),
-    "the trainer of this kit": ("kit", "off"),
+    "torchtitan's own trainer with overlap": ("torchtitan", "on"),
+    "the built-in trainer": ("kit", "off"),
 }
 #: Steps after which they are compared.
 STEPS = 5
@@ -27,7 +27,7 @@ def answers(machine: Machine) -> Iterator[str]:
             training.full(2, more_steps=STEPS)
             seconds = training.state.groups[0].step_seconds
             (loss,) = [event["loss"] for event in training.told(0, "metrics") if event["step"] == STEPS]
-            yield f"- {name}: {seconds:.2f} s a step, and a loss of {loss:.3f} after step {STEPS}"
+            yield f"- {name}: {seconds:.2f} s per step, and a loss of {loss:.3f} after step {STEPS}"
             if overlap == "on" or trainer == "kit":  # the part `losses` has those of the kit
                 continue
 
@@ -35,5 +35,5 @@ def answers(machine: Machine) -> Iterator[str]:
             until(lambda: [e for e in training.told(1, "heal") if e["attempt"] > 1], "it heals")
             training.full(2, more_steps=5)
             if training.state.weights.first_mismatch:
-                raise RuntimeError("the replica groups have other weights after the heal")
+                raise RuntimeError("the replica groups have different weights after healing")
             yield f"- a rank was killed: {story(training)}. Both groups have the same weights"

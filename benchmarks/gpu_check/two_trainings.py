@@ -1,5 +1,7 @@
-"""Trains, and then needs the memory for something else, as scripts do that evaluate or generate in the end:
-``torchrun --nproc-per-node 2 two_trainings.py FOLDER``. Each rank writes how much it does not get back."""
+"""Train and then release the GPU memory, like a script that evaluates or generates afterwards.
+
+Usage: ``torchrun --nproc-per-node 2 two_trainings.py FOLDER``. Each rank writes how much memory was not released.
+"""
 
 import gc
 import os

@@ -1,4 +1,4 @@
-"""Does a run with a killed rank end with the weights of a run without?"""
+"""Check that a run with a killed rank ends with the same weights as a failure-free run."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ def compared(machine: Machine, how: Sequence[str]) -> tuple[bool, str]:
         heals = [event for event in disturbed.told(1, "heal") if event["attempt"] > 1]
 
     is_same = expected == found
-    back = f"the lost group was back at step {heals[0]['step']}" if heals else "the lost group was not back in time"
+    back = f"the lost group rejoined at step {heals[0]['step']}" if heals else "the lost group did not rejoin in time"
     return is_same, (
-        f"- {' '.join(how) or 'no flags'}: {'the SAME' if is_same else 'OTHER'} weights after {steps} steps with a "
-        f"killed rank ({found}) as without ({expected}); {back}"
+        f"- {' '.join(how) or 'no flags'}: {'IDENTICAL' if is_same else 'DIFFERENT'} weights after {steps} steps with "
+        f"a killed rank ({found}) and without ({expected}); {back}"
     )
 
 

@@ -56,9 +56,9 @@ def test_a_torchrun_script_comes_back() -> None:
     said: list[str] = []
     assert check(chosen("torchrun"), CPU, PATIENCE, said.append) == [], said
     text = "\n".join(said)
-    assert len(re.findall(r"\d+ s later there was a new step", text)) == 2
-    assert "the run names the line: plain_train.py:" in text
-    assert "warns of nothing" in text
+    assert len(re.findall(r"\d+ s later training resumed", text)) == 2
+    assert "the run reports the line: plain_train.py:" in text
+    assert "monitor warnings: none" in text
     assert "frees its memory" in text
 
 
@@ -67,7 +67,7 @@ def test_a_torchrun_script_comes_back() -> None:
 def test_a_step_is_compared_with_one_without_hooks() -> None:
     said: list[str] = []
     assert check(chosen("hooks"), CPU, PATIENCE, said.append) == [], said
-    assert re.search(r"a step takes [\d.]+ ms, and with hooks [-+][\d.]+%", "\n".join(said))
+    assert re.search(r"a step takes [\d.]+ ms; with hooks: [-+][\d.]+%", "\n".join(said))
 
 
 @pytest.mark.gpu
@@ -78,9 +78,9 @@ def test_the_first_parts_answer() -> None:
     assert check(chosen("exchange,averages,memory"), GPUS, PATIENCE, said.append) == [], said
 
     text = "\n".join(said)
-    assert text.count("None hung, and all sums were right") == 2
-    assert text.count("it always connected again") == 2
-    assert "the group of this kit: 200 sums" in text
+    assert text.count("None hung; all sums were correct") == 2
+    assert text.count("the groups always reconnected") == 2
+    assert "this kit's process group: 200 sums" in text
     assert "a micro-batch takes" in text
 
 
@@ -126,9 +126,9 @@ def test_other_parts_answer() -> None:
     assert len(set(losses)) == 1, "both trainers learn the same"
     for answer in (
         "the setting `overlap`",
-        "the other replica group lives",
+        "the other replica group is still running",
         "does not change the result of a run",
-        "names it",
+        "identified it",
     ):
         assert answer in text
 
@@ -163,7 +163,7 @@ def test_a_part_that_fails_or_hangs_does_not_cost_the_others(tmp_path: Path, mon
 
     text = "\n".join(said)
     assert [text.count(f"it {does} on a cpu") for does in ("fails", "hangs", "works")] == [1, 1, 1]
-    assert "it ended with code 1" in text
+    assert "the check exited with code 1" in text
     assert "RuntimeError: no such device" in text
     assert "--patience 2" in text
     assert not process_identity(int(Impatient.child.read_text())), "what it had started lives on"
@@ -171,7 +171,7 @@ def test_a_part_that_fails_or_hangs_does_not_cost_the_others(tmp_path: Path, mon
 
 def test_parts_are_chosen_by_name() -> None:
     assert [part.name for part in chosen("health,losses")] == ["health", "losses"]
-    with pytest.raises(argparse.ArgumentTypeError, match="there is no part 'loses'"):
+    with pytest.raises(argparse.ArgumentTypeError, match="unknown check 'loses'"):
         chosen("loses")
 
 
@@ -185,7 +185,7 @@ def test_when_gradients_must_be_added_in_order() -> None:
 def test_context_parallelism_is_left_to_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
     name = "context parallelism"
     monkeypatch.setattr(parallel, "WAYS", {name: parallel.WAYS[name]})
-    assert list(parallel.answers(CPU)) == [f"- {name}: not on a CPU: torch has no rule for its attention there"]
+    assert list(parallel.answers(CPU)) == [f"- {name}: skipped: torch has no sharding rule for its attention on CPUs"]
     assert parallel.is_same([(8.0, 1.0)], [(8.05, 0.995)])
     assert not parallel.is_same([(8.0, 1.0)], [(8.0, 1.1)])
 
@@ -195,7 +195,7 @@ def test_without_a_driver_a_person_is_told_what_to_do(monkeypatch: pytest.Monkey
         raise pynvml.NVMLError(pynvml.NVML_ERROR_LIBRARY_NOT_FOUND)
 
     monkeypatch.setattr(pynvml, "nvmlInit", fails)
-    with pytest.raises(NoGpuError, match=r"driver does not answer \(.*--device cpu"):
+    with pytest.raises(NoGpuError, match=r"driver is not responding \(.*--device cpu"):
         Machine.here("cuda")
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -68,6 +70,34 @@ def test_a_result_takes_the_place_of_the_older_one(tmp_path: Path, monkeypatch: 
     assert '"seconds": 1' in (tmp_path / "goodput.json").read_text()
 
 
+def test_a_result_records_its_commit_and_uncommitted_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    results = tmp_path / "benchmarks" / "results"
+    results.mkdir(parents=True)
+    (results / "README.md").write_text("# Results\n\n")
+    monkeypatch.setattr(arena, "REPOSITORY", tmp_path)
+    monkeypatch.setattr(arena, "RESULTS", results)
+
+    def git(*args: str) -> str:
+        identity = ["-c", "user.name=Test", "-c", "user.email=test@example.com"]
+        return subprocess.check_output(["git", *identity, *args], cwd=tmp_path, text=True, timeout=60).strip()
+
+    def recorded_commit() -> str:
+        arena.keep("heal", "2 cores", {"commit": "from the previous results"}, "table")
+        commit = str(json.loads((results / "heal.json").read_text())["commit"])
+        assert f"measured at commit `{commit}`" in (results / "README.md").read_text()
+        return commit
+
+    git("init")
+    assert recorded_commit() == "unknown"
+    git("add", ".")
+    git("commit", "--message=Add results")
+    head = git("rev-parse", "--short=8", "HEAD")
+    assert recorded_commit() == head
+    assert recorded_commit() == head  # the results that were just saved do not make the tree dirty
+    (tmp_path / "train.py").touch()
+    assert recorded_commit() == f"{head}-dirty"
+
+
 def test_each_figure_has_its_program() -> None:
     _, *sections = re.split(r"(?m)^## ", (arena.RESULTS / "README.md").read_text())
     for section in sections:
@@ -94,10 +124,11 @@ def test_the_commits_of_torchtitan_are_read_from_its_log() -> None:
 
 
 def test_failures_after_which_nobody_came_back_stand_in_the_table() -> None:
-    assert stall(Result(stall=[4.0])) == "4.0 s (once)"
-    assert stall(Result(stall=[2.0, 1.0, 4.0])) == "2.0 s (1.0 to 4.0, 3 times)"
+    assert stall(Result(stall=[5.18, 5.24])) == "5.2 s (2 runs)"
+    assert stall(Result(stall=[4.0])) == "4.0 s (1 run)"
+    assert stall(Result(stall=[2.0, 1.0, 4.0])) == "2.0 s (1.0 to 4.0, 3 runs)"
     assert stall(Result(stall=[2.0, 4.0], died=1, lost=1)) == (
-        "3.0 s (2.0 to 4.0, 2 times); it ended, too, 1 of 3 times; no step within 400 s, 1 of 3 times"
+        "3.0 s (2.0 to 4.0, 2 runs); the survivor also exited in 1 of 3 runs; no step within 400 s in 1 of 3 runs"
     )
 
 
@@ -107,5 +138,5 @@ def test_a_system_that_came_back_only_sometimes_does_not_look_better() -> None:
 
     assert words([Result(23.4)]) == "23.4 s"
     assert words([Result(30.0), Result(20.0), Result(70.0)]) == "30.0 s (20.0 s to 1 min 10 s)"
-    assert words([Result(), Result(20.0), Result(ended=70.0)]) == "20.0 s; 2 of 3 times, a person must act"
-    assert words([Result(ended=70.0)]) == "a person must act: the job has ended after 1 min 10 s"
+    assert words([Result(), Result(20.0), Result(ended=70.0)]) == "20.0 s; no recovery in 2 of 3 runs"
+    assert words([Result(ended=70.0)]) == "no recovery: the job exited after 1 min 10 s"
