@@ -18,15 +18,20 @@ def validate_storage_url(address: str) -> str:
     """Validate an object storage URL and return it without trailing slashes.
 
     Raises:
-        ValueError: The URL has no scheme or bucket, or may contain credentials. The message never includes the URL.
+        ValueError: The URL is malformed, has no scheme, has neither a bucket nor a path, or may contain credentials.
+            The message never includes the URL.
     """
     if not is_storage_url(address):
         raise ValueError("not an object storage URL; use s3://BUCKET/FOLDER or gs://BUCKET/FOLDER")
 
-    parts = urlsplit(address)
+    try:
+        parts = urlsplit(address)
+    except ValueError:  # urlsplit's message quotes the part of the URL that holds credentials.
+        raise ValueError("the URL is malformed; use s3://BUCKET/FOLDER, without a key or password") from None
     user, at, _ = parts.netloc.rpartition("@")
     is_account = parts.scheme in ("abfs", "abfss", "wasb", "wasbs")  # Azure URLs contain CONTAINER@ACCOUNT.
-    if (at and not is_account) or ":" in user or parts.query or parts.fragment:
+    has_password = ":" in user or (":" in parts.netloc and "@" in parts.path)  # AWS secret keys can contain "/".
+    if (at and not is_account) or has_password or parts.query or parts.fragment:
         raise ValueError(
             "the URL must not contain a key or password, because it is displayed and logged; use s3://BUCKET/FOLDER. "
             "Credentials are read from the environment and from the configuration files of your cloud's tools"
