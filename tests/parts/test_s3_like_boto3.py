@@ -22,6 +22,7 @@ from werkzeug.serving import make_server
 
 from launcher.checkpoints.storage import access, remote_folder
 from launcher.checkpoints.storage.remote_folder import RemoteFolder
+from launcher.checkpoints.storage.s3 import make_client
 from launcher.common.errors import UsageError
 from tests.bucket import NAME, Bucket, bucket
 
@@ -224,3 +225,24 @@ def test_listing_spans_pages(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) ->
     assert storage.list() == {"a": 0, "b": 0, "c": None, "e": 0, "f": 0}
     with pytest.raises(FileNotFoundError):
         storage.read("missing")
+
+
+def test_variables_that_earlier_versions_honored_still_apply(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+    endpoint = os.environ["AWS_ENDPOINT_URL"]
+    monkeypatch.delenv("AWS_ENDPOINT_URL")
+    monkeypatch.setenv("AWS_ENDPOINT", endpoint)
+    monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms")
+    monkeypatch.setenv("AWS_SSE_KMS_KEY_ID", "team-key")
+    monkeypatch.setenv("AWS_REQUEST_PAYER", "true")
+    assert make_client().meta.endpoint_url == endpoint  # Checked first, so that no request can reach Amazon.
+    received: list[Request] = []
+    reject(bucket, received.append)
+
+    storage = RemoteFolder(ADDRESS)
+    storage.write("file", b"data")
+
+    assert storage.read("file") == b"data"
+    (put,) = [request for request in received if request["REQUEST_METHOD"] == "PUT"]
+    assert put["HTTP_X_AMZ_SERVER_SIDE_ENCRYPTION"] == "aws:kms"
+    assert put["HTTP_X_AMZ_SERVER_SIDE_ENCRYPTION_AWS_KMS_KEY_ID"] == "team-key"
+    assert {request.get("HTTP_X_AMZ_REQUEST_PAYER") for request in received} == {"requester"}

@@ -35,6 +35,7 @@ class S3Files:
     def __init__(self) -> None:
         self._client = make_client()
         self._sends_md5 = False
+        self._parameters = _request_parameters()
 
     def ls(self, path: str, **_: object) -> list[dict[str, Any]]:
         bucket, _slash, key = path.partition("/")
@@ -113,6 +114,9 @@ class S3Files:
         return self._call(operation, Body=content, ContentMD5=md5, **request)
 
     def _call(self, operation: str, **request: Any) -> Any:
+        model = self._client.meta.service_model.operation_model(self._client.meta.method_to_api_mapping[operation])
+        request |= {name: value for name, value in self._parameters.items() if name in model.input_shape.members}
+
         def send() -> Any:
             if "Body" in request:
                 request["Body"].seek(0)
@@ -147,9 +151,32 @@ def make_client(default_cas: str | None = None) -> Any:
         max_pool_connections=UPLOAD_THREADS,
         request_checksum_calculation="when_required",  # Many S3-compatible servers reject boto3's default checksums.
         signature_version=None if session.get_credentials() else UNSIGNED,  # Public buckets need no credentials.
+        s3={"addressing_style": "virtual"} if _is_enabled("AWS_VIRTUAL_HOSTED_STYLE_REQUEST") else None,
     )
     has_bundle = session._session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
-    return session.client("s3", config=config, verify=None if has_bundle else default_cas)
+    # Earlier versions used obstore, which reads AWS_ENDPOINT. Ignoring that would send checkpoints to Amazon instead.
+    has_endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT_URL_S3")
+    endpoint = None if has_endpoint else os.environ.get("AWS_ENDPOINT") or None
+    return session.client("s3", config=config, endpoint_url=endpoint, verify=None if has_bundle else default_cas)
+
+
+def _request_parameters() -> dict[str, Any]:
+    """Translate obstore's encryption and billing variables, which earlier versions honored, to boto3 parameters."""
+    env = os.environ
+    parameters: dict[str, Any] = {
+        "ServerSideEncryption": env.get("AWS_SERVER_SIDE_ENCRYPTION"),
+        "SSEKMSKeyId": env.get("AWS_SSE_KMS_KEY_ID"),
+        "BucketKeyEnabled": _is_enabled("AWS_SSE_BUCKET_KEY_ENABLED"),
+        "RequestPayer": _is_enabled("AWS_REQUEST_PAYER") and "requester",
+    }
+    if parameters["ServerSideEncryption"] == "sse-c":
+        key = base64.b64decode(env.get("AWS_SSE_CUSTOMER_KEY_BASE64", ""))
+        parameters |= {"ServerSideEncryption": None, "SSECustomerAlgorithm": "AES256", "SSECustomerKey": key}
+    return {name: value for name, value in parameters.items() if value}
+
+
+def _is_enabled(variable: str) -> bool:
+    return os.environ.get(variable, "").lower() in ("1", "true", "on", "yes", "y", "requester")
 
 
 def _bucket_and_key(path: str) -> dict[str, str]:
