@@ -32,7 +32,10 @@ NON_NODE_CAUSES = {
 
 
 def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
-    """Return the nodes to exclude for a group, limited so that enough nodes remain for the full run."""
+    """Return the recently unhealthy, vacated or often failing nodes to exclude, up to the number of spare nodes.
+
+    If Slurm lists no nodes, only the group's current nodes can be excluded.
+    """
     lost_often = [
         node
         for node, losses in losses_by_node(snapshot.state, snapshot.now).most_common()
@@ -49,7 +52,7 @@ def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
 
 
 def losses_by_node(state: RunState, now: float) -> Counter[str]:
-    """Count the recent replica group losses on each node, skipping drills and causes unrelated to the node."""
+    """Count the recent, distinct group losses on each node, skipping drills and causes unrelated to the node."""
     count = Counter[str]()
     last_counted: dict[str, Incident] = {}
     recent = [incident for incident in state.incidents if now - incident.first_sign < BAD_NODE_WINDOW_SECONDS]
@@ -73,7 +76,7 @@ def losses_by_node(state: RunState, now: float) -> Counter[str]:
 
 
 def count_spare_nodes(snapshot: Snapshot) -> int:
-    """Return the number of usable nodes beyond those that the run requires."""
+    """Estimate the number of usable nodes, busy or idle, beyond those that the run requires."""
     state = snapshot.state
     # Surplus groups, which only use idle nodes, may be in another partition.
     regular_groups = [group for group in state.groups.values() if not state.is_surplus(group)]

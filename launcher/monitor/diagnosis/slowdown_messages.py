@@ -30,6 +30,7 @@ ALL_GROUPS_MESSAGES = {
 
 
 def describe_slowdown(slowdown: Slowdown, now: float) -> str:
+    """Return a message with the slowdown's size, start time, cause and advice."""
     is_old = now - slowdown.since > 12 * 3600
     return (
         f"{slowdown.relative_increase:.0%} slower since {format_time(slowdown.since, date=is_old)}: "
@@ -38,6 +39,7 @@ def describe_slowdown(slowdown: Slowdown, now: float) -> str:
 
 
 def describe_cause(slowdown: Slowdown) -> str:
+    """Return a message that names the slow phase, its current and previous durations, and what to check."""
     now, before = (f"{max(0.01, seconds):.2g} s" for seconds in (slowdown.now, slowdown.before))
     spent = f"{now} per step (previously {before})"
     group_label = "" if slowdown.replica is None else f"replica {slowdown.replica} on {slowdown.host}"

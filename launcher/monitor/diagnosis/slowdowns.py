@@ -65,6 +65,7 @@ class StepTimeSample(NamedTuple):
     def from_event(
         cls, host: str, seconds: Mapping[str, float], delayed: float | None, sends: float | None
     ) -> StepTimeSample:
+        """Build a sample from a ``weights`` event, where ``delayed`` is the CPU wait and ``sends`` the send rate."""
         read, compute, other, exchange = (float(seconds[part]) for part in ("read", "compute", "other", "exchange"))
         return cls(host, read, compute, other, exchange, delayed or 0.0, sends or math.nan, host)
 
@@ -78,6 +79,7 @@ class TimingSample:
 
     @property
     def exchange(self) -> float:
+        """Median gradient exchange time across the groups, in seconds."""
         return statistics.median(timing.exchange for timing in self.groups.values())
 
     @property
@@ -86,7 +88,7 @@ class TimingSample:
         return max(timing.local_seconds for timing in self.groups.values()) + self.exchange
 
     def relative_delay(self, replica: int) -> float:
-        """Return the fraction by which one group lengthens the step, compared with the median group."""
+        """Return the fraction by which a group lengthens the step versus the median group, or 0 for a tiny delay."""
         extra = self.groups[replica].local_seconds - statistics.median_low(
             timing.local_seconds for timing in self.groups.values()
         )
@@ -94,6 +96,8 @@ class TimingSample:
 
 
 class Slowdown(NamedTuple):
+    """A slowdown of the run: its start time, slow phase, size and, if known, the responsible group."""
+
     since: float
     part: str
     """The slow phase: ``read``, ``compute``, ``other``, ``exchange`` or ``save``.
@@ -111,7 +115,7 @@ class Slowdown(NamedTuple):
 
 
 def slowest_rank(timings: Iterable[StepTimeSample]) -> StepTimeSample:
-    """Return the timing of the rank that holds up its group, combined with the group's lowest send rate.
+    """Return the timing of the rank with the most read and CPU wait time, combined with the group's lowest send rate.
 
     The other ranks measure their wait for that rank as compute time, so their timings would hide the cause.
     """
@@ -130,6 +134,7 @@ def median_sample(samples: Sequence[TimingSample]) -> TimingSample:
 
 
 def _median_timing(timings: Sequence[StepTimeSample]) -> StepTimeSample:
+    """Return the median of each numeric field, ignoring unknown send rates, with the last sample's host names."""
     _, *columns, speeds, _ = zip(*timings, strict=True)
     known = [speed for speed in speeds if not math.isnan(speed)]
     sends = statistics.median(known) if known else math.nan
@@ -145,10 +150,7 @@ def _percentile_90(values: Iterable[float]) -> float:
 def candidate_slowdowns(
     baseline: Sequence[TimingSample], recent: Sequence[TimingSample]
 ) -> Iterator[tuple[Slowdown, list[float]]]:
-    """Yield possible explanations for a slowdown, most specific first.
-
-    Each comes with the relative slowdown that it accounts for in each of the ``recent`` samples.
-    """
+    """Yield ``(possible cause, relative slowdown it explains in each recent sample)``, most specific cause first."""
     before, now = median_sample(baseline), median_sample(recent)
     slower = now.step / (before.step or now.step or 1.0) - 1
 
@@ -171,7 +173,10 @@ def candidate_slowdowns(
 
 
 def _largest_increase(before: StepTimeSample, now: StepTimeSample) -> tuple[str, float, float]:
-    """Return the phase of a group's local work that grew most, with its baseline and current durations."""
+    """Return ``(phase, baseline seconds, current seconds)`` for the phase of a group's local work that grew most.
+
+    The phase is ``processors`` if waiting for CPUs explains over a third of an increase in compute time.
+    """
     part = max(("read", "compute", "other"), key=lambda part: getattr(now, part) - getattr(before, part))
     baseline_seconds, seconds = getattr(before, part), getattr(now, part)
     is_delayed = part == "compute" and now.cpu_wait - before.cpu_wait > (seconds - baseline_seconds) / 3
@@ -254,6 +259,7 @@ class SlowdownDetector:
         ]
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> None:
+        """Record a checkpoint save, and set or clear `save_slowdown`."""
         self.save_slowdown = self.saves.record_save(t, seconds, replica, host)
 
     def record_timing(self, t: float, replica: int, rank: int, timing: StepTimeSample, members: Iterable[int]) -> None:

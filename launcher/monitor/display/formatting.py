@@ -45,6 +45,7 @@ def format_duration(value: float) -> str:
 
 
 def format_count(count: float) -> str:
+    """Format a count with thousands separators or, from a million upward, rounded as in ``1.23 billion``."""
     for size, word in (1e12, "trillion"), (1e9, "billion"), (1e6, "million"):
         if count >= size:
             return f"{count / size:.3g} {word}"
@@ -60,6 +61,7 @@ def format_step_breakdown(seconds: Mapping[str, float]) -> str:
 
 
 def pluralize(count: int, noun: str) -> str:
+    """Return the count followed by the noun, with an "s" appended unless the count is 1."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 

@@ -22,7 +22,10 @@ from launcher.monitor.state.run_state import RunState
 
 
 def failure_metrics(state: RunState, now: float | None = None) -> dict[str, float | None]:
-    """Return the cost of failures up to the latest event, or up to ``now`` if given and the run is unfinished."""
+    """Return the failure costs (detection and recovery times, lost steps, efficiency) by name, with None if unknown.
+
+    They are measured up to the latest event, or up to ``now`` if it is given and the run is unfinished.
+    """
     lost = [incident for incident in state.incidents if incident.replica is not None and not incident.is_planned]
     # Clamp at zero, because the two timestamps can come from machines whose clocks differ.
     detect = [
@@ -73,6 +76,7 @@ def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | Non
 
 
 def training_metrics(state: RunState) -> dict[str, Any]:
+    """Return the run's losses, token counts, speed, MFU and remaining time by name, with None for unknown values."""
     progress = state.progress
     members = [group for replica, group in state.groups.items() if replica in state.members]
     mfu_values = [group.latest_attempt.mfu for group in members if group.latest_attempt.mfu is not None]
@@ -139,6 +143,10 @@ def _group_to_json(group: GroupStatus) -> dict[str, Any]:
 
 
 def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
+    """Return an incident as a JSON object, listing undetermined fields under ``unknown``.
+
+    Such fields are set to None, except for ``first_sign``.
+    """
     unknown = state.unknown_fields(incident)
     data = {
         "replica": incident.replica,

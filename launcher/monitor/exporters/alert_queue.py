@@ -1,8 +1,8 @@
 """Send a batch of alerts through the user's ``--on-alert`` command without exceeding a webhook's rate limit.
 
-Slack accepts one message per second and rejects the rest with HTTP 429. Alerts are therefore sent one at a time. The
-command is repeated only if it fails and reports a 429, because repeating it after other failures could duplicate a
-message.
+Slack accepts one message per second and rejects the rest with HTTP 429. Alerts are therefore sent one at a time, unless
+a command takes longer than `SLOW_COMMAND_SECONDS`. The command is repeated only if it fails and reports a rate limit,
+because repeating it after other failures could duplicate a message.
 
 `AlertHook` runs this module as a separate process for each batch, so queued alerts outlive the guardian. The processes
 of one run take turns through a lock file.
@@ -38,6 +38,7 @@ Result = tuple[int, str]
 
 
 def is_rate_limited(result: Result) -> bool:
+    """Return True if the command failed and its output looks like a rate limit error, such as HTTP 429."""
     exit_code, output = result
     return exit_code != 0 and RATE_LIMITED.search(output) is not None
 
@@ -45,9 +46,13 @@ def is_rate_limited(result: Result) -> bool:
 def send_all(
     command: str, alerts: Sequence[Mapping[str, str]], timeout: int, pool: ThreadPoolExecutor
 ) -> list[Future[Result]]:
-    """Send alerts in order, and return the last attempt for each. Slow commands may still be running."""
+    """Run ``command`` for each alert, sleeping between alerts and retrying on rate limits, and return the futures.
+
+    Each future holds the ``(exit code, output)`` of an alert's last attempt. Slow commands may still be running.
+    """
 
     def run(variables: Mapping[str, str]) -> Result:
+        """Run the command for one alert, copy its output to stdout, and return ``(exit code, output)``."""
         exit_code, output = run_alert_command(command, variables, timeout)
         with contextlib.suppress(OSError):  # The disk may be full.
             os.write(sys.stdout.fileno(), output.encode(errors="replace"))
@@ -69,7 +74,7 @@ def send_all(
 
 
 def main() -> None:
-    """Send the batch that standard input describes, and exit with the code of the first command that failed."""
+    """Wait for earlier batches, send the batch given as JSON on stdin, and exit with the first nonzero exit code."""
     request = json.load(sys.stdin)
     lock_path = Path(request["lock"])  # Its modification time records when the previous batch ended.
     with ThreadPoolExecutor(len(request["alerts"])) as pool:

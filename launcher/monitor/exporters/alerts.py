@@ -57,6 +57,7 @@ def open_exporters(
         known: set[str] = set()
 
         def publish(state: RunState, findings: Sequence[Finding]) -> None:
+            """Publish the metrics and the alerts that were absent at the previous call."""
             nonlocal known
             current = {alert.key: alert for alert in collect_alerts(state, findings, cause_timeout)}
             new = [alert for key, alert in current.items() if key not in known]
@@ -74,18 +75,20 @@ def open_exporters(
 
 @contextlib.contextmanager
 def export_in_background(run: RunDir) -> Iterator[None]:
-    """Send a run's alerts and W&B metrics from a background thread, unless the run has a guardian.
+    """Send a run's alerts and W&B metrics from a background thread while the context is open and no guardian exists.
 
     Slurm is not queried. The first poll happens on entry, and reports the failure that ended the previous attempt.
     """
     with Watcher.for_run(run) as watcher, open_exporters(run, "", print, is_guardian=True, cause_timeout=0) as send:
 
         def poll(*, is_last: bool) -> None:
+            """Read new events, and publish the alerts and metrics unless a guardian log exists."""
             watcher.poll(final=is_last)
             if not exists_in_listing(guardian_log_path(run)):
                 send(watcher.state, watcher.findings())
 
         def watch(stop: threading.Event) -> None:
+            """Poll periodically until ``stop`` is set, and then poll one last time."""
             while not stop.wait(POLL_INTERVAL_SECONDS):
                 poll(is_last=False)
             poll(is_last=True)

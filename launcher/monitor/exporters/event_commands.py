@@ -48,7 +48,10 @@ class AfterCheckpointHook:
         self._running: dict[int, subprocess.Popen[bytes]] = {}
 
     def run_once(self, saved: Iterable[int]) -> Iterator[str]:
-        """Start the command for each new checkpoint step in ``saved``, and yield a message for each failure."""
+        """Start the command in the background for each new step in ``saved``, and yield a message for each failure.
+
+        Failures include those of commands that earlier calls started. Nothing happens until the result is iterated.
+        """
         for step in sorted(set(saved) - self._seen_steps):
             self._seen_steps.add(step)
             try:
@@ -64,7 +67,7 @@ class AfterCheckpointHook:
                 yield f"{what}: see {self._log_path(step)}"
 
     def _start(self, step: int, checkpoint: Path) -> None:
-        """Start the command for one checkpoint, unless it has already finished or is still running."""
+        """Start the command in the background, unless it is unset, running or finished, or the checkpoint is gone."""
         command = self._run.manifest().after_checkpoint
         if not command or not checkpoint.exists():  # The checkpoint may have been deleted in the meantime.
             return
@@ -89,6 +92,7 @@ class AlertHook:
     """Runs the user's ``--on-alert`` command for each alert."""
 
     def __init__(self, run: RunDir) -> None:
+        """Read the alert command from the run's manifest."""
         self._run = run
         self._command = run.manifest().on_alert
         self._log_path = run.path / "alerts.log"
@@ -101,7 +105,10 @@ class AlertHook:
         """
 
     def start(self, alerts: Iterable[Finding]) -> None:
-        """Record the results of earlier batches, and start a process that sends ``alerts``, critical ones first."""
+        """Reap earlier senders and, if a command is set, send ``alerts`` from a new process, critical ones first.
+
+        The alerts are silently dropped if the log file cannot be opened or the process cannot be started.
+        """
         self._reap_senders()
         batch = sorted(alerts, key=lambda alert: alert.severity != "critical")
         if not (batch and self._command):
@@ -130,7 +137,10 @@ class AlertHook:
                     append_events(self._run.guardian_events, event)
 
     def close(self) -> None:
-        """Wait briefly for outstanding alerts, which may explain why the run ended."""
+        """Wait up to a minute for outstanding alerts and record the results, leaving unfinished senders running.
+
+        The last alerts may explain why the run ended.
+        """
         queued = max(0, sum(self._running.values()) - 1)
         timeout = CLOSE_TIMEOUT_SECONDS + min(queued * QUEUED_ALERT_SECONDS, MAX_QUEUE_SECONDS)
         wait_until(lambda: all(process.poll() is not None for process in self._running), timeout)
@@ -147,7 +157,7 @@ def send_test_alert(command: str) -> str:
 
 
 def run_alert_command(command: str, variables: Mapping[str, str], timeout: int) -> tuple[int, str]:
-    """Run the alert command once, and return its exit code and output."""
+    """Run the alert command in a shell, killing it after ``timeout`` seconds, and return ``(exit code, output)``."""
     with open_memory_file() as log:
         code = _spawn_command(command, log, variables, seconds=timeout).wait()
         log.seek(0)
@@ -177,7 +187,7 @@ def _spawn_command(
     lock: Lock | None = None,
     seconds: int = 0,
 ) -> subprocess.Popen[bytes]:
-    """Start a user command in a new session, with `main` as its wrapper.
+    """Start a user's shell command in a new session, with `main` as its wrapper, and return without waiting.
 
     Args:
         variables: Environment variables that describe the checkpoint or alert.
@@ -197,7 +207,10 @@ def _spawn_command(
 
 
 def main() -> None:
-    """Run the command for `_spawn_command` at low priority, and exit with its exit code."""
+    """Run the shell command for `_spawn_command` at low priority, remove its mark file, and exit with its exit code.
+
+    A command with a mark first waits for the lock of the mark's directory. A timeout kills the whole process group.
+    """
     mark, seconds, command = sys.argv[1:]
     os.nice(10)
     if mark:

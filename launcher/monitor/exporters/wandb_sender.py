@@ -38,7 +38,10 @@ class WandbSender:
         self._has_failed = False
 
     def publish(self, state: RunState, findings: Sequence[Finding], new: Sequence[Finding]) -> None:
-        """Send the critical alerts and replica losses in ``new`` to W&B, and log the metrics if a row is due."""
+        """Send critical alerts and replica losses from ``new`` and any due metrics, if this monitor gets the lock.
+
+        The first call that gets the lock starts the W&B run. Without the lock, the alerts are dropped.
+        """
         self._wandb = self._wandb or self._try_start_run()
         if self._wandb is None:
             return
@@ -61,7 +64,7 @@ class WandbSender:
             self._wandb.log(row, int(self._logged_at - self._run_created_at))
 
     def _try_start_run(self) -> WandbRun | None:
-        """Take the lock and start the W&B run, or return None if the lock is unavailable.
+        """Take the lock, set W&B's environment defaults and start the W&B run, or return None without the lock.
 
         `publish` keeps retrying, because the monitor that holds the lock may exit.
         """
@@ -91,6 +94,7 @@ class WandbSender:
         return started
 
     def close(self) -> None:
+        """Finish the W&B run if one was started, marking it as failed if the training failed, and release the lock."""
         self._stack.close()
 
 

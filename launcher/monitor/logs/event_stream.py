@@ -22,6 +22,8 @@ _ROTATION_SUFFIX = re.compile(r"(?:[.-]\d+)*(?:\.(?:gz|bz2|xz))?$")
 
 
 class LogFile:
+    """One log file that is read incrementally and parsed into events."""
+
     def __init__(
         self, path: Path, reader: LighthouseLogParser | TextLogParser | None = None, clock_offset: float | None = None
     ) -> None:
@@ -107,6 +109,7 @@ class RunDirSource(EventSource):
         self._has_listed = False
 
     def _discover_files(self) -> None:
+        """List the run directory to add new logs, drop deleted ones and set ``has_finished``, recording any error."""
         try:
             names = set(os.listdir(self._folder))
         except OSError as error:
@@ -131,6 +134,7 @@ def _log_sort_key(name: str) -> tuple[int, str, bool]:
 
 
 def _make_log_file(path: Path) -> LogFile | None:
+    """Return a `LogFile` with the parser that the file name calls for, or None if the file is not a log."""
     base_name = unrotated_name(path.name)
     if base_name.startswith("lighthouse."):
         return LogFile(path, None if base_name.endswith(".jsonl") else LighthouseLogParser())

@@ -28,7 +28,7 @@ ORDER_SAMPLE_LINES = 200
 
 
 def is_reversed(block: bytes) -> bool:
-    """Return True if the lines are in reverse chronological order, as in an export from Grafana or Kibana."""
+    """Guess from sampled timestamps whether the lines are newest first, as in an export from Grafana or Kibana."""
     lines = block.split(b"\n")
     times = [
         time_in(line[:TIMESTAMP_SEARCH_BYTES].decode(errors="replace"))
@@ -58,7 +58,7 @@ class LineReader:
     """Reads one log file and tracks the position between reads."""
 
     def __init__(self, path: Path, *, is_static: bool = False) -> None:
-        """Set ``is_static`` if the file may be an export from another program, whose lines may be in reverse order."""
+        """Prepare to read ``path``, checking for reversed line order (as in an export) only if ``is_static`` is set."""
         self._path = path
         self._is_static = is_static
         self._offset = 0
@@ -94,7 +94,7 @@ class LineReader:
                 self._read_size *= 16  # With many replica groups, one line can be a megabyte long.
 
     def _read_chunk(self) -> tuple[bytes, int]:
-        """Return the next chunk and the file size. Resets the offset if the file was replaced or truncated."""
+        """Return ``(next chunk, file size)``, restarting from the top if the file was replaced or truncated."""
         with self._path.open("rb", buffering=0) as file:
             stat = os.fstat(file.fileno())
             was_replaced = self._inode not in (None, stat.st_ino) or stat.st_size < self._offset
@@ -104,7 +104,7 @@ class LineReader:
             return os.pread(file.fileno(), self._read_size, self._offset), stat.st_size
 
     def _read_converted_lines(self) -> Iterator[bytes]:
-        """Yield all lines of a compressed, UTF-16 or reversed file, and nothing for a plain file.
+        """Yield a compressed, UTF-16 or reversed file as blocks of plain lines, and nothing for a plain file.
 
         Such a file is assumed not to grow, so it is read only once.
         """

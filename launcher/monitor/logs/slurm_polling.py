@@ -24,7 +24,7 @@ IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0
 
 
 def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> ClusterStatus:
-    """Query Slurm, probe the run's lighthouse, and check whether its disk is full.
+    """Query Slurm, probe the run's lighthouse and check for a full disk, returning errors in the result.
 
     Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node data uses
     `NODE_CACHE_SECONDS` instead. A failed query is reported in the result's ``problem`` field.
@@ -50,9 +50,10 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
 
 
 def _probe_lighthouse(run: RunDir) -> str:
-    """Return why the run's lighthouse does not respond, looking up its current address in case it has moved.
+    """Contact the run's lighthouse and return why it does not respond, or an empty string if no problem is found.
 
-    Returns an empty string if it responds, if the run has no lighthouse, or if the run's files are unavailable.
+    The address is looked up each time, in case the lighthouse has moved. The result is also empty if the run has no
+    lighthouse or its files are unavailable.
     """
     with contextlib.suppress(KitError, OSError):
         manifest = run.manifest()
@@ -67,14 +68,14 @@ def _probe_lighthouse(run: RunDir) -> str:
 
 
 def events_from_status(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield events for the requeues, node failures and suspensions in ``status`` that ``state`` does not
-    reflect yet."""
+    """Yield events for the requeues, node failures and suspensions in ``status`` that are new to ``state``."""
     yield from _requeue_events(state, status)
     yield from _node_failure_events(state, status)
     yield from _suspension_events(state, status)
 
 
 def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
+    """Yield a ``queued`` event for each launched group whose task is pending again, unless it is requeued or done."""
     known = (GroupState.REQUEUED, GroupState.DONE)
     for job in status.jobs:
         group = None if job.task is None else state.groups.get(job.task)
@@ -101,7 +102,7 @@ def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Eve
 
 
 def _suspension_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield an event for each lost group whose task Slurm suspended to run other jobs."""
+    """Yield an event for each lost group whose task Slurm suspended, unless the loss already counts as a preemption."""
     suspended = [job for job in status.jobs if job.state == "SUSPENDED" and job.task is not None]
     for job in suspended:
         incident = state.unresolved_incident(job.task)

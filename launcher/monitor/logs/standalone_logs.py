@@ -43,6 +43,7 @@ class StandaloneLogSource(EventSource):
     """
 
     def __init__(self, lighthouse: Path | None, others: Sequence[Path]) -> None:
+        """Read the files to classify them by content and estimate clock offsets; ``lighthouse`` is only a hint."""
         first_blocks = {path: _read_first_block(path) for path in filter(None, (lighthouse, *others))}
         self._is_torchft_log = any(not block or _TORCHFT_MARKER.search(block) for block in first_blocks.values())
 
@@ -70,13 +71,17 @@ class StandaloneLogSource(EventSource):
         self.clock_offsets = offsets
 
     def read_new_events(self, *, final: bool) -> Iterator[Event]:
+        """Yield the new events and, unless ``final`` is set, changes in the lighthouse's shortage of groups."""
         yield from super().read_new_events(final=final)
         for log in self._logs:
             if isinstance(log.reader, LighthouseLogParser) and not final:
                 yield from log.reader.shortage_changes()
 
     def _validate_files(self) -> None:
-        """Record logs without events, so that unrelated files do not look like a healthy run."""
+        """Record logs without events, as read errors if no file looks like torchft output.
+
+        This keeps unrelated files from looking like a healthy run.
+        """
         with_events = {log.path for log in self._logs if log.has_events}
         silent = {str(log.path) for log in self._logs if log.path not in with_events} - self.read_errors.keys()
         if not with_events and not self._is_torchft_log:
@@ -100,7 +105,7 @@ def _read_first_block(path: Path) -> bytes:
 
 
 def estimate_clock_offsets(lighthouses: Sequence[Path], others: Sequence[Path]) -> dict[Path, float]:
-    """Return the seconds by which each replica group log is ahead of the lighthouse log, omitting small offsets.
+    """Read the logs and estimate the seconds by which each group log leads the lighthouse log, omitting small offsets.
 
     Without a lighthouse log, the reference is the first replica group log that contains a commit.
     """
@@ -132,7 +137,7 @@ def _median_offsets(
 
 
 def _first_number_times(paths: Sequence[Path], pattern: re.Pattern[bytes]) -> dict[Path, dict[int, float]]:
-    """Return the first step numbers or quorum IDs that ``pattern`` matches in each log, with their times."""
+    """Read each log and map its first `MAX_CLOCK_SAMPLES` matches of ``pattern`` (steps or quorum IDs) to times."""
     return {path: dict(islice(_scan_numbers(path, pattern), MAX_CLOCK_SAMPLES)) for path in paths}
 
 
@@ -152,10 +157,9 @@ def _lighthouse_times(
 
 
 def _scan_numbers(path: Path, pattern: re.Pattern[bytes], marker: bytes = b"") -> Iterator[tuple[int, float]]:
-    """Yield each number that ``pattern`` captures in a log, with the time of its line.
+    """Read a log and yield ``(number, time of its line)`` for each match of ``pattern``, ignoring read errors.
 
-    Only lines that contain ``marker`` near their start count. Read errors are ignored here, because `LogFile` reports
-    them.
+    Only lines with a timestamp and with ``marker`` near their start count. `LogFile` reports the read errors.
     """
     with contextlib.suppress(OSError):
         for lines, _ in LineReader(path, is_static=True).read_blocks():

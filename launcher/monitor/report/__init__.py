@@ -18,7 +18,7 @@ __all__ = ["RunHistory", "read_history", "render_html", "write_report"]
 
 
 def write_report(run: RunDir) -> Path:
-    """Write the HTML report of a finished or active run, and return its path.
+    """Read a run's logs, query Slurm, write the HTML report, and return its path.
 
     The report goes to the current directory if the run directory is not writable.
     """

@@ -63,7 +63,7 @@ CHARTS = {
 
 
 def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> str:
-    """Save a workspace in W&B and return its URL.
+    """Save a new workspace on the W&B server and return its URL, or raise KitError or UsageError.
 
     It shows the named run with one line per replica group or, if ``run`` is empty, all runs with one line each.
     """
@@ -96,6 +96,7 @@ def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> s
 
 
 def build_workspace(run: str, entity: str, project: str, *, is_user_code: bool = False) -> Any:
+    """Return an unsaved W&B workspace with `CHARTS` for one run, or for all runs if ``run`` is empty."""
     import wandb_workspaces.reports.v2 as reports
     import wandb_workspaces.workspaces as workspaces
 

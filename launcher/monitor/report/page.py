@@ -67,6 +67,8 @@ def render_html(history: RunHistory) -> str:
 
 
 def _load_template() -> jinja2.Template:
+    """Load the report template, configured to sanitize and HTML-escape the strings that it prints."""
+
     def finalize(value: Any) -> Any:
         return sanitize_text(value) if type(value) is str else value
 
@@ -97,6 +99,7 @@ def format_checkpoint_steps(steps: Sequence[int]) -> str:
 
 
 def _describe_status(state: RunState) -> str:
+    """Describe an unfinished run: the step at which it was cancelled, or the number of groups in each state."""
     if state.cancelled:
         return f"cancelled at {state.step_unit} {state.step}"
     counts = Counter(group.state.value.lower() for group in state.groups.values())
@@ -104,7 +107,7 @@ def _describe_status(state: RunState) -> str:
 
 
 def _incidents_to_show(state: RunState) -> Sequence[Incident]:
-    """Return the incidents to show, latest first. Failures take priority over a long run's many planned exits."""
+    """Return up to `MAX_INCIDENTS_SHOWN` incidents, latest first, preferring failures to planned exits."""
     failures_first = sorted(state.incidents, key=lambda incident: (incident.is_planned, -incident.opened_at))
     return sorted(failures_first[:MAX_INCIDENTS_SHOWN], key=lambda incident: -incident.opened_at)
 
@@ -133,7 +136,7 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
 
 
 def median_startup_phases(state: RunState) -> dict[str, float]:
-    """Return the seconds per startup phase of the median recovery or, if there was none, the median first start."""
+    """Return the seconds per startup phase of the median recovery or, without any, of the median latest attempt."""
     recoveries = [
         {"waiting for the restart": max(0.0, incident.started_at - incident.first_sign), **incident.startup_phases}
         for incident in state.incidents

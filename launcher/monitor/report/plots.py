@@ -60,7 +60,7 @@ def plot_loss(
     outages: Sequence[tuple[float, float]],
     validation: Mapping[str, Mapping[int, float]] = MappingProxyType({}),
 ) -> Markup:
-    """Plot the training and validation losses by step, shading the step ranges in ``outages``."""
+    """Return an SVG plot of the training and validation losses by step, shading the step ranges in ``outages``."""
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(WIDTH, CURVE_HEIGHT), layout="constrained")
         axes = figure.subplots()
@@ -75,6 +75,7 @@ def plot_loss(
 
 
 def _sorted_points(losses: Mapping[int, float]) -> tuple[list[int], list[float]]:
+    """Return ``(steps, losses)`` as two lists sorted by step."""
     steps = sorted(losses)
     return steps, [losses[step] for step in steps]
 
@@ -86,7 +87,7 @@ def plot_timeline(
     outages: Sequence[tuple[float, float]],
     zone: datetime.tzinfo | None,
 ) -> Markup:
-    """Plot an activity bar for each replica group above the run's throughput, on a shared time axis.
+    """Return an SVG plot with an activity bar for each replica group above the run's throughput over time.
 
     Each item of ``speeds`` is the end time of a measurement interval and its value. ``outages`` are the time ranges in
     which a replica group was missing.

@@ -87,6 +87,7 @@ def read_history(run: RunDir) -> RunHistory:
 
 
 def _checkpoints_by_location(run: RunDir) -> dict[str, list[int]]:
+    """List the run's checkpoint steps on disk and in object storage, omitting locations that have none."""
     folder = run.checkpoints
     on_disk = [step for step, _ in list_checkpoints(folder)]
     locations = {str(folder): on_disk, **copier.uploaded_steps(run)}
@@ -103,7 +104,7 @@ class _HistoryRecorder:
     changes: dict[int, list[tuple[float, str]]] = field(default_factory=dict)
 
     def record_event(self, state: RunState, event: Event) -> None:
-        """Record an event. ``state`` is the run's state after the event was applied."""
+        """Record the activity changes, step progress and losses of an event that was already applied to ``state``."""
         may_have_changed = state.groups if event.replica is None else [event.replica]
         for replica in may_have_changed:
             activity = _activity_label(state, replica)

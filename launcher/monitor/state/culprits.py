@@ -27,6 +27,7 @@ class StackSummary:
 
     @property
     def who(self) -> str:
+        """A label such as ``rank 3`` or ``ranks 0-3: is stopped``."""
         name = f"rank {self.ranks}" if self.ranks.isdigit() else f"ranks {self.ranks}"
         return f"{name}: {self.trouble}" if self.trouble else name
 

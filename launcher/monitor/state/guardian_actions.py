@@ -10,6 +10,8 @@ from launcher.slurm import Job
 
 
 class ActionKind(NamedTuple):
+    """The notice text and retry delay of one kind of guardian action."""
+
     log_text: str
     """The text that follows the group's name in the notice."""
     retry_seconds: float
@@ -30,6 +32,8 @@ ACTIONS = {
 
 
 class GuardianAction(NamedTuple):
+    """An action that the guardian has chosen for one replica group, with its reason."""
+
     kind: str
     """A key of `ACTIONS`."""
     replica: int

@@ -37,6 +37,7 @@ class TrainingProgress:
     """Completion time and number of each recent step."""
 
     def record_step(self, t: float, step: int) -> None:
+        """Add a speed sample and drop expired ones, ignoring a step or time that is not later than the previous one."""
         if self.step_times:
             latest_t, latest_step = self.step_times[-1]
             if step <= latest_step or t <= latest_t:

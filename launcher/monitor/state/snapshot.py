@@ -57,4 +57,5 @@ class Snapshot:
 
     @property
     def run(self) -> str:
+        """The name of the run."""
         return self.state.manifest.run

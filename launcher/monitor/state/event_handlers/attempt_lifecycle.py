@@ -34,11 +34,13 @@ def on_launch(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def on_rank_start(state: RunState, group: GroupStatus, event: Event) -> None:
+    """Update the known number of ranks per group, and record the end of the ``imports`` startup phase."""
     state.weights.ranks = max(state.weights.ranks, event.get("rank", 0) + 1)
     group.latest_attempt.record_startup_phase("imports", event.t)
 
 
 def on_model_ready(state: RunState, group: GroupStatus, event: Event) -> None:
+    """Record the end of the ``model`` startup phase."""
     group.latest_attempt.record_startup_phase("model", event.t)
 
 
@@ -46,7 +48,7 @@ def on_model_ready(state: RunState, group: GroupStatus, event: Event) -> None:
 
 
 def on_hang(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Report a hang that the group's launcher diagnosed before stopping the ranks."""
+    """Return the notice for a hang that the group's launcher diagnosed before stopping the ranks."""
     return f"{group.name} hung: {event.get('text')}"
 
 
@@ -64,11 +66,12 @@ def on_blocking_rank(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def on_leave(state: RunState, group: GroupStatus, event: Event) -> None:
+    """Flag the attempt as leaving the run on request, without changing the group's state yet."""
     group.latest_attempt.has_left = True
 
 
 def on_training_end(state: RunState, group: GroupStatus, event: Event) -> None:
-    """Record that a rank reached the last step. If the group has a launcher, its exit event sets the final state."""
+    """Mark the attempt as ended cleanly, and the group as DONE if it has no launcher to report its exit."""
     group.latest_attempt.ended_cleanly = True
     if not group.attempt:
         group.set_state(GroupState.DONE, event.t)
@@ -160,12 +163,13 @@ def _describe_failure(group: GroupStatus, event: Event) -> str:
 
 
 def _exit_reason(event: Event) -> str:
+    """Return an exit event's reason, followed by the location of the full output if the event has one."""
     output = event.get("output")
     return f"{event.get('reason')}; full output: {output}" if output else str(event.get("reason"))
 
 
 def on_fenced(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Report that an earlier attempt was fenced: it detected a newer attempt of its group and exited."""
+    """Return the notice that an earlier attempt detected a newer attempt of its group and exited."""
     old = f"its stale instance (attempt {event.get('attempt')}) on {event.get('host')}"
     return f"{group.name}: {old} was fenced"
 
@@ -174,7 +178,7 @@ def on_fenced(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def on_requeued(state: RunState, group: GroupStatus, event: Event) -> str | None:
-    """Mark the group as requeued, and open an incident if it was still training."""
+    """Mark the group as requeued and open an incident if it was training, unless it is done or the event is stale."""
     if group.state is GroupState.DONE or event.t < group.latest_attempt.launched_at:
         return None
 

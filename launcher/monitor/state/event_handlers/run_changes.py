@@ -47,13 +47,14 @@ def on_drill(state: RunState, event: Event) -> str:
 
 
 def on_cancel(state: RunState, event: Event) -> str:
+    """Mark the run as cancelled and return the notice."""
     state.cancelled = True
     who = f" by {event.get('by')}" if event.get("by") else ""
     return f"the run was cancelled{who} at {state.step_unit} {state.step}"
 
 
 def on_checkpoint_hook_failure(state: RunState, event: Event) -> str:
-    """Report that the user's ``--after-checkpoint`` command failed."""
+    """Return the notice for a failure of the user's ``--after-checkpoint`` command."""
     return str(event.get("problem"))
 
 
