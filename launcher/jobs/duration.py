@@ -46,9 +46,9 @@ class ThroughputEstimate:
 def describe_duration(
     settings: Settings, training: PreflightResult, measured_bandwidth: Mapping[str, float] = MappingProxyType({})
 ) -> Iterator[str]:
-    """Yield the estimated training time, followed by hints for reducing it.
+    """Yield a message with the estimated training time and then speedup hints, or nothing if it is unknown.
 
-    Yields nothing if the number of steps or the throughput is unknown.
+    The estimate requires the number of steps and a measured or typical throughput.
 
     Args:
         measured_bandwidth: Bytes per second that each rank sends over each backend in `BACKEND_LABELS`, if that was
@@ -86,6 +86,7 @@ def _gpus_per_group(settings: Settings) -> int:
 
 
 def _build_step_model(settings: Settings, training: PreflightResult, speed: float) -> StepCostModel:
+    """Return the run's step cost model, where ``speed`` is the compute-only tokens per second per GPU."""
     return StepCostModel(
         groups=settings.replicas,
         micro_batches=training.micro_batches,
@@ -96,10 +97,9 @@ def _build_step_model(settings: Settings, training: PreflightResult, speed: floa
 
 
 def _gradient_bytes(settings: Settings, training: PreflightResult) -> float:
-    """Return the size in bytes of one group's gradients.
+    """Return the size in bytes of one group's gradients, assuming one parameter if the count is unknown.
 
-    If the parameter count is unknown, 1 is used. The size then cancels out, because the bandwidth is derived from an
-    earlier run's transfer time.
+    The assumed size cancels out, because the bandwidth is then derived from an earlier run's transfer time.
     """
     return GRADIENT_BYTES_PER_PARAMETER.get(settings.sums, 4.0) * (training.parameters or 1)
 
@@ -180,7 +180,7 @@ def _estimated_throughput(
 
 
 def _measured_throughput(settings: Settings, training: PreflightResult) -> ThroughputEstimate | None:
-    """Return the throughput measured by the latest run with the same model and GPU type, or None if there is none."""
+    """Return the throughput from the events of a recent run with the same model and GPU type, or None."""
     outputs = Outputs(settings.outputs)
     for run in reversed(outputs.runs()[-MAX_RUNS_SEARCHED:]):
         try:
@@ -194,6 +194,8 @@ def _measured_throughput(settings: Settings, training: PreflightResult) -> Throu
 
 
 def _has_same_model_and_gpu(manifest: Manifest, settings: Settings, training: PreflightResult) -> bool:
+    """Return True if an earlier run has the same model section, model and seq_len flags, device and GPU type."""
+
     def model(flags: tuple[str, ...]) -> list[str]:
         return sorted(flag for flag in flags if flag.startswith(("--model.", "--training.seq_len")))
 
@@ -208,6 +210,7 @@ def _has_same_model_and_gpu(manifest: Manifest, settings: Settings, training: Pr
 def _throughput_from_events(
     events: Sequence[Event], manifest: Manifest, settings: Settings, training: PreflightResult
 ) -> ThroughputEstimate | None:
+    """Estimate the new run's throughput from an earlier run's latest events, or return None if they have none."""
     latest = {event.kind: event for event in events}
     metrics, network = latest.get("metrics"), latest.get("network")
     if metrics is None or not metrics.get("tokens_per_second"):

@@ -20,6 +20,7 @@ LOW_PRIORITY_FLAG = "--nice=1000000"
 
 
 def check_idle_settings(settings: Settings) -> None:
+    """Raise UsageError if ``--up-to`` or ``--idle-flags`` conflicts with the other settings."""
     if not settings.up_to:
         if settings.idle_flags:
             raise UsageError(
@@ -41,7 +42,10 @@ def check_idle_settings(settings: Settings) -> None:
 
 
 def extra_sbatch_flags(settings: Settings) -> list[str]:
-    """Return the additional sbatch flags for groups on idle nodes. Append them: sbatch uses a flag's last value."""
+    """Return the additional sbatch flags for groups on idle nodes, or an empty list without ``--up-to``.
+
+    Append them to the other flags, because sbatch uses a flag's last value.
+    """
     return [LOW_PRIORITY_FLAG, *settings.idle_flags] if settings.up_to else []
 
 

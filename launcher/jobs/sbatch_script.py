@@ -29,8 +29,7 @@ from launcher.own_command.shell_script import MULTI_NODE_LAUNCH_PATTERN, SHELLS,
 from launcher.settings import SBATCH_FLAGS, Settings, without_job_variables
 from launcher.slurm import Slurm
 
-#: Options that make the launcher start the command on every node from its built-in job script, as it does for
-#: containers.
+#: Options that make the launcher start the command on every node from its built-in job script, as for containers.
 GROUP_OPTIONS = {"replicas", "up_to", "nodes_per_replica", "spare_nodes", "ranks_per_node"}
 #: The line inserted before the script's first command. The marker variable prevents a second re-execution.
 REEXEC_LINE_TEMPLATE = (
@@ -49,7 +48,7 @@ FIRST_NODE_ONLY_WARNING = (
 
 
 def prepare_command(argv: Sequence[str]) -> list[str]:
-    """Return a command that can be executed directly, reading a shell's script from stdin if necessary.
+    """Return a directly executable command, saving stdin to a temporary script if the command is a bare shell.
 
     Leading ``NAME=value`` assignments get an ``env`` prefix. For ``submit -- bash < job.sh``, stdin is saved to a
     temporary file, which is deleted when this process exits.
@@ -85,7 +84,7 @@ def sbatch_directives(text: str) -> list[str]:
 
 
 def runs_on_each_node(text: str, explicit: Collection[str]) -> bool:
-    """Return True if the launcher must start the job script on every node.
+    """Guess from the options and the script's text whether the launcher must start the script on every node.
 
     That is the case if the user passed one of `GROUP_OPTIONS`, or if the script has a multi-node torchrun but does not
     start it on the other nodes. Under plain sbatch, that torchrun would wait for them in its rendezvous.
@@ -104,7 +103,7 @@ def requested_node_count(text: str) -> int:
 
 
 def per_node_settings(text: str, explicit: Collection[str]) -> dict[str, Any]:
-    """Return the settings for a job script that is started on every node, including its ``#SBATCH`` directives."""
+    """Return the settings for a job script that starts on every node, or raise UsageError if it requests an array."""
     directives = sbatch_directives(text)
     requested = ParsedFlags.parse(directives).values
     if requested.get("array", requested.get("a", "0")) != "0":
@@ -165,10 +164,10 @@ def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit
 def submit_job_script(
     argv: Sequence[str], text: str, settings: Settings, explicit: Collection[str], echo: Echo, *, dry_run: bool
 ) -> None:
-    """Submit a job script, create its run directory, and start its guardian.
+    """Submit a job script and, unless it is a job array, create its run directory and start its guardian.
 
-    If the script is a job array, each task creates a separate run when it starts, and no guardian is started here. With
-    ``dry_run``, only print the sbatch command and whether Slurm would accept it.
+    Each task of a job array creates a separate run when it starts. With ``dry_run``, nothing is submitted: the outputs
+    directory is created, and the sbatch command is printed with Slurm's verdict on it.
     """
     nodes = requested_node_count(text)
     if nodes > 1 and not MULTI_NODE_LAUNCH_PATTERN.search(text):

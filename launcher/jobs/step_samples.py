@@ -13,7 +13,10 @@ from launcher.run import RunDir
 
 
 def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
-    """Print a step's samples with their source files. Samples are truncated unless ``full`` is set."""
+    """Rebuild and print a step's samples with their source files, or raise UsageError if that is impossible.
+
+    Samples are truncated unless ``full`` is set. SIGPIPE is reset to its default action for the whole process.
+    """
     manifest = run.manifest()
     if not manifest.tokens_per_step or manifest.steps is None:
         raise UsageError(

@@ -23,6 +23,8 @@ MIN_GROUPS = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkModel:
+    """The bandwidth of a network that carries gradients, and how far its transfers overlap with compute."""
+
     name: str
     bandwidth: float
     """Bytes per second that each node sends."""
@@ -36,6 +38,8 @@ class NetworkModel:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepCostModel:
+    """Estimates the compute time and the gradient wait time of one step."""
+
     groups: int
     micro_batches: int
     """Micro-batches per step, divided among the groups, or 0 if every group computes an equal share."""
@@ -48,6 +52,7 @@ class StepCostModel:
 
     @property
     def compute_seconds(self) -> float:
+        """Compute time per step of the group with the most micro-batches."""
         if not self.micro_batches:
             return self.total_compute_seconds / self.groups
         return self.total_compute_seconds * math.ceil(self.micro_batches / self.groups) / self.micro_batches
@@ -63,6 +68,7 @@ class StepCostModel:
         return (max(0.0, sending - hidden) + SYNC_OVERHEAD_SECONDS) / self.sync_every
 
     def seconds(self, network: NetworkModel) -> float:
+        """Return the average step time: compute time plus waiting time."""
         return self.compute_seconds + self.wait_seconds(network)
 
     def wait_fraction(self, network: NetworkModel) -> float:
@@ -99,7 +105,8 @@ class SpeedupOption:
 def speedup_options(step: StepCostModel, network: NetworkModel) -> Iterator[SpeedupOption]:
     """Yield up to one larger-batch and one larger-group option if the wait exceeds `MAX_WAIT_FRACTION`.
 
-    Each option uses the smallest factor that is sufficient, or else the largest that is possible.
+    Each option uses the smallest factor that is sufficient, or else the largest that is possible. Nothing is yielded if
+    ``step.micro_batches`` is 0.
     """
     if step.wait_fraction(network) <= MAX_WAIT_FRACTION or not step.micro_batches:
         return

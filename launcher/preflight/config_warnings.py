@@ -26,6 +26,7 @@ def find_suspicious_values(config: Any) -> Iterator[str]:
 
 
 def _check_learning_rate(config: Any) -> Iterator[str]:
+    """Yield a warning if ``min_lr_factor`` looks like an absolute rate, or if warmup takes over half the run."""
     schedule = config.lr_scheduler
     rate, factor = config.optimizer.lr, schedule.min_lr_factor
     if 0 < factor <= rate:

@@ -109,6 +109,7 @@ def _flag_for_tokenizer(folder: Path) -> str:
 
 
 def _check_dataset(dataset: MixEntry, seq_len: int, source: str, tokenizer: Path) -> Iterator[str]:
+    """Yield a message if a dataset is missing, too short, incomplete, or was made with another tokenizer."""
     try:
         files = token_files(dataset.path)
     except ValueError as error:
@@ -145,7 +146,7 @@ def _command_for_dataset(dataset: MixEntry, tokenizer: Path) -> str:
 
 
 def find_vocabulary_problems(config: Any, vocabulary: int) -> Iterator[str]:
-    """Yield a message for each dataset with token IDs beyond the model's vocabulary size."""
+    """Yield a message for each dataset with token IDs beyond the vocabulary, which may miss some in large files."""
     for name, section in _data_sections(config).items():
         for dataset in _datasets(name, section):
             highest = max(map_in_threads(_max_token_id, token_files(dataset.path)))
@@ -157,7 +158,7 @@ def find_vocabulary_problems(config: Any, vocabulary: int) -> Iterator[str]:
 
 
 def _max_token_id(file: TokenFileInfo) -> int:
-    """Return the largest token ID in a file, or -1 if the file is empty.
+    """Return a file's largest token ID as recorded or else found by sampling, or -1 if the file is empty.
 
     `launcher assets` records this value. Large files from other tools are only sampled, so the result may be too low.
     """

@@ -77,6 +77,7 @@ def with_extra_fields(manager: type[Any]) -> type[Any]:
 
     class Manager(manager):  # type: ignore[misc]
         def _maybe_load_toml(self, args: list[str]) -> dict[str, Any] | None:
+            """Read the config file, converting dataset tables and lists to strings, or return None if it is empty."""
             # torchtitan's own loader accepts only plain UTF-8.
             paths = [arg.partition("=")[2] for arg in args if arg.startswith("--job.config_file=")]
             values: dict[str, Any] = tomllib.loads(text_files.read(Path(paths[0]))) if paths else {}
@@ -89,6 +90,7 @@ def with_extra_fields(manager: type[Any]) -> type[Any]:
             return values or None
 
         def _maybe_add_custom_config(self, args: list[str], values: dict[str, Any] | None) -> type[Any]:
+            """Add the extra fields, validate ``values`` against the resulting class, and store it in ``self.known``."""
             config: type[Any] = super()._maybe_add_custom_config(args, values)
             merged: type[Any] = self._merge_configs(config, ExtraJobConfig)
             field_errors.check_fields(merged, values or {})

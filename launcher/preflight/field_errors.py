@@ -121,6 +121,7 @@ def unknown_field_message(name: str, known: Collection[str]) -> str:
 
 
 def _find_in_other_section(name: str, known: Collection[str]) -> str:
+    """Return the only field in ``known`` that has this name in another section, or "" if there is not exactly one."""
     for suffix in (name, name.partition(".")[2]):
         matches = [candidate for candidate in known if candidate.endswith(f".{suffix}")]
         if len(matches) == 1:

@@ -107,7 +107,7 @@ def fields_set_by(flags: Sequence[str]) -> list[str]:
 
 
 def find_reserved_flags(flags: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Yield each of ``flags`` that is reserved for the launcher, with the alternative for users."""
+    """Yield the field name of each flag that is reserved for the launcher, with the alternative for users."""
     for name in fields_set_by(flags):
         if name in RESERVED_FLAGS:
             yield name, RESERVED_FLAGS[name]

@@ -11,8 +11,7 @@ from typing import Any
 
 from launcher.common.errors import UsageError
 
-#: Where `make recipes` installs torchtitan 0.4. Its package name conflicts with torchtitan 0.2.2, which parses the
-#: settings.
+#: Where `make recipes` installs torchtitan 0.4, whose package name conflicts with the 0.2.2 that parses the settings.
 TITAN4_DIR = Path(sys.prefix, "recipes", "titan4")
 
 
@@ -34,7 +33,10 @@ DEFAULT_RECIPE_CONFIG = "configs/recipe.toml"
 
 
 def recipe_settings(recipe: str, config: str, flags: Sequence[str]) -> dict[str, Any]:
-    """Return the settings that select a recipe as the model. An empty ``config`` selects `DEFAULT_RECIPE_CONFIG`."""
+    """Return the settings that select ``recipe`` as the model, or raise UsageError if it is not ``module:function``.
+
+    An empty ``config`` selects `DEFAULT_RECIPE_CONFIG`.
+    """
     if not re.fullmatch(r"\w+(\.\w+)*:\w+", recipe):
         example = "torchtitan_recipes.models.llama3:llama3_8b"
         raise UsageError(

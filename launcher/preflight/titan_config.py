@@ -32,7 +32,7 @@ _cached_modules: dict[str, ModuleType] = {}
 
 
 def load_toml(file: Path) -> dict[str, Any]:
-    """Return a config file's raw contents. Raises UsageError if the file is missing or malformed."""
+    """Return a config file's parsed TOML, or raise UsageError if the file is missing or malformed."""
     text = ""
     try:
         text = text_files.read(file)
@@ -55,7 +55,7 @@ def load_toml(file: Path) -> dict[str, Any]:
 
 
 def parse_job_config(file: Path, flags: Sequence[str]) -> Any:
-    """Return torchtitan's ``JobConfig`` for a config file and the flags that override it."""
+    """Parse a config file and its overriding flags into torchtitan's ``JobConfig``, or raise UsageError."""
     output = io.StringIO()
     try:
         with _config_manager_without_torch() as manager, warnings.catch_warnings(), contextlib.redirect_stderr(output):
@@ -143,7 +143,7 @@ def _stub_packages() -> None:
 
 
 def _import_manager() -> Any:
-    """Import torchtitan's ``ConfigManager``, stubbing torch, which its module imports but does not use."""
+    """Import and return ``ConfigManager`` with torch stubbed, and add the config classes to ``torchtitan.config``."""
     torch = sys.modules.setdefault("torch", ModuleType("torch"))
     try:
         from torchtitan.config import job_config, manager

@@ -39,7 +39,10 @@ class ModelCheckResult(NamedTuple):
 
 
 def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> ModelCheckResult:
-    """Build the model in a subprocess, as one of ``ranks`` ranks would. ``flags`` override the config file."""
+    """Build the model in a subprocess and return its problems and size, or a "skipped" note if the subprocess fails.
+
+    The subprocess acts as one of ``ranks`` ranks, and is given `CHECK_TIMEOUT_SECONDS`. ``flags`` override the file.
+    """
     command = [sys.executable, "-m", "launcher.train.model_check", str(ranks)]
     command.append("cpu" if settings.device == "cpu" else settings.gpu_type or DEFAULT_GPU_TYPE)
     extra_flags = ["--fault_tolerance.enable"] if settings.replicas else []  # The tasks get this flag too.

@@ -17,7 +17,7 @@ CHECKPOINT_SETTINGS = ("keep_every", "storage", "after_checkpoint")
 
 
 def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
-    """Yield one warning per command-line option that does not apply to ``kind``, and one for all other sources."""
+    """Yield a warning for each command-line option that does not apply to ``kind``, then one for inherited settings."""
     inherited: dict[str, list[str]] = {}
     for name, kinds in APPLICABLE_KINDS.items():
         source = settings.source_of(name)
@@ -52,4 +52,5 @@ def _differs_from_default(settings: Settings, name: str) -> bool:
 
 
 def _option(name: str) -> str:
+    """Return how messages refer to a setting: as its command-line flag, or as "the config file"."""
     return "the config file" if name == "config" else f"--{name.replace('_', '-')}"

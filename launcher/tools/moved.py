@@ -20,7 +20,7 @@ SHEBANG_TEMPLATE = "#!/bin/sh\n'''exec' \"{}\" \"$0\" \"$@\"\n' '''"
 
 
 def old_path(environment: Path) -> Path:
-    """Return the environment's path as recorded in its activate script."""
+    """Source the environment's activate script in bash, and return the path that it sets."""
     command = ["bash", "-c", 'source "$0" && echo "$VIRTUAL_ENV"', str(environment / "bin/activate")]
     return Path(subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip())
 
@@ -36,7 +36,7 @@ def files_to_rewrite(environment: Path) -> Iterator[Path]:
 
 
 def relocate_environment(environment: Path) -> bool:
-    """Rewrite the paths in a moved environment. Returns False if it has not moved."""
+    """Rewrite the paths in a moved environment's files and return True, or return False if it has not moved."""
     old = old_path(environment)
     if old.exists() and old.samefile(environment):
         return False

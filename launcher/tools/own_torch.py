@@ -23,6 +23,7 @@ REPETITIONS = 5
 
 
 def main(backends: str, ranks: int, nodes: int, node: int) -> None:
+    """Print torch's version and GPU count, then spawn the all-reduce benchmark if there are several ranks."""
     import torch
 
     if "nccl" in backends:
@@ -35,11 +36,12 @@ def main(backends: str, ranks: int, nodes: int, node: int) -> None:
 
 
 def emit(**facts: Any) -> None:
+    """Print ``facts`` as one JSON line."""
     print(json.dumps(facts), flush=True)
 
 
 def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, node: int) -> None:
-    """Run one rank of the all-reduce benchmark. Rank 0 prints the bandwidth per backend.
+    """Join a process group and run one rank of the collective all-reduce benchmark; rank 0 prints the bandwidths.
 
     All ranks reduce at the same time. With several nodes, each rank reduces with the same local rank on the other
     nodes, as replica groups do.
@@ -73,6 +75,7 @@ def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, no
 
 
 def time_allreduce(tensor: Any, peers: Any) -> float:
+    """Run a collective all-reduce among ``peers``, and return the seconds until it completed."""
     import torch.distributed as dist
 
     start = time.monotonic()

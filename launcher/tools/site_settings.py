@@ -40,7 +40,10 @@ class Weakness:
 
 
 def find_weaknesses(config: Mapping[str, str]) -> Iterator[Weakness]:
-    """Check the output of `scontrol show config`. A key that this Slurm version lacks has its default value."""
+    """Yield each setting in the parsed output of `scontrol show config` that weakens recovery.
+
+    A key that this Slurm version lacks is assumed to have its default value.
+    """
     if config.get("JobRequeue", "").lower() in ("0", "no"):
         yield Weakness(
             "JobRequeue=0",
