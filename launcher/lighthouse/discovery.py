@@ -25,7 +25,7 @@ class NoLighthouseError(UsageError):
 def discover_lighthouse(
     outputs: Outputs, requested_url: str, echo: Callable[[str], None] = print, default_url: str = ""
 ) -> tuple[str, LighthouseDir]:
-    """Select the lighthouse for a run, check that it is reachable, and return its URL and directory.
+    """Select and probe the lighthouse for a run, and return its URL and directory or raise UsageError.
 
     Args:
         requested_url: The URL that the user set. If empty, a published lighthouse is selected.
@@ -63,7 +63,7 @@ def _find_by_url(outputs: Outputs, requested_url: str, echo: Callable[[str], Non
 
 
 def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: str) -> tuple[str, LighthouseDir]:
-    """Return the URL and directory of the only suitable published lighthouse, or fall back to ``default_url``.
+    """Return the URL and directory of the best published lighthouse or of ``default_url``, or raise UsageError.
 
     Lighthouses that were started for a single run are ignored. Among several candidates, reachable ones are preferred,
     then those of the current user.
@@ -107,9 +107,9 @@ def _unusable_reason(url: str) -> str:
 
 
 def find_idle_lighthouse(outputs: Outputs, slurm: Slurm) -> tuple[str, LighthouseDir] | None:
-    """Return the URL and directory of one of this user's lighthouses that is up and idle, or None.
+    """Return the URL and directory of an idle lighthouse of this user, releasing a stale claim, or None.
 
-    Releases the lighthouse's claim if the run that it served has no tasks left.
+    The lighthouse must be up. A claim is stale if its run has no active tasks left.
     """
     for folder, address in reusable_lighthouses(outputs):
         is_up = not (folder.reachability_problem(address.url) or status_problem(address.url))

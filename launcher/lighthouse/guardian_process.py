@@ -41,7 +41,7 @@ class GuardianProcess:
     """Manages the guardian process of one run."""
 
     def __init__(self, command: Sequence[str], run: RunDir, log: Path) -> None:
-        """The run name is appended to ``command``, and the guardian's output is appended to ``log``."""
+        """Prepare to run ``command`` with the run's name appended and its output in ``log``, without starting it."""
         self.run_is_over = False
         self.start_at = 0.0
         """Earliest time of the next start or restart, on the monotonic clock."""
@@ -65,6 +65,7 @@ class GuardianProcess:
                 self._process = start_detached(self._command, log)
 
     def stop(self) -> None:
+        """Terminate the guardian if it is running and wait for it, killing it after `STOP_TIMEOUT_SECONDS`."""
         if self._process is not None:
             terminate_processes([self._process], STOP_TIMEOUT_SECONDS)
 
@@ -79,6 +80,7 @@ def start_standalone(run: RunDir, env: Mapping[str, str]) -> subprocess.Popen[by
 
 
 def guardian_for_run(run: RunDir) -> GuardianProcess:
+    """Return an unstarted `GuardianProcess` that logs to the run directory."""
     return GuardianProcess(guardian_argv(Outputs(run.path.parent.parent)), run, guardian_log_path(run))
 
 
@@ -87,6 +89,7 @@ def guardian_log_path(run: RunDir) -> Path:
 
 
 def main(folder: str) -> None:
+    """Start the guardian of the run in ``folder``, and keep restarting it until it reports that the run is over."""
     guardian = guardian_for_run(RunDir(Path(folder)))
     while not guardian.run_is_over:
         guardian.ensure_running()

@@ -22,7 +22,7 @@ DEFAULT_PORT, PORT_SEARCH_RANGE = 29510, 200
 
 
 def choose_port(outputs: Outputs, host: str, name: str) -> int:
-    """Return the port for a new lighthouse: the default port, or the next free one.
+    """Return the first port from `DEFAULT_PORT` on that is free or that this user's reusable lighthouse holds.
 
     If the search reaches one of this user's running, reusable lighthouses, its port is returned even though it is in
     use, so that starting another one fails. Manually submitted jobs could not choose between two lighthouses, so a
@@ -45,6 +45,7 @@ def choose_port(outputs: Outputs, host: str, name: str) -> int:
 
 
 def _is_port_free(host: str, port: int) -> bool:
+    """Test whether a port is free by briefly listening on it."""
     with contextlib.suppress(OSError):
         open_listener(listen_address(host), port).close()
         return True
@@ -52,7 +53,7 @@ def _is_port_free(host: str, port: int) -> bool:
 
 
 def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: str) -> LighthouseDir:
-    """Return the lighthouse that `lighthouse down` should stop when the user names none.
+    """Return this user's only lighthouse on this machine or else ``default``, or raise UsageError if ambiguous.
 
     The candidates are this user's reusable lighthouses on this machine. If ``host`` is not empty, they must be
     published under it. Returns the only candidate if there is exactly one, otherwise ``default``.
@@ -74,7 +75,7 @@ def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: st
 
 
 def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> Iterator[str]:
-    """Yield warnings for a user who has just started the lighthouse ``folder`` in the background."""
+    """Yield warnings if the new lighthouse may be killed early or an active run has lost another lighthouse."""
     if why := early_exit_risk():
         yield f"{why}: for a long run, start the lighthouse as a job instead (`{lighthouse_job_command()}`)"
 

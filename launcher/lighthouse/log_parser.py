@@ -21,7 +21,7 @@ _BELOW_MINIMUM = re.compile(r"only have (\d{1,9}) participants, need min_replica
 
 
 class QuorumShortage(NamedTuple):
-    """Fewer replica groups are alive than the lighthouse's ``--min_replicas``."""
+    """The counts of waiting, alive and required groups while fewer than ``--min_replicas`` are alive."""
 
     waiting: int
     alive: int
@@ -52,7 +52,7 @@ class QuorumWait:
 
     @classmethod
     def from_event(cls, event: Event) -> Self:
-        """Return the event's ``waited`` field, which is a plain dict if the event was read from a file."""
+        """Return the event's ``waited`` field as a `QuorumWait`, which is empty if the field is missing."""
         waited = event.get("waited") or {}
         return cls(**waited) if isinstance(waited, dict) else waited
 
@@ -130,13 +130,14 @@ class LighthouseLogParser:
         self._reported_shortage: QuorumShortage | None = None
 
     def read(self, block: bytes) -> Iterator[Event]:
-        """Consume the next block of complete log lines and yield its events."""
+        """Consume a block of complete log lines and yield its events, skipping lines while the quorum is unchanged."""
         if start := self._skippable_bytes(block):
             self._deferred_lines = block[start:]
         else:
             yield from self._read_lines(self._deferred_lines + block)
 
     def _read_lines(self, lines: bytes) -> Iterator[Event]:
+        """Clear the deferred lines and yield the events of ``lines``, dropping them if no time is known yet."""
         self._deferred_lines = b""
         # Lines before the log's first timestamp are given that timestamp.
         self._latest_time = self._latest_time or self._parse_time(lines) or 0.0
@@ -160,6 +161,7 @@ class LighthouseLogParser:
         return block.rfind(b"\n", 0, max(0, block.rfind(current_marker, 0, last_match))) + 1
 
     def _read_line(self, line: bytes) -> Iterator[Event]:
+        """Update the parser's state from one log line and yield its events, ignoring unrecognized lines."""
         if (at := line.find(_REQUEST, 0, _MARKER_SEARCH_BYTES)) >= 0:
             if not self._requests:
                 self._next_requested_at = self._advance_time(line)
@@ -195,6 +197,7 @@ class LighthouseLogParser:
     def _read_new_quorum(
         self, line: bytes, quorum_id: bytes, members: list[tuple[int, str, int]], t: float
     ) -> Iterator[Event]:
+        """Store a quorum with a new ID, and yield the surrounding ``steps`` events and a ``membership`` event."""
         waited = self.waiting
         if (last := self.latest_steps_event) is not None:
             yield last
@@ -221,7 +224,7 @@ class LighthouseLogParser:
         self._status = b""
 
     def _steps_around_change(self) -> Iterator[Event]:
-        """Report the steps of every quorum until each member of a new one has committed."""
+        """Yield the latest quorum's steps and update which members have yet to commit, giving up after a limit."""
         steps = self.latest_steps_event
         self._quorums_left -= 1
         if steps is None or not self._quorums_left:
@@ -281,7 +284,7 @@ class LighthouseLogParser:
             yield self._waiting_event()
 
     def shortage_changes(self) -> Iterator[Event]:
-        """Yield an event if a wait for ``--min_replicas`` started, changed or ended since the previous call."""
+        """Yield events if a wait for ``--min_replicas`` started, changed or ended since the previous call."""
         shortage = parse_shortage(self.waiting.status)
         if shortage != self._reported_shortage:
             self._reported_shortage = shortage
@@ -293,14 +296,14 @@ class LighthouseLogParser:
         return Event(t=t, kind="waiting", fields={"waited": waiting})
 
     def _read_deferred_lines(self) -> None:
-        """Parse the deferred lines to update the state. They never produce events."""
+        """Parse the deferred lines to update the state, discarding any events."""
         if self._deferred_lines:
             list(self._read_lines(self._deferred_lines))
 
     # -- Parsing within a line ---------------------------------------------------------------
 
     def _parse_members(self, line: bytes) -> list[tuple[int, str, int]]:
-        """Return the group number, replica ID and step of each member in a "Quorum!" line."""
+        """Return (group number, replica ID, step) for each member in a "Quorum!" line, assigning new numbers."""
         members = [(_decode(replica_id), int(step)) for replica_id, step in _MEMBER.findall(line)]
         numbers = self._numbering.assign_numbers([replica_id for replica_id, _ in members])
         return [(number, replica_id, step) for number, (replica_id, step) in zip(numbers, members, strict=True)]

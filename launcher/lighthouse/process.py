@@ -79,7 +79,7 @@ def check_name_ownership(folder: LighthouseDir) -> None:
 
 
 def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[str, str] | None = None) -> Address:
-    """Run ``launcher lighthouse up …`` in the background, wait until it responds, and return its address.
+    """Start ``launcher lighthouse up …`` detached and return its address once it responds, or raise KitError.
 
     Args:
         args: The command-line arguments, starting with ``lighthouse``. ``--detach`` is removed.
@@ -116,10 +116,7 @@ def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[st
 
 
 def _unreachable_reason(folder: LighthouseDir, pid: int) -> str:
-    """Return why the lighthouse of supervisor ``pid`` is unreachable.
-
-    Returns an empty string if it responds or has not published its address yet.
-    """
+    """Probe the lighthouse of supervisor ``pid`` and return its problem, or "" if it is up or not yet published."""
     address = folder.address()
     if address is None or address.pid != pid or not (problem := status_problem(address.url)):
         return ""
@@ -138,9 +135,10 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 
 
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
-    """Stop a lighthouse and withdraw its address. Return True if it was running.
+    """Stop a lighthouse, wait for it to exit, withdraw its address, and return True if it was running.
 
-    Sends SIGTERM, then SIGKILL after a timeout. Raises BlindError if the lighthouse is on another machine.
+    Sends SIGTERM, then SIGKILL after a timeout. Raises BlindError if the lighthouse is on another machine, and KitError
+    if it survives SIGKILL.
     """
     address = folder.address()
     generation = folder.latest_generation()

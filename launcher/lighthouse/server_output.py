@@ -32,7 +32,7 @@ class ServerOutputReader:
     """
 
     def __init__(self, echo: Callable[[str], None]) -> None:
-        """Start the reader thread. ``echo`` receives every line except torchft's INFO lines, for example errors."""
+        """Open the pipe and start the reader thread, which passes all but torchft's INFO lines to ``echo``."""
         self._read_fd, self.write_fd = os.pipe()
         """The servers write their output to ``write_fd``."""
         self.endpoint: tuple[str, int] | None = None
@@ -50,6 +50,7 @@ class ServerOutputReader:
         self.parser = LighthouseLogParser(utc=True)
 
     def _read_loop(self) -> None:
+        """Read the pipe forever, handling complete lines and checking the parser's state about once a second."""
         partial_line = b""
         polled_at = 0.0
         while True:
@@ -63,6 +64,7 @@ class ServerOutputReader:
                 self.emit_state_events(time.time())
 
     def _handle_lines(self, lines: bytes) -> None:
+        """Queue the events in ``lines``, update `endpoint`, and echo all but torchft's INFO lines."""
         for event in self.parser.read(lines):
             self.events.put(event)
             if event.kind == "listening":

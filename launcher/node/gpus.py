@@ -57,9 +57,10 @@ def count_mig_slices() -> int:
 
 
 def health_problem(nvml: Any, ranks: int) -> str:
-    """Return why the GPUs cannot run ``ranks`` ranks, or an empty string if they can.
+    """Check the GPUs through NVML and return why they cannot run ``ranks`` ranks, or "" if they can.
 
-    With 0 ranks, check only for faulty hardware.
+    Waits briefly for memory to be freed, and raises NVMLError if NVML cannot be initialized. With 0 ranks, it checks
+    only for faulty hardware and tolerates a missing NVML library.
     """
     try:
         nvml.nvmlInit()
@@ -82,9 +83,9 @@ def health_problem(nvml: Any, ranks: int) -> str:
 
 
 def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str:
-    """Return the problem with one GPU, or an empty string if there is none.
+    """Return one GPU's problem or "", waiting briefly for half of its memory to be free if ``needs_memory``.
 
-    With ``needs_memory``, wait briefly for half of the GPU's memory to be free.
+    A GPU in MIG mode is not checked.
     """
     with contextlib.suppress(nvml.NVMLError):  # older GPUs do not support MIG
         is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(index))
@@ -138,7 +139,10 @@ def sample_in_background(device: str, record: Callable[..., None]) -> contextlib
 
 
 def _sample_loop(record: Callable[..., None], stop: threading.Event) -> None:
-    """Sample all GPUs until ``stop`` is set, then once more to catch a GPU error that killed a rank."""
+    """Record GPU samples until ``stop`` is set and then once more, giving up silently if NVML setup fails.
+
+    The final sample catches a GPU error that killed a rank.
+    """
     import pynvml as nvml
 
     with contextlib.suppress(nvml.NVMLError):  # the health check reports NVML failures
@@ -164,12 +168,14 @@ def _register_xid_events(nvml: Any, device: Any) -> Any:
 
 
 def _emit_throttle_reasons(nvml: Any, index: int, device: Any, record: Callable[..., None]) -> None:
+    """Record a ``gpu`` event with the GPU's throttling reasons, or nothing if NVML cannot report them."""
     with contextlib.suppress(nvml.NVMLError):  # not supported by every GPU and driver
         reasons = nvml.nvmlDeviceGetCurrentClocksEventReasons(device)
         record("gpu", gpu=index, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit])
 
 
 def _emit_xid_errors(nvml: Any, index: int, errors: Any, record: Callable[..., None]) -> None:
+    """Drain the GPU's pending Xid errors, and record an ``xid`` event for each one except `CLEANUP_XID`."""
     with contextlib.suppress(nvml.NVMLError):  # raised when no events are left
         while True:
             error = int(nvml.nvmlEventSetWait_v2(errors, 0).eventData)

@@ -26,7 +26,7 @@ PORTS_SEEN_ACTIVE = set[str]()
 
 
 def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
-    """Return why this node cannot run ``ranks`` ranks, or an empty string if it can.
+    """Run the health checks, each with a timeout, and return why this node cannot run ``ranks`` ranks, or "".
 
     ``skip_script`` skips the site's check script. Use it inside an image, which lacks the tools that the script needs.
     """
@@ -47,15 +47,16 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
 
 
 def check_node_for_user_command(device: str) -> tuple[str, str]:
-    """Return the problems found by the site's check and by the built-in checks, for a command with unknown needs.
+    """Check this node and return ``(site script's problem, built-in checks' problems)``, each "" if none.
 
-    The command may share its GPUs with other processes of its job, and they need not be NVIDIA's.
+    Free memory and the GPU count are not checked, because the command's needs are unknown. It may share its GPUs with
+    other processes of its job, and they need not be NVIDIA's.
     """
     return _run_with_timeout(str(NODE_CHECK_SCRIPT), _run_check_script), check_node(device, 0, skip_script=True)
 
 
 def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
-    """Run ``check`` in a thread, and return the problem that it found or an empty string.
+    """Run ``check`` in a thread that is abandoned on timeout, and return its problem or exception as text, or "".
 
     A timeout counts as a problem, because an unresponsive device is faulty. The disk check and the site's script are
     exceptions: they may be blocked on a shared file system, and then moving to another node would not help.
@@ -63,6 +64,7 @@ def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
     results = ["" if check in (_check_disk, _run_check_script) else f"{name} did not respond in time"]
 
     def run_check() -> None:
+        """Append the check's result, or a description of its exception, to ``results``."""
         try:
             results.append(check())
         except Exception as error:
@@ -75,6 +77,7 @@ def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
 
 
 def _check_memory(free: int, ranks: int) -> str:
+    """Return a problem if ``free`` bytes are too few for ``ranks`` ranks, otherwise an empty string."""
     needed = MIN_BYTES_PER_RANK * ranks
     if free >= needed:
         return ""
@@ -82,13 +85,17 @@ def _check_memory(free: int, ranks: int) -> str:
 
 
 def _check_disk() -> str:
+    """Write a small temporary file and return an empty string, or raise OSError if that fails."""
     with tempfile.TemporaryFile() as file:
         file.write(bytes(1 << 16))
     return ""
 
 
 def _run_check_script() -> str:
-    """Run the site's check script if it exists. If it fails, return a problem that quotes its last line of output."""
+    """Run the site's check script and return its failure, or "" if it passes, times out or does not exist.
+
+    The failure message quotes the script's last line of output.
+    """
     if not NODE_CHECK_SCRIPT.is_file():
         return ""
     # The script's child processes may use the GPUs, so kill them all before `_run_with_timeout` stops waiting.
@@ -103,7 +110,7 @@ def _run_check_script() -> str:
 
 
 def _check_infiniband() -> str:
-    """Return a problem if an InfiniBand device has lost its link since an earlier check by this process.
+    """Return a problem if an InfiniBand link that an earlier call saw is down while another is up, otherwise "".
 
     A link that went down before the first check may be either faulty or unused, so it is only logged.
     """

@@ -60,7 +60,7 @@ def check_torch() -> None:
 
 
 def exec_module(module: str, args: list[str]) -> None:
-    """Check the image's packages, then replace this process with ``python -m module``."""
+    """Replace this process with ``python -m module``, or exit with code 2 if the image's packages are unsuitable."""
     check_torch()
     if names := missing_packages():
         fail(f"the image lacks {', '.join(names)}: run `make setup` in it (docs/guides/containers.md)")
@@ -74,7 +74,7 @@ def exec_module(module: str, args: list[str]) -> None:
 
 
 def fail(message: str) -> NoReturn:
-    """Print an error and exit with code 2, which the launcher treats as a failure that a retry cannot fix."""
+    """Print an error and exit with code 2, which the launcher treats as fatal if the run has never trained."""
     print(f"error: {message}", file=sys.stderr)
     sys.exit(2)
 
@@ -83,9 +83,9 @@ def fail(message: str) -> NoReturn:
 
 
 def create_venv() -> None:
-    """Create a virtual environment next to the host's, and install the packages that this image lacks.
+    """Create or replace the image's virtual environment and install the missing packages, exiting on failure.
 
-    All other packages come from the image. An existing environment at that path is replaced.
+    The environment is next to the host's. All other packages come from the image.
     """
     if platform.machine() != "x86_64":
         fail(f"torchft is not available for this node's architecture ({platform.machine()}); use x86-64 nodes")

@@ -112,8 +112,8 @@ class LaunchSpec:
     def for_node(self, node: int) -> LaunchSpec:
         """Return the spec for another node of this group.
 
-        Each node gets a separate events file, because a network file system loses lines if two nodes append to one
-        file.
+        Each node gets a separate events file, because a network file system loses lines if two nodes
+        append to one file.
         """
         events = node_events_path(Path(self.env.get("TFT_EVENTS", "")), node)
         return replace(self, node=node, env={**self.env, "TFT_EVENTS": str(events)})
@@ -192,6 +192,7 @@ def _entry_flags(task: TaskContext, env: Mapping[str, str]) -> list[str]:
 
 
 def trainer_flags(config: Path | str, folder: Path, *extra_flags: str) -> list[str]:
+    """Return the trainer's flags for its config file and output directory, followed by ``extra_flags``."""
     return [f"--job.config_file={config}", f"--job.dump_folder={folder}", *extra_flags]
 
 
@@ -205,9 +206,9 @@ def wandb_flags(env: Mapping[str, str], file: Mapping[str, Any]) -> list[str]:
 
 
 def common_environment(base: Mapping[str, str], settings: Settings, *, deterministic: bool = False) -> dict[str, str]:
-    """Return the environment for every rank, in both fault-tolerant and classic jobs.
+    """Return ``base`` plus the variables that every rank needs, or raise UsageError for an unknown interface.
 
-    ``deterministic`` is the value of ``debug.deterministic``.
+    Both fault-tolerant and classic jobs use it. ``deterministic`` is the value of ``debug.deterministic``.
     """
     env = {**TIMEOUT_ENV, "OMP_NUM_THREADS": "1", **base}  # as torchrun does for several ranks
     if settings.device == "cuda":
@@ -251,8 +252,8 @@ def _group_environment(task: TaskContext, attempt: int, base: Mapping[str, str])
         "TORCHFT_QUORUM_RETRIES": str(2 * QUORUM_TIMEOUT_SECONDS),  # twice a second
     }
 
-    # Each group has one W&B run, which resumes after a requeue. Offline runs cannot resume, so each attempt gets its
-    # own ID.
+    # Each group has one W&B run, which resumes after a requeue. Offline runs cannot resume, so each attempt gets
+    # a separate ID.
     wandb = {
         "WANDB_RUN_GROUP": manifest.run,
         "WANDB_RUN_ID": run_id(manifest, task.replica) + (f"-{attempt}" if is_offline(base) else ""),

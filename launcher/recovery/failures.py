@@ -28,8 +28,8 @@ from launcher.train.failure import UNKNOWN_SIGNAL
 CASCADE_WINDOW_SECONDS = 5.0
 #: Exit code for invalid arguments. Python also uses it, with this message, when it cannot open the script.
 USAGE_EXIT_CODE, CANNOT_READ_SCRIPT = 2, "can't open file"
-#: Matches Apptainer and pyxis errors about an image that fails to start. A shell exits with 127 if a command is
-#: missing.
+#: Matches Apptainer and pyxis errors about an image that fails to start.
+#: A shell exits with 127 if a command is missing.
 IMAGE_ERROR_PATTERN, NOT_FOUND_EXIT_CODE = (
     re.compile(r"^(?:FATAL: .*|.*error: pyxis: (?!child ).*)$", re.MULTILINE),
     127,
@@ -105,7 +105,7 @@ class Failure:
 
 
 def sort_root_cause_first(failures: Iterable[Failure]) -> list[Failure]:
-    """Sort the failures of ranks that exited together so that the most likely root cause comes first."""
+    """Return the failures of ranks that exited together, sorted with the most likely root cause first."""
     ordered = sorted(failures, key=lambda failure: (failure.lost_peer, not failure.killed, failure.t))
     timed_out = next((failure for failure in ordered if failure.ending.cause is Cause.HANG), None)
     # The first rank to time out closes its connections, which can make other ranks exit before it does.
@@ -116,7 +116,7 @@ def sort_root_cause_first(failures: Iterable[Failure]) -> list[Failure]:
 
 
 def unwrap_exit_code(error: Path, pid: int, code: int) -> int:
-    """Return a rank's own exit code, or the negated number of the signal that killed it.
+    """Return a rank's own exit code or negated signal number, deleting ``error`` if it only reports a signal.
 
     Each wrapper reports a signal differently: `accelerate launch` raises an exception that is recorded in the file
     ``error``, torchrun logs it, a shell exits with a code above 128, and DeepSpeed with a code near 256. If ``error``
@@ -186,10 +186,10 @@ def _failure_from_error_file(error: Path, who: str, code: int, failure: partial[
 
 
 def read_last_error(log: Path) -> str:
-    """Return the last exception or container error at the end of a rank's log, or else its last line.
+    """Return the last exception in a log's tail, or else its first container error, or else its last line.
 
-    The last line is useful because a program may catch an exception and print a hint. The result is empty if there is
-    no output.
+    The last line is useful because a program may catch an exception and print a hint. The result is cut to 300
+    characters, and is empty if there is no output.
     """
     output = TORCHRUN_OUTPUT_PATTERN.split(strip_ansi(read_log_tail(log)), maxsplit=1)[0]
     lines = [line for line in output.strip().splitlines()[-TAIL_LINES:] if not line.startswith(SRUN_PREFIX)]

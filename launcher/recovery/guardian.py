@@ -37,6 +37,8 @@ RESUBMIT_TIMEOUT_SECONDS = 30.0
 
 
 class Guardian:
+    """Restarts, requeues and replaces the replica groups of one run, and supervises its checkpoint uploads."""
+
     def __init__(self, run: RunDir, slurm: Slurm, renew: SubmitTaskCallback) -> None:
         self._run = run
         self._slurm = slurm
@@ -50,9 +52,9 @@ class Guardian:
     @classmethod
     @contextlib.contextmanager
     def acquire_for_run(cls, run: RunDir, slurm: Slurm, renew: SubmitTaskCallback) -> Iterator[Guardian]:
-        """Take the run's guardian lock and yield a guardian. On a normal exit, wait for checkpoint uploads.
+        """Yield a guardian that holds the run's lock, or raise UsageError if another guardian holds it.
 
-        ``renew`` submits a new task for a replica group. Raises UsageError if another guardian holds the lock.
+        On a normal exit, the context waits for checkpoint uploads. ``renew`` submits a new task for a replica group.
         """
         run.path.mkdir(parents=True, exist_ok=True)
         lock = acquire_lock(run.guardian_lock)
@@ -66,9 +68,9 @@ class Guardian:
             guardian._upload_supervisor.wait_for_uploads()
 
     def run_once(self, watcher: Watcher) -> list[MonitorNotice]:
-        """Perform the recovery actions that are due, and return notices to display.
+        """Perform the recovery actions, after-checkpoint commands and uploads that are due, and return notices.
 
-        Also start after-checkpoint commands and uploads, and record node failures.
+        Also records node failures. Blocks while it waits for launchers to respond.
         """
         snapshot = watcher.snapshot()
         notices: list[MonitorNotice] = []
@@ -102,10 +104,10 @@ class Guardian:
         return notices
 
     def _probe(self, snapshot: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
-        """Ping the launchers that ``probes`` name, and return the probes that failed.
+        """Ping the launchers in ``probes`` if a probe is due and a peer is healthy, and return the failed probes.
 
-        The launcher of a healthy group is pinged too. If that fails as well, the shared file system or the
-        lighthouse's host is at fault, and the result is discarded.
+        The launcher of the healthy peer is pinged too. If that fails as well, the shared file system or the
+        lighthouse's host is at fault, and the result is empty.
         """
         peer = healthy_peer(snapshot)
         if not probes or peer is None or time.time() < self._next_probe_at:
@@ -140,6 +142,7 @@ class Guardian:
         return watcher.record_event(Event(t=t, kind="action", replica=action.replica, fields=fields))
 
     def _execute(self, snapshot: Snapshot, action: GuardianAction, group: GroupStatus) -> None:
+        """Perform an action through Slurm or a launcher's mailbox, raising KitError or OSError on failure."""
         task = next((job.name for job in snapshot.slurm.jobs if job.task == action.replica), "")
         match action.kind:
             case "restart":
@@ -165,7 +168,7 @@ class Guardian:
                 self._slurm.request_move(task)
 
     def _submit_task(self, snapshot: Snapshot, action: GuardianAction, old_task: str) -> None:
-        """Submit a new task for a replica group. Raise a KitError if that fails."""
+        """Submit a new task for a replica group, directly or through a peer's launcher, or raise KitError."""
         exclude = sorted({*self._slurm.excluded_nodes(old_task), *action.exclude})
         peer = healthy_peer(snapshot)
         if peer is None or exists_in_listing(self._run.submission):

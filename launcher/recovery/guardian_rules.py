@@ -95,6 +95,7 @@ def required_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
 
 
 def _actions_for_pending_task(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+    """Yield a ``renew``, ``release`` or ``start_now`` action if a pending task needs one."""
     if job.is_held_at_requeue_limit:
         yield GuardianAction("renew", group.replica, f"Slurm reports {job.reason}")
         return
@@ -115,7 +116,7 @@ def _actions_for_pending_task(snapshot: Snapshot, job: Job, group: GroupStatus) 
 
 
 def _is_held_after_failure(state: RunState, group: GroupStatus) -> bool:
-    """Return True if the task was held because it failed and the group may be requeued.
+    """Guess whether a held task failed and may be requeued, from the events of its group's latest attempt.
 
     If a user holds the task instead, its launcher reports that it was stopped.
     """
@@ -125,7 +126,10 @@ def _is_held_after_failure(state: RunState, group: GroupStatus) -> bool:
 
 
 def _is_in_requeue_delay(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
-    """Return True if the task is waiting because of a requeue, not because a user chose its start time."""
+    """Guess that a task is in a requeue delay if it has run before and its start is under ten minutes away.
+
+    A later start time is assumed to be the user's choice. The caller must check that the task is pending.
+    """
     delay = (time_in(job.start) or snapshot.now) - snapshot.now
     has_run = bool(group.attempt) or "requeue" in group.latest_attempt.action_times
     return has_run and delay < MAX_REQUEUE_DELAY_SECONDS
@@ -154,6 +158,7 @@ def _has_previous_attempt_exited(snapshot: Snapshot, group: GroupStatus) -> bool
 
 
 def _actions_for_failed_task(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+    """Yield a ``requeue`` if the failed task qualifies, excluding its node if the launcher never started."""
     if should_requeue_task(snapshot.state, job):
         # If the launcher never started, no event marks the node as bad, so exclude it here.
         never_started = group.state in (GroupState.PENDING, GroupState.REQUEUED)
@@ -171,7 +176,7 @@ def _launcher_hosts(job: Job) -> list[str]:
 
 
 def _actions_for_silent_group(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a restart or requeue for a group that sends no events although its Slurm task is running."""
+    """Yield a restart or requeue if a running task's group has been silent too long or has lost its launcher."""
     task_started_at = time_in(job.start) or 0.0
     launched_in_task = task_started_at < group.latest_attempt.launched_at
     if len(group.nodes) > 1 and launched_in_task and job.node and first_host(job.node) != group.host:
@@ -247,7 +252,7 @@ def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> 
 
 
 def _is_next_to_requeue(snapshot: Snapshot, group: GroupStatus) -> bool:
-    """Return True if this group is the next to requeue among those that ignored a restart request.
+    """Return True if this group's restart has been pending longest and all other requeued groups have rejoined.
 
     If the file system is down on all nodes, no requeued group could start. Groups are therefore requeued one at a time,
     each after the previous one has rejoined.
@@ -275,7 +280,10 @@ def _groups_with_nodes(snapshot: Snapshot) -> list[GroupStatus]:
 
 
 def _next_move_action(snapshot: Snapshot) -> Iterator[GuardianAction]:
-    """Yield a ``move`` for the next group that must leave its node. Groups move one at a time so they can heal."""
+    """Yield at most one ``move`` for a group that must leave its node, provided that all groups are training.
+
+    Groups move one at a time so that they can heal. Groups that are waiting for a node are not considered.
+    """
     groups = _groups_with_nodes(snapshot)
     # A replica group needs a peer to heal from. A command without torchft resumes from its checkpoint instead.
     min_groups = 2 if snapshot.state.manifest.uses_torchft else 1

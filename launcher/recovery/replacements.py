@@ -60,17 +60,20 @@ def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Ite
 
 
 def healthy_peer(snapshot: Snapshot) -> int | None:
-    """Return a replica group that is in the quorum, or None if there is none."""
+    """Return the lowest number of a replica group that is in the quorum, or None if there is none."""
     return min((each for each in snapshot.state.members if snapshot.state.group(each).state in IN_QUORUM), default=None)
 
 
 def _viable_tasks(snapshot: Snapshot, tasks: Iterable[Job]) -> list[Job]:
-    """Return the live tasks that run or will run. A cancelled task can stay ``COMPLETING`` for minutes."""
+    """Return ``tasks`` without those that appear to be ``COMPLETING`` after a cancellation.
+
+    A cancelled task can stay in that state for minutes.
+    """
     return [task for task in tasks if task.state != "COMPLETING" or _is_requeued(snapshot, task)]
 
 
 def _is_requeued(snapshot: Snapshot, job: Job) -> bool:
-    """Return whether a ``COMPLETING`` task was requeued rather than cancelled.
+    """Guess from its start time whether a ``COMPLETING`` task was requeued rather than cancelled.
 
     squeue prints the same state for both, but it shows an expected start time only for a task that will run again.
     """
@@ -78,7 +81,7 @@ def _is_requeued(snapshot: Snapshot, job: Job) -> bool:
 
 
 def _is_silent(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
-    """Return whether the attempt that ``job`` is running has disappeared without reporting its end."""
+    """Return whether the attempt that ``job`` is running seems to have disappeared without reporting its end."""
     has_launched = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at + CLOCK_SKEW_SECONDS
     if group.latest_attempt.has_ended or not has_launched or first_host(job.node) != group.host:
         return False
@@ -90,7 +93,10 @@ def _is_silent(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
 
 
 def redundant_task_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a ``cancel`` for each task of ``group`` that is no longer needed. ``job`` is its most advanced task."""
+    """Yield one ``cancel`` for the tasks that ``group`` no longer needs, if the group has several tasks.
+
+    ``job`` is the group's most advanced task.
+    """
     tasks = [job, *job.duplicates]
     pending = [task for task in tasks if task.state == "PENDING"]
     running = [task for task in tasks if task.state == "RUNNING"]
@@ -117,7 +123,10 @@ def redundant_task_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> 
 
 
 def _is_fenced(job: Job, group: GroupStatus) -> bool:
-    """Return whether a replacement for ``job`` has launched the group, even if it has been requeued since."""
+    """Infer from job IDs, times and hosts whether a replacement for ``job`` has launched the group.
+
+    The replacement counts even if it has been requeued since.
+    """
     has_successor = any(other.array_job_id > job.array_job_id for other in job.duplicates)
     started_before = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at
     return has_successor and started_before and first_host(job.node) != group.host

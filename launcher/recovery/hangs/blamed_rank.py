@@ -52,6 +52,8 @@ class WaitTarget(enum.IntEnum):
 
 
 class CollectiveCall(NamedTuple):
+    """One rank's call of a collective, as recorded by torch's Flight Recorder."""
+
     group: str
     number: int
     """Sequence number of the collective within its process group."""
@@ -84,6 +86,8 @@ class StackFrame:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankSnapshot:
+    """The state of one rank at one moment: its collectives, its stack and its activity counters."""
+
     rank: int
     node: str = ""
     gpu: int = 0
@@ -114,6 +118,7 @@ class RankSnapshot:
 
     @property
     def wait_target(self) -> WaitTarget:
+        """What the rank is probably waiting for, judged from its collectives, its stack and `seems_to_wait`."""
         is_in_collective = any(not call.done for call in self.calls)
         return WaitTarget.OTHERS if is_in_collective or is_in_distributed_code(self.stack) else self.seems_to_wait
 
@@ -128,15 +133,17 @@ class RankSnapshot:
 
 
 def is_site_package(file: str) -> bool:
+    """Guess from its path whether a source file belongs to an installed package."""
     return "/site-packages/" in file or "/dist-packages/" in file
 
 
 def is_stdlib(file: str) -> bool:
+    """Guess from its path whether a source file is in the standard library, counting names like ``<string>``."""
     return not is_site_package(file) and ("/lib/python3" in file or file.startswith("<"))
 
 
 def is_in_distributed_code(stack: Sequence[StackFrame]) -> bool:
-    """Return True if the innermost frame outside the standard library is in code that communicates between ranks.
+    """Guess from its path whether the innermost frame outside the standard library communicates between ranks.
 
     It does not matter how that code waits, whether on a Python lock or on the GPU. Outer frames are ignored, because a
     distributed library can call code that computes, such as a pipeline stage.
@@ -168,6 +175,8 @@ class RankFault(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blame:
+    """A diagnosis of which ranks block the others, and how."""
+
     fault: RankFault
     ranks: Sequence[RankSnapshot]
     """The faulty ranks, which all show the same behavior. The first one represents them."""
@@ -230,7 +239,7 @@ def format_rank_ranges(ranks: Iterable[int]) -> str:
 
 
 def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Identify the ranks that cause a hang, or return None if there are no ranks."""
+    """Return the ranks most likely to cause a hang, assuming that there is one, or None if ``ranks`` is empty."""
     if not ranks:
         return None
 
@@ -284,7 +293,7 @@ def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapsh
 
 
 def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the suspects that are missing from a pending collective and are not waiting for another rank."""
+    """Blame the suspects that are missing from a pending collective and wait for no other rank, or return None."""
     # Each rank's latest collective number in each process group.
     latest_numbers = {
         rank.rank: {call.group: call.number for call in sorted(rank.calls, key=attrgetter("number"))} for rank in ranks
@@ -319,7 +328,7 @@ def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot])
 
 
 def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
-    """Return the ranks with the lowest `WaitTarget`, narrowed to the line of code with the fewest of them.
+    """Return the ranks with the lowest `WaitTarget`, narrowed to their rarest line unless all wait for others.
 
     If every rank is waiting for other ranks, none stands out and all are returned.
     """
@@ -365,7 +374,7 @@ def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
 
 
 def call_signature(call: CollectiveCall) -> tuple[str, str]:
-    """Return the parts of a call that must match on all ranks. Some collectives allow different tensor sizes."""
+    """Return the call's name and shape for comparison across ranks, omitting the shape if it may differ."""
     return call.name, "" if re.search("all_to_all|alltoall|gather|scatter", call.name) else call.shape
 
 
@@ -375,7 +384,7 @@ def ranks_on_same_line(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
 
 
 def detect_hang(ranks: Sequence[RankSnapshot], now: float, seconds: float) -> Blame | None:
-    """Identify the faulty ranks if a collective has been pending for more than ``seconds``, or return None."""
+    """Blame the ranks that have kept a collective pending over ``seconds``, or return None if none stands out."""
     since = min((call.t for rank in ranks for call in rank.calls if not call.done), default=now)
     blamed = find_culprit(ranks) if now - since > seconds else None
     return None if blamed is None or blamed.fault is RankFault.ALONE else blamed
@@ -385,7 +394,7 @@ def detect_hang(ranks: Sequence[RankSnapshot], now: float, seconds: float) -> Bl
 
 
 def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Identify the rank that the others repeatedly wait for, or return None.
+    """Guess which rank the others wait for at least 20% of the time, or return None if there is none.
 
     Ranks that share a part of the model reach a collective at about the same time, unless one computes for longer. That
     rank's peers are then late for their collectives with other ranks, so the rank with the largest total across process
@@ -408,7 +417,7 @@ def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
 def collective_arrival_times(
     ranks: Sequence[RankSnapshot],
 ) -> Iterator[tuple[Sequence[RankSnapshot], Sequence[Mapping[int, float]], bool]]:
-    """Yield (ranks, arrival times per collective, uses NCCL) for each set of ranks that share process groups."""
+    """Yield (ranks, arrival times, uses NCCL) for each set of ranks that shared 8 or more recent collectives."""
     calls = defaultdict[tuple[str, int], dict[int, float]](dict)
     members = defaultdict[str, set[int]](set)
     for rank in ranks:
@@ -459,9 +468,9 @@ def find_late_rank(
 
 
 def summarize_stacks(ranks: Sequence[RankSnapshot], first: Sequence[RankSnapshot] = ()) -> list[dict[str, Any]]:
-    """Group ranks by line and trouble, and return one stack per group for an event or a response.
+    """Group ranks by line and trouble, and return one stack of up to 40 frames for each of the first 8 groups.
 
-    The ranks in ``first`` are listed first.
+    The ranks in ``first`` are listed first. The result is meant for an event or a response.
     """
     groups = defaultdict[tuple[str, StackFrame | None], list[RankSnapshot]](list)
     for rank in [*first, *ranks]:

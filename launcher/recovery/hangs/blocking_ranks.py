@@ -61,7 +61,7 @@ def watch_for_blocking_rank(
 
 
 def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True) -> Blame | None:
-    """Inspect the ranks and return the one that blocks the others, or None. A slow rank has no stack yet."""
+    """Inspect the ranks and blame a hung or slow one, or return None. A slow rank's snapshot has no stack."""
     ranks = inspect_ranks(with_stacks=False)
     if blamed_rank.detect_hang(ranks, time.time(), HANG_TIMEOUT_SECONDS):
         return blamed_rank.detect_hang(inspect_ranks(with_stacks=True), time.time(), HANG_TIMEOUT_SECONDS)
@@ -69,7 +69,7 @@ def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True
 
 
 def sample_slow_line(slow: Blame, inspect_ranks: InspectRanks) -> Blame:
-    """Sample a slow rank's stack, and return ``slow`` with the line seen most often while the others waited."""
+    """Poll the stacks repeatedly, and return ``slow`` with its most common line while the others waited, if any."""
     samples = list[RankSnapshot]()
     for _ in range(MAX_SAMPLE_POLLS):
         if len(samples) == REQUIRED_SAMPLES:

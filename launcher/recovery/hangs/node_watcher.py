@@ -39,7 +39,7 @@ REQUEST_POLL_SECONDS, RESPONSE_POLL_SECONDS = 0.5, 0.1
 
 
 def send_request(folder: Path, request: Mapping[str, Any], timeout: float) -> dict[str, Any] | None:
-    """Send a request to a node's watcher. Return its response, or None if none arrives within ``timeout`` seconds."""
+    """Send a request file to a node's watcher, and wait for its response or return None after ``timeout`` seconds."""
     key = uuid.uuid4().hex
     request_file, response_file = folder / f"{REQUEST_PREFIX}{key}", folder / f"{RESPONSE_PREFIX}{key}"
     deadline = time.monotonic() + timeout
@@ -71,7 +71,10 @@ def live_ranks(folder: Path) -> list[RankProcess]:
 
 
 def handle_request(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
-    """Carry out a request. Other users may be able to write to the directory, so a request never contains a path."""
+    """Terminate, profile or inspect this node's ranks as requested, and return the response.
+
+    Other users may be able to write to the directory, so no path is taken from the request.
+    """
     ranks = live_ranks(folder)
     if request["do"] == "terminate":
         for rank in ranks:
@@ -98,7 +101,7 @@ def profile_file(folder: Path, rank: int) -> Path:
 
 
 def respond(folder: Path, name: str) -> None:
-    """Handle the request in the file ``name``, unless the launcher has withdrawn it."""
+    """Carry out the request in the file ``name`` and write a response unless it was withdrawn, ignoring errors."""
     with contextlib.suppress(KitError, OSError, ValueError, LookupError):
         response = handle_request(folder, json.loads((folder / name).read_text()))
         if exists_in_listing(folder / name):
@@ -106,7 +109,7 @@ def respond(folder: Path, name: str) -> None:
 
 
 def serve(folder: Path) -> None:
-    """Respond to requests until all ranks of this node have exited."""
+    """Handle each request in a new thread and create marker files for exited ranks, until all ranks have exited."""
     (folder / STARTED_MARKER).touch()
     seen = set[str]()
     pids = set[int]()
@@ -127,7 +130,10 @@ def serve(folder: Path) -> None:
 
 
 def main(folder: Path) -> None:
-    """Serve this node, unless another watcher does. A rank may register just as the last one exits, hence the loop."""
+    """Serve requests until this node's ranks have exited, or return at once if another watcher is serving them.
+
+    The loop is needed because a rank may register just as the last one exits.
+    """
     while live_ranks(folder):
         with socket.socket(socket.AF_UNIX) as lock:
             try:  # An abstract socket is a node-local lock that leaves no file behind. It accepts no connections.

@@ -70,7 +70,7 @@ class UnknownHandlerError(OSError):
 
 @contextlib.contextmanager
 def temporary_socket_dir() -> Iterator[Path]:
-    """Create a private temporary directory for the sockets of this node's ranks.
+    """Yield a private temporary directory for the sockets of this node's ranks, and delete it on exit.
 
     If the launcher is killed, the directory and its empty socket files remain.
     """
@@ -81,7 +81,7 @@ def temporary_socket_dir() -> Iterator[Path]:
 
 
 def socket_parent_dir() -> str:
-    """Return a writable node-local directory in which to create a socket directory."""
+    """Return the first writable directory in `SOCKET_DIR_CANDIDATES`, or the last one if none is writable."""
     return next((path for path in SOCKET_DIR_CANDIDATES if os.access(path, os.W_OK)), SOCKET_DIR_CANDIDATES[-1])
 
 
@@ -111,6 +111,8 @@ def query_rank(path: Path, question: str, seconds: float = RESPONSE_TIMEOUT_SECO
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankProcess:
+    """The identifiers and paths needed to inspect a rank's process on this node."""
+
     rank: int
     pid: int
     gpu: int
@@ -122,7 +124,7 @@ class RankProcess:
 def inspect_ranks(
     processes: Sequence[RankProcess], node: str = "", *, with_stacks: bool = True, resume_stopped: bool = False
 ) -> list[RankSnapshot]:
-    """Query the ranks of this node in parallel, and return a snapshot of each.
+    """Query this node's ranks in parallel and return a snapshot of each, pausing them briefly for any stacks.
 
     Args:
         node: The name of this node.
@@ -165,6 +167,7 @@ def _capture_stack(process: RankProcess, rank: RankSnapshot, *, is_last: bool) -
 
 
 def read_abort_reason(log: Path) -> str:
+    """Return the error with which torch's watchdog aborted a rank, from its log's tail, or an empty string."""
     match = ABORT_PATTERN.search(read_log_tail(log))
     return match[1].strip() if match else ""
 
@@ -193,7 +196,7 @@ def cpu_seconds(pid: int) -> float:
 
 
 def child_cpu_seconds(pids: Sequence[int]) -> float:
-    """Return the CPU time of all descendants of these processes."""
+    """Return the total CPU time of the current descendants of these processes, excluding the processes themselves."""
     return sum(map(cpu_seconds, {*descendants(*pids)} - {*pids}))
 
 
@@ -205,7 +208,7 @@ def unresponsive_reason(process: RankProcess, state: str) -> str:
 
 
 def fetch_collectives(process: RankProcess, state: str = "") -> list[CollectiveCall] | None:
-    """Query a rank for its latest collectives. Return None if it does not respond."""
+    """Query a rank for its latest collectives, oldest first, or return None if it is stopped or does not respond."""
     if state in STOPPED_STATES:
         return None
 
@@ -242,10 +245,9 @@ def guess_wait_target(process: RankProcess, state: str) -> WaitTarget:
 
 
 def dump_stacks(process: RankProcess, state: str = "", *, resume_stopped: bool = False) -> str:
-    """Return the stacks of all of a rank's threads, or an empty string if they are unavailable.
+    """Return the stacks of a rank's threads, sending it SIGQUIT if it does not respond, or "" on failure.
 
-    If the rank does not respond, send it SIGQUIT and read its dump file. A stopped rank is resumed for that only if
-    ``resume_stopped`` is true.
+    SIGQUIT makes the rank write to its dump file. A stopped rank is resumed for that only with ``resume_stopped``.
     """
     if state not in STOPPED_STATES:
         with contextlib.suppress(OSError):
@@ -264,7 +266,7 @@ def dump_stacks(process: RankProcess, state: str = "", *, resume_stopped: bool =
 
 
 def record_profile(process: RankProcess, seconds: float, path: str) -> str:
-    """Make a rank write a profile of ``seconds`` to ``path``. Return an error message, or an empty string."""
+    """Wait while a rank writes a profile of ``seconds`` to ``path``, and return an error message or "" on success."""
     why = "see its log for the reason"
     question = urllib.parse.urlencode({"seconds": seconds, "path": os.path.abspath(path)})
     try:

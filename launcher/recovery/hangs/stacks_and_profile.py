@@ -19,9 +19,9 @@ PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 60.0
 
 
 def request_stacks(run: RunDir, replica: int | None, *, full: bool) -> Iterator[str]:
-    """Request the stacks of all ranks of a run or of one replica group, and yield them grouped by line of code.
+    """Query the stacks of a run or replica group, and yield report lines, or raise BlindError if none responds.
 
-    With ``full``, each line of code is followed by the complete stack of one of its ranks.
+    The report groups the ranks by line of code. With ``full``, each line is followed by the stack of one of its ranks.
     """
     replicas = _active_replicas(run) if replica is None else [replica]
     responses = query_groups(run, {"do": "stacks"}, replicas, RESPONSE_TIMEOUT_SECONDS)
@@ -36,7 +36,7 @@ def request_stacks(run: RunDir, replica: int | None, *, full: bool) -> Iterator[
 
 
 def _active_replicas(run: RunDir) -> list[int]:
-    """Return the replica groups that have started and not exited. A run may have had more groups earlier."""
+    """Return the replica groups that have started and have either not exited or will restart in place."""
     attempts = {replica: group.latest_attempt for replica, group in load_run_state(run).groups.items()}
     ended = {replica for replica, attempt in attempts.items() if attempt.has_ended and not attempt.restarts_in_place}
     return sorted({int(path.name.removesuffix(".lease")) for path in run.groups.glob("*.lease")} - ended)
@@ -58,7 +58,10 @@ def _format_stacks_by_line(responses: Mapping[int, Any], *, full: bool) -> Itera
 
 
 def request_profile(run: RunDir, replica: int, rank: int, seconds: float) -> str:
-    """Make a rank record a profile of ``seconds`` that Perfetto can open, and return the file's path."""
+    """Wait while a rank records a profile of ``seconds``, and return the file's path or raise KitError.
+
+    Perfetto can open the file.
+    """
     request = {"do": "profile", "rank": rank, "seconds": seconds}
     responses = query_groups(run, request, [replica], PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS)
     if replica not in responses:

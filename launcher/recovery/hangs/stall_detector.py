@@ -25,9 +25,9 @@ def watch_for_stall(
     report: Callable[[], None],
     over: threading.Event,
 ) -> None:
-    """Poll the ranks, and call ``report`` once if neither they nor ``progress`` change for ``seconds``.
+    """Block until ``over`` is set or nothing has changed for ``seconds``, and call ``report`` in the latter case.
 
-    ``progress`` returns a value that changes while the ranks are working. Polling stops when ``over`` is set.
+    Both the ranks and ``progress`` are polled. ``progress`` returns a value that changes while the ranks are working.
     """
     last_progress: Hashable = None
     activity: Hashable = None

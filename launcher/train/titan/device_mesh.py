@@ -18,10 +18,7 @@ from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:
-    """Initialize this replica group's process group, and return its parallelism layout.
-
-    Exits if the group has several ranks but the layout does not use FSDP.
-    """
+    """Initialize the group's process group collectively and return its layout, exiting if several ranks lack FSDP."""
     if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user kept the default
         config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
     utils.init_distributed(config.comm, enable_cpu_backend=device_type != "cpu", base_folder=config.job.dump_folder)
@@ -62,13 +59,14 @@ def enable_symmetric_memory(group: dist.ProcessGroup) -> None:
 
 
 def patch_histc_for_cpu() -> None:
-    """Replace ``torch.histc`` with a version that accepts integer tensors on CPU.
+    """Replace ``torch.histc`` process-wide with a version that accepts integer tensors on CPU.
 
     Works around: torch 2.13 has no integer histogram on CPU, and torchtitan's MoE layers use it to count tokens.
     """
     histogram = torch.histc
 
     def histc(values: torch.Tensor, **options: Any) -> torch.Tensor:
+        """Compute a histogram, converting integer input to float and the result back."""
         if values.is_floating_point():
             return histogram(values, **options)
         return histogram(values.float(), **options).to(values.dtype)

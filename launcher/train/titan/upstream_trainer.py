@@ -24,6 +24,7 @@ class UpstreamTrainer(train.Trainer):
     """torchtitan's trainer without data loading, checkpoints and fault tolerance, which the launcher provides."""
 
     def __init__(self, config: JobConfig) -> None:
+        """Connect the ranks and build the model, with checkpoints, validation, torchft, metrics and clipping off."""
         disabled = {
             "checkpoint": config.checkpoint,
             "validation": config.validation,
@@ -68,9 +69,11 @@ class UpstreamTrainer(train.Trainer):
         )
 
     def init_distributed(self) -> Any:
+        """Initialize this replica group's process group collectively, and return its parallelism layout."""
         return device_mesh.init_parallel_dims(self.job_config)
 
     def forward_backward_step(self, **micro_batch: Any) -> torch.Tensor:
+        """Compute a micro-batch, store and return its loss, and call `before_optimizer_step` after the last one."""
         loss = super().forward_backward_step(**micro_batch)
         self.losses.append(loss.detach())
         if len(self.losses) == self.gradient_accumulation_steps:
@@ -97,6 +100,7 @@ class UpstreamModel(TitanModel):
     """A `TitanModel` that torchtitan's own trainer builds and steps."""
 
     def __init__(self, config: JobConfig, local_rank: int) -> None:
+        """Connect the ranks and build the model and optimizer through `UpstreamTrainer`, ignoring ``local_rank``."""
         ReplicaModel.__init__(self)
         self.config = config
         if device_type == "cpu":
@@ -126,7 +130,7 @@ class UpstreamModel(TitanModel):
     def train_step(
         self, step: int, samples: Iterable[torch.Tensor], count: int, agree: Callable[[torch.Tensor], None]
     ) -> None:
-        """Run one training step over ``count`` micro-batches.
+        """Compute ``count`` micro-batches collectively, call ``agree``, and step the optimizer unless it raises.
 
         ``agree`` is called with this rank's share of the mean loss once this group has computed all its gradients. If
         it raises, the optimizer step is skipped.

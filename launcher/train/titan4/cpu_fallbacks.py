@@ -54,9 +54,9 @@ def varlen_attention(
     return_aux: Any = None,
     **__: Any,
 ) -> Any:
-    """Compute causal attention within each document, optionally limited to a sliding window.
+    """Compute causal attention within each document, and also its log-sum-exp if ``return_aux`` is given.
 
-    If ``return_aux`` is given, also return the log-sum-exp of the attention scores.
+    ``window_size`` may limit it to a sliding window. Raises NotImplementedError if the window is not causal.
     """
     left_window, right_window = window_size
     if right_window != 0:

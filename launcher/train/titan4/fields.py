@@ -141,6 +141,7 @@ def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
 
 
 def _check_model(recipe: Any) -> Iterator[str]:
+    """Yield a problem for each unsupported model feature: MTP, a vision encoder or a group-dependent module."""
     if getattr(recipe.dataloader, "num_mtp_layers", 0):
         yield "the recipe uses multi-token prediction (MTP), but the launcher supports only one loss"
     if getattr(recipe.model, "vision_encoder", None) is not None:

@@ -57,6 +57,7 @@ def _llama_config(model: Any) -> HfConfig:
 
 
 def _qwen3_config(model: Any) -> HfConfig:
+    """Return the ``config.json`` fields for Qwen3, or for Qwen3 MoE if any layer has experts."""
     dense = [index for index, layer in enumerate(model.layers) if hasattr(layer.feed_forward, "w13")]
     description = {**_attention_head_config(model), "rope_theta": float(model.layers[0].attention.rope.theta)}
     if dense:

@@ -21,10 +21,7 @@ from launcher.train.titan4.hf_configs import HfConfig, build_hf_config
 
 
 def convert_to_hf(config: Any, checkpoint: Path) -> tuple[dict[str, torch.Tensor], HfConfig]:
-    """Load a checkpoint, and return its weights under Hugging Face names and the contents of ``config.json``.
-
-    Raises ValueError if the model family is not supported.
-    """
+    """Load a checkpoint as (Hugging Face weights, ``config.json``), or raise ValueError for an unsupported family."""
     recipe = config.recipe
     description = build_hf_config(recipe.model)
     with torch.device("meta"), set_default_dtype(TORCH_DTYPE_MAP[recipe.training.dtype]):

@@ -13,10 +13,13 @@ from launcher.train.titan4.recipe_model import TitanModel
 
 
 class TitanMetrics(MetricLoggers):
-    """Metrics that torchtitan 0.4 computes."""
+    """Computes metrics with torchtitan 0.4 and logs them to the console, the event file, TensorBoard and W&B."""
 
     def __init__(self, config: Any, model: TitanModel, recorder: Recorder) -> None:
+        """Log the job configuration, and start the TensorBoard and W&B loggers if they are enabled."""
+
         def processor(*, tensorboard: bool) -> Any:
+            """Build a torchtitan metrics processor with W&B disabled and TensorBoard set as given."""
             settings = {**vars(config.metrics), "enable_tensorboard": tensorboard, "enable_wandb": False}
             return MetricsProcessor.Config(**settings).build(
                 parallelism_context=model.dims,
@@ -26,11 +29,13 @@ class TitanMetrics(MetricLoggers):
             )
 
         def writer() -> Any:
+            """Create torchtitan's TensorBoard logger."""
             return processor(tensorboard=True).logger
 
         super().__init__(config, model, recorder, processor(tensorboard=False), LoggerContainer(), writer)
 
     def log(self, step: int, loss: float, norm: float, rate: float, groups: int, measured: StepTiming) -> None:
+        """Accumulate a committed step's timing and, if the metrics are due, log them and reset the counters."""
         super().log(step, loss, norm, rate, groups, measured)
         if self._processor.step_last_log == step:
             self._processor.reset()  # as torchtitan's own trainer does after logging

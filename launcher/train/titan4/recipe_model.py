@@ -32,7 +32,7 @@ class TitanModel(ReplicaModel):
     """Wraps torchtitan's training engine, which computes the micro-batches. The launcher's trainer does the rest."""
 
     def __init__(self, config: Any, local_rank: int, *, dry_run: bool = False) -> None:
-        """Connect the group's ranks, and build the model and optimizer.
+        """Initialize the process group, and build the sharded model and optimizer collectively.
 
         With ``dry_run``, only check that the model can be built, without allocating its weights.
         """
@@ -76,6 +76,7 @@ class TitanModel(ReplicaModel):
         self._micro_batches_done = 0
 
     def expert_token_counts(self) -> list[torch.Tensor]:
+        """Return the live buffers that count the tokens routed to each expert, or [] for a dense model."""
         return [buffer for name, buffer in self._buffers() if name.endswith(EXPERT_TOKENS_SUFFIX)]
 
     def on_weights_changed(self) -> None:
@@ -85,6 +86,10 @@ class TitanModel(ReplicaModel):
         hf_weights.load(self.module, self.config.recipe.model, folder)
 
     def forward_backward(self, samples: torch.Tensor, tokens: int) -> torch.Tensor:
+        """Accumulate a micro-batch's gradients collectively, and return this rank's share of the step's mean loss.
+
+        The second call exits the process if the micro-batch changed a buffer that must stay constant.
+        """
         before = self._buffer_versions()
         for count in self._cumulative_counts:
             count.zero_()
@@ -121,6 +126,7 @@ class TitanModel(ReplicaModel):
 
     @torch.no_grad()
     def evaluate(self, samples: torch.Tensor) -> torch.Tensor:
+        """Compute this rank's summed loss collectively without gradients, then reshard and restore training mode."""
         self.module.eval()
         with self.dims.activate_spmd():
             inputs, labels, extra, _ = self.module.preprocess_inputs(
@@ -153,7 +159,7 @@ class TitanModel(ReplicaModel):
 
 
 def _create_engine(config: Any, local_rank: int) -> TrainingEngine:
-    """Initialize this replica group's process group, and create torchtitan's training engine."""
+    """Select this rank's device, initialize the process group collectively, and create torchtitan's engine."""
     recipe = config.recipe
     folder = config.job.dump_folder
     os.environ["LOCAL_RANK"] = str(local_rank)  # torchtitan reads it

@@ -33,7 +33,7 @@ DEFAULT_SEED = 0
 
 
 def load_config(flags: Sequence[str]) -> Any:
-    """Load the run's settings and their recipe. On CPU, also patch torchtitan with `cpu_fallbacks`.
+    """Load the settings and their recipe, raising ValueError if invalid, and patch torchtitan when on CPU.
 
     The result holds the recipe in ``recipe`` and its ignored fields in ``ignored``. Recipe values that the trainer
     needs are copied into the regular settings. Raises ValueError if the recipe does not exist, is not supported, or
@@ -85,7 +85,7 @@ def _use_older_torchtitan() -> Iterator[None]:
 
 
 def _load_recipe(name: str, length: int) -> Any:
-    """Import and call the recipe function ``name``, given as ``module:function``.
+    """Import and call the recipe function ``module:function``, or raise ValueError if it does not exist.
 
     ``length`` is passed as ``seq_len`` if the function accepts that parameter.
     """
@@ -114,7 +114,7 @@ def _load_recipe(name: str, length: int) -> Any:
 
 
 def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
-    """Copy the recipe values that the trainer and the replica groups need into ``config``, and fill in defaults."""
+    """Copy recipe values into ``config``, fill in defaults, and set ``model.flavor`` to a hash of the recipe."""
     if config.checkpoint.initial_load_in_hf and not config.checkpoint.initial_load_path:
         config.checkpoint.initial_load_path = config.model.hf_assets_path  # as with torchtitan 0.2.2
     config.debug.seed = config.debug.seed or DEFAULT_SEED
