@@ -25,7 +25,10 @@ FLUSH_TIMEOUT_SECONDS, FAILING_DISK_TIMEOUT_SECONDS = 30.0, 3.0
 
 
 def enable_async_logging() -> None:
-    """Move the root logger's handlers to a background thread. torchft and torchtitan log a line in every step."""
+    """Start a thread that runs the root logger's handlers, and stop it at exit.
+
+    torchft and torchtitan log a line in every step.
+    """
     root = logging.getLogger()
     records = SimpleQueue[Any]()
     writer = QueueListener(records, *root.handlers)
@@ -38,6 +41,7 @@ class AsyncAppender:
     """Appends lines to a file, in order, from a background thread."""
 
     def __init__(self, path: str) -> None:
+        """Start the writer thread and register a flush at exit."""
         path = os.path.abspath(path)  # A script may change its working directory.
         self._folder = track_folder(Path(path).parent)
         self._name = os.path.basename(path)
@@ -53,8 +57,10 @@ class AsyncAppender:
         atexit.register(self.flush)
 
     def append(self, line: bytes) -> None:
-        """Queue a line for writing, or drop it if the buffer is full. Queued lines are lost if the process is
-        killed."""
+        """Queue a line for writing, or silently drop it if the buffer is full.
+
+        Queued lines are lost if the process is killed. A forked child has no writer thread and writes synchronously.
+        """
         with self._changed:
             if len(self._pending) < MAX_BUFFER_BYTES:
                 self._pending += line
@@ -70,6 +76,7 @@ class AsyncAppender:
             )
 
     def _writer_loop(self) -> None:
+        """Write queued lines forever, pausing for `RETRY_INTERVAL_SECONDS` after a failed write."""
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._pending)
@@ -78,7 +85,7 @@ class AsyncAppender:
                 time.sleep(RETRY_INTERVAL_SECONDS)
 
     def _write_pending(self) -> None:
-        """Write the queued lines. Bytes that could not be written stay queued."""
+        """Write the queued lines, keeping any unwritten bytes queued and logging the first error instead of raising."""
         lines = bytes(self._pending)
         written = 0
         try:

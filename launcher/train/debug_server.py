@@ -33,7 +33,7 @@ BACKGROUND_GROUP_DESC = "beside the training"
 
 @contextlib.contextmanager
 def serve_debug_requests(env: Mapping[str, str] = os.environ) -> Iterator[None]:
-    """Run the debug server for the duration of the context. If it cannot start, log the error and continue."""
+    """Run the debug server during the context if TFT_SOCKETS is set. If it cannot start, log that and continue."""
     path = os.path.join(env.get("TFT_SOCKETS", ""), env.get("RANK", ""))
     server = None
     if env.get("TFT_SOCKETS"):
@@ -52,10 +52,10 @@ def serve_debug_requests(env: Mapping[str, str] = os.environ) -> Iterator[None]:
 
 
 def wait_for_server(path: str) -> None:
-    """Wait until the server responds to a request, so that it can be shut down.
+    """Wait up to `START_TIMEOUT_SECONDS` for the server to respond, ignoring connection errors.
 
-    torch starts the server in a thread. If it is shut down before it has started, it runs forever, so a script that
-    fails immediately would never exit.
+    Call this before shutting the server down. torch starts it in a thread, and if it is shut down before it has
+    started, it runs forever, so a script that fails immediately would never exit.
     """
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(START_TIMEOUT_SECONDS)
@@ -65,6 +65,7 @@ def wait_for_server(path: str) -> None:
 
 
 def start_server(path: str) -> Any:
+    """Enable the Flight Recorder, register the handlers, and start and return a server on the Unix socket ``path``."""
     torch_c10d: Any = importlib.import_module("torch._C._distributed_c10d")
     enable_flight_recorder(getattr(torch_c10d, "_dump_fr_trace_json", None))  # since torch 2.8
     if hasattr(torch_c10d, "_register_handler"):  # since torch 2.10
@@ -80,10 +81,11 @@ def start_server(path: str) -> Any:
 
 
 def enable_flight_recorder(dump: Callable[[], object] | None) -> None:
-    """Enable the Flight Recorder, which keeps the most recent collectives.
+    """Enable the Flight Recorder by setting its buffer size in the environment, unless a size is already set.
 
-    The recorder reads its buffer size on first use, so this function uses gloo's recorder immediately. Otherwise, on
-    CPU, ``comm.trace_buf_size`` in the configuration could disable it, although that setting is meant for NCCL.
+    The recorder keeps the most recent collectives. It reads its buffer size on first use, so this function uses gloo's
+    recorder immediately. Otherwise, on CPU, ``comm.trace_buf_size`` in the configuration could disable it, although
+    that setting is meant for NCCL.
 
     Args:
         dump: Dumps gloo's records, or None if this version of torch records only NCCL.
@@ -123,7 +125,7 @@ def run_handler_on_device(handler: Callable[[Any, Any], object], request: Any, r
 
 
 def handle_profile_request(request: Any, response: Any) -> None:
-    """Profile all threads and the GPU for the requested time, and write a trace that Perfetto can open."""
+    """Block for the requested time while profiling all threads and the GPU, and write a Perfetto trace to a file."""
     from torch.profiler import _ExperimentalConfig, profile
 
     set_thread_device()

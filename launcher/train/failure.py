@@ -104,8 +104,10 @@ def exception_chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def find_killed_child(error: BaseException) -> KilledChild:
-    """Return the killed child that a subprocess, torch.multiprocessing or Ray Train error reports (status 0 if
-    none)."""
+    """Return the killed child that a subprocess, torch.multiprocessing or Ray Train error reports.
+
+    The result has status 0 if the error reports none.
+    """
     for exception in exception_chain(error):
         workers = getattr(exception, "worker_failures", None)
         for rank, failure in workers.items() if isinstance(workers, dict) else ():
@@ -118,7 +120,7 @@ def find_killed_child(error: BaseException) -> KilledChild:
 
 
 def format_error(error: BaseException) -> str:
-    """Format an exception as one line, adding its root cause unless the message already contains it."""
+    """Format an exception as one truncated line, adding its root cause unless the message already contains it."""
     name = "" if isinstance(error, SystemExit) else f"{type(error).__name__}: "
     text = f"{name}{' '.join(str(error).split())}"[:500]
 
@@ -143,7 +145,7 @@ def error_signature(error: BaseException) -> str:
 
 
 def is_torch_import_error(error: BaseException) -> bool:
-    """Return True if ``error`` indicates that torch, or a library that it requires, could not be imported."""
+    """Guess whether ``error`` is a failure to import torch: an import or library error while torch is not loaded."""
     is_missing = isinstance(error, ImportError) or (isinstance(error, OSError) and error.errno is None)
     return is_missing and "torch" not in sys.modules
 
@@ -154,7 +156,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return True if ``error`` may not recur when the same code runs again."""
+    """Guess from its type and message whether ``error`` may not recur when the same code runs again."""
     if isinstance(error, FileExistsError):  # The conflicting file will still exist after a restart.
         return False
     return any(kind.__name__ in TRANSIENT_ERROR_TYPES for kind in type(error).__mro__) or bool(
@@ -163,6 +165,6 @@ def is_transient(error: BaseException) -> bool:
 
 
 def is_collective_timeout(error: BaseException) -> bool:
-    """Return True if a collective timed out, which means that another rank of this group did not join it."""
+    """Guess from its message and traceback whether ``error`` is a collective that timed out waiting for a rank."""
     frames = traceback.extract_tb(error.__traceback__)
     return bool(frames) and "/torch/distributed/" in frames[-1].filename and "timed out" in str(error).lower()

@@ -28,13 +28,19 @@ MIN_BLOCK_MAGNITUDE = 2.0**-100
 
 
 def pack(sums: torch.Tensor) -> torch.Tensor:
-    """Pack values for transfer. The last dimension is replaced by two: blocks, and the bytes of each block."""
+    """Round values to float8 and return them as uint8 blocks that each end with their scale.
+
+    The last dimension is replaced by two: blocks, and the bytes of each block.
+    """
     values, scales = _quantize(sums)
     return torch.cat([values.view(torch.uint8), scales.to(SCALE_DTYPE).view(torch.uint8)], -1)
 
 
 def unpack(blocks: torch.Tensor) -> torch.Tensor:
-    """Reverse `pack`. An incomplete last block is padded with zeros, and one infinite value makes its block NaN."""
+    """Convert the blocks from `pack` to bfloat16 values, including the zeros that pad an incomplete last block.
+
+    One infinite value makes its block NaN.
+    """
     values, scales = blocks[..., :BLOCK_SIZE].view(VALUE_DTYPE), blocks[..., BLOCK_SIZE:].view(SCALE_DTYPE)
     return (values.float() * scales.float()).to(UNPACKED_DTYPE).flatten(-2)
 

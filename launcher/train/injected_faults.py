@@ -39,6 +39,7 @@ undo_callbacks: list[Callable[[], None]] = []
 
 
 def install_signal_handlers() -> None:
+    """Install the signal handlers that inject each fault except `WRONG_GRADIENTS`."""
     signal.signal(HANG, hang)
     signal.signal(OUT_OF_MEMORY, trigger_out_of_memory)
     signal.signal(HANG_IN_DATA, lambda *_: before_each_sample(hang))
@@ -51,11 +52,13 @@ def install_signal_handlers() -> None:
 
 
 def hang(*_: object) -> None:
+    """Block the calling thread forever."""
     while True:
         time.sleep(600)
 
 
 def trigger_out_of_memory(*_: object) -> None:
+    """Raise a host MemoryError now, and again every `OOM_INTERVAL_SECONDS` from a SIGALRM handler."""
     # Repeat the failure, because torchft treats an error inside a collective as a failed step and continues.
     signal.signal(signal.SIGALRM, trigger_out_of_memory)
     signal.setitimer(signal.ITIMER_REAL, OOM_INTERVAL_SECONDS)
@@ -63,6 +66,7 @@ def trigger_out_of_memory(*_: object) -> None:
 
 
 def end_slowdowns(*_: object) -> None:
+    """Undo all injected delays and CPU contention."""
     while undo_callbacks:
         undo_callbacks.pop()()
 
@@ -73,6 +77,7 @@ class InjectedDelay:
     def __init__(
         self, before_each: Callable[[Callable[[], None]], None], seconds: tuple[float, float] = DELAY_RANGE_SECONDS
     ) -> None:
+        """Install the delay with ``before_each``. It stays active until `end_slowdowns` is called."""
         self._delay_range = seconds
         self._since = time.monotonic()
         """Monotonic time at which the previous delay ended, or at which the fault was injected."""
@@ -80,9 +85,11 @@ class InjectedDelay:
         before_each(self._sleep)
 
     def _undo(self) -> None:
+        """Set the delay to zero. The hook stays installed."""
         self._delay_range = 0.0, 0.0
 
     def _sleep(self) -> None:
+        """Sleep for as long as has passed since the previous delay, clamped to the delay range."""
         minimum, maximum = self._delay_range
         time.sleep(min(max(minimum, time.monotonic() - self._since), maximum))
         self._since = time.monotonic()
@@ -92,6 +99,7 @@ class CpuContention:
     """Pins the rank to one CPU and starts busy processes on the same CPU."""
 
     def __init__(self) -> None:
+        """Pin this process to one CPU and start `NUM_CPU_HOGS` busy processes, until `end_slowdowns` is called."""
         self._original_affinity = os.sched_getaffinity(0)
         set_cpu_affinity({max(self._original_affinity)})
         work = f"import os\nwhile os.getppid() == {os.getpid()}: pass"
@@ -99,6 +107,7 @@ class CpuContention:
         undo_callbacks.append(self._undo)
 
     def _undo(self) -> None:
+        """Kill the busy processes and restore the CPU affinity."""
         for process in self._hogs:
             process.kill()
             process.wait()
@@ -113,7 +122,7 @@ def set_cpu_affinity(cpus: Collection[int]) -> None:
 
 
 def before_each_micro_batch(hook: Callable[[], None]) -> None:
-    """Call ``hook`` before each micro-batch. In a user's script, which has no such entry point, hook data loading."""
+    """Patch the built-in trainer to call ``hook`` before each micro-batch, or a script before each data read."""
     if trainer := sys.modules.get("launcher.train.loop"):
         add_pre_hook(trainer.titan.TitanModel, "forward_backward", hook)
     else:
@@ -121,13 +130,13 @@ def before_each_micro_batch(hook: Callable[[], None]) -> None:
 
 
 def before_each_save(hook: Callable[[], None]) -> None:
-    """Call ``hook`` before each checkpoint save of the built-in trainer."""
+    """Patch the built-in trainer to call ``hook`` before each checkpoint save. In a user's script, do nothing."""
     if checkpoint := sys.modules.get("launcher.train.checkpoint"):
         add_pre_hook(checkpoint.AsyncCheckpointer, "save", hook)
 
 
 def before_each_sample(hook: Callable[[], None]) -> None:
-    """Call ``hook`` before each read from the built-in trainer's loader or from a torch data loader."""
+    """Patch torch's data loaders and the built-in trainer's loader to call ``hook`` before each batch read."""
     from torch.utils.data.dataloader import _BaseDataLoaderIter
 
     add_pre_hook(_BaseDataLoaderIter, "__next__", hook)
@@ -147,12 +156,13 @@ def add_pre_hook(cls: Any, name: str, hook: Callable[[], None]) -> None:
 
 
 def skip_next_all_reduce(*_: object) -> None:
-    """Turn this rank's next all-reduce into a no-op."""
+    """Patch ``torch.distributed.all_reduce`` so that this rank's next call does nothing."""
     import torch.distributed as dist
 
     original = dist.all_reduce
 
     def skip_once(*args: Any, **kwargs: Any) -> None:
+        """Restore the real all-reduce without calling it."""
         dist.all_reduce = original
 
     dist.all_reduce = skip_once

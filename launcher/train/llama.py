@@ -41,7 +41,7 @@ TORCHTITAN_SIZE_NAMES = {
 
 
 def with_sizes(arguments: Any, sizes: Any) -> Any:
-    """Return a copy of a flavor's model ``arguments`` with the overrides from ``[model.sizes]`` applied."""
+    """Return a copy of the model ``arguments`` with ``[model.sizes]`` applied, or raise ValueError if it is invalid."""
     resized = copy.deepcopy(arguments)
     for name, titan_name in TORCHTITAN_SIZE_NAMES.items():
         value = getattr(sizes, name)
@@ -96,7 +96,7 @@ def tie_embeddings(module: Any) -> None:
 
 @contextlib.contextmanager
 def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterator[None]:
-    """Patch ``fully_shard`` for ``parallelize`` so that the embeddings and the output layer form one FSDP unit.
+    """Temporarily patch ``fully_shard`` in ``parallelize`` to put the embeddings and output layer in one FSDP unit.
 
     Works around: torchtitan 0.2.2 puts them in separate FSDP units, which unties their weights.
     """
@@ -106,6 +106,7 @@ def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterat
     fully_shard = names["fully_shard"]
 
     def shard(part: Any, **options: Any) -> Any:
+        """Shard ``part``, but defer the embeddings until they can be tied and sharded with the output layer."""
         if part is module.tok_embeddings:
             return part  # Sharded together with the output layer, below.
         if isinstance(part, list) and module.output in part:
@@ -124,7 +125,7 @@ def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterat
 def load_hf_weights(
     parameters: Mapping[str, torch.Tensor], adapter: Any, folder: Path, *, is_tied: bool = False
 ) -> None:
-    """Load safetensors weights into ``parameters``. Each rank keeps only its shards.
+    """Load this rank's shards of safetensors weights into ``parameters``, raising ValueError if any is missing.
 
     Args:
         parameters: This rank's parameters, by name.
@@ -151,6 +152,7 @@ def group_by_layer(by_name: Mapping[str, TensorEntry]) -> Iterator[dict[str, Ten
     """Yield the weights layer by layer, because torchtitan fuses several weights of a layer into one."""
 
     def layer(name: str) -> str:
+        """Return the prefix of ``name`` up to its layer number, or the full name if it belongs to no layer."""
         return re.sub(r"(layers\.\d+\.).*", r"\1", name)
 
     for _, names in groupby(sorted(by_name, key=layer), layer):
@@ -160,8 +162,8 @@ def group_by_layer(by_name: Mapping[str, TensorEntry]) -> Iterator[dict[str, Ten
 def read_weight(weight: TensorEntry) -> torch.Tensor:
     """Read one weight from its safetensors file.
 
-    This avoids the safetensors library, which memory-maps files and so reads only a few pages at a time from Lustre and
-    NFS.
+    This avoids the safetensors library, which memory-maps files and so reads only a few pages at a time
+    from Lustre and NFS.
     """
     dtype: torch.dtype = getattr(torch, TORCH_DTYPES[weight.dtype])
     size = math.prod(weight.shape) * dtype.itemsize

@@ -140,7 +140,7 @@ def pinned_block_bytes(size: float) -> int:
 
 
 def require_host_memory(parameters: int, config: Any, *, on_gpu: bool, micro_batches: int) -> None:
-    """Raise `RankExit` if this node has too little memory for the model. Call this before allocating the model."""
+    """Raise `RankExit` if the model's estimated host memory exceeds this node's limit. Call this before allocating."""
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or "1")
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or "1")
     groups = int(os.environ.get("NUM_REPLICA_GROUPS") or "1")

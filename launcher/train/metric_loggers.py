@@ -110,6 +110,7 @@ class MetricLoggers:
         self._processor.log_validation(next(iter(losses.values())), step, per_dataset if len(losses) > 1 else None)
 
     def close(self) -> None:
+        """Close all loggers, which waits for queued metrics to be written."""
         self._processor.close()
 
 
@@ -121,6 +122,7 @@ class AsyncTensorBoardLogger:
     """
 
     def __init__(self, build: Callable[[], Any]) -> None:
+        """Create the TensorBoard writer with ``build`` and start the background thread."""
         self._build_writer = build
         self._writer: Any = self._build_writer()
         self._rows = SimpleQueue[tuple[dict[str, Any], int] | None]()
@@ -128,6 +130,7 @@ class AsyncTensorBoardLogger:
         self._thread.start()
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
+        """Queue metrics for the background thread without blocking."""
         self._rows.put((metrics, step))
 
     def close(self) -> None:
@@ -136,6 +139,7 @@ class AsyncTensorBoardLogger:
         self._thread.join(FLUSH_TIMEOUT_SECONDS)
 
     def _writer_loop(self) -> None:
+        """Write queued metrics until `close`. After a disk error, drop those metrics and recreate the writer."""
         while row := self._rows.get():
             try:
                 self._writer = self._writer or self._build_writer()
@@ -156,8 +160,10 @@ def _create_wandb_run(config: Any, rank: int) -> WandbRun:
 
 
 def _log_job_config(config: Any, recorder: Recorder) -> None:
-    """Log or save the job configuration according to `job.description`, `job.print_config` and
-    `job.save_config_file`."""
+    """Log the job description, and print or save the configuration if it asks for that.
+
+    The settings are ``job.print_config`` and ``job.save_config_file``. A write error only causes a warning.
+    """
     logger.info(f"Starting job: {config.job.description}")
     if recorder.replica:  # Only replica group 0 writes the file.
         config = dataclasses.replace(config, job=dataclasses.replace(config.job, save_config_file=None))

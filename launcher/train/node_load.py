@@ -48,8 +48,7 @@ class NodeLoad:
 
         Returns:
             ``delayed``, the seconds per step spent waiting for a CPU, and ``sends``, the bytes per second of the
-                fastest
-            connection to another node. ``sends`` is omitted if no such connection sent enough data.
+            fastest connection to another node. ``sends`` is omitted if no such connection sent enough data.
         """
         before, self._cpu_wait = self._cpu_wait, cpu_wait_seconds()
         load: dict[str, float] = {"delayed": round((self._cpu_wait - before) / steps, 4)}

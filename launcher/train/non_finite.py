@@ -28,6 +28,7 @@ class NonFiniteSteps:
         return step == self._failed_step
 
     def record_failure(self, step: int) -> None:
+        """Remember ``step`` as the latest step with a non-finite gradient."""
         self._failed_step = step
 
     def skipped_before(self, step: int) -> int:
@@ -35,10 +36,11 @@ class NonFiniteSteps:
         return len(self._skipped) if self._skipped.stop == step else 0
 
     def record_skip(self, step: int) -> None:
+        """Add ``step`` to the run of consecutive skipped steps, or start a new run with it."""
         self._skipped = range(step - self.skipped_before(step), step + 1)
 
     def history(self, step: int, group: int, groups: int) -> torch.Tensor:
-        """Return a table with one row per replica group, in which only the row of ``group`` is filled in."""
+        """Return a zeroed table with a row per group, and ``(has_failed, skipped_before)`` in the row of ``group``."""
         table = torch.zeros(groups, 2, dtype=torch.int64)
         table[group] = torch.tensor([self.has_failed(step), self.skipped_before(step)])
         return table

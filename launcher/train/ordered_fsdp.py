@@ -38,7 +38,10 @@ class OrderedReduceScatter(ReduceScatter):
         op: dist.ReduceOp,
         async_op: bool = False,
     ) -> None:
-        """Sum this rank's shard into ``output_tensor``. FSDP calls this on a separate stream and waits for it."""
+        """Exchange shards with all ranks of ``group``, and sum this rank's shard into ``output_tensor`` in rank order.
+
+        Only synchronous sums are supported. FSDP calls this on a separate stream and waits for it.
+        """
         assert op == dist.ReduceOp.SUM
         assert not async_op
         received = torch.empty_like(input_tensor)

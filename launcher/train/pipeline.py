@@ -43,12 +43,13 @@ class Pipeline:
         """Forward-only schedules, keyed by the number of slices per micro-batch."""
 
     def _mean_loss(self, predicted: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        """Return the summed loss divided by the step's tokens in training, or undivided in evaluation."""
         return self._loss(predicted, labels) / self._loss_divisor
 
     def forward_backward(
         self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any], tokens: int
     ) -> torch.Tensor:
-        """Run the forward and backward pass of a micro-batch.
+        """Run the forward and backward pass of a micro-batch with the other stages, and return this rank's loss.
 
         Returns the summed loss divided by ``tokens``, or 0 on ranks that do not have the last stage.
         """
@@ -56,7 +57,7 @@ class Pipeline:
         return self._run(self._schedule.step, inputs, labels, extra)
 
     def evaluate(self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]) -> torch.Tensor:
-        """Return the summed loss of a micro-batch, or 0 on ranks that do not have the last stage."""
+        """Run a forward pass with the other stages, and return the summed loss, or 0 without the last stage."""
         self._loss_divisor = 1
         count = len(inputs) // math.gcd(len(inputs), self._micro_batch_size)
         if count not in self._eval_schedules:
@@ -66,6 +67,7 @@ class Pipeline:
     def _run(
         self, run_schedule: Callable[..., object], inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]
     ) -> torch.Tensor:
+        """Run a schedule on a micro-batch and return the sum of its losses, or 0 on ranks without the last stage."""
         losses: list[torch.Tensor] = []
         args = [inputs] if self._is_first else []
         target = labels if self._is_last else None

@@ -68,8 +68,7 @@ def num_merges(number: int, *, is_last: bool) -> int:
     """Return how many pending sums are merged with the micro-batch at index ``number`` of a part.
 
     There is one pending sum for each set bit of ``number``. At index 6, for example, sums of 4 and 2 micro-batches are
-    pending. If ``is_last`` is True, the part ends here and all pending sums are merged, even if the subtree is not
-    full.
+    pending. If ``is_last`` is True, the part ends here and all pending sums are merged, even in a partial subtree.
     """
     if is_last:
         return number.bit_count()
@@ -110,9 +109,10 @@ def merge_plan(layout: StepLayout) -> MergePlan:
 
 
 def reduce_rows(rows: Sequence[torch.Tensor], levels: MergePlan) -> torch.Tensor:
-    """Add the parts of all groups in tree order, one level at a time, and return the total. May overwrite the rows.
+    """Return the sum of ``rows`` in tree order, overwriting plain rows and repacking float8-packed (uint8) ones.
 
-    Rows of type uint8 are packed; see `launcher.train.float8_blocks`.
+    The rows are the parts of all groups, and ``levels`` comes from `merge_plan`. Plain rows are added in place. Packed
+    rows (`launcher.train.float8_blocks`) are left unchanged, each addition is rounded, and the result is also packed.
     """
     sums = list(rows)
     for lefts, rights in levels:
@@ -130,7 +130,7 @@ def reduce_rows(rows: Sequence[torch.Tensor], levels: MergePlan) -> torch.Tensor
 
 @cache
 def plan_layout(count: int, groups: int, exchange: float = 0.0) -> StepLayout:
-    """Return the layout with the lowest estimated step time.
+    """Split ``count`` micro-batches among ``groups``, choosing the candidate with the lowest estimated step time.
 
     Equal shares cut the tree into many parts, each of which must be sent. Shares that align with the tree have fewer
     parts but are less balanced.
@@ -175,9 +175,9 @@ def _balanced_shares(count: int, groups: int, max_parts: int) -> tuple[range, ..
 
 
 def _try_partition(cut_points: Sequence[int], groups: int, max_size: int, max_parts: int) -> tuple[range, ...] | None:
-    """Split the step at some of ``cut_points`` into shares of at most ``max_size`` and ``max_parts``.
+    """Return ``groups`` shares that end at ``cut_points`` and meet the limits, or None if there is no such split.
 
-    Returns None if that requires more than ``groups`` shares.
+    A share has at most ``max_size`` micro-batches and ``max_parts`` parts. Groups that are not needed get empty shares.
     """
     count = cut_points[-1]
     fewest = {0: 0}

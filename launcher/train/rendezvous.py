@@ -14,7 +14,7 @@ EXIT_BARRIER_TIMEOUT_SECONDS = 300.0
 
 @contextlib.contextmanager
 def serve_store(env: Mapping[str, str] = os.environ) -> Iterator[None]:
-    """Host the store on rank 0. On a normal exit, rank 0 waits for the other ranks before closing it."""
+    """Host the store on rank 0, which on a normal exit waits up to `EXIT_BARRIER_TIMEOUT_SECONDS` for the others."""
     from torch.distributed import TCPStore
 
     address = (env["MASTER_ADDR"], int(env["MASTER_PORT"]))

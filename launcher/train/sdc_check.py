@@ -32,6 +32,7 @@ class SdcCheck:
     """Compares this replica group's gradients with those of the other groups. All ranks of the group take part."""
 
     def __init__(self, device: torch.device, recorder: Recorder, *, is_deterministic: bool) -> None:
+        """Install the drill's signal handler. On a GPU, comparisons are disabled unless ``is_deterministic``."""
         self._recorder = recorder
         # With nondeterministic kernels, even healthy GPUs produce different gradients.
         is_possible = is_deterministic or device.type == "cpu"
@@ -51,7 +52,9 @@ class SdcCheck:
         self._inject_corruption = True
 
     def run_if_due(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
-        """Compare gradients once per interval and once in each new quorum, if there are at least two groups.
+        """Compare gradients with the other groups once per interval and per quorum, raising if a group is suspected.
+
+        Does nothing if comparisons are disabled or there is only one group.
 
         Raises:
             RankExit: This group is suspected and must move to another node.
@@ -65,6 +68,7 @@ class SdcCheck:
             self._latest_check = now
 
     def _compare(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
+        """Compare one micro-batch's gradients across groups, and on a mismatch repeat it and act on the verdict."""
         members = self._sync_history(manager)
         if self._history.is_disabled:
             return
@@ -88,8 +92,7 @@ class SdcCheck:
         self._handle_mismatch(manager, step, digests)
 
     def _handle_mismatch(self, manager: Any, step: int, digests: Sequence[GradientDigests]) -> None:
-        """Act on differing gradients: exit if this group is suspected, fail the step if another is, or stop
-        comparing."""
+        """Raise `RankExit` if this group is suspected, fail the step if another is, or else disable comparisons."""
         verdict = decide_verdict(digests, self._history, step)
         if self._recorder.replica in verdict.suspects:
             raise RankExit(format_reason(Cause.UNFIT_NODE, f"{verdict.reason} (step {step + 1})"), Cause.UNFIT_NODE)
@@ -120,13 +123,13 @@ class SdcCheck:
         return list(zip(replicas, joined, strict=True))
 
     def _reduce_digest(self, rank_digest: int) -> int:
-        """Combine the digests of all ranks in this group, so that the ranks reach the same decision."""
+        """Sum the digests of all ranks in this group with an all-reduce, so that the ranks reach the same decision."""
         total = torch.tensor(rank_digest % 2**DIGEST_BITS)
         dist.all_reduce(total)
         return int(total)
 
     def _all_gather(self, manager: Any, *values: int) -> list[list[int]]:
-        """Return the ``values`` of every replica group, in participant order."""
+        """Exchange ``values`` with all replica groups and return them in participant order, or raise if one is lost."""
         gathered = torch.zeros(manager.num_participants(), len(values), dtype=torch.int64)
         gathered[manager.participating_rank()] = torch.tensor(values)
         sum_over_groups(manager, gathered)

@@ -29,6 +29,8 @@ NONE = -1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GradientDigests:
+    """One replica group's gradient digests from computing the same micro-batch twice."""
+
     replica: int
     join_step: int
     """Step at which the group joined the run."""
@@ -83,6 +85,7 @@ def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step
 
 
 def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
+    """Apply the rules in the module docstring to the digests, without considering earlier comparisons."""
     irreproducible = [digest.replica for digest in digests if digest.first != digest.second]
     if irreproducible:
         reason = f"{_format_groups(irreproducible)} computed different gradients when the same micro-batch was repeated"

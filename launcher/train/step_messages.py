@@ -78,8 +78,10 @@ class InterGroupMessage(StepMessage):
     """See `launcher.train.non_finite.NonFiniteSteps.history`."""
 
     def all_reduce(self, manager: Any) -> Self:
-        """Return the sum across all groups. If a group is lost, ``manager`` has an error and the result is
-        undefined."""
+        """Wait for and return the sum across all groups, which is undefined if ``manager`` then has an error.
+
+        A lost group causes such an error. No exception is raised.
+        """
         row = self.to_tensor()
         manager.allreduce(row, reduce_op=ReduceOp.SUM).wait()
         return self.from_tensor(row)

@@ -131,9 +131,10 @@ class StepTimer:
     # -- Reports for the monitor -----------------------------------------------------------------
 
     def take_report(self) -> dict[str, Any]:
-        """Return the mean phase durations and node load since the previous report as event fields, and reset them.
+        """Return and reset the mean phase durations and node load, or return {} if a report is not due yet.
 
-        Returns an empty dict if there are no new steps or the previous report is too recent.
+        A report is due if there are new steps and `REPORT_INTERVAL_SECONDS` have passed since the previous one. The
+        result is a set of event fields.
         """
         now = time.monotonic()
         if not self._unreported_steps or now - self._reported_at < REPORT_INTERVAL_SECONDS:

@@ -26,7 +26,7 @@ class StepOffset:
         self._offset = 0
 
     def apply(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Return the event's fields with the corrected ``step``, and with ``step_offset`` if that differs."""
+        """Return the fields with ``step`` corrected and any nonzero ``step_offset``. A commit updates the offset."""
         if "step" not in fields:
             return fields
         # Only a commit gives a reliable offset: before it, the group may still have to heal.
@@ -38,7 +38,10 @@ class StepOffset:
 
 
 def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> None:
-    """Install log filters that pass torchft's records to ``write`` as events."""
+    """Install log filters that pass torchft's records to ``write`` as events and keep them out of the text log.
+
+    Quorums and commits are passed on only if ``is_first_rank`` is True.
+    """
     offset = StepOffset()
     for name, kind in LOGGERS.items():
         logger = logging.getLogger(name)
@@ -49,7 +52,10 @@ def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> Non
 def _emit_event(
     write: Callable[..., None], kind: str, is_first_rank: bool, offset: StepOffset, record: logging.LogRecord
 ) -> bool:
-    """Write a log record as an event. Return False to keep it out of the text log, where it would be a blank line."""
+    """Write a log record as an event if it is an error or this is the first rank, and return False to suppress it.
+
+    In the text log, the record would be a blank line.
+    """
     fields: dict[str, Any] = {name: getattr(record, name) for name in FIELDS if hasattr(record, name)}
     if "commit_result" in fields:
         fields["committed"] = bool(fields.pop("commit_result"))

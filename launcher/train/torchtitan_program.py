@@ -46,7 +46,7 @@ class RunningTrainer:
 
 
 def find_running_trainer() -> RunningTrainer | None:
-    """Return the trainer whose loop runs in the main thread, or None if there is none or its version is unknown."""
+    """Search the main thread's stack for torchtitan's trainer, and return its state or None if it is not recognized."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     while frame and not (frame.f_code.co_name == "train" and frame.f_code.co_filename.endswith(TRAINER_FILES)):
         frame = frame.f_back

@@ -10,11 +10,11 @@ from torch.distributed.tensor import DTensor
 
 
 def weight_hash(weights: Iterable[torch.Tensor]) -> str:
-    """Return a hash of this rank's shards of ``weights``, as 16 hexadecimal digits.
+    """Wait for and return a hash of this rank's shards of ``weights``, as 16 hexadecimal digits.
 
     Each shard is reduced to the XOR of its elements' bits (``torch.hash_tensor``), so changing any single weight
-    changes
-    the hash. The reduction runs on the device and needs only one small copy to the host.
+    changes the hash, but reordering a shard does not. The reduction runs on the device and needs only one small copy
+    to the host.
     """
     return str(AsyncWeightHash(weights))
 
@@ -24,6 +24,7 @@ class AsyncWeightHash:
 
     @torch.no_grad()
     def __init__(self, weights: Iterable[torch.Tensor]) -> None:
+        """Start hashing this rank's shards of ``weights`` without waiting for the device."""
         shards = (weight.to_local() if isinstance(weight, DTensor) else weight for weight in weights)
         hashes = [torch.hash_tensor(shard.detach()).view(torch.int64) for shard in shards if shard.numel()]
         self._shard_hashes = (
