@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
+    """Import `find` or `submit` on first use, and raise AttributeError for any other name."""
     # Imported lazily, so that the command line does not pay for importing submitit.
     if name in __all__:
         from launcher.jobs import api

@@ -8,7 +8,7 @@ SIGINT_EXIT_CODE = 130
 
 
 def program() -> None:
-    """Run the ``launcher`` executable. Like ``python -m launcher``, it imports from the current directory first."""
+    """Run the command line as the ``launcher`` executable, which like ``python -m`` prefers the current directory."""
     sys.argv[0] = sys.argv[0].removesuffix("-python")  # `launcher/bin/launcher` starts it under that name.
     if not sys.flags.safe_path:
         sys.path[0] = ""
@@ -19,7 +19,7 @@ def program() -> None:
 
 
 def main() -> None:
-    """Run the command line."""
+    """Run the command line, exiting with a short message if Python is too old or a dependency is missing."""
     if sys.version_info < (3, 11):  # noqa: UP036 - an older conda environment may be active
         sys.exit(
             f"error: {sys.executable} is too old; Python 3.11 to 3.13 is required. "

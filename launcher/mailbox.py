@@ -73,7 +73,7 @@ def _highest_attempt(names: Iterable[str]) -> int:
 
 
 def request_restart(folder: Path, attempt: int) -> None:
-    """Request that a hung attempt exit, so that its replica group restarts."""
+    """Write a file that asks a hung attempt to exit so that its group restarts, without waiting for the exit."""
     _post_request(folder, f"{RESTART_PREFIX}{attempt}-{_now_ms()}")
 
 
@@ -89,14 +89,15 @@ def request_shutdown(run: RunDir, replicas: Iterable[int]) -> None:
 
 
 def _post_request(folder: Path, name: str) -> None:
+    """Create the empty request file ``name``, and the lease directory if it is missing."""
     folder.mkdir(parents=True, exist_ok=True)  # The group may still be starting.
     (folder / name).touch()
 
 
 def query_groups(run: RunDir, question: Mapping[str, Any], replicas: Iterable[int], seconds: float) -> dict[int, Any]:
-    """Send a query to the launchers of these replica groups, and return their responses by group number.
+    """Query the launchers of these groups, wait up to ``seconds``, and return the responses by group number.
 
-    Groups that do not respond within ``seconds`` are omitted. The query and response files are removed afterwards.
+    Groups that do not respond in time are omitted. The query and response files are removed afterwards.
     """
     request_id = _now_ms()
     responses = dict[int, Any]()
@@ -128,7 +129,7 @@ def _now_ms() -> int:
 
 
 class Mailbox:
-    """Receives the requests for one attempt of a replica group."""
+    """Receives the file-based requests for one attempt of a replica group whenever `poll` is called."""
 
     def __init__(self, folder: Path, attempt: int, answer: RequestHandler) -> None:
         self.is_fenced = False
@@ -146,7 +147,10 @@ class Mailbox:
         self._polled_at = time.monotonic()
 
     def poll(self) -> None:
-        """Update the request flags from the lease directory, and start a thread to respond to each new query."""
+        """Update the request flags from the lease directory, and start a thread to respond to each new query.
+
+        If the directory cannot be listed, the flags keep their values.
+        """
         try:
             names = os.listdir(self._folder)
         except OSError:  # The file system is unavailable.
@@ -176,6 +180,7 @@ class Mailbox:
         return is_new
 
     def _respond(self, request_id: str) -> None:
+        """Pass a query to the handler and write the response file, silently giving up on a file or format error."""
         with contextlib.suppress(KitError, OSError, ValueError, LookupError):
             if request := read_json(self._folder / f"{REQUEST_PREFIX}{request_id}"):
                 create_once(

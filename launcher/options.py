@@ -45,6 +45,7 @@ class GroupedCommands(typer.core.TyperGroup):
     """The top-level command, whose help lists the subcommands in sections."""
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write the subcommands that `COMMAND_SECTIONS` lists to the help, under their section headings."""
         width = max(map(len, self.commands))
         for heading, names in COMMAND_SECTIONS.items():
             with formatter.section(heading):
@@ -59,14 +60,20 @@ class SettingsCommand(typer.core.TyperCommand):
     """
 
     def get_params(self, ctx: Any) -> list[Any]:
+        """Return the command's own parameters, then an option for each setting, then ``--help``."""
         *own, help_option = super().get_params(ctx)
         return [*own, *_settings_options(), help_option]
 
     def invoke(self, ctx: Any) -> Any:
+        """Move the values of the settings options from ``ctx.params`` to ``ctx.obj``, then run the command."""
         ctx.obj = {option.name: ctx.params.pop(option.name) for option in _settings_options()}
         return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments before ` -- `, rejecting torchtitan and common sbatch flags, and return those after it.
+
+        The returned arguments are also stored in ``ctx.args``. A rejected flag raises UsageError.
+        """
         end = args.index("--") if "--" in args else len(args)
         if titan_flag := next((arg for arg in args[:end] if re.match(r"--\w+\.\w", arg)), ""):
             raise UsageError(f"{titan_flag} is a torchtitan flag; use `{LAUNCHER} {ctx.info_name} … -- {titan_flag} …`")
@@ -77,6 +84,7 @@ class SettingsCommand(typer.core.TyperCommand):
         return list(ctx.args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the arguments and options to the help in sections, with the remaining ones as "Advanced options"."""
         params = {param.name: param for param in self.get_params(ctx)}
         arguments = [name for name, param in params.items() if param.param_type_name == "argument"]
         sections = {"Arguments": arguments, **OPTION_SECTIONS, **_sections_by_kind()}

@@ -50,7 +50,7 @@ class CommandCache:
         """Unix time at which the oldest result used so far was queried. Cached permanent errors do not count."""
 
     def __call__(self, argv: Sequence[str]) -> CompletedProcess[str]:
-        """Return the command's cached result, or run it and cache the result.
+        """Return the command's cached result, waiting if another process is running it, or else run and cache it.
 
         Raises:
             BlindError: The command could not be run or timed out, here or in the process that cached the result.
@@ -92,6 +92,10 @@ class CommandCache:
         return None
 
     def _run_and_cache(self, argv: Sequence[str], path: Path | None = None) -> list[Any]:
+        """Run the command, cache the result if ``path`` is given, and return the exit code, stdout and stderr.
+
+        A BlindError is not raised. It becomes a result with None as the exit code and its message as stderr.
+        """
         queried_at = time.time()
         self.oldest_query_time = min(self.oldest_query_time, queried_at)
         try:

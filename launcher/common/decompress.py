@@ -42,6 +42,7 @@ class _MultiStreamReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
+        """Decompress into ``buffer`` and return the byte count (0 at the end). Raises EOFError if truncated."""
         content = b""
         while not content:
             if self._stream.eof:
@@ -59,6 +60,7 @@ class _MultiStreamReader(io.RawIOBase):
         return len(content)
 
     def _read_next_stream_start(self) -> bytes:
+        """Skip the zero padding after a stream, and return the first bytes of the next, or b"" if there is none."""
         compressed: bytes = self._stream.unused_data.lstrip(b"\0")
         while not compressed and (block := self._file.read(BLOCK_BYTES)):
             compressed = block.lstrip(b"\0")
@@ -66,6 +68,8 @@ class _MultiStreamReader(io.RawIOBase):
 
 
 def _arrow_opener(compression: str) -> Callable[[Any], Any]:
+    """Return a function that wraps a file in pyarrow's decompressing stream, importing pyarrow only when called."""
+
     def unpack(file: io.BufferedReader) -> Any:
         import pyarrow
 

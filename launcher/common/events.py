@@ -116,6 +116,8 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
+    """One entry of a run's event log. The module docstring lists the kinds and their fields."""
+
     t: float
     """Unix time, in seconds."""
     kind: str
@@ -152,7 +154,7 @@ def append_events(path: Path, *events: Event) -> None:
 
 
 def append_lines(path: Path | str, lines: bytes) -> int:
-    """Append lines to a file and return the number of bytes written as complete lines.
+    """Append lines with a single write, which may be partial, and return the bytes written as complete lines.
 
     The file is closed after each call, because a network file system only then shows the new data to other nodes.
     """
@@ -178,10 +180,9 @@ _EDGE_COMMITS, _COMMIT_STRIDE = 3, 20
 
 
 def read_events(block: bytes, *, is_past: bool = False) -> Iterator[Event]:
-    """Parse the events in a block of complete lines, skipping invalid lines.
+    """Yield the events in a block of complete lines, skipping invalid lines and, with ``is_past``, most routine ones.
 
-    With ``is_past``, routine events that no longer matter are skipped, because a long run has hundreds of millions of
-    them.
+    Skipping routine events that no longer matter is necessary because a long run has hundreds of millions of them.
     """
     lines = block.splitlines()
     yield from filter(None, map(parse_event, _downsample_history(lines) if is_past else lines))
@@ -209,8 +210,8 @@ def _downsample_history(lines: Iterable[bytes]) -> Iterator[bytes]:
 def parse_event(line: bytes) -> Event | None:
     """Parse one line of an event log, or return None if it contains no valid event.
 
-    A full disk can truncate an event. The next event, from any writer, then continues on the same line and is the one
-    returned.
+    A full disk can truncate an event. The next event, from any writer, then continues on the same line and is returned
+    instead of it.
     """
     event = _parse(line)
     if event is None and (start := line.rfind(_EVENT_PREFIX)) > 0:
@@ -219,6 +220,7 @@ def parse_event(line: bytes) -> Event | None:
 
 
 def _parse(line: bytes) -> Event | None:
+    """Parse a line that consists of exactly one event, or return None if it is invalid."""
     try:
         raw = json.loads(line)
         t, kind, replica = float(raw.pop("t")), str(raw.pop("kind")), raw.pop("replica", None)

@@ -1,8 +1,8 @@
 """Why a replica group exited (`Cause`), and the action taken next (`Next`).
 
 The group's launcher records both as fields of the ``exit`` event. The event's ``reason`` is a message for users, and
-decisions do not depend on it. Version 1.0 wrote only that message, so `parse_legacy_reason` derives the cause for its
-runs.
+decisions do not depend on it. Version 1.0 wrote only that message, so `parse_legacy_reason` derives the cause for
+runs of that version.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ RESTART_SECONDS = 60.0
 
 
 class RankExit(SystemExit):
-    """Exits a rank with a known cause and a message for its log."""
+    """A SystemExit that ends a rank with a known cause and a message for its log."""
 
     def __init__(self, line: str, cause: Cause, error: str = "") -> None:
         super().__init__(line)
@@ -110,7 +110,7 @@ def strip_cause_prefix(cause: Cause, text: str) -> str:
 
 
 def is_oom_message(message: str) -> bool:
-    """Return True if an error message reports that memory ran out."""
+    """Return True if an error message contains one of the usual phrases for running out of memory."""
     return bool(_OOM_PATTERN.search(message))
 
 
@@ -121,7 +121,7 @@ _OOM_PATTERN = re.compile(r"out of memory|OutOfMemory|allocate memory|MemoryErro
 
 
 def parse_legacy_reason(reason: str) -> Cause:
-    """Derive the cause of an exit from the reason message that version 1.0 wrote."""
+    """Guess the cause of an exit from the reason message that version 1.0 wrote, defaulting to a crash."""
     if "stopped by" in reason:
         return Cause.UNKNOWN
     if reason.startswith(HANG_PREFIXES):

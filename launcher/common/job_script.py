@@ -48,7 +48,7 @@ def directive_pattern(names: Collection[str]) -> str:
 
 @contextlib.contextmanager
 def script_without_flags(path: str, folder: str | None, names: Collection[str]) -> Iterator[str]:
-    """Yield the path of a temporary copy of a job script without the directives for the flags in ``names``.
+    """Yield the path of a temporary copy of a job script without the directives for ``names``, if any are given.
 
     If ``names`` is empty, ``path`` itself is yielded. A relative ``path`` is resolved against ``folder``.
     """

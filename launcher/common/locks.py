@@ -16,7 +16,7 @@ POLL_INTERVAL_SECONDS = 0.05
 
 
 def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
-    """Acquire the lock at ``path``, creating the file if necessary.
+    """Lock the file ``path`` and return a handle that holds the lock, or None if it is still taken after ``timeout``.
 
     If the file system does not support locks, the lock only excludes processes on this machine.
 
@@ -37,6 +37,7 @@ def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
 
 
 def _try_acquire(path: Path) -> Lock | None:
+    """Return a held lock, or None if it is taken, without blocking. Falls back to a socket lock if flock fails."""
     lock = path.open("a")
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -62,7 +63,7 @@ def is_lock_held(path: Path) -> bool:
 
 
 def _acquire_socket_lock(path: Path) -> Lock | None:
-    """Acquire a machine-local lock by binding a socket name, which only one socket can hold at a time."""
+    """Acquire a machine-local lock by binding a socket name derived from ``path``, or return None if it is taken."""
     lock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         lock.bind(_socket_name(path))

@@ -2,7 +2,7 @@
 
 A file in the current directory takes precedence. Missing files come from the package, so a run can be submitted from
 any directory. In a clone, `launcher/packaged` contains symlinks to the files in the repository root; a wheel contains
-copies.
+copies of them.
 """
 
 from __future__ import annotations
@@ -82,9 +82,9 @@ def shadowing_module() -> str:
 
 
 def copy_packaged_files(names: Sequence[str]) -> Iterator[str]:
-    """Copy packaged files or directories to the current directory, and yield the name of each file written.
+    """Copy packaged files or directories to the current directory, skipping existing files, and yield each new name.
 
-    Existing files are not overwritten.
+    Files are copied only as the iterator is consumed. Raises UsageError for a name that is not in the package.
     """
     for name in names:
         packaged = PACKAGED_DIR / name

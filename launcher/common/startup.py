@@ -23,7 +23,7 @@ def configure_interpreter() -> None:
 
 
 def demote_pythonpath(*, also_for_torch: bool = False) -> None:
-    """Move the PYTHONPATH entries to the end of ``sys.path``, so that packages in the environment take precedence.
+    """Move the PYTHONPATH entries to the end of ``sys.path``, by default except those with `TRAINING_PACKAGES`.
 
     A site's environment modules often add directories with outdated versions of the launcher's dependencies.
 
@@ -38,4 +38,5 @@ def demote_pythonpath(*, also_for_torch: bool = False) -> None:
 
 
 def has_training_packages(folder: str) -> bool:
+    """Return True if ``folder`` contains a directory named after any of `TRAINING_PACKAGES`."""
     return any(os.path.isdir(os.path.join(folder, name)) for name in TRAINING_PACKAGES)

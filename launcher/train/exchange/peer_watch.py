@@ -43,7 +43,7 @@ class PeerWatch:
         self._reader = threading.Thread(target=self._reader_loop, name="watch", daemon=True)
 
     def connect(self, addresses: Sequence[tuple[str, int]], rank: int, seconds: float) -> None:
-        """Connect to all other members and start the reader thread. Every member must call this.
+        """Block until connected to all other members, which must also call this, then start the reader thread.
 
         ``addresses`` lists all members in rank order. Each member connects to the lower ranks and accepts the higher
         ones. Raises OSError if a member does not connect within ``seconds``.
@@ -59,6 +59,7 @@ class PeerWatch:
         self._reader.start()
 
     def _add_peer(self, peer: socket.socket) -> None:
+        """Make a connection blocking, enable keepalive on it, and add it to the watched peers."""
         peer.settimeout(None)
         enable_keepalive(peer, PEER_TIMEOUT_SECONDS)
         self._peers.append(peer)
@@ -84,7 +85,7 @@ class PeerWatch:
                 poll.unregister(fd)
 
     def close(self, *, graceful: bool) -> None:
-        """Close all connections. Unless ``graceful`` is set, the other members treat this as a lost peer."""
+        """Stop the reader thread and close all connections, which peers treat as a loss unless ``graceful`` is set."""
         self._closed.set()
         self._wakeup_writer.close()  # wakes the reader thread
 
