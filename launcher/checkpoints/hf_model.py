@@ -112,7 +112,7 @@ def qualified_folder(assets: Path, model: str) -> Path:
 
 
 def download_folder(assets: Path, model: str) -> Path:
-    """Return the folder for a Hugging Face model: ``NAME``, or ``OWNER--NAME`` if another model uses ``NAME``."""
+    """Return a model's local folder: ``NAME``, or ``OWNER--NAME`` if that exists or ``NAME`` is another model's."""
     short, qualified = assets / model.rpartition("/")[2], qualified_folder(assets, model)
     is_taken = read_origin(short).lower() not in ("", model.lower())  # The Hub ignores case.
     return qualified if is_taken or qualified.exists() else short
@@ -142,7 +142,7 @@ def weights_path_hint(location: str) -> str:
 
 
 def read_tensor_entries(folder: Path) -> dict[str, TensorEntry]:
-    """Return the entry of each Llama weight in a folder, keyed by its transformers name.
+    """Validate a folder's safetensors headers and return each Llama weight's entry, keyed by its transformers name.
 
     Other tensors are ignored, as they are by transformers.
 
@@ -184,7 +184,7 @@ def read_tensor_entries(folder: Path) -> dict[str, TensorEntry]:
 
 
 def has_untied_head(folder: Path) -> bool:
-    """Return True if the stored output layer differs from the stored embeddings.
+    """Read the stored output layer and embeddings, and return True if both exist and they differ.
 
     The tensors are compared because some trainers save different weights while ``config.json`` declares them tied.
     Raises ValueError in the same cases as `read_tensor_entries`.
@@ -196,6 +196,7 @@ def has_untied_head(folder: Path) -> bool:
 
 
 def _tensors_equal(a: TensorEntry, b: TensorEntry) -> bool:
+    """Return True if two tensors have the same dtype, shape and bytes, reading them from disk if necessary."""
     if a == b:
         return True
     if (a.dtype, a.shape) != (b.dtype, b.shape):
@@ -238,7 +239,7 @@ def _weight_files(folder: Path) -> list[Path]:
 
 
 def _read_header(file: Path) -> dict[str, Any]:
-    """Return the header of a safetensors file, with each tensor's absolute byte offset added as ``start``.
+    """Read and validate a safetensors header, and return its tensor entries with absolute offsets as ``start``.
 
     Raises ValueError if the file is missing, the header is invalid, or the file size does not match the header.
     """
@@ -266,6 +267,7 @@ def _read_header(file: Path) -> dict[str, Any]:
 
 
 def _read_json(file: Path) -> dict[str, Any]:
+    """Return the JSON object in a file, or raise ValueError if the file is unreadable or contains anything else."""
     try:
         content = json.loads(file.read_text(encoding="utf-8-sig"))
         if not isinstance(content, dict):
@@ -317,10 +319,9 @@ def check_shapes(entries: Mapping[str, TensorEntry], expected_shapes: Shapes) ->
 
 
 def sizes_from_hf_config(config: Mapping[str, Any]) -> Sizes:
-    """Convert a Llama ``config.json`` to ``[model.sizes]`` values.
+    """Convert a ``config.json`` to ``[model.sizes]`` values, or raise ValueError if it is not a supported Llama.
 
-    Raises ValueError if the model is not a Llama, a size is missing or invalid, or torchtitan does not support the
-    variant.
+    A missing required size also raises ValueError. Most values are copied without checking their type or range.
     """
     if config.get("model_type") != "llama":
         raise ValueError(f"the model type is {config.get('model_type')}, but only Llama is supported")
@@ -339,10 +340,10 @@ def sizes_from_hf_config(config: Mapping[str, Any]) -> Sizes:
 
 
 def _llama_sizes(config: Mapping[str, Any]) -> Sizes:
-    """Extract the sizes from a ``config.json`` that is known to describe a Llama.
+    """Extract the sizes from a Llama ``config.json``, filling in defaults and rejecting unsupported variants.
 
-    Raises KeyError if a size is missing, and ValueError if torchtitan does not support the head dimension or the RoPE
-    scaling.
+    Raises KeyError if a size is missing, and ValueError if torchtitan does not support the head dimension or
+    the RoPE scaling.
     """
     heads = config["num_attention_heads"]
     head_dim = config["hidden_size"] // heads

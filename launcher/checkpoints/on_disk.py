@@ -29,7 +29,7 @@ PIN_MARKER = ".needed"
 
 
 def list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
-    """Return the step and path of each finished checkpoint, in ascending step order.
+    """Return the step and path of each ``step-N`` entry in ascending step order, or [] if the folder is missing.
 
     A checkpoint is renamed to ``step-N`` only after every rank has written its shard. The contents are not validated.
     """
@@ -64,12 +64,16 @@ def removable_checkpoints(folder: Path, keep: int, keep_every: int) -> Iterator[
 
 
 class _PickleStub:
-    """Replaces every class in the pickle, so that loading it neither imports torch nor runs code from the file."""
+    """Replaces every class in the pickle, so that loading it neither imports torch nor runs code from the file.
+
+    Items that the unpickler adds to a stubbed mapping or list are discarded.
+    """
 
     def __new__(cls, *args: Any) -> _PickleStub:
         return super().__new__(cls)
 
     def __setstate__(self, state: Any) -> None:
+        """Store a dict state as attributes, and discard any other state."""
         if isinstance(state, dict):
             vars(self).update(state)
 
@@ -82,6 +86,7 @@ class _PickleStub:
 
 class _MetadataStubUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> type[_PickleStub]:
+        """Return `_PickleStub` for every class or function, without importing anything."""
         return _PickleStub
 
 
@@ -117,10 +122,7 @@ def checkpoint_problem(folder: Path) -> str:
 
 
 def has_untied_head(folder: Path) -> bool:
-    """Return True if the checkpoint stores an output layer separate from the embeddings.
-
-    Raises ValueError if the folder is not a loadable checkpoint.
-    """
+    """Return True if a checkpoint stores a separate output layer, or raise ValueError if it is not loadable."""
     if problem := checkpoint_problem(folder):
         raise ValueError(problem)
     tensors, _ = _read_metadata(folder / METADATA_FILE)
@@ -170,7 +172,7 @@ def _describe_non_checkpoint(folder: Path) -> str:
 
 
 def latest_intact_checkpoint(folder: Path) -> tuple[Path | None, list[str]]:
-    """Return the latest intact checkpoint (or None) and the problem with each later checkpoint."""
+    """Return the latest checkpoint that passes `checkpoint_problem` (or None) and the problem with each later one."""
     problems: list[str] = []
     for _, path in reversed(list_checkpoints(folder)):
         if not (problem := checkpoint_problem(path)):

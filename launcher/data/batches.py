@@ -12,9 +12,9 @@ MODEL_PARALLEL_DEGREES = ("tensor_parallel_degree", "context_parallel_degree", "
 
 
 def data_parallel_size(parallelism: Any, ranks: int) -> int:
-    """Return the number of ranks in a replica group that read different samples.
+    """Divide a replica group's ``ranks`` by its model-parallel size, or raise ValueError if it is not divisible.
 
-    Raises ValueError if ``ranks`` is not divisible by the product of the model-parallel degrees.
+    The result is the number of ranks that read different samples.
     """
     degrees: dict[str, int] = {name: getattr(parallelism, name) for name in MODEL_PARALLEL_DEGREES}
     model_parallel_size = math.prod(degrees.values())
@@ -28,7 +28,7 @@ def data_parallel_size(parallelism: Any, ranks: int) -> int:
 
 
 def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -> int:
-    """Return the number of micro-batches per step.
+    """Return the number of micro-batches per step, or raise ValueError if the batch sizes are incompatible.
 
     Args:
         global_batch_size: Samples per step, or a negative value to use `DEFAULT_MICRO_BATCHES`.
@@ -53,9 +53,9 @@ def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: 
 
 
 def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
-    """Return the number of micro-batches and of samples per step, for replica groups of ``ranks`` ranks.
+    """Return ``(micro-batches, samples)`` per step, or raise ValueError if the settings do not fit ``ranks``.
 
-    Raises ValueError if the batch sizes or parallelism degrees are incompatible with that number.
+    ``ranks`` is the size of one replica group. Both the batch sizes and the parallelism degrees must fit it.
     """
     training = config.training
     data_parallel_ranks = data_parallel_size(config.parallelism, ranks)

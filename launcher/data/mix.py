@@ -25,10 +25,11 @@ class MixEntry:
 
 
 def parse_mix(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
-    """Parse ``training.dataset``, such as ``c4`` or ``c4=0.7,mine=0.3``, into entries sorted by name.
+    """Parse and validate ``training.dataset``, such as ``c4=0.7,mine=0.3``, into entries whose shares sum to 1.
 
-    ``dataset_path`` locates a single dataset that is not in ``outputs/assets``. Raises ValueError if a weight is
-    missing or not positive, a dataset is repeated, or ``dataset_path`` is combined with a mix.
+    A single name such as ``c4`` is also accepted, and entries are sorted by name. ``dataset_path`` locates a single
+    dataset that is not in ``outputs/assets``. Raises ValueError if a weight is missing or not positive, a dataset is
+    repeated, or ``dataset_path`` is combined with a mix.
     """
     if dataset_path and re.search("=.*,", dataset):
         raise ValueError(
@@ -67,7 +68,7 @@ def boundary_token_ids(dataset: str, dataset_path: str | None = None) -> tuple[i
 
 
 def parse_validation_sets(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
-    """Parse a list of validation sets, such as ``c4_validation,mine_validation``. Each gets a separate loss.
+    """Parse and validate a list of validation sets, such as ``c4_validation,mine``. Each gets a separate loss.
 
     Raises ValueError if a name is empty, repeated or has a weight.
     """
@@ -82,14 +83,15 @@ def parse_validation_sets(dataset: str, dataset_path: str | None = None) -> list
 
 
 def _dataset_folder(name: str, path: str | None = None) -> str:
+    """Return ``path`` if it is given, ``name`` if it contains a slash, or else the folder in ``outputs/assets``."""
     return path or (name if "/" in name else data_path(name, None))
 
 
 def locate_sample(position: int, shares: Sequence[Fraction]) -> tuple[int, int]:
     """Map a position in the mix to the index of a dataset and a sample number within that dataset.
 
-    Each dataset's samples are evenly spaced. In any range of consecutive positions, a dataset's sample count differs
-    from its share by less than two.
+    Each dataset's samples are spread evenly over the positions that earlier datasets leave free. In any range of
+    consecutive positions, a dataset's sample count differs from its share by less than the number of datasets.
     """
     remaining_share = Fraction(1)
     for number, share in enumerate(shares[:-1]):

@@ -52,6 +52,7 @@ class Overlap(NamedTuple):
 
     @property
     def is_significant(self) -> bool:
+        """Whether more than `TOLERATED_OVERLAP_FRACTION` of the checked documents matched."""
         return self.num_matches > TOLERATED_OVERLAP_FRACTION * self.num_checked
 
 
@@ -59,7 +60,7 @@ class Overlap(NamedTuple):
 
 
 def identical_files(files: Sequence[DocumentIndex]) -> Iterator[tuple[Path, Path]]:
-    """Yield an (earlier, later) pair of paths for each file that duplicates an earlier one.
+    """Yield an (earlier, later) pair of paths for each file that appears to duplicate an earlier one.
 
     Large files are compared at sample points only.
     """
@@ -88,14 +89,14 @@ def _file_fingerprint(index: DocumentIndex) -> bytes:
 
 
 def find_duplicates(files: Sequence[DocumentIndex]) -> Overlap:
-    """Count the documents in a sample that occur more than once in the dataset."""
+    """Estimate duplication by counting the sampled documents whose length and leading tokens occur more than once."""
     return _document_overlap(files, files, is_same_dataset=True)
 
 
 def find_validation_leakage(validation: Sequence[DocumentIndex], training: Sequence[DocumentIndex]) -> Overlap:
-    """Count the sampled validation documents that also occur in the training data.
+    """Estimate leakage by counting the sampled validation documents or excerpts that occur in the training data.
 
-    If no complete document matches and the training data is small, search for excerpts instead.
+    Excerpts are searched only if no document matches and the training data is small.
     """
     document_overlap = _document_overlap(validation, training, is_same_dataset=False)
     if document_overlap.num_matches or sum(index.file.length for index in training) > FULL_SCAN_MAX_TOKENS:
@@ -106,10 +107,10 @@ def find_validation_leakage(validation: Sequence[DocumentIndex], training: Seque
 def _document_overlap(
     sources: Sequence[DocumentIndex], targets: Sequence[DocumentIndex], *, is_same_dataset: bool
 ) -> Overlap:
-    """Count the documents sampled from ``sources`` that also occur in ``targets``.
+    """Count the documents sampled from ``sources`` whose length and leading tokens match one in ``targets``.
 
-    Documents match if their lengths and leading tokens are equal. With ``is_same_dataset``, a document does not match
-    itself.
+    Sampled documents whose length is too common are not checked. With ``is_same_dataset``, a document does not
+    match itself.
     """
     sampled_by_length = defaultdict[int, list[DocumentRef]](list)
     for document in _sample_long_documents(sources):
@@ -130,10 +131,11 @@ def _document_overlap(
 
 
 def _sample_long_documents(files: Sequence[DocumentIndex]) -> list[DocumentRef]:
-    """Sample long documents, evenly spaced across the files."""
+    """Return the longest document of each evenly spaced window, omitting those under `MIN_DOCUMENT_TOKENS` tokens."""
     window = max(1, min(SAMPLE_WINDOW_DOCUMENTS, sum(index.num_documents for index in files) // SAMPLED_DOCUMENTS))
 
     def longest(document: DocumentRef) -> DocumentRef:
+        """Return the longest document in the window that starts at ``document``, within the same file."""
         index, number = document
         return index, number + int(index.read_lengths(number, window).argmax())
 
@@ -155,7 +157,7 @@ def _document_fingerprint(document: DocumentRef) -> tuple[int, bytes]:
 
 
 def _documents_by_length(files: Sequence[DocumentIndex], lengths: Sequence[int]) -> dict[int, list[DocumentRef]]:
-    """Find the documents with each of the given lengths, dropping any length that too many documents share."""
+    """Find the documents with each given length among the first `MAX_LENGTHS_READ`, dropping overly common lengths."""
     by_length: dict[int, list[DocumentRef]] = {length: [] for length in lengths}
     remaining = MAX_LENGTHS_READ
     for index in files:
@@ -187,7 +189,7 @@ def _select_rarest_lengths(by_length: dict[int, list[DocumentRef]]) -> dict[int,
 
 
 def _excerpt_overlap(sources: Sequence[DocumentIndex], targets: Sequence[DocumentIndex]) -> Overlap:
-    """Count the excerpts from the middle of sampled ``sources`` documents that occur anywhere in ``targets``."""
+    """Load all of ``targets`` into memory and count the excerpts of sampled ``sources`` documents that occur there."""
     excerpts = []
     for index, number in sample_evenly(sources, SAMPLED_EXCERPTS):
         length = _document_length((index, number))

@@ -81,9 +81,10 @@ def tokens_read(phases: Sequence[Phase]) -> Counter[str]:
 
 
 def plan_data(config: Any, samples: int) -> tuple[dict[str, Any], list[str]]:
-    """Summarize the data that a configuration reads with ``samples`` samples per step.
+    """Read the token counts of a configuration's datasets, and return ``(plan fields, summary lines for the user)``.
 
-    Returns the ``datasets`` and ``phases`` fields of a `Plan`, and summary lines to show the user.
+    The fields are ``datasets`` and ``phases`` of a `Plan`, and ``samples`` is the number of samples per step. Raises
+    ValueError if the data settings are invalid or token files are missing or corrupt.
     """
     training = config.training
     earlier = parse_phases(training.phases)
@@ -108,7 +109,8 @@ def plan_data(config: Any, samples: int) -> tuple[dict[str, Any], list[str]]:
 def describe_dataset_change(config: Any, before: Sequence[Mapping[str, Any]], *, resume_config: Any = None) -> str:
     """Describe the first dataset whose token count changed since a run started, or return "" if none changed.
 
-    A different token count changes the order of all samples in the dataset.
+    A different token count changes the order of all samples in the dataset. Datasets whose token files are missing or
+    corrupt are skipped.
 
     Args:
         config: The run's configuration.
@@ -138,6 +140,7 @@ def _format_epochs(dataset: Mapping[str, Any], tokens: int) -> str:
 
 
 def _new_phase(config: Any, samples: int, first: int) -> Phase:
+    """Return an unfinished phase with the configuration's data settings that starts after step ``first``."""
     training = config.training
     return Phase(
         dataset=training.dataset,
@@ -149,7 +152,7 @@ def _new_phase(config: Any, samples: int, first: int) -> Phase:
 
 
 def finished_phases(old: Any, new: Any, samples: tuple[int, int], step: int, skipped: int) -> list[Phase]:
-    """Return the finished phases for a run that resumes from a checkpoint.
+    """Return a resuming run's finished phases, closing the old run's current phase if the data or its order changes.
 
     The old run's current phase is closed only if the data settings or the seed change, or if data is skipped.
 

@@ -57,7 +57,7 @@ def find_dataset(name: str, assets: Path) -> Path | None:
 def preview_lines(folder: Path) -> Iterator[str]:
     """Yield a dataset preview: its size, the start of a few documents, and any hints and warnings.
 
-    Raises ValueError if the folder contains no token files.
+    Raises ValueError if token files are missing or corrupt, and UsageError if the dataset's tokenizer is unreadable.
     """
     indexes = document_index.load_indexes(str(folder))
     yield f"{folder.name} has {_describe_size(indexes)}. The model reads:"
@@ -84,7 +84,10 @@ class TokenDecoder:
     """Decodes tokens to text for display."""
 
     def __init__(self, tokenizer: Path, data: str | Path) -> None:
-        """Load the tokenizer in the folder ``tokenizer`` and the boundary tokens recorded in the folder ``data``."""
+        """Load the tokenizer and the dataset's boundary tokens, or raise UsageError if the tokenizer is unreadable.
+
+        ``tokenizer`` is the folder that contains ``tokenizer.json``, and ``data`` is the dataset folder.
+        """
         from tokenizers import Tokenizer
 
         path = tokenizer / "tokenizer.json"
@@ -119,7 +122,7 @@ class TokenDecoder:
         return self.format_line(tokens[:PREVIEW_TOKENS])[:PREVIEW_CHARS].rstrip("\N{REPLACEMENT CHARACTER}")
 
     def round_trip_warning(self) -> str:
-        """Return a warning about the text features that this tokenizer loses, or "" if it preserves all of them."""
+        """Return a warning that lists the `ROUND_TRIP_EXAMPLES` that this tokenizer alters, or "" if it alters none."""
         lost = [name for name, example in ROUND_TRIP_EXAMPLES.items() if not self._round_trips(example)]
         if not lost:
             return ""
@@ -129,6 +132,7 @@ class TokenDecoder:
         )
 
     def _round_trips(self, text: str) -> bool:
+        """Return True if encoding and decoding restores the text, apart from a leading space and NFC normalization."""
         tokens = self._tokenizer.encode(text, add_special_tokens=False).ids
         decoded = self.decode(tokens).removeprefix(" ")  # Some tokenizers add a leading space.
         return unicodedata.normalize("NFC", decoded) == text
@@ -157,7 +161,7 @@ def _describe_size(indexes: Sequence[document_index.DocumentIndex]) -> str:
 
 
 def _describe_duplicates(indexes: Sequence[document_index.DocumentIndex]) -> Iterator[str]:
-    """Yield a warning if the dataset contains identical files or a significant number of duplicate documents."""
+    """Yield at most one warning if sampling finds identical files or a significant number of duplicate documents."""
     if identical := [*overlap.identical_files(indexes)]:
         first, second = identical[0]
         others = f" {len(identical) - 1:,} other files are also duplicates." if len(identical) > 1 else ""

@@ -26,7 +26,7 @@ class TokenDataset:
     """
 
     def __init__(self, path: str, seq_len: int, seed: int | None, find: TokenFileFinder = token_files) -> None:
-        """Index the token files at ``path``.
+        """Read and validate the token file indexes at ``path``, and set up the sample order.
 
         Args:
             path: A folder of token files or a single token file (see `launcher/data/tokens.py`).
@@ -69,6 +69,7 @@ class TokenDataset:
         return str(file.path), offset
 
     def _read_sample(self, sample: int) -> np.ndarray:
+        """Read the ``seq_len + 1`` tokens of a sample, given its number in file order rather than shuffled order."""
         missing = self._seq_len + 1
         stop = sample * self._seq_len + missing
 
@@ -113,7 +114,7 @@ class MixedDataset:
         tokens_read: Mapping[str, int] | None = None,
         find: TokenFileFinder = token_files,
     ) -> None:
-        """Index the token files of every dataset in the mix.
+        """Read and validate the token file indexes of every dataset in the mix, raising ValueError if one is unusable.
 
         Args:
             parts: The result of `launcher.data.mix.parse_mix`.

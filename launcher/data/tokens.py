@@ -59,9 +59,10 @@ def data_path(dataset: object, dataset_path: object) -> str:
 
 
 def token_files(path: str) -> list[TokenFileInfo]:
-    """Return the token files in a folder, sorted by name, or the single file given as NAME, NAME.bin or NAME.idx.
+    """Find and validate the token files at a path, raising ValueError if there are none or one is corrupt.
 
-    Raises ValueError if there are none, or if one is incomplete or corrupt.
+    The path is a folder, whose files are sorted by name, or a single file given as NAME, NAME.bin or NAME.idx.
+    Validation compares the size of NAME.bin with its index and does not read the tokens.
     """
     location = Path(path)
     if location.is_dir():
@@ -75,7 +76,7 @@ def token_files(path: str) -> list[TokenFileInfo]:
 
 
 def count_tokens(path: str) -> int:
-    """Return the total number of tokens in the files that `token_files` finds."""
+    """Return the total number of tokens at a path, or raise ValueError if token files are missing or corrupt."""
     return sum(file.length for file in token_files(path))
 
 
@@ -86,6 +87,7 @@ def map_in_threads(read: Callable[[Item], Result], files: Iterable[Item]) -> lis
 
 
 def _inspect_token_file(index: Path) -> TokenFileInfo:
+    """Return a token file's path, dtype and length, or raise ValueError if it is unreadable or has the wrong size."""
     tokens = index.with_suffix(".bin")
     try:
         dtype, size = _read_dtype_and_size(index)
@@ -97,7 +99,7 @@ def _inspect_token_file(index: Path) -> TokenFileInfo:
 
 
 def _read_dtype_and_size(index: Path) -> tuple[str, int]:
-    """Return the token dtype and the expected size of NAME.bin, which ends where the last sequence ends."""
+    """Validate an index header, and return the token dtype and the expected size of NAME.bin in bytes."""
     # Unbuffered, because Lustre would read 4 MB after every seek.
     with index.open("rb", buffering=0) as file:
         magic, version, code, count, _ = HEADER.unpack(file.read(HEADER.size))
@@ -125,7 +127,7 @@ def read_source(tokens: Path) -> dict[str, Any]:
 
 
 def boundary_tokens(path: str) -> tuple[list[int], list[int]] | None:
-    """Return the token IDs added before and after each document, or None if they were not recorded."""
+    """Return the token IDs added (before, after) each document, from a folder's first record of them, or None."""
     for source in sorted(Path(path).glob("*.source")):
         if how := read_source(source).get("how"):
             return how["begin"], how["end"]
@@ -166,7 +168,7 @@ def tokenizer_conversion_hint(files: Collection[str], model: object, folder: Pat
 
 
 def is_same_tokenizer(first: Path, second: Path) -> bool:
-    """Return True if two ``tokenizer.json`` files are equivalent for tokenizing documents.
+    """Return True if two ``tokenizer.json`` files match, ignoring formatting, dropout and `IGNORED_TOKENIZER_KEYS`.
 
     Comparing bytes is not enough: transformers rewrites the file with the merges in another form, and adds the
     truncation and padding settings of the last batch.

@@ -38,7 +38,7 @@ def run_with_timeout(
     on_progress: OnProgress = lambda count: None,
     idle_timeout: float = REQUEST_TIMEOUT_SECONDS,
 ) -> Any:
-    """Run ``operation`` on a remote folder in a daemon thread and return its result.
+    """Run ``operation`` in a daemon thread and wait for its result, raising StorageError if it fails or stalls.
 
     A thread cannot be cancelled, so an operation that times out is abandoned and may run until the process exits.
 
@@ -54,6 +54,7 @@ def run_with_timeout(
     messages = queue.SimpleQueue[tuple[str, Any]]()
 
     def run() -> None:
+        """Open the remote folder, run the operation, and queue its progress and its result or formatted error."""
         try:
             messages.put(("done", operation(RemoteFolder(address), lambda count: messages.put(("bytes", count)))))
         except Exception as error:  # A launcher error, or an error from any storage client.
@@ -84,9 +85,9 @@ def check_writable(address: str) -> None:
 
 
 def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
-    """List a folder, then write a small object and read it back.
+    """List a folder, write a probe object that stays there, and read it back, raising an error if access fails.
 
-    The object is left in place, because write permission does not imply delete permission.
+    The object is not deleted because write permission does not imply delete permission.
     """
     folder.list("checkpoint")  # Listing is a separate permission, and every upload requires it.
     try:
@@ -108,7 +109,7 @@ def _write_and_verify(folder: RemoteFolder, name: str) -> None:
 
 
 def read_remote_run(address: str) -> dict[str, Any]:
-    """Read the metadata of a run in object storage.
+    """Return a stored run's metadata, or the folder's entry names if it is not a run, or raise StorageError.
 
     Returns:
         For a run, a dict with ``files`` (the contents of run.json and config.toml, by name), ``step`` (the latest

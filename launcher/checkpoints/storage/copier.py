@@ -82,6 +82,7 @@ class UploadRecords:
         return (record.get("address"), record.get("save")) == (self.address, save)
 
     def _local_checkpoints(self) -> list[tuple[int, Path]]:
+        """Return the step and path of each local checkpoint that has a ``.metadata`` file, oldest first."""
         checkpoints = list_checkpoints(self._run.checkpoints)
         return [(step, path) for step, path in checkpoints if (path / METADATA_FILE).is_file()]
 
@@ -111,7 +112,7 @@ class CheckpointUploader:
         self._events_path = run.path / f"copies.{socket.gethostname()}.jsonl"
 
     def run(self) -> bool:
-        """Upload all pending checkpoints and prune the local copies. Return False as soon as an upload fails.
+        """Upload pending checkpoints, skip corrupt ones and prune if configured, returning False at the first failure.
 
         Corrupt checkpoints are reported, added to ``corrupt_checkpoints`` and skipped; they do not affect the return
         value. Local copies are pruned only when uploading to the run's configured storage.
@@ -143,16 +144,19 @@ class CheckpointUploader:
                 return False
 
     def _upload(self, step: int, checkpoint: Path) -> None:
+        """Upload and record one checkpoint, blocking until done, or raise StorageError if it fails or stalls."""
         started_at = time.monotonic()
         size = checkpoint_bytes(checkpoint)
         done = 0
         reported_at = started_at
 
         def send(storage: RemoteFolder, on_progress: OnProgress) -> None:
+            """Upload the run's metadata files if they are not stored yet, then the checkpoint."""
             self._upload_run_files(storage)
             transfer.upload_checkpoint(checkpoint, storage, f"checkpoint/step-{step}", on_progress)
 
         def on_progress(count: int) -> None:
+            """Count the uploaded bytes, and emit and print the progress at most every `REPORT_INTERVAL_SECONDS`."""
             nonlocal done, reported_at
             done += count
             if time.monotonic() - reported_at >= REPORT_INTERVAL_SECONDS:
@@ -168,9 +172,9 @@ class CheckpointUploader:
         self._echo(f"uploaded step {step}: {size / 1e9:.3g} GB in {seconds:g} s")
 
     def _upload_run_files(self, storage: RemoteFolder) -> None:
-        """Upload run.json and config.toml, which are required to resume, unless run.json is already stored.
+        """Upload run.json and config.toml if run.json is not stored yet, or raise UsageError if the stored one differs.
 
-        Raises UsageError if the address belongs to another run.
+        Both files are required to resume. A different run.json means that the address belongs to another run.
         """
         manifest = self._run.manifest_path.read_bytes()
         if "run.json" not in storage.list():
@@ -195,16 +199,18 @@ class CheckpointUploader:
             }
 
     def _report_failure(self, step: int, reason: str) -> None:
+        """Emit a ``copying`` event with the reason for the failure, and print the reason."""
         self._emit("copying", step=step, problem=reason)
         self._echo(f"could not upload step {step}: {reason}")
 
     def _emit(self, kind: str, **fields: object) -> None:
+        """Append an event to this host's upload event file, dropping it if the write fails."""
         with contextlib.suppress(OSError):  # The disk may be full.
             append_events(self._events_path, Event(t=time.time(), kind=kind, fields=fields))
 
 
 class UploadSupervisor:
-    """Used by the guardian to keep an uploader process running while the run has checkpoints to upload."""
+    """Keeps an uploader process running for the guardian while the run has checkpoints to upload."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
@@ -215,10 +221,10 @@ class UploadSupervisor:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start_if_needed(self, saved: Collection[int]) -> None:
-        """Start an uploader if none started here is running and a checkpoint is new or has no upload record.
+        """Start a detached uploader if the run has storage, none started here is running, and uploads may be pending.
 
-        ``saved`` contains the steps of the latest checkpoints. Unless it has changed, the disk is checked at most every
-        `POLL_INTERVAL_SECONDS`.
+        ``saved`` contains the steps of the latest checkpoints. Uploads may be pending if it has changed or a checkpoint
+        has no upload record. Unless it has changed, the disk is checked at most every `POLL_INTERVAL_SECONDS`.
         """
         if self._address is None:
             self._address = self._run.manifest().storage
@@ -238,7 +244,7 @@ class UploadSupervisor:
                 self._process = start_detached([sys.executable, "-m", __name__, str(self._run.path)], log)
 
     def wait_for_uploads(self) -> None:
-        """Wait for the remaining uploads, starting an uploader if necessary.
+        """Start an uploader if necessary and block, possibly for days, until it exits, ignoring errors.
 
         Inside a Slurm job, the uploader would otherwise be killed when this process exits.
         """
@@ -252,7 +258,7 @@ class UploadSupervisor:
 
 @contextlib.contextmanager
 def upload_lock(run: RunDir, timeout: float = 0.0) -> Iterator[bool]:
-    """Hold the run's upload lock for this host, and yield whether it was acquired within ``timeout`` seconds."""
+    """Try to hold the run's upload lock for this host, and yield whether it was acquired within ``timeout`` seconds."""
     run.uploads.mkdir(exist_ok=True)
     lock = acquire_lock(run.uploads / f".{socket.gethostname()}.lock", timeout)
     with lock or contextlib.nullcontext():
@@ -260,10 +266,11 @@ def upload_lock(run: RunDir, timeout: float = 0.0) -> Iterator[bool]:
 
 
 def upload_run(run: RunDir, storage: str, echo: Echo) -> None:
-    """Upload a run's pending checkpoints in the foreground, for `launcher upload`.
+    """Upload a run's pending checkpoints in the foreground, raising KitError unless all of them are uploaded.
 
-    The destination is ``<storage>/<run name>``, or the run's configured storage if ``storage`` is empty. Uploading to
-    the configured storage also prunes old local checkpoints.
+    This implements `launcher upload`. The destination is ``<storage>/<run name>``, or the run's configured storage if
+    ``storage`` is empty. Uploading to the configured storage also prunes old local checkpoints. Raises UsageError if
+    there is no valid destination or another process holds the upload lock.
     """
     address = f"{validate_address(storage)}/{run.name}" if storage else run.manifest().storage
     if not address:
@@ -281,7 +288,11 @@ def upload_run(run: RunDir, storage: str, echo: Echo) -> None:
 
 
 def main() -> None:
-    """Upload the checkpoints of the run directory in ``sys.argv[1]``, retrying with exponential backoff."""
+    """Upload the checkpoints of the run in ``sys.argv[1]``, retrying until `GIVE_UP_SECONDS` pass without an upload.
+
+    The process lowers its CPU priority and retries with exponential backoff. It exits silently if another uploader
+    keeps the lock.
+    """
     run = RunDir(Path(sys.argv[1]))
     os.setpriority(os.PRIO_PROCESS, 0, 5)  # This host may be a login node.
 

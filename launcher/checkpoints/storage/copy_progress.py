@@ -34,14 +34,15 @@ class UploadProgress:
     """Time of the latest uploader event."""
 
     def record_save(self, manifest: Manifest, step: int, t: float) -> None:
+        """Mark a step saved at time ``t`` as pending, unless the run has no storage or the save was uploaded."""
         was_uploaded = t < self.uploaded.get(step, -math.inf) + CLOCK_SKEW_SECONDS
         if manifest.storage and not was_uploaded:
             self.pending[step] = t
 
     def record_upload_event(self, manifest: Manifest, event: Event) -> None:
-        """Apply a progress, completion or failure event from an uploader.
+        """Update the status from an uploader event, ignoring completed uploads to other addresses.
 
-        Completed uploads to other addresses, which a user can request manually, are ignored.
+        The event reports progress, completion or failure. A user can request uploads to other addresses manually.
         """
         if event.kind == "copied":
             if event.get("address") != manifest.storage:

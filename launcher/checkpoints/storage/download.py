@@ -31,9 +31,10 @@ def validate_address(address: str) -> str:
 
 
 def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = None) -> tuple[RunDir, int]:
-    """Download a stored run's metadata and one checkpoint, and return the local run directory and the step.
+    """Download a stored run's metadata and one checkpoint, and return ``(local run directory, step)``.
 
-    If ``step`` is None, the latest complete checkpoint is downloaded.
+    If ``step`` is None, the latest complete checkpoint is downloaded. Raises UsageError if the address is invalid, is
+    not a run or has no complete checkpoint to choose, and StorageError if the transfer fails.
     """
     address = validate_address(address)
     content = read_remote_run(address)
@@ -66,7 +67,7 @@ def _local_path(outputs: Outputs, address: str) -> Path:
 
 
 def _download_folder(address: str, target: Path, echo: Echo) -> Path:
-    """Download a folder under a lock, report progress, and return the local folder that contains the files."""
+    """Download a folder with progress messages and return its local path, or raise UsageError if it is locked."""
     target.parent.mkdir(parents=True, exist_ok=True)
     lock = acquire_lock(target.with_name(f".{target.name}.lock"))
     if lock is None:
@@ -76,6 +77,7 @@ def _download_folder(address: str, target: Path, echo: Echo) -> Path:
     reported_at = time.monotonic()
 
     def on_progress(count: int) -> None:
+        """Count the downloaded bytes, and print the total at most every `REPORT_INTERVAL_SECONDS`."""
         nonlocal done, reported_at
         done += count
         if time.monotonic() - reported_at >= REPORT_INTERVAL_SECONDS:

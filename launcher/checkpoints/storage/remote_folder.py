@@ -91,7 +91,7 @@ class RemoteFolder:
         self._fs.rm_file(self._path(name))
 
     def upload(self, source: Path, name: str, on_progress: OnProgress) -> None:
-        """Upload a local file. It appears under ``name`` only when it is complete."""
+        """Upload a local file and report progress. The file does not appear under ``name`` during the upload."""
         target = self._path(name)
         if self._is_s3:
             self._fs.upload(source, target, BLOCK_BYTES, on_progress)

@@ -33,11 +33,13 @@ class S3Files:
     """The fsspec methods that `RemoteFolder` uses, plus `upload`. Paths have the form ``BUCKET/KEY``."""
 
     def __init__(self) -> None:
+        """Create the S3 client, which loads the user's AWS configuration and credentials."""
         self._client = make_client()
         self._sends_md5 = False
         self._parameters = _request_parameters()
 
     def ls(self, path: str, **_: object) -> list[dict[str, Any]]:
+        """Return the files and subfolders directly under ``path``, fetching every page of the listing."""
         bucket, _slash, key = path.partition("/")
         request = {"Bucket": bucket, "Prefix": f"{key}/" if key else "", "Delimiter": "/"}
         entries: list[dict[str, Any]] = []
@@ -52,10 +54,12 @@ class S3Files:
             request["ContinuationToken"] = page["NextContinuationToken"]
 
     def info(self, path: str) -> dict[str, Any]:
+        """Return an object's name, size, ETag and modification time as strings, or raise FileNotFoundError."""
         head = self._call("head_object", **_bucket_and_key(path))
         return {"name": path, **{key: str(head.get(key)) for key in ("ContentLength", "ETag", "LastModified")}}
 
     def cat_file(self, path: str, start: int = 0, end: int | None = None) -> bytes:
+        """Return bytes ``start`` to ``end`` of an object, or all if ``end`` is None, retrying failed reads."""
         request = _bucket_and_key(path) | ({} if end is None else {"Range": f"bytes={start}-{end - 1}"})
         for _ in range(READ_ATTEMPTS - 1):
             body = self._call("get_object", **request)["Body"]
@@ -64,13 +68,14 @@ class S3Files:
         return bytes(self._call("get_object", **request)["Body"].read())
 
     def pipe_file(self, path: str, content: bytes) -> None:
+        """Create or overwrite an object with ``content`` in a single upload."""
         self._put("put_object", io.BytesIO(content), **_bucket_and_key(path))
 
     def rm_file(self, path: str) -> None:
         self._call("delete_object", **_bucket_and_key(path))
 
     def upload(self, source: Path, path: str, part_size: int, on_progress: OnProgress) -> None:
-        """Upload a file. The object appears only when it is complete.
+        """Upload a file, in concurrent parts if it exceeds ``part_size``. The object appears only when it is complete.
 
         boto3's `upload_file` is not used because it queues all parts at once, and Python waits for that queue at exit.
         """
@@ -86,6 +91,7 @@ class S3Files:
         }
 
         def send_part(start: int) -> dict[str, Any]:
+            """Upload the part at byte offset ``start``, report progress, and return its part number and ETag."""
             number = start // part_size + 1
             with ReadFileChunk.from_filename(source, start, part_size) as part:
                 response = self._put("upload_part", part, PartNumber=number, **upload)
@@ -101,7 +107,10 @@ class S3Files:
             raise
 
     def _put(self, operation: str, content: IO[bytes], **request: Any) -> Any:
-        """Send object data, with a checksum only if the bucket requires one, as buckets with Object Lock do."""
+        """Send object data, retrying with an MD5 checksum and sending one from then on if the bucket requires it.
+
+        Buckets with Object Lock require the checksum.
+        """
         if not self._sends_md5:
             try:
                 return self._call(operation, Body=content, **request)
@@ -114,10 +123,16 @@ class S3Files:
         return self._call(operation, Body=content, ContentMD5=md5, **request)
 
     def _call(self, operation: str, **request: Any) -> Any:
+        """Call boto3 with any encryption and billing parameters, raising FileNotFoundError for a missing object.
+
+        If certificate verification fails and the system has a CA file, the client is recreated with that file as its
+        default and the call is retried once.
+        """
         model = self._client.meta.service_model.operation_model(self._client.meta.method_to_api_mapping[operation])
         request |= {name: value for name, value in self._parameters.items() if name in model.input_shape.members}
 
         def send() -> Any:
+            """Rewind the request body, if there is one, and send the request."""
             if "Body" in request:
                 request["Body"].seek(0)
             return getattr(self._client, operation)(**request)
@@ -139,7 +154,7 @@ class S3Files:
 
 
 def make_client(default_cas: str | None = None) -> Any:
-    """Create an S3 client from the user's AWS configuration.
+    """Create an S3 client from the user's AWS configuration, with anonymous access if there are no credentials.
 
     Args:
         default_cas: File of CA certificates to trust if the user has not configured a CA bundle.
@@ -176,6 +191,7 @@ def _request_parameters() -> dict[str, Any]:
 
 
 def _is_enabled(variable: str) -> bool:
+    """Return True if an environment variable is set to a true value or to "requester"."""
     return os.environ.get(variable, "").lower() in ("1", "true", "on", "yes", "y", "requester")
 
 

@@ -2,8 +2,8 @@
 
 A checkpoint is complete if it contains ``.metadata``, so that file is uploaded last, after the sizes of all other files
 have been verified. A run may save the same step twice, so a ``.save-<id>`` marker identifies the save to which the
-files belong. This allows another process to resume an interrupted upload, and two processes to upload the same save
-concurrently.
+files belong. This allows another process to resume an interrupted upload, and two processes to upload
+the same save concurrently.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ def checkpoint_bytes(checkpoint: Path) -> int:
 
 
 def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_progress: OnProgress) -> None:
-    """Upload a checkpoint to the subfolder ``name``, skipping files that an earlier attempt already uploaded.
+    """Validate and upload a checkpoint to the subfolder ``name``, deleting any different save that is stored there.
 
-    If the subfolder contains a different save, that save is deleted first.
+    Files that an earlier attempt already uploaded are skipped.
 
     Raises:
         UsageError: The local checkpoint is corrupt.
@@ -82,9 +82,9 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
 
 
 def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress) -> Path:
-    """Download a checkpoint or a Hugging Face model, skipping files that an earlier attempt already downloaded.
+    """Download a checkpoint or a Hugging Face model, first clearing its local folder unless that holds the same save.
 
-    If ``target`` contains a different save of a checkpoint, that save is deleted first.
+    Files that an earlier attempt already downloaded are skipped.
 
     Returns:
         The folder that contains the files. Each version of a Hugging Face model gets a separate subfolder of
@@ -145,6 +145,7 @@ def _has_size(path: Path, size: int) -> bool:
 
 
 def _digest(content: bytes) -> str:
+    """Return the first 16 hexadecimal digits of the SHA-256 hash."""
     return hashlib.sha256(content).hexdigest()[:16]
 
 

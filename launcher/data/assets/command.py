@@ -32,7 +32,8 @@ def import_c4(
 ) -> Path:
     """Download and tokenize the first ``count`` shards of c4, and return the dataset folder.
 
-    Shards that are already tokenized are reused. ``remove_others`` deletes all other token files in the dataset.
+    Shards that are already tokenized are reused. ``remove_others`` deletes all other token files in the dataset. Raises
+    UsageError if ``name`` is not a c4 split, ``count`` is too large, or another command is writing to the dataset.
     """
     if name not in hub.C4_SHARDS:
         name = name.rpartition("datasets/")[2]  # Strip the URL prefix.
@@ -72,7 +73,7 @@ def import_text(
     remove_others: bool = False,
     new_tokenizer: int = 0,
 ) -> Path:
-    """Tokenize the user's files and folders into the dataset ``name``, and return the dataset folder.
+    """Validate and tokenize the user's files and folders into the dataset ``name``, and return the dataset folder.
 
     ``remove_others`` deletes token files that earlier commands built from other inputs. If ``new_tokenizer`` is not 0,
     a tokenizer with that vocabulary size is trained on the inputs and used instead of ``tokenizer``.

@@ -78,9 +78,9 @@ def build_token_files(
 def reuse_up_to_date(
     staging: Path, folder: Path, inputs: Mapping[str, TextInput], how: Mapping[str, Any], *, has_default_options: bool
 ) -> dict[str, TextInput]:
-    """Return the inputs that have no up-to-date token file, either staged or published.
+    """Delete stale staged files, update the records of moved inputs, and return the inputs that need conversion.
 
-    Also deletes stale staged files and updates the records of inputs that moved. For ``how`` and
+    An input needs conversion if it has no up-to-date token file, either staged or published. For ``how`` and
     ``has_default_options``, see `launcher.data.assets.sources.is_up_to_date`.
     """
     pending = {}
@@ -114,7 +114,8 @@ def convert_all(
 ) -> None:
     """Convert the inputs into ``staging`` in parallel, and raise one error at the end for those that were unusable.
 
-    A file in an unsupported format is rejected before any conversion starts.
+    A local file that is unreadable or in an unsupported format is rejected before any conversion starts. Folders and
+    remote inputs are not checked in advance.
     """
     # Check the format of every local file first, so that a bad one is not discovered after hours of work.
     files = [Path(text_input.source.file) for text_input in inputs.values() if text_input.source.size >= 0]
@@ -172,11 +173,10 @@ load_encoder = functools.lru_cache(maxsize=1)(DocumentEncoder)
 def convert_file(
     staging: Path, name: str, fetch: Callable[[], Path], tokenizer: Path, reading: ReadOptions, source: SourceRecord
 ) -> tuple[int, list[str]] | KitError:
-    """Write the token file for one input to ``staging``, and delete the input if it was downloaded there.
+    """Convert one input into ``staging``, and return ``(token count, warnings)`` or the KitError if it is unusable.
 
-    Returns the token count and any warnings, or the error if this input is unusable. An empty input produces no index.
-    Errors that would also affect other inputs, such as a network failure or a full disk, are raised as KitError or
-    OSError instead.
+    The input is deleted afterwards if it was downloaded to ``staging``. An empty input produces no index. Errors that
+    would also affect other inputs, such as a network failure or a full disk, are raised as KitError or OSError instead.
     """
     path = fetch()
     try:

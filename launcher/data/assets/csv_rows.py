@@ -19,8 +19,8 @@ from launcher.common.errors import UsageError
 from launcher.data.assets.records import MissingText, Record, cell_text, match_field_name, record_text, shorten
 from launcher.data.assets.text_decoding import BLOCK_CHARS, TextFileReader
 
-#: Candidate delimiters. The first does not occur in ordinary text, so it is chosen for single-column files. R uses a
-#: space.
+#: Candidate delimiters. The first does not occur in ordinary text, so it is chosen for single-column files.
+#: R uses a space.
 DELIMITERS = "\x1f\t,;| "
 #: Limit on cell size. Without it, an unclosed quote would load the rest of the file into memory.
 MAX_CELL_CHARS = 1 << 26
@@ -38,6 +38,8 @@ R_NULL = "NA"
 
 
 class CsvRow(NamedTuple):
+    """One parsed CSV row, with its source lines and its cells or parse error."""
+
     number: int
     """Line number at which the row starts."""
     lines: Sequence[str]
@@ -61,6 +63,7 @@ class CsvDialect(NamedTuple):
         backslash = re.compile(rf'\\(?=[{re.escape(self.delimiter)}"\\\r\n])(.)|\\', re.DOTALL)
 
         def recorded() -> Iterator[str]:
+            """Append each line to ``consumed`` and yield it, doubling literal backslashes if escapes are on."""
             for line in lines:
                 consumed.append(line)
                 has_backslash = self.has_escapes and "\\" in line
@@ -123,7 +126,7 @@ class CsvLayout(NamedTuple):
 
 
 def detect_layout(prefix: str, field: str) -> CsvLayout | None:
-    """Return the layout that best fits the start of a file, or None if no dialect yields a column named ``field``.
+    """Guess the CSV layout from the start of a file, or return None if no dialect yields a column named ``field``.
 
     This also sets the csv module's process-wide field size limit.
     """
@@ -187,7 +190,10 @@ def _column_index(names: Sequence[str], field: str) -> int:
 
 
 def read_csv_records(reader: TextFileReader, path: Path, field: str) -> Iterator[Record]:
-    """Yield the line number and the text of ``field`` for each row. Raises UsageError if the column is missing."""
+    """Yield ``(line number, text or MissingText)`` for each data row, or raise UsageError if the column is missing.
+
+    The layout is detected from the start of the file. Empty rows and repeated headers are skipped silently.
+    """
     prefix = reader.peek()
     if not prefix.strip():
         return

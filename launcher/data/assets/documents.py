@@ -88,7 +88,11 @@ class DocumentReader:
         """Requested fields that have had no text in any record so far. Tracked only if there are several fields."""
 
     def chunks(self) -> Iterator[Chunk]:
-        """Yield the documents in chunks. Raises KitError if the file is corrupt or most records are malformed."""
+        """Yield ``(text, is_last)`` for each chunk, skipping records without text, or raise KitError for a bad file.
+
+        A file is bad if it is corrupt, unsupported or in the wrong encoding, or if its malformed records outnumber its
+        documents. The error may be raised after the last chunk.
+        """
         kind = self._detect_format()
         self._has_records = kind != "text"
         documents = self._plain_text()
@@ -140,6 +144,7 @@ class DocumentReader:
             )
 
     def _detect_format(self) -> str:
+        """Return "table", "json", "csv" or "text", judging by the magic bytes, then the extension, then the content."""
         with open_decompressed(self._path) as file:
             start = file.peek()
         if TABLE_MAGIC.match(start):
@@ -148,7 +153,7 @@ class DocumentReader:
         return kind if kind not in ("text", "") else self._guess_format(is_named=kind == "text")
 
     def _guess_format(self, *, is_named: bool) -> str:
-        """Detect from the content whether a file is JSON, CSV or plain text.
+        """Guess from the start of the file whether its format is "json", "csv" or "text".
 
         Files of records are sometimes named `.txt`. If the extension indicates plain text (``is_named``), the file
         counts as JSON only if it also mentions a requested field.
@@ -170,7 +175,7 @@ class DocumentReader:
             yield itertools.chain([first], blocks)
 
     def _skip_empty_records(self, unit: str, numbered_texts: Iterable[Record]) -> Iterator[Iterable[str]]:
-        """Yield the text of each record in blocks, and count the records that have no text."""
+        """Yield each record's normalized text in blocks, skipping and counting malformed, blank and null records."""
         for number, text in numbered_texts:
             if isinstance(text, str):
                 # Normalize newlines as for plain text, and strip the NUL padding of fixed-width cells.
@@ -185,9 +190,10 @@ class DocumentReader:
                 yield split_blocks(text)
 
     def _records(self, kind: str) -> Iterator[Record]:
-        """Yield each record's number and the joined text of the requested fields.
+        """Yield each record's number and the joined text of the requested fields, or a `MissingText` if it has none.
 
-        Each field has a separate reader, so a file may lack some of the fields.
+        Each field has a separate reader, so a file may lack some of the fields. Raises UsageError if a table lacks all
+        of them, and KitError if the readers disagree on the record numbers.
         """
         if not self._options.extra_fields:
             yield from self._read_field(kind, self._options.field, self._reader)
@@ -217,6 +223,7 @@ class DocumentReader:
             yield numbers.pop(), "\n\n".join(nonempty.values()) or parts[0][1]
 
     def _read_field(self, kind: str, field: str, reader: TextFileReader) -> Iterator[Record]:
+        """Return an iterator of ``(record number, text or MissingText)`` for one field of a ``kind`` file."""
         if kind == "table":
             return records.read_table_records(self._path, field)
         return (records.read_json_records if kind == "json" else read_csv_records)(reader, self._path, field)
@@ -232,7 +239,10 @@ class DocumentReader:
 
 
 def split_documents(parts: Iterable[str], separator: str) -> Iterator[str]:
-    """Split a stream of text blocks at ``separator``. Both documents and separators may span blocks."""
+    """Split a stream of text blocks at ``separator`` and yield each stripped document, including empty ones.
+
+    Both documents and separators may span blocks.
+    """
     document: list[str] = []
     rest = ""
     for part in parts:
@@ -253,7 +263,10 @@ def split_blocks(text: str) -> Iterator[str]:
 
 
 def split_chunks(parts: Iterable[str]) -> Iterator[Chunk]:
-    """Regroup the blocks of one document into chunks that can be tokenized independently."""
+    """Yield ``(text, is_last)`` for each sanitized chunk of one document, at most `MAX_CHUNK_CHARS` long.
+
+    The chunks can be tokenized independently.
+    """
     rest = ""
     for part in parts:
         rest += part
@@ -265,7 +278,7 @@ def split_chunks(parts: Iterable[str]) -> Iterator[Chunk]:
 
 
 def find_split_point(text: str) -> int:
-    """Return the position at which to end the first chunk of a long string."""
+    """Return where to end a long string's first chunk: at a word boundary near `MAX_CHUNK_CHARS`, or at that limit."""
     start = max(1, MAX_CHUNK_CHARS - SPLIT_SEARCH_CHARS)
     for pattern in SPLIT_PATTERNS:
         cuts = [match.start() for match in pattern.finditer(text, start, MAX_CHUNK_CHARS + 1)]
@@ -275,7 +288,7 @@ def find_split_point(text: str) -> int:
 
 
 def sanitize_text(text: str) -> str:
-    """Replace NULs and lone surrogates, which JSON can encode but which are not valid text."""
+    """Replace NULs with U+FFFD and lone surrogates with "?". JSON can encode both, but they are not valid text."""
     text = text.replace("\0", "\N{REPLACEMENT CHARACTER}")
     try:
         text.encode()

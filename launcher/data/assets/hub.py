@@ -67,7 +67,11 @@ def parse_model_name(argument: str) -> str:
 
 
 def download_model(model: str, assets: Path, *, weights: bool) -> Path:
-    """Download a model's tokenizer, and optionally its weights, to a folder in ``assets``, and return that folder."""
+    """Download a model's tokenizer and optionally its weights, and return their folder or raise KitError.
+
+    The folder is in ``assets`` and records the model that it came from. If the Hub is unreachable, a complete folder of
+    unknown origin is returned with a warning.
+    """
     folder = download_folder(assets, model)
     with translate_hub_errors(model):
         files = list_repo_files(model)
@@ -97,7 +101,10 @@ def download_model(model: str, assets: Path, *, weights: bool) -> Path:
 
 
 def download_files(model: str, files: Iterable[str], folder: Path, *, weights: bool) -> None:
-    """Download the files that a run reads. Skip duplicate weights in subfolders and in Mistral's own format."""
+    """Download the tokenizer files and, with ``weights``, the weights after checking that the model is supported.
+
+    Duplicate weights in subfolders and in Mistral's own format are skipped. An unsupported model raises UsageError.
+    """
     from huggingface_hub import snapshot_download
 
     if weights:
@@ -114,11 +121,12 @@ def model_files(folder: Path) -> set[str]:
 
 
 def is_complete(folder: Path, *, weights: bool) -> bool:
+    """Return True if a folder has a ``tokenizer.json`` and, if ``weights`` is set, at least one safetensors file."""
     return (folder / "tokenizer.json").is_file() and (has_safetensors(folder) or not weights)
 
 
 def is_downloaded_from(model: str, folder: Path, name: str) -> bool:
-    """Return True if the ETag that huggingface_hub recorded for a local file matches the file in the repository."""
+    """Query the Hub and return True if a file's ETag matches the one that huggingface_hub recorded locally."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
     record = folder / ".cache" / "huggingface" / "download" / f"{name}.metadata"  # Lines: commit, ETag, time.
@@ -126,7 +134,7 @@ def is_downloaded_from(model: str, folder: Path, name: str) -> bool:
 
 
 def use_unverified(model: str, folder: Path, *, weights: bool) -> Path:
-    """Return a folder of unknown origin unchanged, with a warning, because the Hub is unreachable."""
+    """Warn that a folder's origin cannot be checked offline and return it, or raise KitError if it is incomplete."""
     problem = f"Hugging Face is unreachable, so it is unknown whether {folder} contains {model} or another model"
     if not is_complete(folder, weights=weights):
         raise KitError(f"{problem}, and files are missing: check HF_TOKEN and the network, and run the command again")
@@ -135,7 +143,7 @@ def use_unverified(model: str, folder: Path, *, weights: bool) -> Path:
 
 
 def check_model_type(model: str, config: Path) -> None:
-    """Raise UsageError if ``config.json`` describes a model that no run can start from."""
+    """Raise UsageError if ``config.json`` describes an unsupported model, unless it is unreadable or has no type."""
     try:
         values = json.loads(config.read_text(encoding="utf-8-sig"))
         if values.get("model_type") not in (None, *RECIPE_MODEL_TYPES):
@@ -149,7 +157,10 @@ def check_model_type(model: str, config: Path) -> None:
 
 
 def list_repo_files(model: str) -> set[str] | None:
-    """Return the file names in a model repository, or None if the Hub is unreachable and local files must suffice."""
+    """Query the Hub for a repository's file names, returning None if the query fails or finds no files.
+
+    An invalid name or a missing repository raises huggingface_hub's error instead.
+    """
     from huggingface_hub import HfApi
     from huggingface_hub.errors import HFValidationError, RepositoryNotFoundError
 
@@ -187,7 +198,7 @@ def download_c4_shard(file: str, folder: Path) -> Path:
 
 @contextlib.contextmanager
 def translate_hub_errors(repository: str) -> Iterator[None]:
-    """Convert download errors to a one-line KitError or UsageError with advice."""
+    """Convert exceptions other than KitError and PermissionError to a one-line KitError or UsageError with advice."""
     from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
 
     try:

@@ -32,9 +32,10 @@ def dataset_lock(folder: Path) -> Iterator[None]:
 
 
 def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
-    """Copy the tokenizer into the dataset folder, so that runs with a different tokenizer can be rejected.
+    """Copy the tokenizer into a dataset folder, or raise UsageError if the folder's tokens came from another one.
 
-    Raises UsageError if the folder already contains tokens from a different tokenizer.
+    The copy allows runs with a different tokenizer to be rejected. If the folder already contains tokens and an
+    equivalent tokenizer, nothing is copied.
     """
     copy = folder / "tokenizer"
     if has_tokens(folder) and (copy / "tokenizer.json").exists():
@@ -51,13 +52,14 @@ def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
 
 
 def has_tokens(folder: Path) -> bool:
+    """Return True if a dataset folder contains any token file index, published or staged."""
     return any(index for directory in (folder, folder / STAGING_DIR) for index in directory.glob("*.idx"))
 
 
 def publish_token_files(
     folder: Path, names: Collection[str], new: Collection[str], echo: Echo, *, remove_others: bool
 ) -> None:
-    """Move finished token files from the staging folder into the dataset folder.
+    """Move staged token files into the dataset folder, replacing old versions and optionally deleting all others.
 
     The sample order depends on the set of files, so a run must never start with only some of them. Moving thousands of
     files takes minutes, and `INCOMPLETE_MARKER` blocks submissions until the move is finished.
@@ -68,6 +70,9 @@ def publish_token_files(
         new: The names that this command converted. An empty input has no token file.
         echo: Prints a message for the user.
         remove_others: Whether to delete token files that are not in ``names``.
+
+    Raises:
+        KitError: All inputs were converted and none contained text.
     """
     staging = folder / STAGING_DIR
     empty = [name for name in sorted(new) if not (staging / f"{name}.idx").exists()]
@@ -107,7 +112,10 @@ def remove_token_file(index: Path) -> None:
 
 
 def move_token_file(index: Path, folder: Path) -> None:
-    """Move a token file into ``folder``. The index moves last, so an interrupted move can be repeated."""
+    """Move a token file into ``folder``, replacing any of the same name. An interrupted move can be repeated.
+
+    The index moves last.
+    """
     (folder / index.name).unlink(missing_ok=True)
     for suffix in (".bin", ".source", ".idx"):
         part = index.with_suffix(suffix)

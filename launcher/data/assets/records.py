@@ -50,7 +50,10 @@ Record = tuple[int, str | MissingText]
 
 
 def record_text(record: Any, field: str) -> str | MissingText:
-    """Return the text of a record: ``field`` if the record is an object, otherwise the record itself."""
+    """Return the text in a record's ``field``, or a `MissingText` that explains why there is none.
+
+    A string that encodes a record with that field is decoded first. Any other string or list is itself the text.
+    """
     if isinstance(record, dict):
         text = record.get(field)
         if isinstance(text, str):  # Fast path for the common case.
@@ -71,7 +74,7 @@ def record_text(record: Any, field: str) -> str | MissingText:
 
 
 def decode_nested_json(text: str) -> Any:
-    """Decode a string that was JSON-encoded one or more times. Return None if the result is still a string."""
+    """Decode a string that was JSON-encoded one or more times, or return None if it is invalid or stays a string."""
     value: Any = text
     with contextlib.suppress(ValueError, RecursionError):
         while isinstance(value, str) and value[:MAX_EXCERPT_CHARS].lstrip().startswith(("{", "[", '"')):
@@ -113,9 +116,11 @@ def cell_text(cell: str, field: str) -> str | MissingText:
 
 
 def lookup_field(record: Any, field: str) -> Any:
-    """Return the value of a field, which may be a dotted path such as ``data.text``.
+    """Return the value at a possibly dotted field path, or raise LookupError or TypeError if it is missing.
 
-    For a list, return a tuple of the values in its entries. Raises LookupError or TypeError if the field is missing.
+    A name such as ``data.text`` selects a nested field, and names that differ only in case or surrounding spaces also
+    match. For a list, the result is a tuple of the values in the entries that have the field. A serialized record is
+    decoded first, and plain text and None are returned unchanged.
     """
     if isinstance(record, str):  # Either a serialized record, or plain text where other rows have a record.
         inner = decode_nested_json(record) or parse_python_literal(record)
@@ -141,6 +146,7 @@ def lookup_field(record: Any, field: str) -> Any:
 
 
 def has_field(record: Mapping[str, Any], field: str) -> bool:
+    """Return True if `lookup_field` can resolve the field, even if its value is null."""
     try:
         lookup_field(record, field)
     except (LookupError, TypeError):
@@ -165,7 +171,7 @@ def field_paths(record: Mapping[str, Any]) -> Iterator[str]:
 
 
 def format_field_names(names: Iterable[str], field: str) -> str:
-    """Format field paths for a message, listing first those that end in ``field``."""
+    """Join field paths into a truncated list for a message, starting with those that end in ``field``."""
     return shorten(", ".join(sorted(names, key=lambda name: not name.endswith(f".{field}"))))
 
 
@@ -222,7 +228,7 @@ def message_part_text(part: Any) -> Any:
 
 
 def is_word_list(parts: Sequence[str]) -> bool:
-    """Return True if the parts look like single words rather than sentences, which end with punctuation."""
+    """Guess from their length, spaces and final punctuation whether the parts are single words, not sentences."""
     # Chinese sentences also contain no spaces, but they are longer than words.
     if any(len(part) > 40 or len(part.split()) != 1 for part in parts):
         return False
@@ -240,7 +246,11 @@ def shorten(content: Any) -> str:
 
 
 def read_json_records(reader: TextFileReader, path: Path, field: str) -> Iterator[Record]:
-    """Yield the records of a file that contains JSON Lines, an array, one object, or several multi-line values."""
+    """Detect a JSON file's layout and yield ``(line number, text or MissingText)`` for each record.
+
+    The file may contain JSON Lines, an array, one object, several multi-line values or Python reprs. A syntax error
+    raises KitError unless the file is parsed line by line.
+    """
     prefix = reader.peek().lstrip()
     is_python_repr = re.match(r"[\[({\s]*{\s*'", prefix) is not None  # Written with ``str(record)``.
     if is_python_repr and parse_python_literal(prefix.partition("\n")[0]):
@@ -263,9 +273,10 @@ def read_json_records(reader: TextFileReader, path: Path, field: str) -> Iterato
 
 
 def parse_json_lines(reader: TextFileReader) -> Iterator[tuple[int, Any]]:
-    """Yield each JSON value with its line number. After a syntax error, the rest of the line is skipped.
+    """Yield ``(line number, value)`` for each JSON value, with a `MissingText` for an unparsable rest of a line.
 
-    A line may contain several values if files were concatenated or two programs wrote to the same file.
+    A line may contain several values if files were concatenated or two programs wrote to the same file. Text that is
+    not valid JSON is also tried as a Python literal.
     """
     for line in reader.lines():
         text = line.strip(" \t\r\n,\ufeff\x1e")  # Concatenated files contain byte-order marks.
@@ -282,9 +293,9 @@ def parse_json_lines(reader: TextFileReader) -> Iterator[tuple[int, Any]]:
 
 
 def unwrap_records(root: Any, field: str) -> tuple[list[Any], str]:
-    """Return the records inside a single top-level object, and the path of the text field within each record.
+    """Return ``(records, field path within each record)`` for a top-level object that may wrap a list of records.
 
-    An example of such an object is ``{"data": [{"text": …}, …]}``.
+    An example of such an object is ``{"data": [{"text": …}, …]}``. Any other object is returned as the only record.
     """
     content = root = unwrap_pandas_json(root, field)
     rest = field
@@ -297,7 +308,7 @@ def unwrap_records(root: Any, field: str) -> tuple[list[Any], str]:
 
 
 def unwrap_pandas_json(content: Any, field: str) -> Any:
-    """Convert a table written by pandas' ``to_json`` to a list of entries, and return other values unchanged.
+    """Convert a dict that looks like pandas' ``to_json`` output to a list, and return other values unchanged.
 
     pandas writes either an object keyed by row number or row name, or the column names separately from the rows.
     """
@@ -312,7 +323,7 @@ def unwrap_pandas_json(content: Any, field: str) -> Any:
 
 
 def needs_stream_parser(prefix: str) -> bool:
-    """Return True if a file that starts with ``prefix`` cannot be parsed line by line.
+    """Guess from ``prefix``, the start of a file, whether its JSON cannot be parsed line by line.
 
     That applies to a top-level array, to values that span several lines, and to files with all values on one line.
     """
@@ -330,7 +341,7 @@ def needs_stream_parser(prefix: str) -> bool:
 
 
 def parse_json_stream(blocks: Iterator[str], path: Path) -> Iterator[tuple[int, Any]]:
-    """Yield the elements of a JSON array, or consecutive JSON values, each with its starting line number."""
+    """Yield ``(starting line, value)`` for each array element or top-level value, raising KitError on invalid JSON."""
     text = next(blocks, "")
     opening = re.match(r"\s*\[?", text)[0]  # type: ignore[index]
     has_arrays = is_array = opening.endswith("[")
@@ -373,7 +384,11 @@ def parse_json_stream(blocks: Iterator[str], path: Path) -> Iterator[tuple[int, 
 
 
 def read_table_records(path: Path, field: str) -> Iterator[Record]:
-    """Yield the row number and the text of ``field`` for each row of a Parquet or Arrow file."""
+    """Yield ``(row number, text or MissingText)`` for a Parquet or Arrow file, or raise KitError if it is unusable.
+
+    A file is unusable if it is corrupt or lacks the column. If the decompressed stream is not seekable, all of it is
+    loaded into memory.
+    """
     import pyarrow
     from pyarrow import ipc
     from pyarrow.parquet import ParquetFile

@@ -63,13 +63,14 @@ def load_records(*folders: Path) -> dict[str, SourceRecord]:
 
 
 def save_record(index: Path, source: SourceRecord) -> None:
+    """Write the source record atomically to NAME.source, next to ``index``."""
     write_atomic(index.with_suffix(".source"), json.dumps(asdict(source)))
 
 
 def is_up_to_date(index: Path, current: SourceRecord, how: Mapping[str, Any], *, has_default_options: bool) -> bool:
-    """Return True if a token file exists and matches the current input and options.
+    """Return True if a token file exists and its source record, if any, shows no change in the input or options.
 
-    A token file without a source record is assumed to be up to date.
+    A local input is compared by size and modification time, not by content. A remote input is assumed to be unchanged.
 
     Args:
         index: Path of NAME.idx.
@@ -94,7 +95,7 @@ def is_up_to_date(index: Path, current: SourceRecord, how: Mapping[str, Any], *,
 
 
 def update_location(index: Path, current: SourceRecord) -> None:
-    """Update the path, size and time in the source record of an up-to-date token file.
+    """Rewrite an up-to-date token file's source record if the local input's path or modification time differs.
 
     The input may have moved, and version 1.0.0 recorded only its path.
     """
@@ -109,7 +110,7 @@ def update_location(index: Path, current: SourceRecord) -> None:
 def assign_names(
     files: Iterable[Path], records: Mapping[str, SourceRecord], *, remove_others: bool = False
 ) -> dict[str, Path]:
-    """Choose a token file name for each input, and return the inputs by name.
+    """Return the inputs keyed by a unique token file name, or raise UsageError if a name conflict cannot be resolved.
 
     An input that was imported before keeps its name. A new input is named after its stem. To resolve a collision, the
     folders that distinguish the inputs are prepended, or the extension is kept.

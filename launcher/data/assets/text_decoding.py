@@ -48,14 +48,20 @@ class TextFileReader:
         """Number of valid non-ASCII characters, which are evidence that the file is UTF-8."""
 
     def lines(self, newline: str | None = None) -> Iterator[str]:
-        """Yield each line with its line ending. ``newline`` is passed to `io.TextIOWrapper`."""
+        """Yield each line with its ending, replacing invalid bytes and raising UsageError if the encoding seems wrong.
+
+        ``newline`` is passed to `io.TextIOWrapper`.
+        """
         with self._open(newline) as file:
             for line in file:
                 self.line_number += 1
                 yield self._replace_invalid(line)
 
     def blocks(self) -> Iterator[str]:
-        """Yield the file's text in blocks of up to `BLOCK_CHARS` characters."""
+        """Yield the text in blocks, replacing invalid bytes and raising UsageError if the encoding seems wrong.
+
+        Each block has up to `BLOCK_CHARS` characters.
+        """
         with self._open(None) as file:
             self.line_number = 1
             while block := file.read(BLOCK_CHARS):
@@ -63,7 +69,7 @@ class TextFileReader:
                 self.line_number += block.count("\n")
 
     def peek(self) -> str:
-        """Return the first block of text without consuming it or counting its invalid bytes."""
+        """Return the first block of text without NUL padding, neither consuming it nor counting invalid bytes."""
         with self._open(None) as file:
             return NUL_PADDING.sub("", file.read(BLOCK_CHARS))
 
@@ -83,7 +89,7 @@ class TextFileReader:
 
     @contextlib.contextmanager
     def _open(self, newline: str | None) -> Iterator[IO[str]]:
-        """Open the file as text. A byte-order mark takes precedence over the configured encoding."""
+        """Open the file as decompressed text, preferring a byte-order mark to the configured encoding."""
         with open_decompressed(self._path) as file:
             start = file.peek(max(map(len, BOM_ENCODINGS)))
             bom_encoding = next((name for bom, name in BOM_ENCODINGS.items() if start.startswith(bom)), "")
@@ -91,7 +97,10 @@ class TextFileReader:
             yield io.TextIOWrapper(file, bom_encoding or self._encoding or "utf-8", "marked", newline)
 
     def _replace_invalid(self, text: str) -> str:
-        """Strip NUL padding, then replace and count the invalid characters in text that starts at the current line."""
+        """Strip NUL padding and replace and count invalid characters, raising UsageError if the encoding seems wrong.
+
+        ``text`` must start at the current line.
+        """
         self._num_chars += len(text)
         if "\0" in text:
             text = NUL_PADDING.sub("", text)

@@ -41,9 +41,10 @@ HELD_OUT_SPLIT_PATTERN = re.compile(
 
 
 def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> list[Path]:
-    """Expand paths and glob patterns into inputs. A folder in the result represents all small files in that folder.
+    """Expand paths and glob patterns into input files and folders, raising KitError if one is missing or unusable.
 
-    Prints a notice about skipped files and about files that look like held-out data.
+    A folder in the result represents all small files in that folder. A notice is printed about skipped files and about
+    files that look like held-out data. Metadata that `datasets` wrote is omitted silently.
     """
     # The shell does not expand patterns that are quoted or written as ``--text=*.jsonl``.
     matches = [[] if os.path.lexists(path) else sorted(glob.glob(str(path))) for path in paths]
@@ -69,9 +70,9 @@ def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEF
 
 
 def _warn_about_held_out_files(paths: Sequence[Path], text_files: Sequence[Path], echo: Echo) -> None:
-    """Warn if some, but not all, files are named like validation or test data.
+    """Warn if some, but not all, files are named like held-out data; folders also require a training split.
 
-    A file in a folder may merely be about tests, so folders cause a warning only if a training split is also present.
+    A file in a folder may merely be about tests, so its name alone is not enough evidence.
     """
     common_parent = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in paths])
     relative_paths = [os.path.abspath(file).removeprefix(common_parent).lstrip("/") for file in text_files]
@@ -113,9 +114,11 @@ def _group_small_files(folder: Path, text_files: Sequence[Path]) -> list[Path]:
 
 
 def classify_files(folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> tuple[list[Path], list[Path]]:
-    """Split the files under a folder into those to import and those to skip.
+    """Return ``(files to import, files to skip)`` under a folder, judging by their names, sizes and leading bytes.
 
-    Files with a known extension are imported. Other text files are imported only if the folder is mostly source code.
+    Files with a known extension are imported unless their name matches `NON_DATA_FILE_PATTERN`. If the folder is mostly
+    source code, other text files are imported too, and record files without text are skipped. Hidden files and
+    `datasets` metadata appear in neither list.
     """
     files = [file for file in _walk(folder) if not is_hf_auxiliary_file(file)]
     known_format = [
@@ -157,7 +160,7 @@ def _texts_in_code_folder(
 
 
 def _has_text(file: Path, reading: ReadOptions) -> bool:
-    """Return True if at least one document can be read from the file with these options."""
+    """Return True if the file yields a first chunk with these options, or False if it has none or raises KitError."""
     try:
         return next(DocumentReader(file, reading).chunks(), None) is not None
     except KitError:
@@ -183,10 +186,7 @@ def is_hf_auxiliary_file(file: Path) -> bool:
 
 
 def hf_dataset_files(folder: Path) -> list[Path]:
-    """Return the data files of a dataset written by `save_to_disk`, or [] for any other folder.
-
-    Raises UsageError if the folder is a dataset with splits.
-    """
+    """Return the data files of a `save_to_disk` dataset, [] for other folders, or raise UsageError if it has splits."""
     tables = (read_json(folder / HF_STATE_FILE) or {}).get("_data_files")
     splits = (read_json(folder / "dataset_dict.json") or {}).get("splits")
     if splits and not tables:
@@ -195,9 +195,9 @@ def hf_dataset_files(folder: Path) -> list[Path]:
 
 
 def _walk(folder: Path) -> list[Path]:
-    """List the non-hidden files under a folder recursively, following symlinks.
+    """List the non-hidden files under a folder recursively, raising KitError for unreadable folders or broken links.
 
-    Raises KitError for an unreadable folder or a broken symlink, because its data would otherwise be silently omitted.
+    Symlinks are followed. The errors prevent data from being omitted silently.
     """
     files = []
     seen = set()
@@ -250,7 +250,7 @@ class SmallFilesReader:
         self._warnings: list[str] = []
 
     def chunks(self) -> Iterator[Chunk]:
-        """Yield the documents of all small files in chunks. Raises UsageError if most of the files are unusable."""
+        """Yield ``(text, is_last)`` chunks, skipping unusable files, then raise UsageError if most were skipped."""
         for file in small_text_files(self._folder, self._options):
             self._num_files += 1
             reader = DocumentReader(file, self._options)

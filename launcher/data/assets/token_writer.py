@@ -30,7 +30,7 @@ class DocumentEncoder:
     """Tokenizes training documents and adds the BOS and EOS tokens around each one."""
 
     def __init__(self, folder: Path, *, parse_special_tokens: bool = False, end_token: str | None = None) -> None:
-        """Load a tokenizer and determine its document boundary tokens.
+        """Load a tokenizer from disk and determine its document boundary tokens, or raise UsageError if either fails.
 
         Args:
             folder: The folder that contains ``tokenizer.json``.
@@ -73,7 +73,10 @@ class DocumentEncoder:
         """The highest token ID plus one."""
 
     def encode(self, chunks: Iterable[Chunk]) -> Iterator[tuple[list[int], bool]]:
-        """Yield the tokens of each chunk, including boundary tokens, and whether the chunk ends a document."""
+        """Yield ``(tokens, ends a document)`` for each chunk or part of one, adding the BOS and EOS tokens.
+
+        Chunks are split further if special tokens must be broken up. Raises KitError if the tokenizer rejects the text.
+        """
         for batch in _batches(self._with_boundaries(chunks)):
             texts = [text for text, _, _ in batch]
             try:
@@ -109,9 +112,9 @@ class DocumentEncoder:
             return []
 
     def _build_special_split_pattern(self) -> re.Pattern[str] | None:
-        """Return a pattern that splits special tokens apart so that they are encoded as plain text.
+        """Return a pattern that breaks up special tokens so that they encode as plain text, or None if none is needed.
 
-        Returns None if the tokenizer already encodes them as plain text, as most do.
+        Most tokenizers already encode them as plain text.
         """
         added = self._tokenizer.get_added_tokens_decoder().items()
         names = [
@@ -123,7 +126,11 @@ class DocumentEncoder:
     # -- Document boundaries -------------------------------------------------------------------
 
     def _resolve_boundary_ids(self, folder: Path, end: str | None) -> tuple[list[int], list[int]]:
-        """Return the token IDs to add before and after each document, matching those that torchtitan adds."""
+        """Return the token IDs to add (before, after) each document, or raise UsageError if the end token is unknown.
+
+        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. Declared or
+        guessed BOS and EOS tokens are also registered as special tokens.
+        """
         text = self._encode_short("a")
         with_special = self._encode_short("a", added=True)
         start = next(
@@ -161,7 +168,10 @@ class DocumentEncoder:
         return [token.content for token in self._tokenizer.get_added_tokens_decoder().values() if token.special]
 
     def _guess_eos_ids(self, folder: Path) -> list[int]:
-        """Find the EOS token by its conventional name. Raises UsageError unless exactly one special token matches."""
+        """Register the one special token with a common EOS name and return its ID in a list, or raise UsageError.
+
+        The error is raised unless exactly one special token is in `COMMON_EOS_TOKENS`.
+        """
         specials = self._special_names()
         ends = [name for name in COMMON_EOS_TOKENS if name in specials]
         if len(ends) != 1:
@@ -173,7 +183,7 @@ class DocumentEncoder:
 
 
 def read_boundary_token_names(folder: Path) -> dict[str, str]:
-    """Return the ``bos_token`` and ``eos_token`` names that a tokenizer's configuration files declare."""
+    """Return the declared ``bos_token`` and ``eos_token`` names, or raise UsageError if a config file is unreadable."""
     by_role: dict[str, str] = {}
     for name in ("special_tokens_map.json", "tokenizer_config.json"):  # torchtitan reads only the latter, so it wins.
         path = folder / name
@@ -195,6 +205,7 @@ class TokenFileWriter:
     """Writes NAME.bin and NAME.idx. The token file is complete only after `close` returns."""
 
     def __init__(self, name: Path, encoder: DocumentEncoder) -> None:
+        """Choose the token dtype without opening any file. ``name`` is the output path without a suffix."""
         self._path_prefix = name
         self._encoder = encoder
         self._dtype_code, self._array_typecode = (8, "H") if encoder.vocab_size < UINT16_VOCAB_LIMIT else (4, "i")
@@ -203,7 +214,7 @@ class TokenFileWriter:
         """Highest token ID written so far."""
 
     def write(self, chunks: Iterable[Chunk]) -> int:
-        """Tokenize all documents, write them to NAME.bin, and return the number of tokens."""
+        """Tokenize all documents, overwrite NAME.bin with them, sync it to disk, and return the number of tokens."""
         length = 0
         with open(f"{self._path_prefix}.bin", "wb") as file:
             for tokens, ends in self._encoder.encode(chunks):

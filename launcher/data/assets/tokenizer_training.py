@@ -49,9 +49,10 @@ def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
 
 
 def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: ReadOptions, echo: Echo) -> Path:
-    """Train a tokenizer for the dataset in ``folder`` unless one was trained for this size, and return its folder.
+    """Train or reuse a dataset's tokenizer and return its folder, or raise UsageError if it already uses another.
 
-    Raises UsageError if the dataset already contains tokens from a different tokenizer.
+    A tokenizer is reused if it was trained here for the same ``size``. Otherwise, the dataset in ``folder`` must not
+    contain token files yet, and training blocks until a worker process finishes.
     """
     tokenizer_dir = folder / "tokenizer"
     marker = tokenizer_dir / "made-here.json"

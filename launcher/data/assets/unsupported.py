@@ -95,7 +95,7 @@ HTML_START_PATTERN = re.compile(r"\s*(?:<!--.*?-->\s*)*<(?:!doctype html|html|he
 
 
 def reject_unsupported(path: Path, start: bytes) -> None:
-    """Raise UsageError if a file is in an unsupported format. ``start`` is its first bytes after decompression."""
+    """Raise UsageError if ``start``, a file's first decompressed bytes, looks like an unsupported format."""
     prefix = start.removeprefix(b"\xef\xbb\xbf").decode("latin-1")
     for pattern, description, advice in UNSUPPORTED_FORMATS:
         if pattern.match(prefix):
@@ -110,7 +110,7 @@ def reject_unsupported(path: Path, start: bytes) -> None:
 
 
 def is_binary(start: bytes) -> bool:
-    """Return True if the bytes contain too many control characters to be text, even as UTF-16 or UTF-32."""
+    """Guess whether the bytes are binary from their share of control characters, allowing for UTF-16 and UTF-32."""
     if len(CONTROL_BYTES.findall(start)) <= TOLERATED_CONTROL_BYTES + TOLERATED_CONTROL_FRACTION * len(start):
         return False
     decodings = [start.decode(encoding, "replace").translate(dict.fromkeys(b"\t\n\r\f")) for encoding in WIDE_ENCODINGS]

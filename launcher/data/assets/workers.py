@@ -16,9 +16,10 @@ from launcher.common.parent import die_with_parent
 
 @contextlib.contextmanager
 def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
-    """Yield a pool of ``count`` processes that divide the cores between them and exit with this process.
+    """Yield a pool of ``count`` processes, killing all multiprocessing children of this process if the body fails.
 
-    If the body raises an exception, this process's multiprocessing children are killed instead of awaited.
+    The workers divide the cores between them and exit with this process. If a worker dies, the pool stops the other
+    workers itself, and `BrokenProcessPool` is converted to KitError.
     """
     context = multiprocessing.get_context("spawn")
     threads = max(1, len(os.sched_getaffinity(0)) // count)
