@@ -19,7 +19,7 @@ SIZED_SRUN_PATTERN = re.compile(r"(?m)^[^#\n]*\bsrun\b[^#\n]* (?:--ntasks|--node
 
 
 def check_script(settings: Settings) -> PreflightResult:
-    """Run the preflight checks for the user's script or command. Raise `UsageError` if it cannot start."""
+    """Run the preflight checks for the user's script or command, and raise `UsageError` if it cannot start."""
     words = [settings.script, *settings.flags]
     warnings = torchtitan_command.check_torchtitan_command(settings)
     lines = []
@@ -43,7 +43,7 @@ def check_script(settings: Settings) -> PreflightResult:
 
 
 def _check_node_counts(settings: Settings) -> Iterator[str]:
-    """Yield notes about the command's node count. Raise `UsageError` for a node range without hooks."""
+    """Yield notes about the command's node count, or raise `UsageError` for a node range without hooks."""
     minimum = settings.min_nodes
     maximum = settings.nodes_per_replica
     if maximum == 1 and SIZED_SRUN_PATTERN.search(

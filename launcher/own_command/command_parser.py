@@ -28,8 +28,8 @@ WRAPPER_PROGRAMS = (
 )
 #: Programs that submit a separate job.
 SUBMIT_PROGRAMS = ("sbatch", "salloc")
-#: Programs that run a command in a container, and the equivalent srun flag. They may be installed only on the compute
-#: nodes.
+#: Programs that run a command in a container, and the equivalent srun flag. They may be installed only on
+#: the compute nodes.
 APPTAINER_PROGRAMS, PYXIS_IMAGE_FLAG = ("apptainer", "singularity"), "--container-image"
 #: Programs that start processes on other nodes.
 MULTI_NODE_LAUNCHERS = ("srun", "mpirun", "mpiexec")
@@ -104,7 +104,7 @@ def _missing_program_hint(program: str) -> str:
 
 
 def _wrap_in_container(words: Sequence[str], runner: Sequence[str]) -> list[str]:
-    """Return the command, wrapped to run in the run's container."""
+    """Return the command wrapped in the run's container, or raise `UsageError` if it needs srun or MPI inside it."""
     program = os.path.basename(words[0])
     if program == runner[0]:  # srun takes the image as a flag
         return [*runner, *words[1:]]
@@ -117,14 +117,14 @@ def _wrap_in_container(words: Sequence[str], runner: Sequence[str]) -> list[str]
 
 
 def uses_container(words: Sequence[str]) -> bool:
-    """Return True if the command uses Apptainer, Singularity or pyxis."""
+    """Return True if any word of the command names Apptainer, Singularity or pyxis's image flag."""
     return any(os.path.basename(word) in APPTAINER_PROGRAMS or word.startswith(PYXIS_IMAGE_FLAG) for word in words)
 
 
 def rank_launcher_index(words: Sequence[str]) -> int | None:
-    """Return the index of the program that starts a node's ranks, such as torchrun or ``accelerate launch``.
+    """Return the index of torchrun, its ``python -m`` form or ``accelerate launch`` in a command, or None.
 
-    Return None if there is no such program, as in ``srun python train.py``.
+    These programs start a node's ranks. ``srun python train.py``, for example, contains none of them.
     """
     for index, word in enumerate(words):
         name = os.path.basename(word)
@@ -146,7 +146,10 @@ def container_python_argv(words: Sequence[str]) -> list[str]:
 
 
 def parse_command_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
-    """Return the size requested by the program that starts the ranks, which may be wrapped: ``uv run torchrun …``."""
+    """Return the node and rank counts that a command requests (default: one node), or raise `UsageError`.
+
+    The program that starts the ranks may be wrapped, as in ``uv run torchrun …``.
+    """
     is_wrapped = os.path.basename(words[0]) in WRAPPER_PROGRAMS
     for index, word in enumerate(words if is_wrapped else words[:1]):
         rest = words[index + 1 :]
@@ -190,6 +193,7 @@ def read_command_script(words: Sequence[str]) -> str:
 
 
 def _parse_torchrun_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
+    """Return the size set by torchrun's arguments and ``PET_*`` variables, or raise `UsageError` if invalid."""
     flags = ParsedFlags.parse(words)
     if empty := [name for name, text in flags.values.items() if not text and name not in BOOLEAN_FLAGS]:
         raise UsageError(f"torchrun's --{empty[0]}: expected one argument; check for an empty shell variable")
@@ -197,6 +201,7 @@ def _parse_torchrun_size(words: Sequence[str], env: Mapping[str, str]) -> Comman
         raise UsageError(f"torchrun requires a script, as in `-- {EXAMPLE_COMMAND}`")
 
     def flag_value(name: str) -> str:  # torchrun also accepts abbreviated flags and PET_* variables.
+        """Return the value of a possibly abbreviated flag, or else of its ``PET_*`` variable, or else ""."""
         found = (text for short, text in flags.values.items() if name.startswith(short))
         return next(found, env.get(f"PET_{name.replace('-', '_').upper()}", ""))
 
@@ -217,6 +222,7 @@ def _parse_torchrun_size(words: Sequence[str], env: Mapping[str, str]) -> Comman
 
 
 def _parse_accelerate_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
+    """Return the size set by accelerate's flags and its config file on disk, or raise `UsageError` if invalid."""
     flags = ParsedFlags.parse(words).values
     config: dict[str, Any] = {}
     cache = env.get("HF_HOME") or f"{env.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
@@ -239,11 +245,13 @@ def _parse_accelerate_size(words: Sequence[str], env: Mapping[str, str]) -> Comm
 
 
 def _parse_srun_size(words: Sequence[str]) -> CommandSize:
+    """Return the size that srun's flags request, with one rank per task, or else one per GPU."""
     nodes, tasks, gpus = ParsedFlags.parse(words).requested_resources()
     return CommandSize(nodes=nodes, ranks=tasks or gpus or None)
 
 
 def _parse_python_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
+    """Return the script or torchrun size in Python's arguments, or raise `UsageError` if they name nothing to run."""
     rest = [*words]
     while rest and rest[0].startswith("-") and rest[0] not in ("-m", "-c", "-"):
         has_value = rest.pop(0) in ("-W", "-X")
@@ -258,7 +266,10 @@ def _parse_python_size(words: Sequence[str], env: Mapping[str, str]) -> CommandS
 
 
 def guess_interpreter(program: Path) -> str:
-    """Return the Python interpreter that ``program`` probably uses. The preflight checks inspect its torch."""
+    """Guess the Python interpreter of ``program`` from its name, its shebang, its directory or PATH.
+
+    The preflight checks inspect that interpreter's torch.
+    """
     if is_python(program.name):
         return str(program)
     with program.open("rb") as file:

@@ -1,7 +1,7 @@
 """Start, inspect and stop the user's command on one node.
 
-The command starts the ranks itself, so the launcher finds them through the records that the hooks write (see
-`launcher/train/hooks`).
+The command starts the ranks itself, so the launcher finds them through the records that the hooks write
+(see `launcher/train/hooks`).
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def create_node_ranks(spec: LaunchSpec) -> Ranks:
 
 
 class CommandProcess(Ranks):
-    """Implements the `Ranks` interface for the ranks that the user's command starts on this node."""
+    """Runs the user's command on this node, and manages the ranks that it starts through the `Ranks` interface."""
 
     _process: subprocess.Popen[bytes]
     _standby_start_at = math.inf
@@ -123,7 +123,7 @@ class CommandProcess(Ranks):
         return RankExits(self._spec, self._log_path(0), self._all_records)
 
     def _spawn(self, log: Path) -> None:
-        """Start the command, or activate the standby torchrun, with its output appended to ``log``."""
+        """Start the command or activate the standby, append its output to ``log``, and forward it on node 0."""
         spec = self._spec
         standby, CommandProcess._standby = CommandProcess._standby, None
         activated = standby.activate(spec, self._env, log) if standby else None
@@ -137,9 +137,9 @@ class CommandProcess(Ranks):
     # -- Failure detection -------------------------------------------------------------------------
 
     def failures(self, seconds: float = 0.0) -> list[Failure] | None:
-        """Wait up to ``seconds`` for the command, and return its failures, or None while it is still running.
+        """Wait up to ``seconds``, start the standby if due, and return the failures ([] on success, None if running).
 
-        The list is empty on success. This also starts the standby torchrun when it is due.
+        A command that is still running counts as failed if a rank is suspended, or has died while srun keeps waiting.
         """
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(seconds)
@@ -157,7 +157,10 @@ class CommandProcess(Ranks):
         return self._hidden_failures() if code == 0 else self._poll_stopped() or None
 
     def _watch_for_dead_ranks(self, stop: threading.Event) -> None:
-        """Fail the attempt if a task dies and srun keeps waiting for the others, which with NCCL takes ten minutes."""
+        """Poll srun's reports until ``stop`` is set, and fail the attempt if a task dies and the survivors stall.
+
+        srun keeps waiting for the survivors, which with NCCL takes ten minutes.
+        """
         seen = dict[int, ProcessExit]()
         while not stop.wait(SRUN_POLL_INTERVAL_SECONDS):
             previous, seen = seen, self._exits.reported_by_srun()
@@ -166,7 +169,7 @@ class CommandProcess(Ranks):
                 return
 
     def _survivors_stall(self, stop: threading.Event) -> bool:
-        """Watch the surviving ranks, and return True once they have been idle for `STALL_TIMEOUT_SECONDS`.
+        """Block for up to `SURVIVOR_WATCH_SECONDS`, and return True if the survivors idle for `STALL_TIMEOUT_SECONDS`.
 
         Survivors that keep working are left alone: they may be saving a checkpoint.
         """
@@ -224,6 +227,7 @@ class CommandProcess(Ranks):
         return sort_root_cause_first(failures.values() if all(failure.lost_peer for failure in causes) else causes)
 
     def _rank_failure(self, rank: int, exited: ProcessExit, ranks: Mapping[int, RankRecord]) -> Failure:
+        """Diagnose a rank's exit from its error file, its log and the OOM kill count, and return the failure."""
         log = Path(self._spec.folder, f"{rank}.log")
         # In a container, torchrun may see a different pid than the launcher.
         record = ranks.get(rank, RankRecord(pid=exited.pid, own_pid=exited.pid))
@@ -266,6 +270,11 @@ class CommandProcess(Ranks):
         return [*ranks, *parents - {self._process.pid}]
 
     def inspect_ranks(self, *, with_stacks: bool = True, is_last: bool = False) -> list[RankSnapshot]:
+        """Return snapshots of the local and remote ranks, and count this poll as work if child processes are busy.
+
+        Only a poll with stacks and without ``is_last`` is counted, also if the ranks cannot be observed. It stores the
+        count in ``works`` of the first snapshot, which is a placeholder if no rank is known.
+        """
         snapshots, reports = self._inspect(with_stacks=with_stacks, is_last=is_last)
         if is_last or not with_stacks:
             return snapshots
@@ -278,7 +287,7 @@ class CommandProcess(Ranks):
         return [replace(first, works=self._busy_polls), *others]
 
     def _inspect(self, *, with_stacks: bool, is_last: bool) -> tuple[list[RankSnapshot], list[NodeReport]]:
-        """Return the ranks of all nodes, and the reports of the remote nodes among them."""
+        """Return the snapshots of all ranks and the remote nodes' reports, and save the stacks if ``is_last``."""
         nodes = {number: record.node for number, record in self._local_records().items()}
         dead = {(exited.node, exited.pid) for exited in self._exits.reported_by_srun().values()}
         with ThreadPoolExecutor(1) as pool:
@@ -290,7 +299,7 @@ class CommandProcess(Ranks):
         return [*(replace(rank, node=nodes.get(rank.rank) or rank.node) for rank in local.result()), *remote], reports
 
     def _has_unseen_ranks(self) -> bool:
-        """Return True if ranks may be running on other nodes without having registered. They may well be working."""
+        """Return True if unregistered ranks may be working on other nodes, because srun, MPI or ssh is running."""
         ranks = self._all_records()
         if not self._spans_nodes or (ranks and len(ranks) >= max(rank.world_size for rank in ranks.values())):
             return False
@@ -301,6 +310,7 @@ class CommandProcess(Ranks):
         return child_cpu_seconds([rank.pid for rank in self._live_processes()] or [self._process.pid])
 
     def profile(self, number: int, seconds: float, path: str) -> str | None:
+        """Profile a local or remote rank into ``path``, and return an error, "" on success, or None if not found."""
         problem = super().profile(number, seconds, path)
         return self._remote.profile(number, seconds, path) if problem is None else problem
 
@@ -334,12 +344,16 @@ class CommandProcess(Ranks):
                 os.killpg(pid, number)
 
     def abort(self) -> None:
-        """Terminate the command's process tree. If srun runs the rank launcher, `wait` does that instead."""
+        """Start killing the command's process tree, unless srun runs the rank launcher, which is left to `wait`."""
         if rank_launcher_index(self._spec.flags) is None or not is_srun(self._spec.flags):
             self._process.terminate()  # The wrapper process then kills all its descendants.
 
     def wait(self) -> None:
-        """Kill whatever remains of the command, wait for it to exit, and release its resources."""
+        """Kill the command's remaining processes, wait a limited time for them to exit, and release all resources.
+
+        If the command is an srun, this first kills the processes in its container and gives srun up to
+        `IMAGE_CLEANUP_TIMEOUT_SECONDS` to exit.
+        """
         deadline = time.monotonic() + IMAGE_CLEANUP_TIMEOUT_SECONDS
         while is_srun(self._spec.flags) and self._process.poll() is None and time.monotonic() < deadline:
             # pyxis removes the unpacked image when the last process in the container exits. If Slurm killed the step
@@ -357,7 +371,7 @@ class CommandProcess(Ranks):
 
 @contextlib.contextmanager
 def serve_peer_pids(path: Path) -> Iterator[None]:
-    """Serve a Unix socket that returns each client's pid as seen from this process's pid namespace."""
+    """Run a thread that sends each client of the Unix socket ``path`` its pid in this process's pid namespace."""
 
     def serve(_: threading.Event) -> None:
         with contextlib.suppress(OSError):  # The socket was shut down.

@@ -36,6 +36,7 @@ class ReplayableStdin:
     """The command's stdin, replayed for each attempt if it is a file or data that was already in a pipe at startup."""
 
     def __init__(self) -> None:
+        """Remember stdin's current offset if it is a file, or copy its pending data if it is a pipe."""
         self._start_offset: int | None = None
         self._pipe_content = b""
         self._is_used = False
@@ -47,7 +48,7 @@ class ReplayableStdin:
                 self._pipe_content = _peek_stdin_pipe()
 
     def open(self) -> int | None:
-        """Prepare stdin for the next attempt. Return a file descriptor, or None to inherit this process's stdin."""
+        """Rewind stdin for another attempt, and return a new pipe with the replayed data, or None to inherit stdin."""
         is_first, self._is_used = not self._is_used, True
         if self._start_offset is not None and not is_first:
             os.lseek(0, self._start_offset, os.SEEK_SET)
@@ -80,6 +81,7 @@ class ForegroundCommand(CommandProcess):
         return 1 if code is None else code if code >= 0 else 128 - code
 
     def _spawn(self, log: Path) -> None:
+        """Start the command, and threads that copy its output to this process and ``log`` unless it is a terminal."""
         ForegroundCommand._stdin = ForegroundCommand._stdin or ReplayableStdin()
         file = ForegroundCommand._stdin.open()
         argv = [*self._spec.flags, *self._spec.resume_flags]
@@ -102,7 +104,10 @@ class ForegroundCommand(CommandProcess):
             self._exit_stack.callback(copier.join, OUTPUT_DRAIN_TIMEOUT_SECONDS)
 
     def forward_signal(self, number: int) -> None:
-        """Forward a signal to the command after a short delay, unless the command also received it directly."""
+        """Sleep briefly, then forward a signal to the command, unless the command also received it directly.
+
+        SIGTERM goes to the command's job steps if it has any, and to the known ranks if the command is a shell.
+        """
         time.sleep(SIGNAL_FORWARD_DELAY_SECONDS)
         if parent.has_pending_signal(self._process.pid, number):
             return
@@ -117,16 +122,16 @@ class ForegroundCommand(CommandProcess):
                 os.kill(pid, number)
 
     def leave(self) -> None:
+        """Send SIGTERM directly to the live ranks of a single-node job, or else through `forward_signal`."""
         if self._live_processes() and self._env.get("SLURM_JOB_NUM_NODES", "1") == "1":
             super().leave()
         else:
             self.forward_signal(signal.SIGTERM)
 
     def _terminate_steps(self) -> bool:
-        """Send SIGTERM to the tasks of the command's srun processes and to its local ranks.
+        """Send SIGTERM to the command's job steps and local ranks, or return False if it has no steps or uses MPI.
 
-        Return False if there are no such tasks, or if they are the daemons of an MPI launcher, which forwards the
-        signal itself.
+        The tasks of an MPI launcher are daemons, and the launcher forwards the signal itself.
         """
         names = {pid: parent.process_name(pid) for pid in parent.descendants(self._process.pid)}
         sruns = [pid for pid, name in names.items() if name == "srun"]
@@ -150,11 +155,12 @@ class ForegroundCommand(CommandProcess):
         return True
 
     def abort(self) -> None:
+        """Make the wrapper process kill the command's process tree, without waiting for it."""
         self._process.send_signal(signal.SIGQUIT)
 
 
 def _tee_output(source: int, stream: int, log: Path) -> None:
-    """Copy the command's output to both the launcher's ``stream`` and ``log``."""
+    """Copy ``source`` to ``stream`` and ``log`` until EOF or an I/O error, ignoring failures to write ``log``."""
     with contextlib.ExitStack() as opened, contextlib.suppress(OSError):
         file = None
         with contextlib.suppress(OSError):  # a full disk

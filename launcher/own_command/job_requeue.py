@@ -42,9 +42,14 @@ class JobRequeue:
         """Whether Slurm would requeue the job. This is assumed until slurmctld responds."""
 
     def check_job(self, *, is_requested: bool) -> None:
-        """Find out whether the job can be requeued, and warn if not. ``is_requested`` is the ``--requeue`` flag."""
+        """Check in a thread whether the job can be requeued, and wait up to `CHECK_TIMEOUT_SECONDS` for the result.
+
+        The check updates `is_possible`, and warns about a batch job that cannot be requeued. With ``is_requested`` (the
+        ``--requeue`` flag), it enables requeuing if only the site's default disables it.
+        """
 
         def check() -> None:
+            """Retry the job check for as long as Slurm is unreachable, and log any other `KitError` as a warning."""
             try:
                 retry_while_unreachable(lambda: self._check_job(is_requested), math.inf)
             except KitError as error:
@@ -56,6 +61,7 @@ class JobRequeue:
             thread.join(CHECK_TIMEOUT_SECONDS)
 
     def _check_job(self, is_requested: bool) -> None:
+        """Update `is_possible`, enable requeuing if requested and off only by default, and warn about obstacles."""
         slurm, task = self._slurm, self._context.task_id
         status = slurm.job_status(task)
         if not status.is_batch:
@@ -74,6 +80,7 @@ class JobRequeue:
             )
 
     def _warn_of_prolog_hold(self) -> None:
+        """Log a note if a failed Prolog would leave the job held and no guardian would release it."""
         slurm, run = self._slurm, self._context.run
         if exists_in_listing(guardian_log_path(run)) or not slurm.has_site_script("Prolog"):
             return
@@ -90,7 +97,10 @@ class JobRequeue:
         return None
 
     def requeue(self, bad_node: str = "") -> bool:
-        """Requeue the job now, and keep it off ``bad_node`` if enough nodes remain. Return False if that failed."""
+        """Requeue the job, off ``bad_node`` if enough nodes remain, or log the error and return False.
+
+        While Slurm is unreachable, this retries for `RETRY_TIMEOUT_SECONDS`.
+        """
         try:
             retry_while_unreachable(lambda: self._requeue(self._exclusions(bad_node)), RETRY_TIMEOUT_SECONDS)
         except KitError as error:
@@ -100,6 +110,7 @@ class JobRequeue:
         return True
 
     def _requeue(self, exclude: Sequence[str] | None) -> None:
+        """Requeue the job if it is still running, from a helper step or else directly, ignoring signals meanwhile."""
         slurm, task, delay = self._slurm, self._context.task_id, self._requeue_delay()
         if not slurm.job_status(task).is_running:  # A requeue would revive a job that was just cancelled.
             return
@@ -116,9 +127,10 @@ class JobRequeue:
                     return
 
     def requeue_after_script(self) -> bool:
-        """Have the job requeued when its script exits, unless the script submits its own successor.
+        """Arrange a requeue for when the job script exits, or return False if that fails or the script calls sbatch.
 
-        Slurm 24.05 and later do this for a job that exits during a GraceTime. Earlier versions let the job end.
+        A script that calls sbatch is assumed to submit its own successor. Slurm 24.05 and later requeue a job that
+        exits during a GraceTime, but earlier versions let it end.
         """
         slurm, task = self._slurm, self._context.task_id
         try:
@@ -149,7 +161,7 @@ class JobRequeue:
 
 
 def retry_while_unreachable(action: Callable[[], None], seconds: float) -> None:
-    """Call ``action`` until it raises no `BlindError`. After ``seconds``, the error propagates."""
+    """Call ``action`` with backoff until it raises no `BlindError`, and re-raise that error after ``seconds``."""
     started_at = time.monotonic()
     while True:
         try:

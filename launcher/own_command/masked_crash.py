@@ -26,10 +26,10 @@ AFTERMATH_SECONDS, AFTERMATH_LINES = 60.0, 5
 
 
 def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:
-    """Return the crash that kept a command from training, although its shell script exited with 0.
+    """Return a crash that a shell script hid by exiting with 0, or None if there is none or it may be harmless.
 
-    A crash is only logged if a restart could repeat finished work, or if the script may have expected the crash, as in
-    ``python probe.py || fallback``. An exception in ``python -c`` is ignored.
+    This logs a warning and returns None if a restart could repeat finished work, or if the script may have expected the
+    crash, as in ``python probe.py || fallback``. An exception in ``python -c`` is ignored.
 
     Args:
         ranks_dir: The directory with the attempt's log and errors.

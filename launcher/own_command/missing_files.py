@@ -17,6 +17,7 @@ Roles = Mapping[str, str]
 
 
 def path_pattern(path: str) -> str:
+    """Return ``path`` with each number replaced by ``#``, so that corresponding files of different saves match."""
     return re.sub(r"\d+", "#", path)
 
 
@@ -37,7 +38,7 @@ def without_best(save: Roles) -> Roles:
 
 
 def is_same_series(written: Roles, previous: Roles) -> bool:
-    """Return True if ``written`` is, or was going to be, the next version of the checkpoint ``previous``."""
+    """Guess from the path patterns whether ``written`` is (part of) the next version of the checkpoint ``previous``."""
     written, previous = without_best(written), without_best(previous)
     folders = {*map(os.path.dirname, previous)}
     # In a separate directory, even a small tensor file identifies the checkpoint.
@@ -59,6 +60,7 @@ def lacks_files(written: Roles, previous: Roles) -> bool:
     folder_patterns = {*map(path_pattern, folders)}
 
     def is_needed(path: str, role: str) -> bool:
+        """Guess whether the new checkpoint is incomplete without a counterpart of this file of the previous one."""
         folder, name = os.path.split(path)
         if folder not in folders and path_pattern(folder) in folder_patterns:
             return True  # Each checkpoint has its own directory.

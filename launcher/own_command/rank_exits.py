@@ -25,10 +25,11 @@ SUSPECT_WINDOW_SECONDS = 60.0
 
 
 class RankExits:
-    """The abnormal exits of one attempt. Methods return them by rank number."""
+    """Collects the abnormal exits of one attempt's ranks from torchrun, srun and error files, by rank number."""
 
     def __init__(self, spec: LaunchSpec, log: Path, records: Callable[[], Mapping[int, RankRecord]]) -> None:
-        """
+        """Prepare to collect the exits of the attempt that ``spec`` describes.
+
         Args:
             log: The file that receives the command's output.
             records: Returns the ranks that have registered so far, on all nodes.
@@ -48,9 +49,11 @@ class RankExits:
 
     @property
     def log_size(self) -> int:
+        """The number of bytes of the command's log that `reported_by_srun` has read so far."""
         return self._log.bytes_read
 
     def reported_by_torchrun(self) -> dict[int, ProcessExit]:
+        """Return the exits in the failure files of this command's torchruns, skipping unreadable files."""
         exits = {}
         prefix = f"node-{self._spec.node}."
         for path in self._folder.glob(f"{prefix}*failed"):
@@ -61,7 +64,7 @@ class RankExits:
         return exits
 
     def reported_by_srun(self) -> dict[int, ProcessExit]:
-        """Return an exit for each rank of each failed task, except for ranks that a later step has restarted."""
+        """Read srun's new log messages, and return the exits of all failed tasks' ranks that have not restarted."""
         with self._lock:
             new = self._log.read_new_exits() if "SLURM_JOB_ID" in self._spec.env else []
             if not (new or self._rank_exits):
@@ -81,7 +84,10 @@ class RankExits:
             return dict(self._rank_exits)
 
     def merged_exits(self, code: int) -> dict[int, ProcessExit]:
-        """Merge all sources, preferring torchrun's report for each node. ``code`` is the command's exit code."""
+        """Return the abnormal exits from all sources by rank, preferring torchrun's report for each node.
+
+        ``code`` is the command's exit code. Tasks that srun terminated with SIGTERM during its teardown are omitted.
+        """
         records = self._records()
         by_torchrun = self.reported_by_torchrun()
         by_srun = self.reported_by_srun()

@@ -37,10 +37,11 @@ class NodeReport:
 
 
 class RemoteNodes:
-    """The remote nodes of one attempt."""
+    """Finds, inspects, profiles and terminates the ranks that one attempt's command started on other nodes."""
 
     def __init__(self, ranks_folder: Path, only: str = "") -> None:
-        """
+        """Prepare to read the node directories below the attempt's ``ranks_folder``.
+
         Args:
             only: Ignore all nodes but this one, because each node runs its own copy of the command.
         """
@@ -57,21 +58,21 @@ class RemoteNodes:
         return {number: record for folder in self.folders() for number, record in read_records(folder).items()}
 
     def inspect(self, dead: Collection[tuple[str, int]], *, with_stacks: bool, is_last: bool) -> list[NodeReport]:
-        """Query all nodes in parallel, without waiting for the ``dead`` ranks, given as (node, pid) pairs."""
+        """Query all nodes in parallel and wait for their reports, skipping the ``dead`` (node, pid) pairs."""
         request = {"do": "inspect", "with_stacks": with_stacks, "is_last": is_last}
         folders = self.folders()
         with ThreadPoolExecutor(max(1, len(folders))) as pool:
             return list(pool.map(lambda folder: _inspect_node(folder, request, dead), folders))
 
     def terminate(self) -> bool:
-        """Send SIGTERM to all remote ranks in the background. Return False if there are none."""
+        """Request SIGTERM for all remote ranks in the background, and return False if none has ever registered."""
         folders = self.folders()
         for folder in folders:
             threading.Thread(target=_terminate_node, args=(folder,), daemon=True).start()
         return bool(folders)
 
     def profile(self, number: int, seconds: float, path: str) -> str | None:
-        """Profile a rank into ``path``. Return an error message, "" on success, or None if the rank is not remote."""
+        """Profile a rank into ``path``, and return an error message, "" on success, or None if it is not remote."""
         folder = next((folder for folder in self.folders() if number in read_records(folder)), None)
         if folder is None:
             return None
@@ -88,6 +89,7 @@ class RemoteNodes:
 
 
 def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tuple[str, int]]) -> NodeReport:
+    """Query a node's watcher, and report its ranks as unresponsive on a timeout, or as unknown after an error."""
     try:
         names = os.listdir(folder)
         running = {
@@ -110,5 +112,6 @@ def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tup
 
 
 def _terminate_node(folder: Path) -> None:
+    """Request that a node's watcher send SIGTERM to its ranks, ignoring errors and timeouts."""
     with contextlib.suppress(KitError, OSError, ValueError):  # The ranks are then killed after the timeout.
         node_watcher.send_request(folder, {"do": "terminate"}, RESPONSE_TIMEOUT_SECONDS)

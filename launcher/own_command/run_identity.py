@@ -19,10 +19,10 @@ from launcher.run import Outputs, RunDir
 
 
 def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
-    """Return the outputs directory for a run. By default it is below the directory from which the job was submitted.
+    """Return a run's outputs directory, resolving ``configured`` against the job's submit directory by default.
 
-    The working directory is used instead if the job already has a run there, if the submit directory is not writable,
-    or if the command was run in an interactive allocation.
+    The working directory is used instead if TFT_OUTPUTS is set, if the job already has a run there, if the submit
+    directory is not writable, or if the command was run interactively or outside a job.
     """
     in_cwd, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
     if (
@@ -41,7 +41,9 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
 
 
 def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count: str) -> RunDir:
-    """Return the run that ``command`` continues, or a new one. Each run is claimed at most once per start of the job.
+    """Claim and return the earlier run that ``command`` continues, or else create a new run directory.
+
+    Each run is claimed at most once per start of the job.
 
     Args:
         job: The job ID, or ``<array job>_<index>`` for an array task.

@@ -20,19 +20,20 @@ COPY_MARKER_VARIABLE = "launched"
 
 
 def rewrite_bash_source(text: str) -> str:
+    """Replace ``$BASH_SOURCE`` with ``$0``, so that the sourced copy of a script sees the original path."""
     return BASH_SOURCE_PATTERN.sub(r"\g<1>0", text)
 
 
 def command_script_index(words: Sequence[str]) -> int:
-    """Return the index of the shell script in a command, which may start with a wrapper program."""
+    """Return the index of the shell script in a possibly wrapped command, or 0 if it runs none."""
     shell_position = shell_index(words) or 0
     return shell_position + script_index(words[shell_position:])
 
 
 def save_script_copy(run: RunDir, words: Sequence[str]) -> None:
-    """Copy the command's shell script, if any, to the run directory.
+    """Copy the command's shell script, if any, to the run directory, unless a copy exists or it uses a container.
 
-    Containerized commands are skipped, because the same path may refer to a different file inside the container.
+    In a container, the same path may refer to a different file.
     """
     if (
         (text := read_command_script(words))

@@ -69,6 +69,11 @@ class ParsedFlags:
 
     @classmethod
     def parse(cls, words: Sequence[str]) -> ParsedFlags:
+        """Split ``words`` into flags and the wrapped command, guessing which flags take a value.
+
+        A flag takes the next word unless it is in `BOOLEAN_FLAGS`, or that word is a flag or ends in
+        ``.py`` or ``.sh``.
+        """
         values: dict[str, str] = {}
         name = ""
         for index, word in enumerate(words):
@@ -84,11 +89,11 @@ class ParsedFlags:
         return cls(values)
 
     def number(self, name: str) -> int:
-        """Return a flag's integer value (the upper bound of a range), or 0 if the flag is absent."""
+        """Return a flag's positive integer (a range's upper bound) or 0 if it is absent, or raise `UsageError`."""
         return parse_positive_int(self.values[name].rpartition("-")[2], f"--{name}") if name in self.values else 0
 
     def requested_resources(self) -> tuple[int, int, int]:
-        """Return the maximum node count, and the tasks and GPUs per node (each 0 if unspecified)."""
+        """Return ``(maximum nodes, tasks per node, GPUs per node)``, which default to 1, 0 and 0."""
         tasks, tasks_per_node = self.number("ntasks"), self.number("ntasks-per-node")
         nodes = self.number("nodes") or -(-tasks // (tasks_per_node or tasks or 1)) or 1
         tasks_per_node = tasks_per_node or -(-tasks // nodes)
@@ -100,7 +105,7 @@ class ParsedFlags:
 
 
 def parse_positive_int(text: str, flag: str) -> int:
-    """Parse the value of ``flag``. Raise `UsageError` unless it is a positive integer."""
+    """Parse the value of ``flag``, and raise `UsageError` unless it is a positive integer."""
     if not text.isdecimal() or not int(text):
         raise UsageError(f"{flag} is {text or 'empty'}; expected a positive integer")
     return int(text)

@@ -41,7 +41,7 @@ class ProcessExit:
 
 
 class SrunLog:
-    """Incremental reader of one log file."""
+    """Reads srun's reports of failed tasks incrementally from one log file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -62,6 +62,7 @@ class SrunLog:
         return [found for line in lines for found in self._parse(line.decode(errors="replace"))]
 
     def _parse(self, line: str) -> list[tuple[int, ProcessExit]]:
+        """Return the ``(task, exit)`` pairs in a log line, and start the teardown window if the line announces one."""
         if TEARDOWN.search(line):
             self._teardown_until = time.monotonic() + TEARDOWN_WINDOW_SECONDS
         if not (match := TASK_FAILED.search(line)):

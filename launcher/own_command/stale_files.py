@@ -16,12 +16,12 @@ MTIME_TOLERANCE_SECONDS = 5.0
 
 
 def remove_stale_files(spec: LaunchSpec) -> None:
-    """Remove the stale files of earlier attempts. Call this before the ranks of this node start."""
+    """Delete the lock, shared memory and rendezvous files of earlier attempts, before this node's ranks start."""
     remove_from_earlier_attempts(Path(spec.folder), spec.node)
 
 
 def remove_from_earlier_attempts(folder: Path, node: int = 0) -> None:
-    """Remove the stale files of all attempts before the one whose ranks directory is ``folder``.
+    """Delete the stale files recorded by attempts before the one with ranks directory ``folder``, ignoring errors.
 
     Each node removes its own shared memory. Other files may be on a shared file system, so only node 0 removes them. A
     lock file is removed only if it is empty.

@@ -33,10 +33,9 @@ class StandbyTorchrun:
         )
 
     def activate(self, spec: LaunchSpec, env: Mapping[str, str], log: Path) -> subprocess.Popen[bytes] | None:
-        """Make the standby start its ranks, and return its process.
+        """Make the standby start its ranks and return its process, or None if it exited or has a different command.
 
-        Return None if the standby has exited or was started with a different command. Its stdin is closed in every
-        case, which makes an unused standby exit.
+        The standby's stdin is closed in every case, which makes an unused standby exit.
         """
         changed = {name: value for name, value in env.items() if self._env.get(name) != value}
         message = {"env": changed, "log": str(log), "flags": [*spec.resume_flags]}

@@ -30,7 +30,9 @@ NON_FSDP_DEGREES = ("data_parallel_replicate_degree", "tensor_parallel_degree", 
 
 
 def check_torchtitan_command(settings: Settings) -> list[str]:
-    """Return warnings about the command, or none if it does not run torchtitan's trainer.
+    """Return warnings about known torchtitan bugs that affect the command, and raise for the fatal ones.
+
+    The result is empty if the command does not visibly run torchtitan's trainer with replica groups.
 
     Raises:
         UsageError: The replica groups would read the same data, or would not exchange gradients.
@@ -61,9 +63,9 @@ def check_torchtitan_command(settings: Settings) -> list[str]:
 
 
 def read_config(words: Sequence[str]) -> dict[str, Any]:
-    """Return the values set by the flags and their TOML file, keyed by ``section.key``.
+    """Return the values of the flags and their TOML file by ``section.key``, or {} if the file cannot be read.
 
-    The result is empty if the file cannot be read here, for example because it is inside a container image.
+    The file may be inside a container image, for example.
     """
     flags: dict[str, Any] = {}
     for word, following in zip(words, [*words[1:], "--"], strict=True):

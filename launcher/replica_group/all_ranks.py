@@ -52,9 +52,10 @@ def launch_ranks(spec: LaunchSpec) -> Iterator[list[NodeRanks]]:
 
 
 def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure] | None:
-    """Wait about ``seconds`` for the ranks to exit, and return their failures with the root cause first.
+    """Wait for the ranks, and return their failures (root cause first), [] on success, or None if they still run.
 
-    Return an empty list if all ranks succeeded, or None if some are still running and none has failed.
+    The wait lasts about ``seconds``. After a failure, the other nodes may get `FAILURE_REPORT_TIMEOUT_SECONDS`
+    to report theirs.
     """
     results = [handle.failures(seconds) for handle in handles]
     failures = [failure for handle in results for failure in handle or ()]
@@ -87,7 +88,7 @@ def inspect_all_ranks(
 
 
 def profile_rank(handles: Sequence[NodeRanks], number: int, seconds: float, path: str) -> str:
-    """Profile rank ``number`` for ``seconds`` into ``path``. Return an error message, or an empty string on success."""
+    """Profile rank ``number`` for ``seconds`` into ``path``, and return an error message, or "" on success."""
     for handle in handles:
         if (problem := handle.profile(number, seconds, path)) is not None:
             return problem

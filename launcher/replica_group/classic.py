@@ -17,7 +17,10 @@ from launcher.slurm import Slurm
 
 
 def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
-    """Run the training from the job's first node, and return the job's exit code."""
+    """Check the setup, train on all of the job's nodes without restarts, and return 0 on success or 1 on failure.
+
+    This runs on the job's first node. It raises `UsageError` outside a Slurm job.
+    """
     if "SLURM_JOB_ID" not in env:
         raise UsageError("not in a Slurm job: submit with `sbatch -N 2 llama3.1-8b-pretraining.sh`")
     settings = Settings.from_task_env({**env, "TFT_METHOD": ""})

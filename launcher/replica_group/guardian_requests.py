@@ -47,7 +47,7 @@ def ping(context: TaskContext, request: Mapping[str, Any]) -> bool:
 
 
 def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, str]:
-    """Submit a copy of this task for another replica group. The reply's ``error`` is empty on success.
+    """Submit a copy of this task for another replica group, and return a reply whose ``error`` is empty on success.
 
     A run that was submitted with plain ``sbatch`` has no record of its flags and environment, and the environment may
     contain secrets that must not be written to disk. Only a running task can reproduce both.
@@ -60,6 +60,7 @@ def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, str]
 
 
 def _submit_copy(context: TaskContext, replica: int, exclude: list[str]) -> None:
+    """Submit this task's job script, resources and environment as array task ``replica``, avoiding ``exclude``."""
     job = context.slurm.job_fields(context.task_id)
     flags = [*sbatch_flags(job), f"--nodes={context.manifest.nodes_per_group}", f"--array={replica}", "--export=ALL"]
     if exclude:
@@ -78,7 +79,10 @@ def _submit_copy(context: TaskContext, replica: int, exclude: list[str]) -> None
 
 
 def sbatch_flags(job: Mapping[str, str]) -> list[str]:
-    """Return the sbatch flags that request the same resources as ``job``, the fields of ``scontrol show job``."""
+    """Return the sbatch flags that request the resources of ``job``, or raise `KitError` if it used ``--nodelist``.
+
+    ``job`` holds the fields of ``scontrol show job``.
+    """
     if nodes := job.get("ReqNodeList"):
         raise KitError(f"the run is restricted to {nodes} (--nodelist)")
 

@@ -99,7 +99,10 @@ def job_node_names(env: Mapping[str, str], slurm: Slurm) -> tuple[str, ...]:
 
 
 def _claim_lighthouse(run: RunDir, manifest: Manifest, slurm: Slurm) -> None:
-    """Claim the lighthouse for this run. If it is unreachable, only log that, because it may be restarting."""
+    """Claim the lighthouse for this run, or raise `UsageError` if it still serves another run.
+
+    An unreachable lighthouse is logged but is not an error, because it may be restarting.
+    """
     lighthouse = LighthouseDir.for_run(run, manifest)
     url, problem = lighthouse.locate(manifest.lighthouse)
     if problem:
@@ -127,6 +130,7 @@ def _mismatch_reason(manifest: Manifest, replica: int, nodes: int, ranks: int) -
 
 
 def _record_rejection(run: RunDir, replica: int, reason: str) -> None:
+    """Record a final ``exit`` event, so that the guardian does not restart the rejected task."""
     outcome = {"next": Next.NEVER.value, "may_pass": False}
     record_event(
         run.events(replica), "exit", replica=replica, code=2, reason=reason, **outcome, **ExitInfo().as_fields()
@@ -137,7 +141,7 @@ def _record_rejection(run: RunDir, replica: int, reason: str) -> None:
 
 
 def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: Slurm) -> None:
-    """Run the preflight checks, claim a lighthouse if needed, and write the manifest.
+    """Validate the array's indices and the setup, wait for and claim a lighthouse if needed, and write the manifest.
 
     Several tasks may do this concurrently.
     """
@@ -166,10 +170,10 @@ def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: 
 
 
 def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, LighthouseDir]:
-    """Wait up to ``start_wait`` seconds for a lighthouse, and return its URL and directory.
+    """Wait up to ``start_wait`` seconds for a lighthouse and return its URL and directory, or raise an error.
 
     The lighthouse may start after this task. If none is published, a plain torchft lighthouse is tried at
-    ``fallback_url``.
+    ``fallback_url``. The error after the timeout is `NoLighthouseError`.
     """
     outputs = Outputs(settings.outputs)
     deadline = time.monotonic() + settings.start_wait
@@ -187,7 +191,7 @@ def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, Lig
 def write_manifest(
     settings: Settings, training: PreflightResult, run: RunDir, lighthouse: LighthouseRef, user: str
 ) -> None:
-    """Create the run directory and its manifest, which holds the settings that never change during the run."""
+    """Create the run directory and the manifest of its fixed settings, keeping a manifest that already exists."""
     url, folder = lighthouse
     manifest = Manifest(
         **training.plan_fields(),

@@ -49,7 +49,8 @@ class LeaveRequests:
         query_end_time: Callable[[], float | None],
         cancel_timeout: float = CANCEL_TIMEOUT_SECONDS,
     ) -> None:
-        """
+        """Start with no pending request, and leave signals unhandled until `install_signal_handlers`.
+
         Args:
             replica: The group's index, or `LAST_TO_LEAVE` if it trains alone.
             notice: Seconds from SIGUSR2 to the time limit.
@@ -72,6 +73,7 @@ class LeaveRequests:
         self._leave_at = math.inf
 
     def install_signal_handlers(self) -> None:
+        """Handle SIGTERM, SIGINT and SIGHUP as a stop, SIGUSR1 as a move, and SIGUSR2 as a time-limit notice."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._on_stop_signal)
         signal.signal(signal.SIGUSR1, self._on_move_signal)
@@ -107,14 +109,17 @@ class LeaveRequests:
         self._leave_at = min(self._leave_at, time.monotonic())
 
     def _on_stop_signal(self, number: int, frame: FrameType | None) -> None:
+        """Record the stop signal, and raise `SystemExit` if no ranks are running."""
         self.stop_signal = signal.Signals(number)
         if not self.has_running_ranks:
             raise SystemExit(128 + number)
 
     def _on_move_signal(self, number: int, frame: FrameType | None) -> None:
+        """Mark the group as having to move to other nodes."""
         self._must_move = True
 
     def _on_time_limit_signal(self, number: int, frame: FrameType | None) -> None:
+        """Schedule the group's leave unless the task is too new, and check in a thread whether this is a preemption."""
         now = time.monotonic()
         # Otherwise, the time limit is too short for a requeue to help.
         if now - self._started_at > self._notice_seconds:
@@ -131,14 +136,14 @@ class LeaveRequests:
 
 # -- Preemption ------------------------------------------------------------------------------------
 # If a partition or QOS has a GraceTime, Slurm signals the job's steps first. It signals the batch script, where the
-# launcher runs, only when that time expires. Without a listening step, the preempting job would wait for the full
-# GraceTime.
+# launcher runs, only when that time expires. Without a listening step, the preempting job would wait for
+# the full GraceTime.
 
 
 def listen_for_preemption(slurm: Slurm, node: str, on_preemption: Callable[[], None]) -> bool:
-    """Start a job step that detects preemption, and call ``on_preemption`` from a thread when it does.
+    """Call ``on_preemption`` from a thread on preemption, or return False if Slurm grants no known grace time.
 
-    Return False, without starting the step, if Slurm grants no grace time or cannot be queried.
+    A job step on ``node`` detects the preemption. It is not started if Slurm grants no grace time or cannot be queried.
     """
     with contextlib.suppress(KitError):  # The group is then signaled when the grace time expires.
         if slurm.may_give_grace_time():
@@ -148,7 +153,7 @@ def listen_for_preemption(slurm: Slurm, node: str, on_preemption: Callable[[], N
 
 
 def prevent_requeue(slurm: Slurm, task: str) -> None:
-    """Keep Slurm from requeuing a task that is exiting permanently.
+    """Try to disable requeuing for a task that is exiting permanently, unless another job depends on it.
 
     Works around: since 24.05, Slurm restarts a task once more if it was ever preempted with a GraceTime, even if it has
     been requeued since. With requeuing disabled, such a task does not count as successful for dependent jobs. So if any
@@ -160,6 +165,7 @@ def prevent_requeue(slurm: Slurm, task: str) -> None:
 
 
 def _await_preemption(node: str, on_preemption: Callable[[], None]) -> None:
+    """Run a listener step on ``node``, block until it exits, and call ``on_preemption`` if it receives SIGTERM."""
     env = {name: value for name, value in os.environ.items() if name not in STEP_RESOURCE_VARIABLES}
     argv = die_with_parent_argv(srun_on_node(node, ["sh", "-c", PREEMPTION_LISTENER_SCRIPT]))
     pipe = subprocess.PIPE

@@ -50,6 +50,7 @@ class RemoteRanks:
     """The launcher's proxy for the ranks that a `NodeAgent` runs on one node. Creating it starts the ranks."""
 
     def __init__(self, spec: LaunchSpec) -> None:
+        """Start or reuse the node's srun step, and request that its agent start the ranks."""
         self._spec = spec
         self._step = SlurmStep.get_or_start(spec)
         self._started_at = time.monotonic()
@@ -58,7 +59,7 @@ class RemoteRanks:
         self._step.start_ranks(spec)
 
     def failures(self, seconds: float = 0.0) -> list[Failure] | None:
-        """Return the node's failures, or None while its ranks run. Only node 0 blocks for up to ``seconds``."""
+        """Return the node's failures, [] on success, or None while it runs, waiting ``seconds`` only for node 0."""
         has_exited = self._step.wait_for_ranks(seconds if self._spec.node == 0 else 0.0)
         code = self._step.returncode
         if not has_exited and code is None and not self._is_overdue():
@@ -127,7 +128,7 @@ class RemoteRanks:
         ]
 
     def profile(self, number: int, seconds: float, path: str) -> str | None:
-        """Request that the agent call `Ranks.profile` on its node, and return the result."""
+        """Have the agent call `Ranks.profile`, and return its result, or None if the agent does not respond in time."""
         request = {"do": "profile", "rank": number, "seconds": seconds, "path": path}
         response: str | None = self._step.request(
             request, PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS
@@ -135,6 +136,7 @@ class RemoteRanks:
         return response
 
     def abort(self) -> None:
+        """Request that the agent kill its ranks, without waiting for them to exit."""
         self._step.send({"do": "kill"})
 
     def wait(self) -> None:
@@ -169,7 +171,7 @@ class NodeAgent:
         """Whether the launcher requested a kill of the latest attempt, possibly before its ranks started."""
 
     def run(self) -> None:
-        """Run one attempt for each start request from the launcher. This method never returns."""
+        """Ignore SIGTERM, and run an attempt for each start request until stdin closes, which exits the process."""
         # Slurm sends SIGTERM to every node of a job. Ignore it so that the ranks can finish their step. The first
         # node's ranks receive the leave request and decide for the group.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -178,6 +180,7 @@ class NodeAgent:
             self._run_attempt(self._start_requests.get())
 
     def _run_attempt(self, request: Mapping[str, Any]) -> None:
+        """Wait for the other nodes, run the ranks, write their failures to the node's file, and then respond."""
         fields = request["start"]
         env = {name: value for name, value in {**os.environ, **fields["env"]}.items() if value is not None}
         spec = LaunchSpec(**{**fields, "env": env})
@@ -188,13 +191,16 @@ class NodeAgent:
         send_response(request, None)
 
     def _await_all_nodes(self, spec: LaunchSpec) -> None:
-        """Wait until srun has reached every node. A Prolog or an image download can outlast the rendezvous timeout."""
+        """Wait until srun has reached every node, a kill is requested, or the startup timeout expires.
+
+        A Prolog or an image download can outlast the rendezvous timeout.
+        """
         first, seconds = (0, LOAD_TIMEOUT_SECONDS) if spec.image else (1, NODE_START_TIMEOUT_SECONDS)
         files = [node_failures_path(spec.for_node(node)) for node in range(first, len(spec.nodes))]
         wait_until(lambda: self._kill_requested or all(map(exists_in_listing, files)), seconds, interval=0.5)
 
     def _run_ranks(self, spec: LaunchSpec) -> list[Failure]:
-        """Start this node's ranks, wait until they exit or must be killed, and return their failures."""
+        """Check the node unless it is the first, run its ranks until they exit or are killed, and return failures."""
         env = spec.env
         is_first = spec.node == 0
         # The environment of a user's command may lack REPLICA_GROUP_ID.
@@ -260,6 +266,7 @@ class NodeAgent:
 
 
 def send_response(request: Mapping[str, Any], result: Any) -> None:
+    """Write ``result`` to stdout as the response to the launcher's ``request``."""
     response = json.dumps({"number": request["number"], "answer": result}).encode()
     sys.stdout.buffer.write(RESPONSE_PREFIX + response + b"\n")
     sys.stdout.buffer.flush()

@@ -52,7 +52,10 @@ def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) 
 
 
 def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read_only: bool = False) -> str:
-    """Back up ``path`` unless the directory ``name`` already has it. With ``read_only``, only leave a marker.
+    """Hard-link ``path`` into the backup directory ``name`` or leave a marker, and return the link or else "".
+
+    An existing backup is kept. A marker is left if ``path`` is new, with ``read_only``, after the disk has been full,
+    or if linking fails. Other file system errors are ignored.
 
     Returns:
         The backup if it is a hard link to the current file, so that overwriting the file would destroy it.
@@ -88,10 +91,12 @@ def list_backups(folders: Iterable[Path]) -> dict[str, str]:
 
 
 def is_restorable(backup: str) -> bool:
+    """Return True unless ``backup`` is a `CREATED` or `NOT_LINKED` marker."""
     return not os.path.islink(backup) or os.readlink(backup) not in (CREATED, NOT_LINKED)
 
 
 def remove_backups(folders: Iterable[Path]) -> None:
+    """Delete backup directories, their symlink targets and any parent that becomes empty, ignoring errors."""
     for folder in folders:
         target = folder.resolve()
         shutil.rmtree(target, ignore_errors=True)
@@ -101,9 +106,11 @@ def remove_backups(folders: Iterable[Path]) -> None:
 
 
 def create_replacement(path: str, listing: str) -> str:
-    """Prepare a file that can later be renamed to ``path``, with the same owner, group, mode, ACL and xattrs.
+    """Return a new temporary path to rename to ``path`` later, or "" if ``path`` must be written in place.
 
-    The file gets the same name, because torch stores the name in the archive. It is therefore in a temporary
+    If ``path`` exists, the replacement is created empty, with the same owner, group, mode, ACL and xattrs.
+
+    The replacement gets the same name, because torch stores the name in the archive. It is therefore in a temporary
     subdirectory of the target's directory, whose group, default ACL and striping it inherits. The subdirectory is
     appended to ``listing``, so that the launcher can remove it after a kill.
 
@@ -127,7 +134,7 @@ def create_replacement(path: str, listing: str) -> str:
 
 
 def create_like(original: str, path: str) -> None:
-    """Create an empty file with the metadata of ``original``. Raise `OSError` if any of it cannot be reproduced."""
+    """Create an empty file with the owner, mode and xattrs of ``original``, or raise `OSError` if that fails."""
     try:
         os.mknod(path)  # Lustre accepts a layout (the `lustre.lov` attribute) only until a file is first opened.
     except OSError:
@@ -147,6 +154,7 @@ def create_like(original: str, path: str) -> None:
 
 
 def read_xattrs(path: str) -> dict[str, bytes]:
+    """Return a file's extended attributes, or an empty dict if its file system does not support them."""
     try:
         return {name: os.getxattr(path, name) for name in os.listxattr(path)}
     except OSError as error:

@@ -34,7 +34,8 @@ class EarlySave:
     """Coordinates a checkpoint save outside the script's regular schedule."""
 
     def __init__(self, env: Mapping[str, str], steps: StepCounter, finish_save: Callable[[], bool]) -> None:
-        """
+        """Set up the state for early saves, which stay inactive until `on_torch_import`.
+
         Args:
             finish_save: Waits for the open save, and returns True if it wrote a checkpoint.
         """
@@ -54,6 +55,7 @@ class EarlySave:
         """Whether the script should save now."""
 
     def on_torch_import(self, torch: Any) -> None:
+        """Export `SAVE_NOW_VARIABLE`, and register the hooks that run before and after each optimizer step."""
         from torch.optim.optimizer import register_optimizer_step_pre_hook
 
         os.environ[SAVE_NOW_VARIABLE] = self._flag_file
@@ -61,7 +63,7 @@ class EarlySave:
         self._steps.after_step.append(self.after_step)
 
     def on_transformers_import(self, module: Any) -> None:
-        """Patch ``transformers.trainer_callback`` so that the Trainer saves when a save is due."""
+        """Patch the transformers Trainer to save when a save is due, unless its ``save_strategy`` is "no"."""
         original = module.CallbackHandler.on_step_end
 
         @functools.wraps(original)
@@ -80,6 +82,10 @@ class EarlySave:
         return self._env["RANK"] == "0"
 
     def after_step(self) -> None:
+        """Agree on a step for a requested save, and at that step block for rank 0's decision and mark the save due.
+
+        At its first step, rank 0 starts the thread that waits for the launcher's request.
+        """
         step = self._steps.local_step
         if step == 1 and self._is_first_rank:
             threading.Thread(target=self._wait_for_request, daemon=True, name="launcher-saves").start()
@@ -104,7 +110,7 @@ class EarlySave:
         self._is_requested = True
 
     def _schedule_save(self, step: int) -> None:
-        """Choose and publish the step on rank 0, or read and acknowledge it on the other ranks."""
+        """If a save is requested, publish its step on rank 0, or read and acknowledge the step on the other ranks."""
         store, ranks = default_store_and_size()
         if self._is_first_rank and self._is_requested:
             self._is_requested = False
@@ -135,7 +141,7 @@ class EarlySave:
     # -- Saving ------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """If a save was due, wait for it and respond to the launcher. After a successful save, pause to be stopped."""
+        """If a save was due, wait for it, respond to the launcher, and sleep `POST_SAVE_WAIT_SECONDS` on success."""
         if not self.is_due:
             return
         self.is_due = False

@@ -1,4 +1,4 @@
-"""How a rank registers itself so that the launcher can find it.
+"""Register a rank so that the launcher can find it.
 
 A rank on the launcher's node registers in the launcher's node-local socket directory. A rank that cannot see that
 directory is *remote*: srun or mpirun started it on another node, or it runs in a container with its own /dev/shm. It
@@ -29,7 +29,7 @@ LAUNCHER_HOSTNAME = "TFT_LAUNCHER_HOSTNAME"
 
 
 class RankRecord(NamedTuple):
-    """The content of a file ``<rank>.rank``."""
+    """The process IDs and location with which a rank registers itself, stored in the file ``<rank>.rank``."""
 
     pid: int = 0
     """Process ID as seen by the launcher or, for a remote rank, by the node watcher."""
@@ -46,7 +46,7 @@ class RankRecord(NamedTuple):
 
 
 def read_records(folder: Path) -> dict[int, RankRecord]:
-    """Return the records in a directory, by rank number."""
+    """Return the rank records in a directory by rank number, skipping unreadable files."""
     records = {}
     for path in folder.glob("*.rank"):
         with contextlib.suppress(OSError, ValueError):

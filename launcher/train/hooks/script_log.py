@@ -12,6 +12,7 @@ from launcher.train import failure
 
 
 def log(text: str) -> None:
+    """Print ``text`` to the script's stderr with the prefix ``launcher:``."""
     print(f"launcher: {text}", file=sys.stderr, flush=True)
 
 

@@ -16,7 +16,7 @@ ASSIGN_REPLICA_ID_VARIABLE = "TFT_NAMES_REPLICA"
 
 
 class TorchftManagerHook:
-    """Detects whether this rank trains together with the other replica groups."""
+    """Observes the script's torchft ``Manager``, assigns its replica ID, and aborts if a required one is missing."""
 
     def __init__(self, record_event: Callable[..., None], env: Mapping[str, str]) -> None:
         self._record_event = record_event
@@ -31,6 +31,7 @@ class TorchftManagerHook:
 
         @functools.wraps(original)
         def init(manager: Any, *args: Any, **kwargs: Any) -> None:
+            """Mark torchft as used and initialize the manager, overriding ``replica_id`` if the launcher assigns it."""
             self.is_used = True
             if ASSIGN_REPLICA_ID_VARIABLE in self._env:
                 kwargs["replica_id"] = f"replica_{self._env['TFT_REPLICA']}"

@@ -49,7 +49,7 @@ def create() -> WandbInit:
 
 
 class WandbInit:
-    """The wrapper around ``wandb.init`` in one process."""
+    """Wraps ``wandb.init`` to group and resume a script's W&B runs, and to log offline if W&B is unreachable."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
         self._run_dir = Path(env["TFT_EVENTS"]).parent
@@ -60,6 +60,7 @@ class WandbInit:
         """Folders of the online runs that this process started."""
 
     def on_import(self, wandb: Any) -> None:
+        """Replace ``wandb.init`` with the wrapper, unless the imported module is not the W&B client."""
         if not hasattr(wandb, "init"):  # A folder of W&B logs was imported as a namespace package.
             return
         self._wandb = wandb
@@ -75,6 +76,11 @@ class WandbInit:
         wandb.init = init
 
     def _init(self, original: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+        """Start a W&B run with added defaults, retrying as a new run if resuming is rejected, or offline in an outage.
+
+        The error propagates if a rejected call did not resume a run, or if the user chose a ``mode`` and
+        W&B is unreachable.
+        """
         added: dict[str, Any] = {}
         purpose = ""
         with errors_logged("continue the W&B run"):
@@ -99,7 +105,7 @@ class WandbInit:
         return run
 
     def _defaults(self, arguments: Mapping[str, Any], purpose: str) -> dict[str, Any]:
-        """Return the arguments to add to a call of ``wandb.init``."""
+        """Return the arguments to add to a ``wandb.init`` call, claiming the previous run if it can be resumed."""
         chosen = functools.partial(self._user_value, arguments)
         added: dict[str, Any] = {} if chosen("group") or chosen("sweep_id") else {"group": self._run_dir.name}
 
@@ -141,7 +147,7 @@ class WandbInit:
         return repr([os.path.basename(sys.argv[0]), *destination, arguments.get("job_type")])
 
     def _claim_previous_run(self, purpose: str) -> str | None:
-        """Return the ID of the run to resume, if there is one. Only one call in each attempt gets it."""
+        """Claim the previous W&B run and return its ID, or None if it is missing, ambiguous, different or claimed."""
         records = sorted((int(path.name.partition(".")[0]), path) for path in self._records_dir().glob("[0-9]*"))
         attempts = [attempt for attempt, _ in records]
         if not records or len(set(attempts)) < len(attempts) or attempts[-1] >= self._attempt:
@@ -151,10 +157,12 @@ class WandbInit:
         return run_id if latest.read_text() == purpose and self._record_run(run_id, purpose) else None
 
     def _record_run(self, run_id: str, purpose: str) -> bool:
+        """Record that this rank uses a W&B run in this attempt, and return False if that was already recorded."""
         self._records_dir().mkdir(parents=True, exist_ok=True)
         return create_once(self._records_dir() / f"{self._attempt}.{run_id}", purpose)
 
     def _on_started(self, run: Any, arguments: Mapping[str, Any], purpose: str, *, is_resumed: bool) -> None:
+        """Record an online run, allow config changes if it was resumed, and limit its upload time after a crash."""
         if run.disabled or run.offline:
             return
         if is_resumed:
@@ -168,7 +176,10 @@ class WandbInit:
         self._record_run(run.id, purpose)
 
     def _at_exit(self, pid: int) -> None:
-        """Keep an outage from blocking the restart of a script that raised an exception."""
+        """After an uncaught exception, mark the W&B runs as failed and wait a limited time for their uploads.
+
+        An outage would otherwise block the restart.
+        """
         has_raised = isinstance(getattr(sys, "last_value", None), Exception)
         if pid == os.getpid() and has_raised and not fail_runs(FAILURE_UPLOAD_TIMEOUT_SECONDS):
             log(f"W&B did not finish uploading; run `wandb sync --include-online {shlex.join(self._sync_dirs)}`")

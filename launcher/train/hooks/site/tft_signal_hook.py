@@ -27,7 +27,7 @@ TASK_VARIABLES = (
 
 
 class RecordingHandler:
-    """Wraps a signal handler of the script."""
+    """Wraps a signal handler of the script, and records the signal in a file before calling it."""
 
     def __init__(self, handler: Callable[..., Any]) -> None:
         import json
@@ -37,6 +37,7 @@ class RecordingHandler:
         self._folder = json.loads(os.environ["TFT_HOOKS"])["TFT_RANKS"]
 
     def __call__(self, number: int, frame: Any) -> Any:
+        """Try to record the signal, unless it is a SIGTERM in a child process, and then call the script's handler."""
         # A child process also receives SIGTERM from its own parent, such as torchrun after another rank failed.
         if number != _signal.SIGTERM or os.environ.get("TFT_PROGRAM") == str(os.getpid()):
             try:  # noqa: SIM105
@@ -46,6 +47,7 @@ class RecordingHandler:
         return self.handler(number, frame)
 
     def _record(self, number: int) -> None:
+        """Atomically write the signal, time and task index to a ``.signal`` file in the ranks directory."""
         env = os.environ
         task, tasks = next(((env[a], env[b]) for a, b in TASK_VARIABLES if a in env and b in env), ("0", "1"))
         record = {"number": number, "t": time.time(), "task": int(task), "tasks": int(tasks)}
@@ -56,7 +58,10 @@ class RecordingHandler:
 
 
 def install() -> None:
-    """Wrap the handlers that the script installs from now on. `signal.getsignal` still returns the script's own."""
+    """Patch the `signal` module so that SIGUSR1, SIGUSR2 and SIGTERM handlers installed later record their calls.
+
+    `signal.getsignal` still returns the script's own handler.
+    """
     set_handler, get_handler = _signal.signal, _signal.getsignal
 
     def unwrap(handler: Any) -> Any:
