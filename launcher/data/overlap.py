@@ -209,7 +209,7 @@ def _excerpt_overlap(sources: Sequence[DocumentIndex], targets: Sequence[Documen
 
 def _contains(tokens: np.ndarray, excerpt: np.ndarray) -> bool:
     """Return True if ``excerpt`` is a contiguous subsequence of ``tokens``."""
-    starts = np.flatnonzero(tokens[: len(tokens) - len(excerpt) + 1] == excerpt[0])
+    starts = np.flatnonzero(tokens[: max(0, len(tokens) - len(excerpt) + 1)] == excerpt[0])
     for offset, token in enumerate(excerpt[1:], 1):
         if not len(starts):
             return False

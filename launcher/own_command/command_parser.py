@@ -234,6 +234,8 @@ def _parse_accelerate_size(words: Sequence[str], env: Mapping[str, str]) -> Comm
             config = yaml.safe_load(Path(path).read_text()) or {}
         except (OSError, ValueError, yaml.YAMLError) as error:
             raise UsageError(f"cannot read accelerate's --config_file {path}: {error}") from error
+        if not isinstance(config, dict):
+            raise UsageError(f"accelerate's --config_file {path} must contain `key: value` pairs")
 
     nodes = parse_positive_int(
         flags.get("num-machines") or str(config.get("num_machines", 1)), "accelerate's --num_machines"

@@ -106,3 +106,13 @@ def test_the_trainer_of_transformers_saves_by_itself(tmp_path: Path) -> None:
     alone.early.is_due = True
     assert asked("steps")
     assert not asked("no")
+
+
+def test_a_failure_to_report_the_save_does_not_reach_the_script(tmp_path: Path, capsys) -> None:
+    rank = Rank(tmp_path, 0)
+    (tmp_path / SAVED_FILE).mkdir()
+    rank.early.is_due = True
+
+    rank.early.before_step()
+
+    assert "cannot report the requested save" in capsys.readouterr().err

@@ -277,3 +277,9 @@ def test_torchtitans_own_trainer_must_know_its_replica_group(monkeypatch: pytest
         check(replicas="2")
     check("--fault_tolerance.replica_id {replica} --fault_tolerance.group_size {replicas}", replicas="2")
     check()
+
+
+def test_an_accelerate_config_without_keys_is_rejected() -> None:
+    Path("list.yaml").write_text("- num_machines\n")
+    with pytest.raises(UsageError, match=r"list\.yaml must contain `key: value` pairs"):
+        settings_from_command(["accelerate", "launch", "--config_file", "list.yaml", "train.py"], {})

@@ -6,6 +6,7 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from launcher.data import document_index, overlap
@@ -64,3 +65,7 @@ def test_too_many_texts_of_one_length_are_not_compared(tmp_path: Path, monkeypat
     monkeypatch.setattr(overlap, "MAX_DOCUMENTS_READ", 50)
     found = dataset(tmp_path, a=[[number] * 9 for number in range(99)] + [[7] * 70, [7] * 70])
     assert overlap.find_duplicates(found)[:2] == (2, 2)
+
+
+def test_a_file_shorter_than_the_excerpt_does_not_contain_it():
+    assert not overlap._contains(np.arange(20), np.arange(32))

@@ -10,6 +10,7 @@ import pytest
 
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display import run_metrics
+from launcher.monitor.display.formatting import format_count
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.state.progress import TrainingProgress, detect_loss_spike
@@ -151,3 +152,11 @@ def test_programs_get_json_though_a_loss_is_no_number() -> None:
     state.progress.validation["c4"] = 7, math.inf
     training = json.loads(json.dumps(run_to_json(state, []), allow_nan=False))["training"]
     assert (training["loss"], training["validation"][0]["loss"]) == (None, None)
+
+
+def test_a_count_that_rounds_up_uses_the_next_unit():
+    assert [format_count(count) for count in (999_999, 999_400_000, 999_600_000)] == [
+        "999,999",
+        "999 million",
+        "1 billion",
+    ]

@@ -394,6 +394,10 @@ def test_a_training_of_torchtitan_itself_goes_on_from_its_newest_checkpoint(tmp_
             "--training.steps=900",
         ]
 
+    warnings: list[str] = []
+    resolve_run_settings({"replicas": 2}, {}, "", str(tmp_path), warnings.append, skip_steps=3)
+    assert ["--skip-steps has no effect" in line for line in warnings] == [True]
+
 
 def test_a_new_run_goes_on_from_the_newest_checkpoint_of_an_old_one(tmp_path: Path) -> None:
     flags = ("--training.steps=500", "--checkpoint.enable")

@@ -47,7 +47,7 @@ def format_duration(value: float) -> str:
 def format_count(count: float) -> str:
     """Format a count with thousands separators or, from a million upward, rounded as in ``1.23 billion``."""
     for size, word in (1e12, "trillion"), (1e9, "billion"), (1e6, "million"):
-        if count >= size:
+        if count >= 1e6 and float(f"{count:.3g}") >= size:
             return f"{count / size:.3g} {word}"
     return f"{count:,.0f}"
 

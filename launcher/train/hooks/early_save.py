@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from launcher.train.hooks.script_log import errors_logged
 from launcher.train.hooks.step_counter import StepCounter, default_store_and_size
 
 #: Files in the ranks directory: the launcher's request, and rank 0's two possible responses.
@@ -148,5 +149,6 @@ class EarlySave:
         Path(self._flag_file).unlink(missing_ok=True)
         has_saved = self._finish_save()
         if self._is_first_rank:
-            open(os.path.join(self._env["TFT_RANKS"], SAVED_FILE if has_saved else NOT_SAVED_FILE), "w").close()
+            with errors_logged("report the requested save"):
+                open(os.path.join(self._env["TFT_RANKS"], SAVED_FILE if has_saved else NOT_SAVED_FILE), "w").close()
         time.sleep(POST_SAVE_WAIT_SECONDS if has_saved else 0)
