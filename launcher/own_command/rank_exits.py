@@ -112,7 +112,7 @@ class RankExits:
         return {rank: exited for rank, exited in exits.items() if exited.node not in explained} | by_torchrun
 
     def node_of_error(self, rank: int) -> str:
-        """Return the node that wrote a rank's error file, or an empty string if there is no such file."""
+        """Return the node in a rank's error file (by default this node), or "" if the file is missing or invalid."""
         with contextlib.suppress(OSError, ValueError):
             error = json.loads((self._folder / f"{rank}.error").read_text())
             return str(error.get("node") or self._node)

@@ -111,7 +111,11 @@ def _claim_lighthouse(run: RunDir, manifest: Manifest, slurm: Slurm) -> None:
 
 
 def _mismatch_reason(manifest: Manifest, replica: int, nodes: int, ranks: int) -> str:
-    """Return why a group of this size (``ranks`` is per node) cannot join the run, or an empty string if it can."""
+    """Return why this group cannot join the run, or an empty string if it can.
+
+    A group is rejected if it is an additional group in a run that cannot grow, or if its node count or its ranks per
+    node (``ranks``) do not fit the run.
+    """
     if replica >= manifest.group_size and not manifest.can_grow:
         return (
             f"{manifest.run} cannot add replica {replica}: its data is split among the {manifest.group_size} "

@@ -130,7 +130,7 @@ def format_error(error: BaseException) -> str:
 
 
 def format_config_error(error: BaseException) -> str:
-    """Format a configuration error as one line. torchtitan's errors get a prefix, because they lack context."""
+    """Format a configuration error as one line, attributing it to torchtitan if it was raised outside the launcher."""
     message = " ".join(str(error).split()).removeprefix("error: ") or type(error).__name__
     raised_in = traceback.extract_tb(error.__traceback__)[-1].filename
     return message if raised_in.startswith(PACKAGE_DIR) else f"torchtitan rejected the configuration: {message}"

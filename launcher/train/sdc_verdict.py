@@ -85,7 +85,7 @@ def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step
 
 
 def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
-    """Apply the rules in the module docstring to the digests, without considering earlier comparisons."""
+    """Return a verdict on which groups computed wrong gradients, given digests that are not all equal."""
     irreproducible = [digest.replica for digest in digests if digest.first != digest.second]
     if irreproducible:
         reason = f"{_format_groups(irreproducible)} computed different gradients when the same micro-batch was repeated"

@@ -190,7 +190,9 @@ class DocumentReader:
                 yield split_blocks(text)
 
     def _records(self, kind: str) -> Iterator[Record]:
-        """Yield each record's number and the joined text of the requested fields, or a `MissingText` if it has none.
+        """Yield each record's number and the joined text of the requested fields.
+
+        If no field has text, the first field's value is yielded: a `MissingText`, a blank string or a null placeholder.
 
         Each field has a separate reader, so a file may lack some of the fields. Raises UsageError if a table lacks all
         of them, and KitError if the readers disagree on the record numbers.
