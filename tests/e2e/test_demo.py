@@ -57,6 +57,7 @@ def test_a_lost_node_leaves_no_trace_in_the_weights(workspace: Workspace) -> Non
     # Nothing was truncated over the requeue.
     starts = re.findall(r"^\[[-0-9]+ [:0-9]+\] launching replica 1 \(attempt (\d)\)", lost, re.M)
     assert starts == ["1", "2"]
+    assert "node down" not in "".join(path.read_text() for path in workspace.outputs.nodes.glob("*.json"))
 
 
 @pytest.mark.timeout(240)
