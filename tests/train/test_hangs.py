@@ -92,7 +92,7 @@ def test_a_rank_that_calls_another_collective_is_named(tmp_path: Path) -> None:
         dist.barrier()
     dist.all_reduce(torch.ones(4))
     """
-    says = "rank 1 on w0 entered broadcast 2 of Float[4], and the others all_reduce 2 of Float[4]"
+    says = "rank 1 on w0 entered broadcast 2 of Float[4] while the others entered all_reduce 2 of Float[4]"
     assert blamed(tmp_path, script, says).startswith(says)
 
 
