@@ -16,9 +16,9 @@ class RunKind(Enum):
     """torchtitan's training step inside the built-in loop (``--trainer torchtitan``)."""
     SCRIPT = "a torchft script"
     """A user's script that runs in the launcher's environment (``--script``)."""
-    TORCHFT_COMMAND = "a command with replica groups"
+    TORCHFT_COMMAND = "a command with torchft"
     """A user's command that runs in its own environment and joins a torchft quorum."""
-    PLAIN_COMMAND = "a command without replica groups"
+    PLAIN_COMMAND = "a command without torchft"
     """A user's command that runs in its own environment without torchft, such as an ordinary torchrun job."""
 
     @classmethod

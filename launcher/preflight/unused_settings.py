@@ -14,6 +14,8 @@ from launcher.settings import APPLICABLE_KINDS, COMMAND_LINE_LAYER, SBATCH_FLAGS
 SLURM_SETTINGS = (*SBATCH_FLAGS, "sbatch_flags", "gpu_type", "spare_nodes")
 #: Settings that only act on checkpoints.
 CHECKPOINT_SETTINGS = ("keep_every", "storage", "after_checkpoint")
+#: Settings that a shell, such as the sandbox's, exports for all runs. Their variables produce no warning.
+SHELL_SETTINGS = ("config", "lighthouse", "lighthouse_host", "lighthouse_port")
 
 
 def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
@@ -25,7 +27,7 @@ def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
             continue
         if source.endswith(COMMAND_LINE_LAYER):
             yield f"warning: {_option(name)} has no effect on {kind.value}; it applies only to {describe_kinds(kinds)}"
-        elif _differs_from_default(settings, name):
+        elif _differs_from_default(settings, name) and not (source.startswith("$") and name in SHELL_SETTINGS):
             inherited.setdefault(source, []).append(name)
 
     if inherited:

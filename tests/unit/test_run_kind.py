@@ -115,3 +115,12 @@ def test_submit_warns_and_still_accepts_the_options(cluster, tmp_path: Path):
     assert result.returncode == 0, result.stderr
     assert "--storage has no effect" in result.stderr
     assert ("--partition has no effect" in result.stderr) == (cluster == "local")
+
+
+def test_the_variables_of_the_sandbox_shell_produce_no_warning():
+    env = {"TFT_CONFIG": "configs/debug-cpu.toml", "TFT_LIGHTHOUSE_HOST": "login", "TFT_KEEP_EVERY": "10"}
+    settings = resolve_settings(OPTIONS_OF_KIND[PLAIN_COMMAND], env)
+
+    (warning,) = unused_settings.warn_for_kind(settings, settings.kind)
+
+    assert warning.endswith(": keep_every (from $TFT_KEEP_EVERY)")
