@@ -46,8 +46,9 @@ def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Ite
         return
 
     if job.state == "COMPLETING" and _is_requeued(snapshot, job):
-        seconds = snapshot.now - max(group.since, group.requeue_requested_at)
-        if group.state not in IN_QUORUM and seconds > COMPLETING_TIMEOUT_SECONDS:
+        since = max(group.since, group.requeue_requested_at)  # 0 until an event of the group has been read
+        seconds = snapshot.now - since
+        if since and group.state not in IN_QUORUM and seconds > COMPLETING_TIMEOUT_SECONDS:
             why = f"its task is still COMPLETING on {job.node} after {seconds:.0f} s"
             yield GuardianAction("replace", group.replica, why, nodes_to_avoid(snapshot, group))
 

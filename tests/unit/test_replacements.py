@@ -114,6 +114,12 @@ def test_requeued_task_that_stays_completing_is_replaced() -> None:
     assert decide(taken_over(), 150.0, both(NEW, completing(150))) == ["cancel 60_1"]
 
 
+def test_completing_task_is_not_replaced_before_any_event_of_its_group_was_read() -> None:
+    state = planned(RunState(2))
+    assert state.group(1).since == 0
+    assert decide(state, 145.0, completing(145)) == []
+
+
 def test_cancelled_predecessor_does_not_block_another_replacement() -> None:
     stuck = replace(completing(145), array_job_id=70)
     assert decide(ended(next="requeued"), 145.0, both(stuck, replace(OLD, state="COMPLETING"))) == ["replace"]
