@@ -42,13 +42,13 @@ class PeerWatch:
         self._wakeup_writer, self._wakeup_reader = socket.socketpair()
         self._reader = threading.Thread(target=self._reader_loop, name="watch", daemon=True)
 
-    def connect(self, addresses: Sequence[tuple[str, int]], rank: int, seconds: float) -> None:
+    def connect(self, addresses: Sequence[tuple[str, int]], rank: int, timeout_seconds: float) -> None:
         """Block until connected to all other members, which must also call this, then start the reader thread.
 
         ``addresses`` lists all members in rank order. Each member connects to the lower ranks and accepts the higher
-        ones. Raises OSError if a member does not connect within ``seconds``.
+        ones. Raises OSError if a member does not connect within ``timeout_seconds``.
         """
-        deadline = time.monotonic() + seconds
+        deadline = time.monotonic() + timeout_seconds
         with self._listener:
             for host, port in addresses[:rank]:
                 self._add_peer(socket.create_connection((host, port), _seconds_until(deadline)))

@@ -128,11 +128,11 @@ class UpstreamModel(TitanModel):
         self._init_optimizer_state()
 
     def train_step(
-        self, step: int, samples: Iterable[torch.Tensor], count: int, agree: Callable[[torch.Tensor], None]
+        self, step: int, samples: Iterable[torch.Tensor], count: int, commit: Callable[[torch.Tensor], None]
     ) -> None:
-        """Compute ``count`` micro-batches collectively, call ``agree``, and step the optimizer unless it raises.
+        """Compute ``count`` micro-batches collectively, call ``commit``, and step the optimizer unless it raises.
 
-        ``agree`` is called with this rank's share of the mean loss once this group has computed all its gradients. If
+        ``commit`` is called with this rank's share of the mean loss once this group has computed all its gradients. If
         it raises, the optimizer step is skipped.
         """
         for tokens in self.expert_token_counts():  # count only this step's tokens
@@ -141,5 +141,5 @@ class UpstreamModel(TitanModel):
         trainer.gc_handler.run(step)  # torchtitan disables automatic garbage collection
         trainer.gradient_accumulation_steps = count
         trainer.losses.clear()
-        trainer.before_optimizer_step = lambda: agree(torch.stack(list(map(self._local_loss, trainer.losses))).sum())
+        trainer.before_optimizer_step = lambda: commit(torch.stack(list(map(self._local_loss, trainer.losses))).sum())
         trainer.train_step(({"input": batch[:, :-1]}, batch[:, 1:]) for batch in samples)

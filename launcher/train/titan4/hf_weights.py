@@ -31,57 +31,61 @@ def convert_to_hf(config: Any, checkpoint: Path) -> tuple[dict[str, torch.Tensor
     return move_to_hf_names(recipe.model, module, weights), description
 
 
-def move_to_hf_names(model: Any, module: nn.Module, weights: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+def move_to_hf_names(model_config: Any, module: nn.Module, weights: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     """Return ``weights`` under Hugging Face names, each in separate storage, and empty the ``weights`` dict.
 
     ``weights`` uses torchtitan's names. Emptying it avoids holding two copies of the model in memory.
     """
-    converted = state_dict_adapter(model).to_hf(with_tied_aliases(module, weights))
+    converted = state_dict_adapter(model_config).to_hf(with_tied_aliases(module, weights))
     weights.clear()
     for name in converted:  # torchtitan fuses several weights into one tensor
         converted[name] = converted[name].clone(memory_format=torch.contiguous_format)
     return dict(converted)
 
 
-def load(module: nn.Module, model: Any, folder: Path) -> None:
-    """Load the safetensors weights in ``folder`` into ``module``. ``model`` is the recipe's model config."""
-    load_hf_weights(unique_weights(module), state_dict_adapter(model), folder, is_tied=model.enable_weight_tying)
+def load(module: nn.Module, model_config: Any, folder: Path) -> None:
+    """Load the safetensors weights in ``folder`` into ``module``. ``model_config`` is the recipe's model config."""
+    load_hf_weights(
+        unique_weights(module), state_dict_adapter(model_config), folder, is_tied=model_config.enable_weight_tying
+    )
 
 
-def find_mismatch(folder: Path, model: Any) -> str:
-    """Return why ``model`` cannot start from the weights in ``folder``, or an empty string if it can."""
+def find_mismatch(folder: Path, model_config: Any) -> str:
+    """Return why ``model_config`` cannot start from the weights in ``folder``, or an empty string if it can."""
     try:
-        _require_matching_model(folder, model)
+        _require_matching_model(folder, model_config)
     except (OSError, ValueError) as error:
         return f"the weights in {folder} cannot be used: {' '.join(str(error).split())}"
     return ""
 
 
-def _require_matching_model(folder: Path, model: Any) -> None:
+def _require_matching_model(folder: Path, model_config: Any) -> None:
     """Raise ValueError if the model in ``folder`` differs from the recipe's model."""
     from transformers import AutoConfig
 
-    recipe_config = AutoConfig.for_model(**build_hf_config(model))
+    recipe_config = AutoConfig.for_model(**build_hf_config(model_config))
     published_config = AutoConfig.from_pretrained(folder)
-    names = [name for name in build_hf_config(model) if name not in ("architectures", "rope_scaling", "rope_theta")]
+    names = [
+        name for name in build_hf_config(model_config) if name not in ("architectures", "rope_scaling", "rope_theta")
+    ]
     for name in (*names, "rope_parameters"):
         published, expected = (getattr(config, name, None) for config in (published_config, recipe_config))
         if published != expected:
             raise ValueError(f"{name} is {published} in the published model but {expected} in the recipe")
 
     with torch.device("meta"):
-        module = model.build()
-    needed = state_dict_adapter(model).to_hf(with_tied_aliases(module, unique_weights(module)))
+        module = model_config.build()
+    needed = state_dict_adapter(model_config).to_hf(with_tied_aliases(module, unique_weights(module)))
     check_shapes(read_tensor_entries(folder), {name: weight.shape for name, weight in needed.items()})
-    if model.enable_weight_tying and has_untied_head(folder):
+    if model_config.enable_weight_tying and has_untied_head(folder):
         raise ValueError(
             "the output layer differs from the embeddings; set enable_weight_tying to False in the recipe's model"
         )
 
 
-def state_dict_adapter(model: Any) -> Any:
+def state_dict_adapter(model_config: Any) -> Any:
     """Return torchtitan's adapter between this model's weights and the Hugging Face names and layouts."""
-    return model._owner.state_dict_adapter_cls(model, None)
+    return model_config._owner.state_dict_adapter_cls(model_config, None)
 
 
 def unique_weights(module: nn.Module) -> dict[str, torch.Tensor]:

@@ -34,8 +34,8 @@ class TitanMetrics(MetricLoggers):
 
         super().__init__(config, model, recorder, processor(tensorboard=False), LoggerContainer(), writer)
 
-    def log(self, step: int, loss: float, norm: float, rate: float, groups: int, measured: StepTiming) -> None:
+    def log(self, step: int, loss: float, norm: float, rate: float, groups: int, timing: StepTiming) -> None:
         """Accumulate a committed step's timing and, if the metrics are due, log them and reset the counters."""
-        super().log(step, loss, norm, rate, groups, measured)
+        super().log(step, loss, norm, rate, groups, timing)
         if self._processor.step_last_log == step:
             self._processor.reset()  # as torchtitan's own trainer does after logging

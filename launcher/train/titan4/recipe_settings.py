@@ -84,10 +84,10 @@ def _use_older_torchtitan() -> Iterator[None]:
         sys.modules.update(newer)
 
 
-def _load_recipe(name: str, length: int) -> Any:
+def _load_recipe(name: str, seq_len: int) -> Any:
     """Import and call the recipe function ``module:function``, or raise ValueError if it does not exist.
 
-    ``length`` is passed as ``seq_len`` if the function accepts that parameter.
+    ``seq_len`` is passed as ``seq_len`` if the function accepts that parameter.
     """
     module_name, _, function_name = name.partition(":")
     try:
@@ -110,7 +110,7 @@ def _load_recipe(name: str, length: int) -> Any:
             f"no recipe {function_name!r} in {module_name}; available: {', '.join(sorted(known)) or 'none'}"
         )
     takes_length = "seq_len" in inspect.signature(recipe_fn).parameters
-    return recipe_fn(seq_len=length) if takes_length else recipe_fn()
+    return recipe_fn(seq_len=seq_len) if takes_length else recipe_fn()
 
 
 def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
