@@ -32,7 +32,11 @@ def weights(step: int, *models: torch.nn.Module) -> None:
 
 
 def metrics(step: int, **values: float) -> None:
-    """Record metrics for this replica group, on rank 0 only. The monitor shows ``loss`` and ``tokens_per_second``."""
+    """Record a ``metrics`` event for the monitor on this replica group's rank 0, and do nothing on other ranks.
+
+    The monitor shows ``loss`` and ``tokens_per_second``. Values named ``t``, ``kind``, ``replica``, ``rank``,
+    ``attempt`` or ``host`` are dropped, because every event has those fields.
+    """
     reserved = ("t", "kind", "replica", "rank", "attempt", "host")  # Fields that every event has.
     fields = {name: value for name, value in values.items() if name not in reserved}
     if recorder().rank == 0:
@@ -40,8 +44,9 @@ def metrics(step: int, **values: float) -> None:
 
 
 def busy(what: str) -> AbstractContextManager[None]:
-    """Return a context manager for work between steps that can exceed eight seconds, such as validation or a save.
+    """Return a context manager that records long work between steps, so that it is not treated as a hang.
 
-    Without it, the guardian sees the other groups waiting for this one, treats it as hung and restarts it.
+    Use it for work that can exceed eight seconds, such as validation or a save. Otherwise the guardian, which detects
+    hangs, may see the other groups waiting for this one and restart it.
     """
     return recorder().busy(what)

@@ -16,7 +16,7 @@ FIELDS = ("quorum_id", "step", "commit_result", "error", "uuid")
 
 
 class StepOffset:
-    """Converts torchft's step to the step of torchtitan's own trainer, if that trainer is running.
+    """Tracks the offset between torchft's step counter and that of torchtitan's own trainer, to correct events.
 
     Works around: torchtitan 0.2.2 and 0.4 do not save torchft's step, which restarts at 0 after a resume. They also
     count steps that torchft rejected.
@@ -26,7 +26,10 @@ class StepOffset:
         self._offset = 0
 
     def apply(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Return the fields with ``step`` corrected and any nonzero ``step_offset``. A commit updates the offset."""
+        """Return an event's fields with the offset added to ``step``, after updating the offset if it is a commit.
+
+        A nonzero offset is also included as ``step_offset``. It stays 0 unless torchtitan's own trainer is running.
+        """
         if "step" not in fields:
             return fields
         # Only a commit gives a reliable offset: before it, the group may still have to heal.
@@ -38,9 +41,9 @@ class StepOffset:
 
 
 def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> None:
-    """Install log filters that pass torchft's records to ``write`` as events and keep them out of the text log.
+    """Install log filters that divert torchft's errors and, on the first rank, quorums and commits to ``write``.
 
-    Quorums and commits are passed on only if ``is_first_rank`` is True.
+    The records no longer reach the text log on any rank. The three loggers are set to the INFO level.
     """
     offset = StepOffset()
     for name, kind in LOGGERS.items():

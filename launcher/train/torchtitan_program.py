@@ -17,7 +17,7 @@ TRAINER_FILES = ("torchtitan/experiments/ft/train.py", "torchtitan/experiments/t
 
 @dataclass(frozen=True)
 class RunningTrainer:
-    """The state of the trainer during a step, in the same form for both versions of torchtitan."""
+    """A snapshot of the step count, fault tolerance settings and model of torchtitan's own trainer (0.2.2 or 0.4)."""
 
     completed_steps: int
     fault_tolerance: Any
@@ -26,7 +26,7 @@ class RunningTrainer:
 
     @property
     def completed_commits(self) -> int:
-        """Progress in torchft's unit: steps, or syncs with LocalSGD and DiLoCo."""
+        """The number of torchft commits that the completed steps imply: one per step, or per LocalSGD/DiLoCo sync."""
         config = self.fault_tolerance
         if not config.semi_sync_method:
             return self.completed_steps
@@ -35,7 +35,7 @@ class RunningTrainer:
 
     @property
     def groups_train_separately(self) -> bool:
-        """Whether there are several replica groups that never exchange gradients.
+        """Whether several replica groups are configured to exchange gradients, but cannot because FSDP is not used.
 
         Works around: torchtitan 0.2.2 exchanges gradients in a hook of FSDP, and silently exchanges none without FSDP.
         """

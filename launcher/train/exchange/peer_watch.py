@@ -24,10 +24,10 @@ GOODBYE = b"."
 
 
 class PeerWatch:
-    """Idle connections to all other members of one process group, and a thread that watches them."""
+    """Detects a lost member of a process group through idle TCP connections, and runs callbacks in a thread."""
 
     def __init__(self, on_loss: Sequence[Callable[[], object]], host: str) -> None:
-        """Start listening on ``host``, the address of this rank.
+        """Listen on a free port of ``host``, this rank's address. Watching starts only with `connect`.
 
         The ``on_loss`` callbacks run once, in the reader thread, when a member is lost or leaves after a failure.
         """
@@ -43,10 +43,10 @@ class PeerWatch:
         self._reader = threading.Thread(target=self._reader_loop, name="watch", daemon=True)
 
     def connect(self, addresses: Sequence[tuple[str, int]], rank: int, timeout_seconds: float) -> None:
-        """Block until connected to all other members, which must also call this, then start the reader thread.
+        """Connect to all other members and start the watching thread, or raise OSError after the timeout.
 
-        ``addresses`` lists all members in rank order. Each member connects to the lower ranks and accepts the higher
-        ones. Raises OSError if a member does not connect within ``timeout_seconds``.
+        All members must call this. ``addresses`` lists them in rank order. Each member connects to the lower ranks and
+        accepts the higher ones.
         """
         deadline = time.monotonic() + timeout_seconds
         with self._listener:

@@ -28,13 +28,13 @@ def word_sum(tensor: torch.Tensor) -> torch.Tensor:
 
 
 class TransferChecksum:
-    """One rank's checksum for one step."""
+    """Accumulates one rank's share of a checksum that sums to 0 over all groups if no transfer was corrupted."""
 
     def __init__(self) -> None:
         self._entries: list[torch.Tensor] = []
 
     def add(self, tensor: torch.Tensor, times: int = 1) -> None:
-        """Add the bits of ``tensor``, multiplied by ``times``. Call this in the stream that works on the tensor."""
+        """Add ``times`` the `word_sum` of ``tensor`` to the checksum. Call this in the stream that uses the tensor."""
         self._entries.append(times * word_sum(tensor))
 
     def total(self, device: torch.device) -> torch.Tensor:

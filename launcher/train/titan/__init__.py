@@ -1,4 +1,4 @@
-"""The trainer's adapter for torchtitan 0.2.2. Other trainer code uses that version only through this package.
+"""The trainer's adapter for torchtitan 0.2.2. Other trainer code imports that version only through this package.
 
 - `config.py`: loads the configuration, and builds the model and tokenizer that it describes
 - `titan_model.py`: a model and its optimizer, sharded over the ranks of a replica group

@@ -18,7 +18,11 @@ from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:
-    """Initialize the group's process group collectively and return its layout, exiting if several ranks lack FSDP."""
+    """Initialize ``torch.distributed`` for this replica group collectively, and return its parallelism layout.
+
+    Exits if there are several ranks but FSDP is off. This also sets the flight recorder size in ``config`` unless the
+    user did, and enables symmetric memory for asynchronous tensor parallelism.
+    """
     if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user kept the default
         config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
     utils.init_distributed(config.comm, enable_cpu_backend=device_type != "cpu", base_folder=config.job.dump_folder)
@@ -75,9 +79,9 @@ def patch_histc_for_cpu() -> None:
 
 
 def set_determinism(dims: ParallelDims, device: torch.device, config: JobConfig) -> None:
-    """Apply torchtitan's seed and determinism settings, and undo two of their side effects.
+    """Seed the RNGs and apply torchtitan's determinism settings collectively, but without filling new tensors.
 
-    torchtitan overwrites the user's ``CUBLAS_WORKSPACE_CONFIG``, and deterministic mode would fill every new tensor.
+    This also restores the user's ``CUBLAS_WORKSPACE_CONFIG``, which torchtitan overwrites.
     """
     name = "CUBLAS_WORKSPACE_CONFIG"
     before = os.environ.get(name)

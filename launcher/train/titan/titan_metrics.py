@@ -27,7 +27,7 @@ class TitanMetrics(MetricLoggers):
     """Computes metrics with torchtitan 0.2.2 and logs them to the console, the event file, TensorBoard and W&B."""
 
     def __init__(self, config: JobConfig, model: TitanModel, recorder: Recorder) -> None:
-        """Log the job configuration, and start the TensorBoard and W&B loggers if they are enabled."""
+        """Build torchtitan's metrics processor, log the job configuration, and start TensorBoard and W&B if enabled."""
         processor = MetricsProcessor(_with_loggers(config, tensorboard=False), model.dims)
         writer = functools.partial(_build_metric_logger, _with_loggers(config, tensorboard=True), model.dims)
         super().__init__(config, model, recorder, processor, LoggerContainer(), writer)

@@ -48,11 +48,12 @@ class UpstreamTrainer(train.Trainer):
 
     @property
     def train_spec(self) -> Any:
-        """torchtitan's train spec. The setter applies custom model sizes and removes the tokenizer and data loader."""
+        """torchtitan's train spec with custom model sizes, and without a tokenizer or data loader."""
         return self._spec
 
     @train_spec.setter
     def train_spec(self, spec: Any) -> None:
+        """Store the spec with custom sizes and tied-embedding support, and without a tokenizer or data loader."""
         model = self.job_config.model
         sizes = spec.model_args[model.flavor]
         if model.name == "llama3":
@@ -97,7 +98,7 @@ def _parallelize_tied(parallelize: Callable[..., Any], module: Any, *args: Any) 
 
 
 class UpstreamModel(TitanModel):
-    """A `TitanModel` that torchtitan's own trainer builds and steps."""
+    """One rank's model shard and optimizer, which torchtitan's own trainer builds and steps."""
 
     def __init__(self, config: JobConfig, local_rank: int) -> None:
         """Connect the ranks and build the model and optimizer through `UpstreamTrainer`, ignoring ``local_rank``."""
@@ -132,8 +133,8 @@ class UpstreamModel(TitanModel):
     ) -> None:
         """Compute ``count`` micro-batches collectively, call ``commit``, and step the optimizer unless it raises.
 
-        ``commit`` is called with this rank's share of the mean loss once this group has computed all its gradients. If
-        it raises, the optimizer step is skipped.
+        ``commit`` is called with this rank's share of the mean loss once this group has computed all its gradients.
+        Before the step, the expert token counts are reset and garbage is collected if that is due.
         """
         for tokens in self.expert_token_counts():  # count only this step's tokens
             tokens.zero_()

@@ -54,7 +54,7 @@ def varlen_attention(
     return_aux: Any = None,
     **__: Any,
 ) -> Any:
-    """Compute causal attention within each document, and also its log-sum-exp if ``return_aux`` is given.
+    """Return causal attention within the documents that ``starts`` delimits, with its log-sum-exp if ``return_aux``.
 
     ``window_size`` may limit it to a sliding window. Raises NotImplementedError if the window is not causal.
     """

@@ -74,12 +74,12 @@ IGNORED_FIELDS: Mapping[str, str] = {
 }
 
 #: Modules whose state depends on all the samples that one replica group computed in a step. `TitanModel` detects other
-#: such modules at run time, in its second micro-batch.
+#: such modules at run time if they change a buffer in its second micro-batch.
 GROUP_DEPENDENT_MODULES = (QuantileBalancedTopKRouter, QKClipFlexInnerAttention)
 
 
 def find_problems(config: Any, recipe: Any) -> Iterator[str]:
-    """Yield the reasons why ``recipe`` cannot be trained with ``config``, so that nothing is ignored silently."""
+    """Yield a message for each unsupported feature of ``recipe`` and each conflict with the settings in ``config``."""
     defaults = type(config)()
     for name in RECIPE_OWNED_SETTINGS:
         if attrgetter(name)(config) != attrgetter(name)(defaults):
@@ -102,7 +102,7 @@ def find_problems(config: Any, recipe: Any) -> Iterator[str]:
 
 
 def find_ignored_fields(recipe: Any) -> list[str]:
-    """Return the ignored fields that the recipe sets, each with its replacement if that has a different name."""
+    """List the non-default recipe fields that the launcher ignores, as "field" or "field (replacing setting)"."""
     return [
         name if replacement == name else f"{name} ({replacement})"
         for name, replacement in IGNORED_FIELDS.items()
@@ -120,7 +120,7 @@ def _differs_from_default(recipe: Any, name: str) -> bool:
 
 
 def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
-    """Yield conflicts between the run settings and the recipe."""
+    """Yield problems with settings that differ from the recipe, pipelining, semi-sync training and loss chunks."""
     missing = [
         f"--{setting}={wanted}"
         for name, setting in MIRRORED_FIELDS.items()
@@ -141,7 +141,7 @@ def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
 
 
 def _check_model(recipe: Any) -> Iterator[str]:
-    """Yield a problem for each unsupported model feature: MTP, a vision encoder or a group-dependent module."""
+    """Yield a problem for multi-token prediction, a vision encoder, or modules in `GROUP_DEPENDENT_MODULES`."""
     if getattr(recipe.dataloader, "num_mtp_layers", 0):
         yield "the recipe uses multi-token prediction (MTP), but the launcher supports only one loss"
     if getattr(recipe.model, "vision_encoder", None) is not None:

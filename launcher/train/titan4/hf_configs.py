@@ -9,7 +9,7 @@ HfConfig = dict[str, Any]
 
 
 def build_hf_config(model: Any) -> HfConfig:
-    """Return the contents of ``config.json`` for ``model``. Raise ValueError if its family is not supported."""
+    """Convert a torchtitan model config to ``config.json`` fields, or raise ValueError for an unsupported family."""
     family = model._owner.__name__
     describe = FAMILIES.get(family, "its config.json conversion is not implemented")
     if isinstance(describe, str):
@@ -21,7 +21,7 @@ def build_hf_config(model: Any) -> HfConfig:
 
 
 def _decoder_config(model: Any) -> HfConfig:
-    """Return the fields that all families share."""
+    """Return the ``config.json`` fields that all model families share, such as the vocabulary and hidden sizes."""
     return {
         "vocab_size": model.vocab_size,
         "hidden_size": model.dim,
@@ -33,11 +33,13 @@ def _decoder_config(model: Any) -> HfConfig:
 
 
 def _attention_head_config(model: Any) -> HfConfig:
+    """Return the ``config.json`` fields for the first layer's key/value head count and head size."""
     linear = model.layers[0].attention.qkv_linear
     return {"num_key_value_heads": linear.n_kv_heads, "head_dim": linear.head_dim}
 
 
 def _llama_config(model: Any) -> HfConfig:
+    """Return the Llama-specific ``config.json`` fields for a torchtitan model config."""
     rope = model.layers[0].attention.rope
     scaling = {
         "rope_type": "llama3",
@@ -79,6 +81,7 @@ def _qwen3_config(model: Any) -> HfConfig:
 
 
 def _deepseek_v3_config(model: Any) -> HfConfig:
+    """Return the DeepSeek-V3-specific ``config.json`` fields for a model config with at least one MoE layer."""
     attention = model.layers[0].attention
     rope = attention.rope
     dense = [layer.feed_forward for layer in model.layers if hasattr(layer.feed_forward, "w13")]
@@ -118,6 +121,7 @@ def _deepseek_v3_config(model: Any) -> HfConfig:
 
 
 def _gpt_oss_config(model: Any) -> HfConfig:
+    """Return the gpt-oss-specific ``config.json`` fields for a torchtitan model config."""
     rope = model.layers[0].attention.rope
     experts = model.layers[0].feed_forward
     activation = experts.routed_experts.activation_fn

@@ -44,14 +44,14 @@ def move_to_hf_names(model_config: Any, module: nn.Module, weights: dict[str, to
 
 
 def load(module: nn.Module, model_config: Any, folder: Path) -> None:
-    """Load the safetensors weights in ``folder`` into ``module``. ``model_config`` is the recipe's model config."""
+    """Overwrite this rank's shards of ``module`` from the safetensors in ``folder``, or raise if one is missing."""
     load_hf_weights(
         unique_weights(module), state_dict_adapter(model_config), folder, is_tied=model_config.enable_weight_tying
     )
 
 
 def find_mismatch(folder: Path, model_config: Any) -> str:
-    """Return why ``model_config`` cannot start from the weights in ``folder``, or an empty string if it can."""
+    """Return why the weights in ``folder`` are unreadable or do not fit the model, or an empty string if they fit."""
     try:
         _require_matching_model(folder, model_config)
     except (OSError, ValueError) as error:
@@ -60,7 +60,7 @@ def find_mismatch(folder: Path, model_config: Any) -> str:
 
 
 def _require_matching_model(folder: Path, model_config: Any) -> None:
-    """Raise ValueError if the model in ``folder`` differs from the recipe's model."""
+    """Raise ValueError if the config, shapes or weight tying in ``folder`` do not match, or OSError if unreadable."""
     from transformers import AutoConfig
 
     recipe_config = AutoConfig.for_model(**build_hf_config(model_config))

@@ -16,7 +16,7 @@ class TitanMetrics(MetricLoggers):
     """Computes metrics with torchtitan 0.4 and logs them to the console, the event file, TensorBoard and W&B."""
 
     def __init__(self, config: Any, model: TitanModel, recorder: Recorder) -> None:
-        """Log the job configuration, and start the TensorBoard and W&B loggers if they are enabled."""
+        """Build torchtitan's metrics processor, log the job configuration, and start TensorBoard and W&B if enabled."""
 
         def processor(*, tensorboard: bool) -> Any:
             """Build a torchtitan metrics processor with W&B disabled and TensorBoard set as given."""

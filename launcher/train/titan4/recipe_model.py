@@ -29,12 +29,13 @@ MUTABLE_BUFFER_SUFFIXES = (EXPERT_TOKENS_SUFFIX, CUMULATIVE_COUNTS_SUFFIX, ".ins
 
 
 class TitanModel(ReplicaModel):
-    """Wraps torchtitan's training engine, which computes the micro-batches. The launcher's trainer does the rest."""
+    """One rank's shard of a torchtitan 0.4 model and its optimizer, computed by torchtitan's training engine."""
 
     def __init__(self, config: Any, local_rank: int, *, dry_run: bool = False) -> None:
-        """Initialize the process group, and build the sharded model and optimizer collectively.
+        """Set the device, initialize the process group, and build the sharded model and optimizer collectively.
 
-        With ``dry_run``, only check that the model can be built, without allocating its weights.
+        Raises `RankExit` if the model would not fit in host memory. With ``dry_run``, only build the unsharded model on
+        the meta device and count its parameters and FLOPs.
         """
         super().__init__()
         self.config = config
@@ -83,6 +84,7 @@ class TitanModel(ReplicaModel):
         """Do nothing, because no state is derived from the weights."""
 
     def _load_hf_weights(self, folder: Path) -> None:
+        """Overwrite this rank's weight shards from the safetensors in ``folder``, or raise if a weight is missing."""
         hf_weights.load(self.module, self.config.recipe.model, folder)
 
     def forward_backward(self, samples: torch.Tensor, tokens: int) -> torch.Tensor:
@@ -142,7 +144,10 @@ class TitanModel(ReplicaModel):
         return self._local_loss(loss)
 
     def _pack_micro_batch(self, samples: torch.Tensor) -> TokenizedTrainingMicrobatch:
-        """Pack all samples into one row. Positions restart at each document, which keeps their attention separate."""
+        """Pack the samples into one row of inputs and shifted labels, with positions that restart at each document.
+
+        The restarts keep the attention of the documents separate.
+        """
         inputs = samples[:, :-1]
         indices = torch.arange(inputs.shape[1]).expand_as(inputs)
         starts = torch.zeros_like(indices)
@@ -159,7 +164,10 @@ class TitanModel(ReplicaModel):
 
 
 def _create_engine(config: Any, local_rank: int) -> TrainingEngine:
-    """Select this rank's device, initialize the process group collectively, and create torchtitan's engine."""
+    """Select this rank's device, initialize the process group collectively, and create torchtitan's engine.
+
+    This also sets ``LOCAL_RANK``, re-enables garbage collection, and stops deterministic mode from filling new tensors.
+    """
     recipe = config.recipe
     folder = config.job.dump_folder
     os.environ["LOCAL_RANK"] = str(local_rank)  # torchtitan reads it

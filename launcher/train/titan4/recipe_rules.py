@@ -1,6 +1,6 @@
 """Preflight checks for recipes that would fail on every rank before the first step.
 
-`fields.py` and torchtitan itself raise most of these errors.
+`fields.py` and torchtitan itself detect most of these errors.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ TYPICAL_MFU = 0.35
 
 
 def check_model(flags: Sequence[str], *, gpu: str) -> dict[str, Any]:
-    """Build a recipe's model without allocating weights, and return its problems and resource estimates.
+    """Initialize the process group, build a recipe's model without weights, and return its problems and estimates.
 
-    This is the counterpart of `launcher.train.titan.model_rules.check_model` for recipes.
+    An error while loading or building is returned as a problem. This is the counterpart of
+    `launcher.train.titan.model_rules.check_model` for recipes, but does not estimate GPU memory.
     """
     try:
         config = load_config(flags)

@@ -33,11 +33,11 @@ DEFAULT_SEED = 0
 
 
 def load_config(flags: Sequence[str]) -> Any:
-    """Load the settings and their recipe, raising ValueError if invalid, and patch torchtitan when on CPU.
+    """Set up logging, load and merge the settings and their recipe, and patch torchtitan when on CPU, or raise.
 
-    The result holds the recipe in ``recipe`` and its ignored fields in ``ignored``. Recipe values that the trainer
-    needs are copied into the regular settings. Raises ValueError if the recipe does not exist, is not supported, or
-    conflicts with the settings.
+    The first flag must be ``--job.config_file=FILE``. The result holds the recipe in ``recipe`` and its ignored fields
+    in ``ignored``. Recipe values that the trainer needs are copied into the regular settings. Raises ValueError if the
+    recipe does not exist, is not supported, or conflicts with the settings.
     """
     init_logger()
     file, *overrides = flags
@@ -68,7 +68,7 @@ def count_parameters(config: Any) -> int:
 
 
 def build_tokenizer(config: Any) -> Any:
-    """Build the model's tokenizer, including its BOS and EOS token IDs."""
+    """Load the Hugging Face tokenizer from ``model.hf_assets_path``."""
     return HuggingFaceTokenizer.Config().build(tokenizer_path=config.model.hf_assets_path)
 
 
@@ -87,7 +87,7 @@ def _use_older_torchtitan() -> Iterator[None]:
 def _load_recipe(name: str, seq_len: int) -> Any:
     """Import and call the recipe function ``module:function``, or raise ValueError if it does not exist.
 
-    ``seq_len`` is passed as ``seq_len`` if the function accepts that parameter.
+    ``seq_len`` is passed on only if the function has a parameter of that name.
     """
     module_name, _, function_name = name.partition(":")
     try:
