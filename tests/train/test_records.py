@@ -27,7 +27,13 @@ from launcher.common.network import free_port
 from launcher.train import appender, telemetry
 from launcher.train.debug_server import handle_profile_request
 from launcher.train.recorder import Recorder
-from launcher.train.trainer import prepare_device, require_driver, require_supported_gpu, skip_compile_on_cpu
+from launcher.train.trainer import (
+    prepare_device,
+    require_driver,
+    require_supported_gpu,
+    skip_compile_on_cpu,
+    stub_modules,
+)
 from launcher.train.weight_hash import weight_hash
 from tests.conftest import REPOSITORY
 
@@ -280,3 +286,9 @@ class TestRecorder:
             "step": 9,
             "committed": False,
         }
+
+
+def test_module_stubs_are_removed_after_a_failed_import() -> None:
+    with pytest.raises(ImportError), stub_modules({"stubbed_package": None}):
+        raise ImportError
+    assert "stubbed_package" not in sys.modules
