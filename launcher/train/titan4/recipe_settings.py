@@ -93,7 +93,7 @@ def _load_recipe(name: str, seq_len: int) -> Any:
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
-        if not module_name.startswith(str(error.name)):  # the module exists, but one of its imports is missing
+        if not f"{module_name}.".startswith(f"{error.name}."):  # the module exists, but one of its imports is missing
             raise
         raise ValueError(
             f"cannot find module {module_name} for recipe {name}; put it in the working directory or on PYTHONPATH"
