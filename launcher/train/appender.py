@@ -1,4 +1,4 @@
-"""Write a rank's events and logs from background threads, so that training never blocks on the shared file system.
+"""Write a rank's events and logs from background threads, so that steps do not wait for the shared file system.
 
 On NFS, even a short write blocks until the server has acknowledged the previous one.
 """
@@ -25,7 +25,7 @@ FLUSH_TIMEOUT_SECONDS, FAILING_DISK_TIMEOUT_SECONDS = 30.0, 3.0
 
 
 def enable_async_logging() -> None:
-    """Start a thread that runs the root logger's handlers, and stop it at exit.
+    """Move the root logger's current handlers behind a queue that a background thread drains until exit.
 
     torchft and torchtitan log a line in every step.
     """
@@ -57,9 +57,9 @@ class AsyncAppender:
         atexit.register(self.flush)
 
     def append(self, line: bytes) -> None:
-        """Queue a line for writing, or silently drop it if the buffer is full.
+        """Queue a line for the writer thread (a forked child writes at once), or drop it if the buffer is full.
 
-        Queued lines are lost if the process is killed. A forked child has no writer thread and writes synchronously.
+        Queued lines are lost if the process is killed. A forked child has no writer thread.
         """
         with self._changed:
             if len(self._pending) < MAX_BUFFER_BYTES:

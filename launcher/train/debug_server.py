@@ -1,7 +1,7 @@
 """Serve debug requests from the launcher, such as stack traces and profiles, even while the rank is hung.
 
-torch's ``WorkerServer`` responds from a separate thread that needs neither the GIL nor the GPU. It has no
-authentication, so it listens on a Unix socket in a directory that only this user can access. The client is
+torch's ``WorkerServer`` responds from its own threads, although handlers that run Python code still need the GIL. It
+has no authentication, so it listens on a Unix socket in a directory that only this user can access. The client is
 `launcher/recovery/hangs/rank_stacks.py`.
 """
 
@@ -81,7 +81,7 @@ def start_server(path: str) -> Any:
 
 
 def enable_flight_recorder(dump: Callable[[], object] | None) -> None:
-    """Enable the Flight Recorder by setting its buffer size in the environment, unless a size is already set.
+    """Set the Flight Recorder's buffer size in the environment if it is unset, and call ``dump`` to apply it.
 
     The recorder keeps the most recent collectives. It reads its buffer size on first use, so this function uses gloo's
     recorder immediately. Otherwise, on CPU, ``comm.trace_buf_size`` in the configuration could disable it, although

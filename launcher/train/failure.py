@@ -33,7 +33,7 @@ NODE_NAME_KEY = "TFT_NODE_NAME"
 
 
 class KilledChild(NamedTuple):
-    """A child process killed by signal ``-status``, identified by PID or rank, depending on what started it."""
+    """The negated signal number and the PID or rank of a killed child process. Status 0 means there is none."""
 
     status: int = 0
     pid: int = 0
@@ -42,7 +42,10 @@ class KilledChild(NamedTuple):
 
 @contextlib.contextmanager
 def record_failures() -> Iterator[None]:
-    """If the body fails, write the rank's error file, arm the exit timeout and re-raise."""
+    """If the body fails, write the rank's error file, set an alarm that kills a slow exit, and re-raise.
+
+    A SystemExit with status 0 is not a failure.
+    """
     try:
         yield
     except BaseException as error:
@@ -79,7 +82,7 @@ def arm_exit_timeout() -> None:
 
 
 def classify_error(error: BaseException) -> ExitInfo:
-    """Return the exit cause and error signature of a rank that raised ``error``."""
+    """Return the exit information attached to ``error``, or else infer the cause from its exception chain."""
     if known := getattr(error, "exit_info", None):
         return known if isinstance(known, ExitInfo) else ExitInfo()
 
@@ -104,9 +107,9 @@ def exception_chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def find_killed_child(error: BaseException) -> KilledChild:
-    """Return the killed child that a subprocess, torch.multiprocessing or Ray Train error reports.
+    """Return the killed child process that ``error`` or one of its causes reports, or status 0 if there is none.
 
-    The result has status 0 if the error reports none.
+    Errors from subprocess, torch.multiprocessing and Ray Train are recognized.
     """
     for exception in exception_chain(error):
         workers = getattr(exception, "worker_failures", None)
@@ -156,7 +159,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Guess from its type and message whether ``error`` may not recur when the same code runs again."""
+    """Guess from its type and message whether ``error`` is an I/O, network or GPU error that a restart may fix."""
     if isinstance(error, FileExistsError):  # The conflicting file will still exist after a restart.
         return False
     return any(kind.__name__ in TRANSIENT_ERROR_TYPES for kind in type(error).__mro__) or bool(

@@ -46,13 +46,16 @@ def unpack(blocks: torch.Tensor) -> torch.Tensor:
 
 
 def round_(sums: torch.Tensor) -> torch.Tensor:
-    """Round values in place, with the same result as packing and unpacking them."""
+    """Round values in place to block-scaled float8 precision, keeping their dtype, and return the same tensor.
+
+    The result is the same as packing and unpacking them.
+    """
     values, scales = _quantize(sums)
     return sums.copy_((values.float() * scales).flatten(-2)[..., : sums.shape[-1]])
 
 
 def _quantize(sums: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the float8 values of each block and the block's power-of-two scale."""
+    """Split the last dimension into zero-padded blocks, and return their float8 values and power-of-two scales."""
     blocks = pad(sums.float(), (0, -sums.shape[-1] % BLOCK_SIZE)).unflatten(-1, (-1, BLOCK_SIZE))
     largest = blocks.abs().amax(-1, keepdim=True)
     powers = (largest.view(torch.int32) & EXPONENT_MASK).view(torch.float32)

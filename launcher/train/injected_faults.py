@@ -1,6 +1,6 @@
 """Faults that drills (`launcher/tools/drills.py`) must inject from inside a rank.
 
-Each fault is triggered by a real-time signal that no other program uses.
+Each fault is triggered by its own real-time signal, which other libraries are unlikely to use.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ undo_callbacks: list[Callable[[], None]] = []
 
 
 def install_signal_handlers() -> None:
-    """Install the signal handlers that inject each fault except `WRONG_GRADIENTS`."""
+    """Install the real-time signal handlers that inject hangs, out-of-memory errors and slowdowns for testing.
+
+    `launcher.train.sdc_check` installs the handler for `WRONG_GRADIENTS`.
+    """
     signal.signal(HANG, hang)
     signal.signal(OUT_OF_MEMORY, trigger_out_of_memory)
     signal.signal(HANG_IN_DATA, lambda *_: before_each_sample(hang))
@@ -149,6 +152,7 @@ def add_pre_hook(cls: Any, name: str, hook: Callable[[], None]) -> None:
     original = getattr(cls, name)
 
     def method(*args: Any, **kwargs: Any) -> Any:
+        """Call the hook, then the original method."""
         hook()
         return original(*args, **kwargs)
 

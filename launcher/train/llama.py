@@ -59,7 +59,7 @@ def with_sizes(arguments: Any, sizes: Any) -> Any:
 
 
 def _check_sizes(arguments: Any) -> None:
-    """Raise ValueError if the sizes are invalid for a Llama.
+    """Raise ValueError if a Llama's width, layer count or head counts are not positive or do not divide evenly.
 
     torchtitan would either build the model anyway or fail with an unclear error.
     """
@@ -149,7 +149,10 @@ def load_hf_weights(
 
 
 def group_by_layer(by_name: Mapping[str, TensorEntry]) -> Iterator[dict[str, TensorEntry]]:
-    """Yield the weights layer by layer, because torchtitan fuses several weights of a layer into one."""
+    """Yield the weights of each transformer layer together, and every other weight on its own.
+
+    torchtitan fuses several weights of a layer into one, so they must be converted together.
+    """
 
     def layer(name: str) -> str:
         """Return the prefix of ``name`` up to its layer number, or the full name if it belongs to no layer."""

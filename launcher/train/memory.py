@@ -171,7 +171,7 @@ def require_host_memory(parameters: int, config: Any, *, on_gpu: bool, micro_bat
 
 
 def host_memory_limit() -> int:
-    """Return the bytes of memory that this job may use on this node.
+    """Return the node's total memory in bytes, or the Slurm job's memory limit if that is lower.
 
     Slurm reports the job's limit in RLIMIT_RSS, which Linux does not enforce. SLURM_MEM_PER_NODE is unreliable, because
     it may be inherited from another job in which `sbatch` was run.

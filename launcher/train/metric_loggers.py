@@ -37,7 +37,7 @@ class MetricLoggers:
         outlets: Any,
         writer: Callable[[], Any],
     ) -> None:
-        """Log the job configuration and set up the enabled loggers.
+        """Log the job configuration, and start the enabled TensorBoard and W&B loggers for ``processor``.
 
         Args:
             processor: torchtitan's metrics processor, which computes and logs the metrics.
@@ -62,7 +62,7 @@ class MetricLoggers:
         """This rank's compute time per micro-batch, for each step since metrics were last logged."""
 
     def log(self, step: int, loss: float, norm: float, rate: float, groups: int, timing: StepTiming) -> None:
-        """Accumulate the timing of a committed step, and log the metrics if they are due."""
+        """Accumulate a step's timing and, if logging is due, log the metrics and record them as an event on rank 0."""
         processor = self._processor
         processor.ntokens_since_last_log += timing.micro_batches * self._tokens_per_micro_batch
         processor.data_loading_times.append(timing.seconds["read"])
@@ -104,7 +104,7 @@ class MetricLoggers:
         return round(100 * processor.num_flops_per_token * tokens_per_second / processor.gpu_peak_flops, 2)
 
     def log_validation(self, step: int, losses: Mapping[str, float], tokens: int) -> None:
-        """Log the loss of each validation set. ``tokens`` is the number of validation tokens that this rank read."""
+        """Log the loss of each validation set, and count this rank's ``tokens`` toward the throughput."""
         self._processor.ntokens_since_last_log += tokens
         per_dataset = {f"validation_metrics/loss ({name})": loss for name, loss in losses.items()}
         self._processor.log_validation(next(iter(losses.values())), step, per_dataset if len(losses) > 1 else None)
@@ -154,13 +154,13 @@ class AsyncTensorBoardLogger:
 
 
 def _create_wandb_run(config: Any, rank: int) -> WandbRun:
-    """Create this rank's W&B run, replacing rank 0's run identity in the environment with this rank's."""
+    """Create this rank's W&B run, first adding a nonzero ``rank`` to the run ID and name in the environment."""
     os.environ |= run_identity_env(os.environ, "rank", rank)
     return WandbRun(logger.warning, config.job.dump_folder, config=config.to_dict())
 
 
 def _log_job_config(config: Any, recorder: Recorder) -> None:
-    """Log the job description, and print or save the configuration if it asks for that.
+    """Log the job description and, if configured, print the configuration and save it in replica group 0.
 
     The settings are ``job.print_config`` and ``job.save_config_file``. A write error only causes a warning.
     """

@@ -37,11 +37,12 @@ class NodeLoad:
     """Reports CPU wait time and network throughput since the previous report."""
 
     def __init__(self) -> None:
+        """Read the current CPU wait time as the baseline for the first report."""
         self._cpu_wait = cpu_wait_seconds()
         self._send_stats: dict[tuple[Any, Any], TcpSendStats] = {}
 
     def take_report(self, steps: int) -> dict[str, float]:
-        """Return the load since the previous report, and start a new interval.
+        """Return the CPU wait per step and the best TCP send rate since the previous call, and reset both.
 
         Args:
             steps: Number of steps since the previous report.

@@ -2,7 +2,7 @@
 
 1. The step is repeated once, because a faulty GPU may have caused it.
 2. If the gradient is still non-finite, the optimizer update is skipped, up to ``--max-skipped-steps`` times in a row.
-3. Beyond that limit, the run stops.
+3. Beyond that limit, the run stops. With LocalSGD and DiLoCo, only the affected group exits and restarts.
 
 All replica groups must make the same decision, including one that has just joined. They therefore exchange their
 history in every step. Checkpoints do not store it, so the count restarts at 0 when a run loads one. That can delay the
@@ -15,7 +15,10 @@ import torch
 
 
 class NonFiniteSteps:
-    """The recent non-finite steps, as known to one rank. Steps are numbered from 0."""
+    """Tracks the latest step with a non-finite gradient, and how many steps in a row were skipped for that reason.
+
+    Steps are numbered from 0.
+    """
 
     def __init__(self, max_skipped: int) -> None:
         self.max_skipped = max_skipped
@@ -24,7 +27,7 @@ class NonFiniteSteps:
         """The latest run of consecutive skipped steps."""
 
     def has_failed(self, step: int) -> bool:
-        """Return True if an earlier try of ``step`` had a non-finite gradient."""
+        """Return True if ``step`` is the latest step that was recorded as having a non-finite gradient."""
         return step == self._failed_step
 
     def record_failure(self, step: int) -> None:
@@ -46,7 +49,10 @@ class NonFiniteSteps:
         return table
 
     def merge(self, step: int, histories: torch.Tensor) -> None:
-        """Merge the histories of all groups into this one. ``histories`` is the sum of every group's `history`."""
+        """Adopt the largest failure flag and skip count for ``step`` from ``histories``, which has a row per group.
+
+        ``histories`` is the sum of every group's `history`.
+        """
         has_failed, skipped = histories.amax(dim=0).tolist()
         if has_failed:
             self.record_failure(step)

@@ -17,7 +17,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 
 
 def use_ordered_reduce_scatter(module: nn.Module) -> None:
-    """Install `OrderedReduceScatter` in every FSDP unit of ``module``."""
+    """Make every FSDP unit of ``module`` reduce gradients with a plain sum in rank order, for reproducibility."""
     for part in module.modules():
         if isinstance(part, FSDPModule):
             part.set_force_sum_reduction_for_comms(True)

@@ -57,7 +57,10 @@ class Pipeline:
         return self._run(self._schedule.step, inputs, labels, extra)
 
     def evaluate(self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]) -> torch.Tensor:
-        """Run a forward pass with the other stages, and return the summed loss, or 0 without the last stage."""
+        """Run a forward pass with the other stages, and return the summed loss, or 0 if this rank is not the last.
+
+        The forward-only schedule for each batch size is built on first use.
+        """
         self._loss_divisor = 1
         count = len(inputs) // math.gcd(len(inputs), self._micro_batch_size)
         if count not in self._eval_schedules:

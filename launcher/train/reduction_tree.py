@@ -24,7 +24,7 @@ from launcher.train import float8_blocks
 CUT_POINTS_PER_GROUP = 16
 #: Limit on that target across all groups.
 MAX_CUT_POINTS = 4096
-#: Limit on the parts that a group sends. With three, a share is at most an eighth larger than in an even split.
+#: Limit on the parts that a group sends. With three, a share is typically within 20% of an even split.
 MAX_SUBTREES_PER_GROUP = 3
 
 
@@ -45,13 +45,13 @@ class StepLayout:
 
     @property
     def parts(self) -> tuple[tuple[Subtree, ...], ...]:
-        """The subtrees that each group sends."""
+        """For each group, the largest subtrees of the summation tree that cover its micro-batches."""
         return tuple(subtrees_in(share, self.count) for share in self.shares)
 
 
 @cache
 def subtrees_in(share: range, count: int) -> tuple[Subtree, ...]:
-    """Return the largest subtrees that cover a share, in the order in which they are computed."""
+    """Split ``share`` into the largest subtrees of the binary summation tree over ``count`` micro-batches, in order."""
     parts = []
     first = share.start
     while first < share.stop:
@@ -65,7 +65,7 @@ def subtrees_in(share: range, count: int) -> tuple[Subtree, ...]:
 
 
 def num_merges(number: int, *, is_last: bool) -> int:
-    """Return how many pending sums are merged with the micro-batch at index ``number`` of a part.
+    """Return how many pending partial sums are added to the micro-batch at index ``number`` of a subtree.
 
     There is one pending sum for each set bit of ``number``. At index 6, for example, sums of 4 and 2 micro-batches are
     pending. If ``is_last`` is True, the part ends here and all pending sums are merged, even in a partial subtree.
@@ -82,7 +82,10 @@ MergePlan = tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]
 
 @cache
 def merge_plan(layout: StepLayout) -> MergePlan:
-    """Plan the additions that complete the tree. Rows are the parts in step order, and row 0 receives the total."""
+    """Return, for each tree level, the pairs of rows to add so that row 0 ends up with the step's total.
+
+    The rows are the subtree sums of all groups, in step order.
+    """
     nodes = [(row, part.size) for row, part in enumerate(part for parts in layout.parts for part in parts)]
     levels = []
     size = 1
@@ -109,7 +112,7 @@ def merge_plan(layout: StepLayout) -> MergePlan:
 
 
 def reduce_rows(rows: Sequence[torch.Tensor], levels: MergePlan) -> torch.Tensor:
-    """Return the sum of ``rows`` in tree order, overwriting plain rows and repacking float8-packed (uint8) ones.
+    """Add ``rows`` as ``levels`` specifies and return the total, overwriting them unless they are packed float8.
 
     The rows are the parts of all groups, and ``levels`` comes from `merge_plan`. Plain rows are added in place. Packed
     rows (`launcher.train.float8_blocks`) are left unchanged, each addition is rounded, and the result is also packed.
@@ -163,7 +166,10 @@ def _balanced_share_size(count: int, groups: int) -> int:
 
 
 def _balanced_shares(count: int, groups: int, max_parts: int) -> tuple[range, ...]:
-    """Return the most balanced shares that have at most ``max_parts`` parts each."""
+    """Split ``count`` micro-batches into one range per group, as evenly as ``max_parts`` subtrees each allow.
+
+    In a large step, the ranges end only at multiples of a power of two, which keeps the search fast.
+    """
     num_cut_points = min(CUT_POINTS_PER_GROUP * groups, MAX_CUT_POINTS)
     unit = 1 << max(0, (count // num_cut_points).bit_length() - 1)
     cut_points = [*range(0, count, unit), count]
@@ -175,7 +181,7 @@ def _balanced_shares(count: int, groups: int, max_parts: int) -> tuple[range, ..
 
 
 def _try_partition(cut_points: Sequence[int], groups: int, max_size: int, max_parts: int) -> tuple[range, ...] | None:
-    """Return ``groups`` shares that end at ``cut_points`` and meet the limits, or None if there is no such split.
+    """Split the micro-batches at ``cut_points`` into ``groups`` ranges within both limits, or return None.
 
     A share has at most ``max_size`` micro-batches and ``max_parts`` parts. Groups that are not needed get empty shares.
     """

@@ -14,7 +14,11 @@ EXIT_BARRIER_TIMEOUT_SECONDS = 300.0
 
 @contextlib.contextmanager
 def serve_store(env: Mapping[str, str] = os.environ) -> Iterator[None]:
-    """Host the store on rank 0, which on a normal exit waits up to `EXIT_BARRIER_TIMEOUT_SECONDS` for the others."""
+    """Run the group's TCPStore on rank 0 during the block, then keep it open until the other ranks finish too.
+
+    All ranks must use this. Rank 0 waits for at most `EXIT_BARRIER_TIMEOUT_SECONDS`, and not at all if the block
+    raises.
+    """
     from torch.distributed import TCPStore
 
     address = (env["MASTER_ADDR"], int(env["MASTER_PORT"]))

@@ -29,10 +29,13 @@ GradientDigestFn = Callable[[int, bool], int]
 
 
 class SdcCheck:
-    """Compares this replica group's gradients with those of the other groups. All ranks of the group take part."""
+    """Detects silent data corruption by comparing the gradients that all groups compute for one micro-batch.
+
+    All ranks of the group take part.
+    """
 
     def __init__(self, device: torch.device, recorder: Recorder, *, is_deterministic: bool) -> None:
-        """Install the drill's signal handler. On a GPU, comparisons are disabled unless ``is_deterministic``."""
+        """Install the fault injection signal handler, and disable comparisons on a GPU unless ``is_deterministic``."""
         self._recorder = recorder
         # With nondeterministic kernels, even healthy GPUs produce different gradients.
         is_possible = is_deterministic or device.type == "cpu"
@@ -68,13 +71,16 @@ class SdcCheck:
             self._latest_check = now
 
     def _compare(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
-        """Compare one micro-batch's gradients across groups, and on a mismatch repeat it and act on the verdict."""
+        """Compare a micro-batch's gradients across groups, and on a mismatch repeat it and raise or stop checking.
+
+        The groups first merge their comparison history, and nothing is computed if one of them has disabled the check.
+        """
         members = self._sync_history(manager)
         if self._history.is_disabled:
             return
 
         def compute() -> list[int]:
-            """Compute the micro-batch and return the gradient digest of every group."""
+            """Compute the micro-batch, and all-gather and return the gradient digest of every group."""
             group_digest = self._reduce_digest(gradient(step, self._inject_corruption))
             return [number for (number,) in self._all_gather(manager, group_digest)]
 
@@ -92,7 +98,7 @@ class SdcCheck:
         self._handle_mismatch(manager, step, digests)
 
     def _handle_mismatch(self, manager: Any, step: int, digests: Sequence[GradientDigests]) -> None:
-        """Raise `RankExit` if this group is suspected, fail the step if another is, or else disable comparisons."""
+        """Raise `RankExit` if this group is suspected, `StepFailedError` if another is, or else disable the check."""
         verdict = decide_verdict(digests, self._history, step)
         if self._recorder.replica in verdict.suspects:
             raise RankExit(format_reason(Cause.UNFIT_NODE, f"{verdict.reason} (step {step + 1})"), Cause.UNFIT_NODE)
@@ -111,7 +117,7 @@ class SdcCheck:
     # -- Collectives -----------------------------------------------------------------------------
 
     def _sync_history(self, manager: Any) -> list[tuple[int, int]]:
-        """Merge the comparison history of all groups, and return each group's replica number and join step.
+        """All-gather and merge the groups' comparison histories, and return each ``(replica number, join step)``.
 
         This passes the results of earlier comparisons on to groups that started later.
         """

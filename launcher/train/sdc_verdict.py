@@ -54,7 +54,7 @@ class SdcHistory:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SdcVerdict:
-    """The action to take after a gradient mismatch, and its reason."""
+    """The groups that must change nodes after a gradient mismatch, and the reason. No suspects disables the check."""
 
     reason: str
     suspects: frozenset[int] = frozenset()
@@ -64,7 +64,10 @@ class SdcVerdict:
 
 
 def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step: int) -> SdcVerdict:
-    """Choose the groups to move, given digests that are not all equal. The module docstring lists the rules."""
+    """Choose the groups that must change nodes after a gradient mismatch, or none if that is unlikely to help.
+
+    The digests must not all be equal. The module docstring lists the rules.
+    """
     verdict = _find_suspects(digests)
     if history.moved_replica in verdict.suspects:
         reason = f"{verdict.reason}, even after {_format_groups([history.moved_replica])} moved to another node"
@@ -109,5 +112,6 @@ def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
 
 
 def _format_groups(replicas: Sequence[int]) -> str:
+    """Format a non-empty list of replica numbers as text, such as "replica groups 0, 1 and 2"."""
     *some, last = map(str, replicas)
     return f"replica groups {', '.join(some)} and {last}" if some else f"replica group {last}"

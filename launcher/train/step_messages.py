@@ -18,7 +18,7 @@ from torch.distributed import ReduceOp
 
 
 class StepRequests(NamedTuple):
-    """The number of ranks that request each action before the next step."""
+    """The number of ranks that request a new quorum, and that request to leave the run, before the next step."""
 
     quorum: int = 0
     """Requests for a new quorum, typically because another group is waiting to join."""
@@ -40,6 +40,7 @@ class StepMessage:
         return type(self)(*map(_from_int64, values, parts))
 
     def _values(self) -> list[Any]:
+        """Return the values of the dataclass fields, in order."""
         return [getattr(self, field.name) for field in fields(self)]  # type: ignore[arg-type]
 
 
@@ -65,7 +66,7 @@ class DeviceResults(StepMessage):
 
 @dataclass(frozen=True, slots=True)
 class InterGroupMessage(StepMessage):
-    """A message from one rank to the same rank of all other replica groups."""
+    """The loss, requests, checksum and timing that a rank sums with the same rank of the other groups per step."""
 
     loss: torch.Tensor
     requests: StepRequests
@@ -89,7 +90,7 @@ class InterGroupMessage(StepMessage):
 
 @dataclass(frozen=True, slots=True)
 class IntraGroupMessage(StepMessage):
-    """A message from one rank to the other ranks of its replica group."""
+    """The loss, requests and gradient norm that the ranks of one group sum together with their commit vote."""
 
     loss: torch.Tensor
     requests: StepRequests

@@ -44,7 +44,7 @@ class StepTiming(NamedTuple):
 
 
 class StepTimer:
-    """Measures the steps of one rank."""
+    """Splits one rank's step time into reading, computing, exchanging, waiting and saving, and reports the means."""
 
     def __init__(self) -> None:
         self._read_intervals: list[tuple[Any, Any]] = []
@@ -103,14 +103,17 @@ class StepTimer:
         self._reduce_end = device_timestamp()
 
     def measure_ready_us(self) -> int:
-        """Store and return the microseconds from the latest barrier until this rank finished computing its share."""
+        """Store and return the microseconds from the step's start until this rank had computed its micro-batches.
+
+        Call this after `end_reduce` and a synchronization with the GPU.
+        """
         self._ready_seconds = (
             time.perf_counter() - self._step_start - elapsed_seconds(self._compute_end, self._reduce_end)
         )
         return round(1e6 * self._ready_seconds)
 
     def end_step(self, ready_after: Sequence[int]) -> None:
-        """Compute the step's phases after its barrier, store them in `latest`, and start timing the next step.
+        """Store the finished step's phase durations in `latest`, add them to the next report, and restart the timer.
 
         ``ready_after`` contains every group's result of `measure_ready_us`.
         """
@@ -151,7 +154,7 @@ class StepTimer:
 
 
 class StepThrottle:
-    """Slows a small model down to the step time of a larger one, for tests.
+    """Enforces the minimum step time TFT_MIN_STEP_SECONDS, so that a small test model behaves like a larger one.
 
     The delay is per micro-batch, so a group that takes over the work of a lost group takes longer.
     """
