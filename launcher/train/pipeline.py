@@ -38,11 +38,11 @@ class Pipeline:
         self._micro_batch_size = rows
         self._loss_divisor = 1
         """Divisor of the summed loss in the current pass."""
-        self._schedule, self.parts, self._is_first, self._is_last = build(self._mean_loss)
+        self._schedule, self.parts, self._is_first, self._is_last = build(self._scaled_loss)
         self._eval_schedules: dict[int, Any] = {}
         """Forward-only schedules, keyed by the number of slices per micro-batch."""
 
-    def _mean_loss(self, predicted: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    def _scaled_loss(self, predicted: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
         """Return the summed loss divided by the step's tokens in training, or undivided in evaluation."""
         return self._loss(predicted, labels) / self._loss_divisor
 
@@ -91,13 +91,13 @@ class Pipeline:
             for stage in training_stages
         ]
         if len(stages) == 1:
-            return ScheduleGPipe(stages[0], count, self._mean_loss, scale_grads=False)
+            return ScheduleGPipe(stages[0], count, self._scaled_loss, scale_grads=False)
 
         # In a V-shaped schedule, the first rank also has the last stage.
         is_v = training_stages[0].stage_index_to_group_rank[stages[0].num_stages - 1] == 0
         schedule_type = ScheduleZBVZeroBubble if is_v else ScheduleLoopedBFS
 
-        schedule = schedule_type(stages, count, self._mean_loss, scale_grads=False)
+        schedule = schedule_type(stages, count, self._scaled_loss, scale_grads=False)
         schedule.pipeline_order_with_comms = {
             rank: [action for action in actions if action.computation_type in FORWARD_ACTIONS]
             for rank, actions in schedule.pipeline_order_with_comms.items()

@@ -132,14 +132,14 @@ def reduce_rows(rows: Sequence[torch.Tensor], levels: MergePlan) -> torch.Tensor
 
 
 @cache
-def plan_layout(count: int, groups: int, exchange: float = 0.0) -> StepLayout:
+def plan_layout(count: int, groups: int, send_cost: float = 0.0) -> StepLayout:
     """Split ``count`` micro-batches among ``groups``, choosing the candidate with the lowest estimated step time.
 
     Equal shares cut the tree into many parts, each of which must be sent. Shares that align with the tree have fewer
     parts but are less balanced.
 
     Args:
-        exchange: Time to send one part, as a multiple of the time to compute one micro-batch.
+        send_cost: Time to send one part, as a multiple of the time to compute one micro-batch.
     """
     if groups == 1:
         return StepLayout(count, (range(count),))
@@ -149,7 +149,7 @@ def plan_layout(count: int, groups: int, exchange: float = 0.0) -> StepLayout:
         shares = _balanced_shares(count, groups, max_parts)
         work = max(map(len, shares))
         sent = max(len(subtrees_in(share, count)) for share in shares)
-        time = work + exchange * sent * (groups - 1) / groups
+        time = work + send_cost * sent * (groups - 1) / groups
 
         if best is None or time < best[0]:
             best = time, shares
