@@ -99,9 +99,11 @@ def classify_error(error: BaseException) -> ExitInfo:
 
 
 def exception_chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield ``error``, followed by its chain of causes."""
+    """Yield ``error``, followed by its chain of causes, stopping if the chain has a cycle."""
+    seen = set()
     current: BaseException | None = error
-    while current is not None:
+    while current is not None and id(current) not in seen:
+        seen.add(id(current))
         yield current
         current = current.__cause__ or current.__context__
 

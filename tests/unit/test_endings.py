@@ -5,11 +5,12 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable
+from itertools import islice
 
 import pytest
 
 from launcher.common.exit_causes import Cause, ExitInfo, RankExit
-from launcher.train.failure import classify_error
+from launcher.train.failure import classify_error, exception_chain
 
 
 def ending(do: Callable[[], object]) -> ExitInfo:
@@ -34,6 +35,13 @@ def test_a_type_says_the_cause(error: Exception, cause: Cause) -> None:
         raise KeyError("x") from error
 
     assert ending(fail).cause is cause
+
+
+def test_a_cyclic_exception_chain_lists_each_error_once() -> None:
+    """``raise wrapper.__cause__ from wrapper`` creates such a chain."""
+    error, wrapper = ValueError("original"), RuntimeError("wrapper")
+    error.__cause__, wrapper.__cause__ = wrapper, error
+    assert list(islice(exception_chain(error), 5)) == [error, wrapper]
 
 
 def test_a_torch_that_cannot_be_imported_is_no_crash(monkeypatch: pytest.MonkeyPatch) -> None:
