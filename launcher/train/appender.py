@@ -41,20 +41,26 @@ class AsyncAppender:
     """Appends lines to a file, in order, from a background thread."""
 
     def __init__(self, path: str) -> None:
-        """Start the writer thread and register a flush at exit."""
+        """Start the writer thread, register a flush at exit, and make forked children start with an empty queue."""
         path = os.path.abspath(path)  # A script may change its working directory.
         self._folder = track_folder(Path(path).parent)
         self._name = os.path.basename(path)
-        self._pending = bytearray()
-        """Lines that have not been written yet."""
-        self._changed = threading.Condition()
-        """Guards `_pending` and is notified whenever it changes."""
+        self._reset_queue()
+        # A forked child would otherwise write the parent's lines again, and could inherit a held lock.
+        os.register_at_fork(after_in_child=self._reset_queue)
         self._is_failing = False
         """True if the latest write failed or was incomplete."""
 
         self._writer = threading.Thread(target=self._writer_loop, daemon=True)
         self._writer.start()
         atexit.register(self.flush)
+
+    def _reset_queue(self) -> None:
+        """Replace the queue with an empty one, and its lock with a new one."""
+        self._pending = bytearray()
+        """Lines that have not been written yet."""
+        self._changed = threading.Condition()
+        """Guards `_pending` and is notified whenever it changes."""
 
     def append(self, line: bytes) -> None:
         """Queue a line for the writer thread (a forked child writes at once), or drop it if the buffer is full.
