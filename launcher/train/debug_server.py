@@ -136,7 +136,9 @@ def handle_profile_request(request: Any, response: Any) -> None:
 
     # torch strips line breaks and backslashes from paths, so refer to the directory by file descriptor.
     folder = os.open(os.path.dirname(path), os.O_RDONLY)
-    profiler.export_chrome_trace(f"/proc/self/fd/{folder}/{os.path.basename(path)}")
-    os.close(folder)
+    try:
+        profiler.export_chrome_trace(f"/proc/self/fd/{folder}/{os.path.basename(path)}")
+    finally:
+        os.close(folder)
     response.set_content(path, "text/plain")
     response.set_status(200)
