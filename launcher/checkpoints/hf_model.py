@@ -87,9 +87,9 @@ def has_safetensors(folder: str | Path) -> bool:
 
 
 def parse_hub_repo_id(location: str | Path) -> str:
-    """Return the Hugging Face repository ID in an argument that should be a folder, or "" if it contains none.
+    """Return the Hugging Face repository ID if ``location`` is a model URL or looks like an ID, otherwise "".
 
-    Accepts a model URL, or ``OWNER/NAME`` if no local path ``OWNER`` exists.
+    ``OWNER/NAME`` counts as an ID only if no local path ``OWNER`` exists.
     """
     if address := HUB_URL_PATTERN.match(str(location)):
         return address[1]
@@ -106,13 +106,19 @@ def read_origin(folder: Path) -> str:
 
 
 def qualified_folder(assets: Path, model: str) -> Path:
-    """Return the folder for a model whose short name is taken. Repository names cannot contain ``--``."""
+    """Return the path ``assets/OWNER--NAME``, which is used if another model already has the folder ``NAME``.
+
+    Repository names cannot contain ``--``. A model without an owner gets the owner ``hub``.
+    """
     owner, _, name = model.rpartition("/")
     return assets / f"{owner or 'hub'}--{name}"
 
 
 def download_folder(assets: Path, model: str) -> Path:
-    """Return a model's local folder: ``NAME``, or ``OWNER--NAME`` if that exists or ``NAME`` is another model's."""
+    """Return the path in ``assets`` at which a Hugging Face model is or would be stored, without creating it.
+
+    The folder is ``NAME``, or ``OWNER--NAME`` if that exists or ``NAME`` contains another model.
+    """
     short, qualified = assets / model.rpartition("/")[2], qualified_folder(assets, model)
     is_taken = read_origin(short).lower() not in ("", model.lower())  # The Hub ignores case.
     return qualified if is_taken or qualified.exists() else short
@@ -214,7 +220,7 @@ def _tensors_equal(a: TensorEntry, b: TensorEntry) -> bool:
 
 
 def canonical_key(saved_key: str) -> str:
-    """Return the transformers name of a weight saved by any trainer, or "" if it is not a Llama weight."""
+    """Strip wrapper prefixes from a saved key and return its transformers name, or "" if it is not a Llama weight."""
     match = LLAMA_KEY_PATTERN.search(WRAPPER_PATTERN.sub("", saved_key))
     if match is None or saved_key.endswith(ROPE_BUFFER_SUFFIX):
         return ""
@@ -278,7 +284,9 @@ def _read_json(file: Path) -> dict[str, Any]:
 
 
 def compatibility_problem(folder: Path, sizes: Sizes, expected_shapes: Shapes) -> str:
-    """Return why a Llama cannot be initialized from the weights in a folder, or "" if it can.
+    """Return why a folder's weights are unusable or do not match the configured Llama, or "" if they can be loaded.
+
+    This may read the embeddings and the output layer in full, to check whether they are tied.
 
     Args:
         folder: The Hugging Face model folder.

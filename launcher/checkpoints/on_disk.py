@@ -31,7 +31,7 @@ PIN_MARKER = ".needed"
 def list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
     """Return the step and path of each ``step-N`` entry in ascending step order, or [] if the folder is missing.
 
-    A checkpoint is renamed to ``step-N`` only after every rank has written its shard. The contents are not validated.
+    The contents are not validated. The launcher names a checkpoint ``step-N`` after every rank has written its shard.
     """
     names = os.listdir(folder) if folder.is_dir() else []
     steps = sorted(int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name))
@@ -70,6 +70,7 @@ class _PickleStub:
     """
 
     def __new__(cls, *args: Any) -> _PickleStub:
+        """Create an empty stub, discarding the pickled constructor arguments."""
         return super().__new__(cls)
 
     def __setstate__(self, state: Any) -> None:
@@ -78,13 +79,17 @@ class _PickleStub:
             vars(self).update(state)
 
     def __setitem__(self, key: Any, value: Any) -> None:
+        """Discard the item."""
         pass
 
     def append(self, value: Any) -> None:
+        """Discard the value."""
         pass
 
 
 class _MetadataStubUnpickler(pickle.Unpickler):
+    """Unpickles a checkpoint's ``.metadata`` without torch, by replacing every class with `_PickleStub`."""
+
     def find_class(self, module: str, name: str) -> type[_PickleStub]:
         """Return `_PickleStub` for every class or function, without importing anything."""
         return _PickleStub
@@ -137,15 +142,15 @@ def is_torchtitan_checkpoint(folder: Path) -> bool:
 
 
 def has_optimizer_state(folder: Path) -> bool:
-    """Return True if an intact checkpoint contains the optimizer state that is required to resume training.
+    """Return True if a checkpoint's metadata lists optimizer state. The caller must validate the checkpoint first.
 
-    torchtitan's final checkpoint usually contains only weights.
+    Resuming requires the optimizer state. torchtitan's final checkpoint usually contains only weights.
     """
     return any(name.startswith("optimizer.") for name in _read_metadata(folder / METADATA_FILE)[0])
 
 
 def _read_metadata(metadata: Path) -> tuple[set[str], Mapping[str, int]]:
-    """Return a checkpoint's state dict keys and the minimum size in bytes of each shard file."""
+    """Unpickle ``.metadata`` without torch, and return the state dict keys and each shard file's minimum size."""
     with metadata.open("rb") as file:
         content = vars(_MetadataStubUnpickler(file).load())
 

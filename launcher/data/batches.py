@@ -53,7 +53,7 @@ def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: 
 
 
 def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
-    """Return ``(micro-batches, samples)`` per step, or raise ValueError if the settings do not fit ``ranks``.
+    """Return ``(micro-batches, samples)`` per step, or raise ValueError if the settings do not fit ``ranks`` ranks.
 
     ``ranks`` is the size of one replica group. Both the batch sizes and the parallelism degrees must fit it.
     """
@@ -64,9 +64,9 @@ def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
 
 
 def describe_group_loss_slowdown(count: int, groups: int) -> str:
-    """Describe how much slower a step of ``count`` micro-batches is while up to three replica groups are down.
+    """Describe how much slower a step of ``count`` micro-batches is with groups down, or return "" for one group.
 
-    Returns "" if there is only one group.
+    The description covers the loss of up to three replica groups.
     """
     full = math.ceil(count / groups)
     factors = [math.ceil(count / (groups - lost)) / full for lost in (1, 2, 3) if lost < groups]

@@ -15,17 +15,18 @@ LENGTH_BYTES, OFFSET_BYTES = 4, 8
 
 
 class DocumentIndex(NamedTuple):
-    """Locates the documents in one token file."""
+    """Reads document lengths, offsets and tokens from one token file and its index."""
 
     file: TokenFileInfo
     num_documents: int
 
     @property
     def path(self) -> Path:
+        """The path of the index file, NAME.idx."""
         return self.file.path.with_suffix(".idx")
 
     def read_lengths(self, first: int = 0, limit: int = -1) -> np.ndarray:
-        """Return the token counts of up to ``limit`` documents starting at ``first``, or of all if it is negative."""
+        """Read the token counts of the documents from ``first`` on, at most ``limit`` of them unless it is negative."""
         count = self.num_documents - first if limit < 0 else min(limit, self.num_documents - first)
         return np.fromfile(self.path, "<i4", count, offset=HEADER.size + LENGTH_BYTES * first)
 
@@ -41,7 +42,7 @@ class DocumentIndex(NamedTuple):
 
 
 def load_indexes(path: str) -> list[DocumentIndex]:
-    """Return the index of each file that `token_files` finds. Raises ValueError if none exists or one is corrupt."""
+    """Return an index for each token file at a path, or raise ValueError if there are none or one is corrupt."""
     return map_in_threads(_load_index, token_files(path))
 
 

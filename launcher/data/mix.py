@@ -25,11 +25,11 @@ class MixEntry:
 
 
 def parse_mix(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
-    """Parse and validate ``training.dataset``, such as ``c4=0.7,mine=0.3``, into entries whose shares sum to 1.
+    """Parse ``training.dataset``, such as ``c4=0.7,mine=0.3``, into entries with normalized shares, sorted by name.
 
-    A single name such as ``c4`` is also accepted, and entries are sorted by name. ``dataset_path`` locates a single
-    dataset that is not in ``outputs/assets``. Raises ValueError if a weight is missing or not positive, a dataset is
-    repeated, or ``dataset_path`` is combined with a mix.
+    A single name such as ``c4`` is also accepted. ``dataset_path`` locates a single dataset that is not in
+    ``outputs/assets``. Raises ValueError if a weight is missing or not positive, a dataset is repeated, or
+    ``dataset_path`` is combined with a mix.
     """
     if dataset_path and re.search("=.*,", dataset):
         raise ValueError(

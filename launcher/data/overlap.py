@@ -43,7 +43,7 @@ DocumentRef = tuple[DocumentIndex, int]
 
 
 class Overlap(NamedTuple):
-    """How many sampled documents also occur elsewhere."""
+    """The result of a duplicate search: how many sampled documents or excerpts were checked, and how many matched."""
 
     num_checked: int
     num_matches: int = 0
@@ -157,7 +157,10 @@ def _document_fingerprint(document: DocumentRef) -> tuple[int, bytes]:
 
 
 def _documents_by_length(files: Sequence[DocumentIndex], lengths: Sequence[int]) -> dict[int, list[DocumentRef]]:
-    """Find the documents with each given length among the first `MAX_LENGTHS_READ`, dropping overly common lengths."""
+    """Return the documents that have each of the given lengths, omitting lengths that too many documents share.
+
+    Only the first `MAX_LENGTHS_READ` documents are searched, and a length may have up to `MAX_DOCUMENTS_READ`.
+    """
     by_length: dict[int, list[DocumentRef]] = {length: [] for length in lengths}
     remaining = MAX_LENGTHS_READ
     for index in files:

@@ -22,7 +22,10 @@ from launcher.data.tokens import count_tokens, token_files
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Phase:
-    """The data settings and step range of one phase. The field names are stored as JSON keys."""
+    """A range of training steps with the same dataset, batch size and sequence length.
+
+    The field names are stored as JSON keys.
+    """
 
     dataset: str
     dataset_path: str | None = None
@@ -45,7 +48,7 @@ class Phase:
 
     @property
     def data_config(self) -> tuple[Any, ...]:
-        """The settings that start a new phase when they change."""
+        """The parsed dataset mix, sequence length and samples per step. A change to any of them starts a new phase."""
         return mix.parse_mix(self.dataset, self.dataset_path), self.seq_len, self.samples
 
 
@@ -64,7 +67,7 @@ def serialize_phases(phases: Sequence[Phase]) -> str:
 
 
 def steps_done(phases: Sequence[Phase]) -> int:
-    """Return the number of steps completed at the end of the last phase, or 0 if there is none."""
+    """Return the step at which the last of the phases ended, or 0 if there is none or it has not finished."""
     return phases[-1].last or 0 if phases else 0
 
 
@@ -152,9 +155,9 @@ def _new_phase(config: Any, samples: int, first: int) -> Phase:
 
 
 def finished_phases(old: Any, new: Any, samples: tuple[int, int], step: int, skipped: int) -> list[Phase]:
-    """Return a resuming run's finished phases, closing the old run's current phase if the data or its order changes.
+    """Return the training phases that precede a resumed run, ending the old run's phase at ``step`` if needed.
 
-    The old run's current phase is closed only if the data settings or the seed change, or if data is skipped.
+    The old run's current phase ends only if the data settings or the seed change, or if data is skipped.
 
     Args:
         old: Configuration of the run that saved the checkpoint.

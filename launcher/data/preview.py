@@ -81,7 +81,7 @@ def preview_lines(folder: Path) -> Iterator[str]:
 
 
 class TokenDecoder:
-    """Decodes tokens to text for display."""
+    """Decodes a dataset's tokens to text for display, and checks whether its tokenizer preserves text."""
 
     def __init__(self, tokenizer: Path, data: str | Path) -> None:
         """Load the tokenizer and the dataset's boundary tokens, or raise UsageError if the tokenizer is unreadable.
@@ -139,7 +139,7 @@ class TokenDecoder:
 
 
 def _preview_document(decoder: TokenDecoder, index: document_index.DocumentIndex, number: int) -> str:
-    """Format a short document in full, or the start of a long one followed by its final token if that is special."""
+    """Read and decode a document for display, shortening a long one to its start and any final special token."""
     (length,) = index.read_lengths(number, 1).tolist()
     start = index.token_offset(number)
     tokens = index.read_tokens(start, min(length, PREVIEW_TOKENS)).tolist()

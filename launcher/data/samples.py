@@ -64,7 +64,7 @@ class TokenDataset:
         return np.stack(rows).astype(np.int64)
 
     def source(self, number: int) -> tuple[str, int]:
-        """Return the file in which a sample starts and the token offset within that file."""
+        """Return the token file in which sample ``number`` starts after shuffling, and the token offset there."""
         file, offset = self._locate_token(self._order[number] * self._seq_len)
         return str(file.path), offset
 
@@ -139,7 +139,10 @@ class MixedDataset:
 
     @classmethod
     def from_config(cls, config: Any, samples: int, find: TokenFileFinder = token_files) -> MixedDataset:
-        """Build the dataset for a configuration's current phase, with ``samples`` samples per step."""
+        """Open the datasets of a training configuration, continuing after the data that earlier phases read.
+
+        ``samples`` is the number of samples per step. Raises ValueError if a dataset is unusable.
+        """
         training = config.training
         earlier_phases = phases.parse_phases(training.phases)
         return cls(

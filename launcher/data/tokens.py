@@ -45,6 +45,8 @@ Result = TypeVar("Result")
 
 
 class TokenFileInfo(NamedTuple):
+    """The path, token dtype and token count of one token file."""
+
     path: Path
     """Path of NAME.bin."""
     dtype: str
@@ -54,7 +56,10 @@ class TokenFileInfo(NamedTuple):
 
 
 def data_path(dataset: object, dataset_path: object) -> str:
-    """Return the token file location for the settings ``training.dataset`` and ``training.dataset_path``."""
+    """Return ``dataset_path`` if it is set, otherwise ``./outputs/assets/<dataset>``.
+
+    The arguments are the settings ``training.dataset`` and ``training.dataset_path``.
+    """
     return str(dataset_path or f"./outputs/assets/{dataset}")
 
 
@@ -116,7 +121,9 @@ def _read_dtype_and_size(index: Path) -> tuple[str, int]:
 
 
 def read_source(tokens: Path) -> dict[str, Any]:
-    """Return the fields of the `SourceRecord` that `launcher assets` stored for a token file, or {} if unreadable.
+    """Return the import record in the NAME.source file next to a token file, or {} if it is missing or unreadable.
+
+    The keys are the fields of `SourceRecord`.
 
     Version 1.0.0 stored only the input path, and other tools store no record.
     """
@@ -127,7 +134,10 @@ def read_source(tokens: Path) -> dict[str, Any]:
 
 
 def boundary_tokens(path: str) -> tuple[list[int], list[int]] | None:
-    """Return the token IDs added (before, after) each document, from a folder's first record of them, or None."""
+    """Return the (BOS, EOS) ID lists that a dataset folder's import added to each document, or None if unrecorded.
+
+    The first source record that contains them is used.
+    """
     for source in sorted(Path(path).glob("*.source")):
         if how := read_source(source).get("how"):
             return how["begin"], how["end"]
@@ -135,7 +145,7 @@ def boundary_tokens(path: str) -> tuple[list[int], list[int]] | None:
 
 
 def find_tokenizer(folder: Path) -> Path:
-    """Return ``folder``, or ``assets/hf/<name>`` if only that folder contains a tokenizer.
+    """Return ``assets/hf/<folder name>`` if it has a tokenizer.json and ``folder`` has none, otherwise ``folder``.
 
     torchtitan and its guides download tokenizers to ``assets/hf``.
     """

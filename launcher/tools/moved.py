@@ -20,7 +20,7 @@ SHEBANG_TEMPLATE = "#!/bin/sh\n'''exec' \"{}\" \"$0\" \"$@\"\n' '''"
 
 
 def old_path(environment: Path) -> Path:
-    """Source the environment's activate script in bash, and return the path that it sets."""
+    """Source the virtual environment's activate script in bash, and return the VIRTUAL_ENV path stored in it."""
     command = ["bash", "-c", 'source "$0" && echo "$VIRTUAL_ENV"', str(environment / "bin/activate")]
     return Path(subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip())
 
@@ -55,7 +55,7 @@ def relocate_environment(environment: Path) -> bool:
 
 
 def with_new_path(text: str, old: Path, environment: Path, *, is_activation: bool) -> str:
-    """Return ``text`` with the old paths of the environment and its clone replaced by the new ones."""
+    """Return ``text`` with the old environment and repository paths replaced, adapting shebangs and quotes."""
     shebang = re.compile(rf"\A#!{re.escape(str(old))}/bin/(\S+)$", re.MULTILINE)
     text = shebang.sub(lambda match: SHEBANG_TEMPLATE.format(environment / "bin" / match[1]), text)
     if is_activation:

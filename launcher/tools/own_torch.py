@@ -23,7 +23,10 @@ REPETITIONS = 5
 
 
 def main(backends: str, ranks: int, nodes: int, node: int) -> None:
-    """Print torch's version and GPU count, then spawn the all-reduce benchmark if there are several ranks."""
+    """Print torch's version and GPU count as JSON, and run an all-reduce benchmark if there are several ranks.
+
+    This node spawns ``ranks`` processes and waits for them. With NCCL, torch raises an error if CUDA cannot start.
+    """
     import torch
 
     if "nccl" in backends:

@@ -32,7 +32,7 @@ PRIVATE_DATA = {
 
 @dataclass(frozen=True, slots=True)
 class Weakness:
-    """A site setting as it is written in slurm.conf, its effect on recovery, and what the user can do about it."""
+    """A slurm.conf setting that weakens failure recovery, with its consequence and a workaround."""
 
     setting: str
     consequence: str

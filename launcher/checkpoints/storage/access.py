@@ -118,6 +118,7 @@ def read_remote_run(address: str) -> dict[str, Any]:
     """
 
     def read_run(folder: RemoteFolder, on_progress: OnProgress) -> dict[str, Any]:
+        """Return the run's metadata files and uploaded steps, or the folder's entry names if it has no run.json."""
         names = folder.list()
         if "run.json" not in names:
             return {"others": sorted(name for name in names if not name.startswith("."))}
@@ -131,7 +132,10 @@ def read_remote_run(address: str) -> dict[str, Any]:
 
 
 def require_unused_address(address: str) -> None:
-    """Raise UsageError if a run is already stored at the address. Another cluster may use the same job IDs."""
+    """Query the bucket, and raise UsageError if a run is stored at the address or StorageError if the query fails.
+
+    The address may be taken because another cluster can use the same job IDs.
+    """
     if "files" in read_remote_run(address):
         raise UsageError(f"{address} contains checkpoints from another run; choose a different folder with --storage")
 

@@ -1,7 +1,7 @@
 """Upload a run's checkpoints to object storage and prune the local copies.
 
-The uploader is a separate process on the lighthouse host, so it does not slow training and can continue after the run
-finishes. If it dies, the checkpoints stay on disk and the next uploader resumes the work.
+The uploader is a detached process that the guardian or a local run starts, so the ranks do not wait for it and it can
+continue after the run finishes. If it dies, the checkpoints stay on disk and the next uploader resumes the work.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ AWS_CREDENTIAL_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_S
 
 
 class UploadRecords:
-    """Tracks which of a run's checkpoints were uploaded to one address, using record files in the run directory."""
+    """Records which of a run's checkpoints were uploaded to one address, and deletes old local copies of them."""
 
     def __init__(self, run: RunDir, address: str) -> None:
         """Track uploads to ``address``, the URL of the run's folder in object storage."""
@@ -88,7 +88,7 @@ class UploadRecords:
 
 
 def uploaded_steps(run: RunDir) -> dict[str, list[int]]:
-    """Return the steps recorded as uploaded, keyed by the URL of the run's folder in object storage."""
+    """Return the steps recorded as uploaded, keyed by the run's object storage URL, skipping unreadable records."""
     by_address: dict[str, list[int]] = {}
     for path in run.uploads.glob("step-*.json"):
         with contextlib.suppress(KitError):
@@ -98,7 +98,7 @@ def uploaded_steps(run: RunDir) -> dict[str, list[int]]:
 
 
 class CheckpointUploader:
-    """Uploads one run's checkpoints, oldest first."""
+    """Uploads one run's checkpoints to object storage, oldest first, records events, and prunes old local copies."""
 
     def __init__(self, run: RunDir, address: str, echo: Echo = lambda text: None) -> None:
         """Prepare to upload to ``address``, the URL of the run's folder in object storage."""
@@ -112,10 +112,11 @@ class CheckpointUploader:
         self._events_path = run.path / f"copies.{socket.gethostname()}.jsonl"
 
     def run(self) -> bool:
-        """Upload pending checkpoints, skip corrupt ones and prune if configured, returning False at the first failure.
+        """Upload pending checkpoints and prune old local ones, returning False at the first failed upload, else True.
 
         Corrupt checkpoints are reported, added to ``corrupt_checkpoints`` and skipped; they do not affect the return
-        value. Local copies are pruned only when uploading to the run's configured storage.
+        value. Local copies are pruned only when uploading to the run's configured storage. After a failure, temporary
+        AWS credentials are removed from ``os.environ`` or restored to it.
         """
         manifest = self._run.manifest()
         while True:
@@ -144,7 +145,7 @@ class CheckpointUploader:
                 return False
 
     def _upload(self, step: int, checkpoint: Path) -> None:
-        """Upload and record one checkpoint, blocking until done, or raise StorageError if it fails or stalls."""
+        """Upload one checkpoint, record and report the upload, or raise StorageError if it fails or stalls."""
         started_at = time.monotonic()
         size = checkpoint_bytes(checkpoint)
         done = 0
@@ -210,7 +211,7 @@ class CheckpointUploader:
 
 
 class UploadSupervisor:
-    """Keeps an uploader process running for the guardian while the run has checkpoints to upload."""
+    """Starts a background uploader process, when polled, if the run has checkpoints to upload to object storage."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run

@@ -22,7 +22,10 @@ MAX_LISTED_STEPS = 5
 
 @dataclass(slots=True)
 class UploadProgress:
-    """Upload status of a run's checkpoints. Times are Unix seconds."""
+    """Tracks from a run's events which checkpoints await upload to object storage, and warns about overdue ones.
+
+    Times are Unix seconds.
+    """
 
     pending: dict[int, float] = field(default_factory=dict)
     """Save time of each checkpoint that exists only on disk, by step."""
@@ -71,6 +74,7 @@ class UploadProgress:
         )
 
     def _overdue_reason(self, manifest: Manifest, now: float) -> str:
+        """Describe why uploads are overdue: the uploader stopped responding, reported an error, or is too slow."""
         if now - self.last_event_at > UPLOADER_TIMEOUT_SECONDS:
             reason = f" ({self.problem})" if self.problem else ""
             return f"the upload process stopped responding{reason}; run `{LAUNCHER} upload {manifest.run}` to resume"

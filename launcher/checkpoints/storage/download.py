@@ -57,17 +57,25 @@ def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = 
 
 
 def download_weights(outputs: Outputs, address: str, echo: Echo) -> Path:
-    """Download a checkpoint or a Hugging Face model from object storage and return its local folder."""
+    """Download a checkpoint or Hugging Face model from object storage to ``outputs/stored``, and return its folder.
+
+    Raises UsageError if the address is invalid or another command is downloading it, and StorageError if it contains no
+    weights or the transfer fails.
+    """
     address = validate_address(address)
     return _download_folder(address, _local_path(outputs, address), echo)
 
 
 def _local_path(outputs: Outputs, address: str) -> Path:
+    """Return the path under ``outputs/stored`` to which an object storage URL is downloaded."""
     return outputs.root / "stored" / address.partition("://")[2].strip("/")
 
 
 def _download_folder(address: str, target: Path, echo: Echo) -> Path:
-    """Download a folder with progress messages and return its local path, or raise UsageError if it is locked."""
+    """Lock ``target``, download a checkpoint or model into it with progress messages, and return the files' folder.
+
+    Raises UsageError if another command holds the lock, and StorageError if the transfer fails or stalls.
+    """
     target.parent.mkdir(parents=True, exist_ok=True)
     lock = acquire_lock(target.with_name(f".{target.name}.lock"))
     if lock is None:

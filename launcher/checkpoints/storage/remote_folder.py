@@ -33,7 +33,10 @@ AZURE_ACCESS_TIME_KEY = "last_accessed_on"
 
 
 class RemoteFolder:
-    """A folder in object storage. File names are relative to the folder and may include subfolders."""
+    """A client that lists, reads, writes and deletes the files under one object storage URL.
+
+    File names are relative to the folder and may include subfolders.
+    """
 
     def __init__(self, address: str) -> None:
         """Create a client for ``address``. Raises ImportError if the package for its URL scheme is not installed."""
@@ -114,6 +117,7 @@ class RemoteFolder:
         """Download a file of ``size`` bytes to ``target``, fetching several blocks concurrently."""
 
         def block(start: int) -> bytes:
+            """Fetch the block of the remote file that begins at byte offset ``start``."""
             return bytes(self._fs.cat_file(self._path(name), start=start, end=min(size, start + BLOCK_BYTES)))
 
         starts = range(0, size, BLOCK_BYTES)

@@ -30,7 +30,10 @@ READ_ATTEMPTS = 5
 
 
 class S3Files:
-    """The fsspec methods that `RemoteFolder` uses, plus `upload`. Paths have the form ``BUCKET/KEY``."""
+    """A boto3 client for S3 with the fsspec methods that `RemoteFolder` uses, plus a multipart `upload`.
+
+    Paths have the form ``BUCKET/KEY``.
+    """
 
     def __init__(self) -> None:
         """Create the S3 client, which loads the user's AWS configuration and credentials."""
@@ -123,7 +126,7 @@ class S3Files:
         return self._call(operation, Body=content, ContentMD5=md5, **request)
 
     def _call(self, operation: str, **request: Any) -> Any:
-        """Call boto3 with any encryption and billing parameters, raising FileNotFoundError for a missing object.
+        """Send an S3 request with any encryption and billing options, raising FileNotFoundError for a missing object.
 
         If certificate verification fails and the system has a CA file, the client is recreated with that file as its
         default and the call is retried once.
@@ -176,7 +179,10 @@ def make_client(default_cas: str | None = None) -> Any:
 
 
 def _request_parameters() -> dict[str, Any]:
-    """Translate obstore's encryption and billing variables, which earlier versions honored, to boto3 parameters."""
+    """Return the boto3 encryption and requester-pays parameters that ``AWS_*`` environment variables select.
+
+    These are obstore's variables, which earlier versions honored.
+    """
     env = os.environ
     parameters: dict[str, Any] = {
         "ServerSideEncryption": env.get("AWS_SERVER_SIDE_ENCRYPTION"),
@@ -201,7 +207,10 @@ def _bucket_and_key(path: str) -> dict[str, str]:
 
 
 def _map_bounded(function: Callable[[int], Any], items: Iterable[int]) -> list[Any]:
-    """Like `ThreadPoolExecutor.map`, but submit an item only when a thread is free, and stop at the first error."""
+    """Apply ``function`` to the items in `UPLOAD_THREADS` threads, and return the results in order or raise an error.
+
+    An item is submitted only when a thread is free, and no more are submitted after an error is seen.
+    """
     futures: list[Future[Any]] = []
     running: set[Future[Any]] = set()
     with ThreadPoolExecutor(UPLOAD_THREADS) as pool:

@@ -82,7 +82,9 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
 
 
 def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress) -> Path:
-    """Download a checkpoint or a Hugging Face model, first clearing its local folder unless that holds the same save.
+    """Download a checkpoint or Hugging Face model under ``target``, and return the folder that contains the files.
+
+    That folder is deleted first unless it contains the same save. Subfolders are not downloaded.
 
     Files that an earlier attempt already downloaded are skipped.
 

@@ -23,7 +23,7 @@ from launcher.data.assets.tokenizer_training import ensure_tokenizer
 
 
 def download_model_assets(outputs: Path, model: str, *, weights: bool) -> Path:
-    """Download a model's tokenizer, and optionally its weights, and return their folder."""
+    """Download a Hugging Face model's tokenizer, and optionally its weights, and return their folder."""
     return hub.download_model(hub.parse_model_name(model), outputs / "assets", weights=weights)
 
 

@@ -33,7 +33,7 @@ MAX_WORKERS = 16
 
 @dataclass(frozen=True, slots=True)
 class TextInput:
-    """An input to convert to one token file."""
+    """An input file or folder to tokenize: a function that fetches it, and the record of its origin."""
 
     fetch: Callable[[], Path]
     """Returns the input's local path, downloading it if necessary. Called in a worker process."""
@@ -49,9 +49,10 @@ def build_token_files(
     *,
     remove_others: bool = False,
 ) -> None:
-    """Build NAME.bin and NAME.idx for each input that is not up to date, and publish them when all are finished.
+    """Tokenize the inputs that are not up to date, then move their token files into ``folder`` with the tokenizer.
 
-    The tokenizer is also copied into ``folder``. ``remove_others`` deletes the token files of all other inputs.
+    Each input becomes NAME.bin and NAME.idx. ``remove_others`` deletes the token files of all other inputs. If an input
+    is unusable, KitError is raised and no token file is moved. The tokenizer is copied before tokenizing.
     """
     tokenizer = find_tokenizer(tokenizer)
     encoder = DocumentEncoder(tokenizer, parse_special_tokens=reading.parse_special_tokens, end_token=reading.end_token)
@@ -112,7 +113,7 @@ def convert_all(
     how: Mapping[str, Any],
     echo: Echo,
 ) -> None:
-    """Convert the inputs into ``staging`` in parallel, and raise one error at the end for those that were unusable.
+    """Tokenize the inputs into ``staging`` in worker processes, printing progress, then raise if any was unusable.
 
     A local file that is unreadable or in an unsupported format is rejected before any conversion starts. Folders and
     remote inputs are not checked in advance.
@@ -173,7 +174,7 @@ load_encoder = functools.lru_cache(maxsize=1)(DocumentEncoder)
 def convert_file(
     staging: Path, name: str, fetch: Callable[[], Path], tokenizer: Path, reading: ReadOptions, source: SourceRecord
 ) -> tuple[int, list[str]] | KitError:
-    """Convert one input into ``staging``, and return ``(token count, warnings)`` or the KitError if it is unusable.
+    """Fetch and tokenize one input into ``staging``, and return ``(token count, warnings)`` or the input's KitError.
 
     The input is deleted afterwards if it was downloaded to ``staging``. An empty input produces no index. Errors that
     would also affect other inputs, such as a network failure or a full disk, are raised as KitError or OSError instead.

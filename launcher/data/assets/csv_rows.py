@@ -49,7 +49,7 @@ class CsvRow(NamedTuple):
 
 
 class CsvDialect(NamedTuple):
-    """A delimiter and a quoting style."""
+    """A CSV delimiter and quoting style, with a method that parses rows in that style."""
 
     delimiter: str
     has_quotes: bool
@@ -107,7 +107,10 @@ class CsvLayout(NamedTuple):
     """Whether any sampled row spans several lines."""
 
     def fit_score(self, row: CsvRow) -> float:
-        """Return 1 if a row has one cell per column, 0.9 if it has extra empty cells or omits trailing ones, else 0."""
+        """Return 1 if a row has one cell per column, 0.9 if it differs only in its trailing cells, or else 0.
+
+        For 0.9, the row must include the text column, and any extra cells must be blank.
+        """
         width = len(self.column_names)
         if len(row.cells) == width:
             return 1.0
@@ -146,7 +149,10 @@ def detect_layout(prefix: str, field: str) -> CsvLayout | None:
 
 
 def _candidate_layouts(dialect: CsvDialect, lines: Sequence[str], field: str) -> Iterator[CsvLayout]:
-    """Yield the possible layouts in one dialect, including R's, whose header omits the column of row names."""
+    """Yield each layout, with its fit, in which this dialect finds a header for ``field`` in ``lines``.
+
+    One candidate may be R's layout, whose header omits the column of row names.
+    """
     rows = dialect.parse_rows(lines)
     header = _find_header(islice(rows, HEADER_SEARCH_ROWS), field)
     if header is None or (dialect.delimiter == " " and not header.lines[0].startswith('"')):
@@ -181,7 +187,7 @@ def _find_header(rows: Iterable[CsvRow], field: str) -> CsvRow | None:
 
 
 def _column_index(names: Sequence[str], field: str) -> int:
-    """Return the index of the column that contains ``field``, or -1 if there is none."""
+    """Return the index of the column named ``field``, ignoring case, or named after its dotted prefix, or else -1."""
     candidates = (field, match_field_name(field, names), field.partition(".")[0])
     return next((names.index(name) for name in candidates if name in names), -1)
 

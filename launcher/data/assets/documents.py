@@ -56,7 +56,7 @@ class ReadOptions:
     unescape: bool = False
     """Whether to decode backslash escapes; see `launcher.data.assets.escapes`."""
     end_token: str | None = None
-    """Token appended to each document, or None to use the tokenizer's EOS token."""
+    """Token appended to each document: None for the tokenizer's EOS token, or "" for no extra token."""
 
 
 DEFAULT_READ_OPTIONS = ReadOptions()
@@ -65,10 +65,10 @@ NULL_TEXT_PATTERN = re.compile(r"\s*(?:nan|NaN|NaT|None|null|NULL|undefined|<NA>
 
 
 class DocumentReader:
-    """Reads the documents of one file and collects warnings about its contents."""
+    """Reads the documents of one text, JSON, CSV, Parquet or Arrow file, and collects warnings about them."""
 
     def __init__(self, path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS, meant: Collection[str] = ()) -> None:
-        """Prepare to read ``path``. ``meant`` lists the special tokens that need no separator warning."""
+        """Prepare to read ``path``. ``meant`` lists tokens that must not be reported as document separators."""
         self._path = path
         self._options = reading
         self._special_tokens = meant
@@ -88,10 +88,12 @@ class DocumentReader:
         """Requested fields that have had no text in any record so far. Tracked only if there are several fields."""
 
     def chunks(self) -> Iterator[Chunk]:
-        """Yield ``(text, is_last)`` for each chunk, skipping records without text, or raise KitError for a bad file.
+        """Yield the documents as ``(text, ends a document)`` chunks, or raise KitError if the file is unusable.
 
-        A file is bad if it is corrupt, unsupported or in the wrong encoding, or if its malformed records outnumber its
-        documents. The error may be raised after the last chunk.
+        Records without text are skipped and counted.
+
+        A file is unusable if it is corrupt, unsupported or in the wrong encoding, or if its malformed records outnumber
+        its documents. The error may be raised after the last chunk.
         """
         kind = self._detect_format()
         self._has_records = kind != "text"
@@ -169,13 +171,16 @@ class DocumentReader:
         return "text"
 
     def _plain_text(self) -> Iterator[Iterable[str]]:
-        """Yield the entire file as one document, unless it is empty."""
+        """Yield the entire file as one document, which is an iterator of text blocks, unless the file is empty."""
         blocks = self._reader.blocks()
         if first := next(blocks, ""):
             yield itertools.chain([first], blocks)
 
     def _skip_empty_records(self, unit: str, numbered_texts: Iterable[Record]) -> Iterator[Iterable[str]]:
-        """Yield each record's normalized text in blocks, skipping and counting malformed, blank and null records."""
+        """Yield each record's normalized text in blocks, skipping and counting malformed, blank and null records.
+
+        Raises UsageError if `MAX_LEADING_BAD_RECORDS` malformed records precede the first document.
+        """
         for number, text in numbered_texts:
             if isinstance(text, str):
                 # Normalize newlines as for plain text, and strip the NUL padding of fixed-width cells.
@@ -190,7 +195,7 @@ class DocumentReader:
                 yield split_blocks(text)
 
     def _records(self, kind: str) -> Iterator[Record]:
-        """Yield each record's number and the joined text of the requested fields.
+        """Yield ``(record number, joined text of the requested fields or MissingText)``, tracking unused fields.
 
         If no field has text, the first field's value is yielded: a `MissingText`, a blank string or a null placeholder.
 
@@ -260,14 +265,18 @@ def split_documents(parts: Iterable[str], separator: str) -> Iterator[str]:
 
 
 def split_blocks(text: str) -> Iterator[str]:
-    """Split a string into blocks, as when reading a file. Repeatedly slicing one long string would be slow."""
+    """Yield a string in blocks of up to `BLOCK_CHARS` characters, as when reading a file.
+
+    Repeatedly slicing the start off one long string would be slow.
+    """
     return (text[start : start + BLOCK_CHARS] for start in range(0, len(text), BLOCK_CHARS))
 
 
 def split_chunks(parts: Iterable[str]) -> Iterator[Chunk]:
-    """Yield ``(text, is_last)`` for each sanitized chunk of one document, at most `MAX_CHUNK_CHARS` long.
+    """Regroup one document's text into ``(text, is_last)`` chunks, replacing NULs and lone surrogates.
 
-    The chunks can be tokenized independently.
+    A chunk has at most `MAX_CHUNK_CHARS` characters. It ends at a word boundary if one is near that limit, so that
+    chunks can be tokenized independently.
     """
     rest = ""
     for part in parts:

@@ -17,7 +17,10 @@ PARTIAL_ESCAPE_PATTERN = re.compile(
 
 
 def unescape_stream(parts: Iterable[str]) -> Iterator[str]:
-    """Decode the escapes in a stream of text blocks. An escape may span blocks."""
+    """Yield text blocks with their backslash escapes decoded, including escapes that span blocks.
+
+    An escaped carriage return becomes a newline, and unknown escapes are left unchanged.
+    """
     rest = ""
     for part in parts:
         text = rest + part

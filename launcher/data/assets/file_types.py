@@ -1,4 +1,4 @@
-"""Open input files. Compression and unsupported formats are detected from the content, not from the file name."""
+"""Recognize file extensions and open input files. Compression is detected from the content, not from the name."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd", ".bz2", ".xz", ".lzma", ".lz4")
 
 
 def stem_and_format(name: str) -> tuple[str, str]:
-    """Return a file name without its format and compression suffixes, and the format, or "" if it is unknown.
+    """Return ``(name without format and compression suffixes, format)``, with the format "" if it is unknown.
 
     An unknown suffix stays in the name.
     """
@@ -51,7 +51,10 @@ def _split_suffix(name: str) -> tuple[str, str]:
 
 @contextlib.contextmanager
 def open_decompressed(path: Path) -> Iterator[io.BufferedReader]:
-    """Open a file for binary reading, decompressing it if necessary. Raises UsageError for unsupported formats."""
+    """Open a file for binary reading, decompressing it if needed, or raise KitError if it is unreadable or rejected.
+
+    Unsupported formats are rejected with UsageError. Read errors in the body of the context also become KitError.
+    """
     with translate_read_errors(path), path.open("rb") as raw:
         file = decompress.open_decompressed(raw)
         start = file.peek(unsupported.SNIFF_BYTES)[: unsupported.SNIFF_BYTES]

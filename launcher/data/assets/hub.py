@@ -126,7 +126,7 @@ def is_complete(folder: Path, *, weights: bool) -> bool:
 
 
 def is_downloaded_from(model: str, folder: Path, name: str) -> bool:
-    """Query the Hub and return True if a file's ETag matches the one that huggingface_hub recorded locally."""
+    """Query the Hub and return True if the file's ETag in ``model`` matches the one recorded at its download."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
     record = folder / ".cache" / "huggingface" / "download" / f"{name}.metadata"  # Lines: commit, ETag, time.
@@ -143,7 +143,7 @@ def use_unverified(model: str, folder: Path, *, weights: bool) -> Path:
 
 
 def check_model_type(model: str, config: Path) -> None:
-    """Raise UsageError if ``config.json`` describes an unsupported model, unless it is unreadable or has no type."""
+    """Raise UsageError if a ``config.json`` describes an unsupported model, ignoring unreadable or untyped files."""
     try:
         values = json.loads(config.read_text(encoding="utf-8-sig"))
         if values.get("model_type") not in (None, *RECIPE_MODEL_TYPES):

@@ -32,7 +32,7 @@ def dataset_lock(folder: Path) -> Iterator[None]:
 
 
 def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
-    """Copy the tokenizer into a dataset folder, or raise UsageError if the folder's tokens came from another one.
+    """Copy the tokenizer to ``folder/tokenizer``, or raise UsageError if the dataset was built with a different one.
 
     The copy allows runs with a different tokenizer to be rejected. If the folder already contains tokens and an
     equivalent tokenizer, nothing is copied.
@@ -52,7 +52,7 @@ def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
 
 
 def has_tokens(folder: Path) -> bool:
-    """Return True if a dataset folder contains any token file index, published or staged."""
+    """Return True if a dataset folder or its staging subfolder contains a token file index (``*.idx``)."""
     return any(index for directory in (folder, folder / STAGING_DIR) for index in directory.glob("*.idx"))
 
 
@@ -112,9 +112,9 @@ def remove_token_file(index: Path) -> None:
 
 
 def move_token_file(index: Path, folder: Path) -> None:
-    """Move a token file into ``folder``, replacing any of the same name. An interrupted move can be repeated.
+    """Move NAME.bin, NAME.source and NAME.idx into ``folder``, replacing any files with the same names.
 
-    The index moves last.
+    The index moves last, so an interrupted move can be repeated.
     """
     (folder / index.name).unlink(missing_ok=True)
     for suffix in (".bin", ".source", ".idx"):

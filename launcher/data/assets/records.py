@@ -74,7 +74,7 @@ def record_text(record: Any, field: str) -> str | MissingText:
 
 
 def decode_nested_json(text: str) -> Any:
-    """Decode a string that was JSON-encoded one or more times, or return None if it is invalid or stays a string."""
+    """Decode an array or object that was JSON-encoded one or more times, or return None for any other string."""
     value: Any = text
     with contextlib.suppress(ValueError, RecursionError):
         while isinstance(value, str) and value[:MAX_EXCERPT_CHARS].lstrip().startswith(("{", "[", '"')):
@@ -83,7 +83,10 @@ def decode_nested_json(text: str) -> Any:
 
 
 def parse_python_literal(text: str) -> Any:
-    """Parse the Python repr of a list or dict, as pandas writes it to CSV files. Return None for any other string."""
+    """Parse the repr of a list or dict, as pandas writes it to CSV files, or return None for any other string.
+
+    Tuples inside it become lists, and expressions that are not literals become None.
+    """
     if text.lstrip().startswith(("{", "[")):
         with contextlib.suppress(ValueError, SyntaxError, RecursionError, MemoryError):
             # NumPy prints no commas between records or strings. Insert them, leaving string literals unchanged.
@@ -94,7 +97,7 @@ def parse_python_literal(text: str) -> Any:
 
 
 def _literal(node: ast.expr) -> Any:
-    """Evaluate a literal syntax node. Other expressions, such as ``datetime.datetime(…)``, become None."""
+    """Evaluate a literal syntax node, turning tuples into lists and other expressions, such as calls, into None."""
     if isinstance(node, ast.Dict):
         return {
             _literal(key): _literal(item) for key, item in zip(node.keys, node.values, strict=True) if key is not None
@@ -105,7 +108,7 @@ def _literal(node: ast.expr) -> Any:
 
 
 def cell_text(cell: str, field: str) -> str | MissingText:
-    """Return the text of a CSV cell, joining the items if the cell is a serialized list of words or sentences."""
+    """Return a CSV cell's text, joining the items of a serialized list of strings, or a `MissingText` for ``[]``."""
     if not (cell.startswith("[") and cell.endswith("]")):
         return cell
     content = decode_nested_json(cell) or parse_python_literal(cell)
@@ -216,7 +219,11 @@ def join_parts(content: Any) -> str | None:
 
 
 def message_part_text(part: Any) -> Any:
-    """Unwrap a chat message part such as ``{"type": "text", "text": …}``. Return None for images and the like."""
+    """Return the content of a typed chat message part, None for a media or tool call part, or any other value as is.
+
+    A typed part looks like ``{"type": "text", "text": …}``. A media part with a ``text`` key returns that text, and a
+    list without any text returns None.
+    """
     if isinstance(part, list) and all(message_part_text(item) is None for item in part):
         return None
     kind = part.get("type") if isinstance(part, dict) else None
@@ -415,7 +422,7 @@ def read_table_records(path: Path, field: str) -> Iterator[Record]:
 
 
 def find_column(schema: Any, path: Path, field: str) -> str:
-    """Return the name of the column that contains ``field``. Raises UsageError if there is none."""
+    """Return the Arrow column named ``field``, ignoring case, or named after its dotted prefix, or raise UsageError."""
     for name in (field, match_field_name(field, schema.names), field.partition(".")[0]):
         if name in schema.names:
             return str(name)

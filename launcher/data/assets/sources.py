@@ -23,7 +23,10 @@ from launcher.data.tokens import read_source
 
 @dataclass(frozen=True, slots=True)
 class SourceRecord:
-    """The input from which a token file was built. The field names are stored as JSON keys."""
+    """The input file and import options from which a token file was built, as stored in NAME.source.
+
+    The field names are stored as JSON keys.
+    """
 
     file: str
     """Local path or download location."""
@@ -48,7 +51,7 @@ def stat_source(path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> Sour
 
 
 def load_record(index: Path) -> SourceRecord | None:
-    """Return the source record of the token file with this index, or None if it has none."""
+    """Read the NAME.source record next to a token file's index, or return None if it is missing or unreadable."""
     stored = read_source(index)
     names = {field.name for field in dataclasses.fields(SourceRecord)}  # Other versions may write additional fields.
     return (

@@ -29,7 +29,7 @@ NUL_PADDING = re.compile(r"""\0+(?=["',;|\t\x01\x1f\r\n]|\Z)""")
 
 
 class TextFileReader:
-    """Reads one file as text, and replaces and counts invalid bytes."""
+    """Reads one possibly compressed file as text, replacing and counting invalid bytes."""
 
     def __init__(self, path: Path, encoding: str = "") -> None:
         self._path = path
@@ -97,9 +97,9 @@ class TextFileReader:
             yield io.TextIOWrapper(file, bom_encoding or self._encoding or "utf-8", "marked", newline)
 
     def _replace_invalid(self, text: str) -> str:
-        """Strip NUL padding and replace and count invalid characters, raising UsageError if the encoding seems wrong.
+        """Return ``text`` without NUL padding and with invalid characters replaced, updating the error counts.
 
-        ``text`` must start at the current line.
+        ``text`` must start at the current line. Raises UsageError if the encoding seems wrong.
         """
         self._num_chars += len(text)
         if "\0" in text:

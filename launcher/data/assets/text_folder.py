@@ -1,7 +1,7 @@
 """Expand the user's files, patterns and folders into a list of inputs.
 
-All small files in a folder are combined into one token file, because thousands of token files would be slow on a shared
-file system.
+The small files in a folder are combined into one token file, because thousands of token files would be slow on a shared
+file system. The files of a dataset that `datasets` saved are not combined.
 """
 
 from __future__ import annotations
@@ -70,9 +70,10 @@ def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEF
 
 
 def _warn_about_held_out_files(paths: Sequence[Path], text_files: Sequence[Path], echo: Echo) -> None:
-    """Warn if some, but not all, files are named like held-out data; folders also require a training split.
+    """Print a warning if some, but not all, of the files are named like validation or test data.
 
-    A file in a folder may merely be about tests, so its name alone is not enough evidence.
+    If any of ``paths`` is a folder, a file must also be named like training data. A file in a folder may merely be
+    about tests, so its name alone is not enough evidence.
     """
     common_parent = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in paths])
     relative_paths = [os.path.abspath(file).removeprefix(common_parent).lstrip("/") for file in text_files]
@@ -160,7 +161,7 @@ def _texts_in_code_folder(
 
 
 def _has_text(file: Path, reading: ReadOptions) -> bool:
-    """Return True if the file yields a first chunk with these options, or False if it has none or raises KitError."""
+    """Start reading a file, and return True if it contains a document, or False if it has none or is unusable."""
     try:
         return next(DocumentReader(file, reading).chunks(), None) is not None
     except KitError:
@@ -179,14 +180,17 @@ def file_sizes(files: Sequence[Path]) -> list[int]:
 
 
 def is_hf_auxiliary_file(file: Path) -> bool:
-    """Return True for metadata and cached results that `datasets` wrote next to its Arrow files."""
+    """Return True for a metadata or cache file that Hugging Face `datasets` wrote next to its Arrow files."""
     if file.name in HF_METADATA_FILES:
         return any(file.parent.glob("*.arrow"))
     return file.name.startswith("cache-") and any((file.parent / name).is_file() for name in HF_METADATA_FILES)
 
 
 def hf_dataset_files(folder: Path) -> list[Path]:
-    """Return the data files of a `save_to_disk` dataset, [] for other folders, or raise UsageError if it has splits."""
+    """Return the data files of a Hugging Face `save_to_disk` folder, or [] for any other folder.
+
+    Raises UsageError if the dataset has splits, and KitError if its JSON metadata is unreadable.
+    """
     tables = (read_json(folder / HF_STATE_FILE) or {}).get("_data_files")
     splits = (read_json(folder / "dataset_dict.json") or {}).get("splits")
     if splits and not tables:
@@ -250,7 +254,7 @@ class SmallFilesReader:
         self._warnings: list[str] = []
 
     def chunks(self) -> Iterator[Chunk]:
-        """Yield ``(text, is_last)`` chunks, skipping unusable files, then raise UsageError if most were skipped."""
+        """Yield ``(text, ends a document)`` chunks, skipping unusable files, then raise UsageError if most were."""
         for file in small_text_files(self._folder, self._options):
             self._num_files += 1
             reader = DocumentReader(file, self._options)

@@ -35,7 +35,7 @@ class DocumentEncoder:
         Args:
             folder: The folder that contains ``tokenizer.json``.
             parse_special_tokens: Whether to encode special tokens in the input as such instead of as plain text.
-            end_token: Token appended to each document, or None to use the tokenizer's EOS token.
+            end_token: Token appended to each document: None for the tokenizer's EOS token, or "" for no extra token.
 
         Raises:
             UsageError: The tokenizer is missing or invalid, or its EOS token cannot be determined.
@@ -73,7 +73,9 @@ class DocumentEncoder:
         """The highest token ID plus one."""
 
     def encode(self, chunks: Iterable[Chunk]) -> Iterator[tuple[list[int], bool]]:
-        """Yield ``(tokens, ends a document)`` for each chunk or part of one, adding the BOS and EOS tokens.
+        """Yield ``(tokens, ends a document)`` for each chunk or part of one, adding BOS and EOS around documents.
+
+        With ``parse_special_tokens``, a boundary token that the text already contains is not added again.
 
         Chunks are split further if special tokens must be broken up. Raises KitError if the tokenizer rejects the text.
         """
@@ -126,10 +128,10 @@ class DocumentEncoder:
     # -- Document boundaries -------------------------------------------------------------------
 
     def _resolve_boundary_ids(self, folder: Path, end: str | None) -> tuple[list[int], list[int]]:
-        """Return the token IDs to add (before, after) each document, or raise UsageError if the end token is unknown.
+        """Register the BOS and EOS tokens as special, and return the IDs to add (before, after) each document.
 
-        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. Declared or
-        guessed BOS and EOS tokens are also registered as special tokens.
+        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. Raises
+        UsageError if the end token is unknown.
         """
         text = self._encode_short("a")
         with_special = self._encode_short("a", added=True)
@@ -165,6 +167,7 @@ class DocumentEncoder:
         return [] if number is None else [number]
 
     def _special_names(self) -> list[str]:
+        """Return the text of each of the tokenizer's special tokens."""
         return [token.content for token in self._tokenizer.get_added_tokens_decoder().values() if token.special]
 
     def _guess_eos_ids(self, folder: Path) -> list[int]:
@@ -202,7 +205,10 @@ def read_boundary_token_names(folder: Path) -> dict[str, str]:
 
 
 class TokenFileWriter:
-    """Writes NAME.bin and NAME.idx. The token file is complete only after `close` returns."""
+    """Tokenizes documents into NAME.bin, and writes the index NAME.idx when it is closed.
+
+    The token file is complete only after `close` returns.
+    """
 
     def __init__(self, name: Path, encoder: DocumentEncoder) -> None:
         """Choose the token dtype without opening any file. ``name`` is the output path without a suffix."""

@@ -31,7 +31,7 @@ WORD_PATTERN = re.compile(r"[^\W\d_]+|\d+")
 
 
 def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
-    """Train a tokenizer with at most ``size`` tokens, save it to ``folder``, and return its vocabulary size."""
+    """Train a byte-level BPE tokenizer of up to ``size`` tokens, save it to ``folder``, and return its actual size."""
     from tokenizers import ByteLevelBPETokenizer
     from tokenizers.processors import TemplateProcessing
 
@@ -49,7 +49,9 @@ def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
 
 
 def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: ReadOptions, echo: Echo) -> Path:
-    """Train or reuse a dataset's tokenizer and return its folder, or raise UsageError if it already uses another.
+    """Train a tokenizer in ``folder/tokenizer``, or reuse the one trained there, and return that directory.
+
+    Raises UsageError if the dataset was built with another tokenizer.
 
     A tokenizer is reused if it was trained here for the same ``size``. Otherwise, the dataset in ``folder`` must not
     contain token files yet, and training blocks until a worker process finishes.
@@ -103,7 +105,7 @@ def read_prefixes(files: Sequence[Path], reading: ReadOptions, share: int) -> It
 
 
 def chars_until_word_limit(texts: Iterable[str]) -> int:
-    """Return the number of characters read when the distinct words exceed the size limit, or 0 if they never do."""
+    """Return how many characters were read when the distinct words exceeded `MAX_UNIQUE_WORD_BYTES`, or 0 if never."""
     seen: set[str] = set()
     read = size = 0
     for text in texts:
