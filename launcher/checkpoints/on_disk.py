@@ -80,11 +80,9 @@ class _PickleStub:
 
     def __setitem__(self, key: Any, value: Any) -> None:
         """Discard the item."""
-        pass
 
     def append(self, value: Any) -> None:
         """Discard the value."""
-        pass
 
 
 class _MetadataStubUnpickler(pickle.Unpickler):
