@@ -114,7 +114,7 @@ def qualified_folder(assets: Path, model: str) -> Path:
     return assets / f"{owner or 'hub'}--{name}"
 
 
-def download_folder(assets: Path, model: str) -> Path:
+def model_folder_path(assets: Path, model: str) -> Path:
     """Return the path in ``assets`` at which a Hugging Face model is or would be stored, without creating it.
 
     The folder is ``NAME``, or ``OWNER--NAME`` if that exists or ``NAME`` contains another model.
@@ -127,7 +127,7 @@ def download_folder(assets: Path, model: str) -> Path:
 def weights_path_hint(location: str) -> str:
     """Return advice for a ``--from`` value that is not a weights folder, or "" if no common problem is detected."""
     path, name = Path(location), parse_hub_repo_id(location)
-    local_folder = download_folder(Path("outputs/assets"), name) if name else Path("outputs/assets", path.name)
+    local_folder = model_folder_path(Path("outputs/assets"), name) if name else Path("outputs/assets", path.name)
     download_command = f"`{LAUNCHER} assets --model {name or 'OWNER/NAME'} --weights`"
     if not path.exists() and has_safetensors(local_folder):
         return f"folder {location} does not exist; use --from {local_folder}"

@@ -3,7 +3,7 @@
 - `demo.py`: `launcher demo`
 - `doctor.py`: `launcher doctor`
 - `probe.py`: the part of `launcher doctor` that runs on the nodes
-- `own_torch.py`: tests torch and the network in the run's Python
+- `torch_probe.py`: tests torch and the network in the run's Python
 - `site_settings.py`: finds slurm.conf settings that weaken recovery
 - `drills.py`: `launcher drill`
 - `faults.py`: the faults that a drill can inject

@@ -236,7 +236,7 @@ def changes(commands: FakeRun) -> list[str]:
 def test_a_node_is_put_back_if_the_run_does_not_recover(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun
 ) -> None:
-    story = take_node_down(patience=0.0)
+    story = take_node_down(timeout_factor=0.0)
     assert [problem.partition(":")[0] for problem in story.problems] == ["not reached after 0 s"]
     assert changes(commands) == ["Reason=drill", "State=RESUME"]
 
@@ -308,7 +308,7 @@ def test_slurm_may_have_taken_the_node_back_by_itself(
     commands.on("scontrol", "update", "NodeName=w1", "State=RESUME", code=1, err="Invalid state")
     commands.on("sinfo", out=f"main*|w1|{state}|gpu:8\n")
 
-    story = take_node_down(patience=0.0)
+    story = take_node_down(timeout_factor=0.0)
 
     assert len(story.problems) == problems, story.problems
 

@@ -734,7 +734,7 @@ def test_a_separator_is_named_and_can_be_used(tmp_path: Path, monkeypatch: pytes
     lines.write_text("\n".join(json.dumps({"text": f"{story}<|end|>"}) for story in stories))
     assert "<|end|> occurs 20 times" in read(lines)[1][0]
     assert read(lines, separator="<|end|>") == (stories, [])
-    texts = DocumentReader(lines, meant={"<|end|>"})
+    texts = DocumentReader(lines, special_tokens={"<|end|>"})
     assert list(texts.chunks())
     assert list(texts.warnings()) == [], "the tokenizer has it"
 

@@ -67,11 +67,13 @@ NULL_TEXT_PATTERN = re.compile(r"\s*(?:nan|NaN|NaT|None|null|NULL|undefined|<NA>
 class DocumentReader:
     """Reads the documents of one text, JSON, CSV, Parquet or Arrow file, and collects warnings about them."""
 
-    def __init__(self, path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS, meant: Collection[str] = ()) -> None:
-        """Prepare to read ``path``. ``meant`` lists tokens that must not be reported as document separators."""
+    def __init__(
+        self, path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS, special_tokens: Collection[str] = ()
+    ) -> None:
+        """Prepare to read ``path``. The ``special_tokens`` are not reported as possible document separators."""
         self._path = path
         self._options = reading
-        self._special_tokens = meant
+        self._special_tokens = special_tokens
         self._reader = TextFileReader(path, reading.encoding)
         self._text_sample = io.StringIO()
         """The start of the concatenated documents, used to detect undeclared separators."""

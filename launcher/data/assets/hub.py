@@ -14,8 +14,8 @@ from launcher.checkpoints.hf_model import (
     HUB_URL_PATTERN,
     ORIGIN_FILE,
     RECIPE_MODEL_TYPES,
-    download_folder,
     has_safetensors,
+    model_folder_path,
     qualified_folder,
     read_origin,
     sizes_from_hf_config,
@@ -72,7 +72,7 @@ def download_model(model: str, assets: Path, *, weights: bool) -> Path:
     The folder is in ``assets`` and records the model that it came from. If the Hub is unreachable, a complete folder of
     unknown origin is returned with a warning.
     """
-    folder = download_folder(assets, model)
+    folder = model_folder_path(assets, model)
     with translate_hub_errors(model):
         files = list_repo_files(model)
         if files is not None and (missing := missing_files_problem(model, files, folder, weights=weights)):

@@ -285,7 +285,7 @@ class SmallFilesReader:
 
 
 def document_reader(
-    path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS, meant: Collection[str] = ()
+    path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS, special_tokens: Collection[str] = ()
 ) -> DocumentReader | SmallFilesReader:
     """Return a reader for one file, or for all small files in a folder. See `DocumentReader` for the arguments."""
-    return SmallFilesReader(path, reading) if path.is_dir() else DocumentReader(path, reading, meant)
+    return SmallFilesReader(path, reading) if path.is_dir() else DocumentReader(path, reading, special_tokens)

@@ -2,7 +2,7 @@
 
 Usage::
 
-    python own_torch.py BACKENDS RANKS NODES NODE
+    python torch_probe.py BACKENDS RANKS NODES NODE
 
 ``BACKENDS`` is a torch backend string: ``gloo``, ``nccl``, or ``cpu:gloo,cuda:nccl`` for both. The script only
 measures; it prints JSON lines or torch's error, which `launcher/tools/probe.py` forwards.
