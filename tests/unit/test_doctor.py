@@ -340,3 +340,11 @@ def has_ipv6() -> bool:
     with contextlib.suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
         return True
     return False
+
+
+@pytest.mark.parametrize(("parameters", "warnings"), [(0, ["model"]), (NODE["parameters"], [])])
+def test_a_skipped_model_check_is_a_warning(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, warnings: list[str]
+) -> None:
+    monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))
+    assert [result.check for result in doctor.check_training_config(settings) if result.status == WARNING] == warnings
