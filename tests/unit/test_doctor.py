@@ -348,3 +348,16 @@ def test_a_skipped_model_check_is_a_warning(
 ) -> None:
     monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))
     assert [result.check for result in doctor.check_training_config(settings) if result.status == WARNING] == warnings
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        ("the image lacks grain: run `make setup` in it", "make setup"),
+        ("the image has torchtitan 0.3.0, but the launcher needs 0.2.2; run `make setup` in it", "make setup"),
+        ("this image has torch 2.9.0, but the launcher needs 2.13 to 2.16; use another image", "correct `container`"),
+    ],
+)
+def test_advice_for_an_unsuitable_image(settings: Settings, error: str, advice: str) -> None:
+    chosen = settings.model_copy(update={"container": "nvcr.io#nvidia/pytorch:26.07-py3"})
+    assert advice in found(chosen, Cluster(f"error: {error}\n"))[f"the image {chosen.container}"].advice
