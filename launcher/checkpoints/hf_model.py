@@ -329,7 +329,7 @@ def check_shapes(entries: Mapping[str, TensorEntry], expected_shapes: Shapes) ->
 def sizes_from_hf_config(config: Mapping[str, Any]) -> Sizes:
     """Convert a ``config.json`` to ``[model.sizes]`` values, or raise ValueError if it is not a supported Llama.
 
-    A missing required size also raises ValueError. Most values are copied without checking their type or range.
+    A size that is missing, has the wrong type or is not positive also raises ValueError.
     """
     if config.get("model_type") != "llama":
         raise ValueError(f"the model type is {config.get('model_type')}, but only Llama is supported")
@@ -340,11 +340,18 @@ def sizes_from_hf_config(config: Mapping[str, Any]) -> Sizes:
         raise ValueError(f"the activation is {config['hidden_act']}, but torchtitan's Llama uses silu")
 
     try:
-        return _llama_sizes(config)
+        sizes = _llama_sizes(config)
     except KeyError as missing:
         raise ValueError(f"its config.json is missing {missing.args[0]}") from None
     except (TypeError, AttributeError, ZeroDivisionError) as error:
         raise ValueError(f"its config.json contains a size that is not a positive number ({error})") from None
+
+    for name, value in sizes.items():
+        types = (int, float) if name.startswith(("rope_", "norm_")) else (int,)
+        if not (value in (True, False) if name == "tied_embeddings" else type(value) in types and 0 < value < math.inf):
+            key = (HF_SIZE_KEYS | HF_ROPE_SCALING_KEYS).get(name, name)
+            raise ValueError(f"its config.json has an invalid {key}: {value!r}")
+    return sizes
 
 
 def _llama_sizes(config: Mapping[str, Any]) -> Sizes:

@@ -114,6 +114,11 @@ def test_another_model_is_refused_with_what_differs(tmp_path: Path) -> None:
         ({"hidden_act": "gelu"}, "the activation is gelu"),
         ({"num_attention_heads": 0}, "contains a size that is not a positive number"),
         ({"hidden_size": "2048"}, "contains a size that is not a positive number"),
+        ({"num_hidden_layers": -1}, "invalid num_hidden_layers: -1"),
+        ({"intermediate_size": 1.5}, "invalid intermediate_size: 1.5"),
+        ({"vocab_size": "128256"}, "invalid vocab_size: '128256'"),
+        ({"rms_norm_eps": float("nan")}, "invalid rms_norm_eps: nan"),
+        ({"tie_word_embeddings": "false"}, "invalid tie_word_embeddings: 'false'"),
     ],
 )
 def test_what_torchtitan_cannot_compute_is_refused(change: dict[str, Any], words: str) -> None:
