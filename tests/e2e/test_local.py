@@ -85,7 +85,7 @@ def test_a_new_run_goes_on_from_object_storage_with_the_same_result(
 ) -> None:
     """Though the bucket was away while the old one trained, who copies to it was lost, and so was its folder."""
     shell = shell.having({**bucket.environment, "TFT_STORAGE": f"s3://{NAME}/llama"})
-    bucket.after = lambda method, path: bucket.end() if method == "GET" and path.endswith("trial") else None
+    bucket.after = lambda method, path: bucket.end() if method == "DELETE" and path.endswith("trial") else None
     saves = ["--training.steps=6", "--checkpoint.enable", "--checkpoint.interval=3"]
     code = (
         "from launcher import submit\n"

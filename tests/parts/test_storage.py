@@ -152,6 +152,7 @@ def test_another_save_of_the_same_step_takes_the_place_of_the_first(bucket: Buck
 
 def test_a_run_is_refused_whose_bucket_does_not_take_its_checkpoints(bucket: Bucket) -> None:
     access.check_writable(f"s3://{NAME}/llama")
+    assert not bucket.files(), "the probe object is deleted"
     with pytest.raises(UsageError, match=r"s3://nobody/llama: .*bucket does not exist"):
         access.check_writable("s3://nobody/llama")
     access.require_unused_address(ADDRESS)
@@ -264,7 +265,10 @@ def test_a_bucket_that_replaces_no_object_can_be_used_twice() -> None:
             raise PermissionError("storage.objects.delete")
         there[name] = content
 
-    stand_in = SimpleNamespace(list=lambda name="": there, write=write, read=there.__getitem__)
+    def remove(name: str) -> None:
+        raise PermissionError("storage.objects.delete")
+
+    stand_in = SimpleNamespace(list=lambda name="": there, write=write, read=there.__getitem__, remove=remove)
     access.probe_access(stand_in, print)  # type: ignore[arg-type]
     access.probe_access(stand_in, print)  # type: ignore[arg-type]
     with pytest.raises(PermissionError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import queue
 import re
@@ -85,15 +86,13 @@ def check_writable(address: str) -> None:
 
 
 def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
-    """List a folder, write a probe object that stays there, and read it back, raising an error if access fails.
-
-    The object is not deleted because write permission does not imply delete permission.
-    """
+    """List a folder, then write, read back and try to delete a probe object, raising an error if access fails."""
     folder.list("checkpoint")  # Listing is a separate permission, and every upload requires it.
     try:
         _write_and_verify(folder, PROBE_OBJECT)
-    except Exception:  # Each storage client has different exception types.
-        if PROBE_OBJECT not in folder.list():
+    except Exception as error:  # Each storage client has different exception types.
+        # The object is missing if a concurrent probe deleted it.
+        if not isinstance(error, FileNotFoundError) and PROBE_OBJECT not in folder.list():
             raise
         # Google Cloud Storage requires delete permission to overwrite an object, and forbids overwriting while a
         # retention policy applies. Retry with a new name.
@@ -101,11 +100,13 @@ def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
 
 
 def _write_and_verify(folder: RemoteFolder, name: str) -> None:
-    """Write a small object and raise OSError if it reads back differently."""
+    """Write a small object, raise OSError if it reads back differently, and otherwise try to delete it."""
     content = b"The launcher writes this file to see whether it can write here.\n"
     folder.write(name, content)
     if folder.read(name) != content:
         raise OSError("the test object that was read back differs from what was written")
+    with contextlib.suppress(Exception):  # Write permission does not imply delete permission.
+        folder.remove(name)
 
 
 def read_remote_run(address: str) -> dict[str, Any]:
