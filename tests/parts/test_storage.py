@@ -379,3 +379,22 @@ def test_no_secret_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MY_SECRET", "hush-hush")
     error = OSError("GET /lake?X-Amz-Signature=abc123&x=1 by hush-hush: refused")
     assert format_storage_error(error) == "GET /lake?X-Amz-Signature=…&x=1 by …: refused"
+
+
+def test_a_failed_upload_of_the_config_file_is_retried(
+    bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run.config.write_text("[training]\n")
+    save(run, 5)
+    write = RemoteFolder.write
+
+    def reject_config(folder: RemoteFolder, name: str, content: bytes) -> None:
+        if name == "config.toml":
+            raise OSError("connection lost")
+        write(folder, name, content)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RemoteFolder, "write", reject_config)
+        assert not CheckpointUploader(run, ADDRESS).run()
+    assert CheckpointUploader(run, ADDRESS).run()
+    assert "llama/tft-50/config.toml" in bucket.files()

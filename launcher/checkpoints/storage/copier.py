@@ -179,9 +179,9 @@ class CheckpointUploader:
         """
         manifest = self._run.manifest_path.read_bytes()
         if "run.json" not in storage.list():
-            storage.write("run.json", manifest)
             if self._run.config.is_file():
                 storage.write("config.toml", self._run.config.read_bytes())
+            storage.write("run.json", manifest)  # Written last, so that a retry also uploads the config file.
         elif storage.read("run.json") != manifest:
             raise UsageError(f"{storage.address} contains checkpoints from another run with the same name")
 
