@@ -136,8 +136,10 @@ def describe_dataset_change(config: Any, before: Sequence[Mapping[str, Any]], *,
 
 
 def _format_epochs(dataset: Mapping[str, Any], tokens: int) -> str:
-    """Format how many times a dataset will have been read after ``tokens`` more tokens of the mix."""
+    """Format the epochs of a dataset after ``tokens`` more tokens of the mix, as a percentage if less than one."""
     epochs = (dataset["read"] + tokens * dataset["share"]) / dataset["tokens"]
+    if epochs < 1:
+        return f"{'less than 0.1%' if epochs < 0.001 else f'{epochs:.1%}'} of {dataset['name']}"
     digits = 0 if epochs >= 10 else 2
     return f"{dataset['name']} {epochs:,.{digits}f} times"
 

@@ -220,3 +220,10 @@ def test_what_a_phase_reads_is_known(run: RunDir) -> None:
 def test_phases_are_not_written_by_hand() -> None:
     with pytest.raises(ValueError, match="is set by `submit --resume`"):
         phases.parse_phases("[3]")
+
+
+@pytest.mark.parametrize(
+    ("tokens", "text"), [(1, "less than 0.1% of debug"), (40, "0.4% of debug"), (15_000, "debug 1.50 times")]
+)
+def test_less_than_an_epoch_is_a_percentage(tokens: int, text: str) -> None:
+    assert phases._format_epochs({"name": "debug", "read": 0, "share": 1.0, "tokens": 10_000}, tokens) == text
