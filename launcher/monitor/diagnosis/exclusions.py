@@ -43,9 +43,8 @@ def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
     ]
     unhealthy = [*snapshot.state.avoided_nodes.items(), *group.vacated_nodes.items()]
     bad = [node for node, t in unhealthy if snapshot.now - t < BAD_NODE_WINDOW_SECONDS] + lost_often
-    if (
-        not snapshot.slurm.nodes
-    ):  # PrivateData=nodes: the number of spare nodes is unknown, so exclude as few as possible
+    # With PrivateData=nodes, the number of spare nodes is unknown, so exclude as few as possible.
+    if not snapshot.slurm.nodes:
         return sorted({*bad} & {*group.nodes})
     current_nodes_first = sorted(dict.fromkeys(bad), key=lambda node: node not in group.nodes)
     return sorted(current_nodes_first[: count_spare_nodes(snapshot)])
@@ -92,7 +91,7 @@ def count_spare_nodes(snapshot: Snapshot) -> int:
 
 
 def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved: bool) -> list[Node]:
-    """Return the nodes that could host the groups now running on ``used``, including usable nodes in ``used``.
+    """Return the nodes that are up and match the partition, GPUs and reservation of ``used``, including its own.
 
     A node qualifies if it is up and has the same GPU type and enough GPUs. A run in a reservation (``is_reserved``) can
     move only to reserved nodes, and any other run only to unreserved nodes.

@@ -13,7 +13,7 @@ POSSIBLE_NETWORK_CAUSES = (Cause.CRASH, Cause.HANG, Cause.UNKNOWN)
 
 
 def suggest_fallback(manifest: Manifest, cause: Cause) -> str:
-    """Return advice for a run that failed with ``cause``, or an empty string if no fallback applies."""
+    """Return advice to try a simpler setup (TCP, one group) after a possible network failure, or an empty string."""
     if manifest.kind.is_user_code or cause not in POSSIBLE_NETWORK_CAUSES:
         return ""
     is_on_gpus = manifest.hardware.get("device", "cuda") == "cuda"

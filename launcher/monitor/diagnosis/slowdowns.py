@@ -84,7 +84,7 @@ class TimingSample:
 
     @property
     def step(self) -> float:
-        """Step time in seconds, excluding checkpoint saves."""
+        """The step time in seconds without saves: the slowest group's local work plus the gradient exchange."""
         return max(timing.local_seconds for timing in self.groups.values()) + self.exchange
 
     def relative_delay(self, replica: int) -> float:
@@ -203,7 +203,7 @@ class SlowSaveDetector:
     """Start time and duration in seconds of the latest saves."""
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> Slowdown | None:
-        """Record a save, and return a `Slowdown` if the latest saves are slow, otherwise None."""
+        """Record a save and update the baseline, then return a `Slowdown` if the last three were slow, or None."""
         self.recent_saves.append((t, seconds))
         durations = [seconds for _, seconds in self.recent_saves][-SAVE_WINDOW:]
         before = self.baseline_seconds
@@ -224,7 +224,7 @@ class SlowSaveDetector:
 
 @dataclass(slots=True)
 class SlowdownDetector:
-    """Compares a run's speed with its first hour, using a bounded amount of memory."""
+    """Detects steps and checkpoint saves that are slower than earlier in the run, and finds the phase and group."""
 
     step_slowdown: Slowdown | None = None
     """The current slowdown of ordinary steps, if any."""
@@ -246,13 +246,13 @@ class SlowdownDetector:
     """Baseline samples for each set of replica groups, with the most recently used set last."""
 
     def has_baseline(self, part: str) -> bool:
-        """Return True if there is a baseline for this phase yet."""
+        """Return True if enough saves (for ``part="save"``) or else steps were measured to detect a slowdown."""
         if part == "save":
             return self.saves.baseline_seconds < math.inf
         return len(self._baselines.get(self._members, ())) >= RECENT_SAMPLES
 
     def reportable_slowdowns(self, now: float) -> list[Slowdown]:
-        """Return the current slowdowns, omitting those without a responsible group until their grace period ends."""
+        """Return the current slowdowns, omitting one that no single group causes during its first 30 minutes."""
         slowdowns = [each for each in (self.step_slowdown, self.save_slowdown) if each is not None]
         return [
             each for each in slowdowns if each.replica is not None or now - each.since > GLOBAL_SLOWDOWN_GRACE_SECONDS
@@ -263,7 +263,7 @@ class SlowdownDetector:
         self.save_slowdown = self.saves.record_save(t, seconds, replica, host)
 
     def record_timing(self, t: float, replica: int, rank: int, timing: StepTimeSample, members: Iterable[int]) -> None:
-        """Record a rank's latest step timing, and update `step_slowdown` when a sample is due.
+        """Record a rank's step timing and periodically update `step_slowdown`, starting over if ``members`` changed.
 
         ``members`` are the replica groups that currently train together.
         """
@@ -308,7 +308,7 @@ class SlowdownDetector:
                 self._recent_samples.clear()  # Keep the slow samples out of the baseline.
 
     def _detect_slowdown(self, baseline: Sequence[TimingSample]) -> Slowdown | None:
-        """Return the slowdown that persists across the recent samples, or None.
+        """Return the most specific slowdown that the recent samples consistently show against ``baseline``, or None.
 
         A known slowdown of one group remains in effect until its median drops to half the threshold.
         """

@@ -28,7 +28,7 @@ def format_time(t: float, *, date: bool = False) -> str:
 
 
 def format_duration(value: float) -> str:
-    """Format a duration in seconds, using its two most significant units if it is a minute or longer."""
+    """Format seconds as in ``4.2 s``, ``3 min 05 s``, ``2 h 10 min`` or ``3 d 04 h``. Negative values count as 0."""
     if value < 59.95:
         return f"{max(0.0, value):.1f} s"
 

@@ -63,7 +63,7 @@ def failure_metrics(state: RunState, now: float | None = None) -> dict[str, floa
 
 
 def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | None:
-    """Return the mean seconds per step phase across ``groups``, or None if unmeasured."""
+    """Return the mean seconds per step phase over each group's slowest-reading rank, or None if none has reported."""
     # Use the rank that reads longest: the other ranks of its group measure their wait for it as compute time.
     measured = [
         max(group.latest_attempt.step_times_by_rank.values(), key=itemgetter("read"))
@@ -132,6 +132,7 @@ def run_to_json(state: RunState, findings: Sequence[Finding]) -> dict[str, Any]:
 
 
 def _group_to_json(group: GroupStatus) -> dict[str, Any]:
+    """Return a group's ID, state, step, failed commits, attempts and step time breakdown for ``monitor --json``."""
     return {
         "id": group.replica,
         "state": group.state.value,
@@ -143,7 +144,7 @@ def _group_to_json(group: GroupStatus) -> dict[str, Any]:
 
 
 def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
-    """Return an incident as a JSON object, listing undetermined fields under ``unknown``.
+    """Return a failure's cause, timeline and cost as a JSON object that lists undetermined fields in ``unknown``.
 
     Such fields are set to None, except for ``first_sign``.
     """
@@ -162,7 +163,7 @@ def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
 
 
 def exported_metrics(state: RunState, findings: Sequence[Finding]) -> dict[str, float]:
-    """Return the metrics for W&B and Prometheus by name, omitting those not measured yet."""
+    """Return the known metrics for W&B and Prometheus by name, with a speed of 0 while the training is stalled."""
     failures = [incident for incident in state.incidents if not incident.is_planned]
     values = {
         "quorum_members": len(state.active_replicas),

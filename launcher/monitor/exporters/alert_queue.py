@@ -24,7 +24,7 @@ from pathlib import Path
 from launcher.common.locks import acquire_lock
 from launcher.monitor.exporters.event_commands import run_alert_command
 
-#: Minimum time between the exit of one command and the start of the next.
+#: Pause between the exit of one command (or `SLOW_COMMAND_SECONDS` after its start) and the start of the next.
 INTERVAL_SECONDS = 1.0
 #: Time after which the next alert is sent even though the previous command is still running.
 SLOW_COMMAND_SECONDS = 5.0
@@ -74,7 +74,7 @@ def send_all(
 
 
 def main() -> None:
-    """Wait for earlier batches, send the batch given as JSON on stdin, and exit with the first nonzero exit code."""
+    """Wait up to 5 minutes for earlier batches, send the alerts from stdin, and exit with the first failing code."""
     request = json.load(sys.stdin)
     lock_path = Path(request["lock"])  # Its modification time records when the previous batch ended.
     with ThreadPoolExecutor(len(request["alerts"])) as pool:

@@ -39,7 +39,7 @@ def open_exporters(
     is_guardian: bool = False,
     cause_timeout: float = CAUSE_TIMEOUT_SECONDS,
 ) -> Iterator[PublishCallback]:
-    """Open the exporters of a started run, and yield a callback that publishes its metrics and new alerts.
+    """Open Prometheus, W&B and ``--on-alert`` as configured, and yield a callback that sends metrics and new alerts.
 
     Args:
         prometheus: ``[ADDRESS:]PORT`` on which to serve metrics, or empty to disable Prometheus.
@@ -57,7 +57,7 @@ def open_exporters(
         known: set[str] = set()
 
         def publish(state: RunState, findings: Sequence[Finding]) -> None:
-            """Publish the metrics and the alerts that were absent at the previous call."""
+            """Send the current metrics, and the alerts that were absent at the previous call, to the open exporters."""
             nonlocal known
             current = {alert.key: alert for alert in collect_alerts(state, findings, cause_timeout)}
             new = [alert for key, alert in current.items() if key not in known]
@@ -75,14 +75,14 @@ def open_exporters(
 
 @contextlib.contextmanager
 def export_in_background(run: RunDir) -> Iterator[None]:
-    """Send a run's alerts and W&B metrics from a background thread while the context is open and no guardian exists.
+    """Run ``--on-alert`` and log to W&B from a thread while the context is open, unless the run has a guardian log.
 
     Slurm is not queried. The first poll happens on entry, and reports the failure that ended the previous attempt.
     """
     with Watcher.for_run(run) as watcher, open_exporters(run, "", print, is_guardian=True, cause_timeout=0) as send:
 
         def poll(*, is_last: bool) -> None:
-            """Read new events, and publish the alerts and metrics unless a guardian log exists."""
+            """Read new events, and publish alerts and metrics unless a guardian has ever started for the run."""
             watcher.poll(final=is_last)
             if not exists_in_listing(guardian_log_path(run)):
                 send(watcher.state, watcher.findings())
@@ -101,7 +101,10 @@ def export_in_background(run: RunDir) -> Iterator[None]:
 def collect_alerts(
     state: RunState, findings: Sequence[Finding], cause_timeout: float = CAUSE_TIMEOUT_SECONDS
 ) -> list[Finding]:
-    """Return the current alerts: recent unplanned losses, followed by all findings."""
+    """Return a warning for each recent, unrecovered failure of a group or the lighthouse, followed by ``findings``.
+
+    A failure whose cause is unknown is omitted for its first ``cause_timeout`` seconds.
+    """
     losses = [
         warning(
             kind=incident.kind, replica=incident.replica, message=f"{incident.name_with_nodes} is lost: {incident.why}"

@@ -1,7 +1,8 @@
 """Run user commands on alerts, and after each checkpoint (for example, to evaluate or upload the model).
 
-The guardian starts the commands on the lighthouse's machine. They run as separate processes, so they cannot disrupt the
-run and they outlive it. After-checkpoint commands run one at a time and have no timeout. Alerts are paced by
+The guardian starts the commands on its own machine. Without a guardian, `export_in_background` sends the alerts from
+inside the job. The commands run in separate sessions, so they can outlive the process that started them.
+After-checkpoint commands have no timeout, and run one at a time if the file system supports locks. Alerts are paced by
 ``alert_queue.py``.
 """
 
@@ -41,6 +42,7 @@ class AfterCheckpointHook:
     """Runs the user's ``--after-checkpoint`` command for each new checkpoint."""
 
     def __init__(self, run: RunDir) -> None:
+        """Prepare to run the command for the checkpoints of ``run``, without starting anything or touching the disk."""
         self._run = run
         self._folder = run.path / "after-checkpoint"
         self._seen_steps: set[int] = set()
@@ -67,7 +69,7 @@ class AfterCheckpointHook:
                 yield f"{what}: see {self._log_path(step)}"
 
     def _start(self, step: int, checkpoint: Path) -> None:
-        """Start the command in the background, unless it is unset, running or finished, or the checkpoint is gone."""
+        """Start the command with a log file, unless it is unset, running or done, or the checkpoint is gone."""
         command = self._run.manifest().after_checkpoint
         if not command or not checkpoint.exists():  # The checkpoint may have been deleted in the meantime.
             return
@@ -75,9 +77,8 @@ class AfterCheckpointHook:
         self._folder.mkdir(exist_ok=True)
         mark = self._folder / f"step-{step}.unfinished"  # Removed when the command exits.
         has_ended = self._log_path(step).exists() and not mark.exists()
-        if (
-            has_ended or (lock := acquire_lock(mark)) is None
-        ):  # The lock is held if an earlier guardian's command is running.
+        # The lock is held if an earlier guardian's command is running.
+        if has_ended or (lock := acquire_lock(mark)) is None:
             return
 
         with lock, self._log_path(step).open("a") as log:
@@ -89,7 +90,7 @@ class AfterCheckpointHook:
 
 
 class AlertHook:
-    """Runs the user's ``--on-alert`` command for each alert."""
+    """Runs the user's ``--on-alert`` command for each alert in the background, and records delivery failures."""
 
     def __init__(self, run: RunDir) -> None:
         """Read the alert command from the run's manifest."""
@@ -125,7 +126,7 @@ class AlertHook:
             self._running[process] = len(batch)
 
     def _reap_senders(self) -> None:
-        """Reap finished senders, and append an event whenever the delivery status changes."""
+        """Reap the sender processes that exited, and log an ``on_alert`` event if the delivery status changed."""
         ended = [process for process in self._running if process.poll() is not None]
         for process in ended:
             del self._running[process]
@@ -157,7 +158,7 @@ def send_test_alert(command: str) -> str:
 
 
 def run_alert_command(command: str, variables: Mapping[str, str], timeout: int) -> tuple[int, str]:
-    """Run the alert command in a shell, killing it after ``timeout`` seconds, and return ``(exit code, output)``."""
+    """Run a shell command with extra environment ``variables``, kill it on timeout, and return its code and output."""
     with open_memory_file() as log:
         code = _spawn_command(command, log, variables, seconds=timeout).wait()
         log.seek(0)
@@ -187,7 +188,7 @@ def _spawn_command(
     lock: Lock | None = None,
     seconds: int = 0,
 ) -> subprocess.Popen[bytes]:
-    """Start a user's shell command in a new session, with `main` as its wrapper, and return without waiting.
+    """Start a user's shell command at low priority in a new session, writing to ``log``, and return without waiting.
 
     Args:
         variables: Environment variables that describe the checkpoint or alert.
@@ -207,9 +208,10 @@ def _spawn_command(
 
 
 def main() -> None:
-    """Run the shell command for `_spawn_command` at low priority, remove its mark file, and exit with its exit code.
+    """Run the shell command in argv at low priority, with any lock and timeout, delete its marker file, and exit.
 
-    A command with a mark first waits for the lock of the mark's directory. A timeout kills the whole process group.
+    This is the wrapper that `_spawn_command` starts, and it exits with the command's exit code. A command with a marker
+    file first waits for the lock of that file's directory. A timeout kills the whole process group.
     """
     mark, seconds, command = sys.argv[1:]
     os.nice(10)

@@ -22,12 +22,14 @@ MAX_SUBJECT_LENGTH = 30
 
 
 class WandbSender:
-    """Logs to the monitor's W&B run, which is in the same W&B group as the replica groups.
+    """Sends a run's metrics and alerts to a separate W&B run, if no other monitor of the run is doing so.
 
+    That W&B run is in the same W&B group as those of the replica groups.
     A lock file ensures that only one of a run's monitors, including the guardian, logs at a time.
     """
 
     def __init__(self, run: RunDir, echo: Callable[[str], object]) -> None:
+        """Prepare the sender without contacting W&B, which `publish` does. ``echo`` receives error messages."""
         self._run = run
         self._echo = echo
         self._stack = contextlib.ExitStack()
@@ -38,9 +40,9 @@ class WandbSender:
         self._has_failed = False
 
     def publish(self, state: RunState, findings: Sequence[Finding], new: Sequence[Finding]) -> None:
-        """Send critical alerts and replica losses from ``new`` and any due metrics, if this monitor gets the lock.
+        """If this monitor gets the lock, start the W&B run and send due metrics and new critical or loss alerts.
 
-        The first call that gets the lock starts the W&B run. Without the lock, the alerts are dropped.
+        Each call tries to take the run's W&B lock file. While another monitor holds it, the alerts are dropped.
         """
         self._wandb = self._wandb or self._try_start_run()
         if self._wandb is None:
@@ -64,7 +66,7 @@ class WandbSender:
             self._wandb.log(row, int(self._logged_at - self._run_created_at))
 
     def _try_start_run(self) -> WandbRun | None:
-        """Take the lock, set W&B's environment defaults and start the W&B run, or return None without the lock.
+        """Take the W&B lock, set defaults in ``os.environ`` and start the W&B run, or return None without the lock.
 
         `publish` keeps retrying, because the monitor that holds the lock may exit.
         """

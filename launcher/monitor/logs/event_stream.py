@@ -27,7 +27,7 @@ class LogFile:
     def __init__(
         self, path: Path, reader: LighthouseLogParser | TextLogParser | None = None, clock_offset: float | None = None
     ) -> None:
-        """Prepare to read the file incrementally.
+        """Prepare to parse ``path`` with ``reader`` (as JSON events if None), subtracting ``clock_offset`` from times.
 
         Args:
             reader: The parser for a text log, or None if the file contains JSON events.
@@ -42,7 +42,7 @@ class LogFile:
         self._lines = LineReader(path, is_static=clock_offset is not None)
 
     def events(self, read_errors: dict[str, str]) -> Iterator[Event]:
-        """Yield the events in new, complete lines. A read error is stored in ``read_errors`` instead of raised."""
+        """Read on and yield new events, thinning out old routine ones, and store any read error in ``read_errors``."""
         try:
             for data, is_past in self._lines.read_blocks():
                 events = self.reader.read(data) if self.reader else read_events(data, is_past=is_past)
@@ -60,6 +60,7 @@ class EventSource:
     """A set of log files that are read together as one event stream."""
 
     def __init__(self, logs: Sequence[LogFile] = ()) -> None:
+        """Prepare to read ``logs``, without opening them yet."""
         self.read_errors: dict[str, str] = {}
         """Error messages from the latest read, keyed by path."""
         self.clock_offsets: Mapping[Path, float] = {}
@@ -88,22 +89,23 @@ class EventSource:
             )
 
     def _discover_files(self) -> None:
-        """Update the list of log files. Subclasses override this hook, which runs before each read."""
+        """Do nothing. Subclasses override this hook to update the list of log files before each read."""
 
     def _validate_files(self) -> None:
-        """Check that the logs had the expected content. Subclasses override this hook, which runs after each read."""
+        """Do nothing. Subclasses override this hook to check the content of the logs after each read."""
 
 
 # -- Run directories -------------------------------------------------------------------------
 
 
 class RunDirSource(EventSource):
-    """The log files in a run directory.
+    """Reads the logs in a run directory as one event stream, picking up new files on each read.
 
     Files are found by listing the directory, because a network file system can cache a failed lookup for a minute.
     """
 
     def __init__(self, folder: Path) -> None:
+        """Prepare to read the logs in ``folder``, which is not listed until the first read."""
         super().__init__()
         self._folder = folder
         self._has_listed = False
@@ -128,7 +130,7 @@ class RunDirSource(EventSource):
 
 
 def _log_sort_key(name: str) -> tuple[int, str, bool]:
-    """Return a key that sorts log names by their numbers, with rotated parts before the current file."""
+    """Return a key that sorts log names by length, then alphabetically, with rotated parts before the current file."""
     base_name = unrotated_name(name)
     return len(base_name), base_name, name == base_name
 

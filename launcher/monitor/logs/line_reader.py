@@ -55,7 +55,7 @@ def read_lines_reversed(file: IO[bytes]) -> Iterator[bytes]:
 
 
 class LineReader:
-    """Reads one log file and tracks the position between reads."""
+    """Reads the new lines of a growing, rotated or compressed log file, and strips log collectors' prefixes."""
 
     def __init__(self, path: Path, *, is_static: bool = False) -> None:
         """Prepare to read ``path``, checking for reversed line order (as in an export) only if ``is_static`` is set."""
@@ -71,9 +71,9 @@ class LineReader:
         """None until the first read."""
 
     def read_blocks(self) -> Iterator[tuple[bytes, bool]]:
-        """Yield ``(lines, is_past)`` for each block of new, complete lines, with collector prefixes removed.
+        """Read on, and yield ``(complete lines without prefixes, whether they are old history)`` block by block.
 
-        ``is_past`` is True if the block is not near the end of the file, or if the file had to be converted (see
+        A block counts as old history if it is not near the end of the file, or if the file had to be converted (see
         `_read_converted_lines`). Raises OSError if the file cannot be read.
         """
         if self._strip_prefixes is None:
@@ -94,7 +94,7 @@ class LineReader:
                 self._read_size *= 16  # With many replica groups, one line can be a megabyte long.
 
     def _read_chunk(self) -> tuple[bytes, int]:
-        """Return ``(next chunk, file size)``, restarting from the top if the file was replaced or truncated."""
+        """Return ``(bytes at the current offset, file size)``, resetting the offset if the file was replaced or cut."""
         with self._path.open("rb", buffering=0) as file:
             stat = os.fstat(file.fileno())
             was_replaced = self._inode not in (None, stat.st_ino) or stat.st_size < self._offset
@@ -104,7 +104,7 @@ class LineReader:
             return os.pread(file.fileno(), self._read_size, self._offset), stat.st_size
 
     def _read_converted_lines(self) -> Iterator[bytes]:
-        """Yield a compressed, UTF-16 or reversed file as blocks of plain lines, and nothing for a plain file.
+        """Yield a compressed, UTF-16 or reversed file as plain lines and mark it as read, or else yield nothing.
 
         Such a file is assumed not to grow, so it is read only once.
         """

@@ -24,7 +24,7 @@ IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0
 
 
 def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> ClusterStatus:
-    """Query Slurm, probe the run's lighthouse and check for a full disk, returning errors in the result.
+    """Query Slurm, contact the lighthouse and test the disk with a temporary file, returning errors in the result.
 
     Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node data uses
     `NODE_CACHE_SECONDS` instead. A failed query is reported in the result's ``problem`` field.
@@ -86,7 +86,7 @@ def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
 
 
 def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield an event when a lost group's node is down or not responding, unless that is already recorded."""
+    """Yield a ``node`` event for each unrecovered group with a down or unresponsive node, unless that is known."""
     for incident in state.recent_incidents:
         nodes = [status.nodes[name] for name in incident.nodes if name in status.nodes]
         bad_node = next((node for node in nodes if not (node.is_up and node.is_responding)), None)

@@ -17,11 +17,11 @@ from launcher.monitor.logs.event_stream import EventSource, LogFile, is_event_lo
 from launcher.monitor.logs.line_reader import LineReader
 from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TRAINING_PATTERNS, TextLogParser
 
-#: Matches somewhere in every torchft log and every event file.
+#: Text that identifies the first block of a file as a torchft log or an event file.
 _TORCHFT_MARKER = re.compile(rb'torchft|should_commit=|^\{"t":')
-#: Matches only the output of a lighthouse or its supervisor.
+#: Text that identifies the output of a lighthouse or its supervisor.
 _LIGHTHOUSE_MARKER = re.compile(rb'torchft::lighthouse\]|Quorum! Quorum \{|"kind":"(?:membership|listening)"')
-#: Matches only the output of a trainer.
+#: Text that identifies the output of a trainer.
 _TRAINER_MARKER = re.compile(rb"should_commit=|\[titan\]|torchft.manager|torchft::manager")
 
 #: Maximum number of steps or quorums that are compared per log, and minimum number of steps that must match the
@@ -37,7 +37,7 @@ _JOINED = re.compile(rb"reconfiguring for quorum_id=(\d{1,15})")
 
 
 class StandaloneLogSource(EventSource):
-    """Individual lighthouse and replica group logs from any torchft training job.
+    """Reads the given lighthouse and trainer logs of any torchft job as one event stream, correcting clock offsets.
 
     Files are classified by content, because users mix up the arguments and one file may contain both kinds of output.
     """
@@ -71,14 +71,14 @@ class StandaloneLogSource(EventSource):
         self.clock_offsets = offsets
 
     def read_new_events(self, *, final: bool) -> Iterator[Event]:
-        """Yield the new events and, unless ``final`` is set, changes in the lighthouse's shortage of groups."""
+        """Yield the new events and, unless ``final`` is set, any change in a wait for ``--min_replicas`` groups."""
         yield from super().read_new_events(final=final)
         for log in self._logs:
             if isinstance(log.reader, LighthouseLogParser) and not final:
                 yield from log.reader.shortage_changes()
 
     def _validate_files(self) -> None:
-        """Record logs without events, as read errors if no file looks like torchft output.
+        """List logs without events in ``logs_without_events``, or in ``read_errors`` if no file is torchft output.
 
         This keeps unrelated files from looking like a healthy run.
         """
@@ -137,14 +137,14 @@ def _median_offsets(
 
 
 def _first_number_times(paths: Sequence[Path], pattern: re.Pattern[bytes]) -> dict[Path, dict[int, float]]:
-    """Read each log and map its first `MAX_CLOCK_SAMPLES` matches of ``pattern`` (steps or quorum IDs) to times."""
+    """Read each log and map the first steps or quorum IDs that ``pattern`` captures to the times of their lines."""
     return {path: dict(islice(_scan_numbers(path, pattern), MAX_CLOCK_SAMPLES)) for path in paths}
 
 
 def _lighthouse_times(
     lighthouses: Sequence[Path], times_by_log: Mapping[Path, Mapping[int, float]], pattern: bytes, offset: int = 0
 ) -> dict[int, float]:
-    """Map each number in ``times_by_log`` to the time of the first quorum line that contains it plus ``offset``."""
+    """Read the lighthouse logs, and map each step or quorum ID to when a quorum first showed it plus ``offset``."""
     wanted = {number + offset for times in times_by_log.values() for number in times}
     first_times: dict[int, float] = {}
     for path in lighthouses if wanted else ():

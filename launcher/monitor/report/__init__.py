@@ -18,9 +18,9 @@ __all__ = ["RunHistory", "read_history", "render_html", "write_report"]
 
 
 def write_report(run: RunDir) -> Path:
-    """Read a run's logs, query Slurm, write the HTML report, and return its path.
+    """Read the logs, query Slurm, write the HTML report to the run (or else current) directory, and return its path.
 
-    The report goes to the current directory if the run directory is not writable.
+    The current directory is used if the run directory is not writable. An existing report is overwritten.
     """
     path = run.report if os.access(run.path, os.W_OK) else Path(f"{run.name}.html")
     write_atomic(path, render_html(read_history(run)))

@@ -14,7 +14,7 @@ from launcher.wandb_run import sanitize_wandb_env
 
 
 class Chart(NamedTuple):
-    """One panel. Metrics that start with ``tft/`` come from the monitor, the others from the ranks."""
+    """The title and the x and y metrics of a W&B line plot. Metrics that start with ``tft/`` come from the monitor."""
 
     title: str
     y: str
@@ -63,9 +63,10 @@ CHARTS = {
 
 
 def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> str:
-    """Save a new workspace on the W&B server and return its URL, or raise KitError or UsageError.
+    """Normalize the ``WANDB_`` variables, save a new workspace of charts on the W&B server, and return its URL.
 
     It shows the named run with one line per replica group or, if ``run`` is empty, all runs with one line each.
+    Raises UsageError without a W&B entity, and KitError if wandb is missing or the workspace cannot be saved.
     """
     sanitize_wandb_env()
     entity = entity or os.getenv("WANDB_TEAM") or os.getenv("WANDB_ENTITY") or ""

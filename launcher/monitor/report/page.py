@@ -34,7 +34,7 @@ MAX_THROUGHPUT_POINTS = 100
 
 
 def render_html(history: RunHistory) -> str:
-    """Render the report. All text is HTML-escaped, because it may come from a log."""
+    """Return the run's report as a self-contained HTML page with plots, escaping text that may come from a log."""
     state = history.state
     group_incidents = [incident for incident in state.incidents if incident.replica is not None]
     outage_times = [(incident.first_sign, incident.recovered_at or history.end) for incident in group_incidents]
@@ -70,6 +70,7 @@ def _load_template() -> jinja2.Template:
     """Load the report template, configured to sanitize and HTML-escape the strings that it prints."""
 
     def finalize(value: Any) -> Any:
+        """Strip control codes from a plain string and truncate it, and return other values unchanged."""
         return sanitize_text(value) if type(value) is str else value
 
     environment = jinja2.Environment(
@@ -136,7 +137,7 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
 
 
 def median_startup_phases(state: RunState) -> dict[str, float]:
-    """Return the seconds per startup phase of the median recovery or, without any, of the median latest attempt."""
+    """Return the seconds per startup phase of the median-length recovery, or else of the median group's last start."""
     recoveries = [
         {"waiting for the restart": max(0.0, incident.started_at - incident.first_sign), **incident.startup_phases}
         for incident in state.incidents

@@ -129,6 +129,7 @@ def _draw_bars(axes: Axes, lanes: Mapping[int, Sequence[ActivitySpan]], label_in
 
 
 def _draw_throughput(axes: Axes, unit: str, speeds: Sequence[tuple[float, float]]) -> None:
+    """Draw ``speeds``, pairs of Unix time and throughput, as a filled step curve titled ``unit``."""
     times = [t / DAY_SECONDS for t, _ in speeds]
     values = [value for _, value in speeds]
     axes.fill_between(times, values, step="pre", color=COLORS["curve"], alpha=0.25, linewidth=0)
@@ -140,6 +141,7 @@ def _draw_throughput(axes: Axes, unit: str, speeds: Sequence[tuple[float, float]
 
 
 def _shade_outages(axes: Axes, outages: Sequence[tuple[float, float]]) -> None:
+    """Shade each ``(start, end)`` range of the x axis over the plot's full height."""
     axes.broken_barh(
         [(start, end - start) for start, end in outages],
         (0.0, 1.0),

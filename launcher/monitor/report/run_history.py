@@ -42,7 +42,7 @@ class ActivitySpan(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunHistory:
-    """A run's latest state and its history. Times are in Unix seconds."""
+    """The data of a report: a run's final state, problems, losses, steps, checkpoints and group activity over time."""
 
     state: RunState
     findings: Sequence[Finding]
@@ -59,7 +59,7 @@ class RunHistory:
 
 
 def read_history(run: RunDir) -> RunHistory:
-    """Read all of a run's events, query Slurm and list its checkpoints."""
+    """Replay a run's logs, query Slurm and the lighthouse, and list its checkpoints to collect the report's data."""
     recorder = _HistoryRecorder()
     with Watcher.for_run(run, Slurm()) as watcher:
         watcher.on_event = recorder.record_event
@@ -96,7 +96,7 @@ def _checkpoints_by_location(run: RunDir) -> dict[str, list[int]]:
 
 @dataclass(slots=True)
 class _HistoryRecorder:
-    """Records the past values that `RunState` does not keep."""
+    """Collects the losses, step times and group activity changes over a whole run, for the report's plots."""
 
     losses: dict[int, float] = field(default_factory=dict)
     validation: dict[str, dict[int, float]] = field(default_factory=dict)
@@ -125,7 +125,7 @@ class _HistoryRecorder:
 
 
 def _activity_label(state: RunState, replica: int) -> str:
-    """Return the report's label for a replica group's current activity."""
+    """Return "waiting", "healing", "training", "validating" or "lost" for a group, or an empty string if it is done."""
     group = state.group(replica)
     incident = state.unresolved_incident(replica)
     if group.state is GroupState.LOST and incident is not None and incident.is_planned:

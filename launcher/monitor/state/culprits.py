@@ -50,6 +50,7 @@ class Culprit:
 
     @classmethod
     def from_event(cls, event: Event) -> Self:
+        """Build the culprit from a ``hang`` or ``held_up`` event, using -1 or an empty string for missing fields."""
         return cls(
             text=event.get("text", ""),
             rank=event.get("rank", -1),

@@ -32,7 +32,7 @@ ACTIONS = {
 
 
 class GuardianAction(NamedTuple):
-    """An action that the guardian has chosen for one replica group, with its reason."""
+    """A recovery action (such as a restart, requeue or probe) chosen for one replica group, with its reason."""
 
     kind: str
     """A key of `ACTIONS`."""

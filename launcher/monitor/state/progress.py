@@ -24,7 +24,7 @@ SPIKE_FRACTION = 0.1
 
 @dataclass(slots=True)
 class TrainingProgress:
-    """Recent step times, training losses and validation losses."""
+    """Tracks recent step times and losses to measure the training speed and detect stalls and loss spikes."""
 
     loss: tuple[int, float] | None = None
     """The latest step with a reported loss, and that loss."""
@@ -48,7 +48,7 @@ class TrainingProgress:
             self.step_times.popleft()
 
     def record_loss(self, step: int, loss: float) -> None:
-        """Record the loss of a new step, and start or clear a loss spike. Losses for earlier steps are ignored."""
+        """Record a loss and start or clear a loss spike, ignoring a step that is not new unless it is 0 (unknown)."""
         if self.loss is not None and step <= self.loss[0] and step:  # Step 0 means that the step is unknown.
             return
         self.loss = step, loss
@@ -73,7 +73,7 @@ class TrainingProgress:
         return (last_step - first_step) / (last_time - first_time)
 
     def is_stalled(self, now: float) -> bool:
-        """Return True if no step has completed for both `SPEED_WINDOW_SECONDS` and three average sample intervals."""
+        """Return True if steps had been completing, but none has for both ten minutes and three average intervals."""
         if len(self.step_times) < 2:
             return False
         mean_interval = (self.step_times[-1][0] - self.step_times[0][0]) / (len(self.step_times) - 1)

@@ -16,7 +16,7 @@ MIN_RUNTIME_FOR_REQUEUE_SECONDS = 1200.0
 
 
 def should_requeue_task(state: RunState, job: Job) -> bool:
-    """Return True if ``job`` failed or was terminated by Slurm, and the guardian should requeue it."""
+    """Return True if Slurm ``job`` failed (not by cancellation) in an unfinished run and its group may be requeued."""
     group = None if job.task is None else state.groups.get(job.task)
     if group is None or job.state not in FAILED_STATES or state.finished or state.cancelled:
         return False
@@ -27,7 +27,7 @@ def should_requeue_task(state: RunState, job: Job) -> bool:
 
 
 def can_requeue_group(state: RunState, group: GroupStatus) -> bool:
-    """Return True if a failed group is eligible for another requeue.
+    """Return True if the group has requeues left, was not given up on or finished, and it or a peer has run.
 
     A group is not eligible if its launcher gave up, it exited cleanly, or it reached `MAX_REQUEUES`. A group that never
     launched is eligible only if other groups are in a quorum, which points to a faulty node instead of a user error.

@@ -21,21 +21,22 @@ class ClusterStatus(NamedTuple):
     """The run's tasks, or empty if the query failed."""
     nodes: Mapping[str, Node] = MappingProxyType({})
     problem: str = ""
+    """Why the Slurm query failed, or empty if it succeeded."""
     lighthouse_error: str = ""
     """Why the run's lighthouse does not respond."""
     disk_error: str = ""
-    """Why the run directory cannot be written to."""
+    """The error message if the run's disk is full or its quota is exceeded, otherwise empty."""
     moved_from: str = ""
     """The path at which the tasks expect the run directory, if it was moved after they started."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The run state, cluster status and read errors at one point in time."""
+    """The run state (shared, not copied), cluster status and read errors from which problems are diagnosed."""
 
     state: RunState
     now: float
-    """The time at which to evaluate the run. For a run that is over, this is the time of its last event."""
+    """The time at which to evaluate the run: its last event after a final poll without active tasks, or else now."""
     wall_time: float = -math.inf
     slurm: ClusterStatus = field(default_factory=ClusterStatus)
     read_errors: Mapping[str, str] = field(default_factory=dict)
@@ -49,10 +50,11 @@ class Snapshot:
     may_lack_events: bool = False
     """Whether the group states may be out of date because the disk is full or events were recently delayed."""
     has_ended: bool = False
+    """Whether a final poll found no active task, and no requeue is expected."""
 
     @property
     def has_unreadable_logs(self) -> bool:
-        """Whether a log cannot be read. Slurm errors do not count, because they hide no replica group events."""
+        """Whether a log file or the run directory cannot be read. Failed Slurm queries do not count."""
         return any(name != "Slurm" for name in self.read_errors)
 
     @property

@@ -12,7 +12,7 @@ STEPS_KEPT = 128
 
 @dataclass(slots=True)
 class WeightLedger:
-    """Weight hashes of recent steps. For a given step and rank, all replica groups must report the same hash."""
+    """Compares the weight hashes that replica groups report for each step and rank, and records the first mismatch."""
 
     compared: int = 0
     """Number of (step, rank) pairs for which at least two replica groups reported a hash."""
@@ -52,7 +52,7 @@ class WeightLedger:
         self._hashes.clear()
 
     def latest_fingerprint(self) -> tuple[str, int] | None:
-        """Return the fingerprint and number of the latest step that all ranks of one group reported, or None."""
+        """Return ``(combined hash of all ranks, step)`` for the latest step that one group fully reported, or None."""
         for step, ranks in sorted(self._hashes.items(), reverse=True):
             if not ranks or len(ranks) != self.ranks:
                 continue

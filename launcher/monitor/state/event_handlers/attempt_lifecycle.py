@@ -14,7 +14,7 @@ from launcher.monitor.state.run_state import RunState
 
 
 def on_launch(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Start a new attempt, and open an incident if the previous attempt failed without one.
+    """Record a group's new attempt and any unrecorded failure of the previous attempt, and return a notice.
 
     Also called for any other event that has a new attempt number, in case the launch event was lost.
     """
@@ -53,7 +53,7 @@ def on_hang(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def on_blocking_rank(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Record the rank that the group's other ranks are waiting for, or clear it if the event has no text."""
+    """Record the rank that the group is waiting for (or clear it if the event has no text), and return a notice."""
     if text := event.get("text"):
         group.latest_attempt.blocking_rank = Culprit.from_event(event)
     else:
@@ -71,14 +71,14 @@ def on_leave(state: RunState, group: GroupStatus, event: Event) -> None:
 
 
 def on_training_end(state: RunState, group: GroupStatus, event: Event) -> None:
-    """Mark the attempt as ended cleanly, and the group as DONE if it has no launcher to report its exit."""
+    """Record that the attempt ended cleanly, and mark the group DONE if it has no launcher to report its exit."""
     group.latest_attempt.ended_cleanly = True
     if not group.attempt:
         group.set_state(GroupState.DONE, event.t)
 
 
 def on_exit(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Record the exit of an attempt and the launcher's next action, as either an expected exit or a failure."""
+    """Record an attempt's exit and what happens next, mark the group as DONE or LOST, and return a notice."""
     next_action = event.get("next")
     group.latest_attempt.has_ended = True
     group.latest_attempt.restarts_in_place = next_action == Next.HERE.value
@@ -97,7 +97,7 @@ def on_exit(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def _record_expected_exit(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Mark the group as done because it finished, was cancelled or is surplus, and return the notice."""
+    """Mark a finished, cancelled or surplus group as DONE, advance the step if it finished, and return a notice."""
     if event.get("finished"):  # The events of the last steps may have been lost to a full disk.
         group.step = max(group.step, state.last_step or 0)
         state.step = max(state.step, group.step)
@@ -112,9 +112,9 @@ def _record_expected_exit(state: RunState, group: GroupStatus, event: Event) -> 
 
 
 def _record_failure(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Mark the group as lost, record its node if that may be faulty, and return the notice.
+    """Mark the group as LOST, record the incident and any suspect node, update the quorum, and return a notice.
 
-    Opens an incident if the group was training or was leaving the run.
+    A new incident is opened only if the group was training or was leaving the run.
     """
     if group.replica in state.active_replicas or group.latest_attempt.has_left:
         state.record_group_loss(group, event.t)
@@ -178,7 +178,7 @@ def on_fenced(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def on_requeued(state: RunState, group: GroupStatus, event: Event) -> str | None:
-    """Mark the group as requeued and open an incident if it was training, unless it is done or the event is stale."""
+    """Record that Slurm requeued an unfinished group, as a loss if it was training, and return a notice if new."""
     if group.state is GroupState.DONE or event.t < group.latest_attempt.launched_at:
         return None
 
@@ -199,7 +199,7 @@ def on_node_failure(state: RunState, group: GroupStatus, event: Event) -> None:
 
 
 def on_guardian_action(state: RunState, group: GroupStatus, event: Event) -> str | None:
-    """Record an action of the guardian, ignoring duplicates.
+    """Record that the guardian restarted, requeued, replaced or probed a group, and return a notice unless known.
 
     The guardian applies its own event immediately and later reads the same event from the file.
     """

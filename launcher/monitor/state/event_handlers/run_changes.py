@@ -8,7 +8,7 @@ from launcher.monitor.state.run_state import RunState
 
 
 def on_resize(state: RunState, event: Event) -> str:
-    """Set the new number of replica groups, readmit the groups within it, and retire the surplus ones."""
+    """Record the new number of groups, mark returning groups PENDING and surplus ones as left, and return a notice."""
     state.past_participation = state.participation_seconds(event.t)
     state.quorum_since = event.t if state.members else None
     size_before = state.size
@@ -30,14 +30,14 @@ def on_resize(state: RunState, event: Event) -> str:
 
 
 def on_move(state: RunState, event: Event) -> str:
-    """Mark the nodes that a user asked the run to vacate."""
+    """Add the nodes that a user asked the run to vacate to ``avoided_nodes``, and return a notice."""
     nodes = event.get("nodes")
     state.avoided_nodes |= dict.fromkeys(nodes, event.t)
     return f"replica groups were asked to leave {', '.join(nodes)}"
 
 
 def on_drill(state: RunState, event: Event) -> str:
-    """Record whether the target's next incident is the expected result of a drill."""
+    """Record whether an injected fault (a drill) will cause its target's next failure, and return a notice."""
     if event.get("loses", True):  # Version 1.1 events lack this field.
         state.pending_drills.add(event.replica)
     else:
@@ -64,7 +64,7 @@ def on_alert_hook_status(state: RunState, event: Event) -> None:
 
 
 def on_finished(state: RunState, event: Event) -> str:
-    """Mark all groups as done for a run that finished but whose final events are missing."""
+    """Mark all groups as DONE at the last step when a finished run's final events are missing, and return a notice."""
     state.step = max(state.step, state.last_step or 0)
     for group in state.groups.values():
         group.step = max(group.step, state.step)
