@@ -114,7 +114,7 @@ class Slowdown(NamedTuple):
     host: str = ""
 
 
-def slowest_rank(timings: Iterable[StepTimeSample]) -> StepTimeSample:
+def slowest_rank_timing(timings: Iterable[StepTimeSample]) -> StepTimeSample:
     """Return the timing of the rank with the most read and CPU wait time, combined with the group's lowest send rate.
 
     The other ranks measure their wait for that rank as compute time, so their timings would hide the cause.
@@ -278,7 +278,9 @@ class SlowdownDetector:
         self._reports.setdefault(replica, {})[rank] = timing
         if t < self._next_sample_at or not current_members or not current_members <= self._reports.keys():
             return
-        sample = TimingSample(t, {member: slowest_rank(self._reports[member].values()) for member in current_members})
+        sample = TimingSample(
+            t, {member: slowest_rank_timing(self._reports[member].values()) for member in current_members}
+        )
         self._reports = {}
         if self._warmup_remaining:
             self._warmup_remaining -= 1

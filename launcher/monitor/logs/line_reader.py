@@ -66,7 +66,7 @@ class LineReader:
         self._read_size = CHUNK_BYTES
         self._inode: int | None = None
         """Inode number at the previous read, used to detect that the file was replaced."""
-        self._is_read_once = False
+        self._is_converted = False
         self._strip_prefixes: PrefixStripper | None = None
         """None until the first read."""
 
@@ -81,7 +81,7 @@ class LineReader:
             for lines in self._read_converted_lines():
                 yield self._strip_prefixes(lines), True
 
-        while not self._is_read_once:
+        while not self._is_converted:
             data, size = self._read_chunk()
             lines = data[: data.rfind(b"\n") + 1]
             if lines:
@@ -113,20 +113,20 @@ class LineReader:
                 content: Any = open_decompressed(file)
                 if content.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):  # PowerShell writes UTF-16.
                     content = codecs.EncodedFile(content, "utf-8", "utf-16")
-                self._is_read_once = content is not file
+                self._is_converted = content is not file
                 rest = content.read(CHUNK_BYTES) if self._is_static else b""
                 if is_reversed(rest):
-                    self._is_read_once = True
+                    self._is_converted = True
                     with TemporaryFile() as copy:
                         if content is not file:
                             copy.write(rest)
                             shutil.copyfileobj(content, copy)
                         yield from read_lines_reversed(file if content is file else copy)
                     return
-                while self._is_read_once and (data := content.read(CHUNK_BYTES)):
+                while self._is_converted and (data := content.read(CHUNK_BYTES)):
                     lines, end, rest = (rest + data).rpartition(b"\n")
                     yield lines + end
-                if self._is_read_once and rest:
+                if self._is_converted and rest:
                     yield rest[: rest.rfind(b"\n") + 1]  # A small file fits entirely in the first read.
             except (EOFError, LZMAError, zlib.error) as error:
                 raise OSError(0, f"decompression failed: {error}") from error

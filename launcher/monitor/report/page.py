@@ -82,12 +82,12 @@ def _load_template() -> jinja2.Template:
         finalize=finalize,
     )
     environment.globals |= {
-        "amount": format_count,
-        "of_step": format_step_breakdown,
-        "clock": format_time,
-        "plural": pluralize,
-        "seconds": format_duration,
-        "steps_in_words": format_checkpoint_steps,
+        "format_count": format_count,
+        "format_step_breakdown": format_step_breakdown,
+        "format_time": format_time,
+        "pluralize": pluralize,
+        "format_duration": format_duration,
+        "format_checkpoint_steps": format_checkpoint_steps,
     }
     return environment.get_template("report.html.j2")
 

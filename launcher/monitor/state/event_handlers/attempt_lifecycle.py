@@ -221,5 +221,5 @@ def on_guardian_action(state: RunState, group: GroupStatus, event: Event) -> str
         group.excluded_nodes = sorted({*group.excluded_nodes, *event.get("exclude", ())})
     if action == "probe" and (incident := state.unresolved_incident(group.replica)):
         incident.host = incident.host or group.host
-        incident.add_evidence(Evidence(event.t, EvidenceWeight.SEEN, Cause.NODE_UNREACHABLE, str(event.get("why"))))
+        incident.add_evidence(Evidence(event.t, EvidenceWeight.OBSERVED, Cause.NODE_UNREACHABLE, str(event.get("why"))))
     return f"guardian: {group.name} {ACTIONS[action].log_text} ({event.get('why')})"
