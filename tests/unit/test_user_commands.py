@@ -172,3 +172,28 @@ def test_an_alert_that_hangs_is_killed_and_later_alerts_arrive(tmp_path: Path, m
     assert wait_until(lambda: "timed out after 3 s: case" in log.read_text(), 60)
     assert wait_until(lambda: "told\n" in log.read_text(), 60)
     assert wait_until(lambda: all(process.poll() is not None for process in alerts._running), 10)
+
+
+def test_an_alert_is_sent_without_its_log_file(tmp_path: Path) -> None:
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, on_alert=f'echo "$ALERT_TEXT" | tee {tmp_path}/sent'))
+    (run.path / "alerts.log").mkdir()  # Opening it fails, as on a full disk.
+    with contextlib.closing(AlertHook(run)) as alerts:
+        alerts.start([Finding(kind="disk_full", severity="critical", message="the disk is full")])
+    assert (tmp_path / "sent").read_text() == f"{run.name}: the disk is full\n"
+
+
+def test_an_alert_with_a_null_byte_from_a_log_is_sent(tmp_path: Path) -> None:
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, on_alert=f'echo "$ALERT_TEXT" > {tmp_path}/sent'))
+    with contextlib.closing(AlertHook(run)) as alerts:
+        alerts.start([Finding(kind="step_fails", severity="critical", message="\0\0ValueError")])
+    assert (tmp_path / "sent").read_text() == f"{run.name}: ValueError\n"
+
+
+def test_a_sender_that_cannot_start_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, on_alert="true"))
+    monkeypatch.setattr("sys.executable", str(tmp_path / "deleted-python"))
+    AlertHook(run).start([Finding(kind="disk_full", severity="critical", message="the disk is full")])
+    assert "deleted-python" in load_run_state(run).alert_problem

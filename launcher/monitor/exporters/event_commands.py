@@ -108,7 +108,7 @@ class AlertHook:
     def start(self, alerts: Iterable[Finding]) -> None:
         """Reap earlier senders and, if a command is set, send ``alerts`` from a new process, critical ones first.
 
-        The alerts are silently dropped if the log file cannot be opened or the process cannot be started.
+        If the process cannot be started, the alerts are dropped and a delivery error is recorded.
         """
         self._reap_senders()
         batch = sorted(alerts, key=lambda alert: alert.severity != "critical")
@@ -116,26 +116,35 @@ class AlertHook:
             return
         variables = [{"RUN": self._run.cli_argument, **_alert_env(self._run.name, alert)} for alert in batch]
         lock = str(self._run.path / ".alerts.lock")
-        with contextlib.suppress(OSError), self._log_path.open("a") as log, open_memory_file() as request:
-            json.dump(
-                {"command": self._command, "alerts": variables, "timeout": ALERT_TIMEOUT_SECONDS, "lock": lock}, request
-            )
-            request.seek(0)
-            argv = [sys.executable, "-m", "launcher.monitor.exporters.alert_queue"]
-            process = subprocess.Popen(argv, stdin=request, stdout=log, stderr=log, start_new_session=True)
-            self._running[process] = len(batch)
+        fields = {"command": self._command, "alerts": variables, "timeout": ALERT_TIMEOUT_SECONDS, "lock": lock}
+        argv = [sys.executable, "-m", "launcher.monitor.exporters.alert_queue"]
+        log: IO[str] | int = subprocess.DEVNULL
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):  # On a full disk, send the alerts without a log.
+                log = stack.enter_context(self._log_path.open("a"))
+            try:
+                request = stack.enter_context(open_memory_file())
+                json.dump(fields, request)
+                request.seek(0)
+                process = subprocess.Popen(argv, stdin=request, stdout=log, stderr=log, start_new_session=True)
+                self._running[process] = len(batch)
+            except OSError as error:
+                self._record_status(f"could not start it: {error}")
 
     def _reap_senders(self) -> None:
         """Reap the sender processes that exited, and log an ``on_alert`` event if the delivery status changed."""
         ended = [process for process in self._running if process.poll() is not None]
         for process in ended:
             del self._running[process]
-            problem = f"exit code {process.returncode}: see {self._log_path}" if process.returncode else ""
-            if problem != self._problem:
+            self._record_status(f"exit code {process.returncode}: see {self._log_path}" if process.returncode else "")
+
+    def _record_status(self, problem: str) -> None:
+        """Try to append an ``on_alert`` event if the delivery error (empty after a success) has changed."""
+        if problem != self._problem:
+            event = Event(t=round(time.time(), 3), kind="on_alert", fields={"problem": problem})
+            with contextlib.suppress(OSError):
+                append_events(self._run.guardian_events, event)
                 self._problem = problem
-                event = Event(t=round(time.time(), 3), kind="on_alert", fields={"problem": problem})
-                with contextlib.suppress(OSError):
-                    append_events(self._run.guardian_events, event)
 
     def close(self) -> None:
         """Wait up to a minute for outstanding alerts and record the results, leaving unfinished senders running.
@@ -175,7 +184,7 @@ def _alert_env(run: str, alert: Finding) -> dict[str, str]:
 
     The JSON includes a ``text`` key, which the webhooks of Slack, Mattermost and others expect.
     """
-    text = f"{run}: {alert.message}"
+    text = f"{run}: {alert.message}".replace("\0", "")  # An environment variable cannot contain a null byte.
     return {"ALERT": json.dumps({"run": run, **asdict(alert), "text": text}), "ALERT_TEXT": text}
 
 
