@@ -261,3 +261,21 @@ def test_a_log_that_tells_nothing_is_named(tmp_path: Path) -> None:
     (finding,) = seen(LIGHTHOUSE, *GROUPS, empty)["findings"]
     assert (finding["kind"], finding["severity"]) == ("log_silent", "warning")
     assert finding["message"] == f"found no replica group events in {empty}"
+
+
+@pytest.mark.parametrize("is_static", [False, True])
+@pytest.mark.parametrize("encode", [lambda text: gzip.compress(text.encode()), lambda text: text.encode("utf-16")])
+@pytest.mark.parametrize("text", ["first\nlast", "first\nlast\n", "only"])
+def test_a_converted_log_keeps_its_last_line(
+    text: str, encode: Callable[[str], bytes], is_static: bool, tmp_path: Path
+) -> None:
+    path = tmp_path / "a.log"
+    path.write_bytes(encode(text))
+    blocks = line_reader.LineReader(path, is_static=is_static).read_blocks()
+    assert b"".join(lines for lines, _ in blocks).decode() == text.removesuffix("\n") + "\n"
+
+
+def test_invalid_utf_16_in_a_log_is_replaced(tmp_path: Path) -> None:
+    path = tmp_path / "a.log"
+    path.write_bytes("a\udc00\nb\n".encode("utf-16", "surrogatepass"))
+    assert b"".join(lines for lines, _ in line_reader.LineReader(path).read_blocks()).decode() == "a\ufffd\nb\n"

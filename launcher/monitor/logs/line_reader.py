@@ -112,7 +112,7 @@ class LineReader:
             try:
                 content: Any = open_decompressed(file)
                 if content.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):  # PowerShell writes UTF-16.
-                    content = codecs.EncodedFile(content, "utf-8", "utf-16")
+                    content = codecs.EncodedFile(content, "utf-8", "utf-16", errors="replace")
                 self._is_converted = content is not file
                 rest = content.read(CHUNK_BYTES) if self._is_static else b""
                 if is_reversed(rest):
@@ -127,6 +127,6 @@ class LineReader:
                     lines, end, rest = (rest + data).rpartition(b"\n")
                     yield lines + end
                 if self._is_converted and rest:
-                    yield rest[: rest.rfind(b"\n") + 1]  # A small file fits entirely in the first read.
+                    yield rest.removesuffix(b"\n") + b"\n"  # An unterminated last line, or all of a small file.
             except (EOFError, LZMAError, zlib.error) as error:
                 raise OSError(0, f"decompression failed: {error}") from error
