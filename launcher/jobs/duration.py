@@ -38,7 +38,7 @@ class ThroughputEstimate:
     """Tokens per second per GPU."""
     source: str
     networks: Sequence[NetworkModel]
-    """Networks that may carry the gradients. There are several if the actual one is unknown."""
+    """Networks that may carry the gradients. There are several if the choice is open, and none without timings."""
     compute_tokens_per_second: float = 0.0
     """Compute-only throughput if ``tokens_per_second`` already includes network time, otherwise 0."""
 
@@ -97,7 +97,7 @@ def _build_step_model(settings: Settings, training: PreflightResult, speed: floa
 
 
 def _gradient_bytes(settings: Settings, training: PreflightResult) -> float:
-    """Return the size in bytes of one group's gradients, assuming one parameter if the count is unknown.
+    """Return the size in bytes of one group's gradients as they are sent, assuming one parameter if unknown.
 
     The assumed size cancels out, because the bandwidth is then derived from an earlier run's transfer time.
     """
@@ -132,7 +132,11 @@ def _speedup_hints(
 def _estimated_throughput(
     settings: Settings, training: PreflightResult, rank_bandwidth: Mapping[str, float]
 ) -> ThroughputEstimate:
-    """Return the typical throughput of this GPU type, with each network that may carry the gradients."""
+    """Return the GPU type's typical throughput, with a model of each network that may carry the gradients.
+
+    ``rank_bandwidth`` maps backends to measured bytes per second per rank. Unless it is empty, it replaces the typical
+    networks of a run with several replica groups.
+    """
     source = "calculated; the first steps will show the actual speed"
     if settings.replicas == 1:
         return ThroughputEstimate(
@@ -180,7 +184,10 @@ def _estimated_throughput(
 
 
 def _measured_throughput(settings: Settings, training: PreflightResult) -> ThroughputEstimate | None:
-    """Return the throughput from the events of a recent run with the same model and GPU type, or None."""
+    """Return the throughput measured in the latest recent run with the same model and GPU type, or None.
+
+    Only the last `MAX_RUNS_SEARCHED` runs are searched, and unreadable runs are skipped.
+    """
     outputs = Outputs(settings.outputs)
     for run in reversed(outputs.runs()[-MAX_RUNS_SEARCHED:]):
         try:
@@ -197,6 +204,7 @@ def _has_same_model_and_gpu(manifest: Manifest, settings: Settings, training: Pr
     """Return True if an earlier run has the same model section, model and seq_len flags, device and GPU type."""
 
     def model(flags: tuple[str, ...]) -> list[str]:
+        """Return the ``--model.*`` and ``--training.seq_len`` flags, sorted."""
         return sorted(flag for flag in flags if flag.startswith(("--model.", "--training.seq_len")))
 
     return (
@@ -210,7 +218,7 @@ def _has_same_model_and_gpu(manifest: Manifest, settings: Settings, training: Pr
 def _throughput_from_events(
     events: Sequence[Event], manifest: Manifest, settings: Settings, training: PreflightResult
 ) -> ThroughputEstimate | None:
-    """Estimate the new run's throughput from an earlier run's latest events, or return None if they have none."""
+    """Estimate the new run's throughput from an earlier run's events, or return None if they record no throughput."""
     latest = {event.kind: event for event in events}
     metrics, network = latest.get("metrics"), latest.get("network")
     if metrics is None or not metrics.get("tokens_per_second"):

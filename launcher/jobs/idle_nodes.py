@@ -1,8 +1,9 @@
 """Extra replica groups that run on otherwise idle nodes.
 
-A run's result does not depend on its number of groups, so a run can grow onto idle nodes and release them again. The
-user sets the guaranteed number of groups (``replicas``) and the maximum (``up_to``). The extra groups form a separate,
-low-priority job array, whose tasks Slurm can preempt and requeue.
+With the built-in trainer and a method that exchanges gradients at every step, a run's result does not depend on its
+number of groups, so the run can grow onto idle nodes and release them again. The user sets the guaranteed number of
+groups (``replicas``) and the maximum (``up_to``). The extra groups form a separate, low-priority job array, whose tasks
+Slurm can requeue if the cluster has preemption enabled.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ def idle_array_flags(settings: Settings, main_flags: Sequence[str]) -> list[str]
 
 
 def preemption_warnings(settings: Settings, slurm: Slurm) -> Iterator[str]:
-    """Yield a note on which groups are preemptible, and a warning if they could keep other jobs waiting."""
+    """Yield a note on which groups use idle nodes, and a warning if Slurm can neither preempt nor time-limit them.
+
+    Only a ``--time`` in ``--idle-flags`` counts as a time limit. The settings must have ``up_to`` set.
+    """
     yield (f"replica groups {settings.replicas} to {settings.up_to - 1} use idle nodes, and can be preempted")
 
     try:

@@ -48,9 +48,9 @@ FIRST_NODE_ONLY_WARNING = (
 
 
 def prepare_command(argv: Sequence[str]) -> list[str]:
-    """Return a directly executable command, saving stdin to a temporary script if the command is a bare shell.
+    """Return ``argv`` with ``env`` before any assignments, or with stdin saved as the script of a bare shell.
 
-    Leading ``NAME=value`` assignments get an ``env`` prefix. For ``submit -- bash < job.sh``, stdin is saved to a
+    The assignments are leading ``NAME=value`` arguments. For ``submit -- bash < job.sh``, stdin is read into a
     temporary file, which is deleted when this process exits.
     """
     if argv and re.match(r"\w+=", argv[0]):  # A shell-style variable assignment.
@@ -103,7 +103,11 @@ def requested_node_count(text: str) -> int:
 
 
 def per_node_settings(text: str, explicit: Collection[str]) -> dict[str, Any]:
-    """Return the settings for a job script that starts on every node, or raise UsageError if it requests an array."""
+    """Return settings with a job script's directives and node count, or raise UsageError if it requests an array.
+
+    These settings are for a script that the launcher starts on every node. The node count is omitted if ``explicit``
+    contains ``nodes_per_replica``.
+    """
     directives = sbatch_directives(text)
     requested = ParsedFlags.parse(directives).values
     if requested.get("array", requested.get("a", "0")) != "0":
@@ -128,7 +132,7 @@ def sbatch_flags_for(settings: Settings, names: Collection[str]) -> list[str]:
 
 
 def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit: Collection[str]) -> str:
-    """Return the job script to pass to sbatch, with default directives and the re-execution line inserted.
+    """Return the job script with default ``#SBATCH`` lines and a line that re-executes it under `launcher run`.
 
     The script's directives override those of the launcher and the profile. The settings named in ``explicit`` are
     omitted here, because the caller passes them on the sbatch command line, where they override the script.
@@ -164,7 +168,7 @@ def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit
 def submit_job_script(
     argv: Sequence[str], text: str, settings: Settings, explicit: Collection[str], echo: Echo, *, dry_run: bool
 ) -> None:
-    """Submit a job script and, unless it is a job array, create its run directory and start its guardian.
+    """Submit a job script, and create its run and guardian unless it is an array; ``dry_run`` only tests and prints.
 
     Each task of a job array creates a separate run when it starts. With ``dry_run``, nothing is submitted: the outputs
     directory is created, and the sbatch command is printed with Slurm's verdict on it.

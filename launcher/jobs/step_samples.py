@@ -13,7 +13,7 @@ from launcher.run import RunDir
 
 
 def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
-    """Rebuild and print a step's samples with their source files, or raise UsageError if that is impossible.
+    """Rebuild and print a step's samples and their source files, with default SIGPIPE handling, or raise UsageError.
 
     Samples are truncated unless ``full`` is set. SIGPIPE is reset to its default action for the whole process.
     """

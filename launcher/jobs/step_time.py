@@ -58,7 +58,7 @@ class StepCostModel:
         return self.total_compute_seconds * math.ceil(self.micro_batches / self.groups) / self.micro_batches
 
     def wait_seconds(self, network: NetworkModel) -> float:
-        """Return the average time per step that the groups spend waiting rather than computing."""
+        """Return the average time per step spent on the gradient exchange that does not overlap with compute."""
         if self.groups == 1:
             return 0.0
         sending = 2 * (self.groups - 1) / self.groups * self.gradient_bytes / network.bandwidth
@@ -103,7 +103,7 @@ class SpeedupOption:
 
 
 def speedup_options(step: StepCostModel, network: NetworkModel) -> Iterator[SpeedupOption]:
-    """Yield up to one larger-batch and one larger-group option if the wait exceeds `MAX_WAIT_FRACTION`.
+    """Yield up to one larger-batch and one larger-group option if the gradient wait exceeds `MAX_WAIT_FRACTION`.
 
     Each option uses the smallest factor that is sufficient, or else the largest that is possible. Nothing is yielded if
     ``step.micro_batches`` is 0.

@@ -46,9 +46,10 @@ def discover_lighthouse(
 
 
 def _find_by_url(outputs: Outputs, requested_url: str, echo: Callable[[str], None]) -> tuple[str, LighthouseDir]:
-    """Return the URL and directory of the lighthouse at ``requested_url``, with a warning if it is not published.
+    """Return the URL and directory of the published lighthouse at ``requested_url``, or warn and use the URL as is.
 
-    The lighthouse may be published under another hostname of the same machine.
+    The lighthouse may be published under another hostname of the same machine. If several match, the first one that
+    responds to a probe is preferred.
     """
     matches = [
         (folder, address.url)
@@ -63,10 +64,10 @@ def _find_by_url(outputs: Outputs, requested_url: str, echo: Callable[[str], Non
 
 
 def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: str) -> tuple[str, LighthouseDir]:
-    """Return the URL and directory of the best published lighthouse or of ``default_url``, or raise UsageError.
+    """Return the URL and directory of a published lighthouse, else of an idle ``default_url``, or raise UsageError.
 
     Lighthouses that were started for a single run are ignored. Among several candidates, reachable ones are preferred,
-    then those of the current user.
+    then those of the current user, and a remaining tie raises. Selecting another user's lighthouse prints a warning.
     """
     matches = [(folder, address) for folder, address in published_lighthouses(outputs) if not address.with_run]
     if len(matches) > 1:  # A killed lighthouse leaves its address published.
@@ -97,7 +98,7 @@ def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: st
 
 
 def _unusable_reason(url: str) -> str:
-    """Query a manually started lighthouse. Return a clause explaining why it is unusable, or an empty string."""
+    """Query the lighthouse at ``url``, and return a message suffix if it is unreachable or in use, otherwise ""."""
     try:
         # A lighthouse with a name was started by the launcher for runs in another outputs directory.
         is_in_use = bool(query_group_count(url) or query_name(url))
@@ -107,9 +108,9 @@ def _unusable_reason(url: str) -> str:
 
 
 def find_idle_lighthouse(outputs: Outputs, slurm: Slurm) -> tuple[str, LighthouseDir] | None:
-    """Return the URL and directory of an idle lighthouse of this user, releasing a stale claim, or None.
+    """Find this user's first responsive lighthouse with no active run and release its claim, or return None.
 
-    The lighthouse must be up. A claim is stale if its run has no active tasks left.
+    The result is its URL and directory. Lighthouses that were started for a single run are ignored.
     """
     for folder, address in reusable_lighthouses(outputs):
         is_up = not (folder.reachability_problem(address.url) or status_problem(address.url))

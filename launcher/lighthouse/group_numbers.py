@@ -52,7 +52,7 @@ class GroupNumbering:
         return [self.lookup(replica_id) or 0 for replica_id in ids]
 
     def lookup(self, replica_id: str) -> int | None:
-        """Return the group number for an ID or name, or None if it has none yet."""
+        """Return the group number assigned to an ID or contained in its name, or None if it has no unambiguous one."""
         if replica_id in self._assigned:
             return self._assigned[replica_id]
         number = parse_group_number(replica_id)

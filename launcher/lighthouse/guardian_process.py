@@ -38,7 +38,7 @@ def guardian_argv(outputs: Outputs) -> list[str]:
 
 
 class GuardianProcess:
-    """Manages the guardian process of one run."""
+    """Starts, restarts and stops the guardian (`launcher monitor --act`) of one run as a child process."""
 
     def __init__(self, command: Sequence[str], run: RunDir, log: Path) -> None:
         """Prepare to run ``command`` with the run's name appended and its output in ``log``, without starting it."""
@@ -51,7 +51,10 @@ class GuardianProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def ensure_running(self) -> None:
-        """Start the guardian if it is not running, its restart delay has passed, and the run may still need it."""
+        """Record any exit of the guardian, and (re)start it after its restart delay unless the run has finished.
+
+        An exit updates ``run_is_over`` and ``start_at``. This method does not block, so it must be called repeatedly.
+        """
         if self._process is not None and (code := self._process.poll()) is not None:
             self._process = None
             self.run_is_over = code in RUN_OVER_EXIT_CODES
@@ -85,6 +88,7 @@ def guardian_for_run(run: RunDir) -> GuardianProcess:
 
 
 def guardian_log_path(run: RunDir) -> Path:
+    """Return the path of the standalone guardian's log in the run directory."""
     return run.path / "guardian.log"
 
 

@@ -22,7 +22,7 @@ DEFAULT_PORT, PORT_SEARCH_RANGE = 29510, 200
 
 
 def choose_port(outputs: Outputs, host: str, name: str) -> int:
-    """Return the first port from `DEFAULT_PORT` on that is free or that this user's reusable lighthouse holds.
+    """Return the first port from `DEFAULT_PORT` on that is free or has this user's lighthouse, else `DEFAULT_PORT`.
 
     If the search reaches one of this user's running, reusable lighthouses, its port is returned even though it is in
     use, so that starting another one fails. Manually submitted jobs could not choose between two lighthouses, so a
@@ -75,7 +75,7 @@ def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: st
 
 
 def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> Iterator[str]:
-    """Yield warnings if the new lighthouse may be killed early or an active run has lost another lighthouse."""
+    """Yield warnings if the new lighthouse may be killed early, or if an active run's own lighthouse is down."""
     if why := early_exit_risk():
         yield f"{why}: for a long run, start the lighthouse as a job instead (`{lighthouse_job_command()}`)"
 

@@ -42,7 +42,7 @@ def parse_shortage(status: str) -> QuorumShortage | None:
 
 @dataclass(slots=True)
 class QuorumWait:
-    """The pending requests for the next quorum."""
+    """The groups that have requested the next quorum, since when they have waited, and why."""
 
     since: float | None = None
     """Unix time of the first request after the latest quorum, or None if there was no request."""
@@ -137,7 +137,7 @@ class LighthouseLogParser:
             yield from self._read_lines(self._deferred_lines + block)
 
     def _read_lines(self, lines: bytes) -> Iterator[Event]:
-        """Clear the deferred lines and yield the events of ``lines``, dropping them if no time is known yet."""
+        """Clear the deferred lines, then parse ``lines`` and yield their events, unless no timestamp is known yet."""
         self._deferred_lines = b""
         # Lines before the log's first timestamp are given that timestamp.
         self._latest_time = self._latest_time or self._parse_time(lines) or 0.0
@@ -179,7 +179,7 @@ class LighthouseLogParser:
             self._clear_requests()
 
     def _read_quorum(self, line: bytes, at: int, t: float) -> Iterator[Event]:
-        """Process a "Quorum!" line whose quorum ID starts at offset ``at``, and yield its events."""
+        """Update the state from a "Quorum!" line whose ID starts at offset ``at``, and yield any resulting events."""
         quorum_id = line[at : line.find(b",", at, at + 24)]
         if not quorum_id.isdigit():
             return  # The line was truncated when the server died.
@@ -219,12 +219,16 @@ class LighthouseLogParser:
         self._clear_requests()
 
     def _clear_requests(self) -> None:
+        """Forget the pending quorum requests, the time of the first one, and the latest status line."""
         self._requests = set()
         self._next_requested_at = None
         self._status = b""
 
     def _steps_around_change(self) -> Iterator[Event]:
-        """Yield the latest quorum's steps and update which members have yet to commit, giving up after a limit."""
+        """Yield a ``steps`` event and update which members have not committed since the membership change.
+
+        After `MAX_QUORUMS_AFTER_CHANGE` quorums, the remaining members are forgotten and nothing is yielded.
+        """
         steps = self.latest_steps_event
         self._quorums_left -= 1
         if steps is None or not self._quorums_left:
@@ -242,7 +246,7 @@ class LighthouseLogParser:
 
     @property
     def waiting(self) -> QuorumWait:
-        """The groups that have requested the next quorum, and the reason why it has not formed."""
+        """The groups that have requested the next quorum and why it has not formed, after parsing deferred lines."""
         self._read_deferred_lines()
         numbers = {self._numbering.lookup(_decode(member)) for member in self._requests}
         status = _decode(self._status.partition(_STATUS)[2])
@@ -257,10 +261,11 @@ class LighthouseLogParser:
 
     @property
     def latest_steps_event(self) -> Event | None:
-        """A ``steps`` event for the latest quorum, dated at its first request, or None if there is no quorum.
+        """A ``steps`` event for the latest quorum, or None without a quorum, after parsing any deferred lines.
 
-        ``just_committed`` is True if a member is exactly one step ahead of the previous quorum, so that the time of the
-        request is also the time of a commit. Otherwise, the commit may have happened earlier.
+        The event is dated at the first request for that quorum. ``just_committed`` is True if a member is exactly one
+        step ahead of the previous quorum, so that the time of the request is also the time of a commit. Otherwise, the
+        commit may have happened earlier.
         """
         self._read_deferred_lines()
         steps = [(number, step) for number, _, step in self._parse_members(self._quorum_line)]
@@ -277,20 +282,24 @@ class LighthouseLogParser:
         )
 
     def trailing_events(self) -> Iterator[Event]:
-        """Yield the latest steps and pending requests, which would otherwise be reported only with the next quorum."""
+        """Yield the latest ``steps`` event, if any, and a ``waiting`` event if there is a quorum or too few groups.
+
+        These would otherwise be reported only with the next quorum.
+        """
         if self.latest_steps_event is not None:
             yield self.latest_steps_event
         if self.latest_steps_event is not None or parse_shortage(self.waiting.status):
             yield self._waiting_event()
 
     def shortage_changes(self) -> Iterator[Event]:
-        """Yield events if a wait for ``--min_replicas`` started, changed or ended since the previous call."""
+        """Yield events if a wait for ``--min_replicas`` began, changed or ended, and mark that change as reported."""
         shortage = parse_shortage(self.waiting.status)
         if shortage != self._reported_shortage:
             self._reported_shortage = shortage
             yield from self.trailing_events() if shortage else [self._waiting_event()]
 
     def _waiting_event(self) -> Event:
+        """Return a ``waiting`` event, first advancing the log time to the status line if too few groups are alive."""
         waiting = self.waiting
         t = self._advance_time(self._status) if parse_shortage(waiting.status) else self._latest_time
         return Event(t=t, kind="waiting", fields={"waited": waiting})
@@ -318,8 +327,10 @@ class LighthouseLogParser:
         return self._latest_time
 
     def _parse_time(self, text: bytes) -> float | None:
+        """Return the Unix time of a timestamp in ``text``, or None if it has none."""
         return time_in(_decode(text), utc=self._utc)
 
 
 def _decode(data: bytes) -> str:
+    """Decode UTF-8, replacing invalid bytes and stripping carriage returns from both ends."""
     return data.decode(errors="replace").strip("\r")

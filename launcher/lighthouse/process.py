@@ -37,7 +37,10 @@ CGROUP_FILE = Path("/proc/self/cgroup")
 
 
 def early_exit_risk(run: CommandRunner = run) -> str:
-    """Return why a lighthouse started here might be killed before its run finishes, or an empty string."""
+    """Return why a background process started here might be killed early, such as at logout, or else "".
+
+    The checks cover a surrounding Slurm job, a CPU time limit, and systemd's ``KillUserProcesses``.
+    """
     if "SLURMD_NODENAME" in os.environ:
         return "this shell runs inside a Slurm job, and its processes are killed when that job ends"
 
@@ -135,10 +138,10 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 
 
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
-    """Stop a lighthouse, wait for it to exit, withdraw its address, and return True if it was running.
+    """Terminate a lighthouse on this machine, withdraw its address, and return True if it was running, or raise.
 
-    Sends SIGTERM, then SIGKILL after a timeout. Raises BlindError if the lighthouse is on another machine, and KitError
-    if it survives SIGKILL.
+    Sends SIGTERM, then SIGKILL after a timeout, and waits for the exit. Raises BlindError if the lighthouse is on
+    another machine, and KitError if it survives SIGKILL.
     """
     address = folder.address()
     generation = folder.latest_generation()

@@ -46,11 +46,11 @@ class ServerOutputReader:
         threading.Thread(target=self._read_loop, name="listener", daemon=True).start()
 
     def reset(self) -> None:
-        """Discard the parser's state when the lighthouse switches to another run."""
+        """Replace the log parser with a new one, so that the previous run's quorum state is forgotten."""
         self.parser = LighthouseLogParser(utc=True)
 
     def _read_loop(self) -> None:
-        """Read the pipe forever, handling complete lines and checking the parser's state about once a second."""
+        """Read the pipe forever, queuing the events of complete lines and, once a second, any state events."""
         partial_line = b""
         polled_at = 0.0
         while True:

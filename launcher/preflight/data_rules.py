@@ -1,6 +1,6 @@
 """Check that the tokenizer and token files exist and match each other and the model.
 
-If something is missing, the error includes the command that creates it.
+The errors for a missing tokenizer or dataset include the command that creates it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SCAN_WINDOW_TOKENS = 1 << 16
 
 
 def find_data_problems(config: Any, settings: Settings) -> Iterator[str]:
-    """Yield a message for each missing or mismatched tokenizer or dataset."""
+    """Yield a message for each tokenizer or dataset that is missing, invalid, incomplete, too short or mismatched."""
     yield from _check_tokenizer(config, settings)
     tokenizer = Path(str(config.model.hf_assets_path))
     for name, section in _data_sections(config).items():
@@ -59,6 +59,7 @@ def _data_sections(config: Any) -> dict[str, Any]:
 
 
 def _datasets(name: str, section: Any) -> list[MixEntry]:
+    """Parse the datasets of the config section ``name`` ("training" or "validation"), or raise ValueError."""
     return (parse_mix if name == "training" else parse_validation_sets)(section.dataset, section.dataset_path)
 
 
@@ -66,7 +67,7 @@ def _datasets(name: str, section: Any) -> list[MixEntry]:
 
 
 def _check_tokenizer(config: Any, settings: Settings) -> Iterator[str]:
-    """Yield a message if the configured tokenizer is missing or its tokenizer_config.json is invalid."""
+    """Yield a message if a non-default tokenizer directory has no tokenizer, or if tokenizer_config.json is invalid."""
     folder = Path(str(config.model.hf_assets_path))
     is_configured = config.model.hf_assets_path != type(config)().model.hf_assets_path
     if is_configured and not any((folder / name).is_file() for name in TOKENIZER_FILES):
@@ -137,7 +138,7 @@ def _check_dataset(dataset: MixEntry, seq_len: int, source: str, tokenizer: Path
 
 
 def _command_for_dataset(dataset: MixEntry, tokenizer: Path) -> str:
-    """Return the launcher subcommand that creates a dataset's token files."""
+    """Return the launcher subcommand that would create a dataset's token files, guessed from its directory name."""
     name = Path(dataset.path).name
     if name.startswith("debug"):
         return "assets --debug"
@@ -146,7 +147,7 @@ def _command_for_dataset(dataset: MixEntry, tokenizer: Path) -> str:
 
 
 def find_vocabulary_problems(config: Any, vocabulary: int) -> Iterator[str]:
-    """Yield a message for each dataset with token IDs beyond the vocabulary, which may miss some in large files."""
+    """Yield a message for each dataset with token IDs of ``vocabulary`` or more; large files may be only sampled."""
     for name, section in _data_sections(config).items():
         for dataset in _datasets(name, section):
             highest = max(map_in_threads(_max_token_id, token_files(dataset.path)))

@@ -50,23 +50,31 @@ class ModelSizes:
 
 @dataclass
 class ExtraModelFields:
+    """The fields that the launcher adds to torchtitan's ``[model]`` section."""
+
     sizes: ModelSizes = field(default_factory=ModelSizes)
 
 
 @dataclass
 class ExtraTrainingFields:
+    """The fields that the launcher adds to torchtitan's ``[training]`` section."""
+
     phases: str = ""
     """Completed data phases; set by `submit --resume`"""
 
 
 @dataclass
 class ExtraDebugFields:
+    """The fields that the launcher adds to torchtitan's ``[debug]`` section."""
+
     ordered_sums: bool = False
     """Whether FSDP sums gradients in rank order instead of NCCL's order"""
 
 
 @dataclass
 class ExtraJobConfig:
+    """The sections with extra fields, which are merged into torchtitan's ``JobConfig``."""
+
     model: ExtraModelFields = field(default_factory=ExtraModelFields)
     training: ExtraTrainingFields = field(default_factory=ExtraTrainingFields)
     debug: ExtraDebugFields = field(default_factory=ExtraDebugFields)
@@ -76,8 +84,10 @@ def with_extra_fields(manager: type[Any]) -> type[Any]:
     """Return a subclass of torchtitan's ``ConfigManager`` that accepts the extra fields and validates the file."""
 
     class Manager(manager):  # type: ignore[misc]
+        """A ``ConfigManager`` that accepts the extra fields and rejects unknown or mistyped ones in the file."""
+
         def _maybe_load_toml(self, args: list[str]) -> dict[str, Any] | None:
-            """Read the config file, converting dataset tables and lists to strings, or return None if it is empty."""
+            """Parse the config file with dataset tables and lists as strings, or return None if unset or empty."""
             # torchtitan's own loader accepts only plain UTF-8.
             paths = [arg.partition("=")[2] for arg in args if arg.startswith("--job.config_file=")]
             values: dict[str, Any] = tomllib.loads(text_files.read(Path(paths[0]))) if paths else {}
@@ -90,7 +100,7 @@ def with_extra_fields(manager: type[Any]) -> type[Any]:
             return values or None
 
         def _maybe_add_custom_config(self, args: list[str], values: dict[str, Any] | None) -> type[Any]:
-            """Add the extra fields, validate ``values`` against the resulting class, and store it in ``self.known``."""
+            """Return the config class with the extra fields, kept as ``known``, or raise if ``values`` is invalid."""
             config: type[Any] = super()._maybe_add_custom_config(args, values)
             merged: type[Any] = self._merge_configs(config, ExtraJobConfig)
             field_errors.check_fields(merged, values or {})

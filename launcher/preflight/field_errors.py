@@ -50,7 +50,7 @@ class ConfigFieldsError(ValueError):
     """A config file has invalid fields. The message has one line per field."""
 
     def __init__(self, problems: Mapping[str, str]) -> None:
-        """Store ``problems``, which maps each invalid field or section to its error message."""
+        """Store ``problems``, which maps each invalid field or section to its error, and join them as the message."""
         super().__init__("\n".join(problems.values()))
         self.problems = problems
 
@@ -109,6 +109,7 @@ def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] |
 
 
 def _is_section(field: Field[Any]) -> bool:
+    """Return True if the field is a nested config section, that is, if its type is a dataclass."""
     return isinstance(field.type, type) and is_dataclass(field.type)
 
 

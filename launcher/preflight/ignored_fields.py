@@ -86,7 +86,7 @@ RESERVED_FLAGS: Mapping[str, str] = {
 
 
 def non_default_fields(config: Any, names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield the name and message of each field in ``names`` that differs from its default."""
+    """Yield the ``(dotted name, message)`` items of ``names`` whose field in ``config`` is not at its default."""
     defaults = type(config)()
     for name, message in names.items():
         if _field_value(config, name) != _field_value(defaults, name):
@@ -114,5 +114,5 @@ def find_reserved_flags(flags: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 def field_source(settings: Settings, name: str) -> str:
-    """Describe where the user set a torchtitan field: in a flag or in the config file."""
+    """Return ``--<name>`` if a flag sets the torchtitan field, otherwise "<name> in <config file>", for messages."""
     return f"--{name}" if name in fields_set_by(settings.flags) else f"{name} in {settings.config}"

@@ -16,7 +16,7 @@ TITAN4_DIR = Path(sys.prefix, "recipes", "titan4")
 
 
 def is_recipe(flags: Sequence[str]) -> bool:
-    """Return True if the trainer flags select a recipe rather than a torchtitan 0.2.2 model."""
+    """Return True if the last ``--model.name=`` flag has the form ``module:function`` of a torchtitan 0.4 recipe."""
     names = [flag for flag in flags if flag.startswith("--model.name=")]
     return bool(names) and ":" in names[-1]
 

@@ -32,7 +32,10 @@ _cached_modules: dict[str, ModuleType] = {}
 
 
 def load_toml(file: Path) -> dict[str, Any]:
-    """Return a config file's parsed TOML, or raise UsageError if the file is missing or malformed."""
+    """Return a config file's parsed TOML, or raise UsageError if it is unreadable or malformed.
+
+    Values outside any section and paths that contain control characters also count as malformed.
+    """
     text = ""
     try:
         text = text_files.read(file)
@@ -82,7 +85,10 @@ def parse_job_config(file: Path, flags: Sequence[str]) -> Any:
 
 
 def _explain_flag_error(output: str, known: type[Any], flags: Sequence[str]) -> str:
-    """Condense the error output of tyro, torchtitan's flag parser. ``known`` is the complete config class."""
+    """Turn the error output of tyro, torchtitan's flag parser, into a short message with advice where possible.
+
+    ``known`` is the complete config class, whose fields are suggested for unknown flags.
+    """
     output = strip_ansi(output)
     lines = [line.strip("│ ") for line in output.splitlines() if line.startswith("│")]
     message = " ".join(itertools.takewhile(lambda line: not line.startswith("─"), lines)) or output
@@ -133,7 +139,10 @@ def _config_manager_without_torch() -> Iterator[Any]:
 
 
 def _stub_packages() -> None:
-    """Register empty packages for `STUBBED_PACKAGES`. Their submodules can still be imported."""
+    """Put empty packages for `STUBBED_PACKAGES` into ``sys.modules``, or raise ImportError without torchtitan.
+
+    Their submodules can still be imported.
+    """
     package = importlib.util.find_spec("torchtitan")
     if package is None or package.origin is None:
         raise ImportError("it is not installed")

@@ -42,7 +42,7 @@ PATH_KEY_SUFFIXES = ("path", "folder", "dataset")
 
 
 def explain(text: str, error: tomllib.TOMLDecodeError) -> str:
-    """Return the line number, line and likely cause of a parse error, given the file's full text."""
+    """Return a message with the line number, line and likely cause of a parse error, given the file's full text."""
     message = re.sub(r" \(at .*\)$", "", str(error))
     lines = text.splitlines()
     position = re.search(r"\(at line (\d+),", str(error))

@@ -21,7 +21,7 @@ CHECK_TIMEOUT_SECONDS = 300.0
 
 
 class ModelCheckResult(NamedTuple):
-    """The result of the model check."""
+    """The problems, model size and resource estimates from building the model in a subprocess."""
 
     problems: tuple[str, ...] = ()
     vocabulary: int | None = None
@@ -39,7 +39,7 @@ class ModelCheckResult(NamedTuple):
 
 
 def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> ModelCheckResult:
-    """Build the model in a subprocess and return its problems and size, or a "skipped" note if the subprocess fails.
+    """Build the model in a subprocess and return its problems and size, or only a note if it crashes or times out.
 
     The subprocess acts as one of ``ranks`` ranks, and is given `CHECK_TIMEOUT_SECONDS`. ``flags`` override the file.
     """
@@ -67,6 +67,7 @@ def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> Mod
 
 
 def _skipped_result(reason: str) -> ModelCheckResult:
+    """Return a result with no problems and a note that the check was skipped for ``reason``."""
     return ModelCheckResult(
         note=f"skipped torchtitan's configuration check because torchtitan could not be loaded here ({reason})"
     )

@@ -19,7 +19,7 @@ SHELL_SETTINGS = ("config", "lighthouse", "lighthouse_host", "lighthouse_port")
 
 
 def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
-    """Yield a warning for each command-line option that does not apply to ``kind``, then one for inherited settings."""
+    """Yield a warning per command-line option that ``kind`` ignores, and one for ignored settings from elsewhere."""
     inherited: dict[str, list[str]] = {}
     for name, kinds in APPLICABLE_KINDS.items():
         source = settings.source_of(name)
@@ -36,14 +36,14 @@ def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
 
 
 def warn_without_slurm(settings: Settings) -> Iterator[str]:
-    """Yield a warning for each Slurm option on the command line of a local run."""
+    """Yield a warning for each Slurm option given on the command line, assuming that the run is local."""
     for name in SLURM_SETTINGS:
         if name in settings.model_fields_set and settings.source_of(name).endswith(COMMAND_LINE_LAYER):
             yield f"warning: {_option(name)} has no effect with --cluster local, which does not use Slurm"
 
 
 def warn_without_checkpoints(settings: Settings) -> Iterator[str]:
-    """Yield a warning for each checkpoint option of a trainer run that saves no checkpoints."""
+    """Yield a warning for each non-default checkpoint setting, assuming that the run saves no checkpoints."""
     for name in CHECKPOINT_SETTINGS:
         if _differs_from_default(settings, name):
             yield f"warning: {_option(name)} has no effect because checkpoints are off; add `-- --checkpoint.enable`"
