@@ -67,7 +67,7 @@ def prepare_command(argv: Sequence[str]) -> list[str]:
 def script_header(text: str) -> str:
     """Return the lines before a script's first command, which is where sbatch looks for ``#SBATCH`` directives."""
     lines = text.splitlines(keepends=True)
-    return "".join(itertools.takewhile(lambda line: not line.strip() or line.startswith("#"), lines))
+    return "".join(itertools.takewhile(lambda line: line.strip()[:1] in ("", "#"), lines))
 
 
 def read_sbatch_script(argv: Sequence[str]) -> str:
