@@ -71,7 +71,7 @@ def script_header(text: str) -> str:
 
 
 def read_sbatch_script(argv: Sequence[str]) -> str:
-    """Return the text of the script that a command runs, or "" if there is no script with ``#SBATCH`` directives."""
+    """Return the text of the script that a command runs if it has ``#SBATCH`` lines, else ""; bad quoting raises."""
     text = read_command_script(argv) if argv else ""
     with contextlib.suppress(OSError, UnicodeDecodeError):
         text = text or (Path(argv[0]).read_text() if argv and argv[0].endswith(".py") else "")
@@ -79,8 +79,11 @@ def read_sbatch_script(argv: Sequence[str]) -> str:
 
 
 def sbatch_directives(text: str) -> list[str]:
-    """Return a job script's ``#SBATCH`` directives as a list of arguments."""
-    return shlex.split("\n".join(re.findall(r"(?m)^#SBATCH\s(.*)", script_header(text))), comments=True)
+    """Return a job script's ``#SBATCH`` directives as a list of arguments, or raise UsageError on bad quoting."""
+    try:
+        return shlex.split("\n".join(re.findall(r"(?m)^#SBATCH\s(.*)", script_header(text))), comments=True)
+    except ValueError as error:
+        raise UsageError(f"cannot parse the #SBATCH lines of the job script ({error}): correct their quoting") from None
 
 
 def runs_on_each_node(text: str, explicit: Collection[str]) -> bool:
