@@ -81,9 +81,9 @@ def _check_tokenizer(config: Any, settings: Settings) -> Iterator[str]:
     settings_file = folder / "tokenizer_config.json"
     try:
         json.loads(settings_file.read_text(encoding="utf-8"))
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         pass
-    except ValueError as error:  # torchtitan would also fail, when masking documents or exporting.
+    except (OSError, ValueError) as error:  # torchtitan would also fail, when masking documents or exporting.
         yield f"{settings_file} cannot be read ({error}): download the tokenizer again, or save the file as plain UTF-8"
 
 

@@ -411,6 +411,17 @@ def test_a_tokenizer_that_torchtitan_cannot_read_is_refused(content: str) -> Non
         checked()
 
 
+def test_a_file_instead_of_a_tokenizer_directory_is_refused() -> None:
+    with pytest.raises(UsageError, match=r"no tokenizer in c\.toml"):
+        checked("--model.hf_assets_path=c.toml")
+
+
+def test_a_tokenizer_config_that_cannot_be_opened_is_refused() -> None:
+    Path("tokenizer/tokenizer_config.json").mkdir()
+    with pytest.raises(UsageError, match=r"tokenizer_config\.json cannot be read"):
+        checked()
+
+
 def test_a_dataset_that_is_shorter_than_a_sample_is_refused() -> None:
     checked("--training.seq_len=1024")
     with pytest.raises(UsageError, match=r"mine has 1,025 tokens, but one sample needs 1,026: add data"):
