@@ -422,6 +422,11 @@ def test_a_tokenizer_config_that_cannot_be_opened_is_refused() -> None:
         checked()
 
 
+def test_zero_fragments_are_refused_with_the_default_sync_interval() -> None:
+    with pytest.raises(UsageError, match=r"num_fragments \(0\)"):
+        checked("--training.steps=10000", "--fault_tolerance.num_fragments=0", method="diloco")
+
+
 def test_a_dataset_that_is_shorter_than_a_sample_is_refused() -> None:
     checked("--training.seq_len=1024")
     with pytest.raises(UsageError, match=r"mine has 1,025 tokens, but one sample needs 1,026: add data"):
