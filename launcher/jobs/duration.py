@@ -203,13 +203,13 @@ def _measured_throughput(settings: Settings, training: PreflightResult) -> Throu
 def _has_same_model_and_gpu(manifest: Manifest, settings: Settings, training: PreflightResult) -> bool:
     """Return True if an earlier run has the same model section, model and seq_len flags, device and GPU type."""
 
-    def model(flags: tuple[str, ...]) -> list[str]:
+    def model_flags(flags: tuple[str, ...]) -> list[str]:
         """Return the ``--model.*`` and ``--training.seq_len`` flags, sorted."""
         return sorted(flag for flag in flags if flag.startswith(("--model.", "--training.seq_len")))
 
     return (
         manifest.settings.get("model") == training.file_values.get("model")
-        and model(tuple(manifest.extra_args)) == model(training.flags)
+        and model_flags(tuple(manifest.extra_args)) == model_flags(training.flags)
         and manifest.hardware.get("device", "cuda") == settings.device
         and manifest.hardware.get("gpu_type", "") == settings.gpu_type
     )

@@ -15,7 +15,7 @@ def find_suspicious_values(config: Any) -> Iterator[str]:
         yield f"{folder} contains weights, but this run starts from random weights. To load them, add --from {folder}"
     if ":" in config.model.name:  # A recipe defines its own schedule.
         return
-    yield from _check_learning_rate(config)
+    yield from _learning_rate_warnings(config)
     if config.training.max_norm <= 0:
         yield (
             f"training.max_norm = {config.training.max_norm:g} clips every gradient to 0, so the model learns nothing. "
@@ -25,7 +25,7 @@ def find_suspicious_values(config: Any) -> Iterator[str]:
         yield f"the run ends before its first validation: validation.freq is {config.validation.freq} steps"
 
 
-def _check_learning_rate(config: Any) -> Iterator[str]:
+def _learning_rate_warnings(config: Any) -> Iterator[str]:
     """Yield a warning if ``min_lr_factor`` looks like an absolute rate, or if warmup takes over half the run."""
     schedule = config.lr_scheduler
     rate, factor = config.optimizer.lr, schedule.min_lr_factor

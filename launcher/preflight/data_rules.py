@@ -45,7 +45,7 @@ def find_data_problems(config: Any, settings: Settings) -> Iterator[str]:
             settings, f"{name}.dataset_path" if section.dataset_path else f"{name}.dataset"
         )
         try:
-            datasets = _datasets(name, section)
+            datasets = _parse_datasets(name, section)
         except ValueError as error:
             yield f"{where}: {error}"
             continue
@@ -58,7 +58,7 @@ def _data_sections(config: Any) -> dict[str, Any]:
     return {"training": config.training} | ({"validation": config.validation} if config.validation.enable else {})
 
 
-def _datasets(name: str, section: Any) -> list[MixEntry]:
+def _parse_datasets(name: str, section: Any) -> list[MixEntry]:
     """Parse the datasets of the config section ``name`` ("training" or "validation"), or raise ValueError."""
     return (parse_mix if name == "training" else parse_validation_sets)(section.dataset, section.dataset_path)
 
@@ -149,7 +149,7 @@ def _command_for_dataset(dataset: MixEntry, tokenizer: Path) -> str:
 def find_vocabulary_problems(config: Any, vocabulary: int) -> Iterator[str]:
     """Yield a message for each dataset with token IDs of ``vocabulary`` or more; large files may be only sampled."""
     for name, section in _data_sections(config).items():
-        for dataset in _datasets(name, section):
+        for dataset in _parse_datasets(name, section):
             highest = max(map_in_threads(_max_token_id, token_files(dataset.path)))
             if highest >= vocabulary:
                 yield (
@@ -185,9 +185,11 @@ def validation_overlap_warnings(config: Any) -> Iterator[str]:
     from launcher.data import document_index, overlap
 
     training = [
-        index for part in _datasets("training", config.training) for index in document_index.load_indexes(part.path)
+        index
+        for part in _parse_datasets("training", config.training)
+        for index in document_index.load_indexes(part.path)
     ]
-    for dataset in _datasets("validation", config.validation):
+    for dataset in _parse_datasets("validation", config.validation):
         overlapping = overlap.find_validation_leakage(document_index.load_indexes(dataset.path), training)
         if overlapping.is_significant:
             yield (
