@@ -102,11 +102,11 @@ class CommandProcess(Ranks):
         self._env = node_environment(replace(spec, env=hook_env), self._sockets_dir, log)
         stale_files.remove_stale_files(spec)
         self._spawn(log)
-        if self._spans_nodes:
+        if self._is_only_copy:
             self._exit_stack.enter_context(background_thread(self._watch_for_dead_ranks))
 
     @cached_property
-    def _spans_nodes(self) -> bool:
+    def _is_only_copy(self) -> bool:
         """Whether this is the only copy of the command, so that its ranks may be on any node of the job."""
         return len(self._spec.nodes) == 1 or launches_on_all_nodes(self._spec.flags)
 
@@ -116,7 +116,7 @@ class CommandProcess(Ranks):
 
     @cached_property
     def _remote(self) -> RemoteNodes:
-        return RemoteNodes(Path(self._spec.folder), only="" if self._spans_nodes else self._node)
+        return RemoteNodes(Path(self._spec.folder), only="" if self._is_only_copy else self._node)
 
     @cached_property
     def _exits(self) -> RankExits:
@@ -144,8 +144,8 @@ class CommandProcess(Ranks):
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(seconds)
         code = self._process.poll()
-        is_one_node = not self._spans_nodes or self._env.get("SLURM_JOB_NUM_NODES", "1") == "1"
-        if code is None and is_srun(self._spec.flags) and is_one_node and self._exits.reported_by_torchrun():
+        is_one_node = not self._is_only_copy or self._env.get("SLURM_JOB_NUM_NODES", "1") == "1"
+        if code is None and is_srun(self._spec.flags) and is_one_node and self._exits.read_torchrun_exits():
             code = 1  # Do not wait for srun, which exits only after pyxis has removed the image.
         if code is None and self._is_stalled:
             code = 1
@@ -163,12 +163,12 @@ class CommandProcess(Ranks):
         """
         seen = dict[int, ProcessExit]()
         while not stop.wait(SRUN_POLL_INTERVAL_SECONDS):
-            previous, seen = seen, self._exits.reported_by_srun()
-            if seen and seen != previous and self._survivors_stall(stop):
+            previous, seen = seen, self._exits.poll_srun_exits()
+            if seen and seen != previous and self._wait_for_survivor_stall(stop):
                 self._is_stalled = True
                 return
 
-    def _survivors_stall(self, stop: threading.Event) -> bool:
+    def _wait_for_survivor_stall(self, stop: threading.Event) -> bool:
         """Block for up to `SURVIVOR_WATCH_SECONDS`, and return True if the survivors idle for `STALL_TIMEOUT_SECONDS`.
 
         Survivors that keep working are left alone: they may be saving a checkpoint.
@@ -181,7 +181,7 @@ class CommandProcess(Ranks):
             stop_signal = latest_stop_signal(Path(self._spec.folder))
             if (
                 stop_signal and time.time() - stop_signal.t < STOP_SIGNAL_WINDOW_SECONDS
-            ) or not self._exits.reported_by_srun():
+            ) or not self._exits.poll_srun_exits():
                 return False
             ranks, _ = self._inspect(with_stacks=True, is_last=False)
             if not self._exits.is_srun_command and all(rank.trouble in (UNRESPONSIVE, EXITED) for rank in ranks):
@@ -203,7 +203,7 @@ class CommandProcess(Ranks):
         trained |= {str(rank.own_pid) for rank in self._all_records().values()}  # Ranks that have not run a step yet.
         errors = [path.read_text() for path in Path(self._spec.folder).glob("*.error")]
         has_failed = any(f'"pid": {pid},' in error for error in errors for pid in trained)
-        has_died = self._exits.reported_by_torchrun() or self._exits.reported_by_srun().keys() & self._all_records()
+        has_died = self._exits.read_torchrun_exits() or self._exits.poll_srun_exits().keys() & self._all_records()
         return self._diagnose_failures(1) if has_failed or has_died else []
 
     def _diagnose_failures(self, code: int) -> list[Failure]:
@@ -289,7 +289,7 @@ class CommandProcess(Ranks):
     def _inspect(self, *, with_stacks: bool, is_last: bool) -> tuple[list[RankSnapshot], list[NodeReport]]:
         """Return the snapshots of all ranks and the remote nodes' reports, and save the stacks if ``is_last``."""
         nodes = {number: record.node for number, record in self._local_records().items()}
-        dead = {(exited.node, exited.pid) for exited in self._exits.reported_by_srun().values()}
+        dead = {(exited.node, exited.pid) for exited in self._exits.poll_srun_exits().values()}
         with ThreadPoolExecutor(1) as pool:
             local = pool.submit(super().inspect_ranks, with_stacks=with_stacks, is_last=is_last)
             reports = self._remote.inspect(dead, with_stacks=with_stacks, is_last=is_last)
@@ -301,7 +301,7 @@ class CommandProcess(Ranks):
     def _has_unseen_ranks(self) -> bool:
         """Return True if unregistered ranks may be working on other nodes, because srun, MPI or ssh is running."""
         ranks = self._all_records()
-        if not self._spans_nodes or (ranks and len(ranks) >= max(rank.world_size for rank in ranks.values())):
+        if not self._is_only_copy or (ranks and len(ranks) >= max(rank.world_size for rank in ranks.values())):
             return False
         return not REMOTE_STARTERS.isdisjoint(map(parent.process_name, parent.descendants(self._process.pid)))
 
@@ -389,11 +389,11 @@ def serve_peer_pids(path: Path) -> Iterator[None]:
             server.shutdown(socket.SHUT_RDWR)
 
 
-def container_pids(variable: str) -> Iterator[int]:
-    """Yield the pids of the containerized processes whose environment contains the string ``variable``."""
+def container_pids(text: str) -> Iterator[int]:
+    """Yield the pids of the containerized processes whose environment contains the string ``text``."""
     host_root = os.stat("/")
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             root = os.stat(f"/proc/{pid}/root")
-            if not os.path.samestat(root, host_root) and variable.encode() in Path(f"/proc/{pid}/environ").read_bytes():
+            if not os.path.samestat(root, host_root) and text.encode() in Path(f"/proc/{pid}/environ").read_bytes():
                 yield int(pid)

@@ -102,7 +102,7 @@ class JobRequeue:
         While Slurm is unreachable, this retries for `RETRY_TIMEOUT_SECONDS`.
         """
         try:
-            retry_while_unreachable(lambda: self._requeue(self._exclusions(bad_node)), RETRY_TIMEOUT_SECONDS)
+            retry_while_unreachable(lambda: self._requeue(self._updated_exclusions(bad_node)), RETRY_TIMEOUT_SECONDS)
         except KitError as error:
             log_error(f"could not requeue the job, so it stays on its nodes: {error}")
             self.is_possible = isinstance(error, BlindError)
@@ -145,7 +145,7 @@ class JobRequeue:
     def _requeue_delay(self) -> int:
         return EPILOG_DELAY_SECONDS if self._slurm.has_site_script("Epilog") else REQUEUE_DELAY_SECONDS
 
-    def _exclusions(self, bad_node: str) -> list[str] | None:
+    def _updated_exclusions(self, bad_node: str) -> list[str] | None:
         """Return the job's new list of excluded nodes, or None to leave the list unchanged."""
         if not bad_node:
             return None

@@ -21,7 +21,7 @@ def path_pattern(path: str) -> str:
     return re.sub(r"\d+", "#", path)
 
 
-def main_patterns(save: Roles) -> set[str]:
+def state_file_patterns(save: Roles) -> set[str]:
     """Return the patterns of the files that hold weights or optimizer state."""
     return {path_pattern(path) for path, role in save.items() if role not in (SMALL, PLAIN)}
 
@@ -34,7 +34,7 @@ def is_best_copy(path: str) -> bool:
 def without_best(save: Roles) -> Roles:
     """Drop the copies of the best model, unless nothing else remains."""
     regular = {path: role for path, role in save.items() if not is_best_copy(path)}
-    return regular if main_patterns(regular) else save
+    return regular if state_file_patterns(regular) else save
 
 
 def is_same_series(written: Roles, previous: Roles) -> bool:
@@ -45,7 +45,7 @@ def is_same_series(written: Roles, previous: Roles) -> bool:
     moved = {
         path_pattern(path) for path, role in written.items() if role == SMALL and os.path.dirname(path) not in folders
     }
-    return bool(main_patterns(written) & main_patterns(previous) or moved & {*map(path_pattern, previous)})
+    return bool(state_file_patterns(written) & state_file_patterns(previous) or moved & {*map(path_pattern, previous)})
 
 
 def lacks_files(written: Roles, previous: Roles) -> bool:

@@ -49,10 +49,10 @@ class RankExits:
 
     @property
     def log_size(self) -> int:
-        """The number of bytes of the command's log that `reported_by_srun` has read so far."""
+        """The number of bytes of the command's log that `poll_srun_exits` has read so far."""
         return self._log.bytes_read
 
-    def reported_by_torchrun(self) -> dict[int, ProcessExit]:
+    def read_torchrun_exits(self) -> dict[int, ProcessExit]:
         """Return the exits in the failure files of this command's torchruns, skipping unreadable files."""
         exits = {}
         prefix = f"node-{self._spec.node}."
@@ -63,7 +63,7 @@ class RankExits:
                     exits[int(rank)] = ProcessExit(t=t, node=node, status=status, pid=pid)
         return exits
 
-    def reported_by_srun(self) -> dict[int, ProcessExit]:
+    def poll_srun_exits(self) -> dict[int, ProcessExit]:
         """Read srun's new log messages, and return the exits of all failed tasks' ranks that have not restarted."""
         with self._lock:
             new = self._log.read_new_exits() if "SLURM_JOB_ID" in self._spec.env else []
@@ -89,8 +89,8 @@ class RankExits:
         ``code`` is the command's exit code. Tasks that srun terminated with SIGTERM during its teardown are omitted.
         """
         records = self._records()
-        by_torchrun = self.reported_by_torchrun()
-        by_srun = self.reported_by_srun()
+        by_torchrun = self.read_torchrun_exits()
+        by_srun = self.poll_srun_exits()
         if not (records or by_srun):
             by_srun = {
                 task: e for task, e in [*self._non_rank_exits.items()] if time.time() - e.t < SUSPECT_WINDOW_SECONDS

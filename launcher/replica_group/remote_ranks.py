@@ -62,7 +62,7 @@ class RemoteRanks:
         """Return the node's failures, [] on success, or None while it runs, waiting ``seconds`` only for node 0."""
         has_exited = self._step.wait_for_ranks(seconds if self._spec.node == 0 else 0.0)
         code = self._step.returncode
-        if not has_exited and code is None and not self._is_overdue():
+        if not has_exited and code is None and not self._check_start_timeout():
             return None
 
         node = self._spec.nodes[self._spec.node]
@@ -83,7 +83,7 @@ class RemoteRanks:
             POLL_INTERVAL_SECONDS,
         )
 
-    def _is_overdue(self) -> bool:
+    def _check_start_timeout(self) -> bool:
         """Return True if srun has not reached the node within the startup timeout."""
         timeout = LOAD_TIMEOUT_SECONDS if self._spec.image else NODE_START_TIMEOUT_SECONDS
         if self._has_started or time.monotonic() - self._started_at <= timeout:

@@ -133,7 +133,7 @@ def test_killed_remote_rank_is_a_failure_even_if_the_script_exits_with_0(folder:
 def test_script_may_tolerate_a_failed_step_that_does_not_train(tmp_path: Path) -> None:
     command = command_in(tmp_path, "bash job.sh")
     srun_logs(tmp_path, "error: n1: task 1: Exited with exit code 1")
-    assert not command._exits.reported_by_srun()
+    assert not command._exits.poll_srun_exits()
     register(tmp_path, 1)
     assert not command._hidden_failures()
 
@@ -180,7 +180,7 @@ def test_only_idle_survivors_are_stopped(folder: Path, monkeypatch: pytest.Monke
         for rank in (0, 1):
             register(folder, rank, world_size=1)
     srun_logs(folder, "error: n1: task 1: Exited with exit code 99")
-    assert command_in(folder)._survivors_stall(threading.Event()) is (case == "idle")
+    assert command_in(folder)._wait_for_survivor_stall(threading.Event()) is (case == "idle")
 
 
 # -- The node watcher ----------------------------------------------------------------------------

@@ -43,7 +43,7 @@ EXITED = "has ended"
 class WaitTarget(enum.IntEnum):
     """What a rank is waiting for. The lower the value, the more likely it is that this rank blocks the others."""
 
-    NOBODY = 0
+    NOTHING = 0
     """The rank is computing, sleeping or reading a file."""
     SOMETHING = 1
     """The rank is waiting for something like its data loader, a lock or a server."""
@@ -94,7 +94,7 @@ class RankSnapshot:
     """The local rank, which is also the GPU index."""
     trouble: str = ""
     """Why the rank did not respond, such as ``is stopped``, or empty if it responded."""
-    seems_to_wait: WaitTarget = WaitTarget.NOBODY
+    seems_to_wait: WaitTarget = WaitTarget.NOTHING
     """What the rank appears to be waiting for, judged without its stack and collectives."""
     calls: Sequence[CollectiveCall] = ()
     """The rank's latest collectives, oldest first."""
@@ -252,7 +252,7 @@ def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
     known = [rank for rank in running if rank not in silent]
     stopped = [rank for rank in known if rank.trouble]
     behind = [rank for rank in known if rank.wait_target is not WaitTarget.OTHERS]
-    busy = [rank for rank in known if rank.seems_to_wait is WaitTarget.NOBODY]
+    busy = [rank for rank in known if rank.seems_to_wait is WaitTarget.NOTHING]
     return (
         blame_not_running(stopped, ranks)
         or blame_mismatched(ranks)

@@ -235,7 +235,7 @@ def query_nccl_recorder(path: Path) -> bytes:
 def guess_wait_target(process: RankProcess, state: str) -> WaitTarget:
     """Guess what a rank is waiting for from its kernel state and torch's store wait counters."""
     if state != SLEEPING_STATE or SLEEP_WCHAN in read_wchan(process.pid):
-        return WaitTarget.NOBODY
+        return WaitTarget.NOTHING
 
     with contextlib.suppress(OSError, ValueError, LookupError):
         functions = json.loads(query_rank(process.socket, WAIT_COUNTERS_HANDLER))
