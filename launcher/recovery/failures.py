@@ -36,6 +36,8 @@ IMAGE_ERROR_PATTERN, NOT_FOUND_EXIT_CODE = (
 )
 #: Prefix of srun's own messages, such as those about a program's exit.
 SRUN_PREFIX = "srun: "
+#: Names of signals by number. Most real-time signals have none.
+SIGNAL_NAMES = {int(number): number.name for number in signal.Signals} | {UNKNOWN_SIGNAL: "a signal"}
 #: Signal for an invalid memory access.
 SEGFAULT = "SIGSEGV"
 #: Maps exit codes to negative signal numbers, for wrappers that exit with their child's negative status (modulo 256).
@@ -155,7 +157,7 @@ def diagnose_rank_failure(log: Path, pid: int | None, code: int, node: str, kill
     if code > 0 or error.exists():
         return _failure_from_error_file(error, who, code, failure)
 
-    name = "a signal" if code == -UNKNOWN_SIGNAL else signal.Signals(-code).name
+    name = SIGNAL_NAMES.get(-code, f"signal {-code}")
     outcome = f"{who} was killed by {name}"
     if code in (-signal.SIGKILL, -UNKNOWN_SIGNAL) and oom_kill_count() > kills_before:
         out_of_memory = ExitInfo(cause=Cause.OUT_OF_MEMORY)

@@ -101,3 +101,8 @@ def test_an_image_that_does_not_start_is_not_tried_again_and_again(tmp_path: Pat
 @pytest.mark.parametrize(("number", "is_mistake"), [(signal.SIGSEGV, True), (signal.SIGKILL, False)])
 def test_a_segfault_comes_from_the_program(tmp_path: Path, number: signal.Signals, is_mistake: bool) -> None:
     assert failure(tmp_path, "", -number).ending.is_mistake is is_mistake
+
+
+def test_a_signal_without_a_name_is_reported_by_its_number(tmp_path: Path) -> None:
+    number = signal.SIGRTMIN + 1
+    assert failure(tmp_path, "", -number).reason == f"rank 0 (pid 7) was killed by signal {number}"
