@@ -19,7 +19,10 @@ SIZED_SRUN_PATTERN = re.compile(r"(?m)^[^#\n]*\bsrun\b[^#\n]* (?:--ntasks|--node
 
 
 def check_script(settings: Settings) -> PreflightResult:
-    """Run the preflight checks for the user's script or command, and raise `UsageError` if it cannot start."""
+    """Check the user's script or command and its Python, and return notes and warnings, or raise `UsageError`.
+
+    The check of the Python environment may start that interpreter, also in a container.
+    """
     words = [settings.script, *settings.flags]
     warnings = torchtitan_command.check_torchtitan_command(settings)
     lines = []

@@ -53,7 +53,7 @@ class CommandSize:
 def settings_from_command(
     words: Sequence[str], env: Mapping[str, str] = os.environ, runner: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Validate a command and return the settings that it implies.
+    """Return the settings that a command implies ({} if ``words`` is not a command), or raise `UsageError`.
 
     The result is empty if ``words`` is empty or holds torchtitan flags instead of a command.
 
@@ -96,6 +96,7 @@ def settings_from_command(
 
 
 def _missing_program_hint(program: str) -> str:
+    """Return advice on how to fix a command whose program was not found."""
     if " " in program:
         return f"remove the quotes: `-- {program}`"
     if Path(program).is_file():
@@ -136,17 +137,18 @@ def rank_launcher_index(words: Sequence[str]) -> int | None:
 
 
 def is_python(program: str) -> bool:
+    """Return True if the program's file name is ``python``, with or without a version number."""
     return bool(re.fullmatch(r"python[\d.]*", os.path.basename(program)))
 
 
 def container_python_argv(words: Sequence[str]) -> list[str]:
-    """Return the command that starts Python in the training container, or an empty list if none is recognized."""
+    """Return the user's command up to its Python or torchrun, plus ``python3``, or [] if that starts no container."""
     position = next((index for index, word in enumerate(words) if is_python(word)), rank_launcher_index(words))
     return [*words[:position], "python3"] if position and uses_container(words[:position]) else []
 
 
 def parse_command_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
-    """Return the node and rank counts that a command requests (default: one node), or raise `UsageError`.
+    """Return a command's node count (default: 1), rank count and script, or raise `UsageError` if they are invalid.
 
     The program that starts the ranks may be wrapped, as in ``uv run torchrun …``.
     """
@@ -247,13 +249,16 @@ def _parse_accelerate_size(words: Sequence[str], env: Mapping[str, str]) -> Comm
 
 
 def _parse_srun_size(words: Sequence[str]) -> CommandSize:
-    """Return the size that srun's flags request, with one rank per task, or else one per GPU."""
+    """Return the nodes and ranks per node (tasks, or else GPUs) in srun's flags, or raise `UsageError` if invalid."""
     nodes, tasks, gpus = ParsedFlags.parse(words).requested_resources()
     return CommandSize(nodes=nodes, ranks=tasks or gpus or None)
 
 
 def _parse_python_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
-    """Return the script or torchrun size in Python's arguments, or raise `UsageError` if they name nothing to run."""
+    """Return torchrun's size if Python's arguments run torchrun, or else a single node and the script, if any.
+
+    This raises `UsageError` if the arguments name nothing to run.
+    """
     rest = [*words]
     while rest and rest[0].startswith("-") and rest[0] not in ("-m", "-c", "-"):
         has_value = rest.pop(0) in ("-W", "-X")
@@ -268,7 +273,7 @@ def _parse_python_size(words: Sequence[str], env: Mapping[str, str]) -> CommandS
 
 
 def guess_interpreter(program: Path) -> str:
-    """Guess the Python interpreter of ``program`` from its name, its shebang, its directory or PATH.
+    """Guess which Python runs ``program`` from its name, shebang, directory or PATH, or else return ``program``.
 
     The preflight checks inspect that interpreter's torch.
     """

@@ -73,7 +73,7 @@ STOP_SIGNAL_WINDOW_SECONDS = 300.0
 
 
 def create_node_ranks(spec: LaunchSpec) -> Ranks:
-    """Return the manager of this node's ranks: `CommandProcess` if a user command starts them, otherwise `Ranks`."""
+    """Return an unstarted manager for this node's ranks: `CommandProcess` for a user's command, otherwise `Ranks`."""
     return CommandProcess(spec) if spec.python else Ranks(spec)
 
 
@@ -89,10 +89,13 @@ class CommandProcess(Ranks):
     _busy_polls = 0
     """Number of polls at which the command was, or may have been, busy."""
     _is_stalled = False
-    """Whether a rank has died and the remaining ranks are only waiting for it."""
+    """Whether an srun task has died and the remaining ranks are only waiting for it."""
 
     def fork(self) -> None:
-        """Remove stale files, then start the command and the threads that support it."""
+        """Delete the lock files of earlier attempts, then start the user's command and its helper threads.
+
+        Stale shared memory and rendezvous files are deleted too.
+        """
         spec = self._spec
         self._initial_oom_kills = oom_kill_count()
         self._sockets_dir = self._exit_stack.enter_context(temporary_socket_dir())
@@ -107,23 +110,29 @@ class CommandProcess(Ranks):
 
     @cached_property
     def _is_only_copy(self) -> bool:
-        """Whether this is the only copy of the command, so that its ranks may be on any node of the job."""
+        """Whether no other node runs a copy of the command, so that its ranks may be on any node of the job."""
         return len(self._spec.nodes) == 1 or launches_on_all_nodes(self._spec.flags)
 
     @property
     def _node(self) -> str:
+        """The name of this node."""
         return self._spec.nodes[self._spec.node]
 
     @cached_property
     def _remote(self) -> RemoteNodes:
+        """The client that finds and queries the command's ranks on other nodes, through the shared file system."""
         return RemoteNodes(Path(self._spec.folder), only="" if self._is_only_copy else self._node)
 
     @cached_property
     def _exits(self) -> RankExits:
+        """The collector of the ranks' abnormal exits."""
         return RankExits(self._spec, self._log_path(0), self._all_records)
 
     def _spawn(self, log: Path) -> None:
-        """Start the command or activate the standby, append its output to ``log``, and forward it on node 0."""
+        """Start the command, reusing a pre-started torchrun if there is one, and append its output to ``log``.
+
+        On node 0, a thread also copies the log to stdout.
+        """
         spec = self._spec
         standby, CommandProcess._standby = CommandProcess._standby, None
         activated = standby.activate(spec, self._env, log) if standby else None
@@ -137,7 +146,10 @@ class CommandProcess(Ranks):
     # -- Failure detection -------------------------------------------------------------------------
 
     def failures(self, seconds: float = 0.0) -> list[Failure] | None:
-        """Wait up to ``seconds``, start the standby if due, and return the failures ([] on success, None if running).
+        """Wait up to ``seconds`` for the command, and return its failures, [] on success, or None while it runs.
+
+        Once `STANDBY_DELAY_SECONDS` have passed, a call also starts the next attempt's torchrun in advance, if the
+        command supports that.
 
         A command that is still running counts as failed if a rank is suspended, or has died while srun keeps waiting.
         """
@@ -157,7 +169,7 @@ class CommandProcess(Ranks):
         return self._hidden_failures() if code == 0 else self._poll_stopped() or None
 
     def _watch_for_dead_ranks(self, stop: threading.Event) -> None:
-        """Poll srun's reports until ``stop`` is set, and fail the attempt if a task dies and the survivors stall.
+        """Poll srun's log until ``stop`` is set, and mark the command failed if a task dies and the others go idle.
 
         srun keeps waiting for the survivors, which with NCCL takes ten minutes.
         """
@@ -169,9 +181,10 @@ class CommandProcess(Ranks):
                 return
 
     def _wait_for_survivor_stall(self, stop: threading.Event) -> bool:
-        """Block for up to `SURVIVOR_WATCH_SECONDS`, and return True if the survivors idle for `STALL_TIMEOUT_SECONDS`.
+        """Poll the surviving ranks for a limited time, and return True if they are only waiting for a dead task.
 
-        Survivors that keep working are left alone: they may be saving a checkpoint.
+        They must be idle for `STALL_TIMEOUT_SECONDS` within `SURVIVOR_WATCH_SECONDS`. The result is False if each task
+        trains on its own, or after a recent stop signal, when the survivors may be saving a checkpoint.
         """
         if {rank.world_size for rank in self._all_records().values()} == {1}:
             return False  # Each task trains on its own.
@@ -207,7 +220,7 @@ class CommandProcess(Ranks):
         return self._diagnose_failures(1) if has_failed or has_died else []
 
     def _diagnose_failures(self, code: int) -> list[Failure]:
-        """Return the failures reported by torchrun, srun or the ranks, with the root cause first."""
+        """Return the failures behind exit ``code``, root cause first, blaming the first rank if none was reported."""
         if code == parent.STILL_TRAINING_EXIT_CODE:
             reason = "the command exited while its training was still running; add `wait` at the end of the job script"
             return [Failure(reason=reason, ending=ExitInfo(error="no wait", is_mistake=True), t=time.time())]
@@ -227,7 +240,7 @@ class CommandProcess(Ranks):
         return sort_root_cause_first(failures.values() if all(failure.lost_peer for failure in causes) else causes)
 
     def _rank_failure(self, rank: int, exited: ProcessExit, ranks: Mapping[int, RankRecord]) -> Failure:
-        """Diagnose a rank's exit from its error file, its log and the OOM kill count, and return the failure."""
+        """Diagnose a rank's exit from its log and error file, deleting that file if it only reports a signal."""
         log = Path(self._spec.folder, f"{rank}.log")
         # In a container, torchrun may see a different pid than the launcher.
         record = ranks.get(rank, RankRecord(pid=exited.pid, own_pid=exited.pid))
@@ -244,13 +257,15 @@ class CommandProcess(Ranks):
     # -- Inspection --------------------------------------------------------------------------------
 
     def _local_records(self) -> dict[int, RankRecord]:
-        """Return the records of the ranks that are visible from this node, by rank number."""
+        """Read the registration records (pid, node, GPU) of the ranks visible from this node, by rank number."""
         return read_records(self._sockets_dir)
 
     def _all_records(self) -> dict[int, RankRecord]:
+        """Read the registration records of the local and remote ranks, including exited ones, by rank number."""
         return self._remote.records() | self._local_records()
 
     def _live_processes(self) -> list[RankProcess]:
+        """Return the registered local ranks whose processes are still running."""
         return [
             RankProcess(
                 rank=number,
@@ -264,16 +279,20 @@ class CommandProcess(Ranks):
         ]
 
     def _pids(self) -> list[int]:
-        """Return the pids of the ranks and their parents. If a parent is stopped, it cannot report a failed rank."""
+        """Return the pids to check for suspension: the live local ranks and their parents, such as torchrun.
+
+        If a parent is stopped, it cannot report a failed rank.
+        """
         ranks = [rank.pid for rank in self._live_processes()]
         parents = {int(stat[1]) for pid in ranks if (stat := parent.proc_stat(pid))}
         return [*ranks, *parents - {self._process.pid}]
 
     def inspect_ranks(self, *, with_stacks: bool = True, is_last: bool = False) -> list[RankSnapshot]:
-        """Return snapshots of the local and remote ranks, and count this poll as work if child processes are busy.
+        """Return snapshots of the local and remote ranks, and update the activity counter for hang detection.
 
-        Only a poll with stacks and without ``is_last`` is counted, also if the ranks cannot be observed. It stores the
-        count in ``works`` of the first snapshot, which is a placeholder if no rank is known.
+        A poll with stacks and without ``is_last`` increments the counter if child processes are busy or some ranks
+        cannot be observed. It stores the count in ``works`` of the first snapshot, which is a placeholder if no rank is
+        known. With ``is_last``, stopped ranks are resumed and the stacks are saved to files.
         """
         snapshots, reports = self._inspect(with_stacks=with_stacks, is_last=is_last)
         if is_last or not with_stacks:
@@ -287,7 +306,10 @@ class CommandProcess(Ranks):
         return [replace(first, works=self._busy_polls), *others]
 
     def _inspect(self, *, with_stacks: bool, is_last: bool) -> tuple[list[RankSnapshot], list[NodeReport]]:
-        """Return the snapshots of all ranks and the remote nodes' reports, and save the stacks if ``is_last``."""
+        """Query all ranks, and return their snapshots and the node reports. ``is_last`` also saves their stacks.
+
+        With ``is_last``, stopped ranks are resumed to obtain their stacks.
+        """
         nodes = {number: record.node for number, record in self._local_records().items()}
         dead = {(exited.node, exited.pid) for exited in self._exits.poll_srun_exits().values()}
         with ThreadPoolExecutor(1) as pool:
@@ -299,7 +321,7 @@ class CommandProcess(Ranks):
         return [*(replace(rank, node=nodes.get(rank.rank) or rank.node) for rank in local.result()), *remote], reports
 
     def _has_unseen_ranks(self) -> bool:
-        """Return True if unregistered ranks may be working on other nodes, because srun, MPI or ssh is running."""
+        """Return True if some ranks have not registered and may run elsewhere, because srun, MPI or ssh is running."""
         ranks = self._all_records()
         if not self._is_only_copy or (ranks and len(ranks) >= max(rank.world_size for rank in ranks.values())):
             return False
@@ -323,7 +345,7 @@ class CommandProcess(Ranks):
     # -- Shutdown ----------------------------------------------------------------------------------
 
     def leave(self) -> None:
-        """Send SIGTERM directly to the ranks, or to the command's process group if no rank is known.
+        """Request a graceful exit by sending SIGTERM to each rank, or to the process group if no rank is known.
 
         If the signal went through torchrun, the ranks would have only 30 s to save.
         """
@@ -339,12 +361,16 @@ class CommandProcess(Ranks):
         self._signal_process_group(signal.SIGINT)
 
     def _signal_process_group(self, number: signal.Signals) -> None:
+        """Send a signal to the command's process group, unless the command has already exited."""
         for pid in parent.descendants(self._process.pid)[:1]:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, number)
 
     def abort(self) -> None:
-        """Start killing the command's process tree, unless srun runs the rank launcher, which is left to `wait`."""
+        """Start killing the command's process tree without waiting, but do nothing for ``srun torchrun`` and the like.
+
+        `wait` kills such a command, so that pyxis can remove its image.
+        """
         if rank_launcher_index(self._spec.flags) is None or not is_srun(self._spec.flags):
             self._process.terminate()  # The wrapper process then kills all its descendants.
 
@@ -371,9 +397,13 @@ class CommandProcess(Ranks):
 
 @contextlib.contextmanager
 def serve_peer_pids(path: Path) -> Iterator[None]:
-    """Run a thread that sends each client of the Unix socket ``path`` its pid in this process's pid namespace."""
+    """While the context is active, send each client of the Unix socket ``path`` its pid in this pid namespace.
+
+    A client in a container may have another pid in its own pid namespace.
+    """
 
     def serve(_: threading.Event) -> None:
+        """Accept clients and send each one its pid, until the server socket is shut down."""
         with contextlib.suppress(OSError):  # The socket was shut down.
             while True:
                 client, _address = server.accept()

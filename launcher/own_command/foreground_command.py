@@ -48,7 +48,11 @@ class ReplayableStdin:
                 self._pipe_content = _peek_stdin_pipe()
 
     def open(self) -> int | None:
-        """Rewind stdin for another attempt, and return a new pipe with the replayed data, or None to inherit stdin."""
+        """Prepare stdin for the next attempt, and return a pipe's descriptor to use as stdin, or None to inherit it.
+
+        From the second call on, this rewinds a file, or fills a new pipe with the data that was pending at startup. The
+        caller must close the descriptor.
+        """
         is_first, self._is_used = not self._is_used, True
         if self._start_offset is not None and not is_first:
             os.lseek(0, self._start_offset, os.SEEK_SET)
@@ -70,7 +74,7 @@ def _peek_stdin_pipe() -> bytes:
 
 
 class ForegroundCommand(CommandProcess):
-    """A command that shares the launcher's session and standard streams."""
+    """Runs the command of `launcher run` in the launcher's session, passing standard streams and signals through."""
 
     _stdin: ReplayableStdin | None = None
 
@@ -81,7 +85,7 @@ class ForegroundCommand(CommandProcess):
         return 1 if code is None else code if code >= 0 else 128 - code
 
     def _spawn(self, log: Path) -> None:
-        """Start the command, and threads that copy its output to this process and ``log`` unless it is a terminal."""
+        """Start the command with a replayable stdin, and tee each output stream that is not a terminal into ``log``."""
         ForegroundCommand._stdin = ForegroundCommand._stdin or ReplayableStdin()
         file = ForegroundCommand._stdin.open()
         argv = [*self._spec.flags, *self._spec.resume_flags]
@@ -104,7 +108,7 @@ class ForegroundCommand(CommandProcess):
             self._exit_stack.callback(copier.join, OUTPUT_DRAIN_TIMEOUT_SECONDS)
 
     def forward_signal(self, number: int) -> None:
-        """Sleep briefly, then forward a signal to the command, unless the command also received it directly.
+        """Sleep briefly, then send a signal to the command (SIGTERM to its steps or ranks) unless it already got it.
 
         SIGTERM goes to the command's job steps if it has any, and to the known ranks if the command is a shell.
         """
@@ -122,7 +126,7 @@ class ForegroundCommand(CommandProcess):
                 os.kill(pid, number)
 
     def leave(self) -> None:
-        """Send SIGTERM directly to the live ranks of a single-node job, or else through `forward_signal`."""
+        """Request a graceful exit with SIGTERM, sent to the ranks, the job steps or else the command itself."""
         if self._live_processes() and self._env.get("SLURM_JOB_NUM_NODES", "1") == "1":
             super().leave()
         else:

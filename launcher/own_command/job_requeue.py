@@ -29,9 +29,10 @@ CHECK_TIMEOUT_SECONDS = 3.0
 
 
 class JobRequeue:
-    """Requeues the job in which this process runs."""
+    """Checks whether the Slurm job in which this process runs can be requeued, enables that, and requeues the job."""
 
     def __init__(self, context: TaskContext, env: Mapping[str, str]) -> None:
+        """Assume that requeuing is possible in any Slurm job, without querying Slurm yet."""
         self._context = context
         self._slurm = context.slurm
         self._helper_step = helper_step_argv(
@@ -42,10 +43,10 @@ class JobRequeue:
         """Whether Slurm would requeue the job. This is assumed until slurmctld responds."""
 
     def check_job(self, *, is_requested: bool) -> None:
-        """Check in a thread whether the job can be requeued, and wait up to `CHECK_TIMEOUT_SECONDS` for the result.
+        """Update `is_possible` from Slurm in a thread, wait briefly for that, and enable requeuing if requested.
 
-        The check updates `is_possible`, and warns about a batch job that cannot be requeued. With ``is_requested`` (the
-        ``--requeue`` flag), it enables requeuing if only the site's default disables it.
+        The wait lasts up to `CHECK_TIMEOUT_SECONDS`. The check warns about a batch job that cannot be requeued. With
+        ``is_requested`` (the ``--requeue`` flag), it enables requeuing if only the site's default disables it.
         """
 
         def check() -> None:
@@ -91,15 +92,15 @@ class JobRequeue:
             )
 
     def status(self) -> JobStatus | None:
-        """Return the job's status, or None if there is no job or Slurm does not respond."""
+        """Query Slurm for the job's status, and return None if there is no job or the query fails."""
         with contextlib.suppress(KitError):
             return self._slurm.job_status(self._context.task_id) if self._context.task_id else None
         return None
 
     def requeue(self, bad_node: str = "") -> bool:
-        """Requeue the job, off ``bad_node`` if enough nodes remain, or log the error and return False.
+        """Requeue the job if it is running, excluding ``bad_node`` if possible, or log the error and return False.
 
-        While Slurm is unreachable, this retries for `RETRY_TIMEOUT_SECONDS`.
+        While Slurm is unreachable, this retries for `RETRY_TIMEOUT_SECONDS`. Any other error clears `is_possible`.
         """
         try:
             retry_while_unreachable(lambda: self._requeue(self._updated_exclusions(bad_node)), RETRY_TIMEOUT_SECONDS)
@@ -110,7 +111,11 @@ class JobRequeue:
         return True
 
     def _requeue(self, exclude: Sequence[str] | None) -> None:
-        """Requeue the job if it is still running, from a helper step or else directly, ignoring signals meanwhile."""
+        """Requeue the job if it is still running, ignoring signals meanwhile, or raise `KitError`.
+
+        The request is sent from a helper step, or directly if that fails. Unless ``exclude`` is None, it becomes the
+        job's list of excluded nodes.
+        """
         slurm, task, delay = self._slurm, self._context.task_id, self._requeue_delay()
         if not slurm.job_status(task).is_running:  # A requeue would revive a job that was just cancelled.
             return
@@ -127,7 +132,7 @@ class JobRequeue:
                     return
 
     def requeue_after_script(self) -> bool:
-        """Arrange a requeue for when the job script exits, or return False if that fails or the script calls sbatch.
+        """Arrange a requeue for when the job script exits, and return False if it cannot or the script calls sbatch.
 
         A script that calls sbatch is assumed to submit its own successor. Slurm 24.05 and later requeue a job that
         exits during a GraceTime, but earlier versions let it end.
@@ -143,10 +148,11 @@ class JobRequeue:
         return True
 
     def _requeue_delay(self) -> int:
+        """Return the seconds before the requeued job may start, which are more if the site has an Epilog."""
         return EPILOG_DELAY_SECONDS if self._slurm.has_site_script("Epilog") else REQUEUE_DELAY_SECONDS
 
     def _updated_exclusions(self, bad_node: str) -> list[str] | None:
-        """Return the job's new list of excluded nodes, or None to leave the list unchanged."""
+        """Return the job's excluded nodes plus ``bad_node``, or None if that is empty or too few nodes would remain."""
         if not bad_node:
             return None
         excluded = sorted({*self._slurm.excluded_nodes(self._context.task_id), bad_node})

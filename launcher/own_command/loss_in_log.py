@@ -37,7 +37,7 @@ def read_latest_loss(log: str) -> float | None:
 
 
 def parse_loss(line: bytes) -> float | None:
-    """Return the first training loss in a line, or None if the line has none or it may be an evaluation loss."""
+    """Return the first training loss in a log line, skipping likely evaluation losses, or None if there is none."""
     for match in LOSS_PATTERN.finditer(line):
         train_prefix, train_suffix, loss = match.groups()
         if train_prefix or train_suffix or not EVAL_PATTERN.search(line, 0, match.start()):

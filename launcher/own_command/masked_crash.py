@@ -26,7 +26,7 @@ AFTERMATH_SECONDS, AFTERMATH_LINES = 60.0, 5
 
 
 def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:
-    """Return a crash that a shell script hid by exiting with 0, or None if there is none or it may be harmless.
+    """Return a Python crash that a shell script hid by exiting with 0, or None, only warning if it may be harmless.
 
     This logs a warning and returns None if a restart could repeat finished work, or if the script may have expected the
     crash, as in ``python probe.py || fallback``. An exception in ``python -c`` is ignored.

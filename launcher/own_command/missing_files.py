@@ -22,17 +22,20 @@ def path_pattern(path: str) -> str:
 
 
 def state_file_patterns(save: Roles) -> set[str]:
-    """Return the patterns of the files that hold weights or optimizer state."""
+    """Return the paths of a save's weight and optimizer files, with each number replaced by ``#``."""
     return {path_pattern(path) for path, role in save.items() if role not in (SMALL, PLAIN)}
 
 
 def is_best_copy(path: str) -> bool:
-    """Return True if a file or its directory is named as the best model, which is saved only after some validations."""
+    """Return True if the name of a file or of its directory contains ``best``, as a copy of the best model does.
+
+    Such a copy is saved only after some validations.
+    """
     return bool(re.search(r"best[^/]*(/[^/]*)?$", path))
 
 
 def without_best(save: Roles) -> Roles:
-    """Drop the copies of the best model, unless nothing else remains."""
+    """Return ``save`` without its copies of the best model, or unchanged if no other weights or state would remain."""
     regular = {path: role for path, role in save.items() if not is_best_copy(path)}
     return regular if state_file_patterns(regular) else save
 
@@ -49,7 +52,7 @@ def is_same_series(written: Roles, previous: Roles) -> bool:
 
 
 def lacks_files(written: Roles, previous: Roles) -> bool:
-    """Return True if a file of ``previous`` that a checkpoint needs has no counterpart in ``written``.
+    """Guess whether the checkpoint ``written`` is incomplete, because it lacks a needed file that ``previous`` had.
 
     Logs, metrics and additional copies of the model are not needed: a script may write them much later, or not at all.
     """

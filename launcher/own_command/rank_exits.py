@@ -44,7 +44,7 @@ class RankExits:
         self._non_rank_exits = dict[int, ProcessExit]()
         """The latest failure of each task of a shell script that contained no rank."""
         self.is_srun_command = "srun" in map(os.path.basename, spec.flags)
-        """Whether the command itself is an srun, so that every failed task makes it fail. A shell script may tolerate
+        """Whether a word of the command is srun, so that a failed task makes it fail. A shell script may tolerate
         failed steps, so only tasks that contain a registered rank count there."""
 
     @property
@@ -53,7 +53,7 @@ class RankExits:
         return self._log.bytes_read
 
     def read_torchrun_exits(self) -> dict[int, ProcessExit]:
-        """Return the exits in the failure files of this command's torchruns, skipping unreadable files."""
+        """Return the failed ranks' exits that torchrun reported in files, by rank number, skipping unreadable files."""
         exits = {}
         prefix = f"node-{self._spec.node}."
         for path in self._folder.glob(f"{prefix}*failed"):
@@ -64,7 +64,7 @@ class RankExits:
         return exits
 
     def poll_srun_exits(self) -> dict[int, ProcessExit]:
-        """Read srun's new log messages, and return the exits of all failed tasks' ranks that have not restarted."""
+        """Read srun's new log messages, and return by rank all failed exits so far, except those of restarted ranks."""
         with self._lock:
             new = self._log.read_new_exits() if "SLURM_JOB_ID" in self._spec.env else []
             if not (new or self._rank_exits):
@@ -84,7 +84,9 @@ class RankExits:
             return dict(self._rank_exits)
 
     def merged_exits(self, code: int) -> dict[int, ProcessExit]:
-        """Return the abnormal exits from all sources by rank, preferring torchrun's report for each node.
+        """Poll torchrun's, srun's and the ranks' reports, and return the abnormal exits by rank number.
+
+        For each node, torchrun's report takes precedence.
 
         ``code`` is the command's exit code. Tasks that srun terminated with SIGTERM during its teardown are omitted.
         """

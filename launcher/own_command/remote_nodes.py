@@ -27,7 +27,7 @@ RESPONSE_TIMEOUT_SECONDS = 12.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReport:
-    """What the ranks of one node are doing."""
+    """The result of inspecting one remote node: its ranks' snapshots and the CPU time of their child processes."""
 
     ranks: list[RankSnapshot] = field(default_factory=list)
     cpu_seconds: float = 0.0
@@ -40,7 +40,7 @@ class RemoteNodes:
     """Finds, inspects, profiles and terminates the ranks that one attempt's command started on other nodes."""
 
     def __init__(self, ranks_folder: Path, only: str = "") -> None:
-        """Prepare to read the node directories below the attempt's ``ranks_folder``.
+        """Prepare to read the node directories below ``ranks_folder``, or just that of the node ``only`` if given.
 
         Args:
             only: Ignore all nodes but this one, because each node runs its own copy of the command.
@@ -54,11 +54,14 @@ class RemoteNodes:
         return [folder for folder in found if self._only_node in ("", folder.name)]
 
     def records(self) -> dict[int, RankRecord]:
-        """Return the records of all remote ranks, including those that have exited."""
+        """Read the registration records of all remote ranks, including those that have exited, by rank number."""
         return {number: record for folder in self.folders() for number, record in read_records(folder).items()}
 
     def inspect(self, dead: Collection[tuple[str, int]], *, with_stacks: bool, is_last: bool) -> list[NodeReport]:
-        """Query all nodes in parallel and wait for their reports, skipping the ``dead`` (node, pid) pairs."""
+        """Query all nodes in parallel and return one report each, treating the ``dead`` (node, pid) pairs as exited.
+
+        With ``is_last``, stopped ranks are resumed to obtain their stacks.
+        """
         request = {"do": "inspect", "with_stacks": with_stacks, "is_last": is_last}
         folders = self.folders()
         with ThreadPoolExecutor(max(1, len(folders))) as pool:
@@ -72,7 +75,7 @@ class RemoteNodes:
         return bool(folders)
 
     def profile(self, number: int, seconds: float, path: str) -> str | None:
-        """Profile a rank into ``path``, and return an error message, "" on success, or None if it is not remote."""
+        """Wait while a rank is profiled into ``path``, and return an error, "" on success, or None if not found."""
         folder = next((folder for folder in self.folders() if number in read_records(folder)), None)
         if folder is None:
             return None
@@ -89,7 +92,7 @@ class RemoteNodes:
 
 
 def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tuple[str, int]]) -> NodeReport:
-    """Query a node's watcher, and report its ranks as unresponsive on a timeout, or as unknown after an error."""
+    """Request a report from a node that has live ranks, marking them unresponsive on a timeout or unknown on error."""
     try:
         names = os.listdir(folder)
         running = {

@@ -41,7 +41,7 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
 
 
 def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count: str) -> RunDir:
-    """Claim and return the earlier run that ``command`` continues, or else create a new run directory.
+    """Claim and return the job's run that ``command`` continues after a requeue, or else create a new run directory.
 
     Each run is claimed at most once per start of the job.
 
@@ -67,6 +67,7 @@ def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count:
 
 
 def _numbered_run(outputs: Outputs, job: str, number: int) -> RunDir:
+    """Return the directory of the job's ``number``-th run, counting from 1, without creating it."""
     return RunDir(outputs.torchft / f"tft-{job}{f'-{number}' if number > 1 else ''}")
 
 
@@ -78,6 +79,7 @@ def _similarity(first: Sequence[str], second: Sequence[str]) -> int:
 
 
 def _without_digits(words: Sequence[str]) -> str:
+    """Return the words joined by spaces, with all digits removed."""
     return re.sub(r"\d", "", " ".join(words))
 
 

@@ -31,9 +31,9 @@ def command_script_index(words: Sequence[str]) -> int:
 
 
 def save_script_copy(run: RunDir, words: Sequence[str]) -> None:
-    """Copy the command's shell script, if any, to the run directory, unless a copy exists or it uses a container.
+    """Copy the command's shell script file, if any, into the run, unless a copy exists or a container is used.
 
-    In a container, the same path may refer to a different file.
+    The copy has ``$0`` in place of ``$BASH_SOURCE``. In a container, the same path may refer to a different file.
     """
     if (
         (text := read_command_script(words))
@@ -44,7 +44,10 @@ def save_script_copy(run: RunDir, words: Sequence[str]) -> None:
 
 
 def with_script_copy(words: Sequence[str], copy: Path) -> list[str]:
-    """Return the command, rewritten to run ``copy`` if that file exists. ``$0`` remains the original path."""
+    """Return the command rewritten to source ``copy`` instead of its shell script, or unchanged if there is no copy.
+
+    ``$0`` remains the original path.
+    """
     if not exists_in_listing(copy):
         return [*words]
     shell_position, script_position = shell_index(words) or 0, command_script_index(words)

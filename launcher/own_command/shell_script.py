@@ -44,7 +44,7 @@ def script_index(words: Sequence[str]) -> int:
 
 
 def read_script_text(words: Sequence[str]) -> str:
-    """Return the text of the shell script that ``words`` runs directly, or an empty string if there is none."""
+    """Return the ``-c`` text or the contents of the shell script that ``words`` runs, or "" if none can be read."""
     position = script_index(words)
     if not words[position:]:
         return ""
@@ -89,11 +89,14 @@ class ParsedFlags:
         return cls(values)
 
     def number(self, name: str) -> int:
-        """Return a flag's positive integer (a range's upper bound) or 0 if it is absent, or raise `UsageError`."""
+        """Return a flag's value as an integer (a range's maximum) or 0 if absent, raising `UsageError` if invalid."""
         return parse_positive_int(self.values[name].rpartition("-")[2], f"--{name}") if name in self.values else 0
 
     def requested_resources(self) -> tuple[int, int, int]:
-        """Return ``(maximum nodes, tasks per node, GPUs per node)``, which default to 1, 0 and 0."""
+        """Return Slurm's ``(maximum nodes, tasks per node, GPUs per node)``, by default (1, 0, 0).
+
+        This raises `UsageError` if a node or task count is not a positive integer.
+        """
         tasks, tasks_per_node = self.number("ntasks"), self.number("ntasks-per-node")
         nodes = self.number("nodes") or -(-tasks // (tasks_per_node or tasks or 1)) or 1
         tasks_per_node = tasks_per_node or -(-tasks // nodes)
@@ -112,9 +115,13 @@ def parse_positive_int(text: str, flag: str) -> int:
 
 
 def override_flags(words: Sequence[str], flags: Mapping[str, str]) -> list[str]:
-    """Return the arguments of a program such as srun, with ``flags`` replacing the user's flags of the same names."""
+    """Return a program's arguments with ``flags`` added in front, and its own flags of the same names removed.
+
+    The arguments of a wrapped command, such as the one that srun runs, are unchanged.
+    """
 
     def is_overridden(word: str) -> bool:
+        """Return True if ``word`` names one of the replacement flags."""
         return word.lstrip("-").partition("=")[0].replace("_", "-") in names
 
     names = {name.replace("_", "-") for name in flags}

@@ -44,6 +44,7 @@ class SrunLog:
     """Reads srun's reports of failed tasks incrementally from one log file."""
 
     def __init__(self, path: Path) -> None:
+        """Prepare to read ``path`` from its start, without opening it yet."""
         self._path = path
         self.bytes_read = 0
         self._partial = b""
@@ -62,7 +63,7 @@ class SrunLog:
         return [found for line in lines for found in self._parse(line.decode(errors="replace"))]
 
     def _parse(self, line: str) -> list[tuple[int, ProcessExit]]:
-        """Return the ``(task, exit)`` pairs in a log line, and start the teardown window if the line announces one."""
+        """Return the ``(task, exit)`` pairs in a log line, and note if srun has started killing the remaining tasks."""
         if TEARDOWN.search(line):
             self._teardown_until = time.monotonic() + TEARDOWN_WINDOW_SECONDS
         if not (match := TASK_FAILED.search(line)):

@@ -21,7 +21,9 @@ def remove_stale_files(spec: LaunchSpec) -> None:
 
 
 def remove_from_earlier_attempts(folder: Path, node: int = 0) -> None:
-    """Delete the stale files recorded by attempts before the one with ranks directory ``folder``, ignoring errors.
+    """Delete the lock, shared memory and rendezvous files that earlier attempts left behind, ignoring errors.
+
+    ``folder`` is the current attempt's ranks directory.
 
     Each node removes its own shared memory. Other files may be on a shared file system, so only node 0 removes them. A
     lock file is removed only if it is empty.

@@ -20,7 +20,7 @@ from launcher.train.hooks.torchrun_agent import STANDBY_VARIABLE
 
 
 class StandbyTorchrun:
-    """A torchrun process that waits on this node for the next attempt."""
+    """A torchrun process that is started early and waits, so that the next attempt need not wait for its imports."""
 
     def __init__(self, spec: LaunchSpec, env: Mapping[str, str]) -> None:
         """Start the standby process. ``env`` is the environment of the current attempt's command."""
@@ -33,9 +33,10 @@ class StandbyTorchrun:
         )
 
     def activate(self, spec: LaunchSpec, env: Mapping[str, str], log: Path) -> subprocess.Popen[bytes] | None:
-        """Make the standby start its ranks and return its process, or None if it exited or has a different command.
+        """Make the waiting torchrun start its ranks and return it, or dismiss it and return None if it is unusable.
 
-        The standby's stdin is closed in every case, which makes an unused standby exit.
+        It is unusable if it has exited or has a different command. Its stdin is closed in every case, which makes an
+        unused standby exit.
         """
         changed = {name: value for name, value in env.items() if self._env.get(name) != value}
         message = {"env": changed, "log": str(log), "flags": [*spec.resume_flags]}
@@ -48,7 +49,7 @@ class StandbyTorchrun:
 
 
 def supports_standby(spec: LaunchSpec, env: Mapping[str, str]) -> bool:
-    """Return True if the command is a plain torchrun, with hooks and outside a container.
+    """Return True if the command can be started before its attempt: a plain torchrun with hooks and no container.
 
     Any other command might do work before it starts the ranks, so it cannot be started early.
     """

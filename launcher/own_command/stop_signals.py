@@ -26,7 +26,9 @@ class StopSignal:
 
 
 def latest_stop_signal(folder: Path) -> StopSignal | None:
-    """Return the latest signal from outside that the attempt with this ranks directory handled, or None.
+    """Return the latest external SIGUSR1, SIGUSR2 or SIGTERM that the command's processes handled, or None.
+
+    ``folder`` is the attempt's ranks directory.
 
     SIGTERM counts only if every task handled it. After a task fails, srun and mpirun send SIGTERM to the remaining
     tasks, which is part of the failure.

@@ -90,7 +90,7 @@ def ranks_per_group(settings: Settings) -> int | None:
 
 
 def trains_without_exchange(config: dict[str, Any], ranks: int | None) -> bool:
-    """Return True if neither FSDP nor a semi-synchronous method connects the replica groups."""
+    """Return True if the config shows that replica groups would never sync, using neither FSDP nor semi-sync."""
     if ranks is None or config.get("fault_tolerance.semi_sync_method") not in (None, "None"):
         return False
     try:
@@ -102,7 +102,7 @@ def trains_without_exchange(config: dict[str, Any], ranks: int | None) -> bool:
 
 
 def checkpoint_problems(config: dict[str, Any]) -> Iterator[str]:
-    """Yield the problems caused by the data loader state that torchtitan 0.2.2 saves after every step."""
+    """Yield warnings about torchtitan 0.2.2's per-step data loader checkpoints, unless the config disables them."""
     saves_every_step = config.get("checkpoint.enable_ft_dataloader_checkpoints", True)
     if not saves_every_step:
         return

@@ -62,18 +62,18 @@ VMSTAT_PATH = Path("/proc/vmstat")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """The reason why one or more ranks exited."""
+    """A failure of one or more ranks or of their node, with its reason, time and classification."""
 
     reason: str
     """Human-readable description."""
     ending: ExitInfo = field(default_factory=ExitInfo)
     """Structured form of the reason, used by the restart policy."""
     t: float = 0.0
-    """Unix time of the failure, in seconds."""
+    """Unix time of the failure in seconds, or 0 if it was not recorded."""
     killed: bool = False
-    """True if the ranks were killed externally, in which case failures of other ranks are consequences."""
+    """True if a signal or a node problem stopped the ranks, so that other ranks' failures are likely consequences."""
     node: str = ""
-    """The affected node, if the group has several."""
+    """The affected node. It may be empty if that is the launcher's own node or is unknown."""
     output: str = ""
     """Path of the file that contains the rank's full output."""
 
@@ -88,7 +88,7 @@ class Failure:
 
     @property
     def may_be_secondary(self) -> bool:
-        """True if the rank may have failed only because another rank closed its connections."""
+        """True for a generic crash without a kill, which another rank may have caused by closing its connections."""
         return not self.killed and self.ending.cause is Cause.CRASH
 
     @classmethod
@@ -118,11 +118,12 @@ def sort_root_cause_first(failures: Iterable[Failure]) -> list[Failure]:
 
 
 def unwrap_exit_code(error: Path, pid: int, code: int) -> int:
-    """Return a rank's own exit code or negated signal number, deleting ``error`` if it only reports a signal.
+    """Undo a wrapper's encoding of a signal in exit ``code``, deleting the file ``error`` if it only reports that.
+
+    The result is the rank's own exit code, or the negated signal number.
 
     Each wrapper reports a signal differently: `accelerate launch` raises an exception that is recorded in the file
-    ``error``, torchrun logs it, a shell exits with a code above 128, and DeepSpeed with a code near 256. If ``error``
-    only records a wrapper's report of a signal, the file is deleted.
+    ``error``, torchrun logs it, a shell exits with a code above 128, and DeepSpeed with a code near 256.
     """
     record: dict[str, Any] = {}
     with contextlib.suppress(OSError, ValueError):
@@ -169,7 +170,7 @@ def diagnose_rank_failure(log: Path, pid: int | None, code: int, node: str, kill
 
 
 def _failure_from_error_file(error: Path, who: str, code: int, failure: partial[Failure]) -> Failure:
-    """Build the failure of a rank that exited on its own, using the error file that an exception leaves behind."""
+    """Build the failure of a rank from the exception in its error file, or else from the tail of its log."""
     outcome = f"exited with code {code}" if code > 0 else "failed"
     record = {"t": time.time(), "message": "", **ExitInfo().as_fields()}
     with contextlib.suppress(OSError, ValueError):

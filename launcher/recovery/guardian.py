@@ -1,7 +1,7 @@
 """The guardian (``launcher monitor --act``), which performs the actions that `guardian_rules.py` chooses.
 
-It runs with the permissions of the run's owner. Each action is recorded as an event, so that a later guardian does not
-repeat it.
+It runs with the permissions of the run's owner. Each successful action is recorded as an event, so that a later
+guardian does not repeat it.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Guardian:
     """Restarts, requeues and replaces the replica groups of one run, and supervises its checkpoint uploads."""
 
     def __init__(self, run: RunDir, slurm: Slurm, renew: SubmitTaskCallback) -> None:
+        """Set up the guardian without taking the run's lock. ``renew`` submits a new task for a replica group."""
         self._run = run
         self._slurm = slurm
         self._renew = renew
@@ -52,9 +53,10 @@ class Guardian:
     @classmethod
     @contextlib.contextmanager
     def acquire_for_run(cls, run: RunDir, slurm: Slurm, renew: SubmitTaskCallback) -> Iterator[Guardian]:
-        """Yield a guardian that holds the run's lock, or raise UsageError if another guardian holds it.
+        """Lock the run and yield its guardian, then wait for uploads, or raise UsageError if another guardian runs.
 
-        On a normal exit, the context waits for checkpoint uploads. ``renew`` submits a new task for a replica group.
+        The run directory is created if it is missing. Uploads are awaited only on a normal exit. ``renew`` submits a
+        new task for a replica group.
         """
         run.path.mkdir(parents=True, exist_ok=True)
         lock = acquire_lock(run.guardian_lock)
@@ -104,10 +106,10 @@ class Guardian:
         return notices
 
     def _probe(self, snapshot: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
-        """Ping the launchers in ``probes`` if a probe is due and a peer is healthy, and return the failed probes.
+        """Ping the launchers in ``probes``, at a limited rate, and return the probes of those that are unreachable.
 
-        The launcher of the healthy peer is pinged too. If that fails as well, the shared file system or the
-        lighthouse's host is at fault, and the result is empty.
+        The launcher of a healthy peer is pinged too. The result is empty if there is no such peer, or if it fails as
+        well, because the shared file system or the lighthouse's host is then at fault.
         """
         peer = healthy_peer(snapshot)
         if not probes or peer is None or time.time() < self._next_probe_at:

@@ -57,7 +57,10 @@ UNCONFIRMED_EXIT_CAUSES = (Cause.NODE_DOWN, Cause.NODE_UNREACHABLE, Cause.UNKNOW
 
 
 def required_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
-    """Yield the actions that the run needs now. The module docstring lists the rules."""
+    """Yield the restarts, requeues, replacements and other actions that the run needs now, without performing them.
+
+    The module docstring lists the rules.
+    """
     if snapshot.state.finished or snapshot.state.cancelled:
         return
     # Silence proves nothing if a group's events may be unreadable, or if there is no lighthouse to form a quorum.
@@ -95,7 +98,7 @@ def required_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
 
 
 def _actions_for_pending_task(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a ``renew``, ``release`` or ``start_now`` action if a pending task needs one."""
+    """Yield an action, if needed, to resubmit or release a held task, skip its requeue delay or update exclusions."""
     if job.is_held_at_requeue_limit:
         yield GuardianAction("renew", group.replica, f"Slurm reports {job.reason}")
         return
@@ -126,9 +129,9 @@ def _is_held_after_failure(state: RunState, group: GroupStatus) -> bool:
 
 
 def _is_in_requeue_delay(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
-    """Guess that a task is in a requeue delay if it has run before and its start is under ten minutes away.
+    """Guess whether a pending task is in a requeue delay: it has run before and starts in under ten minutes.
 
-    A later start time is assumed to be the user's choice. The caller must check that the task is pending.
+    A later start time is assumed to be the user's choice.
     """
     delay = (time_in(job.start) or snapshot.now) - snapshot.now
     has_run = bool(group.attempt) or "requeue" in group.latest_attempt.action_times
@@ -136,7 +139,7 @@ def _is_in_requeue_delay(snapshot: Snapshot, job: Job, group: GroupStatus) -> bo
 
 
 def _has_previous_attempt_exited(snapshot: Snapshot, group: GroupStatus) -> bool:
-    """Return True if the old copy of a lost group can be assumed to have exited.
+    """Return True if the processes of a requeued group's previous attempt can be assumed to have exited.
 
     Slurm's requeue delay gives the node time to kill the old copy. A new copy that starts there too early may be killed
     along with it. A node that is down poses no such risk, because it receives no tasks.
@@ -158,7 +161,7 @@ def _has_previous_attempt_exited(snapshot: Snapshot, group: GroupStatus) -> bool
 
 
 def _actions_for_failed_task(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a ``requeue`` if the failed task qualifies, excluding its node if the launcher never started."""
+    """Yield a ``requeue`` if a failed task should run again, avoiding its node if the launcher never started."""
     if should_requeue_task(snapshot.state, job):
         # If the launcher never started, no event marks the node as bad, so exclude it here.
         never_started = group.state in (GroupState.PENDING, GroupState.REQUEUED)
@@ -224,7 +227,7 @@ def _silence_timeout(group: GroupStatus) -> float:
 
 
 def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> GuardianAction:
-    """Return the action that restarts a hung group: a restart by its launcher, escalating to a requeue.
+    """Return a ``restart`` action for a hung group, or a ``requeue`` if its launcher has ignored that for too long.
 
     The launcher restarts the group on the same node. The request is a file, so it never arrives if the node has lost
     the shared file system. After `RESTART_TIMEOUT_SECONDS`, Slurm is therefore asked to requeue the task. If Slurm
@@ -280,7 +283,7 @@ def _groups_with_nodes(snapshot: Snapshot) -> list[GroupStatus]:
 
 
 def _next_move_action(snapshot: Snapshot) -> Iterator[GuardianAction]:
-    """Yield at most one ``move`` for a group that must leave its node, provided that all groups are training.
+    """Yield at most one action that moves a group off a drained or unwanted node, if all groups are training.
 
     Groups move one at a time so that they can heal. Groups that are waiting for a node are not considered.
     """

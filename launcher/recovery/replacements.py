@@ -34,7 +34,7 @@ CLOCK_SKEW_SECONDS = 10.0
 
 
 def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield the next step toward replacing ``job``, the task of ``group``, if it is unreachable or stuck."""
+    """Yield a ``probe`` or ``replace`` action if a torchft group's task is unreachable or stuck in ``COMPLETING``."""
     state = snapshot.state
     is_wanted = not (
         state.reached_last_step
@@ -82,7 +82,7 @@ def _is_requeued(snapshot: Snapshot, job: Job) -> bool:
 
 
 def _is_silent(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
-    """Return whether the attempt that ``job`` is running seems to have disappeared without reporting its end."""
+    """Return True if the attempt that ``job`` runs seems to have disappeared without reporting an exit."""
     has_launched = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at + CLOCK_SKEW_SECONDS
     if group.latest_attempt.has_ended or not has_launched or first_host(job.node) != group.host:
         return False
@@ -124,7 +124,7 @@ def redundant_task_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> 
 
 
 def _is_fenced(job: Job, group: GroupStatus) -> bool:
-    """Infer from job IDs, times and hosts whether a replacement for ``job`` has launched the group.
+    """Guess from job IDs, times and hosts whether a newer task has taken over the group from ``job``.
 
     The replacement counts even if it has been requeued since.
     """
@@ -151,4 +151,5 @@ def orphaned_replacement_actions(snapshot: Snapshot) -> Iterator[GuardianAction]
 
 
 def _cancel_action(group: GroupStatus, tasks: list[Job], why: str) -> GuardianAction:
+    """Return an action that cancels ``tasks``, without performing it."""
     return GuardianAction("cancel", group.replica, f"{', '.join(task.name for task in tasks)}: {why}", tasks=tasks)

@@ -52,10 +52,9 @@ def launch_ranks(spec: LaunchSpec) -> Iterator[list[NodeRanks]]:
 
 
 def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure] | None:
-    """Wait for the ranks, and return their failures (root cause first), [] on success, or None if they still run.
+    """Wait about ``seconds``, and return the ranks' failures (root cause first), [] on success, or None if running.
 
-    The wait lasts about ``seconds``. After a failure, the other nodes may get `FAILURE_REPORT_TIMEOUT_SECONDS`
-    to report theirs.
+    After a failure, the other nodes may get `FAILURE_REPORT_TIMEOUT_SECONDS` to report theirs.
     """
     results = [handle.failures(seconds) for handle in handles]
     failures = [failure for handle in results for failure in handle or ()]
@@ -80,7 +79,7 @@ def inspect_all_ranks(
 
     Args:
         with_stacks: Whether to include stack traces.
-        is_last: True if the ranks will be killed after this inspection.
+        is_last: True if the ranks will be killed next. Stopped ranks are then resumed, and the stacks are saved.
     """
     with ThreadPoolExecutor(max(1, len(handles))) as pool:
         futures = [pool.submit(handle.inspect_ranks, with_stacks=with_stacks, is_last=is_last) for handle in handles]

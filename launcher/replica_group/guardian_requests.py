@@ -47,7 +47,7 @@ def ping(context: TaskContext, request: Mapping[str, Any]) -> bool:
 
 
 def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, str]:
-    """Submit a copy of this task for another replica group, and return a reply whose ``error`` is empty on success.
+    """Submit a copy of this Slurm task for the requested replica group, and return ``{"error": message or ""}``.
 
     A run that was submitted with plain ``sbatch`` has no record of its flags and environment, and the environment may
     contain secrets that must not be written to disk. Only a running task can reproduce both.

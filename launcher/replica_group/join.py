@@ -38,7 +38,9 @@ LighthouseRef = tuple[str, LighthouseDir | None]
 
 
 def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -> TaskContext:
-    """Find or create this array task's run, claim its lighthouse, and return the task's context.
+    """Find or create this array task's run, claim any lighthouse, and return the context, or raise `UsageError`.
+
+    Creating a run includes the preflight checks and the wait for a lighthouse.
 
     Args:
         script: The user's training script and its arguments, or empty to train with torchtitan.
@@ -86,7 +88,10 @@ def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -
 
 
 def _relative_to_cwd(run: RunDir) -> RunDir:
-    """Make the run's path relative to the working directory if possible, so that it survives renaming the clone."""
+    """Return ``run`` with its path relative to the working directory if it is inside it, otherwise unchanged.
+
+    A relative path survives renaming the clone.
+    """
     cwd = Path.cwd()
     return RunDir(run.path.relative_to(cwd)) if run.path.is_relative_to(cwd) else run
 
@@ -195,7 +200,7 @@ def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, Lig
 def write_manifest(
     settings: Settings, training: PreflightResult, run: RunDir, lighthouse: LighthouseRef, user: str
 ) -> None:
-    """Create the run directory and the manifest of its fixed settings, keeping a manifest that already exists."""
+    """Create the run directory and its manifest, unless one exists, and create the lighthouse's secret if needed."""
     url, folder = lighthouse
     manifest = Manifest(
         **training.plan_fields(),
@@ -233,6 +238,6 @@ def write_manifest(
 
 
 def _package_versions(flags: Sequence[str]) -> dict[str, str]:
-    """Return the versions of the packages that affect the training result. ``flags`` are the trainer's flags."""
+    """Return the installed versions of torch, torchft and torchtitan, using torchtitan 0.4's for recipe ``flags``."""
     versions = {name: version for name in RECORDED_PACKAGES if (version := installed_version(name))}
     return versions | ({"torchtitan": recipes.titan4_version()} if recipes.is_recipe(flags) else {})

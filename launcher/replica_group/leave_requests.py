@@ -33,7 +33,7 @@ PREEMPTION_LISTENER_SCRIPT, PREEMPTION_MARKER = "trap 'echo wanted; kill $!' TER
 
 
 class LeaveRequests:
-    """Tracks whether a replica group must leave its nodes, and why.
+    """Turns signals, a cancellation and the time limit into a request that a replica group's ranks stop gracefully.
 
     - SIGTERM, SIGINT or SIGHUP: the task exits.
     - SIGUSR1: the group moves to another node.
@@ -80,7 +80,7 @@ class LeaveRequests:
         signal.signal(signal.SIGUSR2, self._on_time_limit_signal)
 
     def leave_reason(self) -> str:
-        """Return why the group must leave now, or an empty string if it can stay."""
+        """Return why the ranks must stop now (a signal, cancellation, move or time limit), or "" if they need not."""
         if self.stop_signal is not None:
             return self.stop_signal.name
         if self.run_is_cancelled:
@@ -105,7 +105,7 @@ class LeaveRequests:
         return self._leave_at < math.inf
 
     def leave_early(self) -> None:
-        """Make the group leave now instead of at its scheduled time before the time limit."""
+        """Make `leave_reason` report the time limit from now on, instead of from the scheduled time."""
         self._leave_at = min(self._leave_at, time.monotonic())
 
     def _on_stop_signal(self, number: int, frame: FrameType | None) -> None:
@@ -119,7 +119,10 @@ class LeaveRequests:
         self._must_move = True
 
     def _on_time_limit_signal(self, number: int, frame: FrameType | None) -> None:
-        """Schedule the group's leave unless the task is too new, and check in a thread whether this is a preemption."""
+        """Schedule the ranks' stop before the time limit, and check in a thread whether the signal is a preemption.
+
+        Nothing is scheduled if the task has run for less than the notice period.
+        """
         now = time.monotonic()
         # Otherwise, the time limit is too short for a requeue to help.
         if now - self._started_at > self._notice_seconds:
@@ -127,7 +130,10 @@ class LeaveRequests:
         threading.Thread(target=self._leave_if_preempted, daemon=True).start()
 
     def _leave_if_preempted(self) -> None:
-        """Treat SIGUSR2 as a preemption if the task has no end time, or will be stopped much sooner than expected."""
+        """Query the task's end time, and request an immediate move if there is none or it is unexpectedly close.
+
+        SIGUSR2 then announced a preemption. A failed query is ignored.
+        """
         with contextlib.suppress(KitError):
             end = self._query_end_time()
             if end is None or end - time.time() < self._notice_seconds / 2:
@@ -141,9 +147,9 @@ class LeaveRequests:
 
 
 def listen_for_preemption(slurm: Slurm, node: str, on_preemption: Callable[[], None]) -> bool:
-    """Call ``on_preemption`` from a thread on preemption, or return False if Slurm grants no known grace time.
+    """Start a job step and thread that call ``on_preemption`` on preemption, and return whether they were started.
 
-    A job step on ``node`` detects the preemption. It is not started if Slurm grants no grace time or cannot be queried.
+    The step runs on ``node``. It is not started if Slurm grants no grace time or cannot be queried.
     """
     with contextlib.suppress(KitError):  # The group is then signaled when the grace time expires.
         if slurm.may_give_grace_time():

@@ -84,7 +84,7 @@ class RemoteRanks:
         )
 
     def _check_start_timeout(self) -> bool:
-        """Return True if srun has not reached the node within the startup timeout."""
+        """Return True if srun has not reached the node within the startup timeout, and cache the result if it has."""
         timeout = LOAD_TIMEOUT_SECONDS if self._spec.image else NODE_START_TIMEOUT_SECONDS
         if self._has_started or time.monotonic() - self._started_at <= timeout:
             return False
@@ -92,7 +92,7 @@ class RemoteRanks:
         return not self._has_started
 
     def _startup_failure(self, name: str, code: int | None) -> Failure:
-        """Classify the failure of a node that never started its ranks."""
+        """Return the failure of a node that never started its ranks: a usage error, a Slurm outage or a faulty node."""
         problem = self._step.first_error()
         reason = f"{name} did not start its ranks{problem and f': {problem}'}"
         if code == USAGE_EXIT_CODE and problem:
@@ -103,11 +103,15 @@ class RemoteRanks:
         return Failure.unhealthy_node(reason, node=name)
 
     def leave(self) -> None:
-        """Request that the agent call `Ranks.leave` on its node."""
+        """Request that the node's agent send SIGTERM to its ranks, without waiting for them to exit."""
         self._step.send({"do": "leave"})
 
     def inspect_ranks(self, *, with_stacks: bool = True, is_last: bool = False) -> list[RankSnapshot]:
-        """Return snapshots of the node's ranks. If a running agent does not respond, they are marked unresponsive."""
+        """Request snapshots of the node's ranks, and mark the ranks unresponsive if their agent does not respond.
+
+        After the ranks have exited, this returns their stored final snapshots, if any. Before they start, it returns
+        [].
+        """
         spec = self._spec
         has_exited = self._step.wait_for_ranks(0.0)
         if self._step.returncode is None and not has_exited:
@@ -128,7 +132,7 @@ class RemoteRanks:
         ]
 
     def profile(self, number: int, seconds: float, path: str) -> str | None:
-        """Have the agent call `Ranks.profile`, and return its result, or None if the agent does not respond in time."""
+        """Profile a rank into ``path``, and return an error, "" on success, or None if not found or on a timeout."""
         request = {"do": "profile", "rank": number, "seconds": seconds, "path": path}
         response: str | None = self._step.request(
             request, PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS
@@ -164,6 +168,7 @@ class NodeAgent:
     """Runs this node's ranks on behalf of the launcher, for one attempt after another, until its srun exits."""
 
     def __init__(self) -> None:
+        """Start with no ranks and no requests. `run` starts reading requests."""
         self._start_requests = queue.SimpleQueue[Mapping[str, Any]]()
         self._ranks: Ranks | None = None
         """The ranks that are currently running, if any."""
@@ -173,14 +178,14 @@ class NodeAgent:
     def run(self) -> None:
         """Ignore SIGTERM, and run an attempt for each start request until stdin closes, which exits the process."""
         # Slurm sends SIGTERM to every node of a job. Ignore it so that the ranks can finish their step. The first
-        # node's ranks receive the leave request and decide for the group.
+        # node's launcher sends the leave request.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         threading.Thread(target=self._read_requests, daemon=True).start()
         while True:
             self._run_attempt(self._start_requests.get())
 
     def _run_attempt(self, request: Mapping[str, Any]) -> None:
-        """Wait for the other nodes, run the ranks, write their failures to the node's file, and then respond."""
+        """Wait for the other nodes, run the ranks until they exit, write their failures to a file, and then respond."""
         fields = request["start"]
         env = {name: value for name, value in {**os.environ, **fields["env"]}.items() if value is not None}
         spec = LaunchSpec(**{**fields, "env": env})
@@ -200,7 +205,11 @@ class NodeAgent:
         wait_until(lambda: self._kill_requested or all(map(exists_in_listing, files)), seconds, interval=0.5)
 
     def _run_ranks(self, spec: LaunchSpec) -> list[Failure]:
-        """Check the node unless it is the first, run its ranks until they exit or are killed, and return failures."""
+        """Check the node unless it is the first, run its ranks until they exit or are killed, and return failures.
+
+        Nodes other than the first also sample their GPUs. If a hang may have caused a failure, the ranks' final
+        snapshots are written to a file.
+        """
         env = spec.env
         is_first = spec.node == 0
         # The environment of a user's command may lack REPLICA_GROUP_ID.
@@ -251,7 +260,7 @@ class NodeAgent:
         os._exit(1)
 
     def _handle_request(self, request: Mapping[str, Any]) -> None:
-        """Handle a leave, profile or inspection request from the launcher."""
+        """Send SIGTERM to the ranks, or profile or inspect them and send the response, as the launcher requests."""
         ranks = self._ranks
         if request["do"] == "leave":
             if ranks:

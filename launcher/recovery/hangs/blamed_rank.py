@@ -48,7 +48,7 @@ class WaitTarget(enum.IntEnum):
     SOMETHING = 1
     """The rank is waiting for something like its data loader, a lock or a server."""
     OTHERS = 2
-    """The rank is waiting for other ranks, so it is not at fault."""
+    """The rank is waiting for other ranks, so it is unlikely to be at fault."""
 
 
 class CollectiveCall(NamedTuple):
@@ -66,6 +66,7 @@ class CollectiveCall(NamedTuple):
     done: bool = False
 
     def __str__(self) -> str:
+        """Return the operation and its sequence number, such as ``all_gather 812``."""
         return f"{self.name} {self.number}"
 
     @property
@@ -81,6 +82,7 @@ class StackFrame:
     function: str
 
     def __str__(self) -> str:
+        """Return the file's base name and the line number, such as ``my_loss.py:40``."""
         return f"{PurePath(self.file).name}:{self.line}"
 
 
@@ -105,13 +107,16 @@ class RankSnapshot:
     written: int = 0
     """MiB written by all threads, locally or to other machines. A thread may save while the main thread waits."""
     works: int = 0
-    """Number of polls at which child processes of this node's ranks had used CPU, for example to prepare data."""
+    """Number of polls at which a command's child processes were busy or its ranks could not be observed.
+
+    Only a command's first snapshot holds the count. Child processes may be preparing data, for example.
+    """
     main_thread_bytes: int = 0
     """Bytes that its main thread has written. A rank may spend a long time writing small files from a single line."""
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> RankSnapshot:
-        """Rebuild a rank from the JSON form of `dataclasses.asdict`."""
+        """Rebuild a snapshot from the JSON form of `dataclasses.asdict`."""
         calls = [CollectiveCall(*call) for call in fields["calls"]]
         stack = [StackFrame(**frame) for frame in fields["stack"]]
         return cls(**{**fields, "calls": calls, "stack": stack, "seems_to_wait": WaitTarget(fields["seems_to_wait"])})
@@ -205,7 +210,7 @@ class Blame:
         return f"{who} {self.description}" + (f"; {'they' if are_several else 'it'} {where}" if self.line else "")
 
     def as_fields(self) -> dict[str, Any]:
-        """Return the fields that describe this result in an event."""
+        """Return the diagnosis as the fields of a ``hang`` or ``held_up`` event."""
         first = self.ranks[0]
         return {
             "fault": self.fault.name,
@@ -221,6 +226,7 @@ class Blame:
 
 
 def format_call(call: CollectiveCall) -> str:
+    """Return a collective's name and sequence number, followed by its input shapes if they are known."""
     return f"{call} of {call.shape}" if call.shape else str(call)
 
 
@@ -239,7 +245,7 @@ def format_rank_ranges(ranks: Iterable[int]) -> str:
 
 
 def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Return the ranks most likely to cause a hang, assuming that there is one, or None if ``ranks`` is empty."""
+    """Return a diagnosis of which ranks most likely cause an assumed hang, or None if ``ranks`` is empty."""
     if not ranks:
         return None
 
@@ -266,7 +272,7 @@ def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
 
 
 def blame_equally(ranks: Sequence[RankSnapshot]) -> Blame:
-    """Return the result for ranks that are all equally suspect."""
+    """Return a diagnosis that names all ``ranks`` as equally suspect, for a hang in which none stands out."""
     lines_differ = len({rank.line for rank in ranks}) > 1
     return Blame(
         fault=RankFault.ALONE, ranks=ranks, description="are waiting, but not for each other" if lines_differ else ""
@@ -274,7 +280,10 @@ def blame_equally(ranks: Sequence[RankSnapshot]) -> Blame:
 
 
 def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the first rank in ``failed`` and those with the same trouble, or return None if it is empty."""
+    """Return a diagnosis for the stopped, silent or exited ranks in ``failed``, or None if there are none.
+
+    Only the ranks in the same state as the first one are named.
+    """
     if not failed:
         return None
 
@@ -293,7 +302,11 @@ def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapsh
 
 
 def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the suspects that are missing from a pending collective and wait for no other rank, or return None."""
+    """Return a diagnosis for the ``suspects`` that have not entered a collective in which others wait, or None.
+
+    Suspects that are themselves waiting for a rank are skipped. The diagnosis names the suspect with the most waiters
+    and those on the same line.
+    """
     # Each rank's latest collective number in each process group.
     latest_numbers = {
         rank.rank: {call.group: call.number for call in sorted(rank.calls, key=attrgetter("number"))} for rank in ranks
@@ -319,7 +332,7 @@ def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]
 
 
 def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the least blocked ranks in ``behind``, or return None if it contains no rank or every rank."""
+    """Return a diagnosis that the least blocked ranks in ``behind`` delay the rest, or None if it has none or all."""
     if not behind or len(behind) == len(ranks):
         return None
     blamed = least_blocked_ranks(behind)
@@ -328,7 +341,7 @@ def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot])
 
 
 def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
-    """Return the ranks with the lowest `WaitTarget`, narrowed to their rarest line unless all wait for others.
+    """Return the likeliest culprits: of the ranks that wait least for others, those on the least common line of code.
 
     If every rank is waiting for other ranks, none stands out and all are returned.
     """
@@ -352,7 +365,10 @@ def ranks_missing_from(call: CollectiveCall, latest_numbers: Mapping[int, Mappin
 
 
 def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the ranks that differed from the majority at the earliest mismatched collective, if there is one."""
+    """Return a diagnosis for the ranks that called a different collective than the majority, or None if all match.
+
+    Only the earliest mismatch counts, and only the ranks on the same line as the first outlier are named.
+    """
     calls = defaultdict[tuple[str, int], dict[int, CollectiveCall]](dict)
     for rank in ranks:
         for call in rank.calls[-200:]:
@@ -374,7 +390,7 @@ def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
 
 
 def call_signature(call: CollectiveCall) -> tuple[str, str]:
-    """Return the call's name and shape for comparison across ranks, omitting the shape if it may differ."""
+    """Return the call's name and shape for comparison across ranks, with "" for a shape that may validly differ."""
     return call.name, "" if re.search("all_to_all|alltoall|gather|scatter", call.name) else call.shape
 
 
@@ -384,7 +400,7 @@ def ranks_on_same_line(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
 
 
 def detect_hang(ranks: Sequence[RankSnapshot], now: float, seconds: float) -> Blame | None:
-    """Blame the ranks that have kept a collective pending over ``seconds``, or return None if none stands out."""
+    """Return a diagnosis if a collective has been pending for over ``seconds`` and a culprit stands out, else None."""
     since = min((call.t for rank in ranks for call in rank.calls if not call.done), default=now)
     blamed = find_culprit(ranks) if now - since > seconds else None
     return None if blamed is None or blamed.fault is RankFault.ALONE else blamed
@@ -417,7 +433,7 @@ def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
 def collective_arrival_times(
     ranks: Sequence[RankSnapshot],
 ) -> Iterator[tuple[Sequence[RankSnapshot], Sequence[Mapping[int, float]], bool]]:
-    """Yield (ranks, arrival times, uses NCCL) for each set of ranks that shared 8 or more recent collectives."""
+    """Yield (ranks, entry times by rank, uses NCCL) for each set of ranks that shared 8 or more recent collectives."""
     calls = defaultdict[tuple[str, int], dict[int, float]](dict)
     members = defaultdict[str, set[int]](set)
     for rank in ranks:
@@ -468,7 +484,7 @@ def find_late_rank(
 
 
 def summarize_stacks(ranks: Sequence[RankSnapshot], first: Sequence[RankSnapshot] = ()) -> list[dict[str, Any]]:
-    """Group ranks by line and trouble, and return one stack of up to 40 frames for each of the first 8 groups.
+    """Group ranks by line of code and state, and return one stack of up to 40 frames for each of the first 8 groups.
 
     The ranks in ``first`` are listed first. The result is meant for an event or a response.
     """

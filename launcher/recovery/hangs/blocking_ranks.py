@@ -34,7 +34,7 @@ def watch_for_blocking_rank(
     over: threading.Event,
     progress: Callable[[], Hashable] | None = None,
 ) -> None:
-    """Poll until ``over`` is set, and call ``report`` whenever the blocking rank changes or clears.
+    """Poll until ``over`` is set, and call ``report`` when a hung or slow rank appears, changes or clears (None).
 
     ``progress`` returns a value that changes while the ranks are working. If it is given, the ranks are inspected only
     after it has been constant for `HANG_TIMEOUT_SECONDS`, and slow ranks are not reported. This is because inspecting a
@@ -61,7 +61,10 @@ def watch_for_blocking_rank(
 
 
 def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True) -> Blame | None:
-    """Inspect the ranks and blame a hung or slow one, or return None. A slow rank's snapshot has no stack."""
+    """Query the ranks, and return a diagnosis of a hung or (if ``include_slow``) slow rank, or None if there is none.
+
+    A slow rank's snapshot has no stack.
+    """
     ranks = inspect_ranks(with_stacks=False)
     if blamed_rank.detect_hang(ranks, time.time(), HANG_TIMEOUT_SECONDS):
         return blamed_rank.detect_hang(inspect_ranks(with_stacks=True), time.time(), HANG_TIMEOUT_SECONDS)
@@ -69,7 +72,10 @@ def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True
 
 
 def sample_slow_line(slow: Blame, inspect_ranks: InspectRanks) -> Blame:
-    """Poll the stacks repeatedly, and return ``slow`` with its most common line while the others waited, if any."""
+    """Sample stacks up to 200 times, and return ``slow`` with the line at which that rank most often delays others.
+
+    ``slow`` is returned unchanged if no sample shows the others waiting for the rank.
+    """
     samples = list[RankSnapshot]()
     for _ in range(MAX_SAMPLE_POLLS):
         if len(samples) == REQUIRED_SAMPLES:

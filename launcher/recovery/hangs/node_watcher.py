@@ -56,7 +56,7 @@ def send_request(folder: Path, request: Mapping[str, Any], timeout: float) -> di
 
 
 def live_ranks(folder: Path) -> list[RankProcess]:
-    """Return the registered ranks that are still running."""
+    """Return the ranks that have registered in this node's directory ``folder`` and are still running."""
     return [
         RankProcess(
             rank=number,

@@ -65,7 +65,7 @@ STATE_DESCRIPTIONS = {
 
 
 class UnknownHandlerError(OSError):
-    """The rank's torch version is too old to support the requested handler."""
+    """A rank's debug server lacks the requested handler, usually because its torch version is too old."""
 
 
 @contextlib.contextmanager
@@ -141,7 +141,7 @@ def inspect_ranks(
 
 
 def _inspect_collectives(process: RankProcess, node: str) -> RankSnapshot:
-    """Return a snapshot with the information that is available without pausing the rank."""
+    """Query a rank without pausing it, and return a snapshot with its collectives, bytes written and any problem."""
     state = process_state(process.pid)
     calls = fetch_collectives(process, state)
     trouble = unresponsive_reason(process, state) if calls is None else ""
@@ -156,7 +156,10 @@ def _inspect_collectives(process: RankProcess, node: str) -> RankSnapshot:
 
 
 def _capture_stack(process: RankProcess, rank: RankSnapshot, *, is_last: bool) -> RankSnapshot:
-    """Dump a rank's stacks, and return its snapshot with the stacks and its apparent wait target added."""
+    """Dump a rank's stacks, resuming it if stopped and ``is_last``, and return ``rank`` with the results added.
+
+    The snapshot also gains the rank's apparent wait target and the bytes that its main thread has written.
+    """
     state = process_state(process.pid)
     waits = guess_wait_target(process, state)
     written = bytes_written(process.pid, main_thread_only=True)
@@ -173,7 +176,7 @@ def read_abort_reason(log: Path) -> str:
 
 
 def read_log_tail(log: Path) -> str:
-    """Return the end of a rank's log, or an empty string if it cannot be read."""
+    """Return the last MiB of a log, or an empty string if it cannot be read."""
     with contextlib.suppress(OSError), log.open("rb") as file:  # The log may be missing if the disk is full.
         file.seek(max(0, log.stat().st_size - TAIL_BYTES))
         return file.read().decode(errors="replace")
@@ -201,7 +204,7 @@ def child_cpu_seconds(pids: Sequence[int]) -> float:
 
 
 def unresponsive_reason(process: RankProcess, state: str) -> str:
-    """Return why a rank does not respond. One that has recorded an error counts as exited, even if still exiting."""
+    """Return why a rank does not respond: `EXITED` if it has logged a failure, or else a text for its ``state``."""
     error = process.stack_dump_path.with_name(f"{process.rank}.error")
     has_failed = error.exists() or read_abort_reason(error.with_suffix(".log"))
     return blamed_rank.EXITED if has_failed else STATE_DESCRIPTIONS.get(state, blamed_rank.UNRESPONSIVE)
@@ -224,7 +227,7 @@ def fetch_collectives(process: RankProcess, state: str = "") -> list[CollectiveC
 
 
 def query_nccl_recorder(path: Path) -> bytes:
-    """Query a rank for the NCCL entries of its Flight Recorder."""
+    """Query the rank at socket ``path`` for the JSON of its NCCL Flight Recorder entries, or raise OSError."""
     parameters = "includecollectives=true&onlyactive=false"
     try:
         return query_rank(path, f"{COLLECTIVES_HANDLER}?{parameters}")
@@ -310,7 +313,7 @@ def read_wchan(pid: int) -> str:
 
 
 def parse_collectives(recorded: Mapping[str, Any]) -> list[CollectiveCall]:
-    """Parse the collectives that can block training from a Flight Recorder response."""
+    """Parse a Flight Recorder response, skipping point-to-point, background and cross-replica NCCL operations."""
     ranks = {name: info.get("ranks", "") for name, info in recorded.get("pg_config", {}).items() if name}
     return [_parse_entry(entry, ranks) for entry in recorded.get("entries", ()) if _can_block_training(entry)]
 

@@ -19,7 +19,7 @@ PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 60.0
 
 
 def request_stacks(run: RunDir, replica: int | None, *, full: bool) -> Iterator[str]:
-    """Query the stacks of a run or replica group, and yield report lines, or raise BlindError if none responds.
+    """Query the stacks of a run or replica group and yield report lines, or raise BlindError if no launcher responds.
 
     The report groups the ranks by line of code. With ``full``, each line is followed by the stack of one of its ranks.
     """

@@ -1,4 +1,4 @@
-"""Detect that the ranks of a torchrun command have stalled.
+"""Detect that the ranks of a command without torchft have stalled.
 
 Such a command has no peer replica group that would notice, and its script reports nothing. A lack of steps is not
 enough, because ranks may be validating or preparing data. Any change therefore counts as activity: a step, a line of
