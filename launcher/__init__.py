@@ -14,7 +14,7 @@ Top-level modules (ARCHITECTURE.md describes the subpackages):
 - cli.py: the commands and their help text
 - mailbox.py: file-based requests to a replica group's launcher, and fencing
 - model.py: re-exports for programs written against version 1.0
-- options.py: generates an option for each setting, and groups the help into sections
+- options.py: generates options from the settings, and groups the help into sections
 - run.py: the layout of a run directory, and its manifest
 - settings.py: defines, merges and validates all settings
 - slurm.py: runs Slurm's commands and parses their output

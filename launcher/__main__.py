@@ -8,7 +8,7 @@ SIGINT_EXIT_CODE = 130
 
 
 def program() -> None:
-    """Run the command line as the ``launcher`` executable, which like ``python -m`` prefers the current directory."""
+    """Run the command line for the ``launcher`` executable, using the current directory's clone if it is one."""
     sys.argv[0] = sys.argv[0].removesuffix("-python")  # `launcher/bin/launcher` starts it under that name.
     if not sys.flags.safe_path:
         sys.path[0] = ""

@@ -9,7 +9,7 @@ In ``groups/<a>.lease/``      Written by                       Meaning
 ============================  ===============================  =======================================================
 ``<n>``                       attempt ``n`` of the group       older attempts must exit (fencing)
 ``restart-<n>-<t>``           the guardian                     attempt ``n`` hangs and must exit
-``leave``                     `cancel`                         the run is cancelled: save a checkpoint and exit
+``leave``                     `cancel`, W&B's stop button      the run is cancelled: save a checkpoint and exit
 ``ask-<t>``, ``answer-<t>``   `stacks`, `profile`, guardian    a query, and the response that the launcher writes
 ============================  ===============================  =======================================================
 
@@ -46,7 +46,7 @@ RequestHandler = Callable[[Mapping[str, Any]], Any]
 
 
 def claim_next_attempt(folder: Path, host: str) -> int:
-    """Create the lease file for the group's next attempt, which fences all older attempts, and return its number.
+    """Atomically claim and return a replica group's next attempt number, which makes its older attempts exit.
 
     Raises:
         KitError, OSError: The directory cannot be read or written.
@@ -59,13 +59,14 @@ def claim_next_attempt(folder: Path, host: str) -> int:
 
 
 def latest_attempt(folder: Path) -> int | None:
-    """Return the latest attempt number, 0 if there is none yet, or None if the directory cannot be listed."""
+    """Return the highest attempt number claimed in ``folder``, 0 if there is none, or None if listing fails."""
     with contextlib.suppress(OSError):
         return _highest_attempt(os.listdir(folder))
     return None
 
 
 def _highest_attempt(names: Iterable[str]) -> int:
+    """Return the largest file name that is a number, or 0 if there is none."""
     return max((int(name) for name in names if name.isdigit()), default=0)
 
 
@@ -95,7 +96,7 @@ def _post_request(folder: Path, name: str) -> None:
 
 
 def query_groups(run: RunDir, question: Mapping[str, Any], replicas: Iterable[int], seconds: float) -> dict[int, Any]:
-    """Query the launchers of these groups, wait up to ``seconds``, and return the responses by group number.
+    """Send a query file to each group's launcher, and return the responses that arrive within ``seconds``, by group.
 
     Groups that do not respond in time are omitted. The query and response files are removed afterwards.
     """
@@ -129,9 +130,10 @@ def _now_ms() -> int:
 
 
 class Mailbox:
-    """Receives the file-based requests for one attempt of a replica group whenever `poll` is called."""
+    """Receives restart, shutdown and query files for one attempt of a replica group, and detects newer attempts."""
 
     def __init__(self, folder: Path, attempt: int, answer: RequestHandler) -> None:
+        """Store the directory to poll and the handler ``answer`` for queries, without reading any file yet."""
         self.is_fenced = False
         """Whether a newer attempt of the group has started."""
         self.restart_requested = False
@@ -147,7 +149,7 @@ class Mailbox:
         self._polled_at = time.monotonic()
 
     def poll(self) -> None:
-        """Update the request flags from the lease directory, and start a thread to respond to each new query.
+        """Update the fencing, restart and shutdown flags from the files, and respond to new queries in threads.
 
         If the directory cannot be listed, the flags keep their values.
         """

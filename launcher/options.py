@@ -1,4 +1,4 @@
-"""Typer command classes that add an option for each setting and group the help into sections."""
+"""Typer command classes that add options for the settings and group the help into sections."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ class GroupedCommands(typer.core.TyperGroup):
 
 
 class SettingsCommand(typer.core.TyperCommand):
-    """A command that accepts every setting as an option.
+    """A command that accepts the settings as options, and keeps the arguments after ` -- ` unparsed.
 
     The option values are stored in ``context.obj``. The arguments after ` -- ` (torchtitan flags, script flags or a
     command) are stored in ``context.args``.
     """
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return the command's own parameters, then an option for each setting, then ``--help``."""
+        """Return the command's own parameters, then the options generated from the settings, then ``--help``."""
         *own, help_option = super().get_params(ctx)
         return [*own, *_settings_options(), help_option]
 
@@ -110,7 +110,7 @@ def _sections_by_kind() -> dict[str, list[str]]:
 
 @functools.cache
 def _settings_options() -> list[Any]:
-    """Build a Typer option for each setting. The values remain strings, which `Settings` validates later."""
+    """Build a Typer option for each setting in `OPTIONS`. The values remain strings until `Settings` validates them."""
     from launcher.settings import OPTIONS  # Imported lazily: it takes 0.25 s, and most commands do not need it.
 
     arguments = [

@@ -10,12 +10,12 @@ _SCHEME = re.compile(r"[a-z][a-z0-9+.-]*://")
 
 
 def is_storage_url(text: object) -> bool:
-    """Return True if ``text`` is a URL, as opposed to a path or a run name."""
+    """Return True if ``text`` starts with any URL scheme, as opposed to being a path or a run name."""
     return bool(_SCHEME.match(str(text)))
 
 
 def validate_storage_url(address: str) -> str:
-    """Validate an object storage URL and return it without trailing slashes.
+    """Return a storage URL without trailing slashes, or raise ValueError if it is malformed or has credentials.
 
     Raises:
         ValueError: The URL is malformed, has no scheme, has neither a bucket nor a path, or may contain credentials.

@@ -32,7 +32,7 @@ PERMANENT_ERROR_TTL_SECONDS = 3600.0
 
 
 class CommandCache:
-    """A `CommandRunner` that returns a cached result if there is a recent one, and runs the command otherwise."""
+    """A command runner that shares recent results, including failures, among this user's local processes."""
 
     def __init__(self, run: CommandRunner, max_age: float, source: str, permanent_error: str) -> None:
         """Create a view of the cache that accepts results up to ``max_age`` seconds older than this call.
@@ -77,7 +77,7 @@ class CommandCache:
         return folder
 
     def _read_cached(self, path: Path) -> list[Any] | None:
-        """Return the cached exit code, stdout and stderr, or None if the entry is missing, stale or corrupt.
+        """Return the cached exit code, stdout and stderr and update `oldest_query_time`, or None on a cache miss.
 
         An entry with a future timestamp is also ignored, because the clock must have been set back.
         """
@@ -92,7 +92,7 @@ class CommandCache:
         return None
 
     def _run_and_cache(self, argv: Sequence[str], path: Path | None = None) -> list[Any]:
-        """Run the command, cache the result if ``path`` is given, and return the exit code, stdout and stderr.
+        """Run the command and return ``[exit code, stdout, stderr]``, caching even a failure if ``path`` is given.
 
         A BlindError is not raised. It becomes a result with None as the exit code and its message as stderr.
         """

@@ -34,6 +34,7 @@ class _MultiStreamReader(io.RawIOBase):
     """
 
     def __init__(self, file: io.BufferedReader, decompressor: Callable[[], Any]) -> None:
+        """Wrap ``file``. ``decompressor`` is a factory that is called once for each stream in the file."""
         self._file = file
         self._new_decompressor = decompressor
         self._stream = decompressor()

@@ -10,7 +10,7 @@ Lifecycle of a replica group:
 - ready (rank): the model was built
 - leaving (why): the launcher is about to make the group leave the run. Its node may be failing, in which case Slurm has
   the details
-- leave (step): the group left the run after this step because it received SIGTERM
+- leave (step): the group left the run on request, such as SIGTERM, after this step. `launcher run` omits `step`
 - end (titan_step, or code and threads): a process finished training. `threads` lists the script's threads that Python
   still waits for
 - exit (code, reason, cause, error, step, may_pass, next, why, node, output, finished, problem, is_mistake,
@@ -48,8 +48,8 @@ Training:
 - comparison (step, off): the groups stopped checking for silent data corruption; `off` is the reason
 - progress (titan_step or joining): with `local-sgd` and `diloco`, a local step between two syncs
 - busy (what, seconds): the group started a slow operation, and the others may have to wait up to `seconds`. The
-  operation is a heal, a sync, a validation, a checkpoint, or the first micro-batch, which compiles the model. An empty
-  `what` means that it is complete
+  operation is a heal, a sync, a validation, a checkpoint, loading an image, the first micro-batch (which compiles the
+  model), or one that a script names. An empty `what` means that it is complete
 - error (error, unreached): why a step failed, and whether another group was unreachable. `process_group_abort` means
   that torchft aborted the connections between the groups
 - gpu (gpu, slowed): why a GPU is throttled; sampled every 15 s
@@ -116,7 +116,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """One entry of a run's event log. The module docstring lists the kinds and their fields."""
+    """One entry of a run's event log: a time, a kind, the replica group, and fields that depend on the kind."""
 
     t: float
     """Unix time, in seconds."""
@@ -125,6 +125,7 @@ class Event:
     fields: Mapping[str, Any] = field(default_factory=dict)
 
     def get(self, name: str, default: Any = None) -> Any:
+        """Return an entry of `fields`, or ``default``. The time, kind and replica are not in `fields`."""
         return self.fields.get(name, default)
 
 
@@ -133,7 +134,7 @@ _NON_FINITE_STRINGS = ("NaN", "Infinity", "-Infinity")
 
 
 def as_line(event: Event) -> str:
-    """Serialize an event as one line of JSON, including the newline. `parse_event` is the inverse."""
+    """Serialize an event as one line of JSON, including the newline. `parse_event` reads it back."""
     raw = {"t": round(event.t, 3), "kind": event.kind, "replica": event.replica, **event.fields}
     line = json.dumps(raw, default=_json_default, separators=(",", ":"))
     if "NaN" in line or "Infinity" in line:  # Not valid JSON, so quote them. `float` parses these strings.
@@ -189,7 +190,7 @@ def read_events(block: bytes, *, is_past: bool = False) -> Iterator[Event]:
 
 
 def _downsample_history(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """Drop stale events, and most commits in the middle of each uninterrupted sequence of commits."""
+    """Drop GPU samples, most weight hashes, and most commits in the middle of each uninterrupted sequence."""
     kept: list[bytes] = []
     streak: list[int] = []  # Indices in ``kept`` of the commits since the last non-routine event.
     for line in [*lines, b""]:

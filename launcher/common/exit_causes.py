@@ -81,6 +81,7 @@ class RankExit(SystemExit):
     """A SystemExit that ends a rank with a known cause and a message for its log."""
 
     def __init__(self, line: str, cause: Cause, error: str = "") -> None:
+        """Use ``line`` as the exit message, and store the cause and the error signature (default: the cause's name)."""
         super().__init__(line)
         self.exit_info = ExitInfo(cause=cause, error=error or cause.name)
 

@@ -24,7 +24,7 @@ CONFLICTING_FLAGS = {
 
 
 def conflicting_flags(flags: Sequence[str], env: Mapping[str, str]) -> set[str]:
-    """Return the names of the default flags that conflict with ``flags`` or with ``SBATCH_`` variables in ``env``.
+    """Return the names of the launcher's default sbatch flags that ``flags`` or ``SBATCH_`` variables rule out.
 
     sbatch would reject these flags, or let them override the user's variable.
     """

@@ -33,7 +33,7 @@ def record_event(path: Path, kind: str, *, replica: int, **fields: object) -> No
 
 
 def read_recent_events(events: Path) -> list[Event]:
-    """Return the events at the end of a group's event log, from any attempt, or [] if it is unreadable."""
+    """Return the events in the last 4 MiB of an event log, from any attempt, or [] if it is unreadable."""
     with contextlib.suppress(OSError), events.open("rb") as file:
         file.seek(max(0, events.stat().st_size - RECENT_EVENTS_BYTES))
         return list(read_events(file.read()))

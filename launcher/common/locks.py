@@ -16,16 +16,13 @@ POLL_INTERVAL_SECONDS = 0.05
 
 
 def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
-    """Lock the file ``path`` and return a handle that holds the lock, or None if it is still taken after ``timeout``.
+    """Create and lock ``path``, and return a handle to close for release, or None if still taken after ``timeout``.
 
     If the file system does not support locks, the lock only excludes processes on this machine.
 
     Args:
         path: The lock file.
         timeout: Seconds to wait for another holder to release the lock.
-
-    Returns:
-        A handle that holds the lock until it is closed, or None if the lock is still held elsewhere.
 
     Raises:
         OSError: The file cannot be opened or created.
@@ -51,7 +48,7 @@ def _try_acquire(path: Path) -> Lock | None:
 
 
 def is_lock_held(path: Path) -> bool:
-    """Return True if a process holds the lock at ``path``. Raises OSError if the file does not exist."""
+    """Return True if ``path`` is locked, probing with a brief shared lock. Raises OSError if it cannot be opened."""
     with path.open() as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Shared, so that concurrent checks do not conflict.

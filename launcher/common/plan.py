@@ -47,5 +47,5 @@ class Plan:
 
 
 def count_fragments(config: Any) -> int:
-    """Return the number of model fragments that are synchronized in turn, according to a torchtitan config."""
+    """Return the number of model fragments that LocalSGD or DiLoCo synchronizes in turn, from a torchtitan config."""
     return len(config.fault_tolerance.module_fqns_per_model_fragment) or int(config.fault_tolerance.num_fragments)

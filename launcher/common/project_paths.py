@@ -26,13 +26,13 @@ COMMON_SCRIPT = "slurm/common.sh"
 
 
 def clone_root() -> Path:
-    """Return the root of the clone that contains the current directory, or the current directory outside a clone."""
+    """Return the nearest directory, from the current one upward, that has the job script, or else the current one."""
     cwd = Path.cwd()
     return next((folder for folder in (cwd, *cwd.parents) if (folder / TORCHTITAN_JOB).is_file()), cwd)
 
 
 def default_outputs() -> Path:
-    """Return the default output directory, which is the same from any subdirectory of a clone."""
+    """Return the ``outputs`` directory of the enclosing clone, or else of the current directory."""
     with contextlib.suppress(OSError):  # The current directory was deleted.
         if (root := clone_root()) != Path.cwd():
             return root / "outputs"
@@ -64,7 +64,7 @@ def lighthouse_job_command() -> str:
 
 
 def scripts_root() -> str:
-    """Return the directory in which job scripts find `COMMON_SCRIPT`, or "" for the submission directory."""
+    """Return the package's directory of job scripts, or "" if the current directory has ``slurm/common.sh``."""
     return "" if Path(COMMON_SCRIPT).is_file() else str(PACKAGED_DIR)
 
 
@@ -82,9 +82,9 @@ def shadowing_module() -> str:
 
 
 def copy_packaged_files(names: Sequence[str]) -> Iterator[str]:
-    """Copy packaged files or directories to the current directory, skipping existing files, and yield each new name.
+    """Lazily copy packaged files to the current directory, skipping existing ones, and yield each new name.
 
-    Files are copied only as the iterator is consumed. Raises UsageError for a name that is not in the package.
+    Files are copied only as the iterator is consumed. It raises UsageError for a name that is not in the package.
     """
     for name in names:
         packaged = PACKAGED_DIR / name

@@ -23,7 +23,7 @@ class RunKind(Enum):
 
     @classmethod
     def derive(cls, *, trainer: str, script: str, python: str, has_replica_groups: bool) -> RunKind:
-        """Derive the kind from the fields that `run.json` and the settings have in common."""
+        """Return a command kind if ``python`` is set, else the script kind if ``script`` is set, else the trainer's."""
         if python:
             return cls.TORCHFT_COMMAND if has_replica_groups else cls.PLAIN_COMMAND
         if script:
@@ -37,7 +37,7 @@ class RunKind(Enum):
 
     @property
     def has_own_environment(self) -> bool:
-        """Whether the training runs in the user's Python environment, where only the hooks can observe it."""
+        """Whether the run is a user's command, which runs in the user's Python environment, not the launcher's."""
         return self in COMMAND_KINDS
 
 

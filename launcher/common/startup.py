@@ -15,7 +15,7 @@ GC_THRESHOLD = 100_000
 
 
 def configure_interpreter() -> None:
-    """Raise the GC threshold and reorder ``sys.path`` if Python was started with ``-m`` or as ``launcher``."""
+    """Raise the GC threshold and move PYTHONPATH to the end of ``sys.path``, if run with ``-m`` or as ``launcher``."""
     if sys.argv and os.path.basename(sys.argv[0]) in ("-m", "launcher"):
         gc.set_threshold(GC_THRESHOLD)
         is_training = any(arg.startswith("launcher.train") for arg in sys.orig_argv[1:3])
@@ -23,7 +23,7 @@ def configure_interpreter() -> None:
 
 
 def demote_pythonpath(*, also_for_torch: bool = False) -> None:
-    """Move the PYTHONPATH entries to the end of ``sys.path``, by default except those with `TRAINING_PACKAGES`.
+    """Move the PYTHONPATH entries to the end of ``sys.path``, by default except those with training packages.
 
     A site's environment modules often add directories with outdated versions of the launcher's dependencies.
 
@@ -38,5 +38,5 @@ def demote_pythonpath(*, also_for_torch: bool = False) -> None:
 
 
 def has_training_packages(folder: str) -> bool:
-    """Return True if ``folder`` contains a directory named after any of `TRAINING_PACKAGES`."""
+    """Return True if ``folder`` contains a directory named torch, torchft or torchtitan."""
     return any(os.path.isdir(os.path.join(folder, name)) for name in TRAINING_PACKAGES)

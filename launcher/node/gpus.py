@@ -57,7 +57,7 @@ def count_mig_slices() -> int:
 
 
 def health_problem(nvml: Any, ranks: int) -> str:
-    """Check the GPUs through NVML and return why they cannot run ``ranks`` ranks, or "" if they can.
+    """Check the GPUs through NVML, waiting briefly for free memory, and return why ``ranks`` cannot run, or "".
 
     Waits briefly for memory to be freed, and raises NVMLError if NVML cannot be initialized. With 0 ranks, it checks
     only for faulty hardware and tolerates a missing NVML library.
@@ -130,7 +130,7 @@ def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
 
 
 def sample_in_background(device: str, record: Callable[..., None]) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which a thread records ``gpu`` and ``xid`` events. It does nothing without CUDA."""
+    """Return a context in which a thread passes GPU throttling and Xid errors to ``record``, if on ``cuda``."""
     return (
         background_thread(partial(_sample_loop, record), FINAL_SAMPLE_TIMEOUT_SECONDS)
         if device == "cuda"
@@ -139,7 +139,7 @@ def sample_in_background(device: str, record: Callable[..., None]) -> contextlib
 
 
 def _sample_loop(record: Callable[..., None], stop: threading.Event) -> None:
-    """Record GPU samples until ``stop`` is set and then once more, giving up silently if NVML setup fails.
+    """Record Xid errors and throttling every 15 s and once more after ``stop``, or nothing if NVML setup fails.
 
     The final sample catches a GPU error that killed a rank.
     """

@@ -26,7 +26,7 @@ PORTS_SEEN_ACTIVE = set[str]()
 
 
 def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
-    """Run the health checks, each with a timeout, and return why this node cannot run ``ranks`` ranks, or "".
+    """Check memory, InfiniBand, disk, GPUs and the site's script, and return why ``ranks`` cannot run here, or "".
 
     ``skip_script`` skips the site's check script. Use it inside an image, which lacks the tools that the script needs.
     """
@@ -56,7 +56,7 @@ def check_node_for_user_command(device: str) -> tuple[str, str]:
 
 
 def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
-    """Run ``check`` in a thread that is abandoned on timeout, and return its problem or exception as text, or "".
+    """Run ``check`` in a thread, and return its problem, exception or (for most checks) timeout as text, or "".
 
     A timeout counts as a problem, because an unresponsive device is faulty. The disk check and the site's script are
     exceptions: they may be blocked on a shared file system, and then moving to another node would not help.
@@ -110,9 +110,10 @@ def _run_check_script() -> str:
 
 
 def _check_infiniband() -> str:
-    """Return a problem if an InfiniBand link that an earlier call saw is down while another is up, otherwise "".
+    """Remember the active InfiniBand links, and return a problem if some but not all have gone down, or else "".
 
-    A link that went down before the first check may be either faulty or unused, so it is only logged.
+    Only links that an earlier call saw active count. A link that went down before the first check may be either faulty
+    or unused, so it is only logged.
     """
     up, unplugged = set[str](), set[str]()
     for port in sorted(INFINIBAND_SYSFS.glob("*/ports/*")):

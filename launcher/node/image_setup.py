@@ -49,7 +49,7 @@ def missing_packages() -> list[str]:
 
 
 def check_torch() -> None:
-    """Exit if the image's torch version is unsupported. The ranks would otherwise fail with an obscure error."""
+    """Exit with code 2 if torch is installed in an unsupported version, with which the ranks would fail obscurely."""
     version = installed_version("torch")
     first, too_new = TORCH_VERSION_RANGE
     if version and not first <= tuple(map(int, version.split(".")[:2])) < too_new:
@@ -119,7 +119,7 @@ def create_venv() -> None:
 
 
 def requirements_to_install(requirements: str) -> list[str]:
-    """Return the pip requirements for this image, given the contents of requirements.txt."""
+    """Select the ranks' packages from requirements.txt, without a version where the image's own is acceptable."""
     found = []
     for line in requirements.splitlines():
         name = re.split(r"[=<>]", line)[0].strip()

@@ -110,7 +110,7 @@ class LaunchSpec:
         return self.nodes[self.node] if len(self.nodes) > 1 else ""
 
     def for_node(self, node: int) -> LaunchSpec:
-        """Return the spec for another node of this group.
+        """Return a copy of the first node's spec for node index ``node``, with that node's own event file.
 
         Each node gets a separate events file, because a network file system loses lines if two nodes
         append to one file.
@@ -153,7 +153,7 @@ class LaunchSpec:
 def build_launch_spec(
     task: TaskContext, attempt: int, env: Mapping[str, str], lighthouse: str, master: str
 ) -> LaunchSpec:
-    """Build the spec for one attempt of a replica group, as seen from its first node."""
+    """Build the first node's spec for one attempt of a replica group, choosing its transport and container flags."""
     spec = LaunchSpec(
         entry=SCRIPT_MODULE if task.manifest.kind.is_user_code else TRAINER_MODULE,
         flags=_entry_flags(task, env),
@@ -176,7 +176,7 @@ def build_launch_spec(
 
 
 def _entry_flags(task: TaskContext, env: Mapping[str, str]) -> list[str]:
-    """Return the arguments for the ranks' entry module."""
+    """Return the ranks' arguments: the user's script with its arguments, or else the trainer's flags."""
     manifest = task.manifest
     if manifest.kind.is_user_code:
         return [manifest.script, *manifest.script_args]
@@ -197,7 +197,7 @@ def trainer_flags(config: Path | str, folder: Path, *extra_flags: str) -> list[s
 
 
 def wandb_flags(env: Mapping[str, str], file: Mapping[str, Any]) -> list[str]:
-    """Return the flag that enables W&B if the environment enables it and the config file does not decide.
+    """Return ``["--metrics.enable_wandb"]`` if ``env`` enables W&B and the config does not decide, or else [].
 
     Later flags can still override it.
     """
@@ -231,7 +231,7 @@ def common_environment(base: Mapping[str, str], settings: Settings, *, determini
 
 
 def gpu_env_defaults(base: Mapping[str, str], *, deterministic: bool) -> dict[str, str]:
-    """Return the GPU defaults that ``base`` does not already set under their current or an older name."""
+    """Return the allocator, NCCL and optional determinism variables that ``base`` does not set under any name."""
     defaults = GPU_ENV_DEFAULTS | (DETERMINISTIC_ENV if deterministic else {})
     return {
         name: value
@@ -241,7 +241,10 @@ def gpu_env_defaults(base: Mapping[str, str], *, deterministic: bool) -> dict[st
 
 
 def _group_environment(task: TaskContext, attempt: int, base: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of a replica group's ranks. Values in ``base`` override the torchft and W&B defaults."""
+    """Return ``base`` plus the torchft, W&B, transport and run variables for the ranks of a replica group.
+
+    Values in ``base`` override the torchft and W&B defaults.
+    """
     run = task.run
     manifest = task.manifest
     is_semi_sync = manifest.method in SEMI_SYNC
