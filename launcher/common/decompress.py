@@ -71,12 +71,12 @@ class _MultiStreamReader(io.RawIOBase):
 def _arrow_opener(compression: str) -> Callable[[Any], Any]:
     """Return a function that wraps a file in pyarrow's decompressing stream, importing pyarrow only when called."""
 
-    def unpack(file: io.BufferedReader) -> Any:
+    def open_stream(file: io.BufferedReader) -> Any:
         import pyarrow
 
         return pyarrow.input_stream(file, compression=compression)
 
-    return unpack
+    return open_stream
 
 
 #: Maps the magic bytes of each supported format to a function that opens it.
