@@ -8,12 +8,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-BENCHMARKS = ("command_speed.py", "overhead.py", "exchange.py", "recovery.py --runs 3", "goodput.py")
+BENCHMARKS = ("command_speed.py", "large_heal.py", "hooks.py", "recovery.py", "comeback.py", "power_loss.py")
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("machine", help="description of this machine for the results page")
 machine = parser.parse_args().machine
-for benchmark in BENCHMARKS:
-    script, *flags = benchmark.split()
-    argv = [sys.executable, str(Path(__file__).with_name(script)), *flags, f"--keep={machine}"]
+for script in BENCHMARKS:
+    argv = [sys.executable, str(Path(__file__).with_name(script)), f"--keep={machine}"]
     subprocess.run(argv, check=True, timeout=3 * 3600)

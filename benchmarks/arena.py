@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import json
 import os
 import re
@@ -22,7 +21,6 @@ import psutil
 from launcher.common.network import free_ports
 from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.data.assets import debug
-from launcher.lighthouse import LighthouseDir
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs, RunDir
@@ -34,6 +32,8 @@ RESULTS = REPOSITORY / "benchmarks" / "results"
 PATIENCE = 240.0
 #: Times as long, on a busy machine.
 patience_factor = 1.0
+#: Benchmarks inject more failures than the default budgets allow.
+LARGE_BUDGETS = {"TFT_RESTARTS": "1000", "TFT_REQUEUES": "1000"}
 
 
 class Arena:
@@ -74,12 +74,12 @@ class Arena:
         self.url = f"http://{self.env['TFT_LIGHTHOUSE_HOST']}:{port}"
         self.env |= {"TFT_LIGHTHOUSE_PORT": str(port), "TORCHFT_LIGHTHOUSE": self.url}
 
-    def beside(self) -> Arena:
-        """This sandbox with another lighthouse, for a run at the same time."""
-        other = copy.copy(self)
-        other.env = dict(self.env)
-        other._choose_lighthouse()
-        return other
+    def use_default_node_timeout(self) -> None:
+        """Make Slurm wait its default 300 s for a silent node, so that the guardian has to replace the node."""
+        conf = self.sandbox.conf
+        text = re.sub(r"(?m)^SlurmdTimeout=.*", "SlurmdTimeout=300", conf.read_text())
+        conf.write_text(re.sub(r"(?m)^MessageTimeout=.*", "MessageTimeout=10", text))
+        self.sh("scontrol", "reconfigure")
 
     @contextlib.contextmanager
     def lighthouse(self, *flags: str) -> Iterator[None]:
@@ -168,14 +168,6 @@ class Training:
             for event in self.told(replica, "weights"):
                 found[event["step"]].add(event["hash"])
         return found
-
-    def hold_lighthouse(self, seconds: float) -> None:
-        """Kill the lighthouse with its supervisor, and start it again after so long."""
-        address = LighthouseDir.for_url(Outputs(REPOSITORY / "outputs"), self.arena.url).address()
-        assert address is not None
-        psutil.Process(address.pid).kill()
-        time.sleep(seconds)
-        self.arena.sh(sys.executable, "-m", "launcher", "lighthouse", "up", "--detach")
 
 
 def current_commit() -> str:

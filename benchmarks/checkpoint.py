@@ -16,9 +16,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.arena import Arena, keep, until
+from benchmarks.arena import LARGE_BUDGETS, Arena, keep, until
 from benchmarks.heal import FLAGS
-from benchmarks.recovery import KIT, PACE
 from launcher.checkpoints.on_disk import list_checkpoints
 
 SAVES = ["--experimental.custom_import=benchmarks.slow_disk", "--checkpoint.enable", "--checkpoint.interval=10"]
@@ -28,7 +27,7 @@ HEAD = "| parameters | median step (s) | longest step (s) | longest pause for a 
 
 def measure(arena: Arena, flags: Sequence[str]) -> list[float]:
     """Train until a checkpoint is complete; the three times of the table."""
-    settings = {**KIT, **PACE, "TFT_EXTRA_ARGS": " ".join([*flags, *SAVES])}
+    settings = {**LARGE_BUDGETS, "TFT_MIN_STEP_SECONDS": "0.2", "TFT_EXTRA_ARGS": " ".join([*flags, *SAVES])}
     with arena.lighthouse(), arena.run(2, settings) as training:
         training.full(2, more_steps=2)
         until(lambda: list_checkpoints(training.dir.path / "checkpoint"), "a checkpoint is complete")

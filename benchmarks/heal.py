@@ -19,8 +19,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.arena import Arena, Training, keep, until
-from benchmarks.recovery import KIT
+from benchmarks.arena import LARGE_BUDGETS, Arena, Training, keep, until
 
 #: Parameters, and the two values that AdamW keeps of each.
 STATE_BYTES = 94_000_000 * 12
@@ -82,7 +81,7 @@ def main() -> None:
     with (
         Arena(nodes=2, network=True) as arena,
         arena.lighthouse(),
-        arena.run(2, {**KIT, "TFT_EXTRA_ARGS": " ".join(FLAGS)}) as training,
+        arena.run(2, {**LARGE_BUDGETS, "TFT_EXTRA_ARGS": " ".join(FLAGS)}) as training,
     ):
         training.full(2, more_steps=2)
         for name, seconds in (("fast", 0.0), ("slow", options.seconds)):

@@ -88,7 +88,7 @@ def http_transport(chunks: int, *_: object) -> Any:
 TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
     "launcher, in place": lambda address, shards: HealTransport(address, disposable_state=lambda: shards),
     "launcher, keeping the old state": lambda address, shards: HealTransport(address),
-    **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 4, 8)},
+    **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 4, 8, 16)},
     "bare sockets": BareSockets,
 }
 
@@ -96,6 +96,7 @@ TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
 def rank(line: Connection, host: Host, is_sender: bool, name: str, tensors: int) -> None:
     """Send or receive one state, and report the time and the extra memory that it took."""
     host.enter()
+    torch.set_num_threads(1)  # As under torchrun and the launcher.
     shards = [torch.full((ELEMENTS,), float(is_sender * (number + 1))) for number in range(tensors)]
     transport = TRANSPORTS[name](host.address, shards)
     before = memory("VmRSS")
@@ -154,7 +155,7 @@ def heal(name: str, gigabytes: float, megabits: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--gigabytes", type=float, nargs="+", default=[0.5, 1], help="state sizes")
+    parser.add_argument("--gigabytes", type=float, nargs="+", default=[2], help="state sizes")
     parser.add_argument("--megabits", type=int, default=10_000, help="link speed in Mbit/s, or 0 for no limit")
     parser.add_argument("--repetitions", type=int, default=3, help="runs per transfer; the median is reported")
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
@@ -181,7 +182,7 @@ def main() -> None:
         "",
         (
             f"Median of {options.repetitions} transfers between two ranks over {link}, timed until the state is in the "
-            "receiver's own tensors. Only the launcher's time includes verifying a hash. In training, all ranks of a "
+            "receiver's own tensors. Only the launcher's time includes verifying checksums. In training, all ranks of a "
             "replica group transfer their shards at the same time."
         ),
     ]

@@ -1,0 +1,142 @@
+"""The ways to run a plain torchrun script (``plain_train.py``) that the recovery benchmarks compare."""
+
+from __future__ import annotations
+
+import itertools
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from benchmarks.arena import REPOSITORY
+from benchmarks.plain_train import SAVE_EVERY
+from benchmarks.progress import SCRIPT, Progress
+from benchmarks.trials import Failure
+from tests.own_environment import with_torch
+from tests.strict.cluster import Cluster, wait_until
+
+NVIDIA_ENV = REPOSITORY / ".env-nvidia"
+WITH_HEARTBEATS = SCRIPT.with_name("with_heartbeats.py")
+#: The timeout that every system gets when the failure is a hang.
+HANG_TIMEOUT_SECONDS = 120
+#: A longer gap between two steps means that the job was restarted.
+RESTART_GAP_SECONDS = 2.0
+JOB_HEADER = """#!/bin/bash
+#SBATCH --nodes=2 --ntasks-per-node=1 --exclusive --mem=0 --requeue --open-mode=append --output=job.log
+head=$(scontrol show hostnames | head -n 1)
+"""
+RENDEZVOUS = '--nnodes=2 --nproc-per-node=1 --rdzv-backend=c10d --rdzv-endpoint="$head:29500" --rdzv-id=$SLURM_JOB_ID'
+#: Runs on the login node, and does for a baseline what the guardian does for the launcher's jobs.
+SKIP_REQUEUE_DELAY = """while sleep 1; do
+    for job in $(squeue --me --noheader --format='%i %r' | awk '$2 == "BeginTime" {print $1}'); do
+        scontrol update JobId=$job StartTime=now+1; sleep 5
+    done
+done"""
+SYSTEMS_DESCRIPTION = """\
+- `launcher submit` runs `launcher submit -- torchrun …`, which starts a guardian on the login node. `launcher run`
+  prefixes `srun torchrun …` in a job script, and has no guardian.
+- `torchrun` (torch 2.13) and `ft_launcher` (NVIDIA's resiliency extension {version}, with heartbeats) run with
+  `--max-restarts=10` in a job that Slurm requeues if it loses a node. Newer versions of `ft_launcher` require glibc 2.39.
+- `sbatch --requeue` is a job script that requeues itself when torchrun fails.
+- A tuned baseline sets `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and a loop on the login node skips Slurm's requeue delay
+  with `scontrol update StartTime=now+1`."""
+
+
+class CommandJob:
+    """A job that runs ``plain_train.py`` on two nodes, with one rank each."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.progress = Progress(cluster.home)
+
+    def wait_until_ready(self) -> None:
+        """Wait until the job has saved a new checkpoint and is halfway to the next one."""
+        progress, start = self.progress, self.progress.newest
+        wait_until(lambda: progress.newest > start + SAVE_EVERY, 240, "the job trains")
+        wait_until(lambda: progress.newest % SAVE_EVERY == SAVE_EVERY // 2, 60, "halfway to a checkpoint", 0.05)
+
+    def victim_node(self) -> str:
+        return self.cluster.root("scontrol show hostnames $(squeue --noheader --states=RUNNING --format=%N)").split()[1]
+
+    def kill_rank(self) -> None:
+        processes = self.cluster.processes(self.victim_node())
+        (rank,) = [one for one in processes if {str(SCRIPT), str(WITH_HEARTBEATS)} & {*one.cmdline()[2:3]}]
+        rank.kill()
+
+    def recovered_at(self, since: float) -> float | None:
+        return first_new_step(self.progress.steps(), since)
+
+    def details(self, since: float) -> dict[str, Any]:
+        return {}
+
+
+def first_new_step(steps: list[tuple[float, int]], since: float) -> float | None:
+    """Return the time of the first step after a restart that is not a repetition, or None if there is none yet."""
+    for index, ((before, _), (after, _)) in enumerate(itertools.pairwise(steps), 1):
+        if after > since and after - before > RESTART_GAP_SECONDS:
+            reached = max(step for _, step in steps[:index])
+            return next((t for t, step in steps[index:] if step > reached), None)
+    return None
+
+
+def _launcher_submit(cluster: Cluster, hang_timeout: bool) -> CommandJob:
+    flags = f"--hang-after={HANG_TIMEOUT_SECONDS}" if hang_timeout else ""
+    command = f"torchrun --nnodes=2 --nproc-per-node=1 {SCRIPT} ~"
+    cluster.run(f"cd; unset TFT_CONFIG; TFT_RESTARTS=10 launcher submit {flags} -- {command}")
+    return CommandJob(cluster)
+
+
+def _launcher_run(cluster: Cluster, hang_timeout: bool) -> CommandJob:
+    flags = f"--hang-after={HANG_TIMEOUT_SECONDS}" if hang_timeout else ""
+    cluster.sbatch(f"{JOB_HEADER}TFT_RESTARTS=10 launcher run {flags} srun torchrun {RENDEZVOUS} {SCRIPT} ~\n")
+    return CommandJob(cluster)
+
+
+def _torchrun(hang_timeout: bool) -> str:
+    limit = f"--limit={HANG_TIMEOUT_SECONDS}" if hang_timeout else ""
+    return f"srun torchrun {RENDEZVOUS} --max-restarts=10 {SCRIPT} ~ {limit}"
+
+
+def _ft_launcher(hang_timeout: bool) -> str:
+    limit = f"--ft-rank-heartbeat-timeout={HANG_TIMEOUT_SECONDS}" if hang_timeout else ""
+    return f"srun {NVIDIA_ENV}/bin/ft_launcher {limit} {RENDEZVOUS} --max-restarts=10 {WITH_HEARTBEATS} ~"
+
+
+def _requeue(hang_timeout: bool) -> str:
+    limit = f"--limit={HANG_TIMEOUT_SECONDS}" if hang_timeout else ""
+    return f"srun --kill-on-bad-exit=1 torchrun {RENDEZVOUS} {SCRIPT} ~ {limit} || scontrol requeue $SLURM_JOB_ID"
+
+
+def _baseline(command: Callable[[bool], str], tuned: bool, cluster: Cluster, hang_timeout: bool) -> CommandJob:
+    tuning = "export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1\n" if tuned else ""
+    cluster.sbatch(f"{JOB_HEADER}{tuning}{command(hang_timeout)}\n")
+    if tuned:
+        cluster.run(f"bash -c {shlex.quote(SKIP_REQUEUE_DELAY)} >~/tuning.log 2>&1 &")
+    return CommandJob(cluster)
+
+
+BASELINES = {"`torchrun`": _torchrun, "`ft_launcher`": _ft_launcher, "`sbatch --requeue`": _requeue}
+#: Each function takes a cluster and whether to set a hang timeout, and submits the job.
+COMMAND_SYSTEMS: dict[str, Callable[..., CommandJob]] = {
+    "`launcher submit`": _launcher_submit,
+    "`launcher run`": _launcher_run,
+    **{
+        f"{name}, {'tuned' if tuned else 'defaults'}": partial(_baseline, command, tuned)
+        for name, command in BASELINES.items()
+        for tuned in (False, True)
+    },
+}
+RANK_KILLED = Failure("rank killed", CommandJob.kill_rank)
+HANG = Failure(f"hang in user code, {HANG_TIMEOUT_SECONDS // 60} min timeout", lambda job: job.progress.bug.touch())
+
+
+def install_ft_launcher() -> str:
+    """Install NVIDIA's resiliency extension into its own environment if it is missing, and return its version."""
+    if not (NVIDIA_ENV / "bin" / "ft_launcher").exists():
+        with_torch(NVIDIA_ENV)
+        pip = [sys.executable, "-m", "pip", f"--python={NVIDIA_ENV}/bin/python", "install", "--quiet"]
+        subprocess.run([*pip, "nvidia-resiliency-ext"], check=True, timeout=600)
+    (package,) = NVIDIA_ENV.glob("lib/python3*/site-packages/nvidia_resiliency_ext-*.dist-info")
+    return package.name.removesuffix(".dist-info").partition("-")[2]

@@ -1,0 +1,230 @@
+"""The ways to train two replica groups that the recovery benchmarks compare.
+
+The baseline follows the upstream guides:
+
+- the trainer: https://github.com/pytorch/torchtitan/blob/v0.2.2/torchtitan/experiments/ft/torchft.md
+- the lighthouse, and a loop that resubmits missing groups:
+  https://github.com/meta-pytorch/torchft/tree/main/torchft/examples/slurm
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import shlex
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from benchmarks.trials import Failure
+from launcher.common.events import Event, read_events
+from launcher.train.injected_faults import HANG as HANG_SIGNAL
+from tests.strict.cluster import Cluster, wait_until
+
+#: Ranks per replica group. With one rank, torchtitan 0.2.2 does not exchange gradients between the groups.
+RANKS = 2
+MODEL_FLAGS = "--experimental.custom_import=benchmarks.llamas --model.flavor=tiny --training.steps=1000000"
+#: How long both groups train before each failure. The launcher prepares its standby ranks in that time.
+REST_SECONDS = 10.0
+OUTAGE_SECONDS = 10
+
+TITAN_FLAGS = (
+    f"{MODEL_FLAGS} --job.custom_config_module=torchtitan.components.ft.config --job.dump_folder=$HOME/dump "
+    "--model.name=llama3 --model.hf_assets_path=outputs/assets/debug/tokenizer --training.dataset=debug "
+    "--training.seq_len=128 --training.local_batch_size=1 --training.mixed_precision_param=float32 "
+    f"--metrics.log_freq=1 --parallelism.data_parallel_shard_degree={RANKS} --fault_tolerance.enable "
+    "--fault_tolerance.process_group=gloo --fault_tolerance.group_size=2 --fault_tolerance.replica_id=$1"
+)
+#: Without the variable, restarted ranks often fail to rendezvous on torch 2.13.
+TITAN_JOB = f"""#!/bin/bash
+#SBATCH --exclusive --mem=0 --no-requeue --open-mode=append
+export TORCHFT_LIGHTHOUSE=http://login-0:29510 TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 {{variables}}
+torchrun --max_restarts=10 --rdzv_backend=c10d --rdzv_endpoint=localhost:0 --local-ranks-filter=0 --role=rank --tee=3 \\
+    --nproc_per_node={RANKS} benchmarks/titan_on_cpu.py {TITAN_FLAGS} {{flags}}
+"""
+RESUBMIT_LOOP = """while :; do
+    for group in 0 1; do
+        squeue --me --noheader --states=PENDING,CONFIGURING,RUNNING --format=%j | grep -qx group-$group ||
+            sbatch --job-name=group-$group --output=$HOME/$group.log ~/titan.sh $group
+    done
+    sleep {seconds}
+done"""
+#: The line that torchft's manager logs for each step.
+COMMIT_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:(\S+)/0 - step \d+\] should_commit=True")
+SYSTEMS_DESCRIPTION = """\
+- The launcher runs as in the README: `launcher lighthouse up`, then `sbatch --array=0-1`.
+- The baseline is `torchtitan.experiments.ft.train` (0.2.2) under `torchrun --max_restarts=10` with
+  `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and `torchft_lighthouse --min_replicas 1 --quorum_tick_ms 100
+  --join_timeout_ms 10000`, following [its guide][guide]. A loop resubmits missing groups every ten seconds, as in
+  [torchft's Slurm example][slurm]. `benchmarks/titan_on_cpu.py` patches it to run on CPUs.
+- The tuned baseline has the launcher's 1.5 s heartbeat timeout instead of 5 s, and resubmits every second. It also
+  has `--comm.train_timeout_seconds=18`, the time after which the launcher restarts a hung group here, and
+  `TORCHFT_QUORUM_RETRIES=20`.
+
+[guide]: https://github.com/pytorch/torchtitan/blob/v0.2.2/torchtitan/experiments/ft/torchft.md
+[slurm]: https://github.com/meta-pytorch/torchft/tree/main/torchft/examples/slurm"""
+
+
+class Commit(NamedTuple):
+    t: float
+    attempt: object
+    """Identifies the start of the replica group that committed."""
+
+
+class TorchftRun(ABC):
+    """A run of two replica groups. Group 1 is the victim, and group 0 the survivor."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self._outage_ended_at = 0.0
+
+    @abstractmethod
+    def commits(self, group: int) -> list[Commit]: ...
+
+    @abstractmethod
+    def victim_node(self) -> str: ...
+
+    @abstractmethod
+    def signal_victim(self, number: int) -> None:
+        """Send a signal to rank 0 of group 1."""
+
+    @abstractmethod
+    def start_lighthouse(self) -> None: ...
+
+    @abstractmethod
+    def kill_lighthouse(self) -> None: ...
+
+    def interrupt_lighthouse(self) -> None:
+        """Kill the lighthouse, and start it again after `OUTAGE_SECONDS`."""
+        self.kill_lighthouse()
+        time.sleep(OUTAGE_SECONDS)
+        self.start_lighthouse()
+        self._outage_ended_at = time.time()
+
+    def wait_until_ready(self) -> None:
+        """Wait until both groups have trained for `REST_SECONDS` since their start, and still commit."""
+        now = time.time()
+
+        def is_ready(group: int) -> bool:
+            commits = self.commits(group)
+            latest = [commit.t for commit in commits if commit.attempt == commits[-1].attempt]
+            return bool(latest) and latest[-1] > max(now, latest[0] + REST_SECONDS)
+
+        wait_until(lambda: is_ready(0) and is_ready(1), 240, "both groups train")
+
+    def recovered_at(self, since: float) -> float | None:
+        """Return when a new start of group 1 first committed or, after a lighthouse outage, when any start did."""
+        commits = self.commits(1)
+        if self._outage_ended_at > since:
+            return next((commit.t for commit in commits if commit.t > self._outage_ended_at), None)
+        earlier = {commit.attempt for commit in commits if commit.t < since}
+        return next((commit.t for commit in commits if commit.attempt not in earlier), None)
+
+    def details(self, since: float) -> dict[str, Any]:
+        """Wait for the survivor's next commit, and return its longest pause and whether it was restarted too."""
+        now = time.time()
+        wait_until(lambda: self.commits(0)[-1].t > now, 240, "the survivor commits")
+        pairs = [pair for pair in itertools.pairwise(self.commits(0)) if pair[1].t > since]
+        return {
+            "survivor_pause": round(max(after.t - before.t for before, after in pairs), 2),
+            "survivor_restarted": any(after.attempt != before.attempt for before, after in pairs),
+        }
+
+
+class LauncherRun(TorchftRun):
+    """A run of the job script, under the launcher's lighthouse and guardian."""
+
+    def __init__(self, cluster: Cluster, step_seconds: float, trainer: str = "") -> None:
+        """Start the lighthouse and submit the run."""
+        super().__init__(cluster)
+        self.start_lighthouse()
+        cluster.run(
+            f"export TFT_CONFIG=configs/debug-cpu.toml TFT_RANKS_PER_NODE={RANKS} TFT_RESTARTS=1000 TFT_REQUEUES=1000\n"
+            f"export TFT_MIN_STEP_SECONDS={step_seconds} {f'TFT_TRAINER={trainer}' if trainer else ''}\n"
+            f"export TFT_EXTRA_ARGS='{MODEL_FLAGS} --training.global_batch_size={2 * RANKS}'\n"
+            "sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh"
+        )
+        self._run = cluster.outputs.run_for_array(1)
+
+    def _events(self, group: int, *kinds: str) -> list[Event]:
+        path = self._run.events(group)
+        return [event for event in read_events(path.read_bytes()) if event.kind in kinds] if path.exists() else []
+
+    def commits(self, group: int) -> list[Commit]:
+        commits, attempt = [], 0
+        for event in self._events(group, "launch", "commit"):
+            attempt += event.kind == "launch"
+            if event.fields.get("committed"):
+                commits.append(Commit(event.t, attempt))
+        return commits
+
+    def victim_node(self) -> str:
+        return str(self._events(1, "launch")[-1].fields["host"])
+
+    def signal_victim(self, number: int) -> None:
+        self.cluster.run(f"kill -{number} {self._events(1, 'start')[-1].fields['pid']}", on=self.victim_node())
+
+    def start_lighthouse(self) -> None:
+        output = self.cluster.run("launcher lighthouse up --detach")
+        (self._lighthouse_pid,) = re.findall(r"\(pid (\d+)\)", output)
+
+    def kill_lighthouse(self) -> None:
+        """Kill the supervisor, which would otherwise restart the lighthouse. The lighthouse exits with it."""
+        self.cluster.run(f"kill -KILL {self._lighthouse_pid}")
+
+
+class TitanRun(TorchftRun):
+    """The baseline: torchtitan's own trainer with a stock lighthouse."""
+
+    def __init__(self, cluster: Cluster, step_seconds: float, tuned: bool) -> None:
+        """Start the lighthouse and the loop that submits the groups."""
+        super().__init__(cluster)
+        self._tuned = tuned
+        self.start_lighthouse()
+        variables = f"STEP_SECONDS={step_seconds} {'TORCHFT_QUORUM_RETRIES=20' if tuned else ''}"
+        flags = "--comm.train_timeout_seconds=18" if tuned else ""
+        cluster.put("titan.sh", TITAN_JOB.format(variables=variables, flags=flags))
+        cluster.run(f"bash -c {shlex.quote(RESUBMIT_LOOP.format(seconds=1 if tuned else 10))} >~/loop.log 2>&1 &")
+
+    def commits(self, group: int) -> list[Commit]:
+        return parse_titan_commits(self.cluster.home / f"{group}.log")
+
+    def victim_node(self) -> str:
+        return self.cluster.root("squeue --noheader --states=RUNNING --name=group-1 --format=%N")
+
+    def signal_victim(self, number: int) -> None:
+        processes = self.cluster.processes(self.victim_node())
+        next(process for process in processes if process.environ().get("RANK") == "0").send_signal(number)
+
+    def start_lighthouse(self) -> None:
+        flags = "--bind=0.0.0.0:29510 --min_replicas=1 --quorum_tick_ms=100 --join_timeout_ms=10000"
+        flags += " --heartbeat_timeout_ms=1500" if self._tuned else ""
+        self._lighthouse_pid = self.cluster.run(f"torchft_lighthouse {flags} >/dev/null 2>&1 & echo $!")
+
+    def kill_lighthouse(self) -> None:
+        self.cluster.run(f"kill -KILL {self._lighthouse_pid}")
+
+
+def parse_titan_commits(log: Path) -> list[Commit]:
+    """Return the successful commits in the log of a torchtitan group, whose clock is set to UTC."""
+    lines = COMMIT_LINE.findall(log.read_text(errors="replace")) if log.exists() else []
+    return [
+        Commit(datetime.strptime(t, "%Y-%m-%d %H:%M:%S,%f").replace(tzinfo=UTC).timestamp(), attempt)
+        for t, attempt in lines
+    ]
+
+
+#: Each function takes a cluster and the minimum step time, and starts the run.
+TORCHFT_SYSTEMS: dict[str, Callable[..., TorchftRun]] = {
+    "launcher": LauncherRun,
+    "launcher, `--trainer torchtitan`": partial(LauncherRun, trainer="torchtitan"),
+    "torchtitan with torchft, defaults": partial(TitanRun, tuned=False),
+    "torchtitan with torchft, tuned": partial(TitanRun, tuned=True),
+}
+RANK_KILLED = Failure("rank killed", lambda run: run.signal_victim(9))
+RANK_HUNG = Failure("rank hung", lambda run: run.signal_victim(int(HANG_SIGNAL)))
+LIGHTHOUSE_OUTAGE = Failure(f"lighthouse down for {OUTAGE_SECONDS} s", TorchftRun.interrupt_lighthouse)
