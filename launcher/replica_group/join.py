@@ -218,6 +218,7 @@ def write_manifest(
         python=settings.python,
         trainer=settings.trainer,
         sums="tree",
+        compare_every=settings.compare_every,
         versions=_package_versions(training.flags),
         # Resources:
         group_size=settings.num_array_tasks,

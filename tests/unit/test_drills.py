@@ -403,3 +403,13 @@ def test_a_rank_runs_out_of_memory_until_that_ends_it() -> None:
 
     assert process.returncode != 0
     assert "MemoryError" in err
+
+
+def test_a_wrong_gradient_is_rejected_if_gradients_are_not_compared(
+    run: RunDir, commands: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    target = aimed(run, commands)
+    manifest = planned(RunState(3), compare_every=0).manifest
+    monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
+    with pytest.raises(UsageError, match="`compare_every` above 0"):
+        FAULTS["wrong-gradient"].inject_commands(target)
