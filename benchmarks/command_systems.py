@@ -38,7 +38,8 @@ SYSTEMS_DESCRIPTION = """\
 - `launcher submit` runs `launcher submit -- torchrun …`, which starts a guardian on the login node. `launcher run`
   prefixes `srun torchrun …` in a job script, and has no guardian.
 - `torchrun` (torch 2.13) and `ft_launcher` (NVIDIA's resiliency extension {version}, with heartbeats) run with
-  `--max-restarts=10` in a job that Slurm requeues if it loses a node. Newer versions of `ft_launcher` require glibc 2.39.
+  `--max-restarts=10` in a job that Slurm requeues if it loses a node. Newer versions of `ft_launcher` require
+  glibc 2.39.
 - `sbatch --requeue` is a job script that requeues itself when torchrun fails.
 - A tuned baseline sets `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and a loop on the login node skips Slurm's requeue delay
   with `scontrol update StartTime=now+1`."""

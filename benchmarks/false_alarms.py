@@ -57,7 +57,7 @@ def soak(training: Training, seconds: float, burners: int, seed: int | None) -> 
                 if change.since not in slow:
                     print(time.strftime("%H:%M:%S"), describe_slowdown(change, state.last_event), flush=True)
                 slow.add(change.since)
-            pauses = [pause for group in state.groups.values() for pause in group.latest_attempt.pauses]
+            pauses = [pause for group in state.groups.values() for pause in group.latest_attempt.commit_intervals]
             longest_pause = max([longest_pause, *(pause.end - pause.start for pause in pauses)])
     finally:
         set_load(busy, 0)

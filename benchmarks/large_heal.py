@@ -182,7 +182,7 @@ def main() -> None:
         "",
         (
             f"Median of {options.repetitions} transfers between two ranks over {link}, timed until the state is in the "
-            "receiver's own tensors. Only the launcher's time includes verifying checksums. In training, all ranks of a "
+            "receiver's own tensors. Only the launcher's time includes checksums. In training, all ranks of a "
             "replica group transfer their shards at the same time."
         ),
     ]

@@ -96,7 +96,7 @@ class LaunchSpec:
     """Python interpreter of the user's environment, or empty to use the launcher's."""
     image: Sequence[str] = ()
     """srun flags that run the ranks in an image, or empty to run them on the host."""
-    part: Sequence[str] = (sys.executable, *(["-P"] if sys.flags.safe_path else []), "-m", "launcher.task")
+    agent_argv: Sequence[str] = (sys.executable, *(["-P"] if sys.flags.safe_path else []), "-m", "launcher.task")
     """Command that srun starts on a node. The ``part`` subcommand is appended to it."""
 
     @property
@@ -105,7 +105,7 @@ class LaunchSpec:
         return self.node * self.ranks
 
     @property
-    def name(self) -> str:
+    def node_label(self) -> str:
         """Name of this node, or an empty string if the group has only one node."""
         return self.nodes[self.node] if len(self.nodes) > 1 else ""
 
@@ -172,7 +172,7 @@ def build_launch_spec(
     # Variables that the launcher sets override the image's values.
     overrides = [name for name, value in spec.env.items() if env.get(name) != value]
     flags = image.pyxis_flags(task.settings, spec.env, overrides)
-    return replace(spec, image=flags, part=image.module_argv(task.settings, "launcher.task"))
+    return replace(spec, image=flags, agent_argv=image.module_argv(task.settings, "launcher.task"))
 
 
 def _entry_flags(task: TaskContext, env: Mapping[str, str]) -> list[str]:

@@ -166,7 +166,7 @@ class CommandProcess(Ranks):
         if code is None and time.monotonic() > self._standby_start_at and self._local_records():
             self._standby_start_at = math.inf
             CommandProcess._standby = StandbyTorchrun(self._spec, self._env)
-        return self._hidden_failures() if code == 0 else self._poll_stopped() or None
+        return self._find_masked_failures() if code == 0 else self._poll_stopped() or None
 
     def _watch_for_dead_ranks(self, stop: threading.Event) -> None:
         """Poll srun's log until ``stop`` is set, and mark the command failed if a task dies and the others go idle.
@@ -206,7 +206,7 @@ class CommandProcess(Ranks):
                 return True
         return False
 
-    def _hidden_failures(self) -> list[Failure]:
+    def _find_masked_failures(self) -> list[Failure]:
         """Return the training failures that the command masked by exiting with 0, for example in a pipeline.
 
         Without evidence of a failure, the training is assumed to have exited normally.
@@ -249,7 +249,7 @@ class CommandProcess(Ranks):
         # This node's OOM kill count does not apply to another node.
         kills_before = -1 if exited.is_out_of_memory else self._initial_oom_kills if is_local else sys.maxsize
         failure = diagnose_rank_failure(
-            log, record.pid or None, status, self._spec.name if is_local else exited.node, kills_before
+            log, record.pid or None, status, self._spec.node_label if is_local else exited.node, kills_before
         )
         has_own_time = not failure.killed and log.with_suffix(".error").exists()
         return replace(failure, output=str(self._log_path(0)), t=failure.t if has_own_time else exited.t)

@@ -18,7 +18,7 @@ CHECKPOINT_SETTINGS = ("keep_every", "storage", "after_checkpoint")
 SHELL_SETTINGS = ("config", "lighthouse", "lighthouse_host", "lighthouse_port")
 
 
-def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
+def inapplicable_setting_warnings(settings: Settings, kind: RunKind) -> Iterator[str]:
     """Yield a warning per command-line option that ``kind`` ignores, and one for ignored settings from elsewhere."""
     inherited: dict[str, list[str]] = {}
     for name, kinds in APPLICABLE_KINDS.items():
@@ -35,14 +35,14 @@ def warn_for_kind(settings: Settings, kind: RunKind) -> Iterator[str]:
         yield f"warning: these settings have no effect on {kind.value}: {groups}"
 
 
-def warn_without_slurm(settings: Settings) -> Iterator[str]:
+def slurm_option_warnings(settings: Settings) -> Iterator[str]:
     """Yield a warning for each Slurm option given on the command line, assuming that the run is local."""
     for name in SLURM_SETTINGS:
         if name in settings.model_fields_set and settings.source_of(name).endswith(COMMAND_LINE_LAYER):
             yield f"warning: {_option(name)} has no effect with --cluster local, which does not use Slurm"
 
 
-def warn_without_checkpoints(settings: Settings) -> Iterator[str]:
+def checkpoint_setting_warnings(settings: Settings) -> Iterator[str]:
     """Yield a warning for each non-default checkpoint setting, assuming that the run saves no checkpoints."""
     for name in CHECKPOINT_SETTINGS:
         if _differs_from_default(settings, name):

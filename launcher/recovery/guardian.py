@@ -101,7 +101,7 @@ class Guardian:
                 >= ACTIONS[action.kind].retry_seconds
             )
             # Slurm actions must not be based on a stale status. If it is stale, the action waits for a later poll.
-            if is_due and (action.kind == "restart" or watcher.require_fresh_status()):
+            if is_due and (action.kind == "restart" or watcher.confirm_status_or_request_refresh()):
                 notices += self._execute_and_record(watcher, snapshot, action)
         return notices
 

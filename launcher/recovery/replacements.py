@@ -62,7 +62,10 @@ def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Ite
 
 def healthy_peer(snapshot: Snapshot) -> int | None:
     """Return the lowest number of a replica group that is in the quorum, or None if there is none."""
-    return min((each for each in snapshot.state.members if snapshot.state.group(each).state in IN_QUORUM), default=None)
+    return min(
+        (each for each in snapshot.state.members if snapshot.state.get_or_add_group(each).state in IN_QUORUM),
+        default=None,
+    )
 
 
 def _viable_tasks(snapshot: Snapshot, tasks: Iterable[Job]) -> list[Job]:

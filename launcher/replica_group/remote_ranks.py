@@ -222,7 +222,7 @@ class NodeAgent:
         if not is_first:  # On the first node, the launcher runs the health check and samples the GPUs.
             problem = health_check.check_node(env["TFT_DEVICE"], spec.ranks, skip_script=bool(spec.image))
             if problem:
-                return [Failure.unhealthy_node(problem, node=spec.name)]
+                return [Failure.unhealthy_node(problem, node=spec.node_label)]
 
         ranks = create_node_ranks(spec)
         ranks.fork()

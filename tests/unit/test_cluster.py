@@ -181,5 +181,5 @@ def test_a_group_may_wait_for_the_end_of_its_own_run(reason: str) -> None:
 def test_a_reason_of_one_partition_says_nothing_of_the_others(fake_run: FakeRun) -> None:
     fake_run.on("squeue", out="60|60|0|PENDING||N/A|(null)|h100,short|PartitionTimeLimit\n")
     slurm = Slurm(fake_run)
-    cluster.check_pending_reasons(slurm, 60, print)
+    cluster.wait_and_check_pending_reasons(slurm, 60, print)
     assert diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, slurm.jobs(60)))) == []

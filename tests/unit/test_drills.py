@@ -58,7 +58,7 @@ def test_a_recorded_recovery_passes(scene: str, kind: str, times: list[float]) -
         (incident,) = watcher.state.incidents
         assert drills.find_problems(story, watcher.state, 0.0) == []
 
-    assert [round(t - incident.first_sign, 1) for t in story.stage_seconds.values()] == times
+    assert [round(t - incident.first_symptom_at, 1) for t in story.stage_seconds.values()] == times
     assert list(story.stage_seconds) == list(FAULTS[kind].stage_timeouts)
     assert drills.format_verdict(story)[0] == "verdict: PASSED"
 
@@ -129,7 +129,7 @@ def test_a_slow_rank_that_nobody_would_name_is_no_drill(tmp_path: Path, monkeypa
     manifest = planned(RunState(1), script="train.py", hardware={"device": "cuda"}).manifest
     monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
     with pytest.raises(UsageError, match="cannot identify slow ranks"):
-        drills.drill_command("slow", RunDir(tmp_path), None, print, yes=True, patience=1.0)
+        drills.drill_command("slow", RunDir(tmp_path), None, print, yes=True, timeout_factor=1.0)
 
 
 # -- doing it --------------------------------------------------------------------------------
@@ -204,7 +204,7 @@ def test_a_drill_begins_when_all_groups_train() -> None:
     watcher: Any = Watched(training())
     drills.await_training(watcher, pytest.fail)
 
-    watcher.state.group(0).latest_attempt.has_trained = False
+    watcher.state.get_or_add_group(0).latest_attempt.has_trained = False
     with pytest.raises(UsageError, match="replica 0 has not finished a step yet"):
         drills.await_training(watcher, print, seconds=0)
 

@@ -188,8 +188,8 @@ def test_the_screen_fits_the_terminal(recorded: RunDir, width: int, height: int)
     with Watcher.for_run(recorded) as watcher:
         watcher.poll(final=True)
         for replica in range(2, 64):
-            watcher.state.group(replica).state = GroupState.TRAINING
-        watcher.state.group(40).state = GroupState.LOST
+            watcher.state.get_or_add_group(replica).state = GroupState.TRAINING
+        watcher.state.get_or_add_group(40).state = GroupState.LOST
 
         screen = io.StringIO()
         shown = render_screen(watcher.snapshot(), [], height)

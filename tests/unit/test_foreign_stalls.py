@@ -52,7 +52,7 @@ def test_waiting_for_min_replicas_is_explained(
     tmp_path: Path, before: str, states: list[GroupState], final: bool
 ) -> None:
     watcher = watch(tmp_path / "log", START + before + REQUEST + below_minimum(55, 1, 1), final=final)
-    (finding,) = watcher.findings()
+    (finding,) = watcher.update_findings()
     assert finding.kind == "quorum_stalled"
     assert "requires 2 replica groups (--min_replicas) and receives heartbeats from only 1" in finding.message
     assert [group.state for group in watcher.state.groups.values()] == states
@@ -61,7 +61,7 @@ def test_waiting_for_min_replicas_is_explained(
 @pytest.mark.parametrize(("waiting", "alive"), [(1, 2), (0, 0)], ids=["normal step", "all groups exited"])
 def test_other_mentions_of_min_replicas_are_not_stalls(tmp_path: Path, waiting: int, alive: int) -> None:
     watcher = watch(tmp_path / "log", START + TRAINING + REQUEST + below_minimum(50, waiting, alive))
-    assert watcher.findings() == []
+    assert watcher.update_findings() == []
 
 
 def test_the_finding_ends_when_the_missing_group_joins(tmp_path: Path) -> None:
@@ -69,7 +69,7 @@ def test_the_finding_ends_when_the_missing_group_joins(tmp_path: Path) -> None:
     with (tmp_path / "log").open("a") as log:
         log.write(quorum(90, 2, {"ft_0:a": 10, "ft_1:c": 0}) + quorum(95, 2, {"ft_0:a": 11, "ft_1:c": 11}))
     watcher.poll(final=True)
-    assert watcher.findings() == []
+    assert watcher.update_findings() == []
     assert {group.state for group in watcher.state.groups.values()} == {GroupState.TRAINING}
 
 

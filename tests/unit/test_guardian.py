@@ -38,7 +38,9 @@ def no_task(replica: int, exclude: list[str]) -> None:
 @contextmanager
 def watching(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
     """A watcher of a run that has this state, and of which Slurm has this task."""
-    with Watcher(EventSource(), state, ask=lambda seconds: ClusterStatus(time.time(), [task], nodes(4))) as watcher:
+    with Watcher(
+        EventSource(), state, query_status=lambda seconds: ClusterStatus(time.time(), [task], nodes(4))
+    ) as watcher:
         watcher.event_log_path = run.guardian_events
         watcher.poll(final=True)
         watcher.poll()

@@ -29,11 +29,11 @@ def test_invalid_account_is_final_only_if_associations_are_enforced(fake_run: Fa
     fake_run.on("scontrol", "show", "config", out=f"AccountingStorageEnforce = {enforced}\n")
     messages: list[str] = []
     if enforced == "none":
-        cluster.check_pending_reasons(Slurm(fake_run), 1, messages.append)
+        cluster.wait_and_check_pending_reasons(Slurm(fake_run), 1, messages.append)
         assert "InvalidAccount" in messages[0]
     else:
         with pytest.raises(UsageError, match="would never start"):
-            cluster.check_pending_reasons(Slurm(fake_run), 1, messages.append)
+            cluster.wait_and_check_pending_reasons(Slurm(fake_run), 1, messages.append)
 
 
 def test_new_run_waits_for_a_slow_epilog(tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:

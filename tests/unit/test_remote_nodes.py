@@ -123,11 +123,11 @@ def test_failure_before_any_rank_registers(tmp_path: Path) -> None:
 
 def test_killed_remote_rank_is_a_failure_even_if_the_script_exits_with_0(folder: Path) -> None:
     command = command_in(folder, "bash job.sh")
-    assert not command._hidden_failures()
+    assert not command._find_masked_failures()
     srun_logs(folder, "error: n1: task 1: Killed")
-    assert [failure.node for failure in command._hidden_failures()] == ["n1"]
+    assert [failure.node for failure in command._find_masked_failures()] == ["n1"]
     register(folder, 1, pid=500)  # The script has started the training again.
-    assert not command._hidden_failures()
+    assert not command._find_masked_failures()
 
 
 def test_script_may_tolerate_a_failed_step_that_does_not_train(tmp_path: Path) -> None:
@@ -135,7 +135,7 @@ def test_script_may_tolerate_a_failed_step_that_does_not_train(tmp_path: Path) -
     srun_logs(tmp_path, "error: n1: task 1: Exited with exit code 1")
     assert not command._exits.poll_srun_exits()
     register(tmp_path, 1)
-    assert not command._hidden_failures()
+    assert not command._find_masked_failures()
 
 
 def test_failed_shell_script_without_ranks_blames_the_killed_task(tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ def test_requeued_task_that_stays_completing_is_replaced() -> None:
 
 def test_completing_task_is_not_replaced_before_any_event_of_its_group_was_read() -> None:
     state = planned(RunState(2))
-    assert state.group(1).since == 0
+    assert state.get_or_add_group(1).since == 0
     assert decide(state, 145.0, completing(145)) == []
 
 
@@ -180,7 +180,7 @@ def tend(run: RunDir, fake_run: FakeRun, state: RunState) -> list[str]:
     """Run a guardian once, and return its messages other than restarts."""
     fake_run.on("scontrol", "--oneliner", "show", "job", out="ExcNodeList=(null) ")
     with Watcher(
-        EventSource(), state, ask=lambda seconds: ClusterStatus(time.time(), [PEER, OLD], nodes(3))
+        EventSource(), state, query_status=lambda seconds: ClusterStatus(time.time(), [PEER, OLD], nodes(3))
     ) as watcher:
         watcher.poll(final=True)
         watcher.poll()

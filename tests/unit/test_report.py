@@ -151,7 +151,7 @@ def test_the_page_says_what_the_model_has_read_and_learnt(recorded: RunDir) -> N
 
 def test_groups_beyond_the_usual_number_are_told_apart(recorded: RunDir) -> None:
     story = report.read_history(recorded)
-    story.state.group_size = 1
+    story.state.target_group_count = 1
     story.state.incidents.clear()
     text = words(report.render_html(story))
     assert "beyond the regular 1" in text

@@ -71,7 +71,9 @@ def test_settings_and_manifest_agree_on_the_kind(kind):
 def test_exactly_the_options_without_effect_produce_a_warning(kind):
     warned = set()
     for name in OPTIONS:
-        warnings = list(unused_settings.warn_for_kind(resolve_settings({name: VALUES.get(name, "2")}, {}), kind))
+        warnings = list(
+            unused_settings.inapplicable_setting_warnings(resolve_settings({name: VALUES.get(name, "2")}, {}), kind)
+        )
         if warnings:
             (warning,) = warnings
             assert f"--{name.replace('_', '-')} has no effect on {kind.value}" in warning
@@ -85,13 +87,13 @@ def test_settings_from_a_profile_share_one_warning(tmp_path):
     profile.write_text("storage: s3://bucket/run\nkeep_every: 10\nsums: exact\npartition: h100\n")
     settings = resolve_settings(OPTIONS_OF_KIND[PLAIN_COMMAND], {}, str(profile))
 
-    (warning,) = unused_settings.warn_for_kind(settings, settings.kind)
+    (warning,) = unused_settings.inapplicable_setting_warnings(settings, settings.kind)
 
     assert warning.endswith(f": keep_every, storage (from {profile})")
 
 
 def test_checkpoint_options_produce_a_warning_when_checkpoints_are_off():
-    (warning,) = unused_settings.warn_without_checkpoints(resolve_settings({"storage": "s3://bucket/run"}, {}))
+    (warning,) = unused_settings.checkpoint_setting_warnings(resolve_settings({"storage": "s3://bucket/run"}, {}))
 
     assert "--storage has no effect because checkpoints are off" in warning
 
@@ -121,6 +123,6 @@ def test_the_variables_of_the_sandbox_shell_produce_no_warning():
     env = {"TFT_CONFIG": "configs/debug-cpu.toml", "TFT_LIGHTHOUSE_HOST": "login", "TFT_KEEP_EVERY": "10"}
     settings = resolve_settings(OPTIONS_OF_KIND[PLAIN_COMMAND], env)
 
-    (warning,) = unused_settings.warn_for_kind(settings, settings.kind)
+    (warning,) = unused_settings.inapplicable_setting_warnings(settings, settings.kind)
 
     assert warning.endswith(": keep_every (from $TFT_KEEP_EVERY)")

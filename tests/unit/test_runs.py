@@ -129,7 +129,9 @@ def test_a_new_group_does_not_start_on_a_node_that_another_one_has_left(
     scale.scale(run, 3, Slurm(fake_run), {}, print)
     flags = ["--partition=p", "--exclude=w7,worker-2", "--array=2"]
     assert of_kind(fake_run, "sbatch") == [("sbatch", "--parsable", *flags, *RECORD["job"])]
-    assert load_run_state(run).group(2).excluded_nodes == ["worker-2"], "so the guardian can let it start there later"
+    assert load_run_state(run).get_or_add_group(2).excluded_nodes == ["worker-2"], (
+        "so the guardian can let it start there later"
+    )
 
 
 def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(

@@ -27,7 +27,7 @@ def told_by(files: Sequence[Path]) -> Told:
     lighthouse = next((path for path in files if path.name == "lighthouse.log"), None)
     with Watcher.for_log_files(lighthouse, [path for path in files if path != lighthouse]) as watcher:
         watcher.poll(final=True)
-        return run_to_json(watcher.state, watcher.findings())
+        return run_to_json(watcher.state, watcher.update_findings())
 
 
 def seconds(stamp: str) -> float:

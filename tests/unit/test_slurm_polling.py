@@ -30,7 +30,7 @@ from tests.unit.story import job, nodes, queue, quorum, training
 @contextmanager
 def watching(ask: Callable[[float], ClusterStatus]) -> Iterator[Callable[[], Snapshot]]:
     """Looks at a run that trains, of which Slurm says this, and returns what is known then."""
-    with Watcher(EventSource(), training(), ask=ask) as watcher:
+    with Watcher(EventSource(), training(), query_status=ask) as watcher:
 
         def look() -> Snapshot:
             watcher._poll_slurm(wait=True)
@@ -58,13 +58,13 @@ def test_slurm_may_be_away_for_a_moment(monkeypatch: pytest.MonkeyPatch) -> None
     answers = [held, ClusterStatus(problem="timeout")]
 
     def findings_of_slurm() -> set[str]:
-        return {"held_by_slurm", "monitor_blind"} & {finding.kind for finding in watcher.findings()}
+        return {"held_by_slurm", "monitor_blind"} & {finding.kind for finding in watcher.update_findings()}
 
     def look(*, is_blind: bool) -> bool:
         watcher.poll()
         return ("Slurm" in watcher.read_errors) is is_blind and bool(findings_of_slurm())
 
-    with Watcher(EventSource(), training(), ask=lambda seconds: answers[0]) as watcher:
+    with Watcher(EventSource(), training(), query_status=lambda seconds: answers[0]) as watcher:
         assert wait_until(lambda: look(is_blind=False), 10)
         del answers[0]
         assert wait_until(lambda: look(is_blind=True), 10)

@@ -221,7 +221,7 @@ def test_a_new_copy_that_comes_before_the_old_one_is_missed() -> None:
     quorum(state, 113.5, 0, "1b", step=20)
     commit(state, 115.0, 20, 0, 1)
     (incident,) = state.incidents
-    assert (incident.first_sign, incident.detected_at, incident.recovered_at) == (112.0, 113.5, 115.0)
+    assert (incident.first_symptom_at, incident.detected_at, incident.recovered_at) == (112.0, 113.5, 115.0)
 
 
 def test_an_old_copy_that_has_ended_may_be_in_one_more_quorum() -> None:
@@ -328,7 +328,7 @@ def test_a_hang_begins_with_the_last_commit() -> None:
     state = training()
     quorum(state, 140.0, 0, step=20, waited=QuorumWait(since=120.0, requested=[0]))
     (incident,) = state.incidents
-    assert (incident.cause, incident.first_sign) == (Cause.HANG, 110.0)
+    assert (incident.cause, incident.first_symptom_at) == (Cause.HANG, 110.0)
 
 
 def test_the_loss_of_the_lighthouse_begins_with_its_last_word() -> None:
@@ -382,7 +382,7 @@ def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_has_not_trained
     assert not state.reached_last_step
 
     happen(state, 130.0, "resize", replicas=2)
-    assert state.group(1).state is GroupState.PENDING, "now the run needs it"
+    assert state.get_or_add_group(1).state is GroupState.PENDING, "now the run needs it"
 
 
 def test_a_group_beyond_the_usual_number_is_counted_apart() -> None:
@@ -396,25 +396,25 @@ def test_a_commit_counts_when_the_group_tells_it_and_not_when_the_others_begin_t
     """The lighthouse knows only for which step a group wants the next quorum."""
     state = training(2)
     happen(state, 112.0, "steps", steps=[[0, 25]])
-    assert state.group(0).latest_attempt.last_commit == 110.0
+    assert state.get_or_add_group(0).latest_attempt.last_commit == 110.0
     commit(state, 123.0, 20, 0, 1)
-    assert state.group(0).latest_attempt.pauses[-1] == (110.0, 123.0, 0)
+    assert state.get_or_add_group(0).latest_attempt.commit_intervals[-1] == (110.0, 123.0, 0)
 
 
 def test_between_two_syncs_a_group_does_not_pause() -> None:
     state = planned(training(2), sync_every=100)
     happen(state, 400.0, "progress", 0, titan_step=2099)
     commit(state, 403.0, 20, 0, 1)
-    assert state.group(0).latest_attempt.pauses[-1] == (400.0, 403.0, 0)
+    assert state.get_or_add_group(0).latest_attempt.commit_intervals[-1] == (400.0, 403.0, 0)
 
 
 def test_a_hot_gpu_is_slow_until_it_is_cool_for_long() -> None:
     state = training()
     for t, slowed in (111.0, ["heat"]), (126.0, []), (141.0, ["heat"]), (700.0, []):
         happen(state, t, "gpu", 1, host="w1", gpu=3, slowed=slowed)
-        assert state.group(1).latest_attempt.throttle_reasons == {("w1", 3): ["heat"]}
+        assert state.get_or_add_group(1).latest_attempt.throttle_reasons == {("w1", 3): ["heat"]}
     happen(state, 742.0, "gpu", 1, host="w1", gpu=3, slowed=[])
-    assert state.group(1).latest_attempt.throttle_reasons == {}
+    assert state.get_or_add_group(1).latest_attempt.throttle_reasons == {}
 
 
 def test_a_validation_does_not_look_like_a_hang() -> None:

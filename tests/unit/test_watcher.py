@@ -85,7 +85,7 @@ def test_a_run_that_the_guardian_is_about_to_restart_has_not_ended_early(
     monkeypatch.setattr("time.time", lambda: end + seconds)
     with Watcher.for_run(lost, Slurm(fake_run)) as watcher:
         watcher.poll(final=True)
-        assert any(finding.kind == "ended_early" for finding in watcher.findings()) == expected
+        assert any(finding.kind == "ended_early" for finding in watcher.update_findings()) == expected
 
 
 @pytest.mark.parametrize("way", ["rename", "copy"])

@@ -54,8 +54,8 @@ def losses_by_node(state: RunState, now: float) -> Counter[str]:
     """Count the recent, distinct group losses on each node, skipping drills and causes unrelated to the node."""
     count = Counter[str]()
     last_counted: dict[str, Incident] = {}
-    recent = [incident for incident in state.incidents if now - incident.first_sign < BAD_NODE_WINDOW_SECONDS]
-    for incident in sorted(recent, key=lambda incident: incident.first_sign):
+    recent = [incident for incident in state.incidents if now - incident.first_symptom_at < BAD_NODE_WINDOW_SECONDS]
+    for incident in sorted(recent, key=lambda incident: incident.first_symptom_at):
         if not incident.host or incident.is_drill or incident.cause in NON_NODE_CAUSES:
             continue
 
@@ -63,7 +63,7 @@ def losses_by_node(state: RunState, now: float) -> Counter[str]:
             # One node failure can take down several groups, for example with the ddp method.
             is_same_loss = (
                 incident.replica != previous.replica
-                and incident.first_sign - previous.first_sign <= SAME_LOSS_WINDOW_SECONDS
+                and incident.first_symptom_at - previous.first_symptom_at <= SAME_LOSS_WINDOW_SECONDS
             )
             # If the run has not advanced since the previous loss, the step may be at fault rather than the node.
             is_same_step = incident.lost_at_step == previous.lost_at_step

@@ -29,12 +29,12 @@ def failure_metrics(state: RunState, now: float | None = None) -> dict[str, floa
     lost = [incident for incident in state.incidents if incident.replica is not None and not incident.is_planned]
     # Clamp at zero, because the two timestamps can come from machines whose clocks differ.
     detect = [
-        max(0.0, incident.detected_at - incident.first_sign)
+        max(0.0, incident.detected_at - incident.first_symptom_at)
         for incident in lost
         if incident.detected_at is not None and "first_sign" not in state.unknown_fields(incident)
     ]
     recover = [
-        incident.recovered_at - incident.first_sign
+        incident.recovered_at - incident.first_symptom_at
         for incident in lost
         if incident.recovered_at and incident.is_recovery_time_exact and not incident.is_removed
     ]
@@ -153,7 +153,7 @@ def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
         "replica": incident.replica,
         "kind": incident.kind,
         "cause": incident.why,
-        "first_sign": format_iso_time(incident.first_sign),
+        "first_sign": format_iso_time(incident.first_symptom_at),
         "detected_at": format_iso_time(incident.detected_at),
         "recovered_at": format_iso_time(incident.recovered_at),
         "steps_lost": incident.steps_lost,

@@ -85,7 +85,7 @@ def export_in_background(run: RunDir) -> Iterator[None]:
             """Read new events, and publish alerts and metrics unless a guardian has ever started for the run."""
             watcher.poll(final=is_last)
             if not exists_in_listing(guardian_log_path(run)):
-                send(watcher.state, watcher.findings())
+                send(watcher.state, watcher.update_findings())
 
         def watch(stop: threading.Event) -> None:
             """Poll periodically until ``stop`` is set, and then poll one last time."""

@@ -37,7 +37,7 @@ def render_html(history: RunHistory) -> str:
     """Return the run's report as a self-contained HTML page with plots, escaping text that may come from a log."""
     state = history.state
     group_incidents = [incident for incident in state.incidents if incident.replica is not None]
-    outage_times = [(incident.first_sign, incident.recovered_at or history.end) for incident in group_incidents]
+    outage_times = [(incident.first_symptom_at, incident.recovered_at or history.end) for incident in group_incidents]
     outage_steps = [
         (
             state.to_training_step(incident.lost_at_step),
@@ -139,7 +139,10 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
 def median_startup_phases(state: RunState) -> dict[str, float]:
     """Return the seconds per startup phase of the median-length recovery, or else of the median group's last start."""
     recoveries = [
-        {"waiting for the restart": max(0.0, incident.started_at - incident.first_sign), **incident.startup_phases}
+        {
+            "waiting for the restart": max(0.0, incident.started_at - incident.first_symptom_at),
+            **incident.startup_phases,
+        }
         for incident in state.incidents
         if incident.started_at is not None and incident.recovered_at is not None and incident.startup_phases
     ]

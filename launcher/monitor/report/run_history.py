@@ -75,7 +75,7 @@ def read_history(run: RunDir) -> RunHistory:
         }
         return RunHistory(
             state=state,
-            findings=watcher.findings(),
+            findings=watcher.update_findings(),
             start=start,
             end=end,
             losses=recorder.losses,
@@ -126,7 +126,7 @@ class _HistoryRecorder:
 
 def _activity_label(state: RunState, replica: int) -> str:
     """Return "waiting", "healing", "training", "validating" or "lost" for a group, or an empty string if it is done."""
-    group = state.group(replica)
+    group = state.get_or_add_group(replica)
     incident = state.unresolved_incident(replica)
     if group.state is GroupState.LOST and incident is not None and incident.is_planned:
         return "waiting"

@@ -133,7 +133,7 @@ def _record_failure(state: RunState, group: GroupStatus, event: Event) -> str:
         state.failures_since_progress.setdefault(group.replica, []).append(_exit_reason(event))
         # A failure implicates the node only if other groups keep training. Without torchft there are no other groups,
         # so the node is suspected until the command has been tried on another one.
-        others = [state.group(replica) for replica in state.members if replica != group.replica]
+        others = [state.get_or_add_group(replica) for replica in state.members if replica != group.replica]
         may_be_node_fault = any(other.state in IN_QUORUM for other in others) or not state.manifest.uses_torchft
         if needed := event.get("needs_nodes"):  # The checkpoint caused the failure, not the node.
             group.required_nodes = needed

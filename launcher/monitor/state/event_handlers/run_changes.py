@@ -12,10 +12,10 @@ def on_resize(state: RunState, event: Event) -> str:
     state.past_participation = state.participation_seconds(event.t)
     state.quorum_since = event.t if state.members else None
     size_before = state.size
-    state.group_size = event.get("replicas")
+    state.target_group_count = event.get("replicas")
 
-    for replica in range(state.group_size):
-        state.group(replica).readmit(event.t)
+    for replica in range(state.target_group_count):
+        state.get_or_add_group(replica).readmit(event.t)
     for group in filter(state.is_surplus, state.groups.values()):
         group.latest_attempt.has_left = True
         group.latest_attempt.ended_cleanly = True
