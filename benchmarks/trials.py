@@ -28,6 +28,7 @@ from tests.system_packages import install_system_packages
 NODES = 3
 #: A system that makes no new step within this time has not recovered.
 RECOVERY_TIMEOUT_SECONDS = 600.0
+RESUME_NODES = "scontrol update nodename=$(sinfo --noheader --states=down --format=%N) state=resume"
 CLUSTER_DESCRIPTION = """\
 The cluster is the one in `tests/strict`, with three nodes, a 3 s Prolog, a 15 s Epilog and Slurm's default timers: a
 requeued job waits 121 s, and `SlurmdTimeout` is 300 s."""
@@ -85,9 +86,7 @@ class Trial:
                     since = self._inject(system)
                 while self._record(system, since) and len(self.results) < len(self.failures):
                     with cpu:
-                        system.cluster.root(
-                            "scontrol update nodename=$(sinfo -h -t down -o %N) state=resume", code=None
-                        )
+                        system.cluster.root(RESUME_NODES, code=None)  # Fails if no node is down.
                         system.wait_until_ready()
                         since = self._inject(system)
 

@@ -63,8 +63,8 @@ def test_the_first_sync_comes_before_the_first_step() -> None:
 def test_the_screen_says_the_same_in_words() -> None:
     _, line, *_ = render_plain_text(Snapshot(state=state_with_figures(), now=111.0), [])
     assert line == (
-        "8 min 10 s left  2,000 tokens/s  validation loss 2.2500 (web, step 20)  20,000 tokens  c4 read 0.00 times  "
-        "mine read 1.00 times  MFU 40.5%"
+        "8 min 10 s left  2,000 tokens/s  validation loss 2.2500 (web, step 20)  20,000 tokens  0.00 epochs of c4  "
+        "1.00 epochs of mine  MFU 40.5%"
     )
 
 

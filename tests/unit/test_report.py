@@ -144,7 +144,7 @@ def test_the_page_says_what_the_model_has_read_and_learnt(recorded: RunDir) -> N
 
     html = report.render_html(replace(story, validation={HOSTILE: {50: 6.0, 100: 5.5}}))
     assert "Tokens 119,000" in words(html)
-    assert "read 11.90 times" in words(html)
+    assert "11.90 epochs of" in words(html)
     assert "Validation loss 5.5000" in words(html)
     assert "<script>" not in html
 
