@@ -1,6 +1,6 @@
 """Count false alarms while training on overloaded CPUs.
 
-    python benchmarks/false_alarms.py [--minutes 10] [--burners-per-core 2] [--changing] [--keep MACHINE]
+    python benchmarks/false_alarms.py [--minutes 30] [--burners-per-core 2] [--changing] [--keep MACHINE]
 
 Two replica groups train in a sandbox with the default timeouts while other processes oversubscribe every core. No
 failure is injected, so each of these is a false alarm: a group left out of a quorum, a failed commit, a guardian order
@@ -27,6 +27,9 @@ from launcher.monitor.diagnosis.slowdown_messages import describe_slowdown
 
 #: Mean seconds between two changes of the load.
 CHANGES = 60.0
+METHOD = """\
+Two replica groups with two ranks each train in the sandbox with the default 1.5 s heartbeat timeout, while busy loops
+oversubscribe every core. A spare node is idle, so the guardian could replace a group. No failure is injected."""
 
 
 def soak(training: Training, seconds: float, burners: int, seed: int | None) -> dict[str, float]:
@@ -67,15 +70,17 @@ def soak(training: Training, seconds: float, burners: int, seed: int | None) -> 
     return {
         "minutes": round(seconds / 60, 1),
         "busy processes per core": burners / (os.cpu_count() or 1),
-        "load, worst": round(worst, 1),
+        "highest load average": round(worst, 1),
         "steps": state.step - before,
         "groups lost": len(state.incidents),
         "failed commits": sum(g.failed_commits for g in state.groups.values()),
-        "times that the run was called slower": len(slow),
+        "reported slowdowns": len(slow),
         "restarts": sum(g.attempt - 1 for g in state.groups.values()),
-        "actions of the guardian": len(actions.read_text().splitlines()) if actions.exists() else 0,
-        "longest pause between two commits, s": round(longest_pause, 2),
-        "weights that differ": int(state.weights.first_mismatch is not None),
+        "guardian actions, including node replacements": len(actions.read_text().splitlines())
+        if actions.exists()
+        else 0,
+        "longest time between two commits (s)": round(longest_pause, 2),
+        "weight mismatches": int(state.weights.first_mismatch is not None),
     }
 
 
@@ -91,7 +96,7 @@ def set_load(busy: list[subprocess.Popen[bytes]], count: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--minutes", type=float, default=10.0)
+    parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument("--burners-per-core", type=int, default=2)
     parser.add_argument("--changing", action="store_true", help="vary the load over time")
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
@@ -101,19 +106,20 @@ def main() -> None:
     settings = {"TFT_RANKS_PER_NODE": "2"}
     if options.changing:
         settings["TFT_EXTRA_ARGS"] = "--training.steps=1000000 --experimental.custom_import=benchmarks.like_a_gpu"
-    with Arena(nodes=2) as arena, arena.lighthouse(), arena.run(2, settings) as training:
+    with Arena(nodes=3) as arena, arena.lighthouse(), arena.run(2, settings) as training:
         result = soak(training, 60 * options.minutes, burners, 1 if options.changing else None)
 
     rows = ["| metric | value |", "|---|---|", *(f"| {k} | {v:g} |" for k, v in result.items())]
+    rows += ["", METHOD]
     print("\n".join(rows))
     keep("false_alarms", options.keep, result, "\n".join(rows))
 
     alarms = (
         "groups lost",
-        "times that the run was called slower",
+        "reported slowdowns",
         "failed commits",
         "restarts",
-        "actions of the guardian",
+        "guardian actions, including node replacements",
     )
     sys.exit(1 if any(result[name] for name in alarms) else 0)
 
