@@ -128,8 +128,10 @@ class Arena:
             with Watcher.for_run(run, self.sandbox.slurm()) as watcher:
                 yield Training(self, run, watcher)
         finally:
-            self.sandbox.slurm().cancel(job)
-            until(lambda: not any(j.is_active for j in self.sandbox.slurm().jobs(job)), "the run ends")
+            slurm, arrays = self.sandbox.slurm(), {job, *run.array_job_ids()}  # Replacement tasks have their own IDs.
+            for array in arrays:
+                slurm.cancel(array)
+            until(lambda: not any(task.is_active for task in slurm.jobs(*arrays)), "the run ends")
             shutil.rmtree(run.path, ignore_errors=True)
 
 
