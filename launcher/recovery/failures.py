@@ -208,3 +208,16 @@ def oom_kill_count() -> int:
         found = re.search(r"^oom_kill (\d+)", VMSTAT_PATH.read_text(), re.MULTILINE)
         return int(found[1]) if found else 0
     return 0
+
+
+def cgroup_oom_kill_count(root: Path = Path("/")) -> int | None:
+    """Return how many processes in this process's memory cgroup were OOM-killed, or None if that is unavailable."""
+    with contextlib.suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            # cgroup v2 lists no controllers.
+            name = {"": f"{path}/memory.events", "memory": f"/memory{path}/memory.oom_control"}.get(controllers)
+            counters = root / f"sys/fs/cgroup{name}"
+            if name and counters.exists() and (match := re.search(r"(?m)^oom_kill (\d+)", counters.read_text())):
+                return int(match[1])
+    return None
