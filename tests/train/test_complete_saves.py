@@ -56,6 +56,26 @@ def test_a_complete_save_survives_a_kill_before_the_next_step(script: Script, li
     assert script.step_of("last.pt") == script.newest().step == 4
 
 
+#: A worker thread that saves one file per queue item. ``Half(4)`` kills the process while it is being saved.
+QUEUE_WORKER = """
+import queue, threading, torch
+files = queue.Queue()
+def work():
+    while True:
+        torch.save(*files.get())
+        files.task_done()
+threading.Thread(target=work, daemon=True).start()
+"""
+
+
+def test_files_that_are_queued_after_the_same_step_are_one_save(script: Script) -> None:
+    moments = "(half := Half(step)).update(param_groups=[]); files.put((half, 'optimizer.pt'))"
+    code = saving(f"files.put(({MODEL}, 'model.pt'))", "files.join()", moments, "files.join()")
+    assert script.start(QUEUE_WORKER + code) == -9, script.output
+    script.mend()
+    assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
+
+
 def test_a_checkpoint_under_a_new_name_survives_a_requeue(script: Script) -> None:
     """Lightning saves to a separate file on SIGUSR1."""
     code = saving(f"torch.save({ALL}, 'last.ckpt' if step == 2 else 'hpc_ckpt_1.ckpt')", "dies(step)")

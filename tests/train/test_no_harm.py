@@ -4,14 +4,51 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.conftest import REPOSITORY
 
+#: Deletes the old checkpoints, saves in some way, and then updates the pointer file `latest`.
+DELETES_FIRST = """
+import glob, os, shutil, torch
+import torch.distributed.checkpoint as dcp
+from concurrent.futures import ThreadPoolExecutor
+
+def save(step, state):
+    for old in glob.glob("out/step-*"):
+        shutil.rmtree(old)
+    SAVE
+    with open("out/latest", "w") as file:
+        file.write(f"step-{step}")
+    AFTERWARDS
+
+model = torch.Model()
+optimizer = torch.Optimizer(model)
+if os.path.exists("out/latest"):
+    folder = "out/" + open("out/latest").read()
+    model.load_state_dict(torch.load(f"{folder}/__model_0.distcp"))
+    optimizer.load_state_dict(torch.load(f"{folder}/__optimizer_0.distcp"))
+pool, saving = ThreadPoolExecutor(1), None
+for step in range(model.at + 1, 7):
+    optimizer.step()
+    if step % 2 == 0:
+        state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+        CALL
+if saving:
+    saving.result()
+"""
+RENAMES = 'dcp.save(state, checkpoint_id="out/new"); os.rename("out/new", f"out/step-{step}")'
+IN_POOL = "saving and saving.result(); saving = pool.submit(save, step, state)"
+
 
 def try_scripts(first: int, count: int, *flags: str) -> None:
-    words = [sys.executable, "tests/train/no_harm.py", "--seed", str(first), "--scripts", str(count), *flags]
+    run_no_harm("--seed", str(first), "--scripts", str(count), *flags)
+
+
+def run_no_harm(*flags: str) -> None:
+    words = [sys.executable, "tests/train/no_harm.py", *flags]
     done = subprocess.run(words, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -20,6 +57,28 @@ def try_scripts(first: int, count: int, *flags: str) -> None:
 @pytest.mark.parametrize("first", range(1, 201, 50))
 def test_random_scripts_lose_nothing(first: int) -> None:
     try_scripts(first, 50)
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("thread", ["thread", "pool", "queue"])
+def test_background_saves_lose_nothing(thread: str) -> None:
+    try_scripts(1, 20, "--fix", f'{{"thread": "{thread}", "forks": false}}')
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(
+    ("save", "afterwards", "call"),
+    [
+        (RENAMES, "", IN_POOL),
+        ('dcp.save(state, checkpoint_id=f"out/step-{step}"); os.mkdir(f"out/samples-{step}")', "", IN_POOL),
+        (RENAMES, 'os.mkdir("out/new")', "save(step, state)"),
+    ],
+    ids=["a task renames", "a task creates a second directory", "the trainer renames an existing directory"],
+)
+def test_a_save_stays_open_until_its_pointer_is_written(tmp_path: Path, save: str, afterwards: str, call: str) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(DELETES_FIRST.replace("SAVE", save).replace("AFTERWARDS", afterwards).replace("CALL", call))
+    run_no_harm("--script", str(script))
 
 
 @pytest.mark.timeout(1200)

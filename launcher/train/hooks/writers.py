@@ -1,0 +1,88 @@
+"""Track which background task each thread is running, so that its file changes are attributed to the right save.
+
+A worker thread outlives its saves, so its lifetime does not show which files belong to the same checkpoint.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from queue import Queue
+from typing import Any
+
+_local = threading.local()
+
+
+@dataclass(eq=False)
+class Writer:
+    """A source of file changes: a thread, a thread-pool task, or a worker's handling of one step's queue items."""
+
+    thread: threading.Thread = field(default_factory=threading.current_thread)
+    future: Future[Any] | None = None
+    """The thread-pool task's future, if this is such a task."""
+    queued_at: dict[int, int] = field(default_factory=dict)
+    """Maps the ID of each queue from which the writer took items to the step at which they were queued."""
+    waits_on: Queue[Any] | None = None
+    is_replaced: bool = False
+    """True once the thread has taken an item of a later step."""
+    runs_steps: bool = False
+
+    @property
+    def is_task(self) -> bool:
+        """Whether this is a background task from a thread pool or a queue, all of whose changes form one save."""
+        return bool(self.future or self.queued_at) and not self.runs_steps
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the writer may still change files: it has not finished and is not waiting on an empty queue."""
+        has_finished = self.is_replaced or not self.thread.is_alive() or (self.future and self.future.done())
+        queue = self.waits_on
+        return not has_finished and (queue is None or not queue.empty())
+
+
+def current_writer() -> Writer:
+    """Return the writer that stands for the calling thread's current task, creating it on first use."""
+    if not hasattr(_local, "writer"):
+        _local.writer = Writer()
+    writer: Writer = _local.writer
+    return writer
+
+
+def track_tasks(current_step: Callable[[], int]) -> None:
+    """Patch `Future` and `Queue` so that a worker thread gets a new `Writer` when it starts on another task."""
+    original_start, original_put, original_get = Future.set_running_or_notify_cancel, Queue.put, Queue.get
+    step_by_item = dict[int, int]()
+
+    @functools.wraps(original_start)
+    def start(self: Future[Any]) -> bool:
+        """Make this future's task the thread's writer unless the thread trains, and mark the future as running."""
+        if not current_writer().runs_steps:
+            _local.writer = Writer(future=self)
+        return original_start(self)
+
+    @functools.wraps(original_put)
+    def put(self: Queue[Any], item: Any, *args: Any, **kwargs: Any) -> None:
+        """Remember the current step for ``item``, and put the item into the queue."""
+        step_by_item[id(item)] = current_step()
+        original_put(self, item, *args, **kwargs)
+
+    @functools.wraps(original_get)
+    def get(self: Queue[Any], block: bool = True, timeout: float | None = None) -> Any:
+        """Take an item from the queue, and give a worker thread a new writer if the item is from another step."""
+        writer = current_writer()
+        is_worker = block and not writer.future and not writer.runs_steps
+        writer.waits_on = self if is_worker else None
+        try:
+            item = original_get(self, block, timeout)
+        finally:
+            writer.waits_on = None
+        step = step_by_item.pop(id(item), current_step())
+        if is_worker and writer.queued_at.setdefault(id(self), step) != step:
+            writer.is_replaced, _local.writer = True, Writer(queued_at={id(self): step})
+        return item
+
+    Future.set_running_or_notify_cancel = start  # type: ignore[method-assign]
+    Queue.put, Queue.get = put, get  # type: ignore[method-assign]
