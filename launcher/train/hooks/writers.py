@@ -39,8 +39,8 @@ class Writer:
     def is_active(self) -> bool:
         """Whether the writer may still change files: it has not finished and is not waiting on an empty queue."""
         has_finished = self.is_replaced or not self.thread.is_alive() or (self.future and self.future.done())
-        queue = self.waits_on
-        return not has_finished and (queue is None or not queue.empty())
+        queue = self.waits_on  # `Queue.empty` takes a lock, which could deadlock a save in a signal handler.
+        return not has_finished and (queue is None or queue._qsize() > 0)
 
 
 def current_writer() -> Writer:
@@ -58,8 +58,9 @@ def track_tasks(current_step: Callable[[], int]) -> None:
 
     @functools.wraps(original_start)
     def start(self: Future[Any]) -> bool:
-        """Make this future's task the thread's writer unless the thread trains, and mark the future as running."""
-        if not current_writer().runs_steps:
+        """Mark the future as running, and give the thread a new writer unless it trains or is in another task."""
+        writer = current_writer()
+        if not writer.runs_steps and (writer.future is None or writer.future.done()):
             _local.writer = Writer(future=self)
         return original_start(self)
 
