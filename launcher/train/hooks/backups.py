@@ -52,7 +52,7 @@ def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) 
 
 
 def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read_only: bool = False) -> str:
-    """Hard-link ``path`` into the backup directory ``name`` or leave a marker, and return the link or else "".
+    """Hard-link ``path`` into backup ``name`` or leave a marker, and return the backup if it is that file, else "".
 
     An existing backup is kept. A marker is left if ``path`` is new, with ``read_only``, after the disk has been full,
     or if linking fails. Other file system errors are ignored.
@@ -80,18 +80,18 @@ def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read
 
 
 def backup_dirs(run: str | Path, name: str) -> list[Path]:
-    """Return the backup directories that match the glob ``name``, including symlinks to other file systems."""
+    """Return the backup directories that match the glob ``name`` or ``name-*``, including symlinked ones."""
     return [folder for suffix in ("", "-*") for folder in Path(run, BACKUP_ROOT).absolute().glob(f"{name}{suffix}")]
 
 
 def list_backups(folders: Iterable[Path]) -> dict[str, str]:
-    """Map each path that a save modified to its backup."""
+    """Map the original path of each file or marker in the backup directories ``folders`` to its backup."""
     found = {backup[len(str(folder)) :]: backup for folder in folders for backup in files_in(str(folder))}
     return {path: backup for path, backup in found.items() if not path.endswith(TEMP_PREFIX)}  # From earlier versions.
 
 
 def is_restorable(backup: str) -> bool:
-    """Return True unless ``backup`` is a `CREATED` or `NOT_LINKED` marker."""
+    """Return True unless ``backup`` is only a marker for a path that was new or was not hard-linked."""
     return not os.path.islink(backup) or os.readlink(backup) not in (CREATED, NOT_LINKED)
 
 
@@ -106,7 +106,7 @@ def remove_backups(folders: Iterable[Path]) -> None:
 
 
 def create_replacement(path: str, listing: str) -> str:
-    """Return a new temporary path to rename to ``path`` later, or "" if ``path`` must be written in place.
+    """Create a temporary directory, add it to ``listing``, and return a path in it for replacing ``path``, or "".
 
     If ``path`` exists, the replacement is created empty, with the same owner, group, mode, ACL and xattrs.
 
@@ -134,7 +134,7 @@ def create_replacement(path: str, listing: str) -> str:
 
 
 def create_like(original: str, path: str) -> None:
-    """Create an empty file with the owner, mode and xattrs of ``original``, or raise `OSError` if that fails."""
+    """Create an empty file with the owner, group, mode and xattrs of ``original``, or raise `OSError`."""
     try:
         os.mknod(path)  # Lustre accepts a layout (the `lustre.lov` attribute) only until a file is first opened.
     except OSError:

@@ -32,7 +32,7 @@ POST_SAVE_WAIT_SECONDS = 20.0
 
 
 class EarlySave:
-    """Coordinates a checkpoint save outside the script's regular schedule."""
+    """Makes all ranks save after the same step when the launcher requests a checkpoint, and reports the result."""
 
     def __init__(self, env: Mapping[str, str], steps: StepCounter, finish_save: Callable[[], bool]) -> None:
         """Set up the state for early saves, which stay inactive until `on_torch_import`.
@@ -69,6 +69,7 @@ class EarlySave:
 
         @functools.wraps(original)
         def on_step_end(handler: Any, args: Any, state: Any, control: Any) -> Any:
+            """Run the Trainer's callbacks, then set ``should_save`` if a save is due and saving is enabled."""
             control = original(handler, args, state, control)
             control.should_save |= self.is_due and args.save_strategy != "no"
             return control
@@ -83,7 +84,7 @@ class EarlySave:
         return self._env["RANK"] == "0"
 
     def after_step(self) -> None:
-        """Agree on a step for a requested save, and at that step block for rank 0's decision and mark the save due.
+        """Poll for a save request and schedule it, and at the agreed step wait for rank 0 and create the flag file.
 
         At its first step, rank 0 starts the thread that waits for the launcher's request.
         """
@@ -105,7 +106,10 @@ class EarlySave:
             self._round += 1
 
     def _wait_for_request(self) -> None:
-        """Wait for the request file. This runs in a thread so that a hung file system cannot block training."""
+        """Block until the launcher's request file exists, then mark a save as requested.
+
+        This runs in a thread so that a hung file system cannot block training.
+        """
         while REQUEST_FILE not in os.listdir(self._env["TFT_RANKS"]):
             time.sleep(POLL_INTERVAL_SECONDS)
         self._is_requested = True
@@ -127,7 +131,10 @@ class EarlySave:
                 self._round += 1
 
     def _confirm_with_all_ranks(self) -> bool:
-        """Return True if all ranks acknowledged the step. Rank 0 decides, and the other ranks block until it has."""
+        """Publish (on rank 0) or wait for the decision whether all ranks acknowledged the step, and return it.
+
+        If a rank did not, rank 0 renews the request.
+        """
         store, ranks = default_store_and_size()
         if ranks == 1:
             return True
@@ -137,12 +144,13 @@ class EarlySave:
         return bool(store.get(self._store_key("decision")) == b"save")
 
     def _store_key(self, name: str) -> str:
+        """Return the store key for ``name`` in the current round of scheduling a save."""
         return f"launcher/save/{self._round}/{name}"
 
     # -- Saving ------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """If a save was due, wait for it, respond to the launcher, and sleep `POST_SAVE_WAIT_SECONDS` on success."""
+        """If a save was due, remove its flag, wait for it, respond to the launcher, and on success pause training."""
         if not self.is_due:
             return
         self.is_due = False

@@ -55,7 +55,10 @@ def read_records(folder: Path) -> dict[int, RankRecord]:
 
 
 def node_name(env: Mapping[str, str]) -> str:
-    """Return Slurm's name for the node of this process. ``env`` contains the hook variables."""
+    """Return the name of this process's node: Slurm's, or the short host name under mpirun or ssh.
+
+    ``env`` contains the hook variables.
+    """
     launcher_node, hostname = env.get("TFT_HOST", ""), os.uname().nodename
     node = os.environ.get("SLURMD_NODENAME", launcher_node) if env.get("TFT_JOB") else launcher_node
     # mpirun and ssh may copy SLURMD_NODENAME from the launcher's node.
@@ -64,14 +67,14 @@ def node_name(env: Mapping[str, str]) -> str:
 
 
 def records_folder(env: Mapping[str, str]) -> str:
-    """Return the directory in which the ranks of this node register."""
+    """Return where this node's ranks register: the launcher's socket directory if visible, else a shared directory."""
     if os.path.isdir(env["TFT_SOCKETS"]):
         return env["TFT_SOCKETS"]
     return os.path.join(env["TFT_RANKS"], NODES_DIR, node_name(env))
 
 
 def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
-    """Serve diagnostics until ``stack`` is closed, and return the socket's path, or an empty string on failure.
+    """Run the debug server until ``stack`` is closed, and return its socket's /proc path, or "" on failure.
 
     Slurm kills all processes of a step at once, so nothing could remove a socket file from a remote node. The file is
     therefore unlinked immediately. It stays reachable through /proc, and only for this user.
@@ -85,7 +88,10 @@ def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
 
 
 def start_node_watcher(folder: str) -> None:
-    """Start the node watcher in the background. It exits immediately if the node already has one."""
+    """Start the detached process that serves the launcher's hang checks on this node, raising if the shell fails.
+
+    The process exits immediately if the node already has a watcher.
+    """
     watcher = [sys.executable, "-S", "-m", "launcher.recovery.hangs.node_watcher", folder]
     # The shell keeps the watcher from being a child of the rank. Signals for the whole step must not stop it.
     subprocess.run(

@@ -30,7 +30,10 @@ def errors_logged(task: str) -> Iterator[None]:
 
 
 def abort_rank(problem: str, cause: Cause, env: Mapping[str, str]) -> None:
-    """Report ``problem`` and exit the process immediately. An exception could be caught, or stop only one thread."""
+    """Print ``problem``, write the rank's error file, and exit with code 1 without running any cleanup.
+
+    An exception could be caught, or stop only one thread.
+    """
     error = RankExit(problem, cause)
     print(f"error: {error}", file=sys.stderr, flush=True)
     failure.write_error_file(error, env)

@@ -19,6 +19,7 @@ class TorchftManagerHook:
     """Observes the script's torchft ``Manager``, assigns its replica ID, and aborts if a required one is missing."""
 
     def __init__(self, record_event: Callable[..., None], env: Mapping[str, str]) -> None:
+        """Read the number of replica groups; torchft is not patched until `on_torchft_import`."""
         self._record_event = record_event
         self._env = env
         self._num_groups = int(env.get("NUM_REPLICA_GROUPS", "1"))

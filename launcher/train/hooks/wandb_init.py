@@ -1,8 +1,8 @@
 """Keep the W&B runs of a user's script together across restarts, by wrapping ``wandb.init``.
 
-Every run joins a W&B group named after the launcher's run. After a restart, a rank resumes its previous W&B run if
-that is unambiguous: the rank has never started more than one run in an attempt, and the same program is logging to the
-same project. A script that starts several runs gets new ones in the same group.
+By default, a run joins a W&B group named after the launcher's run. After a restart, a rank resumes its previous W&B
+run if that is unambiguous: the rank has never started more than one run in an attempt, and the same program is logging
+to the same project. A script that starts several runs gets new ones in the same group.
 
 If W&B cannot be reached, the run logs to disk instead of raising. "Stop run" cancels the launcher's run.
 
@@ -33,7 +33,7 @@ from launcher.wandb_run import (
     supported_settings,
 )
 
-#: Variable with what the launcher passes to the hooks.
+#: Environment variable that holds the hooks' configuration as JSON.
 HOOKS_VARIABLE = "TFT_HOOKS"
 #: Options whose name in `wandb.Settings` differs from the argument of `wandb.init`.
 SETTING_NAMES = {"id": "run_id", "group": "run_group"}
@@ -68,6 +68,7 @@ class WandbInit:
 
         @functools.wraps(original)
         def init(*args: Any, **kwargs: Any) -> Any:
+            """Start a W&B run that is grouped, resumed or logged offline as needed, and pass invalid calls through."""
             arguments = dict(zip(inspect.signature(original).parameters, args, strict=False))
             if len(arguments) < len(args) or arguments.keys() & kwargs.keys():
                 return original(*args, **kwargs)  # This raises the normal TypeError.
@@ -138,11 +139,12 @@ class WandbInit:
     # Each run that a rank starts is recorded in a file named ``<attempt>.<W&B run ID>``, which holds its purpose.
 
     def _records_dir(self) -> Path:
+        """Return the directory that records the W&B runs that this rank has started in any attempt."""
         rank = os.environ.get("RANK") or os.environ.get("SLURM_PROCID") or "0"
         return self._run_dir / "wandb" / "started" / f"{self._replica}.{rank}"
 
     def _run_key(self, arguments: Mapping[str, Any]) -> str:
-        """Return what must be equal for two calls of ``wandb.init`` to belong to the same W&B run."""
+        """Return the script name, entity, project and job type as a string that must match to resume a run."""
         destination = [self._user_value(arguments, option) for option in ("entity", "project")]
         return repr([os.path.basename(sys.argv[0]), *destination, arguments.get("job_type")])
 

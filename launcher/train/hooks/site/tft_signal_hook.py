@@ -4,7 +4,7 @@ Slurm sends ``--signal=USR1@90`` and the SIGTERM of a preemption to job steps on
 `launcher/own_command/stop_signals.py` reads the records.
 
 `sitecustomize.py` imports this module in every Python process, because a script may install its handlers before it
-imports torch. It therefore imports neither the launcher package nor anything that Python has not loaded yet.
+imports torch. It therefore does not import the launcher package, and defers importing `json` until it is needed.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ class RecordingHandler:
     """Wraps a signal handler of the script, and records the signal in a file before calling it."""
 
     def __init__(self, handler: Callable[..., Any]) -> None:
+        """Store ``handler``, and read the directory for the records from ``TFT_HOOKS``, raising if that is not set."""
         import json
 
         self.handler = handler
@@ -65,9 +66,11 @@ def install() -> None:
     set_handler, get_handler = _signal.signal, _signal.getsignal
 
     def unwrap(handler: Any) -> Any:
+        """Return the script's own handler if ``handler`` is a `RecordingHandler`, or else ``handler`` itself."""
         return handler.handler if isinstance(handler, RecordingHandler) else handler
 
     def signal(number: int, handler: Any, /) -> Any:
+        """Set a handler, wrapped to record SIGUSR1, SIGUSR2 or SIGTERM, and return the previous one unwrapped."""
         if number in (_signal.SIGUSR1, _signal.SIGUSR2, _signal.SIGTERM) and callable(handler):
             try:  # noqa: SIM105
                 handler = RecordingHandler(handler)
@@ -76,6 +79,7 @@ def install() -> None:
         return unwrap(set_handler(number, handler))
 
     def getsignal(number: int, /) -> Any:
+        """Return the handler that the script installed, without the recording wrapper."""
         return unwrap(get_handler(number))
 
     signal.__doc__, getsignal.__doc__ = set_handler.__doc__, get_handler.__doc__
