@@ -76,6 +76,39 @@ def test_files_that_are_queued_after_the_same_step_are_one_save(script: Script) 
     assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
 
 
+def test_a_save_is_complete_once_its_worker_waits_for_the_next_item(script: Script) -> None:
+    code = saving(f"files.put(({ALL}, 'last.pt'))", "files.join()", "time.sleep(0.5)", "optimizer.step()", "dies(step)")
+    assert script.start(f"import time{QUEUE_WORKER}{code}") == -9, script.output
+    assert script.newest().step == 5  # The extra optimizer step after the first save counts, too.
+
+
+def test_a_step_between_two_files_of_a_thread_does_not_end_its_save(script: Script) -> None:
+    code = saving(
+        "import threading; turn = threading.Barrier(2)",
+        "def write():",
+        f"    torch.save({MODEL}, 'model.pt'); turn.wait(); turn.wait(); dies(step)",
+        f"    torch.save({MOMENTS}, 'optimizer.pt')",
+        "(thread := threading.Thread(target=write)).start()",
+        "turn.wait(); optimizer.step(); turn.wait(); thread.join()",
+    )
+    assert script.start(code) == -9, script.output
+    script.mend()
+    assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
+
+
+def test_a_checkpoint_that_is_indexed_just_before_the_next_one_starts_is_kept(script: Script) -> None:
+    """Megatron writes the index of a checkpoint that other processes saved when it starts the next save."""
+    code = saving(
+        "if step == 4: open('out/2/.metadata', 'w').write('param_groups')",
+        "os.makedirs(f'out/{step}')",
+        f"torch.save({ALL}, f'out/{{step}}/__0_0.distcp')",
+        "dies(step)",
+    )
+    assert script.start(code) == -9, script.output
+    script.mend()
+    assert [path.parent.name for path in script.folder.glob("out/*/*.distcp")] == ["2"]
+
+
 def test_a_checkpoint_under_a_new_name_survives_a_requeue(script: Script) -> None:
     """Lightning saves to a separate file on SIGUSR1."""
     code = saving(f"torch.save({ALL}, 'last.ckpt' if step == 2 else 'hpc_ckpt_1.ckpt')", "dies(step)")
