@@ -16,7 +16,7 @@ from launcher.own_command import stale_files
 from launcher.own_command.missing_files import lacks_files
 from launcher.train.hooks import backups
 from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS, classify_files, file_identity
-from tests.train.test_kept_checkpoint import ALL, TRAINS, Script
+from tests.train.test_kept_checkpoint import ALL, TRAINS, Script, hooks_of
 
 MODEL = '{"weight": torch.Weight(step)}'
 MOMENTS = '{"weight": torch.Weight(step), "param_groups": []}'
@@ -107,6 +107,27 @@ def test_a_checkpoint_that_is_indexed_just_before_the_next_one_starts_is_kept(sc
     assert script.start(code) == -9, script.output
     script.mend()
     assert [path.parent.name for path in script.folder.glob("out/*/*.distcp")] == ["2"]
+    assert script.newest().step == 2
+
+
+def test_the_directory_of_an_interrupted_first_save_is_rolled_back(script: Script) -> None:
+    code = saving(
+        "os.mkdir('checkpoint-2'); open('checkpoint-2/config.json', 'w').write('{}')",
+        f"torch.save({MODEL}, 'checkpoint-2/model.pt')",
+        "torch.save(Half(4), 'checkpoint-2/optimizer.pt')",
+    )
+    assert script.start(code) == -9, script.output
+    script.mend()
+    assert not (script.folder / "checkpoint-2").exists()
+
+
+def test_a_save_that_follows_an_idle_commit_gets_a_new_record(tmp_path: Path) -> None:
+    saves = hooks_of(tmp_path)
+    saves._on_change([str(tmp_path / "model.pt")], truncates=True)
+    (record,) = tmp_path.glob("ranks/*/*.saving")
+    record.unlink()  # The launcher does this when it commits an idle save.
+    saves._on_change([str(tmp_path / "model.pt")], truncates=True)
+    assert record.exists()
 
 
 def test_a_checkpoint_under_a_new_name_survives_a_requeue(script: Script) -> None:
