@@ -50,7 +50,7 @@ def make(root: Path) -> Path:
         _link(source, modules / "site-packages" / source.name, "include", "test", "tests", "*.a")
 
     python = Path(sys.base_prefix, "bin", version)
-    programs = [python, *(Path(str(shutil.which(name))) for name in PROGRAMS)]
+    programs = [python, *map(_find_program, PROGRAMS)]
     for program in programs:
         shutil.copy(program, root / "usr/bin")
     (root / "usr/bin/python3").symlink_to(version)
@@ -75,6 +75,13 @@ def make(root: Path) -> Path:
     )
     (scripts / "99-base.sh").touch()
     return root
+
+
+def _find_program(name: str) -> Path:
+    """Return the path of a program in PATH, or raise FileNotFoundError with its name."""
+    if (path := shutil.which(name)) is None:
+        raise FileNotFoundError(f"the test image requires `{name}`, which is not in PATH: install it")
+    return Path(path)
 
 
 def _packages(*names: str) -> Iterator[Path]:

@@ -13,6 +13,8 @@ chroots=${CHROOTS:-/var/cache/tft-slurm}
 # The release's python3 brings the libraries that this machine's Python needs.
 packages=slurmctld,slurmd,slurmdbd,slurm-client,munge,mariadb-server-core,mariadb-client-core
 packages+=,python3,iproute2,hostname,procps
+# tests/image.py copies make into its image, and the wheel is built from the files that git tracks.
+packages+=,make,git
 # pytest's exit code if the arguments select no test.
 no_tests=5
 
@@ -28,6 +30,8 @@ run_tests() {
     mount -t tmpfs tmpfs "$root/run"
     # /sys comes without the file systems below it: the sandbox must start without cgroups.
     for path in /proc /dev /dev/pts /dev/shm /sys /etc/hosts "$PWD"; do share "$path"; done
+    # The git directory of a linked worktree is outside of the worktree.
+    if [ -f .git ]; then share "$(git rev-parse --path-format=absolute --git-common-dir)"; fi
     .env/bin/python -c 'from tests.strict.machines import python_paths; print(*python_paths(), sep="\n")' |
         while read -r path; do share "$path"; done
     # Not chroot: some tests enter mount namespaces, and come out at the root of those.
@@ -64,9 +68,11 @@ if [ "$(id -u)" != 0 ] || ! command -v debootstrap >/dev/null; then
 fi
 trap 'exit 130' INT
 failed=()
+IFS=, read -ra package_names <<<"$packages"
 for release in ${RELEASES:-trixie sid}; do
     root=$chroots/$release
-    [ -x "$root/usr/sbin/slurmdbd" ] || make_root
+    # Rebuild a cached chroot that lacks one of the packages.
+    chroot "$root" dpkg --status "${package_names[@]}" &>/dev/null || make_root
     echo "== $release: $(chroot "$root" slurmctld -V)"
     # In namespaces of their own: every mount and every process ends with the tests.
     sandbox=0 strict=0
