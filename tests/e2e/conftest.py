@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +20,35 @@ from launcher.data.assets import debug
 from launcher.run import Outputs, RunDir
 from launcher.tools.sandbox import Sandbox
 from tests.conftest import REPOSITORY
+
+#: How many lines of each log the report of a failed test includes.
+LOG_TAIL_LINES = 40
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Attach the Slurm and run logs that were written during a failed test to its report."""
+    report = yield
+    if report.failed and call.when == "call":
+        fixtures = getattr(item, "funcargs", {}).values()
+        folders = {each.folder / "log" for each in fixtures if isinstance(each, Sandbox)}
+        folders |= {each.outputs.torchft for each in fixtures if isinstance(each, Workspace)}
+        report.sections += [(f"logs in {folder}", log_tails(folder, call.start)) for folder in sorted(folders)]
+    return report
+
+
+def log_tails(folder: Path, since: float) -> str:
+    """Return the last lines of each log below ``folder`` that was modified after the time ``since``."""
+    tails = []
+    for path in sorted(folder.rglob("*")):
+        if path.suffix in (".log", ".out", ".err") and path.parent.name != ".slurm":  # Run directories link to those.
+            with contextlib.suppress(OSError):
+                if path.stat().st_mtime >= since:
+                    lines = path.read_text(errors="replace").splitlines()
+                    tails += [f"==> {path.relative_to(folder)} <==", *lines[-LOG_TAIL_LINES:]]
+    return "\n".join(tails)
 
 
 @dataclass(frozen=True)

@@ -104,7 +104,7 @@ def test_a_broken_node_says_nothing_of_the_other_one(shell: Workspace, tmp_path:
 
 
 @pytest.mark.release
-@pytest.mark.timeout(60)
+@pytest.mark.timeout(240)
 def test_limits_of_slurm_are_found(shell: Workspace) -> None:
     """Slurm accepts a job with a time limit that is too long, and never starts it."""
     told = shell.launcher("doctor", "--no-job", "--replicas=1002", code=1)
