@@ -315,3 +315,43 @@ def test_observing_hooks_detect_a_complete_open_save(script: Script) -> None:
     assert (script.folder / "last.pt").stat().st_nlink == 1
     script.mend()
     assert (script.newest().step, script.newest().checkpoint) == (4, str(script.folder / "last.pt"))
+
+
+# -- Side effects ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("earlier", ["os.makedirs('out/4')", f"os.makedirs('out/2'); torch.save({ALL}, 'out/2/a.pt')"])
+def test_a_rollback_keeps_an_empty_directory_that_the_save_recreated(script: Script, earlier: str) -> None:
+    """With an earlier checkpoint next to it, deleting the directory looks like the start of a save."""
+    code = saving(
+        f"if step == 2: {earlier}; os.makedirs('out/4', exist_ok=True); return",
+        "shutil.rmtree('out/4'); os.mkdir('out/4')",
+        f"torch.save({MODEL}, 'out/4/model.pt')",
+        "torch.save(Half(step), 'out/4/optimizer.pt')",
+    )
+    assert script.start(code) == -9, script.output
+    script.mend()
+    assert os.listdir(script.folder / "out/4") == []
+
+
+def test_an_idle_pool_thread_does_not_keep_its_last_result_alive(script: Script) -> None:
+    code = """
+import concurrent.futures, threading, torch, weakref
+pool, freed = concurrent.futures.ThreadPoolExecutor(1), threading.Event()
+weakref.finalize(pool.submit(torch.Weight, 0).result(), freed.set)
+assert freed.wait(5)
+"""
+    assert script.start(code) == 0, script.output
+
+
+def test_queue_items_that_are_never_taken_do_not_leak_memory(script: Script) -> None:
+    code = """
+import queue, sys, torch
+items, sink = [object() for _ in range(50_000)], queue.Queue()
+before = sys.getallocatedblocks()
+for item in items:
+    sink.put(item)
+    sink.queue.clear()
+assert sys.getallocatedblocks() - before < 20_000
+"""
+    assert script.start(code) == 0, script.output

@@ -7,11 +7,15 @@ from __future__ import annotations
 
 import functools
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from queue import Queue
 from typing import Any
+
+#: The most queue items whose steps are remembered. A script may discard items without calling `Queue.get`.
+MAX_QUEUED_ITEMS = 10_000
 
 _local = threading.local()
 
@@ -21,14 +25,22 @@ class Writer:
     """A source of file changes: a thread, a thread-pool task, or a worker's handling of one step's queue items."""
 
     thread: threading.Thread = field(default_factory=threading.current_thread)
-    future: Future[Any] | None = None
-    """The thread-pool task's future, if this is such a task."""
+    future: weakref.ref[Future[Any]] | None = None
+    """The thread-pool task's future, if this is such a task. A strong reference would keep its result in memory."""
     queued_at: dict[int, int] = field(default_factory=dict)
     """Maps the ID of each queue from which the writer took items to the step at which they were queued."""
     waits_on: Queue[Any] | None = None
     is_replaced: bool = False
     """True once the thread has taken an item of a later step."""
     runs_steps: bool = False
+    removed_dirs: set[str] = field(default_factory=set)
+    """The empty directories that the writer deleted, since its last step if it trains."""
+
+    @property
+    def runs_future(self) -> bool:
+        """Whether this is a thread-pool task that has not finished."""
+        future = self.future() if self.future else None
+        return future is not None and not future.done()
 
     @property
     def is_task(self) -> bool:
@@ -38,7 +50,7 @@ class Writer:
     @property
     def is_active(self) -> bool:
         """Whether the writer may still change files: it has not finished and is not waiting on an empty queue."""
-        has_finished = self.is_replaced or not self.thread.is_alive() or (self.future and self.future.done())
+        has_finished = self.is_replaced or not self.thread.is_alive() or (self.future and not self.runs_future)
         queue = self.waits_on  # `Queue.empty` takes a lock, which could deadlock a save in a signal handler.
         return not has_finished and (queue is None or queue._qsize() > 0)
 
@@ -60,13 +72,15 @@ def track_tasks(current_step: Callable[[], int]) -> None:
     def start(self: Future[Any]) -> bool:
         """Mark the future as running, and give the thread a new writer unless it trains or is in another task."""
         writer = current_writer()
-        if not writer.runs_steps and (writer.future is None or writer.future.done()):
-            _local.writer = Writer(future=self)
+        if not writer.runs_steps and not writer.runs_future:
+            _local.writer = Writer(future=weakref.ref(self))
         return original_start(self)
 
     @functools.wraps(original_put)
     def put(self: Queue[Any], item: Any, *args: Any, **kwargs: Any) -> None:
         """Remember the current step for ``item``, and put the item into the queue."""
+        if len(step_by_item) >= MAX_QUEUED_ITEMS:
+            step_by_item.clear()
         step_by_item[id(item)] = current_step()
         original_put(self, item, *args, **kwargs)
 
