@@ -83,6 +83,9 @@ tft_requeue_without() {
         ! scontrol show hostnames "$left" | grep -qx "$first" || return 0
         # A completing task, such as a cancelled one, lists only the nodes that have not finished yet.
         [ "$state" = RUNNING ] || sinfo --noheader --nodes="$first" --format=%t | grep -q ^down || return 0
+        # If this watcher outlived a requeue, the task has already restarted without that node.
+        [[ $(scontrol show job "$task") =~ Restarts=([0-9]+) ]] &&
+            [ "${BASH_REMATCH[1]}" -gt "${SLURM_RESTART_COUNT:-0}" ] && return 0
         scontrol requeue "$task"
     }
     # If the first node is set to DOWN while it is still reachable, Slurm terminates the task. Check once more then.
@@ -100,23 +103,26 @@ tft_requeue_without() {
 # system has no hard links. Output after a requeue is appended to the same file. If the run already has a log of that
 # name from another job's task, this task's output is appended to that log.
 tft_keep_logs() {
-    local folder=$1 name=$2 fd stream target
+    local folder=$1 name=$2 fd stream target link
     mkdir -p "$folder" || tft_fail "cannot create $folder: check that the file system is writable"
     for stream in out err; do
         [ "$stream" = out ] && fd=1 || fd=2
         target=$(readlink -f "/proc/$$/fd/$fd") || continue
         [ -f "$target" ] || continue # not a file: a terminal, a pipe, /dev/null
         [ "$target" -ef "$folder/$name.$stream" ] && continue
-        if [ -e "$folder/$name.$stream" ]; then
+        link=$folder/$name.$stream
+        if [ -e "$link" ]; then
             if [ "$stream" = out ]; then
-                exec >>"$folder/$name.out"
-            else
-                exec 2>>"$folder/$name.err"
+                exec >>"$link"
+                continue
             fi
-            continue
+            exec 2>>"$link"
+            # Slurm still writes to the file that it opened, and the monitor needs those messages to explain a stop.
+            link=$folder/slurm-${SLURM_JOB_ID:-0}_${name##*_}.err
+            [ ! -e "$link" ] || continue
         fi
-        ln "$target" "$folder/$name.$stream" 2>/dev/null ||
-            ln -sf "$target" "$folder/$name.$stream" ||
+        ln "$target" "$link" 2>/dev/null ||
+            ln -sf "$target" "$link" ||
             echo "log stays at $target: it could not be linked into $folder" >&2
     done
 }

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from launcher.monitor.logs.event_stream import RunDirSource
 from tests.conftest import REPOSITORY
 
 
@@ -149,6 +150,19 @@ def test_a_task_that_has_lost_its_first_node_is_requeued(
     assert done.stdout == ("requeue 7_0\n" if is_requeued else "")
 
 
+@pytest.mark.parametrize(("restarts", "output"), [(1, "requeue 7_0\n"), (2, "")])
+def test_a_watcher_does_not_requeue_a_later_start_of_its_task(node: Path, restarts: int, output: str) -> None:
+    programs = {
+        "squeue": "echo RUNNING w1 w2",
+        "scontrol": f'case $1 in requeue) echo "$@" ;; *) echo Restarts={restarts} ;; esac',
+        "sleep": "kill -TERM $PPID",
+    }
+    for name, text in programs.items():
+        (node / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
+        (node / "bin" / name).chmod(0o755)
+    assert bash("tft_requeue_without w0 7_0", node, SLURM_PROCID="0", SLURM_RESTART_COUNT="1").stdout == output
+
+
 def test_soft_limits_are_as_high_as_the_node_allows(node: Path) -> None:
     done = bash("ulimit -S -n; ulimit -H -n; ulimit -S -l; ulimit -H -l", node)
     files, most_files, locked, most_locked = done.stdout.split()
@@ -171,6 +185,17 @@ def test_a_task_has_one_log_over_requeues_under_two_names(hostile: Path) -> None
         logs(hostile, f"echo {word}; echo {word} >&2", hostile / ".slurm" / "tft-5_0.out")
     for name in ("run/tft-5_0.out", "run/tft-5_0.err", ".slurm/tft-5_0.out"):
         assert (hostile / name).read_text() == "first\nsecond\n"
+
+
+def test_the_monitor_reads_what_slurm_writes_to_the_log_of_a_replacement_task(hostile: Path) -> None:
+    logs(hostile, "true", hostile / ".slurm" / "tft-5_0.out")
+    for _start in range(2):
+        logs(hostile, "true", hostile / ".slurm" / "tft-9_0.out")
+    message = "slurmstepd: error: *** JOB 9 ON w1 CANCELLED AT 2026-01-01T00:00:00 DUE TO PREEMPTION ***\n"
+    (hostile / ".slurm" / "tft-9_0.err").write_text(message)
+
+    (event,) = RunDirSource(hostile / "run").read_new_events(final=True)
+    assert (event.kind, event.replica, event.get("due")) == ("slurm_cancelled", 0, "PREEMPTION")
 
 
 def test_a_task_that_joins_appends_to_the_log_that_is_there(hostile: Path) -> None:
