@@ -8,7 +8,10 @@ SIGINT_EXIT_CODE = 130
 
 
 def program() -> None:
-    """Run the command line for the ``launcher`` executable, using the current directory's clone if it is one."""
+    """Run the command line, importing from the current directory's clone if it is one, unless Python runs with -P.
+
+    This is the entry point of the ``launcher`` executable. A clone's code replaces the installed package.
+    """
     sys.argv[0] = sys.argv[0].removesuffix("-python")  # `launcher/bin/launcher` starts it under that name.
     if not sys.flags.safe_path:
         sys.path[0] = ""

@@ -82,14 +82,14 @@ class TensorEntry(NamedTuple):
 
 
 def has_safetensors(folder: str | Path) -> bool:
-    """Return True if a folder contains safetensors files. Launcher checkpoints contain none."""
+    """Return True if a folder directly contains safetensors files, which launcher checkpoints never do."""
     return any(Path(folder).glob("*.safetensors"))
 
 
 def parse_hub_repo_id(location: str | Path) -> str:
-    """Return the Hugging Face repository ID if ``location`` is a model URL or looks like an ID, otherwise "".
+    """Guess the Hugging Face repository ID from a URL or an ``OWNER/NAME`` that is not a local path, or return "".
 
-    ``OWNER/NAME`` counts as an ID only if no local path ``OWNER`` exists.
+    Any HTTP host is accepted. ``OWNER/NAME`` counts as an ID only if no local path ``OWNER`` exists.
     """
     if address := HUB_URL_PATTERN.match(str(location)):
         return address[1]
@@ -106,18 +106,19 @@ def read_origin(folder: Path) -> str:
 
 
 def qualified_folder(assets: Path, model: str) -> Path:
-    """Return the path ``assets/OWNER--NAME``, which is used if another model already has the folder ``NAME``.
+    """Return the path ``assets/OWNER--NAME`` for a model, with ``hub`` as the owner if its ID has none.
 
-    Repository names cannot contain ``--``. A model without an owner gets the owner ``hub``.
+    This path is used if another model already has the folder ``NAME``. Repository names cannot contain ``--``.
     """
     owner, _, name = model.rpartition("/")
     return assets / f"{owner or 'hub'}--{name}"
 
 
 def model_folder_path(assets: Path, model: str) -> Path:
-    """Return the path in ``assets`` at which a Hugging Face model is or would be stored, without creating it.
+    """Return a model's path in ``assets``: ``NAME``, or ``OWNER--NAME`` if that exists or ``NAME`` is another model.
 
-    The folder is ``NAME``, or ``OWNER--NAME`` if that exists or ``NAME`` contains another model.
+    The folder is not created. A ``NAME`` folder without a recorded origin is assumed to contain this Hugging Face
+    model.
     """
     short, qualified = assets / model.rpartition("/")[2], qualified_folder(assets, model)
     is_taken = read_origin(short).lower() not in ("", model.lower())  # The Hub ignores case.
@@ -148,9 +149,10 @@ def weights_path_hint(location: str) -> str:
 
 
 def read_tensor_entries(folder: Path) -> dict[str, TensorEntry]:
-    """Validate a folder's safetensors headers and return each Llama weight's entry, keyed by its transformers name.
+    """Map each Llama weight's transformers name to its entry, or raise ValueError for corrupt or unsupported files.
 
-    Other tensors are ignored, as they are by transformers.
+    Other tensors are ignored, as they are by transformers. If the embeddings are tied and only the output layer was
+    saved, its entry also serves as the embeddings.
 
     Raises:
         ValueError: A file is missing or corrupt, a dtype is unsupported, a weight occurs twice, or the folder contains
@@ -190,7 +192,7 @@ def read_tensor_entries(folder: Path) -> dict[str, TensorEntry]:
 
 
 def has_untied_head(folder: Path) -> bool:
-    """Read the stored output layer and embeddings, and return True if both exist and they differ.
+    """Return True if the output layer and embeddings are both stored and their data differs, ignoring the config.
 
     The tensors are compared because some trainers save different weights while ``config.json`` declares them tied.
     Raises ValueError in the same cases as `read_tensor_entries`.
@@ -229,7 +231,10 @@ def canonical_key(saved_key: str) -> str:
 
 
 def _weight_files(folder: Path) -> list[Path]:
-    """Return the safetensors files that hold the model. Raises ValueError if there are none or the index is invalid."""
+    """Return ``model.safetensors`` if it exists, or else the files in the index, or else all safetensors files.
+
+    Raises ValueError if there are none or the index is invalid.
+    """
     files = sorted(folder.glob("*.safetensors"))
     # The single file takes precedence: transformers leaves the index of an earlier save in place and ignores it.
     if (folder / SINGLE_WEIGHTS_FILE).is_file():
@@ -245,9 +250,9 @@ def _weight_files(folder: Path) -> list[Path]:
 
 
 def _read_header(file: Path) -> dict[str, Any]:
-    """Read and validate a safetensors header, and return its tensor entries with absolute offsets as ``start``.
+    """Return a safetensors header's tensor entries, or raise ValueError if the file is missing, corrupt or truncated.
 
-    Raises ValueError if the file is missing, the header is invalid, or the file size does not match the header.
+    Each entry gains its absolute offset as ``start``. The file size must match the header exactly.
     """
     try:
         with file.open("rb") as opened:
@@ -327,9 +332,9 @@ def check_shapes(entries: Mapping[str, TensorEntry], expected_shapes: Shapes) ->
 
 
 def sizes_from_hf_config(config: Mapping[str, Any]) -> Sizes:
-    """Convert a ``config.json`` to ``[model.sizes]`` values, or raise ValueError if it is not a supported Llama.
+    """Convert a ``config.json`` to ``[model.sizes]`` with defaults, raising ValueError unless it is a supported Llama.
 
-    A size that is missing, has the wrong type or is not positive also raises ValueError.
+    A required size that is missing, and any size that has the wrong type or is not positive, also raise ValueError.
     """
     if config.get("model_type") != "llama":
         raise ValueError(f"the model type is {config.get('model_type')}, but only Llama is supported")

@@ -29,9 +29,9 @@ PIN_MARKER = ".needed"
 
 
 def list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
-    """Return the step and path of each ``step-N`` entry in ascending step order, or [] if the folder is missing.
+    """Return the step and path of each ``step-N`` entry, unvalidated and oldest first, or [] if the folder is missing.
 
-    The contents are not validated. The launcher names a checkpoint ``step-N`` after every rank has written its shard.
+    The launcher names a checkpoint ``step-N`` after every rank has written its shard.
     """
     names = os.listdir(folder) if folder.is_dir() else []
     steps = sorted(int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name))
@@ -48,9 +48,9 @@ def pin_checkpoint(checkpoint: Path) -> None:
 
 
 def removable_checkpoints(folder: Path, keep: int, keep_every: int) -> Iterator[tuple[int, Path]]:
-    """Yield the step and path of each checkpoint that the retention policy allows to be deleted.
+    """Yield the unpinned checkpoints outside the latest ``keep`` and the ``keep_every`` steps, or none if keep is 0.
 
-    Pinned checkpoints are always kept.
+    Each item is a step and its path. Nothing is deleted.
 
     Args:
         folder: The run's checkpoint folder.
@@ -94,9 +94,9 @@ class _MetadataStubUnpickler(pickle.Unpickler):
 
 
 def checkpoint_problem(folder: Path) -> str:
-    """Return why a folder is not a loadable checkpoint, or "" if every shard exists and is large enough.
+    """Return why a folder is not a built-in or torchtitan checkpoint, judging by metadata and shard sizes, or "".
 
-    Raises OSError if a file system error prevents the check.
+    Every shard must exist and be large enough. Raises OSError if a file system error prevents the check.
     """
     if not folder.is_dir():
         return f"folder {folder} does not exist"
@@ -133,7 +133,10 @@ def has_untied_head(folder: Path) -> bool:
 
 
 def is_torchtitan_checkpoint(folder: Path) -> bool:
-    """Return True if the folder is an intact checkpoint that torchtitan's trainer saved without the launcher."""
+    """Return True if the folder is an intact checkpoint that, judging by its key names, torchtitan's trainer saved.
+
+    Such a checkpoint was saved without the launcher.
+    """
     return not checkpoint_problem(folder) and any(
         name.startswith(TORCHTITAN_KEY_PREFIX) for name in _read_metadata(folder / METADATA_FILE)[0]
     )

@@ -35,7 +35,7 @@ class CommandCache:
     """A command runner that shares recent results, including failures, among this user's local processes."""
 
     def __init__(self, run: CommandRunner, max_age: float, source: str, permanent_error: str) -> None:
-        """Create a view of the cache that accepts results up to ``max_age`` seconds older than this call.
+        """Accept results up to ``max_age`` seconds older than this call, or up to an hour old for a permanent error.
 
         Args:
             run: Runs a command on a cache miss.
@@ -50,7 +50,9 @@ class CommandCache:
         """Unix time at which the oldest result used so far was queried. Cached permanent errors do not count."""
 
     def __call__(self, argv: Sequence[str]) -> CompletedProcess[str]:
-        """Return the command's cached result, waiting if another process is running it, or else run and cache it.
+        """Return a cached result, waiting if another process is running the command, or run it and cache any outcome.
+
+        If the cache is unusable, the command is run without it.
 
         Raises:
             BlindError: The command could not be run or timed out, here or in the process that cached the result.
@@ -77,9 +79,10 @@ class CommandCache:
         return folder
 
     def _read_cached(self, path: Path) -> list[Any] | None:
-        """Return the cached exit code, stdout and stderr and update `oldest_query_time`, or None on a cache miss.
+        """Return a fresh cached result and update `oldest_query_time`, or a permanent error up to an hour old, or None.
 
-        An entry with a future timestamp is also ignored, because the clock must have been set back.
+        A result is ``[exit code, stdout, stderr]``. Unreadable entries are ignored, and so are entries with a future
+        timestamp, because the clock must have been set back.
         """
         with contextlib.suppress(OSError, ValueError, TypeError, LookupError):
             result: list[Any] = json.loads(path.read_bytes())
@@ -92,9 +95,10 @@ class CommandCache:
         return None
 
     def _run_and_cache(self, argv: Sequence[str], path: Path | None = None) -> list[Any]:
-        """Run the command and return ``[exit code, stdout, stderr]``, caching even a failure if ``path`` is given.
+        """Run the command and return its result, with exit code None for a BlindError, caching it if ``path`` is given.
 
-        A BlindError is not raised. It becomes a result with None as the exit code and its message as stderr.
+        The result is ``[exit code, stdout, stderr]``. Failures are cached too. The message of a BlindError becomes the
+        stderr. Also updates `oldest_query_time`.
         """
         queried_at = time.time()
         self.oldest_query_time = min(self.oldest_query_time, queried_at)

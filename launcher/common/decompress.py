@@ -17,7 +17,7 @@ BLOCK_BYTES = 1 << 16
 
 
 def open_decompressed(file: io.BufferedReader) -> io.BufferedReader:
-    """Return a reader for the decompressed content of ``file``, or ``file`` itself if it is not compressed."""
+    """Return a reader that undoes up to three layers of compression, or ``file`` itself if no format is recognized."""
     for _ in range(MAX_COMPRESSION_LAYERS):
         start = file.peek(BLOCK_BYTES)
         opener = next((opener for magic, opener in OPENERS_BY_MAGIC.items() if magic.match(start)), None)

@@ -134,7 +134,10 @@ _NON_FINITE_STRINGS = ("NaN", "Infinity", "-Infinity")
 
 
 def as_line(event: Event) -> str:
-    """Serialize an event as one line of JSON, including the newline. `parse_event` reads it back."""
+    """Serialize an event as a JSON line, rounding its time and turning non-finite or unsupported values into strings.
+
+    The line includes the newline, and `parse_event` reads it back.
+    """
     raw = {"t": round(event.t, 3), "kind": event.kind, "replica": event.replica, **event.fields}
     line = json.dumps(raw, default=_json_default, separators=(",", ":"))
     if "NaN" in line or "Infinity" in line:  # Not valid JSON, so quote them. `float` parses these strings.
@@ -209,7 +212,7 @@ def _downsample_history(lines: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def parse_event(line: bytes) -> Event | None:
-    """Parse one line of an event log, or return None if it contains no valid event.
+    """Return the event on a log line, or the last one if it follows a truncated event, or None if there is none.
 
     A full disk can truncate an event. The next event, from any writer, then continues on the same line and is returned
     instead of it.

@@ -54,7 +54,10 @@ class ExitInfo:
 
     @classmethod
     def from_event(cls, event: Mapping[str, Any]) -> Self:
-        """Build an instance from the fields of an ``exit`` event, including one from version 1.0."""
+        """Read an ``exit`` event, guessing a missing cause from its reason and using UNKNOWN for an invalid cause.
+
+        Events from version 1.0 have no cause.
+        """
         if "cause" not in event:
             return cls(cause=parse_legacy_reason(str(event.get("reason"))))
         cause = Cause.__members__.get(event["cause"], Cause.UNKNOWN)

@@ -42,15 +42,18 @@ def without_flags(flags: Sequence[str], names: Collection[str]) -> list[str]:
 
 
 def directive_pattern(names: Collection[str]) -> str:
-    """Return a regular expression, valid in Python and sed, for the ``#SBATCH`` lines that set these flags."""
+    """Return a regex for ``#SBATCH --name[=value]`` lines with these names, which matches anything if there are none.
+
+    The expression is valid in both Python and sed.
+    """
     return "|".join(f"^#SBATCH {name}(=|$)" for name in sorted(names))
 
 
 @contextlib.contextmanager
 def script_without_flags(path: str, folder: str | None, names: Collection[str]) -> Iterator[str]:
-    """Yield the path of a temporary copy of a job script without the directives for ``names``, if any are given.
+    """Yield a temporary copy of a job script without the directives for ``names``, or ``path`` if ``names`` is empty.
 
-    If ``names`` is empty, ``path`` itself is yielded. A relative ``path`` is resolved against ``folder``.
+    To make the copy, a relative ``path`` is resolved against ``folder``.
     """
     if not names:
         yield path

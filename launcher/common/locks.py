@@ -16,9 +16,9 @@ POLL_INTERVAL_SECONDS = 0.05
 
 
 def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
-    """Create and lock ``path``, and return a handle to close for release, or None if still taken after ``timeout``.
+    """Create and lock ``path``, only for this machine if flock is unsupported, or return None after ``timeout``.
 
-    If the file system does not support locks, the lock only excludes processes on this machine.
+    Close the returned handle to release the lock.
 
     Args:
         path: The lock file.
@@ -48,7 +48,10 @@ def _try_acquire(path: Path) -> Lock | None:
 
 
 def is_lock_held(path: Path) -> bool:
-    """Return True if ``path`` is locked, probing with a brief shared lock. Raises OSError if it cannot be opened."""
+    """Return True if a brief shared lock on ``path`` is blocked or, without flock, if its local socket lock is held.
+
+    Raises OSError if the file cannot be opened.
+    """
     with path.open() as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Shared, so that concurrent checks do not conflict.

@@ -39,7 +39,7 @@ def run_with_timeout(
     on_progress: OnProgress = lambda count: None,
     idle_timeout: float = REQUEST_TIMEOUT_SECONDS,
 ) -> Any:
-    """Run ``operation`` in a daemon thread and wait for its result, raising StorageError if it fails or stalls.
+    """Return the result of ``operation``, run in a thread that is abandoned if it stalls, or raise StorageError.
 
     A thread cannot be cancelled, so an operation that times out is abandoned and may run until the process exits.
 
@@ -86,7 +86,10 @@ def check_writable(address: str) -> None:
 
 
 def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
-    """List a folder, then write, read back and try to delete a probe object, raising an error if access fails."""
+    """List a folder, then write, read back and try to delete a probe object, retrying under a new name on a conflict.
+
+    Raises the storage client's error if access fails.
+    """
     folder.list("checkpoint")  # Listing is a separate permission, and every upload requires it.
     try:
         _write_and_verify(folder, PROBE_OBJECT)
@@ -110,7 +113,9 @@ def _write_and_verify(folder: RemoteFolder, name: str) -> None:
 
 
 def read_remote_run(address: str) -> dict[str, Any]:
-    """Return a stored run's metadata, or the folder's entry names if it is not a run, or raise StorageError.
+    """Return a stored run's metadata files and latest steps, or the names in a folder without run.json.
+
+    Raises StorageError if the query fails or times out.
 
     Returns:
         For a run, a dict with ``files`` (the contents of run.json and config.toml, by name), ``step`` (the latest
@@ -142,7 +147,7 @@ def require_unused_address(address: str) -> None:
 
 
 def format_storage_error(error: Exception) -> str:
-    """Format a storage client error as one line with secrets redacted. A `KitError` message is returned unchanged."""
+    """Format an error as one truncated line with likely secrets redacted, but return a `KitError` message unchanged."""
     if isinstance(error, KitError):
         return str(error)
     text = " ".join(str(error).partition("Debug source:")[0].split()) or type(error).__name__

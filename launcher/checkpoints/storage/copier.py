@@ -56,7 +56,7 @@ class UploadRecords:
         """Save IDs uploaded by this process, by step. Kept in memory because a full disk prevents writing records."""
 
     def pending_checkpoints(self) -> list[tuple[int, Path]]:
-        """Return the step and path of each local checkpoint that has not been uploaded, oldest first."""
+        """Return the step and path of each local save that has ``.metadata`` but no upload record, oldest first."""
         return [(step, path) for step, path in self._local_checkpoints() if not self._is_uploaded(step, path)]
 
     def record_upload(self, step: int, checkpoint: Path) -> None:
@@ -74,7 +74,7 @@ class UploadRecords:
                 shutil.rmtree(path, ignore_errors=True)
 
     def _is_uploaded(self, step: int, checkpoint: Path) -> bool:
-        """Return True if this exact save was uploaded. An earlier save of the same step does not count."""
+        """Return True if this exact save, not an earlier one of the step, is recorded as uploaded to this address."""
         save = save_id(checkpoint)
         if self._uploaded_save_ids.get(step) == save:
             return True
@@ -112,7 +112,7 @@ class CheckpointUploader:
         self._events_path = run.path / f"copies.{socket.gethostname()}.jsonl"
 
     def run(self) -> bool:
-        """Upload pending checkpoints and prune old local ones, returning False at the first failed upload, else True.
+        """Upload pending checkpoints, skipping corrupt ones, and prune old copies, returning False on a failed upload.
 
         Corrupt checkpoints are reported, added to ``corrupt_checkpoints`` and skipped; they do not affect the return
         value. Local copies are pruned only when uploading to the run's configured storage. After a failure, temporary
@@ -186,7 +186,7 @@ class CheckpointUploader:
             raise UsageError(f"{storage.address} contains checkpoints from another run with the same name")
 
     def _toggle_env_credentials(self) -> None:
-        """Remove temporary AWS credentials from the environment, or restore them if they were removed.
+        """Remove the AWS credentials from ``os.environ`` if they include a session token, or restore the removed ones.
 
         Temporary credentials expire after a few hours. Without them, AWS clients fall back to the credential files,
         which the user may have refreshed. Toggling after each failure tries both sources in turn.
@@ -267,11 +267,11 @@ def upload_lock(run: RunDir, timeout: float = 0.0) -> Iterator[bool]:
 
 
 def upload_run(run: RunDir, storage: str, echo: Echo) -> None:
-    """Upload a run's pending checkpoints in the foreground, raising KitError unless all of them are uploaded.
+    """Upload pending checkpoints to ``storage``, or else to the run's storage and prune old ones, or raise KitError.
 
-    This implements `launcher upload`. The destination is ``<storage>/<run name>``, or the run's configured storage if
-    ``storage`` is empty. Uploading to the configured storage also prunes old local checkpoints. Raises UsageError if
-    there is no valid destination or another process holds the upload lock.
+    This implements `launcher upload`, which runs in the foreground and fails unless every checkpoint is uploaded. With
+    ``storage``, the destination is ``<storage>/<run name>``, and old local checkpoints are pruned only if that is the
+    configured storage. Raises UsageError if there is no valid destination or another process holds the upload lock.
     """
     address = f"{validate_address(storage)}/{run.name}" if storage else run.manifest().storage
     if not address:
@@ -289,10 +289,10 @@ def upload_run(run: RunDir, storage: str, echo: Echo) -> None:
 
 
 def main() -> None:
-    """Upload the checkpoints of the run in ``sys.argv[1]``, retrying until `GIVE_UP_SECONDS` pass without an upload.
+    """Upload and prune the checkpoints of the run in ``sys.argv[1]``, retrying for days, unless another uploader runs.
 
-    The process lowers its CPU priority and retries with exponential backoff. It exits silently if another uploader
-    keeps the lock.
+    The process lowers its CPU priority and retries with exponential backoff until `GIVE_UP_SECONDS` pass without an
+    upload. It exits silently if another uploader keeps the lock.
     """
     run = RunDir(Path(sys.argv[1]))
     os.setpriority(os.PRIO_PROCESS, 0, 5)  # This host may be a login node.

@@ -37,7 +37,10 @@ class UploadProgress:
     """Time of the latest uploader event."""
 
     def record_save(self, manifest: Manifest, step: int, t: float) -> None:
-        """Mark a step saved at time ``t`` as pending, unless the run has no storage or the save was uploaded."""
+        """Mark a step as pending, unless the run has no storage or the step was uploaded after ``t`` minus one minute.
+
+        ``t`` is the time of the save. The margin allows for clock skew.
+        """
         was_uploaded = t < self.uploaded.get(step, -math.inf) + CLOCK_SKEW_SECONDS
         if manifest.storage and not was_uploaded:
             self.pending[step] = t
@@ -57,7 +60,10 @@ class UploadProgress:
         self.problem = event.get("problem", "")
 
     def overdue_warning(self, manifest: Manifest, now: float) -> str:
-        """Return a warning about overdue uploads, or "" if there are none. Uploads continue after the run finishes."""
+        """Return a warning if a save is pending for 30 minutes (1 after a failure), except a lone active one, or "".
+
+        Uploads continue after the run finishes.
+        """
         max_age = OVERDUE_AFTER_FAILURE_SECONDS if self.problem else OVERDUE_SECONDS
         if not self.pending or now - min(self.pending.values()) < max_age:
             return ""

@@ -23,7 +23,7 @@ REPORT_INTERVAL_SECONDS = 10.0
 
 
 def validate_address(address: str) -> str:
-    """Return a user-supplied storage URL after validating it. Raises UsageError if it is invalid or has a password."""
+    """Return a storage URL without trailing slashes, or raise UsageError if it is invalid or may contain a secret."""
     try:
         return bucket_addresses.validate_storage_url(address)
     except ValueError as error:
@@ -31,10 +31,10 @@ def validate_address(address: str) -> str:
 
 
 def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = None) -> tuple[RunDir, int]:
-    """Download a stored run's metadata and one checkpoint, and return ``(local run directory, step)``.
+    """Download a stored run's metadata and checkpoint ``step``, or its latest complete one, to ``outputs/stored``.
 
-    If ``step`` is None, the latest complete checkpoint is downloaded. Raises UsageError if the address is invalid, is
-    not a run or has no complete checkpoint to choose, and StorageError if the transfer fails.
+    Returns the local run directory and the step. Raises UsageError if the address is invalid, is not a run or has no
+    complete checkpoint to choose, and StorageError if the transfer fails.
     """
     address = validate_address(address)
     content = read_remote_run(address)
@@ -57,7 +57,7 @@ def download_run(outputs: Outputs, address: str, echo: Echo, step: int | None = 
 
 
 def download_weights(outputs: Outputs, address: str, echo: Echo) -> Path:
-    """Download a checkpoint or Hugging Face model from object storage to ``outputs/stored``, and return its folder.
+    """Download or update a checkpoint or Hugging Face model under ``outputs/stored``, and return its local folder.
 
     Raises UsageError if the address is invalid or another command is downloading it, and StorageError if it contains no
     weights or the transfer fails.
@@ -72,9 +72,10 @@ def _local_path(outputs: Outputs, address: str) -> Path:
 
 
 def _download_folder(address: str, target: Path, echo: Echo) -> Path:
-    """Lock ``target``, download a checkpoint or model into it with progress messages, and return the files' folder.
+    """Download weights under ``target``, replacing a different save, or raise UsageError if ``target`` is locked.
 
-    Raises UsageError if another command holds the lock, and StorageError if the transfer fails or stalls.
+    Prints progress, and returns the folder that contains the files. Raises StorageError if the transfer fails or
+    stalls.
     """
     target.parent.mkdir(parents=True, exist_ok=True)
     lock = acquire_lock(target.with_name(f".{target.name}.lock"))

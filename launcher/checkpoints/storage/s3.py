@@ -36,7 +36,7 @@ class S3Files:
     """
 
     def __init__(self) -> None:
-        """Create the S3 client, which loads the user's AWS configuration and credentials."""
+        """Create the S3 client from the user's AWS configuration, with anonymous access if there are no credentials."""
         self._client = make_client()
         self._sends_md5 = False
         self._parameters = _request_parameters()
@@ -126,10 +126,10 @@ class S3Files:
         return self._call(operation, Body=content, ContentMD5=md5, **request)
 
     def _call(self, operation: str, **request: Any) -> Any:
-        """Send an S3 request with any encryption and billing options, raising FileNotFoundError for a missing object.
+        """Send an S3 request, trying system CAs on a certificate error, and raise FileNotFoundError for a missing key.
 
-        If certificate verification fails and the system has a CA file, the client is recreated with that file as its
-        default and the call is retried once.
+        Any encryption and billing options are added to the request. The retry happens once and only if the system has a
+        CA file, which the client then keeps as its default.
         """
         model = self._client.meta.service_model.operation_model(self._client.meta.method_to_api_mapping[operation])
         request |= {name: value for name, value in self._parameters.items() if name in model.input_shape.members}

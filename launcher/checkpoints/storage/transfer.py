@@ -31,13 +31,14 @@ def save_id(checkpoint: Path) -> str:
 
 
 def checkpoint_bytes(checkpoint: Path) -> int:
+    """Return the total size of the entries directly in a checkpoint folder, without descending into subfolders."""
     return sum(path.stat().st_size for path in checkpoint.iterdir())
 
 
 def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_progress: OnProgress) -> None:
-    """Validate and upload a checkpoint to the subfolder ``name``, deleting any different save that is stored there.
+    """Validate a checkpoint and upload its missing files to subfolder ``name``, deleting any different save there.
 
-    Files that an earlier attempt already uploaded are skipped.
+    A file is skipped if an earlier attempt to upload the same save stored it with the right size.
 
     Raises:
         UsageError: The local checkpoint is corrupt.
@@ -82,9 +83,9 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
 
 
 def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress) -> Path:
-    """Download a checkpoint or Hugging Face model under ``target``, and return the folder that contains the files.
+    """Download the missing top-level files of a checkpoint or model, deleting any other save, and return their folder.
 
-    That folder is deleted first unless it contains the same save. Subfolders are not downloaded.
+    The folder is ``target`` or a subfolder of it, and is deleted first unless it contains the same save.
 
     Files that an earlier attempt already downloaded are skipped.
 
