@@ -96,9 +96,9 @@ def _post_request(folder: Path, name: str) -> None:
 
 
 def query_groups(run: RunDir, question: Mapping[str, Any], replicas: Iterable[int], seconds: float) -> dict[int, Any]:
-    """Send a query file to each group's launcher, and return the responses that arrive within ``seconds``, by group.
+    """Send a query file to each group that has a lease directory, and return the timely responses by group.
 
-    Groups that do not respond in time are omitted. The query and response files are removed afterwards.
+    Groups that do not respond within ``seconds`` are omitted. The query and response files are removed afterwards.
     """
     request_id = _now_ms()
     responses = dict[int, Any]()
@@ -168,7 +168,7 @@ class Mailbox:
                 threading.Thread(target=self._respond, args=(name.removeprefix(REQUEST_PREFIX),), daemon=True).start()
 
     def _consume_restart_requests(self, names: Collection[str]) -> bool:
-        """Mark this attempt's restart requests as seen, and return True if one of them is new and recent.
+        """Mark this attempt's restart requests as seen, and return True if one is new and the previous poll was recent.
 
         If the previous poll was more than `RESTART_SECONDS` ago, the hang may be over, so new requests are ignored. The
         timestamp in the file name cannot be used for this, because clocks differ between nodes.

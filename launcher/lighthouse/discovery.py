@@ -25,7 +25,7 @@ class NoLighthouseError(UsageError):
 def discover_lighthouse(
     outputs: Outputs, requested_url: str, echo: Callable[[str], None] = print, default_url: str = ""
 ) -> tuple[str, LighthouseDir]:
-    """Select and probe the lighthouse for a run, and return its URL and directory or raise UsageError.
+    """Select and probe a run's lighthouse, possibly another user's, and return its URL and directory, or raise.
 
     Args:
         requested_url: The URL that the user set. If empty, a published lighthouse is selected.
@@ -64,10 +64,11 @@ def _find_by_url(outputs: Outputs, requested_url: str, echo: Callable[[str], Non
 
 
 def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: str) -> tuple[str, LighthouseDir]:
-    """Return the URL and directory of a published lighthouse, else of an idle ``default_url``, or raise UsageError.
+    """Select a published lighthouse, possibly another user's, with a fallback to an idle ``default_url``, or raise.
 
-    Lighthouses that were started for a single run are ignored. Among several candidates, reachable ones are preferred,
-    then those of the current user, and a remaining tie raises. Selecting another user's lighthouse prints a warning.
+    Returns its URL and directory. Lighthouses that were started for a single run are ignored. Among several candidates,
+    reachable ones are preferred, then those of the current user. Selecting another user's lighthouse prints a warning.
+    Raises UsageError if a tie remains, and NoLighthouseError if there is no candidate.
     """
     matches = [(folder, address) for folder, address in published_lighthouses(outputs) if not address.with_run]
     if len(matches) > 1:  # A killed lighthouse leaves its address published.
@@ -98,7 +99,7 @@ def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: st
 
 
 def _unusable_reason(url: str) -> str:
-    """Query the lighthouse at ``url``, and return a message suffix if it is unreachable or in use, otherwise ""."""
+    """Return a message suffix if the lighthouse is unreachable, has groups or was started by the launcher, or ""."""
     try:
         # A lighthouse with a name was started by the launcher for runs in another outputs directory.
         is_in_use = bool(query_group_count(url) or query_name(url))
@@ -108,9 +109,9 @@ def _unusable_reason(url: str) -> str:
 
 
 def find_idle_lighthouse(outputs: Outputs, slurm: Slurm) -> tuple[str, LighthouseDir] | None:
-    """Find this user's first responsive lighthouse with no active run and release its claim, or return None.
+    """Find this user's first reusable, responsive lighthouse with no active run and release its claim, or return None.
 
-    The result is its URL and directory. Lighthouses that were started for a single run are ignored.
+    The result is its URL and directory. A lighthouse is reusable unless it was started for a single run.
     """
     for folder, address in reusable_lighthouses(outputs):
         is_up = not (folder.reachability_problem(address.url) or status_problem(address.url))

@@ -25,10 +25,10 @@ def parse_group_number(replica_id: str) -> int | None:
 
 
 class GroupNumbering:
-    """Assigns replica group numbers to the IDs in one run's quorums.
+    """Numbers one run's replica groups by the trailing digits of their names, and guesses if those are unusable.
 
-    The trailing digits of a name are normally the group's number. If a name has none, or several groups share them, a
-    new instance gets the lowest number that no other quorum member has, which is normally the lost group's number.
+    If a name has no trailing digits, or several groups share them, a new instance gets the lowest number that no other
+    quorum member has, which is normally the lost group's number.
     """
 
     def __init__(self) -> None:
@@ -38,7 +38,10 @@ class GroupNumbering:
         """Trailing numbers that do not identify a group because several names share them."""
 
     def assign_numbers(self, ids: Sequence[str]) -> list[int]:
-        """Return the group number of each member of a quorum, assigning and remembering new numbers as needed."""
+        """Return each quorum member's number from its name, or assign it the lowest free one if its name is ambiguous.
+
+        A name without a number counts as ambiguous. Assigned numbers are remembered for later calls.
+        """
         # The launcher's groups (``replica_N``) are never ambiguous. One can appear twice if its previous instance died
         # just after requesting the quorum.
         count = Counter(parse_group_number(replica_id) for replica_id in ids if not replica_id.startswith("replica_"))

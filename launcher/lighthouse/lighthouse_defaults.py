@@ -22,11 +22,13 @@ DEFAULT_PORT, PORT_SEARCH_RANGE = 29510, 200
 
 
 def choose_port(outputs: Outputs, host: str, name: str) -> int:
-    """Return the first port from `DEFAULT_PORT` on that is free or has this user's lighthouse, else `DEFAULT_PORT`.
+    """Return the first port that is free or already has this user's lighthouse, with a fallback to `DEFAULT_PORT`.
 
     If the search reaches one of this user's running, reusable lighthouses, its port is returned even though it is in
     use, so that starting another one fails. Manually submitted jobs could not choose between two lighthouses, so a
     second one requires an explicit port.
+
+    The search starts at `DEFAULT_PORT`, and skips ports whose lighthouse directory is not writable.
     """
     own_paths = {
         folder.path for folder, address in reusable_lighthouses(outputs) if not folder.reachability_problem(address.url)
@@ -53,10 +55,10 @@ def _is_port_free(host: str, port: int) -> bool:
 
 
 def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: str) -> LighthouseDir:
-    """Return this user's only lighthouse on this machine or else ``default``, or raise UsageError if ambiguous.
+    """Return this user's only reusable lighthouse on this machine, or else ``default``, or raise if it is ambiguous.
 
-    The candidates are this user's reusable lighthouses on this machine. If ``host`` is not empty, they must be
-    published under it. Returns the only candidate if there is exactly one, otherwise ``default``.
+    The candidates are still alive and were not started for a single run. If ``host`` is not empty, they must be
+    published under it.
 
     Raises:
         UsageError: There are several candidates, and ``default`` is not among them.
@@ -75,7 +77,7 @@ def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: st
 
 
 def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> Iterator[str]:
-    """Yield warnings if the new lighthouse may be killed early, or if an active run's own lighthouse is down."""
+    """Yield warnings if the new lighthouse may be killed early, or this user's active run lost another lighthouse."""
     if why := early_exit_risk():
         yield f"{why}: for a long run, start the lighthouse as a job instead (`{lighthouse_job_command()}`)"
 

@@ -149,9 +149,10 @@ class LighthouseLogParser:
             self._latest_line = line or self._latest_line
 
     def _skippable_bytes(self, block: bytes) -> int:
-        """Return how many leading bytes of ``block`` can be skipped because the quorum did not change.
+        """Return how many leading bytes can be skipped, or 0 on a restart or new quorum, or until its first commits.
 
-        This applies to most of a log. The last two "Quorum!" lines are never skipped.
+        Lines can be skipped while the quorum is unchanged, which applies to most of a log. The last two "Quorum!" lines
+        are never skipped.
         """
         current_marker = b"%s%s," % (_QUORUM, self._quorum_id)
         last_match = block.rfind(current_marker)
@@ -179,7 +180,7 @@ class LighthouseLogParser:
             self._clear_requests()
 
     def _read_quorum(self, line: bytes, at: int, t: float) -> Iterator[Event]:
-        """Update the state from a "Quorum!" line whose ID starts at offset ``at``, and yield any resulting events."""
+        """Apply a "Quorum!" line, unless its ID at ``at`` is cut off, and yield events near a membership change."""
         quorum_id = line[at : line.find(b",", at, at + 24)]
         if not quorum_id.isdigit():
             return  # The line was truncated when the server died.
@@ -225,7 +226,7 @@ class LighthouseLogParser:
         self._status = b""
 
     def _steps_around_change(self) -> Iterator[Event]:
-        """Yield a ``steps`` event and update which members have not committed since the membership change.
+        """Yield a ``steps`` event and track who has not committed since the membership change, up to a quorum limit.
 
         After `MAX_QUORUMS_AFTER_CHANGE` quorums, the remaining members are forgotten and nothing is yielded.
         """
@@ -327,7 +328,7 @@ class LighthouseLogParser:
         return self._latest_time
 
     def _parse_time(self, text: bytes) -> float | None:
-        """Return the Unix time of a timestamp in ``text``, or None if it has none."""
+        """Return the Unix time of the first timestamp in ``text``, or None if it is missing or invalid."""
         return time_in(_decode(text), utc=self._utc)
 
 

@@ -37,9 +37,9 @@ CGROUP_FILE = Path("/proc/self/cgroup")
 
 
 def early_exit_risk(run: CommandRunner = run) -> str:
-    """Return why a background process started here might be killed early, such as at logout, or else "".
+    """Return why a background process might be killed early (a Slurm job, a CPU limit or logout), or else "".
 
-    The checks cover a surrounding Slurm job, a CPU time limit, and systemd's ``KillUserProcesses``.
+    The logout check queries systemd's ``KillUserProcesses``. Only the first reason that applies is returned.
     """
     if "SLURMD_NODENAME" in os.environ:
         return "this shell runs inside a Slurm job, and its processes are killed when that job ends"
@@ -55,10 +55,10 @@ def early_exit_risk(run: CommandRunner = run) -> str:
 
 
 def _survives_logout() -> bool:
-    """Return True if this process would survive a logout when systemd's ``KillUserProcesses`` is on.
+    """Return True if this process runs outside the login session and its user has systemd lingering enabled.
 
-    systemd kills everything in the login session even if lingering is enabled, so the process must also run outside
-    that session.
+    Surviving a logout with ``KillUserProcesses`` requires both, because systemd kills everything in the login session
+    even if lingering is enabled.
     """
     is_outside_session = "/user@" in CGROUP_FILE.read_text()
     return is_outside_session and (LINGER_DIR / getpass.getuser()).exists()
@@ -82,7 +82,7 @@ def check_name_ownership(folder: LighthouseDir) -> None:
 
 
 def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[str, str] | None = None) -> Address:
-    """Start ``launcher lighthouse up …`` detached and return its address once it responds, or raise KitError.
+    """Start a detached lighthouse and return its address if it responds within 30 s, or else terminate it and raise.
 
     Args:
         args: The command-line arguments, starting with ``lighthouse``. ``--detach`` is removed.
@@ -138,7 +138,7 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 
 
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
-    """Terminate a lighthouse on this machine, withdraw its address, and return True if it was running, or raise.
+    """Stop a lighthouse, withdraw its address and return whether it was running, or raise if it is on another host.
 
     Sends SIGTERM, then SIGKILL after a timeout, and waits for the exit. Raises BlindError if the lighthouse is on
     another machine, and KitError if it survives SIGKILL.

@@ -75,7 +75,7 @@ class ServerOutputReader:
                 self._echo(line.decode(errors="replace"))
 
     def emit_state_events(self, now: float) -> None:
-        """Queue an event when a long quorum wait starts, changes or ends, and periodically for the latest steps."""
+        """Queue an event if a quorum wait of 1 s or more starts, changes or ends, and for new steps every 30 s."""
         waiting = self.parser.waiting
         if waiting.since is None or now - waiting.since < WAIT_EVENT_THRESHOLD_SECONDS:
             waiting = QuorumWait()

@@ -32,9 +32,10 @@ NON_NODE_CAUSES = {
 
 
 def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
-    """Return the recently unhealthy, vacated or often failing nodes to exclude, up to the number of spare nodes.
+    """Return the recently bad or vacated nodes, capped at the spare count, or only the group's own if that is unknown.
 
-    If Slurm lists no nodes, only the group's current nodes can be excluded.
+    A node is bad if it was unhealthy or groups were often lost on it. The group's current nodes are excluded first. The
+    number of spare nodes is unknown if Slurm lists no nodes.
     """
     lost_often = [
         node
@@ -51,7 +52,11 @@ def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
 
 
 def losses_by_node(state: RunState, now: float) -> Counter[str]:
-    """Count the recent, distinct group losses on each node, skipping drills and causes unrelated to the node."""
+    """Count each node's group losses in the last 30 minutes, merging related ones and skipping those not its fault.
+
+    Consecutive losses on a node count once if they happened at the same step, or hit different groups within a minute.
+    Drills and `NON_NODE_CAUSES` are skipped.
+    """
     count = Counter[str]()
     last_counted: dict[str, Incident] = {}
     recent = [incident for incident in state.incidents if now - incident.first_symptom_at < BAD_NODE_WINDOW_SECONDS]
@@ -91,10 +96,13 @@ def count_spare_nodes(snapshot: Snapshot) -> int:
 
 
 def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved: bool) -> list[Node]:
-    """Return the nodes that are up and match the partition, GPUs and reservation of ``used``, including its own.
+    """Return the nodes that are up and match ``used`` in GPUs, reservation and guessed partition, including its own.
 
     A node qualifies if it is up and has the same GPU type and enough GPUs. A run in a reservation (``is_reserved``) can
     move only to reserved nodes, and any other run only to unreserved nodes.
+
+    The partition is the smallest one that contains all of ``used``. The result is empty if there is none, or if
+    ``used`` is empty.
     """
     gpus = min((node.gpus for node in used), default=0)
     gpu_types = {node.gpu_types for node in used}

@@ -13,7 +13,10 @@ POSSIBLE_NETWORK_CAUSES = (Cause.CRASH, Cause.HANG, Cause.UNKNOWN)
 
 
 def suggest_fallback(manifest: Manifest, cause: Cause) -> str:
-    """Return advice to try a simpler setup (TCP, one group) after a possible network failure, or an empty string."""
+    """Suggest TCP, one group or a GPU check after a crash, hang or unknown failure, or return "", as for user code.
+
+    There is also no advice for a single group on CPUs.
+    """
     if manifest.kind.is_user_code or cause not in POSSIBLE_NETWORK_CAUSES:
         return ""
     is_on_gpus = manifest.hardware.get("device", "cuda") == "cuda"

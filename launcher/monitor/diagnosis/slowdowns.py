@@ -88,7 +88,7 @@ class TimingSample:
         return max(timing.local_seconds for timing in self.groups.values()) + self.exchange
 
     def relative_delay(self, replica: int) -> float:
-        """Return the fraction by which a group lengthens the step versus the median group, or 0 for a tiny delay."""
+        """Return the fraction by which a group lengthens the step versus the median group, or 0 for at most 50 ms."""
         extra = self.groups[replica].local_seconds - statistics.median_low(
             timing.local_seconds for timing in self.groups.values()
         )
@@ -150,7 +150,11 @@ def _percentile_90(values: Iterable[float]) -> float:
 def candidate_slowdowns(
     baseline: Sequence[TimingSample], recent: Sequence[TimingSample]
 ) -> Iterator[tuple[Slowdown, list[float]]]:
-    """Yield ``(possible cause, relative slowdown it explains in each recent sample)``, most specific cause first."""
+    """Yield unconfirmed causes (slowest group, slow sender, all groups), each with its size in every recent sample.
+
+    The most specific cause comes first. Each size is a relative slowdown that the caller must compare with a threshold.
+    The first and last causes are yielded even if nothing is slow.
+    """
     before, now = median_sample(baseline), median_sample(recent)
     slower = now.step / (before.step or now.step or 1.0) - 1
 
@@ -173,9 +177,9 @@ def candidate_slowdowns(
 
 
 def _largest_increase(before: StepTimeSample, now: StepTimeSample) -> tuple[str, float, float]:
-    """Return ``(phase, baseline seconds, current seconds)`` for the phase of a group's local work that grew most.
+    """Return the local phase that grew most ("processors" if CPU waits explain it) and its old and new seconds.
 
-    The phase is ``processors`` if waiting for CPUs explains over a third of an increase in compute time.
+    The phase is ``processors`` instead of ``compute`` if waiting for CPUs explains over a third of the increase.
     """
     part = max(("read", "compute", "other"), key=lambda part: getattr(now, part) - getattr(before, part))
     baseline_seconds, seconds = getattr(before, part), getattr(now, part)
@@ -184,7 +188,7 @@ def _largest_increase(before: StepTimeSample, now: StepTimeSample) -> tuple[str,
 
 
 def _find_slow_sender(before: TimingSample, now: TimingSample) -> int | None:
-    """Return the group that sends much more slowly than both its peers and its baseline, or None."""
+    """Return the slowest sender if its peers' median and its own baseline are over three times as fast, or None."""
     sends = {replica: timing.send_rate for replica, timing in now.groups.items() if not math.isnan(timing.send_rate)}
     if len(sends) < 2:
         return None
@@ -203,7 +207,11 @@ class SlowSaveDetector:
     """Start time and duration in seconds of the latest saves."""
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> Slowdown | None:
-        """Record a save and update the baseline, then return a `Slowdown` if the last three were slow, or None."""
+        """Record a save, and return a `Slowdown` if the last three took at least twice the baseline and were costly.
+
+        Also updates the baseline. Returns None unless each of the three saves exceeded the baseline by
+        `MIN_SAVE_DELAY_SECONDS` and their extra time is at least `MIN_SAVE_COST_FRACTION` of the elapsed time.
+        """
         self.recent_saves.append((t, seconds))
         durations = [seconds for _, seconds in self.recent_saves][-SAVE_WINDOW:]
         before = self.baseline_seconds
@@ -263,9 +271,10 @@ class SlowdownDetector:
         self.save_slowdown = self.saves.record_save(t, seconds, replica, host)
 
     def record_timing(self, t: float, replica: int, rank: int, timing: StepTimeSample, members: Iterable[int]) -> None:
-        """Record a rank's step timing and periodically update `step_slowdown`, starting over if ``members`` changed.
+        """Record a rank's timing, resetting if ``members`` changed, and periodically update `step_slowdown`.
 
-        ``members`` are the replica groups that currently train together.
+        ``members`` are the replica groups that currently train together. If they change, the current slowdown and
+        recent samples are cleared, and the next `WARMUP_SAMPLES` samples are discarded.
         """
         current_members = frozenset(members)
         if current_members != self._members:  # Timings are comparable only within the same set of groups.
@@ -290,11 +299,16 @@ class SlowdownDetector:
         self._next_sample_at = t + self._sample_interval(t)
 
     def _sample_interval(self, t: float) -> float:
-        """Return the sampling interval in seconds, which grows with the time the groups have trained together."""
+        """Return the sampling interval, which grows from 10 to 60 seconds as the groups keep training together."""
         return min(max(MIN_SAMPLE_INTERVAL_SECONDS, (t - self._started_at) / 24), MAX_SAMPLE_INTERVAL_SECONDS)
 
     def _add_sample(self, latest: TimingSample) -> None:
-        """Add a sample, move the oldest recent one to the baseline if eligible, and update `step_slowdown`."""
+        """Add a sample and update `step_slowdown`, growing the baseline unless it is full or a single group is slow.
+
+        The baseline receives the oldest recent sample. Detection requires `RECENT_SAMPLES` baseline samples and as many
+        recent ones. The recent samples are discarded when a slow group recovers, and only `MAX_BASELINES` baselines are
+        kept.
+        """
         baseline = self._baselines.pop(self._members, [])
         self._baselines[self._members] = baseline
         for oldest in list(self._baselines)[:-MAX_BASELINES]:
@@ -310,9 +324,10 @@ class SlowdownDetector:
                 self._recent_samples.clear()  # Keep the slow samples out of the baseline.
 
     def _detect_slowdown(self, baseline: Sequence[TimingSample]) -> Slowdown | None:
-        """Return the most specific slowdown that the recent samples consistently show against ``baseline``, or None.
+        """Return the most specific slowdown that all recent samples show, or a known slow group that persists, or None.
 
-        A known slowdown of one group remains in effect until its median drops to half the threshold.
+        A known slowdown of one group remains in effect until its median drops to half of `SLOWDOWN_THRESHOLD`. The
+        threshold for a new slowdown is higher while the sampling interval is short.
         """
         before = self.step_slowdown
         needed = SLOWDOWN_THRESHOLD * math.cbrt(
