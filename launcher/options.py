@@ -45,7 +45,7 @@ class GroupedCommands(typer.core.TyperGroup):
     """The top-level command, whose help lists the subcommands in sections."""
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the subcommands that `COMMAND_SECTIONS` lists to the help, under their section headings."""
+        """Write the subcommands to the help in sections, omitting any that `COMMAND_SECTIONS` does not list."""
         width = max(map(len, self.commands))
         for heading, names in COMMAND_SECTIONS.items():
             with formatter.section(heading):

@@ -32,9 +32,9 @@ RECOVERY_ACTIONS = {1: "a reset", 2: "a node reboot", 6: "a bus reset", 7: "a no
 
 
 def visible_gpus(nvml: Any) -> list[int]:
-    """Return the indices of the GPUs that this task may use, excluding MIG slices.
+    """Return the GPU indices that CUDA_VISIBLE_DEVICES selects, excluding MIG slices, or all if it is unset or empty.
 
-    CUDA_VISIBLE_DEVICES may list GPUs by index or by UUID prefix.
+    The variable may list GPUs by index or by UUID prefix. Indices are returned without checking that they exist.
     """
     names = _cuda_visible_devices()
     if names and all(name.isdecimal() for name in names):
@@ -49,7 +49,7 @@ def _cuda_visible_devices() -> list[str]:
 
 
 def count_mig_slices() -> int:
-    """Count the MIG slices that this task may use. NVML reports little about them to unprivileged users."""
+    """Count the MIG slices listed in CUDA_VISIBLE_DEVICES, because NVML tells unprivileged users little about them."""
     return sum(name.startswith("MIG-") for name in _cuda_visible_devices())
 
 
@@ -57,10 +57,11 @@ def count_mig_slices() -> int:
 
 
 def health_problem(nvml: Any, ranks: int) -> str:
-    """Check the GPUs through NVML, waiting briefly for free memory, and return why ``ranks`` cannot run, or "".
+    """Return why the GPUs cannot run ``ranks`` ranks, or "", waiting briefly for free memory and raising if NVML fails.
 
-    Waits briefly for memory to be freed, and raises NVMLError if NVML cannot be initialized. With 0 ranks, it checks
-    only for faulty hardware and tolerates a missing NVML library.
+    It checks the number of GPUs, their memory and hardware faults, and whether a GPU has fewer active NVLinks than
+    another. NVMLError is raised if NVML cannot be initialized. With 0 ranks, it checks only for faulty hardware and
+    tolerates a missing NVML library.
     """
     try:
         nvml.nvmlInit()
@@ -83,9 +84,9 @@ def health_problem(nvml: Any, ranks: int) -> str:
 
 
 def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str:
-    """Return one GPU's problem or "", waiting briefly for half of its memory to be free if ``needs_memory``.
+    """Return a non-MIG GPU's first fault or "", counting less than half of its memory free as one if ``needs_memory``.
 
-    A GPU in MIG mode is not checked.
+    It waits up to `MEMORY_RELEASE_TIMEOUT_SECONDS` for the memory to be freed. A GPU in MIG mode is not checked.
     """
     with contextlib.suppress(nvml.NVMLError):  # older GPUs do not support MIG
         is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(index))
@@ -120,7 +121,7 @@ def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str:
 
 
 def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
-    """Yield 1 for each NVLink of a GPU that is up, and 0 for each that is down."""
+    """Yield 1 for each NVLink of a GPU that is up and 0 for each that is down, stopping silently at any NVML error."""
     with contextlib.suppress(nvml.NVMLError):  # raised after the GPU's last link
         for link in range(nvml.NVML_NVLINK_MAX_LINKS):
             yield nvml.nvmlDeviceGetNvLinkState(nvml.nvmlDeviceGetHandleByIndex(index), link)

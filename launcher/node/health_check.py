@@ -26,7 +26,9 @@ PORTS_SEEN_ACTIVE = set[str]()
 
 
 def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
-    """Check memory, InfiniBand, disk, GPUs and the site's script, and return why ``ranks`` cannot run here, or "".
+    """Check memory, InfiniBand, disk, GPUs and the site's script for up to 60 s each, and return the problems or "".
+
+    GPUs are checked only if ``device`` is ``cuda``. A timeout of the disk check or the script is not a problem.
 
     ``skip_script`` skips the site's check script. Use it inside an image, which lacks the tools that the script needs.
     """
@@ -47,19 +49,20 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
 
 
 def check_node_for_user_command(device: str) -> tuple[str, str]:
-    """Check this node and return ``(site script's problem, built-in checks' problems)``, each "" if none.
+    """Return ``(site script's problem, built-in checks' problems)`` or "" for each, ignoring free memory and GPU count.
 
-    Free memory and the GPU count are not checked, because the command's needs are unknown. It may share its GPUs with
-    other processes of its job, and they need not be NVIDIA's.
+    Those two are not checked because the command's needs are unknown. It may share its GPUs with other processes of its
+    job, and they need not be NVIDIA's.
     """
     return _run_with_timeout(str(NODE_CHECK_SCRIPT), _run_check_script), check_node(device, 0, skip_script=True)
 
 
 def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
-    """Run ``check`` in a thread, and return its problem, exception or (for most checks) timeout as text, or "".
+    """Return the problem, exception or timeout of ``check`` as text, or "", which includes a disk or script timeout.
 
-    A timeout counts as a problem, because an unresponsive device is faulty. The disk check and the site's script are
-    exceptions: they may be blocked on a shared file system, and then moving to another node would not help.
+    The check runs in a thread, which is abandoned after `CHECK_TIMEOUT_SECONDS`. A timeout normally counts as a
+    problem, because an unresponsive device is faulty. However, the disk check and the site's script may be blocked on a
+    shared file system, and then moving to another node would not help.
     """
     results = ["" if check in (_check_disk, _run_check_script) else f"{name} did not respond in time"]
 
@@ -77,7 +80,7 @@ def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
 
 
 def _check_memory(free: int, ranks: int) -> str:
-    """Return a problem if ``free`` bytes are too few for ``ranks`` ranks, otherwise an empty string."""
+    """Return a problem if ``free`` bytes are less than 1 GiB per rank, otherwise an empty string."""
     needed = MIN_BYTES_PER_RANK * ranks
     if free >= needed:
         return ""
@@ -110,10 +113,10 @@ def _run_check_script() -> str:
 
 
 def _check_infiniband() -> str:
-    """Remember the active InfiniBand links, and return a problem if some but not all have gone down, or else "".
+    """Return a problem if some but not all InfiniBand links that earlier calls saw active have gone down, or else "".
 
-    Only links that an earlier call saw active count. A link that went down before the first check may be either faulty
-    or unused, so it is only logged.
+    Each call remembers the active links. A loss is reported only while some link is still active. A link that went down
+    before the first check may be either faulty or unused, so it is only logged.
     """
     up, unplugged = set[str](), set[str]()
     for port in sorted(INFINIBAND_SYSFS.glob("*/ports/*")):

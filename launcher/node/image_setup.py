@@ -44,12 +44,15 @@ EXAMPLE_IMAGE = "nvcr.io#nvidia/pytorch:26.07-py3"
 
 
 def missing_packages() -> list[str]:
-    """Return the required packages that are not installed in this image."""
+    """Return the ranks' packages, including torch, that this interpreter cannot find, regardless of version."""
     return [name for module, name in {"torch": "torch", **REQUIRED_PACKAGES}.items() if find_spec(module) is None]
 
 
 def check_torch() -> None:
-    """Exit with code 2 if torch is installed in an unsupported version, with which the ranks would fail obscurely."""
+    """Exit with code 2 if the torch version is unsupported, but accept a missing torch.
+
+    With an unsupported version, the ranks would fail obscurely.
+    """
     version = installed_version("torch")
     first, too_new = TORCH_VERSION_RANGE
     if version and not first <= tuple(map(int, version.split(".")[:2])) < too_new:
@@ -83,9 +86,10 @@ def fail(message: str) -> NoReturn:
 
 
 def create_venv() -> None:
-    """Create or replace the image's virtual environment and install the missing packages, exiting on failure.
+    """Wipe the image's virtual environment and install missing packages, or exit without x86-64 or a usable torch.
 
-    The environment is next to the host's. All other packages come from the image.
+    It also exits if pip fails. The new environment is next to the host's. `PINNED_PACKAGES` are installed in their
+    exact versions, and all other packages come from the image if it has them.
     """
     if platform.machine() != "x86_64":
         fail(f"torchft is not available for this node's architecture ({platform.machine()}); use x86-64 nodes")
@@ -119,7 +123,7 @@ def create_venv() -> None:
 
 
 def requirements_to_install(requirements: str) -> list[str]:
-    """Select the ranks' packages from requirements.txt, without a version where the image's own is acceptable."""
+    """Select the ranks' requirements, dropping the version of installed packages except for `PINNED_PACKAGES`."""
     found = []
     for line in requirements.splitlines():
         name = re.split(r"[=<>]", line)[0].strip()

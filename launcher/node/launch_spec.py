@@ -153,7 +153,10 @@ class LaunchSpec:
 def build_launch_spec(
     task: TaskContext, attempt: int, env: Mapping[str, str], lighthouse: str, master: str
 ) -> LaunchSpec:
-    """Build the first node's spec for one attempt of a replica group, choosing its transport and container flags."""
+    """Build the first node's spec with its transport and pyxis flags, limiting a command to one rank per GPU.
+
+    The limit applies only to a user's command that requests GPUs. A local run gets no pyxis flags.
+    """
     spec = LaunchSpec(
         entry=SCRIPT_MODULE if task.manifest.kind.is_user_code else TRAINER_MODULE,
         flags=_entry_flags(task, env),
@@ -176,7 +179,7 @@ def build_launch_spec(
 
 
 def _entry_flags(task: TaskContext, env: Mapping[str, str]) -> list[str]:
-    """Return the ranks' arguments: the user's script with its arguments, or else the trainer's flags."""
+    """Return the user's script with its arguments, or else the trainer's flags, with fault tolerance forced on."""
     manifest = task.manifest
     if manifest.kind.is_user_code:
         return [manifest.script, *manifest.script_args]
@@ -206,7 +209,10 @@ def wandb_flags(env: Mapping[str, str], file: Mapping[str, Any]) -> list[str]:
 
 
 def common_environment(base: Mapping[str, str], settings: Settings, *, deterministic: bool = False) -> dict[str, str]:
-    """Return ``base`` plus the variables that every rank needs, or raise UsageError for an unknown interface.
+    """Return ``base`` plus common rank variables, clearing ``http_proxy``, or raise for an unknown interface.
+
+    A GLOO_SOCKET_IFNAME pattern in ``base`` is resolved to this node's interface names. UsageError is raised if none
+    matches.
 
     Both fault-tolerant and classic jobs use it. ``deterministic`` is the value of ``debug.deterministic``.
     """
@@ -231,7 +237,7 @@ def common_environment(base: Mapping[str, str], settings: Settings, *, determini
 
 
 def gpu_env_defaults(base: Mapping[str, str], *, deterministic: bool) -> dict[str, str]:
-    """Return the allocator, NCCL and optional determinism variables that ``base`` does not set under any name."""
+    """Return the allocator, NCCL and optional determinism variables that have no value in ``base`` under any name."""
     defaults = GPU_ENV_DEFAULTS | (DETERMINISTIC_ENV if deterministic else {})
     return {
         name: value
@@ -241,9 +247,10 @@ def gpu_env_defaults(base: Mapping[str, str], *, deterministic: bool) -> dict[st
 
 
 def _group_environment(task: TaskContext, attempt: int, base: Mapping[str, str]) -> dict[str, str]:
-    """Return ``base`` plus the torchft, W&B, transport and run variables for the ranks of a replica group.
+    """Return ``base`` with torchft and W&B defaults added, and with the run, transport and NCCL variables overridden.
 
-    Values in ``base`` override the torchft and W&B defaults.
+    Non-empty values in ``base`` override the defaults. Transport variables are set only for the trainer on GPUs, and
+    user code keeps its own values for `NO_WATCHDOG_ENV`.
     """
     run = task.run
     manifest = task.manifest

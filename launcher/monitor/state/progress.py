@@ -48,7 +48,10 @@ class TrainingProgress:
             self.step_times.popleft()
 
     def record_loss(self, step: int, loss: float) -> None:
-        """Record a loss and start or clear a loss spike, ignoring a step that is not new unless it is 0 (unknown)."""
+        """Record a loss and, if it is finite, start or clear a spike, ignoring a step that is not new unless it is 0.
+
+        Step 0 means that the step is unknown.
+        """
         if self.loss is not None and step <= self.loss[0] and step:  # Step 0 means that the step is unknown.
             return
         self.loss = step, loss
@@ -81,7 +84,7 @@ class TrainingProgress:
 
 
 def detect_loss_spike(losses: Sequence[float]) -> tuple[float, float] | None:
-    """Return the baseline and the first high loss if the latest losses are a spike, otherwise None.
+    """Return ``(baseline, first high loss)`` if the last three losses jump far above 25 or more earlier ones, or None.
 
     A single high loss is not a spike, because one unusual document can cause it.
     """

@@ -16,7 +16,11 @@ MIN_RUNTIME_FOR_REQUEUE_SECONDS = 1200.0
 
 
 def should_requeue_task(state: RunState, job: Job) -> bool:
-    """Return True if Slurm ``job`` failed (not by cancellation) in an unfinished run and its group may be requeued."""
+    """Return True if ``job`` failed in an ongoing run and its group is eligible, except after an early timeout.
+
+    A cancelled task does not count as failed, and an early timeout is one within 20 minutes of the launch.
+    `can_requeue_group` decides whether the group is eligible.
+    """
     group = None if job.task is None else state.groups.get(job.task)
     if group is None or job.state not in FAILED_STATES or state.finished or state.cancelled:
         return False
@@ -27,10 +31,10 @@ def should_requeue_task(state: RunState, job: Job) -> bool:
 
 
 def can_requeue_group(state: RunState, group: GroupStatus) -> bool:
-    """Return True if the group has requeues left, was not given up on or finished, and it or a peer has run.
+    """Return True if the group has requeues left, no fatal error or clean exit, and it has launched or a quorum exists.
 
-    A group is not eligible if its launcher gave up, it exited cleanly, or it reached `MAX_REQUEUES`. A group that never
-    launched is eligible only if other groups are in a quorum, which points to a faulty node instead of a user error.
+    A fatal error means that its launcher gave up, and the limit on requeues is `MAX_REQUEUES`. If a group never
+    launched while others are in a quorum, that points to a faulty node instead of a user error.
     """
     if group.latest_attempt.fatal_error or group.latest_attempt.ended_cleanly:
         return False

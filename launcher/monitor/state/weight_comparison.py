@@ -26,7 +26,7 @@ class WeightLedger:
     """The latest reported step of each (replica group, rank)."""
 
     def add(self, replica: int, step: int, rank: int, digest: str) -> bool:
-        """Record a hash, discard obsolete ones, and return True only if it reveals the run's first mismatch."""
+        """Record a hash, drop old or rolled-back ones, and return True only if it reveals the run's first mismatch."""
         if step < self._latest_steps.get((replica, rank), step):
             # The group rolled back, so this rank's hashes from this step onward are obsolete.
             for later in [known for known in self._hashes if known >= step]:
