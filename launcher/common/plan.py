@@ -47,5 +47,8 @@ class Plan:
 
 
 def count_fragments(config: Any) -> int:
-    """Return the number of model fragments that LocalSGD or DiLoCo synchronizes in turn, from a torchtitan config."""
+    """Return the length of a torchtitan config's list of model fragments, or ``num_fragments`` if that list is empty.
+
+    LocalSGD and DiLoCo synchronize these fragments in turn.
+    """
     return len(config.fault_tolerance.module_fqns_per_model_fragment) or int(config.fault_tolerance.num_fragments)

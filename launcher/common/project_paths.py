@@ -40,7 +40,7 @@ def default_outputs() -> Path:
 
 
 def find_file(path: str | Path) -> Path:
-    """Resolve ``path`` in the current directory or else in the package. Return it unchanged if neither has it."""
+    """Return ``path`` if it exists, otherwise the packaged file (never a directory) of that name, or else ``path``."""
     packaged = PACKAGED_DIR / path
     return packaged if not Path(path).exists() and packaged.is_file() else Path(path)
 
@@ -58,7 +58,10 @@ def list_files(folder: str, pattern: str) -> list[str]:
 
 
 def lighthouse_job_command() -> str:
-    """Return the shell command that starts the lighthouse as a Slurm job, for use in messages."""
+    """Return the sbatch command for the lighthouse, preceded by `launcher init` if its job script is missing here.
+
+    The command is meant for messages.
+    """
     script = "slurm/lighthouse.sbatch"
     return f"sbatch {script}" if Path(script).is_file() else f"{LAUNCHER} init && sbatch {script}"
 
@@ -69,9 +72,10 @@ def scripts_root() -> str:
 
 
 def shadowing_module() -> str:
-    """Return the path of an unrelated module named ``launcher`` in the current directory, or "" if there is none.
+    """Return the path of a ``launcher.py``, or a ``launcher`` package without ``task.py``, in this directory, or "".
 
-    ``python -m launcher`` would run that module instead of this package.
+    `python -m launcher` would run such an unrelated module in the current directory instead of this package. A package
+    takes precedence over ``launcher.py``.
     """
     package = Path("launcher/__init__.py")
     if package.is_file() and not package.with_name("task.py").is_file():
@@ -82,9 +86,10 @@ def shadowing_module() -> str:
 
 
 def copy_packaged_files(names: Sequence[str]) -> Iterator[str]:
-    """Lazily copy packaged files to the current directory, skipping existing ones, and yield each new name.
+    """Lazily copy packaged files or folders here, skipping existing and ``.pyc`` files, and yield each new name.
 
-    Files are copied only as the iterator is consumed. It raises UsageError for a name that is not in the package.
+    Files are copied to the current directory only as the iterator is consumed. It raises UsageError for a name that is
+    not in the package.
     """
     for name in names:
         packaged = PACKAGED_DIR / name

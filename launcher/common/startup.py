@@ -15,7 +15,10 @@ GC_THRESHOLD = 100_000
 
 
 def configure_interpreter() -> None:
-    """Raise the GC threshold and move PYTHONPATH to the end of ``sys.path``, if run with ``-m`` or as ``launcher``."""
+    """If run with ``-m`` or as ``launcher``, raise the GC threshold and demote PYTHONPATH, except a trainer's torch.
+
+    In `launcher.train` processes, PYTHONPATH entries that contain training packages keep their precedence.
+    """
     if sys.argv and os.path.basename(sys.argv[0]) in ("-m", "launcher"):
         gc.set_threshold(GC_THRESHOLD)
         is_training = any(arg.startswith("launcher.train") for arg in sys.orig_argv[1:3])

@@ -28,7 +28,7 @@ def data_parallel_size(parallelism: Any, ranks: int) -> int:
 
 
 def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -> int:
-    """Return the number of micro-batches per step, or raise ValueError if the batch sizes are incompatible.
+    """Return the micro-batches per step (8 for a negative global size), or raise ValueError if the sizes do not fit.
 
     Args:
         global_batch_size: Samples per step, or a negative value to use `DEFAULT_MICRO_BATCHES`.
@@ -53,7 +53,7 @@ def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: 
 
 
 def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
-    """Return ``(micro-batches, samples)`` per step, or raise ValueError if the settings do not fit ``ranks`` ranks.
+    """Return ``(micro-batches, samples)`` per step, by default 8 micro-batches, or raise ValueError if sizes conflict.
 
     ``ranks`` is the size of one replica group. Both the batch sizes and the parallelism degrees must fit it.
     """
@@ -64,10 +64,7 @@ def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
 
 
 def describe_group_loss_slowdown(count: int, groups: int) -> str:
-    """Describe how much slower a step of ``count`` micro-batches is with groups down, or return "" for one group.
-
-    The description covers the loss of up to three replica groups.
-    """
+    """Describe how much slower a step of ``count`` micro-batches is with up to 3 groups down, or "" for one group."""
     full = math.ceil(count / groups)
     factors = [math.ceil(count / (groups - lost)) / full for lost in (1, 2, 3) if lost < groups]
     if not factors:

@@ -23,16 +23,16 @@ from launcher.data.assets.tokenizer_training import ensure_tokenizer
 
 
 def download_model_assets(outputs: Path, model: str, *, weights: bool) -> Path:
-    """Download a Hugging Face model's tokenizer, and optionally its weights, and return their folder."""
+    """Download a Hub model's tokenizer and optional weights and return their folder, or an existing one if offline."""
     return hub.download_model(hub.parse_model_name(model), outputs / "assets", weights=weights)
 
 
 def import_c4(
     outputs: Path, name: str, count: int, tokenizer: Path, echo: Echo, *, remove_others: bool = False
 ) -> Path:
-    """Download and tokenize the first ``count`` shards of c4, and return the dataset folder.
+    """Download and tokenize the first ``count`` shards of the c4 split ``name`` unless done, and return its folder.
 
-    Shards that are already tokenized are reused. ``remove_others`` deletes all other token files in the dataset. Raises
+    ``remove_others`` deletes all other token files in the dataset. Raises
     UsageError if ``name`` is not a c4 split, ``count`` is too large, or another command is writing to the dataset.
     """
     if name not in hub.C4_SHARDS:
@@ -73,10 +73,11 @@ def import_text(
     remove_others: bool = False,
     new_tokenizer: int = 0,
 ) -> Path:
-    """Validate and tokenize the user's files and folders into the dataset ``name``, and return the dataset folder.
+    """Tokenize new or changed inputs into a dataset and return its folder, ignoring ``tokenizer`` if training one.
 
-    ``remove_others`` deletes token files that earlier commands built from other inputs. If ``new_tokenizer`` is not 0,
-    a tokenizer with that vocabulary size is trained on the inputs and used instead of ``tokenizer``.
+    The inputs are the user's files and folders, and are validated first. ``remove_others`` deletes token files that
+    earlier commands built from other inputs. If ``new_tokenizer`` is not 0, ``tokenizer`` is ignored: a tokenizer with
+    that vocabulary size is trained on the inputs, or reused from an earlier command.
     """
     if not re.fullmatch(r"\w[\w.-]*", name):
         raise UsageError(f"invalid --name {name!r}; use only letters, digits, '.', '_' and '-'")

@@ -147,7 +147,7 @@ def convert_all(
 
 
 def file_error(path: Path) -> KitError | None:
-    """Return the error for an unreadable file or an unsupported format, or None if the file may contain text."""
+    """Return the error if a file is unreadable or starts like an unsupported format, or None. Folders always pass."""
     try:
         if not path.is_dir():
             file_types.check_supported(path)
@@ -157,7 +157,10 @@ def file_error(path: Path) -> KitError | None:
 
 
 def raise_file_errors(errors: Sequence[KitError], total: int) -> None:
-    """Raise one error that summarizes the per-file ``errors``, if there are any. ``total`` counts all input files."""
+    """Raise a single error as it is, or a summary of several with the type of the first, and do nothing for none.
+
+    ``total`` counts all input files.
+    """
     if len(errors) == 1:
         raise errors[0]
     if errors:
@@ -174,10 +177,11 @@ load_encoder = functools.lru_cache(maxsize=1)(DocumentEncoder)
 def convert_file(
     staging: Path, name: str, fetch: Callable[[], Path], tokenizer: Path, reading: ReadOptions, source: SourceRecord
 ) -> tuple[int, list[str]] | KitError:
-    """Fetch and tokenize one input into ``staging``, and return ``(token count, warnings)`` or the input's KitError.
+    """Tokenize an input into ``staging``, delete it if downloaded, and return ``(tokens, warnings)`` or its KitError.
 
-    The input is deleted afterwards if it was downloaded to ``staging``. An empty input produces no index. Errors that
-    would also affect other inputs, such as a network failure or a full disk, are raised as KitError or OSError instead.
+    ``tokens`` is a count. An input counts as downloaded if it is inside ``staging``. An empty input produces no index.
+    Errors that would also affect other inputs, such as a network failure or a full disk, are raised as KitError or
+    OSError instead.
     """
     path = fetch()
     try:

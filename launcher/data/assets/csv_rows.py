@@ -107,10 +107,7 @@ class CsvLayout(NamedTuple):
     """Whether any sampled row spans several lines."""
 
     def fit_score(self, row: CsvRow) -> float:
-        """Return 1 if a row has one cell per column, 0.9 if it differs only in its trailing cells, or else 0.
-
-        For 0.9, the row must include the text column, and any extra cells must be blank.
-        """
+        """Return 1 if a row has one cell per column, 0.9 if it has the text column and no extra content, or else 0."""
         width = len(self.column_names)
         if len(row.cells) == width:
             return 1.0
@@ -118,7 +115,10 @@ class CsvLayout(NamedTuple):
 
     @property
     def is_plausible(self) -> bool:
-        """Whether the content looks like CSV regardless of the file name. A table delimited by | counts as Markdown."""
+        """Guess whether this is CSV: several short column names, several mostly fitting rows, and no pipe delimiter.
+
+        The file name is not considered. A table delimited by a pipe counts as Markdown.
+        """
         has_names = len(self.column_names) > 1 and max(map(len, self.column_names)) <= MAX_COLUMN_NAME_CHARS
         return (
             has_names and self.dialect.delimiter != "|" and self.num_rows > 1 and self.fit_fraction >= MIN_FIT_FRACTION
@@ -129,9 +129,10 @@ class CsvLayout(NamedTuple):
 
 
 def detect_layout(prefix: str, field: str) -> CsvLayout | None:
-    """Guess the CSV layout from the start of a file, or return None if no dialect yields a column named ``field``.
+    """Guess the CSV layout with a column ``field``, or return None, and raise the process-wide csv field size limit.
 
-    This also sets the csv module's process-wide field size limit.
+    ``prefix`` is the start of the file. The result is None only if no dialect yields that column; otherwise it is the
+    best fit, however poor.
     """
     csv.field_size_limit(MAX_CELL_CHARS)
     lines = [*io.StringIO(prefix)]
@@ -149,9 +150,9 @@ def detect_layout(prefix: str, field: str) -> CsvLayout | None:
 
 
 def _candidate_layouts(dialect: CsvDialect, lines: Sequence[str], field: str) -> Iterator[CsvLayout]:
-    """Yield each layout, with its fit, in which this dialect finds a header for ``field`` in ``lines``.
+    """Yield a scored layout if the first 20 rows have a header for ``field``, plus one with R's row names if likely.
 
-    One candidate may be R's layout, whose header omits the column of row names.
+    R's header omits the column of row names. A space-delimited header is accepted only if it starts with a quote.
     """
     rows = dialect.parse_rows(lines)
     header = _find_header(islice(rows, HEADER_SEARCH_ROWS), field)
@@ -170,10 +171,10 @@ def _candidate_layouts(dialect: CsvDialect, lines: Sequence[str], field: str) ->
 
 
 def _find_header(rows: Iterable[CsvRow], field: str) -> CsvRow | None:
-    """Return the first row that names ``field`` and looks like a header, or None.
+    """Return the first row that names ``field``, unless an earlier row of equal width looks like the header, or None.
 
-    A data cell may happen to equal the field name. A row is therefore skipped if an earlier row with the same number of
-    columns looks like the real header rather than a title.
+    A data cell may happen to equal the field name. An earlier row counts as the real header, rather than a title, if it
+    has as many cells, more than one, and a letter in each. A blank row or Excel's ``sep=`` line resets the search.
     """
     header_width = 0
     for row in rows:
@@ -196,9 +197,9 @@ def _column_index(names: Sequence[str], field: str) -> int:
 
 
 def read_csv_records(reader: TextFileReader, path: Path, field: str) -> Iterator[Record]:
-    """Yield ``(line number, text or MissingText)`` for each data row, or raise UsageError if the column is missing.
+    """Yield ``(line, text or MissingText)`` for each nonblank, non-header row, or raise if the column is missing.
 
-    The layout is detected from the start of the file. Empty rows and repeated headers are skipped silently.
+    The layout is guessed from the start of the file. A missing column raises UsageError, unless the file is blank.
     """
     prefix = reader.peek()
     if not prefix.strip():
@@ -232,7 +233,7 @@ def read_csv_records(reader: TextFileReader, path: Path, field: str) -> Iterator
 
 
 def _data_rows(lines: Iterable[str], layout: CsvLayout) -> Iterator[CsvRow]:
-    """Yield the rows below the header, reparsing suspicious rows with the other quoting styles.
+    """Parse the lines below the header, retrying invalid or unexpectedly multiline rows with other quoting styles.
 
     The detected style may be wrong if the start of the file contained no quotes or backslashes.
     """

@@ -44,7 +44,7 @@ def build_debug_corpus(outputs: Path) -> Path:
 
 
 def stdlib_documents() -> list[str]:
-    """Return a few megabytes of Python's standard library source as documents in a fixed pseudo-random order."""
+    """Return about 4 MB of standard library source, cut into 4,000-character documents in a fixed shuffled order."""
     library = Path(sysconfig.get_path("stdlib"))
     source = ""
     for path in [*sorted(library.glob("*.py")), *sorted(library.glob("*/*.py"))]:

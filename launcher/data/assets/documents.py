@@ -90,12 +90,10 @@ class DocumentReader:
         """Requested fields that have had no text in any record so far. Tracked only if there are several fields."""
 
     def chunks(self) -> Iterator[Chunk]:
-        """Yield the documents as ``(text, ends a document)`` chunks, or raise KitError if the file is unusable.
-
-        Records without text are skipped and counted.
+        """Yield ``(text, ends a document)`` chunks, skipping records without text, or raise if the file is unusable.
 
         A file is unusable if it is corrupt, unsupported or in the wrong encoding, or if its malformed records outnumber
-        its documents. The error may be raised after the last chunk.
+        its documents. The KitError may be raised after the last chunk. Skipped records are counted.
         """
         kind = self._detect_format()
         self._has_records = kind != "text"
@@ -121,7 +119,7 @@ class DocumentReader:
             raise UsageError(f"{self._path}: {self._first_problem}")
 
     def warnings(self) -> Iterator[str]:
-        """Yield all warnings about the file. Call this after `chunks` is exhausted."""
+        """Yield warnings about lost data and undeclared separators, as found by a finished pass of `chunks`."""
         yield from self.data_loss_warnings()
         is_plain_text = (
             not self._has_records and self._path.suffix.lower() != ".md"
@@ -157,10 +155,9 @@ class DocumentReader:
         return kind if kind not in ("text", "") else self._guess_format(is_named=kind == "text")
 
     def _guess_format(self, *, is_named: bool) -> str:
-        """Guess from the start of the file whether its format is "json", "csv" or "text".
+        """Guess "json", "csv" or "text" from the file's start; with ``is_named``, JSON must mention a requested field.
 
-        Files of records are sometimes named `.txt`. If the extension indicates plain text (``is_named``), the file
-        counts as JSON only if it also mentions a requested field.
+        ``is_named`` means that the extension indicates plain text. Files of records are sometimes named `.txt`.
         """
         prefix = self._reader.peek()
         fields = (self._options.field, *self._options.extra_fields)
@@ -179,9 +176,10 @@ class DocumentReader:
             yield itertools.chain([first], blocks)
 
     def _skip_empty_records(self, unit: str, numbered_texts: Iterable[Record]) -> Iterator[Iterable[str]]:
-        """Yield each record's normalized text in blocks, skipping and counting malformed, blank and null records.
+        """Yield normalized texts, skipping blank, "null" and bad records, or raise if the first 1,000 are bad.
 
-        Raises UsageError if `MAX_LEADING_BAD_RECORDS` malformed records precede the first document.
+        Skipped records are counted, and `NULL_TEXT_PATTERN` lists the placeholders for null. The UsageError is raised
+        if `MAX_LEADING_BAD_RECORDS` malformed records precede the first document.
         """
         for number, text in numbered_texts:
             if isinstance(text, str):
@@ -197,7 +195,7 @@ class DocumentReader:
                 yield split_blocks(text)
 
     def _records(self, kind: str) -> Iterator[Record]:
-        """Yield ``(record number, joined text of the requested fields or MissingText)``, tracking unused fields.
+        """Yield ``(number, text or MissingText)`` per record, joining the nonempty fields and marking them as seen.
 
         If no field has text, the first field's value is yielded: a `MissingText`, a blank string or a null placeholder.
 

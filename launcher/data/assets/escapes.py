@@ -17,9 +17,9 @@ PARTIAL_ESCAPE_PATTERN = re.compile(
 
 
 def unescape_stream(parts: Iterable[str]) -> Iterator[str]:
-    """Yield text blocks with their backslash escapes decoded, including escapes that span blocks.
+    """Yield text blocks with known backslash escapes decoded, even across blocks, turning an escaped CR into LF.
 
-    An escaped carriage return becomes a newline, and unknown escapes are left unchanged.
+    Unknown escapes are left unchanged.
     """
     rest = ""
     for part in parts:
@@ -32,5 +32,6 @@ def unescape_stream(parts: Iterable[str]) -> Iterator[str]:
 
 
 def _decode_escape(match: re.Match[str]) -> str:
+    """Return the text for an `ESCAPE_PATTERN` match, with a newline for the short escapes of CR and CRLF."""
     escaped = match[1]
     return ESCAPED_CHARS.get(escaped, escaped) if escaped else str(json.loads(f'"{match[0]}"'))

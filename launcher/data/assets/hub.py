@@ -51,7 +51,10 @@ HTTP_STATUS_HINTS = {
 
 
 def parse_model_name(argument: str) -> str:
-    """Return the repository ID for a model name or URL. Raises UsageError for a dataset or a branch other than main."""
+    """Return the repository ID in a Hub URL, rejecting datasets and non-main branches, or any other name unchecked.
+
+    A rejected URL raises UsageError. Other arguments only lose surrounding whitespace and trailing slashes.
+    """
     address = HUB_URL_PATTERN.match(argument.strip())
     if address is None:
         return argument.strip().rstrip("/")
@@ -67,10 +70,11 @@ def parse_model_name(argument: str) -> str:
 
 
 def download_model(model: str, assets: Path, *, weights: bool) -> Path:
-    """Download a model's tokenizer and optionally its weights, and return their folder or raise KitError.
+    """Download a model's tokenizer and optional weights and return their folder, or an existing one if offline.
 
-    The folder is in ``assets`` and records the model that it came from. If the Hub is unreachable, a complete folder of
-    unknown origin is returned with a warning.
+    The folder is in ``assets`` and records the model that it came from. If the default folder holds another model, a
+    folder qualified by the owner is used. If the Hub is unreachable, a complete folder of unknown origin is returned
+    with a warning. Raises KitError if the model is unusable or the download fails.
     """
     folder = model_folder_path(assets, model)
     with translate_hub_errors(model):
@@ -101,9 +105,10 @@ def download_model(model: str, assets: Path, *, weights: bool) -> Path:
 
 
 def download_files(model: str, files: Iterable[str], folder: Path, *, weights: bool) -> None:
-    """Download the tokenizer files and, with ``weights``, the weights after checking that the model is supported.
+    """Download the tokenizer and, if supported, any requested weights, using ``files`` only to skip duplicate weights.
 
-    Duplicate weights in subfolders and in Mistral's own format are skipped. An unsupported model raises UsageError.
+    ``files`` lists the repository's files. Weights in subfolders and duplicates in Mistral's own format are skipped.
+    With ``weights``, an unsupported model raises UsageError.
     """
     from huggingface_hub import snapshot_download
 
@@ -126,7 +131,7 @@ def is_complete(folder: Path, *, weights: bool) -> bool:
 
 
 def is_downloaded_from(model: str, folder: Path, name: str) -> bool:
-    """Query the Hub and return True if the file's ETag in ``model`` matches the one recorded at its download."""
+    """Return True if the file has a local download record and a Hub query finds the same ETag in ``model``."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_url
 
     record = folder / ".cache" / "huggingface" / "download" / f"{name}.metadata"  # Lines: commit, ETag, time.
@@ -157,9 +162,9 @@ def check_model_type(model: str, config: Path) -> None:
 
 
 def list_repo_files(model: str) -> set[str] | None:
-    """Query the Hub for a repository's file names, returning None if the query fails or finds no files.
+    """Return a Hub repository's file names, or None if empty or the query fails, but raise for a bad or unknown name.
 
-    An invalid name or a missing repository raises huggingface_hub's error instead.
+    An invalid name or a missing repository raises huggingface_hub's error. Only the main branch is listed.
     """
     from huggingface_hub import HfApi
     from huggingface_hub.errors import HFValidationError, RepositoryNotFoundError
@@ -173,7 +178,7 @@ def list_repo_files(model: str) -> set[str] | None:
 
 
 def missing_files_problem(model: str, files: Collection[str], folder: Path, *, weights: bool) -> str:
-    """Return why a repository with these files is unusable, or "" if it has all required files."""
+    """Return an error text if tokenizer.json or requested safetensors are missing or all weights are GGUF, or ""."""
     has_weights = any(name.endswith(".safetensors") and "/" not in name for name in files)
     if any(name.endswith(".gguf") for name in files) and not has_weights:
         return f"{model} has only GGUF weights, which are not supported; use the model that they were converted from"

@@ -32,10 +32,9 @@ def dataset_lock(folder: Path) -> Iterator[None]:
 
 
 def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
-    """Copy the tokenizer to ``folder/tokenizer``, or raise UsageError if the dataset was built with a different one.
+    """Copy the tokenizer to ``folder/tokenizer``, or if tokens and a copy exist, only raise UsageError if it differs.
 
-    The copy allows runs with a different tokenizer to be rejected. If the folder already contains tokens and an
-    equivalent tokenizer, nothing is copied.
+    The copy allows runs with a different tokenizer to be rejected.
     """
     copy = folder / "tokenizer"
     if has_tokens(folder) and (copy / "tokenizer.json").exists():
@@ -59,7 +58,9 @@ def has_tokens(folder: Path) -> bool:
 def publish_token_files(
     folder: Path, names: Collection[str], new: Collection[str], echo: Echo, *, remove_others: bool
 ) -> None:
-    """Move staged token files into the dataset folder, replacing old versions and optionally deleting all others.
+    """Move staged token files into ``folder``, replacing old versions, or raise KitError if all inputs were empty.
+
+    An input that has become empty loses its old token file.
 
     The sample order depends on the set of files, so a run must never start with only some of them. Moving thousands of
     files takes minutes, and `INCOMPLETE_MARKER` blocks submissions until the move is finished.

@@ -50,9 +50,9 @@ Record = tuple[int, str | MissingText]
 
 
 def record_text(record: Any, field: str) -> str | MissingText:
-    """Return the text in a record's ``field``, or a `MissingText` that explains why there is none.
+    """Return the text in a record's ``field``, a plain string or list record itself as text, or else a `MissingText`.
 
-    A string that encodes a record with that field is decoded first. Any other string or list is itself the text.
+    A string that encodes a record with that field is decoded first. The `MissingText` explains why there is no text.
     """
     if isinstance(record, dict):
         text = record.get(field)
@@ -74,7 +74,7 @@ def record_text(record: Any, field: str) -> str | MissingText:
 
 
 def decode_nested_json(text: str) -> Any:
-    """Decode an array or object that was JSON-encoded one or more times, or return None for any other string."""
+    """Decode an array or object that was JSON-encoded one or more times, or return None for other text or scalars."""
     value: Any = text
     with contextlib.suppress(ValueError, RecursionError):
         while isinstance(value, str) and value[:MAX_EXCERPT_CHARS].lstrip().startswith(("{", "[", '"')):
@@ -83,9 +83,10 @@ def decode_nested_json(text: str) -> Any:
 
 
 def parse_python_literal(text: str) -> Any:
-    """Parse the repr of a list or dict, as pandas writes it to CSV files, or return None for any other string.
+    """Leniently parse the repr of a list or dict, with None for non-literal parts, or return None for other text.
 
-    Tuples inside it become lists, and expressions that are not literals become None.
+    pandas writes such reprs to CSV files. Tuples inside the value become lists, and the commas that NumPy omits are
+    added.
     """
     if text.lstrip().startswith(("{", "[")):
         with contextlib.suppress(ValueError, SyntaxError, RecursionError, MemoryError):
@@ -119,7 +120,9 @@ def cell_text(cell: str, field: str) -> str | MissingText:
 
 
 def lookup_field(record: Any, field: str) -> Any:
-    """Return the value at a possibly dotted field path, or raise LookupError or TypeError if it is missing.
+    """Resolve a dotted, case-insensitive path, mapping over lists and passing text and None through, or else raise.
+
+    A missing field raises LookupError or TypeError.
 
     A name such as ``data.text`` selects a nested field, and names that differ only in case or surrounding spaces also
     match. For a list, the result is a tuple of the values in the entries that have the field. A serialized record is
@@ -164,7 +167,7 @@ def match_field_name(field: str, names: Iterable[str]) -> str | None:
 
 
 def field_paths(record: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the dotted path of each leaf field in a record. Only the first entry of a list is inspected."""
+    """Yield the dotted path of each leaf field in a record, inspecting only the first entry of each list."""
     for name, content in record.items():
         inner = content[0] if isinstance(content, list) and content else content
         if isinstance(inner, dict) and inner:
@@ -179,7 +182,7 @@ def format_field_names(names: Iterable[str], field: str) -> str:
 
 
 def field_text(content: Any, field: str) -> str | MissingText:
-    """Convert a field's value to text, or return a `MissingText` that describes the value."""
+    """Convert a string, bytes or list of parts to text, or return a `MissingText`, marked null for None, NaN or []."""
     text = join_parts(content)
     if text is not None:
         return text
@@ -191,7 +194,7 @@ def field_text(content: Any, field: str) -> str | MissingText:
 
 
 def join_parts(content: Any) -> str | None:
-    """Convert a string, bytes or a list of parts to text, or return None if the value is not text.
+    """Return a string, bytes or list of parts as text, dropping media and guessing the separator, or None if not text.
 
     Sentences and paragraphs are joined with newlines, and words with spaces. Parts that already include their spacing
     are concatenated.
@@ -219,10 +222,10 @@ def join_parts(content: Any) -> str | None:
 
 
 def message_part_text(part: Any) -> Any:
-    """Return the content of a typed chat message part, None for a media or tool call part, or any other value as is.
+    """Unwrap a typed chat message part, returning None for media, tool calls and lists without text, and others as is.
 
-    A typed part looks like ``{"type": "text", "text": …}``. A media part with a ``text`` key returns that text, and a
-    list without any text returns None.
+    A typed part looks like ``{"type": "text", "text": …}``. A media or tool call part with a ``text`` key returns that
+    text.
     """
     if isinstance(part, list) and all(message_part_text(item) is None for item in part):
         return None
@@ -253,10 +256,11 @@ def shorten(content: Any) -> str:
 
 
 def read_json_records(reader: TextFileReader, path: Path, field: str) -> Iterator[Record]:
-    """Detect a JSON file's layout and yield ``(line number, text or MissingText)`` for each record.
+    """Guess a JSON file's layout and yield ``(line, text or MissingText)`` per record, unwrapping lists of records.
 
     The file may contain JSON Lines, an array, one object, several multi-line values or Python reprs. A syntax error
-    raises KitError unless the file is parsed line by line.
+    raises KitError unless the file is parsed line by line. A list inside a single top-level object is unwrapped only in
+    a ``.json`` file.
     """
     prefix = reader.peek().lstrip()
     is_python_repr = re.match(r"[\[({\s]*{\s*'", prefix) is not None  # Written with ``str(record)``.
@@ -280,10 +284,10 @@ def read_json_records(reader: TextFileReader, path: Path, field: str) -> Iterato
 
 
 def parse_json_lines(reader: TextFileReader) -> Iterator[tuple[int, Any]]:
-    """Yield ``(line number, value)`` for each JSON value, with a `MissingText` for an unparsable rest of a line.
+    """Yield ``(line number, value)`` for each JSON value or Python literal, or a `MissingText` for an unparsable rest.
 
-    A line may contain several values if files were concatenated or two programs wrote to the same file. Text that is
-    not valid JSON is also tried as a Python literal.
+    A line may contain several values if files were concatenated or two programs wrote to the same file. A
+    `MissingText` stands for the rest of its line.
     """
     for line in reader.lines():
         text = line.strip(" \t\r\n,\ufeff\x1e")  # Concatenated files contain byte-order marks.
@@ -300,9 +304,10 @@ def parse_json_lines(reader: TextFileReader) -> Iterator[tuple[int, Any]]:
 
 
 def unwrap_records(root: Any, field: str) -> tuple[list[Any], str]:
-    """Return ``(records, field path within each record)`` for a top-level object that may wrap a list of records.
+    """Return ``(records, remaining path)`` if ``field`` leads to a list or pandas table, or else ``([root], field)``.
 
-    An example of such an object is ``{"data": [{"text": …}, …]}``. Any other object is returned as the only record.
+    An example is ``{"data": [{"text": …}, …]}`` with the field ``data.text``. A list of objects at the very end of the
+    path is not unwrapped.
     """
     content = root = unwrap_pandas_json(root, field)
     rest = field

@@ -60,7 +60,7 @@ def load_record(index: Path) -> SourceRecord | None:
 
 
 def load_records(*folders: Path) -> dict[str, SourceRecord]:
-    """Return the source records of the token files in the folders, by name, omitting files without a record."""
+    """Return the source records of the folders' token files by name, skipping missing ones; later folders win."""
     indexes = [index for folder in folders for index in sorted(folder.glob("*.idx"))]
     return {index.stem: source for index in indexes if (source := load_record(index)) is not None}
 
@@ -71,9 +71,10 @@ def save_record(index: Path, source: SourceRecord) -> None:
 
 
 def is_up_to_date(index: Path, current: SourceRecord, how: Mapping[str, Any], *, has_default_options: bool) -> bool:
-    """Return True if a token file exists and its source record, if any, shows no change in the input or options.
+    """Guess from size, mtime and options whether a token file is current, assuming so if it exists without a record.
 
-    A local input is compared by size and modification time, not by content. A remote input is assumed to be unchanged.
+    Content is never compared, and a remote input is assumed to be unchanged. For a record without a size, the path must
+    match and the index must be at least as new as the input.
 
     Args:
         index: Path of NAME.idx.
@@ -113,7 +114,7 @@ def update_location(index: Path, current: SourceRecord) -> None:
 def assign_names(
     files: Iterable[Path], records: Mapping[str, SourceRecord], *, remove_others: bool = False
 ) -> dict[str, Path]:
-    """Return the inputs keyed by a unique token file name, or raise UsageError if a name conflict cannot be resolved.
+    """Key the inputs by unique token file names, reusing recorded ones, or raise UsageError on a clash or likely move.
 
     An input that was imported before keeps its name. A new input is named after its stem. To resolve a collision, the
     folders that distinguish the inputs are prepended, or the extension is kept.

@@ -48,9 +48,9 @@ class TextFileReader:
         """Number of valid non-ASCII characters, which are evidence that the file is UTF-8."""
 
     def lines(self, newline: str | None = None) -> Iterator[str]:
-        """Yield each line with its ending, replacing invalid bytes and raising UsageError if the encoding seems wrong.
+        """Yield lines, dropping NUL padding and replacing bad bytes, or raise UsageError if the encoding seems wrong.
 
-        ``newline`` is passed to `io.TextIOWrapper`.
+        Lines keep their endings. ``newline`` is passed to `io.TextIOWrapper`.
         """
         with self._open(newline) as file:
             for line in file:
@@ -58,7 +58,7 @@ class TextFileReader:
                 yield self._replace_invalid(line)
 
     def blocks(self) -> Iterator[str]:
-        """Yield the text in blocks, replacing invalid bytes and raising UsageError if the encoding seems wrong.
+        """Yield blocks, dropping NUL padding and replacing bad bytes, or raise UsageError if the encoding seems wrong.
 
         Each block has up to `BLOCK_CHARS` characters.
         """
@@ -74,7 +74,7 @@ class TextFileReader:
             return NUL_PADDING.sub("", file.read(BLOCK_CHARS))
 
     def check_error_rate(self) -> None:
-        """Raise UsageError if the encoding was assumed to be UTF-8 and too many bytes were invalid.
+        """Raise UsageError if UTF-8 was assumed and errors exceed both the non-ASCII count and 0.01% of the text.
 
         Call this after reading the entire file, because the checks during reading start only after the first block.
         """
@@ -97,9 +97,10 @@ class TextFileReader:
             yield io.TextIOWrapper(file, bom_encoding or self._encoding or "utf-8", "marked", newline)
 
     def _replace_invalid(self, text: str) -> str:
-        """Return ``text`` without NUL padding and with invalid characters replaced, updating the error counts.
+        """Drop NUL padding, replace and count invalid characters, and raise UsageError if the encoding seems wrong.
 
-        ``text`` must start at the current line. Raises UsageError if the encoding seems wrong.
+        ``text`` must start at the current line. The encoding is judged only once `BLOCK_CHARS` characters have been
+        read.
         """
         self._num_chars += len(text)
         if "\0" in text:

@@ -41,10 +41,10 @@ HELD_OUT_SPLIT_PATTERN = re.compile(
 
 
 def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> list[Path]:
-    """Expand paths and glob patterns into input files and folders, raising KitError if one is missing or unusable.
+    """Expand paths and globs into inputs, skipping non-data files and listing a folder in place of its small files.
 
-    A folder in the result represents all small files in that folder. A notice is printed about skipped files and about
-    files that look like held-out data. Metadata that `datasets` wrote is omitted silently.
+    A notice is printed about skipped files and about files that look like held-out data. Metadata that `datasets` wrote
+    is omitted silently. A missing or unusable path raises KitError.
     """
     # The shell does not expand patterns that are quoted or written as ``--text=*.jsonl``.
     matches = [[] if os.path.lexists(path) else sorted(glob.glob(str(path))) for path in paths]
@@ -70,10 +70,9 @@ def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEF
 
 
 def _warn_about_held_out_files(paths: Sequence[Path], text_files: Sequence[Path], echo: Echo) -> None:
-    """Print a warning if some, but not all, of the files are named like validation or test data.
+    """Warn if some but not all files are named like held-out data; with folders, one must also be named like "train".
 
-    If any of ``paths`` is a folder, a file must also be named like training data. A file in a folder may merely be
-    about tests, so its name alone is not enough evidence.
+    A file in a folder may merely be about tests, so its name alone is not enough evidence.
     """
     common_parent = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in paths])
     relative_paths = [os.path.abspath(file).removeprefix(common_parent).lstrip("/") for file in text_files]
@@ -115,11 +114,10 @@ def _group_small_files(folder: Path, text_files: Sequence[Path]) -> list[Path]:
 
 
 def classify_files(folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> tuple[list[Path], list[Path]]:
-    """Return ``(files to import, files to skip)`` under a folder, judging by their names, sizes and leading bytes.
+    """Guess ``(files to import, files to skip)`` under a folder, with hidden and `datasets` metadata files in neither.
 
     Files with a known extension are imported unless their name matches `NON_DATA_FILE_PATTERN`. If the folder is mostly
-    source code, other text files are imported too, and record files without text are skipped. Hidden files and
-    `datasets` metadata appear in neither list.
+    source code, other text files are imported too, and record files without text are skipped.
     """
     files = [file for file in _walk(folder) if not is_hf_auxiliary_file(file)]
     known_format = [
@@ -140,11 +138,10 @@ def classify_files(folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) ->
 def _texts_in_code_folder(
     known_format: Sequence[Path], other: Sequence[Path], reading: ReadOptions
 ) -> set[Path] | None:
-    """Return the files in ``known_format`` to import along with the source code, or None if this is not a code folder.
+    """Return the ``known_format`` files with text if the ``other`` files outweigh them, as in a code folder, or None.
 
-    A folder is a code folder if the ``other`` text files outweigh the data files; otherwise they are probably just
-    loader scripts. Records without text do not count as data, and neither does Markdown documentation if it has fewer
-    files than the code.
+    If the ``other`` text files are smaller in total, they are probably just loader scripts. Records without text do not
+    count as data, and neither does Markdown documentation if it has fewer files than the code.
     """
     code_surplus = sum(file_sizes(other))
     markdown = [file for file in known_format if file.suffix.lower() == ".md"]
@@ -187,9 +184,9 @@ def is_hf_auxiliary_file(file: Path) -> bool:
 
 
 def hf_dataset_files(folder: Path) -> list[Path]:
-    """Return the data files of a Hugging Face `save_to_disk` folder, or [] for any other folder.
+    """Return the data files of a `save_to_disk` folder or [] for other folders, or raise UsageError if it has splits.
 
-    Raises UsageError if the dataset has splits, and KitError if its JSON metadata is unreadable.
+    Raises KitError if the Hugging Face dataset's JSON metadata is unreadable.
     """
     tables = (read_json(folder / HF_STATE_FILE) or {}).get("_data_files")
     splits = (read_json(folder / "dataset_dict.json") or {}).get("splits")
@@ -228,7 +225,7 @@ def reject_broken_symlink(path: Path) -> None:
 
 
 def _is_utf8_text(file: Path) -> bool:
-    """Return True if a file starts with UTF-8 text and is not in an unsupported format."""
+    """Return True if a file is readable, in no unsupported format, and starts with nonempty UTF-8 text without NULs."""
     try:
         with open_decompressed(file) as opened:
             start = opened.peek(SNIFF_BYTES)[:SNIFF_BYTES]
@@ -273,7 +270,7 @@ class SmallFilesReader:
             )
 
     def warnings(self) -> Iterator[str]:
-        """Yield warnings about skipped files and lost data. Call this after `chunks` is exhausted."""
+        """Yield a summary of skipped files and the first five data loss warnings, once `chunks` is exhausted."""
         if self._num_skipped:
             yield (
                 f"{self._folder}: skipped {self._num_skipped:,} of {self._num_files:,} files. First problem: "
@@ -287,5 +284,8 @@ class SmallFilesReader:
 def document_reader(
     path: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS, special_tokens: Collection[str] = ()
 ) -> DocumentReader | SmallFilesReader:
-    """Return a reader for one file, or for all small files in a folder. See `DocumentReader` for the arguments."""
+    """Return a reader for one file, or for all small files in a folder, in which case ``special_tokens`` is ignored.
+
+    See `DocumentReader` for the arguments.
+    """
     return SmallFilesReader(path, reading) if path.is_dir() else DocumentReader(path, reading, special_tokens)

@@ -30,7 +30,7 @@ class DocumentEncoder:
     """Tokenizes training documents and adds the BOS and EOS tokens around each one."""
 
     def __init__(self, folder: Path, *, parse_special_tokens: bool = False, end_token: str | None = None) -> None:
-        """Load a tokenizer from disk and determine its document boundary tokens, or raise UsageError if either fails.
+        """Load a tokenizer without truncation, padding or dropout, and determine its BOS and EOS, or raise UsageError.
 
         Args:
             folder: The folder that contains ``tokenizer.json``.
@@ -73,7 +73,7 @@ class DocumentEncoder:
         """The highest token ID plus one."""
 
     def encode(self, chunks: Iterable[Chunk]) -> Iterator[tuple[list[int], bool]]:
-        """Yield ``(tokens, ends a document)`` for each chunk or part of one, adding BOS and EOS around documents.
+        """Yield ``(tokens, ends a document)`` per chunk or part, adding BOS and EOS unless parsed from the text itself.
 
         With ``parse_special_tokens``, a boundary token that the text already contains is not added again.
 
@@ -95,7 +95,10 @@ class DocumentEncoder:
                 yield tokens, ends
 
     def _with_boundaries(self, chunks: Iterable[Chunk]) -> Iterator[tuple[str, bool, bool]]:
-        """Yield (text, starts a document, ends a document) for each chunk, splitting special tokens if needed."""
+        """Yield ``(text, is_first, is_last)``, splitting special tokens and dropping spaces the tokenizer re-adds.
+
+        The flags mark the start and end of a document. Special tokens are split only if needed to encode them as text.
+        """
         starts = True
         for chunk, ends in chunks:
             parts = [chunk] if self._special_split_pattern is None else self._special_split_pattern.split(chunk)
@@ -128,10 +131,10 @@ class DocumentEncoder:
     # -- Document boundaries -------------------------------------------------------------------
 
     def _resolve_boundary_ids(self, folder: Path, end: str | None) -> tuple[list[int], list[int]]:
-        """Register the BOS and EOS tokens as special, and return the IDs to add (before, after) each document.
+        """Register and return the IDs to add (before, after) a document, guessing a missing EOS or raising UsageError.
 
-        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. Raises
-        UsageError if the end token is unknown.
+        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. The declared BOS
+        and EOS tokens are registered as special. A token that is both is added only after the document.
         """
         text = self._encode_short("a")
         with_special = self._encode_short("a", added=True)
@@ -153,7 +156,7 @@ class DocumentEncoder:
         return starts, ends
 
     def _register_special(self, name: str | None) -> list[int]:
-        """Register a token as special and return its ID in a list, or return [] if ``name`` is None."""
+        """Register a token as special, adding it if it is new, and return ``[its ID]``, or [] if ``name`` is None."""
         if name is None:
             return []
         self._tokenizer.add_special_tokens([name])

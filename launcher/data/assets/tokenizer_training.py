@@ -49,9 +49,9 @@ def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
 
 
 def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: ReadOptions, echo: Echo) -> Path:
-    """Train a tokenizer in ``folder/tokenizer``, or reuse the one trained there, and return that directory.
+    """Train or reuse a tokenizer in ``folder/tokenizer``, or raise UsageError if the dataset was built with another.
 
-    Raises UsageError if the dataset was built with another tokenizer.
+    Returns that directory.
 
     A tokenizer is reused if it was trained here for the same ``size``. Otherwise, the dataset in ``folder`` must not
     contain token files yet, and training blocks until a worker process finishes.
@@ -78,9 +78,10 @@ def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: Re
 
 
 def train_on_files(files: Sequence[Path], size: int, reading: ReadOptions, tokenizer_dir: Path) -> int:
-    """Train and save a tokenizer on an equally long prefix of each file, and return its vocabulary size.
+    """Train and save a tokenizer on file prefixes, shortened until they fit the memory limits, and return its size.
 
-    The prefixes are shortened until their distinct words fit within `MAX_UNIQUE_WORD_BYTES`.
+    Each file gets an equal share of `MAX_TRAINING_CHARS`, which is reduced until the distinct words fit within
+    `MAX_UNIQUE_WORD_BYTES`.
     """
     share = MAX_TRAINING_CHARS // len(files)
     while chars_at_limit := chars_until_word_limit(read_prefixes(files, reading, share)):

@@ -95,7 +95,11 @@ HTML_START_PATTERN = re.compile(r"\s*(?:<!--.*?-->\s*)*<(?:!doctype html|html|he
 
 
 def reject_unsupported(path: Path, start: bytes) -> None:
-    """Raise UsageError if ``start``, a file's first decompressed bytes, looks like an unsupported format."""
+    """Raise UsageError if a file's first bytes look like an archive, error page, binary data or HTML not named .html.
+
+    ``start`` is already decompressed. Parquet and Arrow files do not count as binary data. `UNSUPPORTED_FORMATS` lists
+    further formats.
+    """
     prefix = start.removeprefix(b"\xef\xbb\xbf").decode("latin-1")
     for pattern, description, advice in UNSUPPORTED_FORMATS:
         if pattern.match(prefix):
