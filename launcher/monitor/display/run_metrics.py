@@ -22,9 +22,10 @@ from launcher.monitor.state.run_state import RunState
 
 
 def failure_metrics(state: RunState, now: float | None = None) -> dict[str, float | None]:
-    """Return the failure costs (detection and recovery times, lost steps, efficiency) by name, with None if unknown.
+    """Return the failure costs by name (None if unknown), with median times over unplanned group losses only.
 
-    They are measured up to the latest event, or up to ``now`` if it is given and the run is unfinished.
+    The costs are the detection and recovery times, lost steps, participation and efficiency. Participation is measured
+    up to the latest event, or up to ``now`` if it is given and the run is unfinished.
     """
     lost = [incident for incident in state.incidents if incident.replica is not None and not incident.is_planned]
     # Clamp at zero, because the two timestamps can come from machines whose clocks differ.
@@ -76,7 +77,11 @@ def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | Non
 
 
 def training_metrics(state: RunState) -> dict[str, Any]:
-    """Return the run's losses, token counts, speed, MFU and remaining time by name, with None for unknown values."""
+    """Return the run's losses, tokens, speed, MFU and time left by name, with None for unknown values.
+
+    MFU and step times are means over the current quorum's members. A finished or cancelled run has None as its time
+    left.
+    """
     progress = state.progress
     members = [group for replica, group in state.groups.items() if replica in state.members]
     mfu_values = [group.latest_attempt.mfu for group in members if group.latest_attempt.mfu is not None]
@@ -109,7 +114,10 @@ def training_metrics(state: RunState) -> dict[str, Any]:
 
 
 def run_to_json(state: RunState, findings: Sequence[Finding]) -> dict[str, Any]:
-    """Return the JSON object that ``monitor --once --json`` prints. Its keys are a public interface."""
+    """Return the JSON object that ``monitor --once --json`` prints, with NaN and infinity replaced by None.
+
+    Its keys are a public interface.
+    """
     fingerprint, fingerprint_step = state.weights.latest_fingerprint() or (None, None)
     data = {
         "quorum_id": state.quorum_id,
@@ -144,9 +152,9 @@ def _group_to_json(group: GroupStatus) -> dict[str, Any]:
 
 
 def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
-    """Return a failure's cause, timeline and cost as a JSON object that lists undetermined fields in ``unknown``.
+    """Return an incident as JSON data, with undetermined fields listed and, except for ``first_sign``, set to None.
 
-    Such fields are set to None, except for ``first_sign``.
+    The data gives the cause, timeline and cost. The list of undetermined fields is under ``unknown``.
     """
     unknown = state.unknown_fields(incident)
     data = {

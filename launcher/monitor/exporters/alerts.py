@@ -39,7 +39,9 @@ def open_exporters(
     is_guardian: bool = False,
     cause_timeout: float = CAUSE_TIMEOUT_SECONDS,
 ) -> Iterator[PublishCallback]:
-    """Open Prometheus, W&B and ``--on-alert`` as configured, and yield a callback that sends metrics and new alerts.
+    """Open the configured exporters (W&B only for this user's non-sweep run), and yield a callback that feeds them.
+
+    The callback sends metrics and new alerts to Prometheus, W&B and the ``--on-alert`` command.
 
     Args:
         prometheus: ``[ADDRESS:]PORT`` on which to serve metrics, or empty to disable Prometheus.
@@ -101,9 +103,10 @@ def export_in_background(run: RunDir) -> Iterator[None]:
 def collect_alerts(
     state: RunState, findings: Sequence[Finding], cause_timeout: float = CAUSE_TIMEOUT_SECONDS
 ) -> list[Finding]:
-    """Return a warning for each recent, unrecovered failure of a group or the lighthouse, followed by ``findings``.
+    """Return warnings for recent unrecovered failures, delaying those without a known cause, then ``findings``.
 
-    A failure whose cause is unknown is omitted for its first ``cause_timeout`` seconds.
+    Failures of replica groups and of the lighthouse count, but planned exits do not. A failure is omitted once it is
+    `ALERT_COOLDOWN_SECONDS` old, and for its first ``cause_timeout`` seconds if its cause is unknown.
     """
     losses = [
         warning(
@@ -116,7 +119,7 @@ def collect_alerts(
 
 
 def _should_alert(incident: Incident, cause_timeout_seconds: float) -> bool:
-    """Return True for a recent, unplanned, unresolved loss whose cause is known or has been awaited long enough."""
+    """Return True for an unplanned, open loss under 10 minutes old that has evidence or has outlasted the timeout."""
     age = time.time() - incident.opened_at
     if incident.recovered_at is not None or incident.is_planned or age >= ALERT_COOLDOWN_SECONDS:
         return False

@@ -50,9 +50,10 @@ class AfterCheckpointHook:
         self._running: dict[int, subprocess.Popen[bytes]] = {}
 
     def run_once(self, saved: Iterable[int]) -> Iterator[str]:
-        """Start the command in the background for each new step in ``saved``, and yield a message for each failure.
+        """When iterated, start the command in the background for each new step, and yield a message per failure.
 
-        Failures include those of commands that earlier calls started. Nothing happens until the result is iterated.
+        Failures include those of commands that earlier calls started. Each step is tried at most once, and is skipped
+        if its checkpoint is gone or an earlier guardian's command for it is running or has ended.
         """
         for step in sorted(set(saved) - self._seen_steps):
             self._seen_steps.add(step)
@@ -69,7 +70,7 @@ class AfterCheckpointHook:
                 yield f"{what}: see {self._log_path(step)}"
 
     def _start(self, step: int, checkpoint: Path) -> None:
-        """Start the command with a log file, unless it is unset, running or done, or the checkpoint is gone."""
+        """Start the command with a log file, unless it is unset, is running or has ended, or the checkpoint is gone."""
         command = self._run.manifest().after_checkpoint
         if not command or not checkpoint.exists():  # The checkpoint may have been deleted in the meantime.
             return
@@ -106,9 +107,9 @@ class AlertHook:
         """
 
     def start(self, alerts: Iterable[Finding]) -> None:
-        """Reap earlier senders and, if a command is set, send ``alerts`` from a new process, critical ones first.
+        """Send ``alerts`` from a new process, critical ones first, or drop them if no command is set or can start.
 
-        If the process cannot be started, the alerts are dropped and a delivery error is recorded.
+        Each call first reaps earlier senders. A failure to start the process is recorded as a delivery error.
         """
         self._reap_senders()
         batch = sorted(alerts, key=lambda alert: alert.severity != "critical")
@@ -197,7 +198,9 @@ def _spawn_command(
     lock: Lock | None = None,
     seconds: int = 0,
 ) -> subprocess.Popen[bytes]:
-    """Start a user's shell command at low priority in a new session, writing to ``log``, and return without waiting.
+    """Start a shell command at low priority in a new session, queued behind others if ``mark`` is set, and return.
+
+    The command's output goes to ``log``. This function does not wait for the command.
 
     Args:
         variables: Environment variables that describe the checkpoint or alert.
@@ -217,10 +220,10 @@ def _spawn_command(
 
 
 def main() -> None:
-    """Run the shell command in argv at low priority, with any lock and timeout, delete its marker file, and exit.
+    """Run the shell command in argv at low priority and exit with its code, or kill the process group on timeout.
 
-    This is the wrapper that `_spawn_command` starts, and it exits with the command's exit code. A command with a marker
-    file first waits for the lock of that file's directory. A timeout kills the whole process group.
+    This is the wrapper that `_spawn_command` starts. A command with a marker file first waits for the lock of that
+    file's directory, and the marker is deleted when the command exits.
     """
     mark, seconds, command = sys.argv[1:]
     os.nice(10)

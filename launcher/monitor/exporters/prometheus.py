@@ -18,9 +18,10 @@ class PrometheusExporter(Collector):
     """Serves the metrics at ``http://ADDRESS:PORT/metrics`` from a prometheus_client thread."""
 
     def __init__(self, endpoint: str) -> None:
-        """Start an HTTP server thread on ``endpoint``, or raise UsageError if it is invalid or unavailable.
+        """Start an HTTP server thread on ``endpoint`` (localhost if it is only a port), or raise UsageError.
 
-        ``endpoint`` is ``PORT`` (localhost only) or ``ADDRESS:PORT``. An IPv6 address may be in brackets.
+        ``endpoint`` is ``PORT`` or ``ADDRESS:PORT``. An IPv6 address may be in brackets. The error means that the
+        endpoint is invalid or unavailable.
         """
         self._metrics: dict[str, float] = {}
         registry = CollectorRegistry()

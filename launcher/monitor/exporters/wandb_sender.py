@@ -40,9 +40,10 @@ class WandbSender:
         self._has_failed = False
 
     def publish(self, state: RunState, findings: Sequence[Finding], new: Sequence[Finding]) -> None:
-        """If this monitor gets the lock, start the W&B run and send due metrics and new critical or loss alerts.
+        """Send due metrics and new critical or group-loss alerts to W&B, or drop them if the W&B lock is taken.
 
-        Each call tries to take the run's W&B lock file. While another monitor holds it, the alerts are dropped.
+        Each call tries to take the run's W&B lock file until it succeeds, and then starts the W&B run. Metrics are due
+        every `LOG_INTERVAL_SECONDS`, after a quorum change, and once the run has finished or failed.
         """
         self._wandb = self._wandb or self._try_start_run()
         if self._wandb is None:
@@ -101,7 +102,7 @@ class WandbSender:
 
 
 def alert_title(alert: Finding) -> str:
-    """Return a short title that identifies an alert.
+    """Return a short title made of the alert's kind, replica group and the end of its subject, not its message.
 
     W&B sends a given title only once per `ALERT_COOLDOWN_SECONDS`, and truncates long titles.
     """

@@ -42,7 +42,10 @@ class LogFile:
         self._lines = LineReader(path, is_static=clock_offset is not None)
 
     def events(self, read_errors: dict[str, str]) -> Iterator[Event]:
-        """Read on and yield new events, thinning out old routine ones, and store any read error in ``read_errors``."""
+        """Yield new clock-corrected events, thinning out old routine ones, and store any error in ``read_errors``.
+
+        Only JSON event logs are thinned out. An event without a time inherits the time of the previous event.
+        """
         try:
             for data, is_past in self._lines.read_blocks():
                 events = self.reader.read(data) if self.reader else read_events(data, is_past=is_past)
@@ -72,7 +75,7 @@ class EventSource:
         self._logs = [*logs]
 
     def read_new_events(self, *, final: bool) -> Iterator[Event]:
-        """Yield the new events from all files in approximate time order, and refresh ``read_errors``.
+        """Yield all files' new events in rough time order, storing errors in ``read_errors`` instead of raising them.
 
         Args:
             final: Also yield the lighthouse events that would otherwise wait for the next quorum, such as the latest
@@ -111,7 +114,10 @@ class RunDirSource(EventSource):
         self._has_listed = False
 
     def _discover_files(self) -> None:
-        """List the run directory to add new logs, drop deleted ones and set ``has_finished``, recording any error."""
+        """Add new logs (rotated ones only in the first listing), drop deleted ones, and set ``has_finished``.
+
+        If the run directory cannot be listed, the error is stored in ``read_errors`` and nothing else changes.
+        """
         try:
             names = set(os.listdir(self._folder))
         except OSError as error:

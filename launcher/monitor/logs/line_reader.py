@@ -71,10 +71,11 @@ class LineReader:
         """None until the first read."""
 
     def read_blocks(self) -> Iterator[tuple[bytes, bool]]:
-        """Read on, and yield ``(complete lines without prefixes, whether they are old history)`` block by block.
+        """Yield ``(new complete lines without prefixes, whether they are old)``, never rereading a converted file.
 
-        A block counts as old history if it is not near the end of the file, or if the file had to be converted (see
-        `_read_converted_lines`). Raises OSError if the file cannot be read.
+        A compressed, UTF-16 or reversed file is converted once and counts as old history, as does a block that is not
+        near the end of the file. Reading restarts from the top if a plain file was replaced or truncated. Raises
+        OSError if the file cannot be read.
         """
         if self._strip_prefixes is None:
             self._strip_prefixes = PrefixStripper(self._path.stat().st_mtime)

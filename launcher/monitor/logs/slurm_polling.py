@@ -24,7 +24,7 @@ IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0
 
 
 def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> ClusterStatus:
-    """Query Slurm, contact the lighthouse and test the disk with a temporary file, returning errors in the result.
+    """Query Slurm, test-write to the disk and, if the run may be active, probe the lighthouse, returning any errors.
 
     Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node data uses
     `NODE_CACHE_SECONDS` instead. A failed query is reported in the result's ``problem`` field.
@@ -50,10 +50,9 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
 
 
 def _probe_lighthouse(run: RunDir) -> str:
-    """Contact the run's lighthouse and return why it does not respond, or an empty string if no problem is found.
+    """Return why the run's lighthouse does not respond, or "" if it does, is unused, or the run is unreadable.
 
-    The address is looked up each time, in case the lighthouse has moved. The result is also empty if the run has no
-    lighthouse or its files are unavailable.
+    The address is looked up each time, in case the lighthouse has moved.
     """
     with contextlib.suppress(KitError, OSError):
         manifest = run.manifest()
@@ -86,7 +85,10 @@ def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
 
 
 def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield a ``node`` event for each unrecovered group with a down or unresponsive node, unless that is known."""
+    """Yield a ``node`` event for each recent open incident with a down or unresponsive node, if that adds information.
+
+    It adds information if the incident has no host yet, or if the node was cut off and no evidence shows that.
+    """
     for incident in state.recent_incidents:
         nodes = [status.nodes[name] for name in incident.nodes if name in status.nodes]
         bad_node = next((node for node in nodes if not (node.is_up and node.is_responding)), None)

@@ -78,9 +78,10 @@ class StandaloneLogSource(EventSource):
                 yield from log.reader.shortage_changes()
 
     def _validate_files(self) -> None:
-        """List logs without events in ``logs_without_events``, or in ``read_errors`` if no file is torchft output.
+        """Record logs without events as read errors if no file is torchft output, or else list the unexpected ones.
 
-        This keeps unrelated files from looking like a healthy run.
+        The errors keep unrelated files from looking like a healthy run. The list, ``logs_without_events``, excludes
+        ``.err`` files and stays empty if a replica group's event file was given.
         """
         with_events = {log.path for log in self._logs if log.has_events}
         silent = {str(log.path) for log in self._logs if log.path not in with_events} - self.read_errors.keys()
@@ -91,7 +92,7 @@ class StandaloneLogSource(EventSource):
 
 
 def _read_first_block(path: Path) -> bytes:
-    """Return the first block of lines in a log, or empty bytes if the log cannot be read."""
+    """Return a log's first block of lines, decompressed, oldest first and without prefixes, or b"" if unreadable."""
     try:
         return next((lines for lines, _ in LineReader(path, is_static=True).read_blocks()), b"")
     except OSError:
@@ -105,9 +106,10 @@ def _read_first_block(path: Path) -> bytes:
 
 
 def estimate_clock_offsets(lighthouses: Sequence[Path], others: Sequence[Path]) -> dict[Path, float]:
-    """Read the logs and estimate the seconds by which each group log leads the lighthouse log, omitting small offsets.
+    """Estimate each group log's lead over the lighthouse log (or else a group log), keeping only offsets over 5 s.
 
-    Without a lighthouse log, the reference is the first replica group log that contains a commit.
+    The offsets are in seconds, and come from the steps and quorum IDs that the logs share. Logs with too few of those
+    are omitted too. Without a lighthouse log, the reference is the first replica group log that contains a commit.
     """
     commits = _first_number_times(others, _COMMIT)
     if lighthouses:
@@ -137,14 +139,14 @@ def _median_offsets(
 
 
 def _first_number_times(paths: Sequence[Path], pattern: re.Pattern[bytes]) -> dict[Path, dict[int, float]]:
-    """Read each log and map the first steps or quorum IDs that ``pattern`` captures to the times of their lines."""
+    """Read each log and map the numbers in the first 20 timestamped matches of ``pattern`` to their lines' times."""
     return {path: dict(islice(_scan_numbers(path, pattern), MAX_CLOCK_SAMPLES)) for path in paths}
 
 
 def _lighthouse_times(
     lighthouses: Sequence[Path], times_by_log: Mapping[Path, Mapping[int, float]], pattern: bytes, offset: int = 0
 ) -> dict[int, float]:
-    """Read the lighthouse logs, and map each step or quorum ID to when a quorum first showed it plus ``offset``."""
+    """Map each number in ``times_by_log`` to when a lighthouse quorum first showed ``number + offset``, if one did."""
     wanted = {number + offset for times in times_by_log.values() for number in times}
     first_times: dict[int, float] = {}
     for path in lighthouses if wanted else ():
@@ -157,9 +159,9 @@ def _lighthouse_times(
 
 
 def _scan_numbers(path: Path, pattern: re.Pattern[bytes], marker: bytes = b"") -> Iterator[tuple[int, float]]:
-    """Read a log and yield ``(number, time of its line)`` for each match of ``pattern``, ignoring read errors.
+    """Yield ``(number, time)`` for each match on a timestamped log line with ``marker``, ignoring read errors.
 
-    Only lines with a timestamp and with ``marker`` near their start count. `LogFile` reports the read errors.
+    The timestamp and ``marker`` must be near the start of the line. `LogFile` reports the read errors.
     """
     with contextlib.suppress(OSError):
         for lines, _ in LineReader(path, is_static=True).read_blocks():

@@ -97,7 +97,7 @@ def create_dashboard(run: str, entity: str, project: str, outputs: Outputs) -> s
 
 
 def build_workspace(run: str, entity: str, project: str, *, is_user_code: bool = False) -> Any:
-    """Return an unsaved W&B workspace with `CHARTS` for one run, or for all runs if ``run`` is empty."""
+    """Return an unsaved W&B workspace for one run (all if ``run`` is empty), omitting trainer charts for user code."""
     import wandb_workspaces.reports.v2 as reports
     import wandb_workspaces.workspaces as workspaces
 

@@ -34,7 +34,7 @@ MAX_THROUGHPUT_POINTS = 100
 
 
 def render_html(history: RunHistory) -> str:
-    """Return the run's report as a self-contained HTML page with plots, escaping text that may come from a log."""
+    """Return the report as a self-contained HTML page with plots and at most 50 incidents, escaping text from logs."""
     state = history.state
     group_incidents = [incident for incident in state.incidents if incident.replica is not None]
     outage_times = [(incident.first_symptom_at, incident.recovered_at or history.end) for incident in group_incidents]
@@ -114,7 +114,11 @@ def _incidents_to_show(state: RunState) -> Sequence[Incident]:
 
 
 def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float]]]:
-    """Return the throughput unit and a list of (time, mean throughput since the previous point)."""
+    """Return the unit (tokens or steps per second) and up to about 100 points of (time, mean throughput).
+
+    Each mean covers the time since the previous point. The unit is tokens only if the tokens per step are known and the
+    groups synchronize at every step.
+    """
     manifest = history.state.manifest
     if manifest.tokens_per_step and manifest.sync_every == 1:
         unit = "tokens per second"

@@ -87,7 +87,7 @@ def plot_timeline(
     outages: Sequence[tuple[float, float]],
     zone: datetime.tzinfo | None,
 ) -> Markup:
-    """Return an SVG plot with an activity bar for each replica group above the run's throughput over time.
+    """Return an SVG plot with an activity bar per group (at least one is required) above the throughput over time.
 
     Each item of ``speeds`` is the end time of a measurement interval and its value. ``outages`` are the time ranges in
     which a replica group was missing.

@@ -104,7 +104,10 @@ class _HistoryRecorder:
     changes: dict[int, list[tuple[float, str]]] = field(default_factory=dict)
 
     def record_event(self, state: RunState, event: Event) -> None:
-        """Record the activity changes, step progress and losses of an event that was already applied to ``state``."""
+        """Record the activity changes, new highest step and losses from an event already applied to ``state``.
+
+        A repeated step overwrites its earlier loss, and a training loss that is not a number is ignored.
+        """
         may_have_changed = state.groups if event.replica is None else [event.replica]
         for replica in may_have_changed:
             activity = _activity_label(state, replica)
@@ -125,7 +128,10 @@ class _HistoryRecorder:
 
 
 def _activity_label(state: RunState, replica: int) -> str:
-    """Return "waiting", "healing", "training", "validating" or "lost" for a group, or an empty string if it is done."""
+    """Return a group's activity label for the report, counting a stall as training and a planned exit as waiting.
+
+    The label is "waiting", "healing", "training", "validating" or "lost", or an empty string if the group is done.
+    """
     group = state.get_or_add_group(replica)
     incident = state.unresolved_incident(replica)
     if group.state is GroupState.LOST and incident is not None and incident.is_planned:

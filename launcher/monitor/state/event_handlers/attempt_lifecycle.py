@@ -14,9 +14,10 @@ from launcher.monitor.state.run_state import RunState
 
 
 def on_launch(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Record a group's new attempt and any unrecorded failure of the previous attempt, and return a notice.
+    """Start a new attempt, opening an incident if the previous one left failure evidence, and return a notice.
 
-    Also called for any other event that has a new attempt number, in case the launch event was lost.
+    No incident is opened if one is already open, or if the group is done or surplus. This function is also called for
+    any other event that has a new attempt number, in case the launch event was lost.
     """
     incident = state.unresolved_incident(group.replica)
     failed_before_quorum = group.attempt and group.latest_attempt.evidence and group.state is not GroupState.DONE
@@ -78,7 +79,10 @@ def on_training_end(state: RunState, group: GroupStatus, event: Event) -> None:
 
 
 def on_exit(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Record an attempt's exit and what happens next, mark the group as DONE or LOST, and return a notice."""
+    """Record an exit and return a notice, marking the group DONE (code 0, cancelled or surplus) or else LOST.
+
+    The attempt also records what happens next: a restart in place, a requeue, or a fatal error.
+    """
     next_action = event.get("next")
     group.latest_attempt.has_ended = True
     group.latest_attempt.restarts_in_place = next_action == Next.HERE.value
@@ -97,7 +101,10 @@ def on_exit(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def _record_expected_exit(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Mark a finished, cancelled or surplus group as DONE, advance the step if it finished, and return a notice."""
+    """Mark a group as DONE (finished or left), advance to the last step if it finished, and return a notice.
+
+    The notice is the attempt's fatal error if it has one.
+    """
     if event.get("finished"):  # The events of the last steps may have been lost to a full disk.
         group.step = max(group.step, state.last_step or 0)
         state.step = max(state.step, group.step)
@@ -112,9 +119,10 @@ def _record_expected_exit(state: RunState, group: GroupStatus, event: Event) -> 
 
 
 def _record_failure(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Mark the group as LOST, record the incident and any suspect node, update the quorum, and return a notice.
+    """Mark the group LOST, open an incident if it was active or leaving, flag any suspect node, and return a notice.
 
-    A new incident is opened only if the group was training or was leaving the run.
+    The group is active if it is in the quorum. A node that failed its health check is avoided from then on. The quorum
+    is emptied if none of its members is still alive.
     """
     if group.replica in state.active_replicas or group.latest_attempt.has_left:
         state.record_group_loss(group, event.t)
@@ -178,7 +186,7 @@ def on_fenced(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def on_requeued(state: RunState, group: GroupStatus, event: Event) -> str | None:
-    """Record that Slurm requeued an unfinished group, as a loss if it was training, and return a notice if new."""
+    """Mark a group REQUEUED unless done or relaunched, as a loss if it was training, and return a notice if new."""
     if group.state is GroupState.DONE or event.t < group.latest_attempt.launched_at:
         return None
 
@@ -199,9 +207,10 @@ def on_node_failure(state: RunState, group: GroupStatus, event: Event) -> None:
 
 
 def on_guardian_action(state: RunState, group: GroupStatus, event: Event) -> str | None:
-    """Record that the guardian restarted, requeued, replaced or probed a group, and return a notice unless known.
+    """Record a guardian action and the nodes it excludes or blames, and return a notice, or None for a repeated event.
 
-    The guardian applies its own event immediately and later reads the same event from the file.
+    The guardian restarts, requeues, replaces or probes groups. A probe blames the open incident on an unreachable node.
+    Events repeat because the guardian applies its own event immediately and later reads it from the file.
     """
     action = event.get("action")
     if event.t <= group.latest_attempt.action_times.get(action, 0.0):

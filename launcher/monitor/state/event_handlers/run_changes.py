@@ -8,7 +8,11 @@ from launcher.monitor.state.run_state import RunState
 
 
 def on_resize(state: RunState, event: Event) -> str:
-    """Record the new number of groups, mark returning groups PENDING and surplus ones as left, and return a notice."""
+    """Apply a new group count, readmitting groups and retiring surplus ones and their incidents; return a notice.
+
+    Returning groups become PENDING. Surplus groups are flagged as having left. Those outside the quorum also become
+    DONE, and their open incidents are closed.
+    """
     state.past_participation = state.participation_seconds(event.t)
     state.quorum_since = event.t if state.members else None
     size_before = state.size
@@ -54,7 +58,7 @@ def on_cancel(state: RunState, event: Event) -> str:
 
 
 def on_checkpoint_hook_failure(state: RunState, event: Event) -> str:
-    """Return the notice for a failure of the user's ``--after-checkpoint`` command."""
+    """Return the notice for a failure of the user's ``--after-checkpoint`` command, without changing the state."""
     return str(event.get("problem"))
 
 
@@ -74,5 +78,5 @@ def on_finished(state: RunState, event: Event) -> str:
 
 
 def on_upload_status(state: RunState, event: Event) -> None:
-    """Record the progress of a checkpoint upload to object storage."""
+    """Record the progress or failure of a checkpoint upload, ignoring completed uploads to other storage addresses."""
     state.uploads.record_upload_event(state.manifest, event)
