@@ -53,7 +53,7 @@ def _load_index(file: TokenFileInfo) -> DocumentIndex:
 
 
 def sample_evenly(indexes: Sequence[DocumentIndex], limit: int) -> Iterator[tuple[DocumentIndex, int]]:
-    """Yield up to ``limit`` documents, evenly spaced across all files, as (index, document number) pairs."""
+    """Yield up to ``limit`` (index, document number) pairs, evenly spaced across a non-empty list of files."""
     ends = np.cumsum([index.num_documents for index in indexes])
     total = int(ends[-1])
     for position in range(min(limit, total)):

@@ -25,11 +25,11 @@ class MixEntry:
 
 
 def parse_mix(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
-    """Parse ``training.dataset``, such as ``c4=0.7,mine=0.3``, into entries with normalized shares, sorted by name.
+    """Parse a dataset name, or a mix like ``c4=0.7,mine=0.3``, into sorted, normalized shares, or raise ValueError.
 
-    A single name such as ``c4`` is also accepted. ``dataset_path`` locates a single dataset that is not in
-    ``outputs/assets``. Raises ValueError if a weight is missing or not positive, a dataset is repeated, or
-    ``dataset_path`` is combined with a mix.
+    The entries are sorted by name. ``dataset_path`` locates a single dataset that is not in ``outputs/assets``. A name
+    with a slash is used as a path, but only if it has a weight. It is an error if a weight is missing or not positive,
+    a dataset is repeated, or ``dataset_path`` is combined with a mix.
     """
     if dataset_path and re.search("=.*,", dataset):
         raise ValueError(
@@ -55,10 +55,10 @@ def parse_mix(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
 
 
 def boundary_token_ids(dataset: str, dataset_path: str | None = None) -> tuple[int | None, int | None] | None:
-    """Return the BOS and EOS token IDs from the first dataset that records them, or None if no dataset does.
+    """Return the BOS and EOS IDs of the alphabetically first dataset whose import recorded them, or None.
 
     The recorded IDs are used because the tokenizer may declare none, as with GPT-2, or different ones. An ID is None if
-    no token was added on that side.
+    no token was added on that side. If several were added, the outermost one is returned.
     """
     for part in parse_mix(dataset, dataset_path):
         if tokens := boundary_tokens(part.path):
@@ -68,9 +68,10 @@ def boundary_token_ids(dataset: str, dataset_path: str | None = None) -> tuple[i
 
 
 def parse_validation_sets(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
-    """Parse and validate a list of validation sets, such as ``c4_validation,mine``. Each gets a separate loss.
+    """Parse comma-separated names into entries with share 1, or treat ``dataset`` as one name if it has a path.
 
-    Raises ValueError if a name is empty, repeated or has a weight.
+    An example is ``c4_validation,mine``. Each set gets a separate loss. Raises ValueError if a name is empty, repeated
+    or has a weight.
     """
     names = [dataset] if dataset_path else [name.strip() for name in dataset.split(",")]
     for name in names:

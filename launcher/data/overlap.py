@@ -60,9 +60,9 @@ class Overlap(NamedTuple):
 
 
 def identical_files(files: Sequence[DocumentIndex]) -> Iterator[tuple[Path, Path]]:
-    """Yield an (earlier, later) pair of paths for each file that appears to duplicate an earlier one.
+    """Yield (earlier, later) paths of files that appear identical, judging large files only by size and samples.
 
-    Large files are compared at sample points only.
+    Each duplicate is paired with the first file that it matches.
     """
     by_size = defaultdict[tuple[int, int], list[DocumentIndex]](list)
     for index in files:
@@ -89,14 +89,14 @@ def _file_fingerprint(index: DocumentIndex) -> bytes:
 
 
 def find_duplicates(files: Sequence[DocumentIndex]) -> Overlap:
-    """Estimate duplication by counting the sampled documents whose length and leading tokens occur more than once."""
+    """Estimate duplication from a sample biased toward long documents, comparing only length and leading tokens."""
     return _document_overlap(files, files, is_same_dataset=True)
 
 
 def find_validation_leakage(validation: Sequence[DocumentIndex], training: Sequence[DocumentIndex]) -> Overlap:
-    """Estimate leakage by counting the sampled validation documents or excerpts that occur in the training data.
+    """Count sampled validation documents in the training data, or excerpts if none match and that data is small.
 
-    Excerpts are searched only if no document matches and the training data is small.
+    The result is an estimate. Small means at most `FULL_SCAN_MAX_TOKENS` tokens.
     """
     document_overlap = _document_overlap(validation, training, is_same_dataset=False)
     if document_overlap.num_matches or sum(index.file.length for index in training) > FULL_SCAN_MAX_TOKENS:
@@ -107,10 +107,9 @@ def find_validation_leakage(validation: Sequence[DocumentIndex], training: Seque
 def _document_overlap(
     sources: Sequence[DocumentIndex], targets: Sequence[DocumentIndex], *, is_same_dataset: bool
 ) -> Overlap:
-    """Count the documents sampled from ``sources`` whose length and leading tokens match one in ``targets``.
+    """Count sampled long ``sources`` documents that match a target by length and prefix, skipping common lengths.
 
-    Sampled documents whose length is too common are not checked. With ``is_same_dataset``, a document does not
-    match itself.
+    With ``is_same_dataset``, a document does not match itself.
     """
     sampled_by_length = defaultdict[int, list[DocumentRef]](list)
     for document in _sample_long_documents(sources):
@@ -149,7 +148,7 @@ def _document_length(document: DocumentRef) -> int:
 
 
 def _document_fingerprint(document: DocumentRef) -> tuple[int, bytes]:
-    """Return a document's length and its leading tokens."""
+    """Return a document's length and up to its first `COMPARED_TOKENS` tokens, as int32 bytes."""
     index, number = document
     length = _document_length(document)
     tokens = index.read_tokens(index.token_offset(number), min(length, COMPARED_TOKENS))
@@ -157,9 +156,9 @@ def _document_fingerprint(document: DocumentRef) -> tuple[int, bytes]:
 
 
 def _documents_by_length(files: Sequence[DocumentIndex], lengths: Sequence[int]) -> dict[int, list[DocumentRef]]:
-    """Return the documents that have each of the given lengths, omitting lengths that too many documents share.
+    """Group documents of the given lengths among the first `MAX_LENGTHS_READ`, omitting lengths that are too common.
 
-    Only the first `MAX_LENGTHS_READ` documents are searched, and a length may have up to `MAX_DOCUMENTS_READ`.
+    A length is omitted if more than `MAX_DOCUMENTS_READ` documents have it.
     """
     by_length: dict[int, list[DocumentRef]] = {length: [] for length in lengths}
     remaining = MAX_LENGTHS_READ
@@ -192,7 +191,7 @@ def _select_rarest_lengths(by_length: dict[int, list[DocumentRef]]) -> dict[int,
 
 
 def _excerpt_overlap(sources: Sequence[DocumentIndex], targets: Sequence[DocumentIndex]) -> Overlap:
-    """Load all of ``targets`` into memory and count the excerpts of sampled ``sources`` documents that occur there."""
+    """Load all ``targets`` and search them for a middle excerpt of each sampled source document that is long enough."""
     excerpts = []
     for index, number in sample_evenly(sources, SAMPLED_EXCERPTS):
         length = _document_length((index, number))

@@ -53,7 +53,7 @@ class Phase:
 
 
 def parse_phases(text: str) -> list[Phase]:
-    """Parse the output of `serialize_phases`. Raises ValueError if it is malformed."""
+    """Parse the output of `serialize_phases`, treating "" as no phases, or raise ValueError if it is malformed."""
     try:
         return [Phase(**fields) for fields in json.loads(text or "[]")]
     except (TypeError, ValueError) as error:
@@ -110,7 +110,7 @@ def plan_data(config: Any, samples: int) -> tuple[dict[str, Any], list[str]]:
 
 
 def describe_dataset_change(config: Any, before: Sequence[Mapping[str, Any]], *, resume_config: Any = None) -> str:
-    """Describe the first dataset whose token count changed since a run started, or return "" if none changed.
+    """Describe the first readable dataset whose token count changed and that any resuming run uses, or return "".
 
     A different token count changes the order of all samples in the dataset. Datasets whose token files are missing or
     corrupt are skipped.
@@ -157,9 +157,10 @@ def _new_phase(config: Any, samples: int, first: int) -> Phase:
 
 
 def finished_phases(old: Any, new: Any, samples: tuple[int, int], step: int, skipped: int) -> list[Phase]:
-    """Return the training phases that precede a resumed run, ending the old run's phase at ``step`` if needed.
+    """Return the finished phases, ending the current one only if the data settings or seed change or on a skip.
 
-    The old run's current phase ends only if the data settings or the seed change, or if data is skipped.
+    The current phase then ends at ``step``, and the dataset paths of all phases are respelled as in the new
+    configuration.
 
     Args:
         old: Configuration of the run that saved the checkpoint.
@@ -181,7 +182,7 @@ def finished_phases(old: Any, new: Any, samples: tuple[int, int], step: int, ski
 
 
 def _with_folders(phase: Phase, entries: Sequence[mix.MixEntry]) -> Phase:
-    """Return the phase with its dataset paths spelled as in ``entries`` wherever both refer to the same dataset."""
+    """Return the phase with each dataset path respelled as in ``entries``, if it is the same or seems to have moved."""
     by_real_path = {os.path.realpath(part.path): part.path for part in entries}
     old_folders = phase.folders or [part.path for part in mix.parse_mix(phase.dataset, phase.dataset_path)]
     folders = [
@@ -191,9 +192,9 @@ def _with_folders(phase: Phase, entries: Sequence[mix.MixEntry]) -> Phase:
 
 
 def _relocated_folder(folder: str, entries: Sequence[mix.MixEntry]) -> str:
-    """Return a dataset's new path if it appears to have moved, otherwise ``folder``.
+    """Return ``folder`` or, if it has no usable token files, the path of the only entry with the same folder name.
 
-    A dataset counts as moved if ``folder`` has no usable token files and exactly one entry has the same folder name.
+    Such a dataset is assumed to have moved. ``folder`` is also returned if no entry or several entries have that name.
     """
     same_name = [part.path for part in entries if Path(part.path).name == Path(folder).name]
     if len(same_name) != 1:

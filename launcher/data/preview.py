@@ -49,15 +49,15 @@ ROUND_TRIP_EXAMPLES = {
 
 
 def find_dataset(name: str, assets: Path) -> Path | None:
-    """Return the folder of a dataset given by name or by path, or None if no such folder contains token files."""
+    """Return ``assets/name`` or else the path ``name``, whichever first contains an ``.idx`` file, or None."""
     candidates = (assets / name, Path(name)) if name else ()
     return next((folder for folder in candidates if any(folder.glob("*.idx"))), None)
 
 
 def preview_lines(folder: Path) -> Iterator[str]:
-    """Yield a dataset preview: its size, the start of a few documents, and any hints and warnings.
+    """Yield a dataset's size, a few decoded documents and warnings, or raise if its files or tokenizer are unusable.
 
-    Raises ValueError if token files are missing or corrupt, and UsageError if the dataset's tokenizer is unreadable.
+    Missing or corrupt token files raise ValueError, and an unreadable ``folder/tokenizer`` raises UsageError.
     """
     indexes = document_index.load_indexes(str(folder))
     yield f"{folder.name} has {_describe_size(indexes)}. The model reads:"

@@ -26,7 +26,7 @@ class TokenDataset:
     """
 
     def __init__(self, path: str, seq_len: int, seed: int | None, find: TokenFileFinder = token_files) -> None:
-        """Read and validate the token file indexes at ``path``, and set up the sample order.
+        """Open the token files, shuffling unless ``seed`` is None, or raise ValueError if unusable or too short.
 
         Args:
             path: A folder of token files or a single token file (see `launcher/data/tokens.py`).
@@ -114,7 +114,7 @@ class MixedDataset:
         tokens_read: Mapping[str, int] | None = None,
         find: TokenFileFinder = token_files,
     ) -> None:
-        """Read and validate the token file indexes of every dataset in the mix, raising ValueError if one is unusable.
+        """Open each dataset to continue after ``tokens_read`` at ``start_position``, or raise ValueError if unusable.
 
         Args:
             parts: The result of `launcher.data.mix.parse_mix`.
@@ -155,16 +155,16 @@ class MixedDataset:
         )
 
     def batch(self, first: int, count: int) -> np.ndarray:
-        """Return samples ``first`` to ``first + count - 1`` as an int64 array of shape [count, seq_len + 1]."""
+        """Read samples as int64 [count, seq_len + 1] from position ``first``, which must be in the current phase."""
         locations = map(self._locate_sample, range(first, first + count))
         return np.concatenate([samples.batch(number, 1) for samples, number in locations])
 
     def source(self, position: int) -> tuple[str, int]:
-        """Return the file in which a sample starts and the token offset within that file."""
+        """Return the file and the token offset at which a sample starts; ``position`` must be in the current phase."""
         samples, number = self._locate_sample(position)
         return samples.source(number)
 
     def _locate_sample(self, position: int) -> tuple[TokenDataset, int]:
-        """Map a position in the mix to a dataset and a sample number within that dataset."""
+        """Map a position in the current phase to a dataset and a sample number that continues after earlier phases."""
         dataset, sample = mix.locate_sample(position - self._start_position, self._shares)
         return self._datasets[dataset], self._samples_consumed[dataset] + sample

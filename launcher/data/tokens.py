@@ -104,7 +104,7 @@ def _inspect_token_file(index: Path) -> TokenFileInfo:
 
 
 def _read_dtype_and_size(index: Path) -> tuple[str, int]:
-    """Validate an index header, and return the token dtype and the expected size of NAME.bin in bytes."""
+    """Return an index's token dtype and the expected bytes of NAME.bin, raising if the index is invalid or empty."""
     # Unbuffered, because Lustre would read 4 MB after every seek.
     with index.open("rb", buffering=0) as file:
         magic, version, code, count, _ = HEADER.unpack(file.read(HEADER.size))
@@ -121,9 +121,9 @@ def _read_dtype_and_size(index: Path) -> tuple[str, int]:
 
 
 def read_source(tokens: Path) -> dict[str, Any]:
-    """Return the import record in the NAME.source file next to a token file, or {} if it is missing or unreadable.
+    """Return a token file's NAME.source record, only ``{"file": text}`` if it is plain text, or {} if it is unreadable.
 
-    The keys are the fields of `SourceRecord`.
+    The keys are the fields of `SourceRecord`. A missing file also gives {}.
 
     Version 1.0.0 stored only the input path, and other tools store no record.
     """
@@ -134,9 +134,9 @@ def read_source(tokens: Path) -> dict[str, Any]:
 
 
 def boundary_tokens(path: str) -> tuple[list[int], list[int]] | None:
-    """Return the (BOS, EOS) ID lists that a dataset folder's import added to each document, or None if unrecorded.
+    """Return the (BOS, EOS) ID lists from the first import record in a dataset folder that has them, or None.
 
-    The first source record that contains them is used.
+    The import added these tokens to each document. The records are read in order of name.
     """
     for source in sorted(Path(path).glob("*.source")):
         if how := read_source(source).get("how"):
@@ -154,7 +154,7 @@ def find_tokenizer(folder: Path) -> Path:
 
 
 def tokenizer_conversion_hint(files: Collection[str], model: object, folder: Path) -> str:
-    """Return advice for obtaining a ``tokenizer.json`` from a legacy tokenizer, or "" if there is no legacy tokenizer.
+    """Return advice to convert a legacy tokenizer or to replace Meta's original one, or "" if ``files`` has neither.
 
     Args:
         files: Names of the model's files.

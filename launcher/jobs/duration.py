@@ -132,7 +132,7 @@ def _speedup_hints(
 def _estimated_throughput(
     settings: Settings, training: PreflightResult, rank_bandwidth: Mapping[str, float]
 ) -> ThroughputEstimate:
-    """Return the GPU type's typical throughput, with a model of each network that may carry the gradients.
+    """Return the GPU type's typical throughput with models of the possible networks, using any measured bandwidth.
 
     ``rank_bandwidth`` maps backends to measured bytes per second per rank. Unless it is empty, it replaces the typical
     networks of a run with several replica groups.
@@ -184,9 +184,9 @@ def _estimated_throughput(
 
 
 def _measured_throughput(settings: Settings, training: PreflightResult) -> ThroughputEstimate | None:
-    """Return the throughput measured in the latest recent run with the same model and GPU type, or None.
+    """Estimate throughput from group 0 of the latest recent run with the same model and GPU type, or return None.
 
-    Only the last `MAX_RUNS_SEARCHED` runs are searched, and unreadable runs are skipped.
+    Only the last `MAX_RUNS_SEARCHED` runs are searched. Runs that are unreadable or recorded no throughput are skipped.
     """
     outputs = Outputs(settings.outputs)
     for run in reversed(outputs.runs()[-MAX_RUNS_SEARCHED:]):
@@ -218,7 +218,11 @@ def _has_same_model_and_gpu(manifest: Manifest, settings: Settings, training: Pr
 def _throughput_from_events(
     events: Sequence[Event], manifest: Manifest, settings: Settings, training: PreflightResult
 ) -> ThroughputEstimate | None:
-    """Estimate the new run's throughput from an earlier run's events, or return None if they record no throughput."""
+    """Return an earlier run's last throughput, without network time if known and the layout differs, or None if absent.
+
+    The layout is the number of groups, the tokens per step and the ranks per group. The network is modeled only if the
+    events record its timing.
+    """
     latest = {event.kind: event for event in events}
     metrics, network = latest.get("metrics"), latest.get("network")
     if metrics is None or not metrics.get("tokens_per_second"):

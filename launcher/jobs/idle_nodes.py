@@ -21,7 +21,10 @@ LOW_PRIORITY_FLAG = "--nice=1000000"
 
 
 def check_idle_settings(settings: Settings) -> None:
-    """Raise UsageError if ``--up-to`` or ``--idle-flags`` conflicts with the other settings."""
+    """Raise UsageError for ``--idle-flags`` without ``--up-to``, or an ``--up-to`` to which the run cannot grow.
+
+    ``--up-to`` must exceed ``--replicas``, and it is rejected for user code and for semi-synchronous methods.
+    """
     if not settings.up_to:
         if settings.idle_flags:
             raise UsageError(

@@ -71,7 +71,10 @@ def script_header(text: str) -> str:
 
 
 def read_sbatch_script(argv: Sequence[str]) -> str:
-    """Return the text of the script that a command runs if it has ``#SBATCH`` lines, else ""; bad quoting raises."""
+    """Return a command's shell script or directly run ``.py`` file if it has ``#SBATCH`` lines, or else "".
+
+    Raises UsageError if those lines have bad quoting.
+    """
     text = read_command_script(argv) if argv else ""
     with contextlib.suppress(OSError, UnicodeDecodeError):
         text = text or (Path(argv[0]).read_text() if argv and argv[0].endswith(".py") else "")
@@ -79,7 +82,7 @@ def read_sbatch_script(argv: Sequence[str]) -> str:
 
 
 def sbatch_directives(text: str) -> list[str]:
-    """Return a job script's ``#SBATCH`` directives as a list of arguments, or raise UsageError on bad quoting."""
+    """Return the arguments of the ``#SBATCH`` lines before a script's first command; bad quoting raises UsageError."""
     try:
         return shlex.split("\n".join(re.findall(r"(?m)^#SBATCH\s(.*)", script_header(text))), comments=True)
     except ValueError as error:
@@ -87,10 +90,10 @@ def sbatch_directives(text: str) -> list[str]:
 
 
 def runs_on_each_node(text: str, explicit: Collection[str]) -> bool:
-    """Guess from the options and the script's text whether the launcher must start the script on every node.
+    """Return True if a group option is explicit, or the script seems to run a multi-node torchrun on one node only.
 
-    That is the case if the user passed one of `GROUP_OPTIONS`, or if the script has a multi-node torchrun but does not
-    start it on the other nodes. Under plain sbatch, that torchrun would wait for them in its rendezvous.
+    The launcher must then start the script on every node. The group options are `GROUP_OPTIONS`, and accelerate counts
+    like torchrun. Under plain sbatch, that torchrun would wait for the other nodes in its rendezvous.
     """
     if GROUP_OPTIONS & {*explicit}:
         return True
@@ -99,17 +102,16 @@ def runs_on_each_node(text: str, explicit: Collection[str]) -> bool:
 
 
 def requested_node_count(text: str) -> int:
-    """Return the node count that a job script's directives request, or 1 if they cannot be parsed."""
+    """Return the maximum node count that a script's directives request or imply, or 1 if they are absent or invalid."""
     with contextlib.suppress(UsageError):
         return ParsedFlags.parse(sbatch_directives(text)).requested_resources()[0]
     return 1
 
 
 def per_node_settings(text: str, explicit: Collection[str]) -> dict[str, Any]:
-    """Return settings with a job script's directives and node count, or raise UsageError if it requests an array.
+    """Return settings with a script's directives and, unless explicit, its node count; a job array raises UsageError.
 
-    These settings are for a script that the launcher starts on every node. The node count is omitted if ``explicit``
-    contains ``nodes_per_replica``.
+    These settings are for a script that the launcher starts on every node. ``--array=0`` is accepted.
     """
     directives = sbatch_directives(text)
     requested = ParsedFlags.parse(directives).values
@@ -127,7 +129,7 @@ def per_node_settings(text: str, explicit: Collection[str]) -> dict[str, Any]:
 
 
 def sbatch_flags_for(settings: Settings, names: Collection[str]) -> list[str]:
-    """Return the sbatch flags for the settings listed in ``names``."""
+    """Return sbatch flags for those settings in ``names`` that have one, including any free-form ``sbatch_flags``."""
     flags = [f"{flag}={getattr(settings, name)}" for name, flag in SBATCH_FLAGS.items() if name in names]
     if {"gpus_per_node", "gpu_type"} & {*names}:
         flags.append(f"--gpus-per-node={settings.gpu_type and f'{settings.gpu_type}:'}{settings.gpus_per_node}")
@@ -135,7 +137,10 @@ def sbatch_flags_for(settings: Settings, names: Collection[str]) -> list[str]:
 
 
 def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit: Collection[str]) -> str:
-    """Return the job script with default ``#SBATCH`` lines and a line that re-executes it under `launcher run`.
+    """Return a job script that runs under `launcher run`, with non-``explicit`` settings as default ``#SBATCH`` lines.
+
+    A shell script gets a line that re-executes it. Of any other script, only the header is kept, followed by that line
+    and a command that runs ``argv``.
 
     The script's directives override those of the launcher and the profile. The settings named in ``explicit`` are
     omitted here, because the caller passes them on the sbatch command line, where they override the script.

@@ -13,9 +13,10 @@ from launcher.run import RunDir
 
 
 def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
-    """Rebuild and print a step's samples and their source files, with default SIGPIPE handling, or raise UsageError.
+    """Print a step's samples and reset SIGPIPE, or raise UsageError for a script, changed data or an earlier phase.
 
-    Samples are truncated unless ``full`` is set. SIGPIPE is reset to its default action for the whole process.
+    Each sample is printed with its source file, and is truncated unless ``full`` is set. The step must be in the run's
+    current data phase. SIGPIPE is reset to its default action for the whole process.
     """
     manifest = run.manifest()
     if not manifest.tokens_per_step or manifest.steps is None:

@@ -58,7 +58,7 @@ class StepCostModel:
         return self.total_compute_seconds * math.ceil(self.micro_batches / self.groups) / self.micro_batches
 
     def wait_seconds(self, network: NetworkModel) -> float:
-        """Return the average time per step spent on the gradient exchange that does not overlap with compute."""
+        """Return the average exchange time per step, less overlap and plus a fixed overhead, or 0 for one group."""
         if self.groups == 1:
             return 0.0
         sending = 2 * (self.groups - 1) / self.groups * self.gradient_bytes / network.bandwidth
@@ -82,7 +82,7 @@ class StepCostModel:
         )
 
     def with_larger_groups(self, factor: int) -> StepCostModel:
-        """Return the model for the same nodes, arranged in groups that are ``factor`` times larger."""
+        """Return the model for the same nodes in groups ``factor`` times larger, rounding the counts down."""
         return replace(
             self,
             groups=self.groups // factor,
@@ -103,10 +103,10 @@ class SpeedupOption:
 
 
 def speedup_options(step: StepCostModel, network: NetworkModel) -> Iterator[SpeedupOption]:
-    """Yield up to one larger-batch and one larger-group option if the gradient wait exceeds `MAX_WAIT_FRACTION`.
+    """Yield up to one larger-batch and one larger-group option if the wait is too long and the step has micro-batches.
 
-    Each option uses the smallest factor that is sufficient, or else the largest that is possible. Nothing is yielded if
-    ``step.micro_batches`` is 0.
+    The wait is too long if it exceeds `MAX_WAIT_FRACTION`. Each option uses the smallest factor that is sufficient, or
+    else the largest that is possible.
     """
     if step.wait_fraction(network) <= MAX_WAIT_FRACTION or not step.micro_batches:
         return
