@@ -19,9 +19,9 @@ SIZED_SRUN_PATTERN = re.compile(r"(?m)^[^#\n]*\bsrun\b[^#\n]* (?:--ntasks|--node
 
 
 def check_script(settings: Settings) -> PreflightResult:
-    """Check the user's script or command and its Python, and return notes and warnings, or raise `UsageError`.
+    """Check the user's script or command, possibly running its Python, and return any warnings, or raise `UsageError`.
 
-    The check of the Python environment may start that interpreter, also in a container.
+    The interpreter may also be started in a container. The result holds only the messages and the method.
     """
     words = [settings.script, *settings.flags]
     warnings = torchtitan_command.check_torchtitan_command(settings)
@@ -46,7 +46,7 @@ def check_script(settings: Settings) -> PreflightResult:
 
 
 def _check_node_counts(settings: Settings) -> Iterator[str]:
-    """Yield notes about the command's node count, or raise `UsageError` for a node range without hooks."""
+    """Yield notes on node ranges or a sized srun in a one-node job, or raise `UsageError` for a range without hooks."""
     minimum = settings.min_nodes
     maximum = settings.nodes_per_replica
     if maximum == 1 and SIZED_SRUN_PATTERN.search(

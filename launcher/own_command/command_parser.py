@@ -53,9 +53,9 @@ class CommandSize:
 def settings_from_command(
     words: Sequence[str], env: Mapping[str, str] = os.environ, runner: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Return the settings that a command implies ({} if ``words`` is not a command), or raise `UsageError`.
+    """Return the settings that a command implies, or {} for torchtitan flags, and reject sbatch or a missing program.
 
-    The result is empty if ``words`` is empty or holds torchtitan flags instead of a command.
+    The result is also empty if ``words`` is empty. A container's program and absolute script path are not checked.
 
     Args:
         runner: The argument prefix that runs a command in the run's container, if there is one.
@@ -105,7 +105,7 @@ def _missing_program_hint(program: str) -> str:
 
 
 def _wrap_in_container(words: Sequence[str], runner: Sequence[str]) -> list[str]:
-    """Return the command wrapped in the run's container, or raise `UsageError` if it needs srun or MPI inside it."""
+    """Prefix the command with ``runner``, merging two sruns, or raise `UsageError` if it would contain srun or MPI."""
     program = os.path.basename(words[0])
     if program == runner[0]:  # srun takes the image as a flag
         return [*runner, *words[1:]]
@@ -148,9 +148,10 @@ def container_python_argv(words: Sequence[str]) -> list[str]:
 
 
 def parse_command_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
-    """Return a command's node count (default: 1), rank count and script, or raise `UsageError` if they are invalid.
+    """Return the size that a known launcher's flags request, by default one node, or raise `UsageError` if invalid.
 
-    The program that starts the ranks may be wrapped, as in ``uv run torchrun …``.
+    The known launchers are torchrun, accelerate, srun and deepspeed. They may be wrapped, as in ``uv run torchrun …``,
+    but shell scripts are not read.
     """
     is_wrapped = os.path.basename(words[0]) in WRAPPER_PROGRAMS
     for index, word in enumerate(words if is_wrapped else words[:1]):
@@ -182,14 +183,18 @@ def parse_command_size(words: Sequence[str], env: Mapping[str, str]) -> CommandS
 
 
 def shell_index(words: Sequence[str]) -> int | None:
-    """Return the index of the shell or directly executed shell script in a command, or None if there is neither."""
+    """Return the index of a command's shell or shell script, looking past known wrappers, or None if none is readable.
+
+    The result is also None if the script is empty or unreadable. Words after torchrun or another rank launcher are not
+    searched.
+    """
     is_wrapped = os.path.basename(words[0]) in WRAPPER_PROGRAMS
     candidates = range(1, len(words[: rank_launcher_index(words)])) if is_wrapped else [0]
     return next((index for index in candidates if read_script_text(words[index:])), None)
 
 
 def read_command_script(words: Sequence[str]) -> str:
-    """Return the text of the shell script that a command runs, or an empty string if it runs none."""
+    """Return the shell script or ``-c`` text that a possibly wrapped command runs, or "" if none can be read."""
     position = shell_index(words)
     return "" if position is None else read_script_text(words[position:])
 
@@ -224,7 +229,10 @@ def _parse_torchrun_size(words: Sequence[str], env: Mapping[str, str]) -> Comman
 
 
 def _parse_accelerate_size(words: Sequence[str], env: Mapping[str, str]) -> CommandSize:
-    """Return the size set by accelerate's flags and its config file on disk, or raise `UsageError` if invalid."""
+    """Return the size set by accelerate's flags, or else by its given or default config file, or raise `UsageError`.
+
+    With ``--cpu``, the default config file is ignored.
+    """
     flags = ParsedFlags.parse(words).values
     config: dict[str, Any] = {}
     cache = env.get("HF_HOME") or f"{env.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
@@ -291,7 +299,7 @@ def guess_interpreter(program: Path) -> str:
 
 
 def gpu_usage_hints(words: Sequence[str], gpus: int, ranks: int | None) -> Iterator[str]:
-    """Yield hints if the job may allocate more GPUs than the command uses.
+    """Yield hints about possibly idle GPUs if a node has several and the command does not set its rank count.
 
     Args:
         gpus: The number of GPUs that the job requests per node.

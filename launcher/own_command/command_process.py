@@ -92,10 +92,7 @@ class CommandProcess(Ranks):
     """Whether an srun task has died and the remaining ranks are only waiting for it."""
 
     def fork(self) -> None:
-        """Delete the lock files of earlier attempts, then start the user's command and its helper threads.
-
-        Stale shared memory and rendezvous files are deleted too.
-        """
+        """Delete the stale lock, shared memory and rendezvous files, then start the command and its helper threads."""
         spec = self._spec
         self._initial_oom_kills = oom_kill_count()
         self._sockets_dir = self._exit_stack.enter_context(temporary_socket_dir())
@@ -110,7 +107,7 @@ class CommandProcess(Ranks):
 
     @cached_property
     def _is_only_copy(self) -> bool:
-        """Whether no other node runs a copy of the command, so that its ranks may be on any node of the job."""
+        """Whether this seems to be the only copy of the command, so that its ranks may be on any node of the job."""
         return len(self._spec.nodes) == 1 or launches_on_all_nodes(self._spec.flags)
 
     @property
@@ -120,7 +117,10 @@ class CommandProcess(Ranks):
 
     @cached_property
     def _remote(self) -> RemoteNodes:
-        """The client that finds and queries the command's ranks on other nodes, through the shared file system."""
+        """The client for the command's remote ranks, which covers only this node if each node runs its own copy.
+
+        It finds and queries the ranks through the shared file system.
+        """
         return RemoteNodes(Path(self._spec.folder), only="" if self._is_only_copy else self._node)
 
     @cached_property
@@ -129,9 +129,9 @@ class CommandProcess(Ranks):
         return RankExits(self._spec, self._log_path(0), self._all_records)
 
     def _spawn(self, log: Path) -> None:
-        """Start the command, reusing a pre-started torchrun if there is one, and append its output to ``log``.
+        """Start the command or activate a standby torchrun, with output to ``log`` and, on node 0, also to stdout.
 
-        On node 0, a thread also copies the log to stdout.
+        This also sets the time at which `failures` starts the next standby, if the command supports one.
         """
         spec = self._spec
         standby, CommandProcess._standby = CommandProcess._standby, None
@@ -146,12 +146,13 @@ class CommandProcess(Ranks):
     # -- Failure detection -------------------------------------------------------------------------
 
     def failures(self, seconds: float = 0.0) -> list[Failure] | None:
-        """Wait up to ``seconds`` for the command, and return its failures, [] on success, or None while it runs.
+        """Return failures, even hidden ones, [] on success or None while the command runs, and start a standby if due.
 
-        Once `STANDBY_DELAY_SECONDS` have passed, a call also starts the next attempt's torchrun in advance, if the
-        command supports that.
+        This waits up to ``seconds`` for the command. The standby is the next attempt's torchrun, which is due after
+        `STANDBY_DELAY_SECONDS` if the command supports it.
 
-        A command that is still running counts as failed if a rank is suspended, or has died while srun keeps waiting.
+        A command that is still running counts as failed if a rank is suspended, or has died while srun keeps waiting. A
+        command that exited with 0 counts as failed if its training failed.
         """
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(seconds)
@@ -181,7 +182,7 @@ class CommandProcess(Ranks):
                 return
 
     def _wait_for_survivor_stall(self, stop: threading.Event) -> bool:
-        """Poll the surviving ranks for a limited time, and return True if they are only waiting for a dead task.
+        """Wait up to 60 s and return True if the surviving ranks go idle, unless they are independent or told to stop.
 
         They must be idle for `STALL_TIMEOUT_SECONDS` within `SURVIVOR_WATCH_SECONDS`. The result is False if each task
         trains on its own, or after a recent stop signal, when the survivors may be saving a checkpoint.
@@ -220,7 +221,11 @@ class CommandProcess(Ranks):
         return self._diagnose_failures(1) if has_failed or has_died else []
 
     def _diagnose_failures(self, code: int) -> list[Failure]:
-        """Return the failures behind exit ``code``, root cause first, blaming the first rank if none was reported."""
+        """Return the failures behind exit ``code``, root cause first, with a fallback to the first rank or the script.
+
+        The first rank is blamed if no failure was reported, and the job script if it exited while its training was
+        still running. Tasks that died during srun's teardown are omitted unless all other failures only lost a peer.
+        """
         if code == parent.STILL_TRAINING_EXIT_CODE:
             reason = "the command exited while its training was still running; add `wait` at the end of the job script"
             return [Failure(reason=reason, ending=ExitInfo(error="no wait", is_mistake=True), t=time.time())]
@@ -279,16 +284,16 @@ class CommandProcess(Ranks):
         ]
 
     def _pids(self) -> list[int]:
-        """Return the pids to check for suspension: the live local ranks and their parents, such as torchrun.
+        """Return the pids to check for suspension: the live local ranks and their parents, except the wrapper process.
 
-        If a parent is stopped, it cannot report a failed rank.
+        If a parent such as torchrun is stopped, it cannot report a failed rank.
         """
         ranks = [rank.pid for rank in self._live_processes()]
         parents = {int(stat[1]) for pid in ranks if (stat := parent.proc_stat(pid))}
         return [*ranks, *parents - {self._process.pid}]
 
     def inspect_ranks(self, *, with_stacks: bool = True, is_last: bool = False) -> list[RankSnapshot]:
-        """Return snapshots of the local and remote ranks, and update the activity counter for hang detection.
+        """Snapshot all ranks, saving stacks if ``is_last``, or else adding a busy count to the first or a placeholder.
 
         A poll with stacks and without ``is_last`` increments the counter if child processes are busy or some ranks
         cannot be observed. It stores the count in ``works`` of the first snapshot, which is a placeholder if no rank is
@@ -306,10 +311,7 @@ class CommandProcess(Ranks):
         return [replace(first, works=self._busy_polls), *others]
 
     def _inspect(self, *, with_stacks: bool, is_last: bool) -> tuple[list[RankSnapshot], list[NodeReport]]:
-        """Query all ranks, and return their snapshots and the node reports. ``is_last`` also saves their stacks.
-
-        With ``is_last``, stopped ranks are resumed to obtain their stacks.
-        """
+        """Return all ranks' snapshots and the node reports; ``is_last`` also resumes stopped ranks and saves stacks."""
         nodes = {number: record.node for number, record in self._local_records().items()}
         dead = {(exited.node, exited.pid) for exited in self._exits.poll_srun_exits().values()}
         with ThreadPoolExecutor(1) as pool:
@@ -321,7 +323,7 @@ class CommandProcess(Ranks):
         return [*(replace(rank, node=nodes.get(rank.rank) or rank.node) for rank in local.result()), *remote], reports
 
     def _has_unseen_ranks(self) -> bool:
-        """Return True if some ranks have not registered and may run elsewhere, because srun, MPI or ssh is running."""
+        """Guess that ranks run unseen if some are unregistered and the command's only copy runs srun, MPI or ssh."""
         ranks = self._all_records()
         if not self._is_only_copy or (ranks and len(ranks) >= max(rank.world_size for rank in ranks.values())):
             return False
@@ -375,10 +377,10 @@ class CommandProcess(Ranks):
             self._process.terminate()  # The wrapper process then kills all its descendants.
 
     def wait(self) -> None:
-        """Kill the command's remaining processes, wait a limited time for them to exit, and release all resources.
+        """Kill the command and release its resources, but first give an srun up to 10 minutes to remove its container.
 
-        If the command is an srun, this first kills the processes in its container and gives srun up to
-        `IMAGE_CLEANUP_TIMEOUT_SECONDS` to exit.
+        For an srun, this first kills the processes in its container and waits up to `IMAGE_CLEANUP_TIMEOUT_SECONDS`.
+        The command's remaining processes then get `EXIT_TIMEOUT_SECONDS` to exit.
         """
         deadline = time.monotonic() + IMAGE_CLEANUP_TIMEOUT_SECONDS
         while is_srun(self._spec.flags) and self._process.poll() is None and time.monotonic() < deadline:
@@ -420,7 +422,7 @@ def serve_peer_pids(path: Path) -> Iterator[None]:
 
 
 def container_pids(text: str) -> Iterator[int]:
-    """Yield the pids of the containerized processes whose environment contains the string ``text``."""
+    """Yield the pids of the processes with a different root directory whose environment contains ``text``."""
     host_root = os.stat("/")
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):

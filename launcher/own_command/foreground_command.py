@@ -48,10 +48,9 @@ class ReplayableStdin:
                 self._pipe_content = _peek_stdin_pipe()
 
     def open(self) -> int | None:
-        """Prepare stdin for the next attempt, and return a pipe's descriptor to use as stdin, or None to inherit it.
+        """Return None to inherit stdin, but after the first call, rewind a file or return a refilled pipe's descriptor.
 
-        From the second call on, this rewinds a file, or fills a new pipe with the data that was pending at startup. The
-        caller must close the descriptor.
+        The new pipe holds the data that was pending at startup. The caller must close the descriptor.
         """
         is_first, self._is_used = not self._is_used, True
         if self._start_offset is not None and not is_first:
@@ -65,7 +64,7 @@ class ReplayableStdin:
 
 
 def _peek_stdin_pipe() -> bytes:
-    """Return the data that is currently in the stdin pipe, without consuming it."""
+    """Return up to 64 KiB of the data that is in the stdin pipe, without consuming it or waiting for more."""
     read_fd, write_fd = os.pipe()
     size = ctypes.CDLL(None).tee(0, write_fd, PIPE_BYTES, SPLICE_F_NONBLOCK)
     os.close(write_fd)
@@ -85,7 +84,7 @@ class ForegroundCommand(CommandProcess):
         return 1 if code is None else code if code >= 0 else 128 - code
 
     def _spawn(self, log: Path) -> None:
-        """Start the command with a replayable stdin, and tee each output stream that is not a terminal into ``log``."""
+        """Start the command or its script copy with a replayable stdin, and tee non-terminal output into ``log``."""
         ForegroundCommand._stdin = ForegroundCommand._stdin or ReplayableStdin()
         file = ForegroundCommand._stdin.open()
         argv = [*self._spec.flags, *self._spec.resume_flags]

@@ -43,10 +43,10 @@ class JobRequeue:
         """Whether Slurm would requeue the job. This is assumed until slurmctld responds."""
 
     def check_job(self, *, is_requested: bool) -> None:
-        """Update `is_possible` from Slurm in a thread, wait briefly for that, and enable requeuing if requested.
+        """Update `is_possible` in a thread, waiting briefly, and if requested, override a site default of no requeuing.
 
-        The wait lasts up to `CHECK_TIMEOUT_SECONDS`. The check warns about a batch job that cannot be requeued. With
-        ``is_requested`` (the ``--requeue`` flag), it enables requeuing if only the site's default disables it.
+        The wait lasts up to `CHECK_TIMEOUT_SECONDS`. The check warns about a batch job that cannot be requeued.
+        ``is_requested`` is the ``--requeue`` flag, which does not override ``--no-requeue`` in the job script.
         """
 
         def check() -> None:
@@ -98,9 +98,10 @@ class JobRequeue:
         return None
 
     def requeue(self, bad_node: str = "") -> bool:
-        """Requeue the job if it is running, excluding ``bad_node`` if possible, or log the error and return False.
+        """Requeue a running job, retrying for minutes and excluding ``bad_node`` if possible; return False on an error.
 
         While Slurm is unreachable, this retries for `RETRY_TIMEOUT_SECONDS`. Any other error clears `is_possible`.
+        Errors are logged. A job that is no longer running is left alone, and the result is True.
         """
         try:
             retry_while_unreachable(lambda: self._requeue(self._updated_exclusions(bad_node)), RETRY_TIMEOUT_SECONDS)
@@ -111,9 +112,9 @@ class JobRequeue:
         return True
 
     def _requeue(self, exclude: Sequence[str] | None) -> None:
-        """Requeue the job if it is still running, ignoring signals meanwhile, or raise `KitError`.
+        """Requeue the job if it still runs, ignoring signals and applying any new exclusion list, or raise `KitError`.
 
-        The request is sent from a helper step, or directly if that fails. Unless ``exclude`` is None, it becomes the
+        The request is sent from a helper step, or directly if that fails. Unless ``exclude`` is None, it replaces the
         job's list of excluded nodes.
         """
         slurm, task, delay = self._slurm, self._context.task_id, self._requeue_delay()
@@ -152,7 +153,7 @@ class JobRequeue:
         return EPILOG_DELAY_SECONDS if self._slurm.has_site_script("Epilog") else REQUEUE_DELAY_SECONDS
 
     def _updated_exclusions(self, bad_node: str) -> list[str] | None:
-        """Return the job's excluded nodes plus ``bad_node``, or None if that is empty or too few nodes would remain."""
+        """Return the job's excluded nodes plus ``bad_node``, or None if it is "" or too few similar nodes remain."""
         if not bad_node:
             return None
         excluded = sorted({*self._slurm.excluded_nodes(self._context.task_id), bad_node})

@@ -24,7 +24,7 @@ TAIL_BYTES = 1 << 16
 
 
 def read_latest_loss(log: str) -> float | None:
-    """Return the last training loss in the tail of ``log``, or None if there is none or the file is unreadable."""
+    """Guess the latest training loss from the last 64 KiB of the file ``log``, or return None if none can be read."""
     try:
         with open(log, "rb") as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))

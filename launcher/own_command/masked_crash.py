@@ -26,7 +26,7 @@ AFTERMATH_SECONDS, AFTERMATH_LINES = 60.0, 5
 
 
 def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:
-    """Return a Python crash that a shell script hid by exiting with 0, or None, only warning if it may be harmless.
+    """Return a Python crash that a script hid, or None, only warning if it is old, maybe expected, or ranks started.
 
     This logs a warning and returns None if a restart could repeat finished work, or if the script may have expected the
     crash, as in ``python probe.py || fallback``. An exception in ``python -c`` is ignored.
@@ -47,7 +47,10 @@ def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failu
 
 
 def _crashes(ranks_dir: Path) -> Iterator[tuple[str, float, ExitInfo]]:
-    """Yield the message, time and classification of each crash that the hooks recorded or the log ends with."""
+    """Yield each recorded crash, except in inline Python, and each fatal message in the last five lines of the log.
+
+    An item consists of the message, the time and the classification.
+    """
     for path in sorted(ranks_dir.glob("*.error")):
         with contextlib.suppress(OSError, ValueError, KeyError):
             error = json.loads(path.read_text())

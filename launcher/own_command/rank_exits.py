@@ -53,7 +53,7 @@ class RankExits:
         return self._log.bytes_read
 
     def read_torchrun_exits(self) -> dict[int, ProcessExit]:
-        """Return the failed ranks' exits that torchrun reported in files, by rank number, skipping unreadable files."""
+        """Return the failed ranks' exits that torchrun recorded for this node's command, skipping unreadable files."""
         exits = {}
         prefix = f"node-{self._spec.node}."
         for path in self._folder.glob(f"{prefix}*failed"):
@@ -64,7 +64,11 @@ class RankExits:
         return exits
 
     def poll_srun_exits(self) -> dict[int, ProcessExit]:
-        """Read srun's new log messages, and return by rank all failed exits so far, except those of restarted ranks."""
+        """Read srun's new messages and return the failures by rank, except restarted ranks and a script's other tasks.
+
+        The result covers all calls so far. A task without a registered rank counts, under its task index, only if the
+        command itself contains srun. Outside a Slurm job, the log is not read.
+        """
         with self._lock:
             new = self._log.read_new_exits() if "SLURM_JOB_ID" in self._spec.env else []
             if not (new or self._rank_exits):
@@ -84,11 +88,11 @@ class RankExits:
             return dict(self._rank_exits)
 
     def merged_exits(self, code: int) -> dict[int, ProcessExit]:
-        """Poll torchrun's, srun's and the ranks' reports, and return the abnormal exits by rank number.
+        """Return the abnormal exits by rank, preferring torchrun's for each node and omitting srun's teardown SIGTERMs.
 
-        For each node, torchrun's report takes precedence.
-
-        ``code`` is the command's exit code. Tasks that srun terminated with SIGTERM during its teardown are omitted.
+        This polls torchrun's, srun's and the ranks' reports. If no rank has registered, a shell script's recently
+        failed tasks are returned by task index. ``code`` is the command's exit code, which is used for ranks that only
+        wrote an error file.
         """
         records = self._records()
         by_torchrun = self.read_torchrun_exits()

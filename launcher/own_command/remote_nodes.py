@@ -49,7 +49,7 @@ class RemoteNodes:
         self._only_node = only
 
     def folders(self) -> list[Path]:
-        """Return the directory of each node on which a remote rank has registered."""
+        """Return the directory of each node with a registered remote rank, limited to ``only`` if that was set."""
         found = sorted(self._root.glob("*")) if exists_in_listing(self._root) else []
         return [folder for folder in found if self._only_node in ("", folder.name)]
 
@@ -58,9 +58,10 @@ class RemoteNodes:
         return {number: record for folder in self.folders() for number, record in read_records(folder).items()}
 
     def inspect(self, dead: Collection[tuple[str, int]], *, with_stacks: bool, is_last: bool) -> list[NodeReport]:
-        """Query all nodes in parallel and return one report each, treating the ``dead`` (node, pid) pairs as exited.
+        """Query all nodes in parallel for one report each, and with ``is_last``, also resume their stopped ranks.
 
-        With ``is_last``, stopped ranks are resumed to obtain their stacks.
+        Resuming is needed to obtain their stacks. A node is skipped if all its ranks have exited or are among the
+        ``dead`` (node, pid) pairs.
         """
         request = {"do": "inspect", "with_stacks": with_stacks, "is_last": is_last}
         folders = self.folders()

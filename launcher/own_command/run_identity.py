@@ -19,7 +19,7 @@ from launcher.run import Outputs, RunDir
 
 
 def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
-    """Return a run's outputs directory, resolving ``configured`` against the job's submit directory by default.
+    """Resolve ``configured`` against the job's submit directory, with several fallbacks to the working directory.
 
     The working directory is used instead if TFT_OUTPUTS is set, if the job already has a run there, if the submit
     directory is not writable, or if the command was run interactively or outside a job.
@@ -41,9 +41,9 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
 
 
 def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count: str) -> RunDir:
-    """Claim and return the job's run that ``command`` continues after a requeue, or else create a new run directory.
+    """Claim the job's most similar unclaimed run that does not use another script, or else create a run directory.
 
-    Each run is claimed at most once per start of the job.
+    After a requeue, this is how ``command`` continues its run. Each run is claimed at most once per start of the job.
 
     Args:
         job: The job ID, or ``<array job>_<index>`` for an array task.

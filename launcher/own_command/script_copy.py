@@ -25,7 +25,7 @@ def rewrite_bash_source(text: str) -> str:
 
 
 def command_script_index(words: Sequence[str]) -> int:
-    """Return the index of the shell script in a possibly wrapped command, or 0 if it runs none."""
+    """Return the index of the shell script or ``-c`` text in a possibly wrapped command, or 0 if it runs none."""
     shell_position = shell_index(words) or 0
     return shell_position + script_index(words[shell_position:])
 

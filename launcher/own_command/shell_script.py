@@ -93,9 +93,9 @@ class ParsedFlags:
         return parse_positive_int(self.values[name].rpartition("-")[2], f"--{name}") if name in self.values else 0
 
     def requested_resources(self) -> tuple[int, int, int]:
-        """Return Slurm's ``(maximum nodes, tasks per node, GPUs per node)``, by default (1, 0, 0).
+        """Return ``(maximum nodes, tasks per node, GPUs per node)``, derived from totals if needed, or else (1, 0, 0).
 
-        This raises `UsageError` if a node or task count is not a positive integer.
+        Totals are divided and rounded up. This raises `UsageError` if a node or task count is not a positive integer.
         """
         tasks, tasks_per_node = self.number("ntasks"), self.number("ntasks-per-node")
         nodes = self.number("nodes") or -(-tasks // (tasks_per_node or tasks or 1)) or 1
@@ -115,9 +115,10 @@ def parse_positive_int(text: str, flag: str) -> int:
 
 
 def override_flags(words: Sequence[str], flags: Mapping[str, str]) -> list[str]:
-    """Return a program's arguments with ``flags`` added in front, and its own flags of the same names removed.
+    """Return the arguments with ``flags`` in front, removing flags of the same names up to any wrapped command.
 
-    The arguments of a wrapped command, such as the one that srun runs, are unchanged.
+    The arguments of a wrapped command, such as the one that srun runs, are unchanged. The overridden flags must take a
+    value, because the word after one without ``=`` is removed too.
     """
 
     def is_overridden(word: str) -> bool:

@@ -15,7 +15,7 @@ EVAL_SCRIPT = 'eval "$@"'
 
 
 def executable_argv(words: Sequence[str], env: Mapping[str, str]) -> list[str]:
-    """Return a command that `os.execvp` can start and that does what ``words`` do in bash."""
+    """Return ``words`` for `os.execvp`, adding ``env`` for leading assignments and ``bash -c`` if a shell is needed."""
     assignments = [*itertools.takewhile(lambda word: re.match(r"[A-Za-z_]\w*=", word), words)]
     command = [*words[len(assignments) :]]
     if command and _needs_shell(command[0], env):
@@ -24,7 +24,7 @@ def executable_argv(words: Sequence[str], env: Mapping[str, str]) -> list[str]:
 
 
 def _needs_shell(name: str, env: Mapping[str, str]) -> bool:
-    """Return True for a builtin, an exported function, or a text file without a ``#!`` line."""
+    """Return True for a text file without ``#!``, or for one of `BUILTINS` or an exported function not on PATH."""
     path = shutil.which(name, path=env.get("PATH"))
     if path is None:
         return name in BUILTINS or f"BASH_FUNC_{name}%%" in env

@@ -51,7 +51,7 @@ class SrunLog:
         self._teardown_until = 0.0
 
     def read_new_exits(self) -> list[tuple[int, ProcessExit]]:
-        """Return the task index and exit of each failure that was logged since the previous call."""
+        """Return the task index and exit of each newly logged failure, timed at this call, ignoring read errors."""
         lines: list[bytes] = []
         with contextlib.suppress(OSError), self._path.open("rb") as file:
             file.seek(self.bytes_read)

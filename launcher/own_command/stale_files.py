@@ -16,17 +16,20 @@ MTIME_TOLERANCE_SECONDS = 5.0
 
 
 def remove_stale_files(spec: LaunchSpec) -> None:
-    """Delete the lock, shared memory and rendezvous files of earlier attempts, before this node's ranks start."""
+    """Delete this node's shared memory from earlier attempts and, only on node 0, their lock and rendezvous files.
+
+    Call this before the node's ranks start.
+    """
     remove_from_earlier_attempts(Path(spec.folder), spec.node)
 
 
 def remove_from_earlier_attempts(folder: Path, node: int = 0) -> None:
-    """Delete the lock, shared memory and rendezvous files that earlier attempts left behind, ignoring errors.
+    """Delete this host's shared memory from earlier attempts and, on node 0, their empty locks and rendezvous files.
 
-    ``folder`` is the current attempt's ranks directory.
+    ``folder`` is the current attempt's ranks directory. Errors are ignored.
 
-    Each node removes its own shared memory. Other files may be on a shared file system, so only node 0 removes them. A
-    lock file is removed only if it is empty.
+    Only files that the hooks recorded are removed, and locks and shared memory only if their mtime matches the record.
+    Locks and rendezvous files may be on a shared file system, which is why only one node removes them.
     """
     replica, _, attempt = folder.name.partition(".")
     for record in [

@@ -26,12 +26,11 @@ class StopSignal:
 
 
 def latest_stop_signal(folder: Path) -> StopSignal | None:
-    """Return the latest external SIGUSR1, SIGUSR2 or SIGTERM that the command's processes handled, or None.
+    """Return the latest SIGUSR1 or SIGUSR2 that any process handled, or SIGTERM that all tasks handled, or else None.
 
     ``folder`` is the attempt's ranks directory.
 
-    SIGTERM counts only if every task handled it. After a task fails, srun and mpirun send SIGTERM to the remaining
-    tasks, which is part of the failure.
+    After a task fails, srun and mpirun send SIGTERM to the remaining tasks, which is part of the failure.
     """
     handled = []
     for path in folder.glob("*.signal"):

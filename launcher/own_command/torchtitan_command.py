@@ -30,9 +30,9 @@ NON_FSDP_DEGREES = ("data_parallel_replicate_degree", "tensor_parallel_degree", 
 
 
 def check_torchtitan_command(settings: Settings) -> list[str]:
-    """Return warnings about known torchtitan bugs that affect the command, and raise for the fatal ones.
+    """Return or raise known bugs, but only if replica groups visibly run torchtitan's trainer without a recipe.
 
-    The result is empty if the command does not visibly run torchtitan's trainer with replica groups.
+    Fatal bugs raise, and the others are returned as warnings. For any other command, the result is empty.
 
     Raises:
         UsageError: The replica groups would read the same data, or would not exchange gradients.
@@ -63,9 +63,10 @@ def check_torchtitan_command(settings: Settings) -> list[str]:
 
 
 def read_config(words: Sequence[str]) -> dict[str, Any]:
-    """Return the values of the flags and their TOML file by ``section.key``, or {} if the file cannot be read.
+    """Return the TOML file's values by ``section.key``, overridden by unparsed flags, or {} if the file is unreadable.
 
-    The file may be inside a container image, for example.
+    Flag values remain strings, or booleans if the flag has no value. An unreadable file may be inside a container
+    image, for example.
     """
     flags: dict[str, Any] = {}
     for word, following in zip(words, [*words[1:], "--"], strict=True):
@@ -80,7 +81,7 @@ def read_config(words: Sequence[str]) -> dict[str, Any]:
 
 
 def ranks_per_group(settings: Settings) -> int | None:
-    """Return the number of ranks in a replica group, or None if the command does not show it."""
+    """Return a replica group's rank count, assuming one per node for a plain torchrun, or None if it is not visible."""
     words = [settings.script, *settings.flags]
     if settings.command and not settings.ranks_per_node:
         uses_torchrun = any(os.path.basename(word) == "torchrun" for word in words)

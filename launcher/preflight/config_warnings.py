@@ -9,7 +9,7 @@ from launcher.checkpoints.hf_model import has_safetensors
 
 
 def find_suspicious_values(config: Any) -> Iterator[str]:
-    """Yield warnings about unused pretrained weights and odd learning rate, clipping or validation settings."""
+    """Yield warnings about unused weights and, except for recipes, odd learning rate, clipping or validation values."""
     folder, checkpoint = config.model.hf_assets_path, config.checkpoint
     if not (checkpoint.initial_load_path or checkpoint.initial_load_in_hf) and has_safetensors(folder):
         yield f"{folder} contains weights, but this run starts from random weights. To load them, add --from {folder}"

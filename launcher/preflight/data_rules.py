@@ -54,7 +54,7 @@ def find_data_problems(config: Any, settings: Settings) -> Iterator[str]:
 
 
 def _data_sections(config: Any) -> dict[str, Any]:
-    """Return the enabled config sections that specify datasets, by name."""
+    """Return the ``training`` config section and, if it is enabled, the ``validation`` section, by name."""
     return {"training": config.training} | ({"validation": config.validation} if config.validation.enable else {})
 
 
@@ -96,7 +96,7 @@ def _command_for_tokenizer(folder: Path) -> str:
 
 
 def _flag_for_tokenizer(folder: Path) -> str:
-    """Return advice to add a flag if `launcher assets` will store the tokenizer outside ``folder``, otherwise "".
+    """Return advice to add a flag if `launcher assets` would store a non-debug tokenizer outside ``folder``, or "".
 
     For example, torchtitan's configs use ``./assets/hf/Llama-3.1-8B``.
     """
@@ -179,7 +179,7 @@ def _max_token_id(file: TokenFileInfo) -> int:
 
 
 def validation_overlap_warnings(config: Any) -> Iterator[str]:
-    """Yield a warning for each validation set that overlaps significantly with the training data."""
+    """If validation is enabled, yield a warning for each set that significantly overlaps the training data."""
     if not config.validation.enable:
         return
     from launcher.data import document_index, overlap

@@ -87,7 +87,7 @@ def with_extra_fields(manager: type[Any]) -> type[Any]:
         """A ``ConfigManager`` that accepts the extra fields and rejects unknown or mistyped ones in the file."""
 
         def _maybe_load_toml(self, args: list[str]) -> dict[str, Any] | None:
-            """Parse the config file with dataset tables and lists as strings, or return None if unset or empty."""
+            """Parse the first ``--job.config_file=``, with datasets as strings, or return None if unset or empty."""
             # torchtitan's own loader accepts only plain UTF-8.
             paths = [arg.partition("=")[2] for arg in args if arg.startswith("--job.config_file=")]
             values: dict[str, Any] = tomllib.loads(text_files.read(Path(paths[0]))) if paths else {}

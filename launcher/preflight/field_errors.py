@@ -65,7 +65,7 @@ def field_names(section: type[Any], prefix: str = "") -> Iterator[str]:
 
 
 def check_fields(config: type[Any], values: Mapping[str, Any]) -> None:
-    """Raise ConfigFieldsError if a config file's ``values`` do not match the fields of the class ``config``."""
+    """Raise ConfigFieldsError for unknown fields or sections in ``values``, and for mistyped scalar fields."""
     problems = dict(_misspelled_sections(config, values))
     for name, value, field in _iter_values(config, {key: part for key, part in values.items() if key not in problems}):
         if problem := _field_problem(config, name, value, field):
@@ -96,7 +96,7 @@ def _iter_values(
 
 
 def _field_problem(config: type[Any], name: str, value: Any, field: Field[Any] | None) -> str:
-    """Return an error message for an unknown field or a value of the wrong type, or "" if the entry is valid."""
+    """Return an error for an unknown field, a non-table section or a mistyped non-default scalar, or else ""."""
     if field is None:
         return unknown_field_message(name, [*field_names(config)])
     if _is_section(field):

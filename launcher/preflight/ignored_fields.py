@@ -101,7 +101,10 @@ def _field_value(config: Any, name: str) -> Any:
 
 
 def fields_set_by(flags: Sequence[str]) -> list[str]:
-    """Return the field that each argument sets, or "" for an argument that is the previous flag's value."""
+    """Return each argument's ``--`` flag name with underscores for hyphens, or "" if it does not start with ``--``.
+
+    The name is the field that the flag sets, except that a negated flag keeps its ``no_`` prefix.
+    """
     names = (flag.partition("=")[0].removeprefix("--").replace("-", "_") for flag in flags)
     return [name if flag.startswith("--") else "" for flag, name in zip(flags, names, strict=True)]
 
