@@ -90,7 +90,11 @@ class LeaveRequests:
         return TIME_IS_UP if time.monotonic() > self._leave_at else ""
 
     def leave_timeout(self) -> float:
-        """Return how many seconds the ranks have to exit before they are killed."""
+        """Return the seconds that the ranks have to exit: 20 after a stop signal, otherwise depending on the reason.
+
+        A cancellation uses the cancel timeout. A move or a time limit uses the rest of the notice period, but at least
+        `LEAVE_TIMEOUT_SECONDS`. After that time, the ranks are killed.
+        """
         if self.stop_signal:
             return SIGTERM_GRACE_SECONDS
         if self.run_is_cancelled:
@@ -119,9 +123,9 @@ class LeaveRequests:
         self._must_move = True
 
     def _on_time_limit_signal(self, number: int, frame: FrameType | None) -> None:
-        """Schedule the ranks' stop before the time limit, and check in a thread whether the signal is a preemption.
+        """Schedule the stop unless the task is younger than the notice period, and check for preemption in a thread.
 
-        Nothing is scheduled if the task has run for less than the notice period.
+        The ranks stop before the time limit, after the delay that `leave_delay_fraction` assigns to the group.
         """
         now = time.monotonic()
         # Otherwise, the time limit is too short for a requeue to help.
@@ -130,9 +134,9 @@ class LeaveRequests:
         threading.Thread(target=self._leave_if_preempted, daemon=True).start()
 
     def _leave_if_preempted(self) -> None:
-        """Query the task's end time, and request an immediate move if there is none or it is unexpectedly close.
+        """Request a move if Slurm reports no end time or one within half the notice period, ignoring a failed query.
 
-        SIGUSR2 then announced a preemption. A failed query is ignored.
+        In both cases, SIGUSR2 is assumed to have announced a preemption.
         """
         with contextlib.suppress(KitError):
             end = self._query_end_time()
@@ -147,9 +151,10 @@ class LeaveRequests:
 
 
 def listen_for_preemption(slurm: Slurm, node: str, on_preemption: Callable[[], None]) -> bool:
-    """Start a job step and thread that call ``on_preemption`` on preemption, and return whether they were started.
+    """Start a job step that calls ``on_preemption`` on SIGTERM, or return False if Slurm gives no grace time.
 
-    The step runs on ``node``. It is not started if Slurm grants no grace time or cannot be queried.
+    A background thread starts the step on ``node`` and makes the call, so True does not confirm that the step is
+    running. This also returns False if Slurm cannot be queried.
     """
     with contextlib.suppress(KitError):  # The group is then signaled when the grace time expires.
         if slurm.may_give_grace_time():

@@ -75,7 +75,7 @@ class RemoteRanks:
         return [Failure(reason=f"the ranks on {node} were killed", killed=True, node=node)]
 
     def wait_until_reached(self) -> None:
-        """Wait until srun has reached the node, has exited, or has timed out."""
+        """Wait until the node's agent has started or srun has exited, giving up silently 15 minutes after launch."""
         remaining = self._started_at + NODE_START_TIMEOUT_SECONDS - time.monotonic()
         wait_until(
             lambda: self._step.returncode is not None or exists_in_listing(node_failures_path(self._spec)),
@@ -84,7 +84,10 @@ class RemoteRanks:
         )
 
     def _check_start_timeout(self) -> bool:
-        """Return True if srun has not reached the node within the startup timeout, and cache the result if it has."""
+        """Return True if srun has not reached the node by the startup timeout, which differs for a container image.
+
+        Once the node is known to have been reached, that result is cached.
+        """
         timeout = LOAD_TIMEOUT_SECONDS if self._spec.image else NODE_START_TIMEOUT_SECONDS
         if self._has_started or time.monotonic() - self._started_at <= timeout:
             return False
@@ -92,7 +95,10 @@ class RemoteRanks:
         return not self._has_started
 
     def _startup_failure(self, name: str, code: int | None) -> Failure:
-        """Return the failure of a node that never started its ranks: a usage error, a Slurm outage or a faulty node."""
+        """Return the failure of a node that never started its ranks, blaming the node unless srun shows another cause.
+
+        The other causes are a usage error and a Slurm outage.
+        """
         problem = self._step.first_error()
         reason = f"{name} did not start its ranks{problem and f': {problem}'}"
         if code == USAGE_EXIT_CODE and problem:
@@ -107,10 +113,10 @@ class RemoteRanks:
         self._step.send({"do": "leave"})
 
     def inspect_ranks(self, *, with_stacks: bool = True, is_last: bool = False) -> list[RankSnapshot]:
-        """Request snapshots of the node's ranks, and mark the ranks unresponsive if their agent does not respond.
+        """Return live rank snapshots (marked unresponsive after 4 s), the stored ones after an exit, or else [].
 
-        After the ranks have exited, this returns their stored final snapshots, if any. Before they start, it returns
-        [].
+        The ranks are marked unresponsive if their agent does not respond. Final snapshots are stored only if a hang may
+        have caused a failure. Before the ranks start, this returns [].
         """
         spec = self._spec
         has_exited = self._step.wait_for_ranks(0.0)
@@ -196,19 +202,23 @@ class NodeAgent:
         send_response(request, None)
 
     def _await_all_nodes(self, spec: LaunchSpec) -> None:
-        """Wait until srun has reached every node, a kill is requested, or the startup timeout expires.
+        """Wait until every node's agent has started or a kill is requested, and return silently on a timeout.
 
         A Prolog or an image download can outlast the rendezvous timeout.
+
+        The first node has an agent only if the run uses a container.
         """
         first, seconds = (0, LOAD_TIMEOUT_SECONDS) if spec.image else (1, NODE_START_TIMEOUT_SECONDS)
         files = [node_failures_path(spec.for_node(node)) for node in range(first, len(spec.nodes))]
         wait_until(lambda: self._kill_requested or all(map(exists_in_listing, files)), seconds, interval=0.5)
 
     def _run_ranks(self, spec: LaunchSpec) -> list[Failure]:
-        """Check the node unless it is the first, run its ranks until they exit or are killed, and return failures.
+        """Check the node unless it is the first, run its ranks, and return their failures, or [] after a kill request.
 
         Nodes other than the first also sample their GPUs. If a hang may have caused a failure, the ranks' final
         snapshots are written to a file.
+
+        If the health check fails, its failure is returned and no ranks are started.
         """
         env = spec.env
         is_first = spec.node == 0
@@ -260,7 +270,7 @@ class NodeAgent:
         os._exit(1)
 
     def _handle_request(self, request: Mapping[str, Any]) -> None:
-        """Send SIGTERM to the ranks, or profile or inspect them and send the response, as the launcher requests."""
+        """Send SIGTERM to the ranks, or respond with a profile or snapshots, which are empty if no ranks run."""
         ranks = self._ranks
         if request["do"] == "leave":
             if ranks:
