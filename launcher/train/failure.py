@@ -42,9 +42,9 @@ class KilledChild(NamedTuple):
 
 @contextlib.contextmanager
 def record_failures() -> Iterator[None]:
-    """If the body fails, write the rank's error file, set an alarm that kills a slow exit, and re-raise.
+    """If the body raises or exits with a failure, write the error file, set an alarm for a slow exit, and re-raise.
 
-    A SystemExit with status 0 is not a failure.
+    A SystemExit with status 0 is not a failure. The alarm kills the rank.
     """
     try:
         yield
@@ -56,7 +56,11 @@ def record_failures() -> Iterator[None]:
 
 
 def write_error_file(error: BaseException, env: Mapping[str, str] = os.environ) -> None:
-    """Write the message and cause of ``error`` to ``<rank>.error`` for the launcher. Write errors are ignored."""
+    """Try to write the cause of ``error`` to ``<rank>.error``, with its message unless it has a numeric exit code.
+
+    The launcher reads the file. Write errors are ignored. If torch could not be imported and LD_LIBRARY_PATH is set,
+    the message includes a hint about that variable.
+    """
     # With a numeric exit code, as from argparse, the reason is in the last line of the log instead.
     has_message = not isinstance(getattr(error, "code", ""), int)
     message = format_error(error) if has_message else ""
@@ -82,7 +86,10 @@ def arm_exit_timeout() -> None:
 
 
 def classify_error(error: BaseException) -> ExitInfo:
-    """Return the exit information attached to ``error``, or else infer the cause from its exception chain."""
+    """Return the exit information attached to ``error``, or guess it from the exception chain, defaulting to a crash.
+
+    A crash counts as a mistake in the code if ``error`` is an `Exception` and nothing in its chain looks transient.
+    """
     if known := getattr(error, "exit_info", None):
         return known if isinstance(known, ExitInfo) else ExitInfo()
 
@@ -99,7 +106,7 @@ def classify_error(error: BaseException) -> ExitInfo:
 
 
 def exception_chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield ``error``, followed by its chain of causes, stopping if the chain has a cycle."""
+    """Yield ``error``, then each exception's cause or, failing that, its context (even if suppressed), once each."""
     seen = set()
     current: BaseException | None = error
     while current is not None and id(current) not in seen:
@@ -109,9 +116,9 @@ def exception_chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def find_killed_child(error: BaseException) -> KilledChild:
-    """Return the killed child process that ``error`` or one of its causes reports, or status 0 if there is none.
+    """Return the signal-killed child that the exception chain reports, with a dummy signal for Ray, or status 0.
 
-    Errors from subprocess, torch.multiprocessing and Ray Train are recognized.
+    Errors from subprocess, torch.multiprocessing and Ray Train are recognized. Ray does not report the real signal.
     """
     for exception in exception_chain(error):
         workers = getattr(exception, "worker_failures", None)
@@ -161,7 +168,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Guess from its type and message whether ``error`` is an I/O, network or GPU error that a restart may fix."""
+    """Guess by type and message if a restart may fix ``error``: a GPU, network or OS error except FileExistsError."""
     if isinstance(error, FileExistsError):  # The conflicting file will still exist after a restart.
         return False
     return any(kind.__name__ in TRANSIENT_ERROR_TYPES for kind in type(error).__mro__) or bool(
@@ -170,6 +177,6 @@ def is_transient(error: BaseException) -> bool:
 
 
 def is_collective_timeout(error: BaseException) -> bool:
-    """Guess from its message and traceback whether ``error`` is a collective that timed out waiting for a rank."""
+    """Guess whether ``error`` is a collective timeout: it was raised in torch.distributed and contains "timed out"."""
     frames = traceback.extract_tb(error.__traceback__)
     return bool(frames) and "/torch/distributed/" in frames[-1].filename and "timed out" in str(error).lower()

@@ -28,7 +28,7 @@ MIN_BLOCK_MAGNITUDE = 2.0**-100
 
 
 def pack(sums: torch.Tensor) -> torch.Tensor:
-    """Round values to float8 and return them as uint8 blocks that each end with their scale.
+    """Round values to float8 and return them as uint8 blocks of 32 zero-padded values, each followed by its scale.
 
     The last dimension is replaced by two: blocks, and the bytes of each block.
     """
@@ -55,7 +55,7 @@ def round_(sums: torch.Tensor) -> torch.Tensor:
 
 
 def _quantize(sums: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Split the last dimension into zero-padded blocks, and return their float8 values and power-of-two scales."""
+    """Split the last dimension into zero-padded blocks, and return clamped float8 values and power-of-two scales."""
     blocks = pad(sums.float(), (0, -sums.shape[-1] % BLOCK_SIZE)).unflatten(-1, (-1, BLOCK_SIZE))
     largest = blocks.abs().amax(-1, keepdim=True)
     powers = (largest.view(torch.int32) & EXPONENT_MASK).view(torch.float32)

@@ -69,13 +69,13 @@ def trigger_out_of_memory(*_: object) -> None:
 
 
 def end_slowdowns(*_: object) -> None:
-    """Undo all injected delays and CPU contention."""
+    """Undo all injected delays and CPU contention, but not injected hangs or other faults."""
     while undo_callbacks:
         undo_callbacks.pop()()
 
 
 class InjectedDelay:
-    """Delays each call of an operation by the time since the previous call, clamped to the range ``seconds``."""
+    """Delays each call of an operation by the time since the previous delay ended, clamped to ``seconds``."""
 
     def __init__(
         self, before_each: Callable[[Callable[[], None]], None], seconds: tuple[float, float] = DELAY_RANGE_SECONDS
@@ -125,7 +125,10 @@ def set_cpu_affinity(cpus: Collection[int]) -> None:
 
 
 def before_each_micro_batch(hook: Callable[[], None]) -> None:
-    """Patch the built-in trainer to call ``hook`` before each micro-batch, or a script before each data read."""
+    """Patch the built-in trainer to call ``hook`` before each micro-batch, or else patch the data loaders.
+
+    In a user's script, ``hook`` therefore runs before each batch read.
+    """
     if trainer := sys.modules.get("launcher.train.loop"):
         add_pre_hook(trainer.titan.TitanModel, "forward_backward", hook)
     else:
@@ -160,7 +163,7 @@ def add_pre_hook(cls: Any, name: str, hook: Callable[[], None]) -> None:
 
 
 def skip_next_all_reduce(*_: object) -> None:
-    """Patch ``torch.distributed.all_reduce`` so that this rank's next call does nothing."""
+    """Patch ``torch.distributed.all_reduce`` so that this rank's next call through that attribute does nothing."""
     import torch.distributed as dist
 
     original = dist.all_reduce

@@ -41,7 +41,10 @@ TORCHTITAN_SIZE_NAMES = {
 
 
 def with_sizes(arguments: Any, sizes: Any) -> Any:
-    """Return a copy of the model ``arguments`` with ``[model.sizes]`` applied, or raise ValueError if it is invalid."""
+    """Return a copy of ``arguments`` with the sizes that are set in ``[model.sizes]``, or raise ValueError if invalid.
+
+    ``tied_embeddings`` is always applied. ``hidden_dim`` is applied through ``multiple_of`` and ``ffn_dim_multiplier``.
+    """
     resized = copy.deepcopy(arguments)
     for name, titan_name in TORCHTITAN_SIZE_NAMES.items():
         value = getattr(sizes, name)
@@ -75,7 +78,10 @@ def _check_sizes(arguments: Any) -> None:
 
 
 def model_sizes(arguments: Any, module: Any) -> Sizes:
-    """Return the sizes of a model, keyed as in ``[model.sizes]``."""
+    """Return a model's sizes, keyed as in ``[model.sizes]``, reading ``hidden_dim`` from layer 0, which must exist.
+
+    ``n_kv_heads`` defaults to ``n_heads``.
+    """
     scaling = arguments.rope_scaling_args
     sizes = {
         name: getattr(scaling if hasattr(scaling, titan_name) else arguments, titan_name)
@@ -125,7 +131,7 @@ def keep_embeddings_tied(parallelize: Callable[..., Any], module: Any) -> Iterat
 def load_hf_weights(
     parameters: Mapping[str, torch.Tensor], adapter: Any, folder: Path, *, is_tied: bool = False
 ) -> None:
-    """Load this rank's shards of safetensors weights into ``parameters``, raising ValueError if any is missing.
+    """Load this rank's shards from safetensors files, ignoring extra weights but raising ValueError for missing ones.
 
     Args:
         parameters: This rank's parameters, by name.
@@ -176,7 +182,7 @@ def read_weight(weight: TensorEntry) -> torch.Tensor:
 
 @torch.no_grad()
 def copy_local_shard(parameter: torch.Tensor, value: torch.Tensor) -> None:
-    """Copy this rank's shard of the full tensor ``value`` into ``parameter``."""
+    """Copy this rank's shard of the full tensor ``value`` into ``parameter``, or all of it for a plain tensor."""
     if not isinstance(parameter, DTensor):
         parameter.copy_(value)
         return

@@ -24,7 +24,7 @@ GOODBYE = b"."
 
 
 class PeerWatch:
-    """Detects a lost member of a process group through idle TCP connections, and runs callbacks in a thread."""
+    """Runs callbacks once, in a thread, when an idle TCP connection to a group member ends without a goodbye."""
 
     def __init__(self, on_loss: Sequence[Callable[[], object]], host: str) -> None:
         """Listen on a free port of ``host``, this rank's address. Watching starts only with `connect`.
@@ -43,10 +43,10 @@ class PeerWatch:
         self._reader = threading.Thread(target=self._reader_loop, name="watch", daemon=True)
 
     def connect(self, addresses: Sequence[tuple[str, int]], rank: int, timeout_seconds: float) -> None:
-        """Connect to all other members and start the watching thread, or raise OSError after the timeout.
+        """Connect to all other members, which must also call this, and start watching, or raise OSError on failure.
 
-        All members must call this. ``addresses`` lists them in rank order. Each member connects to the lower ranks and
-        accepts the higher ones.
+        ``addresses`` lists the members in rank order. Each member connects to the lower ranks and accepts the higher
+        ones within ``timeout_seconds``. The listener is then closed, so this can be called only once.
         """
         deadline = time.monotonic() + timeout_seconds
         with self._listener:
@@ -65,7 +65,7 @@ class PeerWatch:
         self._peers.append(peer)
 
     def _reader_loop(self) -> None:
-        """Watch the connections until a member is lost, which runs the callbacks, or until `close` is called."""
+        """Watch until `close` is called, or until a peer disconnects without a goodbye, which runs the callbacks."""
         peers_by_fd = {peer.fileno(): peer for peer in self._peers}
         poll = select.poll()
         for fd in (*peers_by_fd, self._wakeup_reader.fileno()):

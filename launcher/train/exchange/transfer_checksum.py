@@ -18,7 +18,10 @@ WORD_BYTES = 8
 
 
 def word_sum(tensor: torch.Tensor) -> torch.Tensor:
-    """Sum the raw bytes of ``tensor`` as 64-bit words. Trailing zeros and word order do not affect the result."""
+    """Sum the raw bytes of ``tensor`` as 64-bit words, with a zero-padded last word and wraparound on overflow.
+
+    Trailing zeros and word order do not affect the result.
+    """
     flat = tensor.detach().flatten().view(torch.uint8)
     end = len(flat) // WORD_BYTES * WORD_BYTES
     total = flat[:end].view(torch.int64).sum()
