@@ -36,7 +36,10 @@ def files_to_rewrite(environment: Path) -> Iterator[Path]:
 
 
 def relocate_environment(environment: Path) -> bool:
-    """Rewrite the paths in a moved environment's files and return True, or return False if it has not moved."""
+    """Rewrite old paths in a moved environment's scripts and path files, and return False if it has not moved.
+
+    Symbolic links and binary files are skipped.
+    """
     old = old_path(environment)
     if old.exists() and old.samefile(environment):
         return False
@@ -55,7 +58,10 @@ def relocate_environment(environment: Path) -> bool:
 
 
 def with_new_path(text: str, old: Path, environment: Path, *, is_activation: bool) -> str:
-    """Return ``text`` with the old environment and repository paths replaced, adapting shebangs and quotes."""
+    """Return ``text`` with the parent of ``old`` replaced by that of ``environment``, adapting shebangs and quotes.
+
+    The parent directories are the old and the new path of the clone.
+    """
     shebang = re.compile(rf"\A#!{re.escape(str(old))}/bin/(\S+)$", re.MULTILINE)
     text = shebang.sub(lambda match: SHEBANG_TEMPLATE.format(environment / "bin" / match[1]), text)
     if is_activation:

@@ -40,9 +40,10 @@ class Weakness:
 
 
 def find_weaknesses(config: Mapping[str, str]) -> Iterator[Weakness]:
-    """Yield each setting in the parsed output of `scontrol show config` that weakens recovery.
+    """Yield the known weaknesses in parsed `scontrol show config` output, treating a missing key as harmless.
 
-    A key that this Slurm version lacks is assumed to have its default value.
+    The rules cover JobRequeue, PrivateData, KillWait, OOMKillStep and the requeue delay. A key that this Slurm version
+    lacks is assumed to have its default value.
     """
     if config.get("JobRequeue", "").lower() in ("0", "no"):
         yield Weakness(

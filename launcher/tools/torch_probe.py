@@ -44,10 +44,12 @@ def emit(**facts: Any) -> None:
 
 
 def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, node: int) -> None:
-    """Join a process group and run one rank of the collective all-reduce benchmark; rank 0 prints the bandwidths.
+    """Run one rank of an all-reduce benchmark in a new process group, across nodes if several; rank 0 prints the best.
 
     All ranks reduce at the same time. With several nodes, each rank reduces with the same local rank on the other
     nodes, as replica groups do.
+
+    The result is the highest bandwidth that each backend reached in `REPETITIONS` runs.
     """
     import torch
     import torch.distributed as dist

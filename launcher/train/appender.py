@@ -38,7 +38,7 @@ def enable_async_logging() -> None:
 
 
 class AsyncAppender:
-    """Appends lines to a file, in order, from a background thread."""
+    """Appends lines to a file in order from a background thread, retrying failed writes and dropping any overflow."""
 
     def __init__(self, path: str) -> None:
         """Start the writer thread, register a flush at exit, and make forked children start with an empty queue."""
@@ -75,7 +75,7 @@ class AsyncAppender:
             self._write_pending()
 
     def flush(self, timeout: float = FLUSH_TIMEOUT_SECONDS) -> None:
-        """Wait up to ``timeout`` seconds for all queued lines to be written, or less if the disk is failing."""
+        """Wait for queued lines to be written, giving up silently after ``timeout``, or sooner on a failing disk."""
         with self._changed:
             self._changed.wait_for(
                 lambda: not self._pending, min(timeout, FAILING_DISK_TIMEOUT_SECONDS) if self._is_failing else timeout

@@ -65,7 +65,10 @@ def wait_for_server(path: str) -> None:
 
 
 def start_server(path: str) -> Any:
-    """Enable the Flight Recorder, register the handlers, and start and return a server on the Unix socket ``path``."""
+    """Enable the Flight Recorder, register the handlers that torch supports, and start a server on socket ``path``.
+
+    The result is the server, which listens on a Unix socket. Custom handlers require torch 2.10 or later.
+    """
     torch_c10d: Any = importlib.import_module("torch._C._distributed_c10d")
     enable_flight_recorder(getattr(torch_c10d, "_dump_fr_trace_json", None))  # since torch 2.8
     if hasattr(torch_c10d, "_register_handler"):  # since torch 2.10
@@ -111,7 +114,10 @@ def suppress_stderr() -> Iterator[None]:
 
 
 def set_thread_device() -> None:
-    """Select this rank's GPU in the current thread. New threads default to GPU 0 and would allocate memory there."""
+    """Select GPU ``LOCAL_RANK`` modulo the GPU count in the current thread, or do nothing if there is no GPU.
+
+    New threads default to GPU 0 and would allocate memory there.
+    """
     import torch
 
     if torch.accelerator.is_available():  # A script may expose only one GPU to each rank.
