@@ -32,10 +32,10 @@ TEMP_PREFIX = ".launcher-"
 
 
 def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) -> str:
-    """Return the location of ``path`` in the backup directory ``name``, and create its parents.
+    """Return the location of ``path`` in backup ``name``, creating directories, possibly outside the run directory.
 
-    If ``path`` is on another file system than the run, the location is in the user's topmost directory there, unless
-    ``in_run`` is set.
+    If ``path`` is on another file system than the run and ``in_run`` is not set, the location is in the topmost
+    ancestor there that the user owns, if any, and a symlink to that backup directory is created in the run.
     """
     root = Path(run, BACKUP_ROOT, name)
     root.mkdir(parents=True, exist_ok=True)
@@ -52,13 +52,13 @@ def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) 
 
 
 def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read_only: bool = False) -> str:
-    """Hard-link ``path`` into backup ``name`` or leave a marker, and return the backup if it is that file, else "".
+    """Try to hard-link ``path`` into backup ``name``, or leave a marker, and return the backup if it is that file.
 
     An existing backup is kept. A marker is left if ``path`` is new, with ``read_only``, after the disk has been full,
     or if linking fails. Other file system errors are ignored.
 
     Returns:
-        The backup if it is a hard link to the current file, so that overwriting the file would destroy it.
+        The backup if it is a hard link to the current file, so that overwriting the file would destroy it, or else "".
     """
     with contextlib.suppress(OSError):  # A parent directory is marked as created.
         backup = backup_path(path, run, name, in_run=read_only)
@@ -106,7 +106,7 @@ def remove_backups(folders: Iterable[Path]) -> None:
 
 
 def create_replacement(path: str, listing: str) -> str:
-    """Create a temporary directory, add it to ``listing``, and return a path in it for replacing ``path``, or "".
+    """Return a path for replacing ``path`` in a new directory noted in ``listing``, or "" if that is not possible.
 
     If ``path`` exists, the replacement is created empty, with the same owner, group, mode, ACL and xattrs.
 

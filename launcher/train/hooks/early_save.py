@@ -84,7 +84,7 @@ class EarlySave:
         return self._env["RANK"] == "0"
 
     def after_step(self) -> None:
-        """Poll for a save request and schedule it, and at the agreed step wait for rank 0 and create the flag file.
+        """Poll for and schedule a requested save, and at its step wait for rank 0 and flag it if all ranks agreed.
 
         At its first step, rank 0 starts the thread that waits for the launcher's request.
         """
@@ -115,7 +115,7 @@ class EarlySave:
         self._is_requested = True
 
     def _schedule_save(self, step: int) -> None:
-        """If a save is requested, publish its step on rank 0, or read and acknowledge the step on the other ranks."""
+        """Publish a requested save's step on rank 0; on other ranks, acknowledge it or skip the round if it passed."""
         store, ranks = default_store_and_size()
         if self._is_first_rank and self._is_requested:
             self._is_requested = False
@@ -131,9 +131,9 @@ class EarlySave:
                 self._round += 1
 
     def _confirm_with_all_ranks(self) -> bool:
-        """Publish (on rank 0) or wait for the decision whether all ranks acknowledged the step, and return it.
+        """Return whether all ranks acknowledged the step, blocking on rank 0, which renews the request if not.
 
-        If a rank did not, rank 0 renews the request.
+        Rank 0 publishes the decision in the store. A single rank returns True immediately.
         """
         store, ranks = default_store_and_size()
         if ranks == 1:
@@ -150,7 +150,7 @@ class EarlySave:
     # -- Saving ------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """If a save was due, remove its flag, wait for it, respond to the launcher, and on success pause training."""
+        """If a save was due, clear its flag, wait for it, report the result on rank 0, and sleep 20 s if it saved."""
         if not self.is_due:
             return
         self.is_due = False

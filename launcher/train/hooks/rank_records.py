@@ -55,9 +55,9 @@ def read_records(folder: Path) -> dict[int, RankRecord]:
 
 
 def node_name(env: Mapping[str, str]) -> str:
-    """Return the name of this process's node: Slurm's, or the short host name under mpirun or ssh.
+    """Return Slurm's node name or else the launcher's, or the short host name if that was copied from another host.
 
-    ``env`` contains the hook variables.
+    mpirun and ssh copy the name. ``env`` contains the hook variables.
     """
     launcher_node, hostname = env.get("TFT_HOST", ""), os.uname().nodename
     node = os.environ.get("SLURMD_NODENAME", launcher_node) if env.get("TFT_JOB") else launcher_node
@@ -88,9 +88,9 @@ def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
 
 
 def start_node_watcher(folder: str) -> None:
-    """Start the detached process that serves the launcher's hang checks on this node, raising if the shell fails.
+    """Start a detached process that serves hang checks unless the node has one, raising only if the shell fails.
 
-    The process exits immediately if the node already has a watcher.
+    The process is always started, and exits immediately if the node already has a watcher.
     """
     watcher = [sys.executable, "-S", "-m", "launcher.recovery.hangs.node_watcher", folder]
     # The shell keeps the watcher from being a child of the rank. Signals for the whole step must not stop it.

@@ -77,7 +77,9 @@ class WandbInit:
         wandb.init = init
 
     def _init(self, original: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        """Start a W&B run with added defaults, retrying as a new run if resuming is rejected, or offline in an outage.
+        """Start a run with defaults, falling back to a new run, or in an outage to offline unless ``mode`` is set.
+
+        A new run is started only if W&B rejects resuming the run that this hook chose.
 
         The error propagates if a rejected call did not resume a run, or if the user chose a ``mode`` and
         W&B is unreachable.
@@ -106,7 +108,7 @@ class WandbInit:
         return run
 
     def _defaults(self, arguments: Mapping[str, Any], purpose: str) -> dict[str, Any]:
-        """Return the arguments to add to a ``wandb.init`` call, claiming the previous run if it can be resumed."""
+        """Return the group, settings and resume arguments that the user left unset, claiming any resumable run."""
         chosen = functools.partial(self._user_value, arguments)
         added: dict[str, Any] = {} if chosen("group") or chosen("sweep_id") else {"group": self._run_dir.name}
 
@@ -124,7 +126,7 @@ class WandbInit:
         return added
 
     def _user_value(self, arguments: Mapping[str, Any], option: str) -> Any:
-        """Return the value that the user gave to an option of ``wandb.init``, or None."""
+        """Return an option's first value among the arguments, settings, `wandb.setup` and variables, or None."""
         name = SETTING_NAMES.get(option, option)
         session = getattr(sys.modules.get("wandb.sdk.wandb_setup"), "_singleton", None)  # Set by `wandb.setup`.
         values = [arguments.get(option)]
@@ -164,7 +166,10 @@ class WandbInit:
         return create_once(self._records_dir() / f"{self._attempt}.{run_id}", purpose)
 
     def _on_started(self, run: Any, arguments: Mapping[str, Any], purpose: str, *, is_resumed: bool) -> None:
-        """Record an online run, allow config changes if it was resumed, and limit its upload time after a crash."""
+        """If a run is online, record it, allow config changes if resumed, and by default limit its upload on a crash.
+
+        The upload is not limited if the user set ``finish_timeout``.
+        """
         if run.disabled or run.offline:
             return
         if is_resumed:

@@ -64,7 +64,7 @@ def current_writer() -> Writer:
 
 
 def track_tasks(current_step: Callable[[], int]) -> None:
-    """Patch `Future` and `Queue` so that a worker thread gets a new `Writer` when it starts on another task."""
+    """Patch `Future` and `Queue` so that a worker gets a new `Writer` for each pool task or each step's queue items."""
     original_start, original_put, original_get = Future.set_running_or_notify_cancel, Queue.put, Queue.get
     step_by_item = dict[int, int]()
 
@@ -78,7 +78,7 @@ def track_tasks(current_step: Callable[[], int]) -> None:
 
     @functools.wraps(original_put)
     def put(self: Queue[Any], item: Any, *args: Any, **kwargs: Any) -> None:
-        """Remember the current step for ``item``, and put the item into the queue."""
+        """Remember the current step for ``item``, forgetting all others if there are too many, and enqueue it."""
         if len(step_by_item) >= MAX_QUEUED_ITEMS:
             step_by_item.clear()
         step_by_item[id(item)] = current_step()
@@ -86,7 +86,10 @@ def track_tasks(current_step: Callable[[], int]) -> None:
 
     @functools.wraps(original_get)
     def get(self: Queue[Any], block: bool = True, timeout: float | None = None) -> Any:
-        """Take an item from the queue, and give a worker thread a new writer if the item is from another step."""
+        """Take an item, and give a blocking queue worker a new writer if the item was queued at another step.
+
+        Training threads and thread-pool tasks keep their writer.
+        """
         writer = current_writer()
         is_worker = block and not writer.future and not writer.runs_steps
         writer.waits_on = self if is_worker else None
