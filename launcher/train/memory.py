@@ -60,14 +60,14 @@ def estimate_host_memory(
     groups: int = 1,
     sums: torch.dtype = torch.float32,
 ) -> dict[str, float]:
-    """Estimate the host memory that each node needs, in bytes by purpose.
+    """Estimate each node's host memory in bytes by purpose, omitting purposes that this configuration does not need.
 
     Args:
         ranks: Ranks per node.
         nodes: Nodes per replica group.
         micro_batches: Micro-batches per step.
         groups: Number of replica groups that share a step.
-        sums: The dtype to which gradient sums are rounded.
+        sums: The dtype to which gradient sums are rounded. It applies only if the groups sum gradients in every step.
     """
     fault_tolerance = config.fault_tolerance
     shares_steps = fault_tolerance.enable and not fault_tolerance.semi_sync_method
@@ -81,7 +81,10 @@ def estimate_host_memory(
     sum_bytes, wire_bytes = SUM_BYTES_PER_PARAM[sums if shares_steps else torch.float32]
 
     def buffers(size: float) -> float:
-        """Return the host memory that buffers of this total size occupy, allowing for pinning on GPU nodes."""
+        """Return ``size`` on CPU or, on GPU nodes, the total after rounding each rank's share up to a power of two.
+
+        torch rounds pinned memory up in this way.
+        """
         return ranks * pinned_block_bytes(size / ranks) if on_gpu else size
 
     needs: dict[str, float] = {}
@@ -109,13 +112,13 @@ def estimate_host_memory(
 def estimate_gpu_memory(
     parameters: int, config: Any, activations: int, *, ranks: int, micro_batches: int, sums: torch.dtype = torch.float32
 ) -> dict[str, float]:
-    """Estimate the memory that each GPU needs, in bytes by purpose.
+    """Estimate each GPU's memory in bytes by purpose, assuming that the model is sharded evenly over ``ranks``.
 
     Args:
         activations: Size of one micro-batch's activations, in bytes.
         ranks: Ranks per replica group.
         micro_batches: Micro-batches per step.
-        sums: The dtype to which gradient sums are rounded.
+        sums: The dtype to which gradient sums are rounded. It applies only if the groups sum gradients in every step.
     """
     fault_tolerance = config.fault_tolerance
     shares_steps = fault_tolerance.enable and not fault_tolerance.semi_sync_method
@@ -140,7 +143,11 @@ def pinned_block_bytes(size: float) -> int:
 
 
 def require_host_memory(parameters: int, config: Any, *, on_gpu: bool, micro_batches: int) -> None:
-    """Raise `RankExit` if the model's estimated host memory exceeds this node's limit. Call this before allocating."""
+    """Raise `RankExit` if the estimated host memory exceeds the node's total memory or the Slurm job's limit.
+
+    Call this before allocating. The numbers of ranks, nodes and groups and the dtype of the sums come from the
+    environment.
+    """
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or "1")
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or "1")
     groups = int(os.environ.get("NUM_REPLICA_GROUPS") or "1")
@@ -197,7 +204,10 @@ def explain_gpu_oom(config: Any) -> Iterator[None]:
 
 
 def out_of_memory_error(problem: str, *flags: str) -> RankExit:
-    """Return a `RankExit` for a memory shortage that would recur on any node, listing ``flags`` as further remedies."""
+    """Return an out-of-memory `RankExit` that suggests more nodes (with DDP, HSDP) and then the non-empty ``flags``.
+
+    Use it for a shortage that would recur on any node.
+    """
     scale_up = "more nodes per replica group (--nodes-per-replica)"
     if os.environ.get("TFT_METHOD") == "ddp":  # With DDP, a group is always one GPU.
         scale_up = "--method hsdp"

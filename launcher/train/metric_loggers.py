@@ -37,7 +37,7 @@ class MetricLoggers:
         outlets: Any,
         writer: Callable[[], Any],
     ) -> None:
-        """Log the job configuration, and start the enabled TensorBoard and W&B loggers for ``processor``.
+        """Log the job configuration and give ``processor`` the enabled loggers, with W&B by default only on rank 0.
 
         Args:
             processor: torchtitan's metrics processor, which computes and logs the metrics.
@@ -104,13 +104,16 @@ class MetricLoggers:
         return round(100 * processor.num_flops_per_token * tokens_per_second / processor.gpu_peak_flops, 2)
 
     def log_validation(self, step: int, losses: Mapping[str, float], tokens: int) -> None:
-        """Log the loss of each validation set, and count this rank's ``tokens`` toward the throughput."""
+        """Log the first of ``losses`` as the main validation loss, and each one by name if there are several.
+
+        This rank's ``tokens`` count toward the throughput.
+        """
         self._processor.ntokens_since_last_log += tokens
         per_dataset = {f"validation_metrics/loss ({name})": loss for name, loss in losses.items()}
         self._processor.log_validation(next(iter(losses.values())), step, per_dataset if len(losses) > 1 else None)
 
     def close(self) -> None:
-        """Close all loggers, which waits for queued metrics to be written."""
+        """Close all loggers, waiting a limited time for queued metrics to be written."""
         self._processor.close()
 
 
@@ -154,13 +157,13 @@ class AsyncTensorBoardLogger:
 
 
 def _create_wandb_run(config: Any, rank: int) -> WandbRun:
-    """Create this rank's W&B run, first adding a nonzero ``rank`` to the run ID and name in the environment."""
+    """Create this rank's W&B run, first appending a nonzero ``rank`` to any run ID and name in ``os.environ``."""
     os.environ |= run_identity_env(os.environ, "rank", rank)
     return WandbRun(logger.warning, config.job.dump_folder, config=config.to_dict())
 
 
 def _log_job_config(config: Any, recorder: Recorder) -> None:
-    """Log the job description and, if configured, print the configuration and save it in replica group 0.
+    """Log the job description and, if configured, print the configuration and try to save it in replica group 0.
 
     The settings are ``job.print_config`` and ``job.save_config_file``. A write error only causes a warning.
     """

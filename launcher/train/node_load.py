@@ -42,7 +42,9 @@ class NodeLoad:
         self._send_stats: dict[tuple[Any, Any], TcpSendStats] = {}
 
     def take_report(self, steps: int) -> dict[str, float]:
-        """Return the CPU wait per step and the best TCP send rate since the previous call, and reset both.
+        """Return the CPU wait per step and, given enough traffic, the best TCP send rate since the previous call.
+
+        Each call starts a new measurement interval.
 
         Args:
             steps: Number of steps since the previous report.

@@ -35,7 +35,7 @@ class NonFiniteSteps:
         self._failed_step = step
 
     def skipped_before(self, step: int) -> int:
-        """Return the number of consecutive steps that were skipped immediately before ``step``."""
+        """Return the length of the latest run of skipped steps if it ends immediately before ``step``, or else 0."""
         return len(self._skipped) if self._skipped.stop == step else 0
 
     def record_skip(self, step: int) -> None:

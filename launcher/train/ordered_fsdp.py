@@ -38,9 +38,10 @@ class OrderedReduceScatter(ReduceScatter):
         op: dist.ReduceOp,
         async_op: bool = False,
     ) -> None:
-        """Exchange shards with all ranks of ``group``, and sum this rank's shard into ``output_tensor`` in rank order.
+        """Reduce-scatter by adding in rank order, accepting only a synchronous SUM over at least two ranks.
 
-        Only synchronous sums are supported. FSDP calls this on a separate stream and waits for it.
+        The ranks of ``group`` exchange shards, and each sums its shard into ``output_tensor``. FSDP calls this on a
+        separate stream and waits for it.
         """
         assert op == dist.ReduceOp.SUM
         assert not async_op

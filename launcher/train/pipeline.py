@@ -49,15 +49,15 @@ class Pipeline:
     def forward_backward(
         self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any], tokens: int
     ) -> torch.Tensor:
-        """Run the forward and backward pass of a micro-batch with the other stages, and return this rank's loss.
+        """Run a forward and backward pass with the other stages and return the loss, or 0 without the last stage.
 
-        Returns the summed loss divided by ``tokens``, or 0 on ranks that do not have the last stage.
+        The loss is summed over the micro-batch and divided by ``tokens``.
         """
         self._loss_divisor = tokens
         return self._run(self._schedule.step, inputs, labels, extra)
 
     def evaluate(self, inputs: torch.Tensor, labels: torch.Tensor, extra: Mapping[str, Any]) -> torch.Tensor:
-        """Run a forward pass with the other stages, and return the summed loss, or 0 if this rank is not the last.
+        """Run a forward pass with the other stages and return the summed loss, or 0 on ranks without the last stage.
 
         The forward-only schedule for each batch size is built on first use.
         """
@@ -80,7 +80,9 @@ class Pipeline:
         return torch.stack([loss.detach() for loss in losses]).sum()
 
     def _build_eval_schedule(self, count: int) -> Any:
-        """Build a forward-only schedule for ``count`` slices.
+        """Build a forward-only schedule for ``count`` slices on new stages, whose type follows from the stage layout.
+
+        It is GPipe for one stage per rank, ZBV for a V-shaped layout, and looped BFS otherwise.
 
         Works around: torch 2.13 can evaluate with the training schedule, but it then reinitializes all stages on every
         switch between training and evaluation, and it fails if one rank has both the first and the last stage.

@@ -65,7 +65,7 @@ def subtrees_in(share: range, count: int) -> tuple[Subtree, ...]:
 
 
 def num_merges(number: int, *, is_last: bool) -> int:
-    """Return how many pending partial sums are added to the micro-batch at index ``number`` of a subtree.
+    """Return how many pending sums merge into micro-batch ``number`` of a subtree: all of them if ``is_last``.
 
     There is one pending sum for each set bit of ``number``. At index 6, for example, sums of 4 and 2 micro-batches are
     pending. If ``is_last`` is True, the part ends here and all pending sums are merged, even in a partial subtree.
@@ -133,7 +133,9 @@ def reduce_rows(rows: Sequence[torch.Tensor], levels: MergePlan) -> torch.Tensor
 
 @cache
 def plan_layout(count: int, groups: int, send_cost: float = 0.0) -> StepLayout:
-    """Split ``count`` micro-batches among ``groups``, choosing the candidate with the lowest estimated step time.
+    """Split ``count`` micro-batches among ``groups`` for a low estimated step time. Shares may be uneven or empty.
+
+    The fastest of a few candidates is chosen.
 
     Equal shares cut the tree into many parts, each of which must be sent. Shares that align with the tree have fewer
     parts but are less balanced.
@@ -166,9 +168,10 @@ def _balanced_share_size(count: int, groups: int) -> int:
 
 
 def _balanced_shares(count: int, groups: int, max_parts: int) -> tuple[range, ...]:
-    """Split ``count`` micro-batches into one range per group, as evenly as ``max_parts`` subtrees each allow.
+    """Split ``count`` micro-batches into roughly even ranges of at most ``max_parts`` subtrees, some possibly empty.
 
-    In a large step, the ranges end only at multiples of a power of two, which keeps the search fast.
+    There is one range per group. In a large step, the ranges end only at multiples of a power of two, which
+    keeps the search fast.
     """
     num_cut_points = min(CUT_POINTS_PER_GROUP * groups, MAX_CUT_POINTS)
     unit = 1 << max(0, (count // num_cut_points).bit_length() - 1)
@@ -181,7 +184,7 @@ def _balanced_shares(count: int, groups: int, max_parts: int) -> tuple[range, ..
 
 
 def _try_partition(cut_points: Sequence[int], groups: int, max_size: int, max_parts: int) -> tuple[range, ...] | None:
-    """Split the micro-batches at ``cut_points`` into ``groups`` ranges within both limits, or return None.
+    """Split at ``cut_points`` into the fewest ranges within both limits, padded to ``groups``, or return None.
 
     A share has at most ``max_size`` micro-batches and ``max_parts`` parts. Groups that are not needed get empty shares.
     """

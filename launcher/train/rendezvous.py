@@ -14,7 +14,7 @@ EXIT_BARRIER_TIMEOUT_SECONDS = 300.0
 
 @contextlib.contextmanager
 def serve_store(env: Mapping[str, str] = os.environ) -> Iterator[None]:
-    """Run the group's TCPStore on rank 0 during the block, then keep it open until the other ranks finish too.
+    """Run the group's TCPStore on rank 0 during the block and, on success, up to 5 minutes more for the other ranks.
 
     All ranks must use this. Rank 0 waits for at most `EXIT_BARRIER_TIMEOUT_SECONDS`, and not at all if the block
     raises.

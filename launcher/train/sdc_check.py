@@ -55,7 +55,7 @@ class SdcCheck:
         self._inject_corruption = True
 
     def run_if_due(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
-        """Compare gradients with the other groups once per interval and per quorum, raising if a group is suspected.
+        """If enabled, compare gradients with any other groups once per interval and quorum, raising on a suspect.
 
         Does nothing if comparisons are disabled or there is only one group.
 
@@ -71,9 +71,10 @@ class SdcCheck:
             self._latest_check = now
 
     def _compare(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
-        """Compare a micro-batch's gradients across groups, and on a mismatch repeat it and raise or stop checking.
+        """Compare gradients across groups unless one has disabled the check, and on a mismatch raise or disable it.
 
-        The groups first merge their comparison history, and nothing is computed if one of them has disabled the check.
+        The groups first merge their comparison history. They then compute one micro-batch, and repeat it on a
+        mismatch. A match clears the record of a moved group that took part.
         """
         members = self._sync_history(manager)
         if self._history.is_disabled:
@@ -129,7 +130,10 @@ class SdcCheck:
         return list(zip(replicas, joined, strict=True))
 
     def _reduce_digest(self, rank_digest: int) -> int:
-        """Sum the digests of all ranks in this group with an all-reduce, so that the ranks reach the same decision."""
+        """Sum the low `DIGEST_BITS` bits of every rank's digest in this group with an all-reduce.
+
+        The ranks then reach the same decision.
+        """
         total = torch.tensor(rank_digest % 2**DIGEST_BITS)
         dist.all_reduce(total)
         return int(total)

@@ -64,7 +64,7 @@ class SdcVerdict:
 
 
 def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step: int) -> SdcVerdict:
-    """Choose the groups that must change nodes after a gradient mismatch, or none if that is unlikely to help.
+    """Guess which groups must change nodes after a gradient mismatch, or none if unclear or a past move did not help.
 
     The digests must not all be equal. The module docstring lists the rules.
     """
@@ -88,7 +88,10 @@ def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step
 
 
 def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
-    """Return a verdict on which groups computed wrong gradients, given digests that are not all equal."""
+    """Guess the faulty groups: a sole irreproducible one, unique outliers from a majority, or the older of two.
+
+    In any other case there are no suspects. The digests must not all be equal.
+    """
     irreproducible = [digest.replica for digest in digests if digest.first != digest.second]
     if irreproducible:
         reason = f"{_format_groups(irreproducible)} computed different gradients when the same micro-batch was repeated"
