@@ -30,11 +30,11 @@ class StepMessage:
     """Base class for dataclasses that are summed in one all-reduce. Fields are 64-bit tensors or `StepRequests`."""
 
     def to_tensor(self) -> torch.Tensor:
-        """Concatenate the bits of all fields into one int64 vector."""
+        """Concatenate the raw bits of all fields, which must be 64-bit and on one device, into one int64 vector."""
         return torch.cat([_to_int64(value) for value in self._values()])
 
     def from_tensor(self, row: torch.Tensor) -> Self:
-        """Return a message with this message's field types and shapes, and the values from ``row``."""
+        """Return a message with this message's field types and shapes, whose tensors are views of ``row``."""
         values = self._values()
         parts = row.split([_to_int64(value).numel() for value in values])
         return type(self)(*map(_from_int64, values, parts))
@@ -101,7 +101,7 @@ class IntraGroupMessage(StepMessage):
 
 
 def one_hot_slot(value: torch.Tensor | int, number: int, *, size: int) -> torch.Tensor:
-    """Return a vector of ``size`` zeros with ``value`` at index ``number``. Summing such vectors gathers the values."""
+    """Return a CPU vector of ``size`` zeros with ``value`` at index ``number``, so that a sum gathers the values."""
     value = torch.as_tensor(value)
     slots = torch.zeros(size, dtype=value.dtype)
     slots[number] = value
@@ -109,7 +109,7 @@ def one_hot_slot(value: torch.Tensor | int, number: int, *, size: int) -> torch.
 
 
 def _to_int64(value: torch.Tensor | StepRequests) -> torch.Tensor:
-    """Reinterpret a field as a flat int64 tensor."""
+    """Reinterpret the bits of a 64-bit tensor as flat int64 values, or convert `StepRequests` to a CPU tensor."""
     numbers = value if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=torch.int64)
     return numbers.flatten().view(torch.int64)
 

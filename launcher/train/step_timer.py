@@ -77,7 +77,7 @@ class StepTimer:
         self._phase_seconds[phase] += time.perf_counter() - started
 
     def start_compute(self) -> None:
-        """Mark the start of this rank's computation."""
+        """Mark the start of this rank's computation, and discard the read times measured so far."""
         self._compute_start = device_timestamp()
         self._read_intervals.clear()
 
@@ -103,10 +103,7 @@ class StepTimer:
         self._reduce_end = device_timestamp()
 
     def measure_ready_us(self) -> int:
-        """Store and return the microseconds from the step's start until this rank had computed its micro-batches.
-
-        Call this after `end_reduce` and a synchronization with the GPU.
-        """
+        """Store and return the microseconds from step start to `end_compute`, after `end_reduce` and a GPU sync ran."""
         self._ready_seconds = (
             time.perf_counter() - self._step_start - elapsed_seconds(self._compute_end, self._reduce_end)
         )
@@ -165,7 +162,7 @@ class StepThrottle:
         self._previous_end = -math.inf
 
     def sleep(self, computed: int) -> None:
-        """Sleep until the minimum time for ``computed`` micro-batches has passed since the previous call."""
+        """Sleep until the minimum time for ``computed`` micro-batches has passed since the previous call, if any."""
         time.sleep(max(0.0, self._previous_end + self._seconds_per_micro_batch * computed - time.monotonic()))
         self._previous_end = time.monotonic()
 

@@ -23,16 +23,16 @@ from launcher.train.weight_hash import weight_hash
 
 
 def weights(step: int, *models: torch.nn.Module) -> None:
-    """Record a hash of this rank's weights. Call this where the weights of all replica groups must be equal.
+    """Wait for the device and record a hash of this rank's parameters, which must now be equal in all replica groups.
 
-    ``step`` must be the manager's step, which is the same in every group.
+    Buffers are not hashed. ``step`` must be the manager's step, which is the same in every group.
     """
     parameters = [weight for model in models for weight in model.parameters()]
     recorder().record("weights", step=step, hash=weight_hash(parameters))
 
 
 def metrics(step: int, **values: float) -> None:
-    """Record a ``metrics`` event for the monitor on this replica group's rank 0, and do nothing on other ranks.
+    """Record a ``metrics`` event only on the group's rank 0, silently dropping values with reserved names like ``t``.
 
     The monitor shows ``loss`` and ``tokens_per_second``. Values named ``t``, ``kind``, ``replica``, ``rank``,
     ``attempt`` or ``host`` are dropped, because every event has those fields.
@@ -44,7 +44,7 @@ def metrics(step: int, **values: float) -> None:
 
 
 def busy(what: str) -> AbstractContextManager[None]:
-    """Return a context manager that records long work between steps, so that it is not treated as a hang.
+    """Return a context manager that records long work between steps, suspending hang detection for up to 30 minutes.
 
     Use it for work that can exceed eight seconds, such as validation or a save. Otherwise the guardian, which detects
     hangs, may see the other groups waiting for this one and restart it.

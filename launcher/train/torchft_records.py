@@ -26,9 +26,9 @@ class StepOffset:
         self._offset = 0
 
     def apply(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Return an event's fields with the offset added to ``step``, after updating the offset if it is a commit.
+        """Return the fields with any ``step`` shifted, first updating the offset if torchtitan's trainer committed.
 
-        A nonzero offset is also included as ``step_offset``. It stays 0 unless torchtitan's own trainer is running.
+        A nonzero offset is also included as ``step_offset``. The offset stays 0 with any other trainer.
         """
         if "step" not in fields:
             return fields
@@ -41,9 +41,10 @@ class StepOffset:
 
 
 def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> None:
-    """Install log filters that divert torchft's errors and, on the first rank, quorums and commits to ``write``.
+    """Divert torchft's records from the text log to ``write``, dropping quorums and commits except on the first rank.
 
-    The records no longer reach the text log on any rank. The three loggers are set to the INFO level.
+    This installs filters on the error, quorum and commit loggers, and sets them to the INFO level. Errors are written
+    on every rank.
     """
     offset = StepOffset()
     for name, kind in LOGGERS.items():

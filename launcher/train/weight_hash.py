@@ -10,11 +10,10 @@ from torch.distributed.tensor import DTensor
 
 
 def weight_hash(weights: Iterable[torch.Tensor]) -> str:
-    """Wait for and return a hash of this rank's shards of ``weights``, as 16 hexadecimal digits.
+    """Wait for and return a 16-digit hex hash of this rank's shards, which ignores the element order within a shard.
 
     Each shard is reduced to the XOR of its elements' bits (``torch.hash_tensor``), so changing any single weight
-    changes the hash, but reordering a shard does not. The reduction runs on the device and needs only one small copy
-    to the host.
+    changes the hash. The reduction runs on the device and needs only one small copy to the host.
     """
     return str(AsyncWeightHash(weights))
 

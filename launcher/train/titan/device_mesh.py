@@ -18,10 +18,10 @@ from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:
-    """Initialize ``torch.distributed`` for this replica group collectively, and return its parallelism layout.
+    """Initialize ``torch.distributed`` collectively and return the layout, or exit if several ranks do not use FSDP.
 
-    Exits if there are several ranks but FSDP is off. This also sets the flight recorder size in ``config`` unless the
-    user did, and enables symmetric memory for asynchronous tensor parallelism.
+    The process group spans this replica group. This also sets the flight recorder size in ``config`` if it has
+    torchtitan's default, and enables symmetric memory for asynchronous tensor parallelism on GPUs.
     """
     if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user kept the default
         config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
@@ -79,9 +79,10 @@ def patch_histc_for_cpu() -> None:
 
 
 def set_determinism(dims: ParallelDims, device: torch.device, config: JobConfig) -> None:
-    """Seed the RNGs and apply torchtitan's determinism settings collectively, but without filling new tensors.
+    """Seed the RNGs and set determinism collectively, keeping the user's cuBLAS setting and new tensors unfilled.
 
-    This also restores the user's ``CUBLAS_WORKSPACE_CONFIG``, which torchtitan overwrites.
+    Otherwise, this applies torchtitan's determinism settings. torchtitan overwrites ``CUBLAS_WORKSPACE_CONFIG``, so a
+    nonempty value is restored afterwards.
     """
     name = "CUBLAS_WORKSPACE_CONFIG"
     before = os.environ.get(name)

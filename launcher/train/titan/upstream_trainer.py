@@ -53,7 +53,7 @@ class UpstreamTrainer(train.Trainer):
 
     @train_spec.setter
     def train_spec(self, spec: Any) -> None:
-        """Store the spec with custom sizes and tied-embedding support, and without a tokenizer or data loader."""
+        """Store the spec with custom sizes for llama3 and any tied embeddings, but no tokenizer or data loader."""
         model = self.job_config.model
         sizes = spec.model_args[model.flavor]
         if model.name == "llama3":
@@ -70,7 +70,7 @@ class UpstreamTrainer(train.Trainer):
         )
 
     def init_distributed(self) -> Any:
-        """Initialize this replica group's process group collectively, and return its parallelism layout."""
+        """Initialize the process group collectively and return its layout, or exit if several ranks lack FSDP."""
         return device_mesh.init_parallel_dims(self.job_config)
 
     def forward_backward_step(self, **micro_batch: Any) -> torch.Tensor:

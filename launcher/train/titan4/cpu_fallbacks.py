@@ -54,9 +54,10 @@ def varlen_attention(
     return_aux: Any = None,
     **__: Any,
 ) -> Any:
-    """Return causal attention within the documents that ``starts`` delimits, with its log-sum-exp if ``return_aux``.
+    """Compute causal attention within each document, and also return the log-sum-exp unless ``return_aux`` is None.
 
-    ``window_size`` may limit it to a sliding window. Raises NotImplementedError if the window is not causal.
+    ``starts`` delimits the documents of both queries and keys, and additional arguments are ignored. ``window_size``
+    may limit attention to a sliding window. Raises NotImplementedError if the window is not causal.
     """
     left_window, right_window = window_size
     if right_window != 0:

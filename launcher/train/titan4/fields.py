@@ -79,7 +79,7 @@ GROUP_DEPENDENT_MODULES = (QuantileBalancedTopKRouter, QKClipFlexInnerAttention)
 
 
 def find_problems(config: Any, recipe: Any) -> Iterator[str]:
-    """Yield a message for each unsupported feature of ``recipe`` and each conflict with the settings in ``config``."""
+    """Yield the unsupported features and the conflicts with ``config``, stopping early at a wrong recipe type."""
     defaults = type(config)()
     for name in RECIPE_OWNED_SETTINGS:
         if attrgetter(name)(config) != attrgetter(name)(defaults):
@@ -120,7 +120,11 @@ def _differs_from_default(recipe: Any, name: str) -> bool:
 
 
 def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
-    """Yield problems with settings that differ from the recipe, pipelining, semi-sync training and loss chunks."""
+    """Yield problems for mismatched settings (debug ones only if the recipe sets them), pipelines, semi-sync or chunks.
+
+    Pipelining and semi-sync training are always rejected. The number of loss chunks must divide the tokens of a
+    micro-batch.
+    """
     missing = [
         f"--{setting}={wanted}"
         for name, setting in MIRRORED_FIELDS.items()

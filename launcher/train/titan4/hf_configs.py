@@ -39,7 +39,7 @@ def _attention_head_config(model: Any) -> HfConfig:
 
 
 def _llama_config(model: Any) -> HfConfig:
-    """Return the Llama-specific ``config.json`` fields for a torchtitan model config."""
+    """Return the Llama-specific ``config.json`` fields from the first layer, dropping RoPE scaling of other types."""
     rope = model.layers[0].attention.rope
     scaling = {
         "rope_type": "llama3",
@@ -81,7 +81,7 @@ def _qwen3_config(model: Any) -> HfConfig:
 
 
 def _deepseek_v3_config(model: Any) -> HfConfig:
-    """Return the DeepSeek-V3-specific ``config.json`` fields for a model config with at least one MoE layer."""
+    """Return the DeepSeek-V3 ``config.json`` fields, assuming that dense layers come first and an MoE layer exists."""
     attention = model.layers[0].attention
     rope = attention.rope
     dense = [layer.feed_forward for layer in model.layers if hasattr(layer.feed_forward, "w13")]
@@ -121,7 +121,7 @@ def _deepseek_v3_config(model: Any) -> HfConfig:
 
 
 def _gpt_oss_config(model: Any) -> HfConfig:
-    """Return the gpt-oss-specific ``config.json`` fields for a torchtitan model config."""
+    """Return the gpt-oss ``config.json`` fields, taking sizes from the first layer and assuming one window size."""
     rope = model.layers[0].attention.rope
     experts = model.layers[0].feed_forward
     activation = experts.routed_experts.activation_fn

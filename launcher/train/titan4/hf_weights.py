@@ -51,7 +51,7 @@ def load(module: nn.Module, model_config: Any, folder: Path) -> None:
 
 
 def find_mismatch(folder: Path, model_config: Any) -> str:
-    """Return why the weights in ``folder`` are unreadable or do not fit the model, or an empty string if they fit."""
+    """Return why the weights in ``folder`` are unreadable or do not fit a supported model, or "" if they are usable."""
     try:
         _require_matching_model(folder, model_config)
     except (OSError, ValueError) as error:
@@ -60,7 +60,10 @@ def find_mismatch(folder: Path, model_config: Any) -> str:
 
 
 def _require_matching_model(folder: Path, model_config: Any) -> None:
-    """Raise ValueError if the config, shapes or weight tying in ``folder`` do not match, or OSError if unreadable."""
+    """Raise ValueError if the config, shapes or tying in ``folder`` differ or the family is unsupported, or OSError.
+
+    OSError means that the files are unreadable. ``architectures`` is not compared.
+    """
     from transformers import AutoConfig
 
     recipe_config = AutoConfig.for_model(**build_hf_config(model_config))

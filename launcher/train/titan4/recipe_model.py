@@ -32,7 +32,7 @@ class TitanModel(ReplicaModel):
     """One rank's shard of a torchtitan 0.4 model and its optimizer, computed by torchtitan's training engine."""
 
     def __init__(self, config: Any, local_rank: int, *, dry_run: bool = False) -> None:
-        """Set the device, initialize the process group, and build the sharded model and optimizer collectively.
+        """Set the device and process group collectively, and build the sharded model and optimizer unless ``dry_run``.
 
         Raises `RankExit` if the model would not fit in host memory. With ``dry_run``, only build the unsharded model on
         the meta device and count its parameters and FLOPs.
@@ -88,9 +88,10 @@ class TitanModel(ReplicaModel):
         hf_weights.load(self.module, self.config.recipe.model, folder)
 
     def forward_backward(self, samples: torch.Tensor, tokens: int) -> torch.Tensor:
-        """Accumulate a micro-batch's gradients collectively, and return this rank's share of the step's mean loss.
+        """Accumulate gradients collectively and return this rank's loss share, or exit if a fixed buffer changes.
 
-        The second call exits the process if the micro-batch changed a buffer that must stay constant.
+        The share is that of the step's mean loss. Only the second call checks whether the micro-batch changed a buffer
+        that must stay constant. Every call first resets the cumulative expert counts.
         """
         before = self._buffer_versions()
         for count in self._cumulative_counts:
@@ -116,7 +117,9 @@ class TitanModel(ReplicaModel):
         }
 
     def _require_unchanged_buffers(self, before: Mapping[str, tuple[int, int]]) -> None:
-        """Exit if a buffer has changed since the `_buffer_versions` snapshot ``before``.
+        """Exit if a buffer that does not match `MUTABLE_BUFFER_SUFFIXES` was written or replaced since ``before``.
+
+        ``before`` is a result of `_buffer_versions`.
 
         The other replica groups would not have that state, so their weights would diverge.
         """
@@ -144,9 +147,10 @@ class TitanModel(ReplicaModel):
         return self._local_loss(loss)
 
     def _pack_micro_batch(self, samples: torch.Tensor) -> TokenizedTrainingMicrobatch:
-        """Pack the samples into one row of inputs and shifted labels, with positions that restart at each document.
+        """Pack the samples into one row with shifted labels, restarting positions per sample and after a known EOS.
 
-        The restarts keep the attention of the documents separate.
+        The restarts keep the attention of the documents separate. If the dataset specifies no EOS ID, each sample
+        counts as one document.
         """
         inputs = samples[:, :-1]
         indices = torch.arange(inputs.shape[1]).expand_as(inputs)
@@ -164,9 +168,10 @@ class TitanModel(ReplicaModel):
 
 
 def _create_engine(config: Any, local_rank: int) -> TrainingEngine:
-    """Select this rank's device, initialize the process group collectively, and create torchtitan's engine.
+    """Set the device and ``LOCAL_RANK``, initialize the process group collectively, and create an engine with GC on.
 
-    This also sets ``LOCAL_RANK``, re-enables garbage collection, and stops deterministic mode from filling new tensors.
+    torchtitan's engine turns automatic garbage collection (GC) off, so this re-enables it. This also stops
+    deterministic mode from filling new tensors.
     """
     recipe = config.recipe
     folder = config.job.dump_folder

@@ -33,7 +33,7 @@ DEFAULT_SEED = 0
 
 
 def load_config(flags: Sequence[str]) -> Any:
-    """Set up logging, load and merge the settings and their recipe, and patch torchtitan when on CPU, or raise.
+    """Set up logging, merge the settings with their recipe, and patch torchtitan on CPU, or raise if they conflict.
 
     The first flag must be ``--job.config_file=FILE``. The result holds the recipe in ``recipe`` and its ignored fields
     in ``ignored``. Recipe values that the trainer needs are copied into the regular settings. Raises ValueError if the
@@ -74,7 +74,7 @@ def build_tokenizer(config: Any) -> Any:
 
 @contextlib.contextmanager
 def _use_older_torchtitan() -> Iterator[None]:
-    """Temporarily hide torchtitan 0.4, so that imports find version 0.2.2, which defines the settings."""
+    """Temporarily hide torchtitan 0.4, which must be on ``sys.path``, so that imports find 0.2.2 and its settings."""
     newer = {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] == "torchtitan"}
     sys.path.remove(TORCHTITAN_DIR)
     try:
@@ -85,10 +85,7 @@ def _use_older_torchtitan() -> Iterator[None]:
 
 
 def _load_recipe(name: str, seq_len: int) -> Any:
-    """Import and call the recipe function ``module:function``, or raise ValueError if it does not exist.
-
-    ``seq_len`` is passed on only if the function has a parameter of that name.
-    """
+    """Import and call ``module:function``, passing ``seq_len`` if accepted, or raise ValueError if not found."""
     module_name, _, function_name = name.partition(":")
     try:
         module = importlib.import_module(module_name)
@@ -114,7 +111,11 @@ def _load_recipe(name: str, seq_len: int) -> Any:
 
 
 def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
-    """Copy recipe values into ``config``, fill in defaults, and set ``model.flavor`` to a hash of the recipe."""
+    """Copy the clip norm and dtype to ``config``, set defaults, and overwrite its flavor and activation checkpointing.
+
+    ``model.flavor`` becomes a hash of the recipe. ``activation_checkpoint.mode`` becomes "full", whatever the recipe
+    uses.
+    """
     if config.checkpoint.initial_load_in_hf and not config.checkpoint.initial_load_path:
         config.checkpoint.initial_load_path = config.model.hf_assets_path  # as with torchtitan 0.2.2
     config.debug.seed = config.debug.seed or DEFAULT_SEED
@@ -128,7 +129,7 @@ def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
 
 
 def _copy_config_to_recipe(recipe: Any, config: Any) -> None:
-    """Copy the run's settings into ``recipe``, disable the features that the launcher replaces, and validate it."""
+    """Copy run settings into ``recipe``, disable its CUDA graphs, checkpointer and SDC replayer, and validate it."""
     training = recipe.training
     training.steps = config.training.steps
     training.num_tokens_per_microbatch_per_dp_rank = config.training.local_batch_size * config.training.seq_len
