@@ -40,7 +40,10 @@ class ThroughputEstimate:
     networks: Sequence[NetworkModel]
     """Networks that may carry the gradients. There are several if the choice is open, and none without timings."""
     compute_tokens_per_second: float = 0.0
-    """Compute-only throughput if ``tokens_per_second`` already includes network time, otherwise 0."""
+    """Compute-only throughput if ``tokens_per_second`` already includes network time, otherwise 0.
+
+    If the earlier run recorded no network timings, this equals ``tokens_per_second``.
+    """
 
 
 def describe_duration(

@@ -1,7 +1,8 @@
 """Submit a user's existing job script (`submit -- bash job.sh`) so that it runs under `launcher run`.
 
-As with `sbatch job.sh`, Slurm reads the script's `#SBATCH` lines and keeps a copy of it. One line is inserted before
-the first command; it re-executes Slurm's copy as the command of `launcher run`.
+As with `sbatch job.sh`, Slurm reads the script's `#SBATCH` lines and keeps a copy of it. Default `#SBATCH` lines are
+added, and one line is inserted before the first command. That line re-executes Slurm's copy of a shell script, or the
+original of any other script, as the command of `launcher run`.
 """
 
 from __future__ import annotations
@@ -93,7 +94,8 @@ def runs_on_each_node(text: str, explicit: Collection[str]) -> bool:
     """Return True if a group option is explicit, or the script seems to run a multi-node torchrun on one node only.
 
     The launcher must then start the script on every node. The group options are `GROUP_OPTIONS`, and accelerate counts
-    like torchrun. Under plain sbatch, that torchrun would wait for the other nodes in its rendezvous.
+    like torchrun. A multi-node command counts only if the directives request several nodes. Under plain sbatch, that
+    torchrun would wait for the other nodes in its rendezvous.
     """
     if GROUP_OPTIONS & {*explicit}:
         return True
@@ -142,8 +144,8 @@ def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit
     A shell script gets a line that re-executes it. Of any other script, only the header is kept, followed by that line
     and a command that runs ``argv``.
 
-    The script's directives override those of the launcher and the profile. The settings named in ``explicit`` are
-    omitted here, because the caller passes them on the sbatch command line, where they override the script.
+    The script's directives override those of the launcher and the profile. The settings named in ``explicit`` get no
+    ``#SBATCH`` line, because the caller passes them on the sbatch command line, where they override the script.
     """
     inherited = [name for name in (*SBATCH_FLAGS, "sbatch_flags") if name not in explicit and getattr(settings, name)]
     name = os.path.basename(argv[command_script_index(argv)])

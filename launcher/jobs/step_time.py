@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-#: Time per step for all coordination between groups other than the gradient transfer.
+#: Time per gradient exchange for all coordination between groups other than the gradient transfer.
 SYNC_OVERHEAD_SECONDS = 0.03
 #: The backward pass's share of a micro-batch. TCP transfers overlap with a step's last backward pass.
 BACKWARD_FRACTION = 2 / 3

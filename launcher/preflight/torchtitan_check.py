@@ -1,4 +1,4 @@
-"""Validate a configuration with torchtitan itself, in a subprocess that does what a rank does before its first step.
+"""Validate a configuration with torchtitan itself, in a subprocess that simulates a rank's model setup without GPUs.
 
 This takes several seconds, mostly to import torch.
 """
@@ -35,7 +35,10 @@ class ModelCheckResult(NamedTuple):
     note: str = ""
     """A message for the user, such as the reason why the check was skipped."""
     is_loaded: bool = True
-    """Whether the configuration and the user's custom modules could be loaded."""
+    """False if the check failed to load a TOML configuration or the user's custom modules.
+
+    It stays True if the check is skipped or a recipe fails to load.
+    """
 
 
 def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> ModelCheckResult:

@@ -51,8 +51,8 @@ def build_token_files(
 ) -> None:
     """Tokenize the inputs that are not up to date, then move their token files into ``folder`` with the tokenizer.
 
-    Each input becomes NAME.bin and NAME.idx. ``remove_others`` deletes the token files of all other inputs. If an input
-    is unusable, KitError is raised and no token file is moved. The tokenizer is copied before tokenizing.
+    Each nonempty input becomes NAME.bin and NAME.idx. ``remove_others`` deletes the token files of all other inputs. If
+    an input is unusable, KitError is raised and no token file is moved. The tokenizer is copied before tokenizing.
     """
     tokenizer = find_tokenizer(tokenizer)
     encoder = DocumentEncoder(tokenizer, parse_special_tokens=reading.parse_special_tokens, end_token=reading.end_token)

@@ -131,8 +131,8 @@ class CsvLayout(NamedTuple):
 def detect_layout(prefix: str, field: str) -> CsvLayout | None:
     """Guess the CSV layout with a column ``field``, or return None, and raise the process-wide csv field size limit.
 
-    ``prefix`` is the start of the file. The result is None only if no dialect yields that column; otherwise it is the
-    best fit, however poor.
+    ``prefix`` is the start of the file. The result is None only if no dialect yields a header with that column in the
+    first `HEADER_SEARCH_ROWS` rows; otherwise it is the best fit, however poor.
     """
     csv.field_size_limit(MAX_CELL_CHARS)
     lines = [*io.StringIO(prefix)]
@@ -173,8 +173,9 @@ def _candidate_layouts(dialect: CsvDialect, lines: Sequence[str], field: str) ->
 def _find_header(rows: Iterable[CsvRow], field: str) -> CsvRow | None:
     """Return the first row that names ``field``, unless an earlier row of equal width looks like the header, or None.
 
-    A data cell may happen to equal the field name. An earlier row counts as the real header, rather than a title, if it
-    has as many cells, more than one, and a letter in each. A blank row or Excel's ``sep=`` line resets the search.
+    A data cell may happen to equal the field name. The first row with a letter in every cell therefore counts as the
+    real header, rather than a title, if it has several cells and as many as the matching row. A blank row or Excel's
+    ``sep=`` line resets the search.
     """
     header_width = 0
     for row in rows:

@@ -199,8 +199,9 @@ class DocumentReader:
 
         If no field has text, the first field's value is yielded: a `MissingText`, a blank string or a null placeholder.
 
-        Each field has a separate reader, so a file may lack some of the fields. Raises UsageError if a table lacks all
-        of them, and KitError if the readers disagree on the record numbers.
+        Each field has a separate reader, so a file may lack some of the fields. Missing columns are ignored. Raises
+        UsageError if a CSV, Parquet or Arrow file lacks all of the fields, and KitError if the readers disagree on the
+        record numbers.
         """
         if not self._options.extra_fields:
             yield from self._read_field(kind, self._options.field, self._reader)

@@ -19,7 +19,7 @@ PARTIAL_ESCAPE_PATTERN = re.compile(
 def unescape_stream(parts: Iterable[str]) -> Iterator[str]:
     """Yield text blocks with known backslash escapes decoded, even across blocks, turning an escaped CR into LF.
 
-    Unknown escapes are left unchanged.
+    A CR that is written as a Unicode escape remains a CR. Unknown escapes are left unchanged.
     """
     rest = ""
     for part in parts:

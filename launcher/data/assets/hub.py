@@ -105,10 +105,10 @@ def download_model(model: str, assets: Path, *, weights: bool) -> Path:
 
 
 def download_files(model: str, files: Iterable[str], folder: Path, *, weights: bool) -> None:
-    """Download the tokenizer and, if supported, any requested weights, using ``files`` only to skip duplicate weights.
+    """Download the tokenizer and any requested weights, raising UsageError for the weights of an unsupported model.
 
-    ``files`` lists the repository's files. Weights in subfolders and duplicates in Mistral's own format are skipped.
-    With ``weights``, an unsupported model raises UsageError.
+    ``files`` lists the repository's files, and is used only to skip duplicate weights in Mistral's own format. Files in
+    subfolders are skipped too. If the model is rejected, only its ``config.json`` has been downloaded.
     """
     from huggingface_hub import snapshot_download
 
@@ -178,7 +178,7 @@ def list_repo_files(model: str) -> set[str] | None:
 
 
 def missing_files_problem(model: str, files: Collection[str], folder: Path, *, weights: bool) -> str:
-    """Return an error text if tokenizer.json or requested safetensors are missing or all weights are GGUF, or ""."""
+    """Return an error text for a missing tokenizer.json or requested weights, or GGUF without safetensors, or ""."""
     has_weights = any(name.endswith(".safetensors") and "/" not in name for name in files)
     if any(name.endswith(".gguf") for name in files) and not has_weights:
         return f"{model} has only GGUF weights, which are not supported; use the model that they were converted from"

@@ -60,7 +60,7 @@ def publish_token_files(
 ) -> None:
     """Move staged token files into ``folder``, replacing old versions, or raise KitError if all inputs were empty.
 
-    An input that has become empty loses its old token file.
+    An input that has become empty loses its old token file, unless that error is raised.
 
     The sample order depends on the set of files, so a run must never start with only some of them. Moving thousands of
     files takes minutes, and `INCOMPLETE_MARKER` blocks submissions until the move is finished.

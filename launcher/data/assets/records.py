@@ -52,7 +52,7 @@ Record = tuple[int, str | MissingText]
 def record_text(record: Any, field: str) -> str | MissingText:
     """Return the text in a record's ``field``, a plain string or list record itself as text, or else a `MissingText`.
 
-    A string that encodes a record with that field is decoded first. The `MissingText` explains why there is no text.
+    A string that holds a JSON record with that field is decoded first. The `MissingText` explains why there is no text.
     """
     if isinstance(record, dict):
         text = record.get(field)
@@ -85,8 +85,8 @@ def decode_nested_json(text: str) -> Any:
 def parse_python_literal(text: str) -> Any:
     """Leniently parse the repr of a list or dict, with None for non-literal parts, or return None for other text.
 
-    pandas writes such reprs to CSV files. Tuples inside the value become lists, and the commas that NumPy omits are
-    added.
+    pandas writes such reprs to CSV files. Tuples inside the value become lists, and the commas that NumPy omits between
+    dicts or strings are added.
     """
     if text.lstrip().startswith(("{", "[")):
         with contextlib.suppress(ValueError, SyntaxError, RecursionError, MemoryError):
@@ -126,7 +126,8 @@ def lookup_field(record: Any, field: str) -> Any:
 
     A name such as ``data.text`` selects a nested field, and names that differ only in case or surrounding spaces also
     match. For a list, the result is a tuple of the values in the entries that have the field. A serialized record is
-    decoded first, and plain text and None are returned unchanged.
+    decoded first, and plain text and None are returned unchanged. Text that starts with ``{`` or ``[`` but cannot be
+    decoded gives None.
     """
     if isinstance(record, str):  # Either a serialized record, or plain text where other rows have a record.
         inner = decode_nested_json(record) or parse_python_literal(record)
@@ -196,8 +197,8 @@ def field_text(content: Any, field: str) -> str | MissingText:
 def join_parts(content: Any) -> str | None:
     """Return a string, bytes or list of parts as text, dropping media and guessing the separator, or None if not text.
 
-    Sentences and paragraphs are joined with newlines, and words with spaces. Parts that already include their spacing
-    are concatenated.
+    The parts are concatenated if the first one ends in whitespace, or if a list looks like rich text that mixes strings
+    and objects. Otherwise a list of single words is joined with spaces, and any other list or tuple with newlines.
     """
     if isinstance(content, str):
         return content
@@ -304,10 +305,11 @@ def parse_json_lines(reader: TextFileReader) -> Iterator[tuple[int, Any]]:
 
 
 def unwrap_records(root: Any, field: str) -> tuple[list[Any], str]:
-    """Return ``(records, remaining path)`` if ``field`` leads to a list or pandas table, or else ``([root], field)``.
+    """Split a list or table at ``root`` or along ``field`` into ``(records, remaining path)``, or keep ``root`` whole.
 
-    An example is ``{"data": [{"text": …}, …]}`` with the field ``data.text``. A list of objects at the very end of the
-    path is not unwrapped.
+    A table is a pandas-style table or an object keyed by row; see `unwrap_pandas_json`. ``{"data": [{"text": …}, …]}``
+    is split if the field is ``data.text``, but not if it is ``text`` or ``data``, because a list of objects is split
+    only if the path continues into them. If nothing is split, the result is ``([root], field)``.
     """
     content = root = unwrap_pandas_json(root, field)
     rest = field
@@ -322,7 +324,9 @@ def unwrap_records(root: Any, field: str) -> tuple[list[Any], str]:
 def unwrap_pandas_json(content: Any, field: str) -> Any:
     """Convert a dict that looks like pandas' ``to_json`` output to a list, and return other values unchanged.
 
-    pandas writes either an object keyed by row number or row name, or the column names separately from the rows.
+    pandas writes either an object keyed by row number or row name, or the column names separately from the rows. An
+    object counts as keyed by row if all of its keys are digits, or if most of its values are objects that have
+    ``field``.
     """
     if not isinstance(content, dict):
         return content
@@ -337,7 +341,8 @@ def unwrap_pandas_json(content: Any, field: str) -> Any:
 def needs_stream_parser(prefix: str) -> bool:
     """Guess from ``prefix``, the start of a file, whether its JSON cannot be parsed line by line.
 
-    That applies to a top-level array, to values that span several lines, and to files with all values on one line.
+    The guess depends on the first value. It is True for a value that spans several lines, for an array that is
+    incomplete, invalid or alone in ``prefix``, and for any other value that is followed by more text but no newline.
     """
     is_array = prefix.startswith("[")
     try:

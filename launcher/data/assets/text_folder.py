@@ -43,8 +43,10 @@ HELD_OUT_SPLIT_PATTERN = re.compile(
 def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> list[Path]:
     """Expand paths and globs into inputs, skipping non-data files and listing a folder in place of its small files.
 
-    A notice is printed about skipped files and about files that look like held-out data. Metadata that `datasets` wrote
-    is omitted silently. A missing or unusable path raises KitError.
+    Files inside a folder are filtered by `classify_files`, but a file that is specified directly is kept without
+    checking its content. Metadata that `datasets` wrote is omitted silently in both cases. A notice is printed about
+    other skipped files, except hidden ones, and about files that look like held-out data. A missing path or an unusable
+    folder raises KitError.
     """
     # The shell does not expand patterns that are quoted or written as ``--text=*.jsonl``.
     matches = [[] if os.path.lexists(path) else sorted(glob.glob(str(path))) for path in paths]
@@ -140,8 +142,9 @@ def _texts_in_code_folder(
 ) -> set[Path] | None:
     """Return the ``known_format`` files with text if the ``other`` files outweigh them, as in a code folder, or None.
 
-    If the ``other`` text files are smaller in total, they are probably just loader scripts. Records without text do not
-    count as data, and neither does Markdown documentation if it has fewer files than the code.
+    If the ``other`` text files are smaller in total, they are probably just loader scripts. Record files without text
+    do not count in the comparison. Neither do Markdown files if they are fewer than the ``other`` files, but they are
+    still returned.
     """
     code_surplus = sum(file_sizes(other))
     markdown = [file for file in known_format if file.suffix.lower() == ".md"]

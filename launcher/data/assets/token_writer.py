@@ -38,7 +38,7 @@ class DocumentEncoder:
             end_token: Token appended to each document: None for the tokenizer's EOS token, or "" for no extra token.
 
         Raises:
-            UsageError: The tokenizer is missing or invalid, or its EOS token cannot be determined.
+            UsageError: The tokenizer is missing or invalid, ``end_token`` is unknown, or guessing the EOS token failed.
         """
         from tokenizers import Tokenizer
 
@@ -133,8 +133,10 @@ class DocumentEncoder:
     def _resolve_boundary_ids(self, folder: Path, end: str | None) -> tuple[list[int], list[int]]:
         """Register and return the IDs to add (before, after) a document, guessing a missing EOS or raising UsageError.
 
-        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. The declared BOS
-        and EOS tokens are registered as special. A token that is both is added only after the document.
+        Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. A declared BOS
+        or EOS token is registered as special if it is in the vocabulary and not overridden. A token that is both is
+        added only after the document. The EOS token is guessed only if the declared one is not in the vocabulary, or if
+        the tokenizer has no boundary tokens at all.
         """
         text = self._encode_short("a")
         with_special = self._encode_short("a", added=True)
