@@ -32,9 +32,9 @@ _cached_modules: dict[str, ModuleType] = {}
 
 
 def load_toml(file: Path) -> dict[str, Any]:
-    """Return a config file's parsed TOML, or raise UsageError if it is unreadable or malformed.
+    """Parse a TOML config, raising UsageError if unreadable, invalid, or with a top-level value or misescaped path.
 
-    Values outside any section and paths that contain control characters also count as malformed.
+    A top-level value is one outside any section. A misescaped path is one that contains a control character.
     """
     text = ""
     try:
@@ -58,7 +58,10 @@ def load_toml(file: Path) -> dict[str, Any]:
 
 
 def parse_job_config(file: Path, flags: Sequence[str]) -> Any:
-    """Parse a config file and its overriding flags into torchtitan's ``JobConfig``, or raise UsageError."""
+    """Parse a file and overriding flags into a ``JobConfig``, raising UsageError for any error or parser warning.
+
+    Only a ``UserWarning`` counts, which is how torchtitan reports a value of the wrong type.
+    """
     output = io.StringIO()
     try:
         with _config_manager_without_torch() as manager, warnings.catch_warnings(), contextlib.redirect_stderr(output):
@@ -102,7 +105,10 @@ def _explain_flag_error(output: str, known: type[Any], flags: Sequence[str]) -> 
 
 
 def _stray_argument_advice(argument: str, flags: Sequence[str]) -> str:
-    """Return advice for an argument that belongs to no flag, such as ``true`` after a switch, or else ""."""
+    """Guess whether a stray argument lacks its ``--`` or follows a switch, and return advice, or "" if neither.
+
+    An example of the second case is ``true`` after a flag that takes no value.
+    """
     if re.fullmatch(r"[a-z]\w*(\.\w+)+=.*", argument):
         return f"write --{argument}"
     arguments = [part for flag in flags for part in (flag.split("=", 1) if flag.startswith("--") else [flag])]

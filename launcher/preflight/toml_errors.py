@@ -42,7 +42,11 @@ PATH_KEY_SUFFIXES = ("path", "folder", "dataset")
 
 
 def explain(text: str, error: tomllib.TOMLDecodeError) -> str:
-    """Return a message with the line number, line and likely cause of a parse error, given the file's full text."""
+    """Return a message that quotes the line of a parse error in ``text`` and guesses its cause from common typos.
+
+    The message includes the line number, which is also a guess for an unclosed string or array. If no typo matches, the
+    parser's own message is used.
+    """
     message = re.sub(r" \(at .*\)$", "", str(error))
     lines = text.splitlines()
     position = re.search(r"\(at line (\d+),", str(error))
@@ -72,7 +76,7 @@ def has_unmatched_quote(line: str) -> bool:
 
 
 def find_misescaped_paths(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Yield the name of each path field that contains a control character, with advice.
+    """Yield (name, advice) for each ``*path``, ``*folder`` or ``*dataset`` string that contains a control character.
 
     For example, TOML reads a tab in the Windows path "D:\\texts".
     """
@@ -90,7 +94,10 @@ def find_misescaped_paths(values: Mapping[str, Any], prefix: str = "") -> Iterat
 
 
 def field_line_number(text: str, name: str) -> int:
-    """Return the number of the line that sets a field, such as ``training.steps``, or 0 if it is not found."""
+    """Return the line number of a field such as ``training.steps`` or of a section heading, or 0 if none is found.
+
+    This scans the lines instead of parsing them, so it misses quoted keys and keys in inline tables.
+    """
     section = ""
     for number, line in enumerate(text.splitlines(), 1):
         if heading := re.match(r"\s*\[([^\[\]]+)\]", line):

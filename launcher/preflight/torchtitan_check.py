@@ -42,9 +42,10 @@ class ModelCheckResult(NamedTuple):
 
 
 def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> ModelCheckResult:
-    """Build the model in a subprocess and return its problems and size, or only a note if it crashes or times out.
+    """Build the model in a subprocess and return its problems and size, treating a crash or timeout as a skipped check.
 
-    The subprocess acts as one of ``ranks`` ranks, and is given `CHECK_TIMEOUT_SECONDS`. ``flags`` override the file.
+    A skipped check has a note and no problems. The subprocess acts as one of ``ranks`` ranks, and is given
+    `CHECK_TIMEOUT_SECONDS`. ``flags`` override the file. `DEFAULT_GPU_TYPE` is assumed if no GPU type is configured.
     """
     command = [sys.executable, "-m", "launcher.train.model_check", str(ranks)]
     command.append("cpu" if settings.device == "cpu" else settings.gpu_type or DEFAULT_GPU_TYPE)

@@ -19,7 +19,10 @@ SHELL_SETTINGS = ("config", "lighthouse", "lighthouse_host", "lighthouse_port")
 
 
 def inapplicable_setting_warnings(settings: Settings, kind: RunKind) -> Iterator[str]:
-    """Yield a warning per command-line option that ``kind`` ignores, and one for ignored settings from elsewhere."""
+    """Yield a warning per command-line option that ``kind`` ignores, and one for most other such non-default settings.
+
+    The exceptions are the `SHELL_SETTINGS` that come from environment variables, which produce no warning.
+    """
     inherited: dict[str, list[str]] = {}
     for name, kinds in APPLICABLE_KINDS.items():
         source = settings.source_of(name)

@@ -93,7 +93,7 @@ class Failure:
 
     @classmethod
     def unhealthy_node(cls, problem: str, *, node: str = "") -> Failure:
-        """Create the failure for a node that cannot run its ranks."""
+        """Create a failure, timestamped now and marked as ``killed``, for a node that cannot run its ranks."""
         cause = Cause.UNFIT_NODE
         return cls(
             reason=format_reason(cause, problem), ending=ExitInfo(cause=cause), t=time.time(), killed=True, node=node
@@ -101,13 +101,20 @@ class Failure:
 
     @classmethod
     def lost_node(cls, node: str) -> Failure:
-        """Create the failure for a node that is unresponsive or that Slurm removed from the task."""
+        """Create a failure, timestamped now and marked as ``killed``, for a node that is unresponsive or left the task.
+
+        A node leaves the task when Slurm removes it.
+        """
         ending = ExitInfo(cause=Cause.NODE_DOWN)
         return cls(reason=f"{node} is lost", ending=ending, t=time.time(), killed=True, node=node)
 
 
 def sort_root_cause_first(failures: Iterable[Failure]) -> list[Failure]:
-    """Return the failures of ranks that exited together, sorted with the most likely root cause first."""
+    """Sort failures by a root-cause heuristic: kills first, lost-peer errors last, and otherwise mostly by time.
+
+    The failures belong to ranks that exited together. A timeout moves ahead of a leading generic crash that preceded it
+    by less than `CASCADE_WINDOW_SECONDS`.
+    """
     ordered = sorted(failures, key=lambda failure: (failure.lost_peer, not failure.killed, failure.t))
     timed_out = next((failure for failure in ordered if failure.ending.cause is Cause.HANG), None)
     # The first rank to time out closes its connections, which can make other ranks exit before it does.
@@ -118,12 +125,11 @@ def sort_root_cause_first(failures: Iterable[Failure]) -> list[Failure]:
 
 
 def unwrap_exit_code(error: Path, pid: int, code: int) -> int:
-    """Undo a wrapper's encoding of a signal in exit ``code``, deleting the file ``error`` if it only reports that.
-
-    The result is the rank's own exit code, or the negated signal number.
+    """Guess the exit code or negated signal behind a wrapper's ``code``, deleting ``error`` if it only has a signal.
 
     Each wrapper reports a signal differently: `accelerate launch` raises an exception that is recorded in the file
-    ``error``, torchrun logs it, a shell exits with a code above 128, and DeepSpeed with a code near 256.
+    ``error``, torchrun logs it, a shell exits with a code above 128, and DeepSpeed with a code near 256. If ``error``
+    records any other exception, ``code`` is returned unchanged.
     """
     record: dict[str, Any] = {}
     with contextlib.suppress(OSError, ValueError):
@@ -139,7 +145,7 @@ def unwrap_exit_code(error: Path, pid: int, code: int) -> int:
 
 
 def diagnose_rank_failure(log: Path, pid: int | None, code: int, node: str, kills_before: int) -> Failure:
-    """Determine how and why a rank failed from its exit code, log and error file.
+    """Infer why a rank failed from its exit code, log and error file, blaming a SIGKILL on any new OOM kill.
 
     Args:
         log: The rank's output file, which is named after the rank number.
@@ -170,7 +176,11 @@ def diagnose_rank_failure(log: Path, pid: int | None, code: int, node: str, kill
 
 
 def _failure_from_error_file(error: Path, who: str, code: int, failure: partial[Failure]) -> Failure:
-    """Build the failure of a rank from the exception in its error file, or else from the tail of its log."""
+    """Build a failure from the error file or else the log, guessing a setup error from exit code 2 or 127 or the text.
+
+    Only a generic crash is reclassified. Exit code 2 means invalid arguments, unless Python could not open the script.
+    Exit code 127 or a container error means a broken environment.
+    """
     outcome = f"exited with code {code}" if code > 0 else "failed"
     record = {"t": time.time(), "message": "", **ExitInfo().as_fields()}
     with contextlib.suppress(OSError, ValueError):
@@ -189,10 +199,11 @@ def _failure_from_error_file(error: Path, who: str, code: int, failure: partial[
 
 
 def read_last_error(log: Path) -> str:
-    """Return the last exception in a log's tail, or else its first container error, or else its last line.
+    """Guess the error from a log's last 30 lines: the last exception, or else a container error or the last line.
 
-    The last line is useful because a program may catch an exception and print a hint. The result is cut to 300
-    characters, and is empty if there is no output.
+    Of several container errors, the first is used. The output that torchrun appends after a failure and srun's own
+    messages are ignored. The last line is useful because a program may catch an exception and print a hint. The result
+    is cut to 300 characters, and is empty if there is no output.
     """
     output = TORCHRUN_OUTPUT_PATTERN.split(strip_ansi(read_log_tail(log)), maxsplit=1)[0]
     lines = [line for line in output.strip().splitlines()[-TAIL_LINES:] if not line.startswith(SRUN_PREFIX)]

@@ -70,9 +70,11 @@ class Guardian:
             guardian._upload_supervisor.wait_for_uploads()
 
     def run_once(self, watcher: Watcher) -> list[MonitorNotice]:
-        """Perform the recovery actions, after-checkpoint commands and uploads that are due, and return notices.
+        """Start due uploads and checkpoint hooks, perform or defer recovery actions, log bad nodes, and return notices.
 
-        Also records node failures. Blocks while it waits for launchers to respond.
+        This blocks while it waits for launchers to respond. An action is deferred to a later poll if its retry interval
+        has not passed, if a probe has just found an unreachable launcher, or if it needs Slurm and the Slurm status is
+        stale.
         """
         snapshot = watcher.snapshot()
         notices: list[MonitorNotice] = []
@@ -106,10 +108,10 @@ class Guardian:
         return notices
 
     def _probe(self, snapshot: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
-        """Ping the launchers in ``probes``, at a limited rate, and return the probes of those that are unreachable.
+        """Ping launchers at a limited rate and return the failed ``probes``, or [] unless a healthy peer passes too.
 
-        The launcher of a healthy peer is pinged too. The result is empty if there is no such peer, or if it fails as
-        well, because the shared file system or the lighthouse's host is then at fault.
+        A probe fails if its launcher does not respond or cannot reach the lighthouse. If the peer fails as well, the
+        shared file system or the lighthouse's host is at fault.
         """
         peer = healthy_peer(snapshot)
         if not probes or peer is None or time.time() < self._next_probe_at:
@@ -125,7 +127,7 @@ class Guardian:
         return unreachable
 
     def _execute_and_record(self, watcher: Watcher, snapshot: Snapshot, action: GuardianAction) -> list[MonitorNotice]:
-        """Perform an action and record it as an event. If it fails, return a notice once per distinct error."""
+        """Perform and record an action, or on failure delay its retry and return a notice once per distinct error."""
         group = snapshot.state.groups[action.replica]
         t = round(time.time(), 3)
         try:
@@ -144,7 +146,11 @@ class Guardian:
         return watcher.record_event(Event(t=t, kind="action", replica=action.replica, fields=fields))
 
     def _execute(self, snapshot: Snapshot, action: GuardianAction, group: GroupStatus) -> None:
-        """Perform an action through Slurm or a launcher's mailbox, raising KitError or OSError on failure."""
+        """Perform an action through Slurm or a mailbox, but reject a ``replace`` if another job depends on the run.
+
+        A rejection raises KitError, and a failure raises KitError or OSError. A ``probe`` does nothing here, because
+        `_probe` has already sent it.
+        """
         task = next((job.name for job in snapshot.slurm.jobs if job.task == action.replica), "")
         match action.kind:
             case "restart":
@@ -170,7 +176,11 @@ class Guardian:
                 self._slurm.request_move(task)
 
     def _submit_task(self, snapshot: Snapshot, action: GuardianAction, old_task: str) -> None:
-        """Submit a new task for a replica group, directly or through a peer's launcher, or raise KitError."""
+        """Submit a new task for a group, through a healthy peer's launcher if the run has no saved submission.
+
+        With a saved submission or without a healthy peer, the ``renew`` callback is used. The new task keeps the node
+        exclusions of ``old_task``. Raises KitError on failure, or if the peer does not confirm the submission in time.
+        """
         exclude = sorted({*self._slurm.excluded_nodes(old_task), *action.exclude})
         peer = healthy_peer(snapshot)
         if peer is None or exists_in_listing(self._run.submission):
@@ -185,7 +195,10 @@ class Guardian:
             raise KitError(reply["error"])
 
     def _nodes_to_exclude(self, action: GuardianAction, group: GroupStatus, task: str) -> list[str] | None:
-        """Return the task's new exclusion list, including the user's own exclusions, or None to leave it unchanged."""
+        """Return the user's exclusions plus the action's, dropping the guardian's old ones, or None to change nothing.
+
+        None means that neither the action nor the group excludes a node, so the task's list stays unchanged.
+        """
         if not action.exclude and not group.excluded_nodes:
             return None
         user_excluded = set(self._slurm.excluded_nodes(task)) - set(group.excluded_nodes)

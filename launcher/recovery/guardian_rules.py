@@ -57,9 +57,9 @@ UNCONFIRMED_EXIT_CAUSES = (Cause.NODE_DOWN, Cause.NODE_UNREACHABLE, Cause.UNKNOW
 
 
 def required_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
-    """Yield the restarts, requeues, replacements and other actions that the run needs now, without performing them.
+    """Yield the recovery actions that an unfinished run needs, skipping rules whose evidence is stale or unreliable.
 
-    The module docstring lists the rules.
+    The actions are not performed, and a cancelled run gets none. The module docstring lists the rules.
     """
     if snapshot.state.finished or snapshot.state.cancelled:
         return
@@ -139,7 +139,7 @@ def _is_in_requeue_delay(snapshot: Snapshot, job: Job, group: GroupStatus) -> bo
 
 
 def _has_previous_attempt_exited(snapshot: Snapshot, group: GroupStatus) -> bool:
-    """Return True if the processes of a requeued group's previous attempt can be assumed to have exited.
+    """Guess whether a requeued group's old processes are gone, assuming so after a grace period or if a node is down.
 
     Slurm's requeue delay gives the node time to kill the old copy. A new copy that starts there too early may be killed
     along with it. A node that is down poses no such risk, because it receives no tasks.
@@ -179,7 +179,11 @@ def _launcher_hosts(job: Job) -> list[str]:
 
 
 def _actions_for_silent_group(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a restart or requeue if a running task's group has been silent too long or has lost its launcher."""
+    """Yield a restart or requeue for a group that is silent too long or lost its launcher, unless silence is explained.
+
+    The group's task is running. Silence is left alone if Slurm reports one of its nodes as unresponsive, if the group
+    is waiting for the others, if it is being replaced after a probe, or if it is starting and may be training alone.
+    """
     task_started_at = time_in(job.start) or 0.0
     launched_in_task = task_started_at < group.latest_attempt.launched_at
     if len(group.nodes) > 1 and launched_in_task and job.node and first_host(job.node) != group.host:
@@ -219,7 +223,7 @@ def _actions_for_silent_group(snapshot: Snapshot, job: Job, group: GroupStatus) 
 
 
 def _silence_timeout(group: GroupStatus) -> float:
-    """Return how many seconds a group that has dropped out of the quorum may stay silent."""
+    """Return the seconds of silence allowed outside the quorum, which is longer for slow steps and the first step."""
     timeout = max(SILENCE_TIMEOUT_SECONDS, JOIN_TIMEOUT_STEPS * group.step_seconds)
     if group.latest_attempt.has_trained and group.step_seconds:
         return timeout
@@ -227,7 +231,7 @@ def _silence_timeout(group: GroupStatus) -> float:
 
 
 def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> GuardianAction:
-    """Return a ``restart`` action for a hung group, or a ``requeue`` if its launcher has ignored that for too long.
+    """Return a ``restart`` for a hung group, or a ``requeue`` if that timed out and it is eligible and next in line.
 
     The launcher restarts the group on the same node. The request is a file, so it never arrives if the node has lost
     the shared file system. After `RESTART_TIMEOUT_SECONDS`, Slurm is therefore asked to requeue the task. If Slurm
@@ -255,7 +259,9 @@ def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> 
 
 
 def _is_next_to_requeue(snapshot: Snapshot, group: GroupStatus) -> bool:
-    """Return True if this group's restart has been pending longest and all other requeued groups have rejoined.
+    """Return True if, of the groups with nodes, this one has waited longest for a restart and no requeued peer is down.
+
+    A requeued peer no longer counts as down once it has requested to join the quorum.
 
     If the file system is down on all nodes, no requeued group could start. Groups are therefore requeued one at a time,
     each after the previous one has rejoined.
@@ -283,9 +289,11 @@ def _groups_with_nodes(snapshot: Snapshot) -> list[GroupStatus]:
 
 
 def _next_move_action(snapshot: Snapshot) -> Iterator[GuardianAction]:
-    """Yield at most one action that moves a group off a drained or unwanted node, if all groups are training.
+    """Yield at most one move off a drained or unwanted node, only if all groups are training and a move looks safe.
 
-    Groups move one at a time so that they can heal. Groups that are waiting for a node are not considered.
+    Groups move one at a time so that they can heal. Groups that are waiting for a node are not considered. No group
+    moves under `launcher run`, or with torchft if it has no peer. A move that a user requested also waits while another
+    group is waiting for a node. A node in maintenance counts as drained, unless the run uses a reservation.
     """
     groups = _groups_with_nodes(snapshot)
     # A replica group needs a peer to heal from. A command without torchft resumes from its checkpoint instead.

@@ -34,7 +34,12 @@ CLOCK_SKEW_SECONDS = 10.0
 
 
 def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a ``probe`` or ``replace`` action if a torchft group's task is unreachable or stuck in ``COMPLETING``."""
+    """Yield a ``probe`` or ``replace`` for a silent or stuck task that is the only one of a needed torchft group.
+
+    A silent task is probed first, which requires a healthy peer, and is replaced after a failed probe. A requeued task
+    is stuck if it stays ``COMPLETING`` for `COMPLETING_TIMEOUT_SECONDS`. Other tasks of the group do not count if they
+    are exiting after a cancellation.
+    """
     state = snapshot.state
     is_wanted = not (
         state.reached_last_step
@@ -85,7 +90,10 @@ def _is_requeued(snapshot: Snapshot, job: Job) -> bool:
 
 
 def _is_silent(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
-    """Return True if the attempt that ``job`` runs seems to have disappeared without reporting an exit."""
+    """Guess whether ``job``'s attempt vanished without an exit: lost for 20 s, or starting on an unresponsive node.
+
+    A group that is waiting for a quorum does not count as lost.
+    """
     has_launched = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at + CLOCK_SKEW_SECONDS
     if group.latest_attempt.has_ended or not has_launched or first_host(job.node) != group.host:
         return False
@@ -97,9 +105,10 @@ def _is_silent(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
 
 
 def redundant_task_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield one ``cancel`` for the tasks that ``group`` no longer needs, if the group has several tasks.
+    """Yield one ``cancel`` for a group's superseded or duplicate pending tasks, only if the group has several tasks.
 
-    ``job`` is the group's most advanced task.
+    ``job`` is the group's most advanced task. The running task that started last is kept once it runs the group. Until
+    then, the oldest pending task is kept too. After the run's last step, only the pending tasks are cancelled.
     """
     tasks = [job, *job.duplicates]
     pending = [task for task in tasks if task.state == "PENDING"]
@@ -137,9 +146,10 @@ def _is_fenced(job: Job, group: GroupStatus) -> bool:
 
 
 def orphaned_replacement_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
-    """Yield a ``cancel`` for each replacement task if the user has cancelled the run with ``scancel ARRAY``.
+    """Yield a ``cancel`` per remaining task if the original array was cancelled and only replaced groups are active.
 
-    Replacements have job IDs of their own, so that command misses them.
+    Replacements have job IDs of their own, so ``scancel ARRAY`` misses them. Tasks that are already ``COMPLETING`` are
+    skipped.
     """
     state = snapshot.state
     array = state.manifest.array_job_id

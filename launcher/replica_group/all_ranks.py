@@ -26,9 +26,10 @@ NodeRanks = Ranks | RemoteRanks
 
 @contextlib.contextmanager
 def launch_ranks(spec: LaunchSpec) -> Iterator[list[NodeRanks]]:
-    """Start the ranks on all nodes, yield one handle per node (this node first), and kill the ranks on exit.
+    """Start the ranks and kill them on exit, yielding a handle per node, or just one if the command spans nodes itself.
 
-    A command that launches on all nodes itself has a single handle.
+    This node's handle comes first. With a container image, srun starts this node's ranks too. Otherwise, they start
+    only after the wait for srun to reach the other nodes.
     """
     Path(spec.folder).mkdir(parents=True, exist_ok=True)
     local = None if spec.image else create_node_ranks(spec)
@@ -52,9 +53,10 @@ def launch_ranks(spec: LaunchSpec) -> Iterator[list[NodeRanks]]:
 
 
 def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure] | None:
-    """Wait about ``seconds``, and return the ranks' failures (root cause first), [] on success, or None if running.
+    """Wait about ``seconds``, and return failures as soon as any node has one, [] if all succeeded, or None if running.
 
-    After a failure, the other nodes may get `FAILURE_REPORT_TIMEOUT_SECONDS` to report theirs.
+    The root cause comes first. Unless a rank was killed, the other nodes get up to `FAILURE_REPORT_TIMEOUT_SECONDS`
+    more to report their failures.
     """
     results = [handle.failures(seconds) for handle in handles]
     failures = [failure for handle in results for failure in handle or ()]
@@ -75,7 +77,7 @@ def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure]
 def inspect_all_ranks(
     handles: Sequence[NodeRanks], *, with_stacks: bool = True, is_last: bool = False
 ) -> list[RankSnapshot]:
-    """Inspect all nodes in parallel, and return a snapshot of each rank in rank order.
+    """Inspect all nodes in parallel and return snapshots in rank order, resuming stopped ranks if ``is_last``.
 
     Args:
         with_stacks: Whether to include stack traces.

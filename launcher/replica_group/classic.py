@@ -44,7 +44,7 @@ def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
 def _build_launch_spec(
     settings: Settings, training: PreflightResult, nodes: Sequence[str], env: Mapping[str, str]
 ) -> LaunchSpec:
-    """Return the spec that runs the built-in trainer on ``nodes`` without torchft, choosing a free master port."""
+    """Return a spec for the built-in trainer on ``nodes`` with a free master port, and with torchft and uploads off."""
     folder = settings.outputs.absolute() / "classic" / env["SLURM_JOB_ID"]
     attempt = str(int(env.get("SLURM_RESTART_COUNT") or "0") + 1)
     job_env = {

@@ -60,7 +60,11 @@ def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, str]
 
 
 def _submit_copy(context: TaskContext, replica: int, exclude: list[str]) -> None:
-    """Submit this task's job script, resources and environment as array task ``replica``, avoiding ``exclude``."""
+    """Submit a copy of this task as array task ``replica``, avoiding ``exclude``, or raise KitError for ``--nodelist``.
+
+    The copy has this task's job script, resources and environment, but requests the run's full node count per group. A
+    failed submission also raises an error.
+    """
     job = context.slurm.job_fields(context.task_id)
     flags = [*sbatch_flags(job), f"--nodes={context.manifest.nodes_per_group}", f"--array={replica}", "--export=ALL"]
     if exclude:
@@ -79,9 +83,10 @@ def _submit_copy(context: TaskContext, replica: int, exclude: list[str]) -> None
 
 
 def sbatch_flags(job: Mapping[str, str]) -> list[str]:
-    """Return the sbatch flags that request the resources of ``job``, or raise `KitError` if it used ``--nodelist``.
+    """Rebuild a job's main sbatch flags, except for its node count, or raise `KitError` if it used ``--nodelist``.
 
-    ``job`` holds the fields of ``scontrol show job``.
+    ``job`` holds the fields of ``scontrol show job``. The last flag is always ``--gpus-per-node``, with an empty value
+    if the job has no GPUs per node.
     """
     if nodes := job.get("ReqNodeList"):
         raise KitError(f"the run is restricted to {nodes} (--nodelist)")

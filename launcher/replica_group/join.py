@@ -38,9 +38,10 @@ LighthouseRef = tuple[str, LighthouseDir | None]
 
 
 def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -> TaskContext:
-    """Find or create this array task's run, claim any lighthouse, and return the context, or raise `UsageError`.
+    """Join or create this array task's run and claim any lighthouse, raising `UsageError` if the task does not fit.
 
-    Creating a run includes the preflight checks and the wait for a lighthouse.
+    Creating a run includes the preflight checks and the wait for a lighthouse. With TFT_RUN, the task joins that run
+    and registers its array there. The returned context omits spare nodes.
 
     Args:
         script: The user's training script and its arguments, or empty to train with torchtitan.
@@ -97,16 +98,20 @@ def _relative_to_cwd(run: RunDir) -> RunDir:
 
 
 def job_node_names(env: Mapping[str, str], slurm: Slurm) -> tuple[str, ...]:
-    """Return the names of this job's nodes. The batch script runs on the first node."""
+    """Return the job's node names, querying Slurm only if there are several, and falling back to this host's name.
+
+    The batch script runs on the first node.
+    """
     if int(env.get("SLURM_JOB_NUM_NODES") or "1") > 1:
         return tuple(slurm.hostnames(env["SLURM_JOB_NODELIST"]))
     return (env.get("SLURMD_NODENAME") or os.uname().nodename,)
 
 
 def _claim_lighthouse(run: RunDir, manifest: Manifest, slurm: Slurm) -> None:
-    """Claim the lighthouse for this run, or raise `UsageError` if it still serves another run.
+    """Claim the lighthouse even if it is unreachable, or raise `UsageError` if it still serves another run.
 
-    An unreachable lighthouse is logged but is not an error, because it may be restarting.
+    An unreachable lighthouse is only logged, because it may be restarting. This waits for a previous run that is
+    exiting.
     """
     lighthouse = LighthouseDir.for_run(run, manifest)
     url, problem = lighthouse.locate(manifest.lighthouse)
@@ -116,10 +121,10 @@ def _claim_lighthouse(run: RunDir, manifest: Manifest, slurm: Slurm) -> None:
 
 
 def _mismatch_reason(manifest: Manifest, replica: int, nodes: int, ranks: int) -> str:
-    """Return why this group cannot join the run, or an empty string if it can.
+    """Return why a group cannot join (the run cannot grow, or its node or rank count does not fit), or "" if it can.
 
-    A group is rejected if it is an additional group in a run that cannot grow, or if its node count or its ranks per
-    node (``ranks``) do not fit the run.
+    Only an additional group needs a run that can grow. ``nodes`` may be anywhere between the run's minimum and full
+    node count, but ``ranks``, the ranks per node, must match exactly.
     """
     if replica >= manifest.group_size and not manifest.can_grow:
         return (
@@ -150,9 +155,10 @@ def _record_rejection(run: RunDir, replica: int, reason: str) -> None:
 
 
 def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: Slurm) -> None:
-    """Validate the array's indices and the setup, wait for and claim a lighthouse if needed, and write the manifest.
+    """Validate the array and setup, await and claim a lighthouse, and write the manifest, skipping torchft if unneeded.
 
-    Several tasks may do this concurrently.
+    The array's indices must be 0 to N-1. A user's command in a single task runs without torchft and needs no
+    lighthouse, unless one is configured. Several tasks may create the run concurrently.
     """
     count = int(env["SLURM_ARRAY_TASK_COUNT"])
     first = int(env["SLURM_ARRAY_TASK_MIN"])
@@ -179,10 +185,10 @@ def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: 
 
 
 def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, LighthouseDir]:
-    """Wait up to ``start_wait`` seconds for a lighthouse and return its URL and directory, or raise an error.
+    """Wait up to ``start_wait`` seconds for a configured, published or else fallback lighthouse, or raise an error.
 
-    The lighthouse may start after this task. If none is published, a plain torchft lighthouse is tried at
-    ``fallback_url``. The error after the timeout is `NoLighthouseError`.
+    The result is its URL and directory. The lighthouse may start after this task. If none is configured or published, a
+    plain torchft lighthouse is tried at ``fallback_url``. The error after the timeout is `NoLighthouseError`.
     """
     outputs = Outputs(settings.outputs)
     deadline = time.monotonic() + settings.start_wait

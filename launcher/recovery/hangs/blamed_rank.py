@@ -129,7 +129,7 @@ class RankSnapshot:
 
     @property
     def line(self) -> StackFrame | None:
-        """The innermost frame in user code, or else in the launcher, or else anywhere. None without a stack."""
+        """The innermost non-drill frame, preferring user code and then the launcher, or None without a stack."""
         # Skip the function in which a drill hangs: its caller is the frame of interest.
         stack = [frame for frame in self.stack if not frame.file.endswith("launcher/train/injected_faults.py")]
         own_code = [frame for frame in stack if not (is_site_package(frame.file) or is_stdlib(frame.file))]
@@ -210,7 +210,7 @@ class Blame:
         return f"{who} {self.description}" + (f"; {'they' if are_several else 'it'} {where}" if self.line else "")
 
     def as_fields(self) -> dict[str, Any]:
-        """Return the diagnosis as the fields of a ``hang`` or ``held_up`` event."""
+        """Return the fields of a ``hang`` or ``held_up`` event, with the node and GPU of the first faulty rank only."""
         first = self.ranks[0]
         return {
             "fault": self.fault.name,
@@ -245,7 +245,7 @@ def format_rank_ranges(ranks: Iterable[int]) -> str:
 
 
 def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Return a diagnosis of which ranks most likely cause an assumed hang, or None if ``ranks`` is empty."""
+    """Guess which ranks cause an assumed hang, blaming several as a last resort, or return None without ranks."""
     if not ranks:
         return None
 
@@ -280,9 +280,9 @@ def blame_equally(ranks: Sequence[RankSnapshot]) -> Blame:
 
 
 def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Return a diagnosis for the stopped, silent or exited ranks in ``failed``, or None if there are none.
+    """Blame the ranks in ``failed`` that share the first one's state, such as stopped, or return None if it is empty.
 
-    Only the ranks in the same state as the first one are named.
+    The diagnosis names the collective in which most of the responsive ``ranks`` are waiting, if there is one.
     """
     if not failed:
         return None
@@ -302,10 +302,10 @@ def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapsh
 
 
 def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]) -> Blame | None:
-    """Return a diagnosis for the ``suspects`` that have not entered a collective in which others wait, or None.
+    """Blame the non-waiting suspect that most ranks await in a collective, with those on its line, or return None.
 
-    Suspects that are themselves waiting for a rank are skipped. The diagnosis names the suspect with the most waiters
-    and those on the same line.
+    Only ``suspects`` that have not entered a collective in which others wait are candidates. Suspects that are
+    themselves waiting for a rank are skipped.
     """
     # Each rank's latest collective number in each process group.
     latest_numbers = {
@@ -341,9 +341,10 @@ def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot])
 
 
 def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
-    """Return the likeliest culprits: of the ranks that wait least for others, those on the least common line of code.
+    """Return the least blocked ranks that are on the rarest line of code, or all ranks if each waits for other ranks.
 
-    If every rank is waiting for other ranks, none stands out and all are returned.
+    These are the likeliest culprits. The least blocked ranks are those with the lowest `WaitTarget`. ``ranks`` must not
+    be empty.
     """
     least = min(rank.wait_target for rank in ranks)
     if least is WaitTarget.OTHERS:
@@ -354,7 +355,9 @@ def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
 
 
 def ranks_missing_from(call: CollectiveCall, latest_numbers: Mapping[int, Mapping[str, int]]) -> list[int]:
-    """Return the ranks that have not entered ``call`` yet, given each rank's latest number per process group.
+    """Return the ranks that have not entered ``call`` yet, omitting those not known to belong to its process group.
+
+    ``latest_numbers`` holds each rank's latest collective number per process group.
 
     A rank is known to belong to a process group only once it has used it. The exceptions are the world group and the
     cross-replica groups, in which all ranks make the same calls.
@@ -365,9 +368,10 @@ def ranks_missing_from(call: CollectiveCall, latest_numbers: Mapping[int, Mappin
 
 
 def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Return a diagnosis for the ranks that called a different collective than the majority, or None if all match.
+    """Blame the minority at the earliest recent collective that differs within the replica group, or return None.
 
-    Only the earliest mismatch counts, and only the ranks on the same line as the first outlier are named.
+    Each rank's last 200 calls are compared by `call_signature`, except for cross-replica calls. Only the ranks on the
+    same line as the first outlier are named.
     """
     calls = defaultdict[tuple[str, int], dict[int, CollectiveCall]](dict)
     for rank in ranks:
@@ -390,7 +394,10 @@ def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
 
 
 def call_signature(call: CollectiveCall) -> tuple[str, str]:
-    """Return the call's name and shape for comparison across ranks, with "" for a shape that may validly differ."""
+    """Return the call's name and shape, with "" as the shape of a gather, scatter or all-to-all, where it may differ.
+
+    The result is compared across ranks.
+    """
     return call.name, "" if re.search("all_to_all|alltoall|gather|scatter", call.name) else call.shape
 
 
@@ -410,7 +417,7 @@ def detect_hang(ranks: Sequence[RankSnapshot], now: float, seconds: float) -> Bl
 
 
 def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Guess which rank the others wait for at least 20% of the time, or return None if there is none.
+    """Guess from the last minute of collectives which rank delays the others at least 20% of the time, or return None.
 
     Ranks that share a part of the model reach a collective at about the same time, unless one computes for longer. That
     rank's peers are then late for their collectives with other ranks, so the rank with the largest total across process
@@ -433,7 +440,11 @@ def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
 def collective_arrival_times(
     ranks: Sequence[RankSnapshot],
 ) -> Iterator[tuple[Sequence[RankSnapshot], Sequence[Mapping[int, float]], bool]]:
-    """Yield (ranks, entry times by rank, uses NCCL) for each set of ranks that shared 8 or more recent collectives."""
+    """Yield (ranks, entry times, uses NCCL) per rank set with at least 8 intra-replica collectives in the last 60 s.
+
+    The 60 s end at each rank's latest call, not now. A collective counts only if all ranks that used its process group
+    in that time have entered it, and a set needs at least two ranks.
+    """
     calls = defaultdict[tuple[str, int], dict[int, float]](dict)
     members = defaultdict[str, set[int]](set)
     for rank in ranks:
@@ -455,7 +466,11 @@ def collective_arrival_times(
 def find_late_rank(
     ranks: Sequence[RankSnapshot], collectives: Sequence[Mapping[int, float]], is_over_nccl: bool
 ) -> tuple[int, float]:
-    """Return the rank that the others wait for longest, and the fraction of time they wait for it alone."""
+    """Estimate which of two or more ranks is latest, and return it with its lead over the runner-up as a time fraction.
+
+    The fraction approximates how much of the time the others wait for this rank alone, and can exceed 1. With NCCL,
+    only increases in a rank's delay count. Otherwise, delays are measured against ranks on the same node.
+    """
     # Each rank's delay at each collective in seconds, relative to the median arrival.
     typical = [statistics.median_low(times.values()) for times in collectives]
     delays = {

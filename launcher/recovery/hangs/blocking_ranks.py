@@ -34,7 +34,10 @@ def watch_for_blocking_rank(
     over: threading.Event,
     progress: Callable[[], Hashable] | None = None,
 ) -> None:
-    """Poll until ``over`` is set, and call ``report`` when a hung or slow rank appears, changes or clears (None).
+    """Until ``over`` is set, report when a hung rank, or a slow one without ``progress``, changes or clears (None).
+
+    The ranks are polled every `POLL_INTERVAL_SECONDS`, and ``report`` is called only if the fault or the first faulty
+    rank differs from the previous report.
 
     ``progress`` returns a value that changes while the ranks are working. If it is given, the ranks are inspected only
     after it has been constant for `HANG_TIMEOUT_SECONDS`, and slow ranks are not reported. This is because inspecting a
@@ -61,9 +64,10 @@ def watch_for_blocking_rank(
 
 
 def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True) -> Blame | None:
-    """Query the ranks, and return a diagnosis of a hung or (if ``include_slow``) slow rank, or None if there is none.
+    """Query the ranks, and diagnose a collective stuck for five minutes or, optionally, a slow rank, or return None.
 
-    A slow rank's snapshot has no stack.
+    A hang is confirmed by a second query that captures stacks, and is returned only if a culprit stands out. A slow
+    rank's snapshot has no stack.
     """
     ranks = inspect_ranks(with_stacks=False)
     if blamed_rank.detect_hang(ranks, time.time(), HANG_TIMEOUT_SECONDS):
@@ -72,9 +76,10 @@ def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True
 
 
 def sample_slow_line(slow: Blame, inspect_ranks: InspectRanks) -> Blame:
-    """Sample stacks up to 200 times, and return ``slow`` with the line at which that rank most often delays others.
+    """Sample stacks up to 200 times, and return ``slow`` with the line where it most often delays others, if any.
 
-    ``slow`` is returned unchanged if no sample shows the others waiting for the rank.
+    Sampling stops after `REQUIRED_SAMPLES` samples that show the others waiting for the rank. If there is no such
+    sample, ``slow`` is returned unchanged.
     """
     samples = list[RankSnapshot]()
     for _ in range(MAX_SAMPLE_POLLS):

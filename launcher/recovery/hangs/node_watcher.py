@@ -71,7 +71,9 @@ def live_ranks(folder: Path) -> list[RankProcess]:
 
 
 def handle_request(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
-    """Terminate, profile or inspect this node's ranks as requested, and return the response.
+    """Terminate or profile this node's ranks on request, or inspect them for any other request, and return a reply.
+
+    Termination uses SIGTERM. An inspection with ``is_last`` and ``with_stacks`` resumes stopped ranks.
 
     Other users may be able to write to the directory, so no path is taken from the request.
     """

@@ -124,7 +124,7 @@ class RankProcess:
 def inspect_ranks(
     processes: Sequence[RankProcess], node: str = "", *, with_stacks: bool = True, resume_stopped: bool = False
 ) -> list[RankSnapshot]:
-    """Query this node's ranks in parallel and return a snapshot of each, pausing them briefly for any stacks.
+    """Query this node's ranks in parallel and return a snapshot of each, using SIGQUIT for unresponsive ranks' stacks.
 
     Args:
         node: The name of this node.
@@ -211,7 +211,10 @@ def unresponsive_reason(process: RankProcess, state: str) -> str:
 
 
 def fetch_collectives(process: RankProcess, state: str = "") -> list[CollectiveCall] | None:
-    """Query a rank for its latest collectives, oldest first, or return None if it is stopped or does not respond."""
+    """Query a rank for its recent collectives that can block training, or return None if it is stopped or unreachable.
+
+    The oldest comes first. A recorder that the rank lacks, or whose response is malformed, is skipped.
+    """
     if state in STOPPED_STATES:
         return None
 
@@ -227,7 +230,7 @@ def fetch_collectives(process: RankProcess, state: str = "") -> list[CollectiveC
 
 
 def query_nccl_recorder(path: Path) -> bytes:
-    """Query the rank at socket ``path`` for the JSON of its NCCL Flight Recorder entries, or raise OSError."""
+    """Fetch a rank's NCCL Flight Recorder JSON from the launcher's handler or else torch's, or raise OSError."""
     parameters = "includecollectives=true&onlyactive=false"
     try:
         return query_rank(path, f"{COLLECTIVES_HANDLER}?{parameters}")
@@ -236,7 +239,7 @@ def query_nccl_recorder(path: Path) -> bytes:
 
 
 def guess_wait_target(process: RankProcess, state: str) -> WaitTarget:
-    """Guess what a rank is waiting for from its kernel state and torch's store wait counters."""
+    """Guess what a rank awaits from its kernel state and store counters, counting sleep() and disk I/O as nothing."""
     if state != SLEEPING_STATE or SLEEP_WCHAN in read_wchan(process.pid):
         return WaitTarget.NOTHING
 
@@ -248,9 +251,10 @@ def guess_wait_target(process: RankProcess, state: str) -> WaitTarget:
 
 
 def dump_stacks(process: RankProcess, state: str = "", *, resume_stopped: bool = False) -> str:
-    """Return the stacks of a rank's threads, sending it SIGQUIT if it does not respond, or "" on failure.
+    """Return a rank's stacks, using SIGQUIT if it does not respond, or "" on failure or if it must stay stopped.
 
-    SIGQUIT makes the rank write to its dump file. A stopped rank is resumed for that only with ``resume_stopped``.
+    SIGQUIT makes the rank write to its dump file. A stopped rank is resumed for that only with ``resume_stopped``, and
+    is not stopped again.
     """
     if state not in STOPPED_STATES:
         with contextlib.suppress(OSError):
@@ -269,7 +273,7 @@ def dump_stacks(process: RankProcess, state: str = "", *, resume_stopped: bool =
 
 
 def record_profile(process: RankProcess, seconds: float, path: str) -> str:
-    """Wait while a rank writes a profile of ``seconds`` to ``path``, and return an error message or "" on success."""
+    """Wait while a rank writes a profile of ``seconds``, and return "" if ``path`` then exists, or else the error."""
     why = "see its log for the reason"
     question = urllib.parse.urlencode({"seconds": seconds, "path": os.path.abspath(path)})
     try:
@@ -319,7 +323,9 @@ def parse_collectives(recorded: Mapping[str, Any]) -> list[CollectiveCall]:
 
 
 def _can_block_training(entry: Mapping[str, Any]) -> bool:
-    """Return True if the entry is a collective that all ranks of its process group must finish to keep training.
+    """Return True unless the entry is a point-to-point, background or cross-replica NCCL operation.
+
+    The remaining entries are collectives that all ranks of their process group must finish to keep training.
 
     NCCL exchanges between replica groups are excluded. torch records the completion of an NCCL collective in a thread
     that those process groups may lack (`launcher/train/exchange/nccl.py`), so finished collectives would appear to be

@@ -19,9 +19,10 @@ PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 60.0
 
 
 def request_stacks(run: RunDir, replica: int | None, *, full: bool) -> Iterator[str]:
-    """Query the stacks of a run or replica group and yield report lines, or raise BlindError if no launcher responds.
+    """Yield a stack report for one replica group or all active ones, raising BlindError only if no launcher responds.
 
     The report groups the ranks by line of code. With ``full``, each line is followed by the stack of one of its ranks.
+    Groups that are still starting or do not respond are listed last.
     """
     replicas = _active_replicas(run) if replica is None else [replica]
     responses = query_groups(run, {"do": "stacks"}, replicas, RESPONSE_TIMEOUT_SECONDS)
@@ -58,9 +59,9 @@ def _format_stacks_by_line(responses: Mapping[int, Any], *, full: bool) -> Itera
 
 
 def request_profile(run: RunDir, replica: int, rank: int, seconds: float) -> str:
-    """Wait while a rank records a profile of ``seconds``, and return the file's path or raise KitError.
+    """Wait while a rank records a profile, capped in length by its launcher, and return the path or raise KitError.
 
-    Perfetto can open the file.
+    The launcher limits ``seconds`` to `MAX_PROFILE_SECONDS`. Perfetto can open the file.
     """
     request = {"do": "profile", "rank": rank, "seconds": seconds}
     responses = query_groups(run, request, [replica], PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS)

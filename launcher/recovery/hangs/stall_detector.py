@@ -25,9 +25,10 @@ def watch_for_stall(
     report: Callable[[], None],
     over: threading.Event,
 ) -> None:
-    """Block until ``over`` is set or nothing has changed for ``seconds``, and call ``report`` in the latter case.
+    """Block until ``over`` is set, or call ``report`` and return once nothing changes for ``seconds`` and five polls.
 
-    Both the ranks and ``progress`` are polled. ``progress`` returns a value that changes while the ranks are working.
+    ``progress`` returns a value that changes while the ranks are working. While it is constant, the ranks and their
+    stacks are polled too.
     """
     last_progress: Hashable = None
     activity: Hashable = None
