@@ -8,9 +8,10 @@ SIGINT_EXIT_CODE = 130
 
 
 def program() -> None:
-    """Run the command line, importing from the current directory's clone if it is one, unless Python runs with -P.
+    """Run the command line as the ``launcher`` executable, preferring the code of a clone in the current directory.
 
-    This is the entry point of the ``launcher`` executable. A clone's code replaces the installed package.
+    Like ``python -m``, this puts the current directory first on ``sys.path``. If that directory is a clone, the
+    installed package is unloaded, so that the clone's code replaces it. Neither happens if Python runs with -P.
     """
     sys.argv[0] = sys.argv[0].removesuffix("-python")  # `launcher/bin/launcher` starts it under that name.
     if not sys.flags.safe_path:

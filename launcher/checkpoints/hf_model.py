@@ -149,7 +149,7 @@ def weights_path_hint(location: str) -> str:
 
 
 def read_tensor_entries(folder: Path) -> dict[str, TensorEntry]:
-    """Map each Llama weight's transformers name to its entry, or raise ValueError for corrupt or unsupported files.
+    """Return the location, shape and dtype of each Llama weight in a folder, keyed by its transformers name.
 
     Other tensors are ignored, as they are by transformers. If the embeddings are tied and only the output layer was
     saved, its entry also serves as the embeddings.
@@ -332,9 +332,10 @@ def check_shapes(entries: Mapping[str, TensorEntry], expected_shapes: Shapes) ->
 
 
 def sizes_from_hf_config(config: Mapping[str, Any]) -> Sizes:
-    """Convert a ``config.json`` to ``[model.sizes]`` with defaults, raising ValueError unless it is a supported Llama.
+    """Convert a Llama ``config.json`` to ``[model.sizes]`` values, using defaults for omitted optional keys.
 
-    A required size that is missing, and any size that has the wrong type or is not positive, also raise ValueError.
+    Raises ValueError if the model is not a supported Llama, a required size is missing, or any size has the wrong type
+    or is not positive.
     """
     if config.get("model_type") != "llama":
         raise ValueError(f"the model type is {config.get('model_type')}, but only Llama is supported")

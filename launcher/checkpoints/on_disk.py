@@ -48,9 +48,9 @@ def pin_checkpoint(checkpoint: Path) -> None:
 
 
 def removable_checkpoints(folder: Path, keep: int, keep_every: int) -> Iterator[tuple[int, Path]]:
-    """Yield the unpinned checkpoints outside the latest ``keep`` and the ``keep_every`` steps, or none if keep is 0.
+    """Yield the step and path of each checkpoint that may be pruned, without deleting anything.
 
-    Each item is a step and its path. Nothing is deleted.
+    Pinned checkpoints are never yielded.
 
     Args:
         folder: The run's checkpoint folder.
@@ -94,9 +94,10 @@ class _MetadataStubUnpickler(pickle.Unpickler):
 
 
 def checkpoint_problem(folder: Path) -> str:
-    """Return why a folder is not a built-in or torchtitan checkpoint, judging by metadata and shard sizes, or "".
+    """Return why a folder is not an intact built-in or torchtitan checkpoint, or "" if it is intact.
 
-    Every shard must exist and be large enough. Raises OSError if a file system error prevents the check.
+    Only the metadata and the shard sizes are checked: every shard must exist and be large enough. Raises OSError if a
+    file system error prevents the check.
     """
     if not folder.is_dir():
         return f"folder {folder} does not exist"

@@ -35,7 +35,10 @@ class CommandCache:
     """A command runner that shares recent results, including failures, among this user's local processes."""
 
     def __init__(self, run: CommandRunner, max_age: float, source: str, permanent_error: str) -> None:
-        """Accept results up to ``max_age`` seconds older than this call, or up to an hour old for a permanent error.
+        """Create a cache that accepts results queried at most ``max_age`` seconds before its creation.
+
+        The cutoff does not advance, so a result stays acceptable for the lifetime of this object. Create a new
+        `CommandCache` to get newer results.
 
         Args:
             run: Runs a command on a cache miss.
@@ -79,7 +82,9 @@ class CommandCache:
         return folder
 
     def _read_cached(self, path: Path) -> list[Any] | None:
-        """Return a fresh cached result and update `oldest_query_time`, or a permanent error up to an hour old, or None.
+        """Return the result cached in ``path``, or None if it is missing or too old.
+
+        A permanent error is accepted for an hour. Any other accepted result updates `oldest_query_time`.
 
         A result is ``[exit code, stdout, stderr]``. Unreadable entries are ignored, and so are entries with a future
         timestamp, because the clock must have been set back.

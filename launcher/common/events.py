@@ -158,9 +158,10 @@ def append_events(path: Path, *events: Event) -> None:
 
 
 def append_lines(path: Path | str, lines: bytes) -> int:
-    """Append lines with a single write, which may be partial, and return the bytes written as complete lines.
+    """Append lines to a file with a single write, and return the number of bytes written as complete lines.
 
-    The file is closed after each call, because a network file system only then shows the new data to other nodes.
+    The write may be partial. The file is closed after each call, because a network file system only then shows the new
+    data to other nodes.
     """
     with open(path, "ab", buffering=0) as file:
         written = file.write(lines)
@@ -184,9 +185,10 @@ _EDGE_COMMITS, _COMMIT_STRIDE = 3, 20
 
 
 def read_events(block: bytes, *, is_past: bool = False) -> Iterator[Event]:
-    """Yield the events in a block of complete lines, skipping invalid lines and, with ``is_past``, most routine ones.
+    """Yield the events in a block of complete log lines, skipping invalid lines.
 
-    Skipping routine events that no longer matter is necessary because a long run has hundreds of millions of them.
+    Set ``is_past`` when reading history, to also skip GPU samples and most ``weights`` and ``commit`` events. These no
+    longer matter, and a long run has hundreds of millions of them.
     """
     lines = block.splitlines()
     yield from filter(None, map(parse_event, _downsample_history(lines) if is_past else lines))
@@ -212,10 +214,10 @@ def _downsample_history(lines: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def parse_event(line: bytes) -> Event | None:
-    """Return the event on a log line, or the last one if it follows a truncated event, or None if there is none.
+    """Return the event on a log line, or None if the line contains no valid event.
 
-    A full disk can truncate an event. The next event, from any writer, then continues on the same line and is returned
-    instead of it.
+    A full disk can truncate an event. The next event, from any writer, then continues on the same line, and this last
+    event on the line is returned.
     """
     event = _parse(line)
     if event is None and (start := line.rfind(_EVENT_PREFIX)) > 0:

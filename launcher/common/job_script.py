@@ -42,18 +42,20 @@ def without_flags(flags: Sequence[str], names: Collection[str]) -> list[str]:
 
 
 def directive_pattern(names: Collection[str]) -> str:
-    """Return a regex for ``#SBATCH --name[=value]`` lines with these names, which matches anything if there are none.
+    """Return a regex that matches the ``#SBATCH --name[=value]`` lines of the flags in ``names``.
 
-    The expression is valid in both Python and sed.
+    The expression is valid in both Python and sed. If ``names`` is empty, the expression is empty and matches every
+    line.
     """
     return "|".join(f"^#SBATCH {name}(=|$)" for name in sorted(names))
 
 
 @contextlib.contextmanager
 def script_without_flags(path: str, folder: str | None, names: Collection[str]) -> Iterator[str]:
-    """Yield a temporary copy of a job script without the directives for ``names``, or ``path`` if ``names`` is empty.
+    """Yield the path of a temporary copy of a job script that omits the ``#SBATCH`` lines of the flags in ``names``.
 
-    To make the copy, a relative ``path`` is resolved against ``folder``.
+    If ``names`` is empty, ``path`` itself is yielded. Otherwise, a relative ``path`` is resolved against ``folder`` to
+    read the script.
     """
     if not names:
         yield path

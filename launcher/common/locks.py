@@ -16,9 +16,10 @@ POLL_INTERVAL_SECONDS = 0.05
 
 
 def acquire_lock(path: Path, timeout: float = 0.0) -> Lock | None:
-    """Create and lock ``path``, only for this machine if flock is unsupported, or return None after ``timeout``.
+    """Lock the file ``path`` exclusively and return a handle, or None if the lock is still taken after ``timeout``.
 
-    Close the returned handle to release the lock.
+    Close the handle to release the lock. The file is created if it is missing. If the file system does not support
+    flock, the lock excludes only processes on this machine.
 
     Args:
         path: The lock file.
@@ -48,9 +49,10 @@ def _try_acquire(path: Path) -> Lock | None:
 
 
 def is_lock_held(path: Path) -> bool:
-    """Return True if a brief shared lock on ``path`` is blocked or, without flock, if its local socket lock is held.
+    """Return True if any process, including this one, holds the lock that `acquire_lock` takes on ``path``.
 
-    Raises OSError if the file cannot be opened.
+    The check briefly takes a shared lock. If the file system does not support flock, only holders on this machine are
+    detected. Raises OSError if the file is missing or cannot be opened.
     """
     with path.open() as lock:
         try:

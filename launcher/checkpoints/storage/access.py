@@ -86,9 +86,10 @@ def check_writable(address: str) -> None:
 
 
 def probe_access(folder: RemoteFolder, on_progress: OnProgress) -> None:
-    """List a folder, then write, read back and try to delete a probe object, retrying under a new name on a conflict.
+    """Test access to a folder by listing it and then writing, reading back and trying to delete a probe object.
 
-    Raises the storage client's error if access fails.
+    If an existing probe object cannot be overwritten, or a concurrent probe deletes the object, the test is repeated
+    once under a random name. Raises the storage client's error if access fails.
     """
     folder.list("checkpoint")  # Listing is a separate permission, and every upload requires it.
     try:

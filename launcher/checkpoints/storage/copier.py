@@ -112,7 +112,7 @@ class CheckpointUploader:
         self._events_path = run.path / f"copies.{socket.gethostname()}.jsonl"
 
     def run(self) -> bool:
-        """Upload pending checkpoints, skipping corrupt ones, and prune old copies, returning False on a failed upload.
+        """Upload all pending checkpoints and prune old local copies, or return False as soon as an upload fails.
 
         Corrupt checkpoints are reported, added to ``corrupt_checkpoints`` and skipped; they do not affect the return
         value. Local copies are pruned only when uploading to the run's configured storage. After a failure, temporary
@@ -186,7 +186,10 @@ class CheckpointUploader:
             raise UsageError(f"{storage.address} contains checkpoints from another run with the same name")
 
     def _toggle_env_credentials(self) -> None:
-        """Remove the AWS credentials from ``os.environ`` if they include a session token, or restore the removed ones.
+        """Switch between the temporary AWS credentials in ``os.environ`` and those in the credential files.
+
+        The credentials are removed from ``os.environ`` if they include a session token, and the next call restores
+        them.
 
         Temporary credentials expire after a few hours. Without them, AWS clients fall back to the credential files,
         which the user may have refreshed. Toggling after each failure tries both sources in turn.
@@ -222,7 +225,9 @@ class UploadSupervisor:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start_if_needed(self, saved: Collection[int]) -> None:
-        """Start a detached uploader if the run has storage, none started here is running, and uploads may be pending.
+        """Start a detached uploader if checkpoints may be waiting for upload.
+
+        Nothing happens if the run has no object storage or this supervisor's previous uploader is still running.
 
         ``saved`` contains the steps of the latest checkpoints. Uploads may be pending if it has changed or a checkpoint
         has no upload record. Unless it has changed, the disk is checked at most every `POLL_INTERVAL_SECONDS`.
@@ -267,11 +272,11 @@ def upload_lock(run: RunDir, timeout: float = 0.0) -> Iterator[bool]:
 
 
 def upload_run(run: RunDir, storage: str, echo: Echo) -> None:
-    """Upload pending checkpoints to ``storage``, or else to the run's storage and prune old ones, or raise KitError.
+    """Upload a run's pending checkpoints in the foreground, and raise KitError unless all of them are uploaded.
 
-    This implements `launcher upload`, which runs in the foreground and fails unless every checkpoint is uploaded. With
-    ``storage``, the destination is ``<storage>/<run name>``, and old local checkpoints are pruned only if that is the
-    configured storage. Raises UsageError if there is no valid destination or another process holds the upload lock.
+    This implements `launcher upload`. The destination is ``<storage>/<run name>``, or the run's configured storage if
+    ``storage`` is empty. Old local checkpoints are pruned only if the destination is the configured storage. Raises
+    UsageError if there is no valid destination or another process holds the upload lock.
     """
     address = f"{validate_address(storage)}/{run.name}" if storage else run.manifest().storage
     if not address:

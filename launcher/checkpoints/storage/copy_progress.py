@@ -37,9 +37,10 @@ class UploadProgress:
     """Time of the latest uploader event."""
 
     def record_save(self, manifest: Manifest, step: int, t: float) -> None:
-        """Mark a step as pending, unless the run has no storage or the step was uploaded after ``t`` minus one minute.
+        """Mark the checkpoint saved at time ``t`` as awaiting upload, unless its upload was already recorded.
 
-        ``t`` is the time of the save. The margin allows for clock skew.
+        To allow for clock skew, an upload of this step counts even if its time is up to a minute before ``t``. Nothing
+        is marked if the run has no object storage.
         """
         was_uploaded = t < self.uploaded.get(step, -math.inf) + CLOCK_SKEW_SECONDS
         if manifest.storage and not was_uploaded:
@@ -60,9 +61,10 @@ class UploadProgress:
         self.problem = event.get("problem", "")
 
     def overdue_warning(self, manifest: Manifest, now: float) -> str:
-        """Return a warning if a save is pending for 30 minutes (1 after a failure), except a lone active one, or "".
+        """Return a warning if a checkpoint has waited too long for its upload, or "" otherwise.
 
-        Uploads continue after the run finishes.
+        The limit is 30 minutes, or 1 minute if the latest upload failed. There is no warning if only one checkpoint is
+        pending and the uploader is active and reports no error. Uploads continue after the run finishes.
         """
         max_age = OVERDUE_AFTER_FAILURE_SECONDS if self.problem else OVERDUE_SECONDS
         if not self.pending or now - min(self.pending.values()) < max_age:

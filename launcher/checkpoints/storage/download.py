@@ -72,10 +72,10 @@ def _local_path(outputs: Outputs, address: str) -> Path:
 
 
 def _download_folder(address: str, target: Path, echo: Echo) -> Path:
-    """Download weights under ``target``, replacing a different save, or raise UsageError if ``target`` is locked.
+    """Download weights to ``target`` with `transfer.download_files`, which may delete ``target`` first.
 
-    Prints progress, and returns the folder that contains the files. Raises StorageError if the transfer fails or
-    stalls.
+    Prints progress, and returns the folder that contains the files. Raises UsageError if another command is downloading
+    to ``target``, and StorageError if the transfer fails or stalls.
     """
     target.parent.mkdir(parents=True, exist_ok=True)
     lock = acquire_lock(target.with_name(f".{target.name}.lock"))

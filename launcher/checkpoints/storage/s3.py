@@ -110,9 +110,10 @@ class S3Files:
             raise
 
     def _put(self, operation: str, content: IO[bytes], **request: Any) -> Any:
-        """Send object data, retrying with an MD5 checksum and sending one from then on if the bucket requires it.
+        """Send an S3 request that uploads ``content``, adding an MD5 checksum if the bucket requires one.
 
-        Buckets with Object Lock require the checksum.
+        Buckets with Object Lock require the checksum. A request that is rejected for lacking it is retried, and all
+        later uploads include it.
         """
         if not self._sends_md5:
             try:
@@ -126,10 +127,10 @@ class S3Files:
         return self._call(operation, Body=content, ContentMD5=md5, **request)
 
     def _call(self, operation: str, **request: Any) -> Any:
-        """Send an S3 request, trying system CAs on a certificate error, and raise FileNotFoundError for a missing key.
+        """Call the boto3 method ``operation`` and return its response, raising FileNotFoundError for a missing key.
 
-        Any encryption and billing options are added to the request. The retry happens once and only if the system has a
-        CA file, which the client then keeps as its default.
+        Any encryption and billing options are added to the request. After a certificate error, the request is retried
+        once with the system's CA file, if there is one, which the client then keeps as its default.
         """
         model = self._client.meta.service_model.operation_model(self._client.meta.method_to_api_mapping[operation])
         request |= {name: value for name, value in self._parameters.items() if name in model.input_shape.members}

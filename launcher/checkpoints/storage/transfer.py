@@ -83,11 +83,11 @@ def upload_checkpoint(checkpoint: Path, storage: RemoteFolder, name: str, on_pro
 
 
 def download_files(storage: RemoteFolder, target: Path, on_progress: OnProgress) -> Path:
-    """Download the missing top-level files of a checkpoint or model, deleting any other save, and return their folder.
+    """Download a checkpoint or model to ``target``, first wiping the destination unless it holds the same download.
 
-    The folder is ``target`` or a subfolder of it, and is deleted first unless it contains the same save.
-
-    Files that an earlier attempt already downloaded are skipped.
+    The destination is ``target`` itself for a checkpoint, and a subfolder of ``target`` for a Hugging Face model. It is
+    deleted with all its contents unless its marker shows an earlier download of the same save or model version. In that
+    case, the files that are already complete are skipped. Remote subfolders are not downloaded.
 
     Returns:
         The folder that contains the files. Each version of a Hugging Face model gets a separate subfolder of
