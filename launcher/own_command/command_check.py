@@ -46,7 +46,10 @@ def check_script(settings: Settings) -> PreflightResult:
 
 
 def _check_node_counts(settings: Settings) -> Iterator[str]:
-    """Yield notes on node ranges or a sized srun in a one-node job, or raise `UsageError` for a range without hooks."""
+    """Yield notes about node counts that may surprise the user, or raise `UsageError` for a range without hooks.
+
+    The notes cover a node range, and a script that passes a task or node count to srun in a one-node job.
+    """
     minimum = settings.min_nodes
     maximum = settings.nodes_per_replica
     if maximum == 1 and SIZED_SRUN_PATTERN.search(

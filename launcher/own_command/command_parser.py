@@ -53,9 +53,10 @@ class CommandSize:
 def settings_from_command(
     words: Sequence[str], env: Mapping[str, str] = os.environ, runner: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Return the settings that a command implies, or {} for torchtitan flags, and reject sbatch or a missing program.
+    """Validate the words after ``--``, and return the settings that run them as the user's command.
 
-    The result is also empty if ``words`` is empty. A container's program and absolute script path are not checked.
+    The result is {} if ``words`` is empty or starts with a flag, which is then meant for torchtitan. sbatch and salloc
+    are rejected. A container's program and absolute script path are not checked.
 
     Args:
         runner: The argument prefix that runs a command in the run's container, if there is one.
@@ -105,7 +106,11 @@ def _missing_program_hint(program: str) -> str:
 
 
 def _wrap_in_container(words: Sequence[str], runner: Sequence[str]) -> list[str]:
-    """Prefix the command with ``runner``, merging two sruns, or raise `UsageError` if it would contain srun or MPI."""
+    """Prefix the command with ``runner``, so that it runs in the container.
+
+    If both start with srun, they are merged into one srun. Otherwise, a command that starts with srun or an MPI
+    launcher raises `UsageError`, because the container lacks that program.
+    """
     program = os.path.basename(words[0])
     if program == runner[0]:  # srun takes the image as a flag
         return [*runner, *words[1:]]
@@ -142,7 +147,10 @@ def is_python(program: str) -> bool:
 
 
 def container_python_argv(words: Sequence[str]) -> list[str]:
-    """Return the user's command up to its Python or torchrun, plus ``python3``, or [] if that starts no container."""
+    """Return a command that starts ``python3`` in the container of the user's command, or [] if none is found.
+
+    It consists of the words before the command's Python or rank launcher, which must start the container.
+    """
     position = next((index for index, word in enumerate(words) if is_python(word)), rank_launcher_index(words))
     return [*words[:position], "python3"] if position and uses_container(words[:position]) else []
 

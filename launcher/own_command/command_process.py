@@ -146,10 +146,10 @@ class CommandProcess(Ranks):
     # -- Failure detection -------------------------------------------------------------------------
 
     def failures(self, seconds: float = 0.0) -> list[Failure] | None:
-        """Return failures, even hidden ones, [] on success or None while the command runs, and start a standby if due.
+        """Wait up to ``seconds``, and return the command's failures, [] if it succeeded, or None if it is running.
 
-        This waits up to ``seconds`` for the command. The standby is the next attempt's torchrun, which is due after
-        `STANDBY_DELAY_SECONDS` if the command supports it.
+        This also starts the next attempt's standby torchrun, if the command supports one, has run for
+        `STANDBY_DELAY_SECONDS` and has a registered local rank.
 
         A command that is still running counts as failed if a rank is suspended, or has died while srun keeps waiting. A
         command that exited with 0 counts as failed if its training failed.
@@ -182,7 +182,7 @@ class CommandProcess(Ranks):
                 return
 
     def _wait_for_survivor_stall(self, stop: threading.Event) -> bool:
-        """Wait up to 60 s and return True if the surviving ranks go idle, unless they are independent or told to stop.
+        """Watch the surviving ranks after a task has died, and return True if they go idle within 60 s.
 
         They must be idle for `STALL_TIMEOUT_SECONDS` within `SURVIVOR_WATCH_SECONDS`. The result is False if each task
         trains on its own, or after a recent stop signal, when the survivors may be saving a checkpoint.
@@ -221,7 +221,7 @@ class CommandProcess(Ranks):
         return self._diagnose_failures(1) if has_failed or has_died else []
 
     def _diagnose_failures(self, code: int) -> list[Failure]:
-        """Return the failures behind exit ``code``, root cause first, with a fallback to the first rank or the script.
+        """Return the failures that explain the command's exit ``code``, with the root cause first.
 
         The first rank is blamed if no failure was reported, and the job script if it exited while its training was
         still running. Tasks that died during srun's teardown are omitted unless all other failures only lost a peer.
@@ -293,11 +293,11 @@ class CommandProcess(Ranks):
         return [*ranks, *parents - {self._process.pid}]
 
     def inspect_ranks(self, *, with_stacks: bool = True, is_last: bool = False) -> list[RankSnapshot]:
-        """Snapshot all ranks, saving stacks if ``is_last``, or else adding a busy count to the first or a placeholder.
+        """Return snapshots of the local and remote ranks, and track whether the command is busy outside its ranks.
 
-        A poll with stacks and without ``is_last`` increments the counter if child processes are busy or some ranks
-        cannot be observed. It stores the count in ``works`` of the first snapshot, which is a placeholder if no rank is
-        known. With ``is_last``, stopped ranks are resumed and the stacks are saved to files.
+        A poll with stacks and without ``is_last`` counts as busy if child processes use CPU or some ranks cannot be
+        observed. Busy or not, it stores the number of busy polls so far in ``works`` of the first snapshot, which is a
+        placeholder if no rank is known. With ``is_last``, stopped ranks are resumed and the stacks are saved to files.
         """
         snapshots, reports = self._inspect(with_stacks=with_stacks, is_last=is_last)
         if is_last or not with_stacks:
@@ -323,7 +323,10 @@ class CommandProcess(Ranks):
         return [*(replace(rank, node=nodes.get(rank.rank) or rank.node) for rank in local.result()), *remote], reports
 
     def _has_unseen_ranks(self) -> bool:
-        """Guess that ranks run unseen if some are unregistered and the command's only copy runs srun, MPI or ssh."""
+        """Guess whether the command has started ranks elsewhere that have not registered with the launcher.
+
+        This is assumed if some ranks are unregistered and the command's only copy is running srun, MPI or ssh.
+        """
         ranks = self._all_records()
         if not self._is_only_copy or (ranks and len(ranks) >= max(rank.world_size for rank in ranks.values())):
             return False

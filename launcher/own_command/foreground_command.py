@@ -48,9 +48,10 @@ class ReplayableStdin:
                 self._pipe_content = _peek_stdin_pipe()
 
     def open(self) -> int | None:
-        """Return None to inherit stdin, but after the first call, rewind a file or return a refilled pipe's descriptor.
+        """Prepare stdin for the next attempt, and return a descriptor to use, or None if the command should inherit it.
 
-        The new pipe holds the data that was pending at startup. The caller must close the descriptor.
+        The first call changes nothing and returns None. Later calls rewind a file and return None, or return a new pipe
+        with the data that was pending at startup, if there was any. The caller must close the descriptor.
         """
         is_first, self._is_used = not self._is_used, True
         if self._start_offset is not None and not is_first:
@@ -107,7 +108,7 @@ class ForegroundCommand(CommandProcess):
             self._exit_stack.callback(copier.join, OUTPUT_DRAIN_TIMEOUT_SECONDS)
 
     def forward_signal(self, number: int) -> None:
-        """Sleep briefly, then send a signal to the command (SIGTERM to its steps or ranks) unless it already got it.
+        """Forward a signal to the command after a short delay, unless the sender also signaled the command directly.
 
         SIGTERM goes to the command's job steps if it has any, and to the known ranks if the command is a shell.
         """

@@ -43,10 +43,11 @@ class JobRequeue:
         """Whether Slurm would requeue the job. This is assumed until slurmctld responds."""
 
     def check_job(self, *, is_requested: bool) -> None:
-        """Update `is_possible` in a thread, waiting briefly, and if requested, override a site default of no requeuing.
+        """Check in a thread whether the job can be requeued, and enable requeuing if the user requested it.
 
-        The wait lasts up to `CHECK_TIMEOUT_SECONDS`. The check warns about a batch job that cannot be requeued.
-        ``is_requested`` is the ``--requeue`` flag, which does not override ``--no-requeue`` in the job script.
+        The thread updates `is_possible`, and this waits up to `CHECK_TIMEOUT_SECONDS` for it. The check warns about a
+        batch job that cannot be requeued. ``is_requested`` is the ``--requeue`` flag, which overrides a site default of
+        no requeuing, but not ``--no-requeue`` in the job script.
         """
 
         def check() -> None:
@@ -112,10 +113,10 @@ class JobRequeue:
         return True
 
     def _requeue(self, exclude: Sequence[str] | None) -> None:
-        """Requeue the job if it still runs, ignoring signals and applying any new exclusion list, or raise `KitError`.
+        """Requeue the job if it is still running, or raise `KitError`.
 
-        The request is sent from a helper step, or directly if that fails. Unless ``exclude`` is None, it replaces the
-        job's list of excluded nodes.
+        The request is sent from a helper step, or directly if that fails, and signals are ignored meanwhile. Unless
+        ``exclude`` is None, it replaces the job's list of excluded nodes.
         """
         slurm, task, delay = self._slurm, self._context.task_id, self._requeue_delay()
         if not slurm.job_status(task).is_running:  # A requeue would revive a job that was just cancelled.

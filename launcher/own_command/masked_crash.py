@@ -26,10 +26,11 @@ AFTERMATH_SECONDS, AFTERMATH_LINES = 60.0, 5
 
 
 def find_masked_crash(ranks_dir: Path, script: str, *, has_ranks: bool) -> Failure | None:
-    """Return a Python crash that a script hid, or None, only warning if it is old, maybe expected, or ranks started.
+    """Return a failure if Python crashed in a shell script that exited with 0 and a restart is safe, or else None.
 
-    This logs a warning and returns None if a restart could repeat finished work, or if the script may have expected the
-    crash, as in ``python probe.py || fallback``. An exception in ``python -c`` is ignored.
+    This only logs a warning if a restart could repeat finished work, because ranks had started or the crash is older
+    than `AFTERMATH_SECONDS`, or if the script may have expected the crash, as in ``python probe.py || fallback``. An
+    exception in ``python -c`` is ignored.
 
     Args:
         ranks_dir: The directory with the attempt's log and errors.

@@ -64,10 +64,10 @@ class RankExits:
         return exits
 
     def poll_srun_exits(self) -> dict[int, ProcessExit]:
-        """Read srun's new messages and return the failures by rank, except restarted ranks and a script's other tasks.
+        """Read srun's new messages, and return all task failures that it has reported so far, by rank number.
 
-        The result covers all calls so far. A task without a registered rank counts, under its task index, only if the
-        command itself contains srun. Outside a Slurm job, the log is not read.
+        Ranks that have restarted since are omitted. A task without a registered rank counts, under its task index, only
+        if the command itself contains srun. Outside a Slurm job, the log is not read.
         """
         with self._lock:
             new = self._log.read_new_exits() if "SLURM_JOB_ID" in self._spec.env else []

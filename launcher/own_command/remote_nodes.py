@@ -93,7 +93,11 @@ class RemoteNodes:
 
 
 def _inspect_node(folder: Path, request: Mapping[str, Any], dead: Collection[tuple[str, int]]) -> NodeReport:
-    """Request a report from a node that has live ranks, marking them unresponsive on a timeout or unknown on error."""
+    """Request a report from one node's watcher, unless all of the node's ranks have exited.
+
+    If the request times out, the ranks are reported as unresponsive. If the watcher has not started or the file system
+    fails, the report has ``is_unknown`` set.
+    """
     try:
         names = os.listdir(folder)
         running = {

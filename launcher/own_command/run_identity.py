@@ -19,7 +19,7 @@ from launcher.run import Outputs, RunDir
 
 
 def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
-    """Resolve ``configured`` against the job's submit directory, with several fallbacks to the working directory.
+    """Return the outputs directory, resolving ``configured`` against the job's submit directory where possible.
 
     The working directory is used instead if TFT_OUTPUTS is set, if the job already has a run there, if the submit
     directory is not writable, or if the command was run interactively or outside a job.
@@ -41,9 +41,10 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
 
 
 def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count: str) -> RunDir:
-    """Claim the job's most similar unclaimed run that does not use another script, or else create a run directory.
+    """Claim the run that ``command`` started before the job was requeued, or else create and claim a new run.
 
-    After a requeue, this is how ``command`` continues its run. Each run is claimed at most once per start of the job.
+    The job's unclaimed run with the most similar command is chosen, unless it uses another Python script. Each run is
+    claimed at most once per start of the job.
 
     Args:
         job: The job ID, or ``<array job>_<index>`` for an array task.

@@ -15,7 +15,10 @@ EVAL_SCRIPT = 'eval "$@"'
 
 
 def executable_argv(words: Sequence[str], env: Mapping[str, str]) -> list[str]:
-    """Return ``words`` for `os.execvp`, adding ``env`` for leading assignments and ``bash -c`` if a shell is needed."""
+    """Return ``words`` in a form that `os.execvp` can run, even if they rely on shell features.
+
+    Leading ``NAME=value`` words get the program ``env`` in front, and a command that needs a shell gets ``bash -c``.
+    """
     assignments = [*itertools.takewhile(lambda word: re.match(r"[A-Za-z_]\w*=", word), words)]
     command = [*words[len(assignments) :]]
     if command and _needs_shell(command[0], env):

@@ -30,9 +30,10 @@ NON_FSDP_DEGREES = ("data_parallel_replicate_degree", "tensor_parallel_degree", 
 
 
 def check_torchtitan_command(settings: Settings) -> list[str]:
-    """Return or raise known bugs, but only if replica groups visibly run torchtitan's trainer without a recipe.
+    """Check a command that runs torchtitan's trainer for known upstream bugs, and return warnings about them.
 
-    Fatal bugs raise, and the others are returned as warnings. For any other command, the result is empty.
+    Fatal bugs raise instead. The result is empty unless the run has replica groups and the command line itself shows
+    that trainer, without a recipe.
 
     Raises:
         UsageError: The replica groups would read the same data, or would not exchange gradients.
@@ -63,10 +64,10 @@ def check_torchtitan_command(settings: Settings) -> list[str]:
 
 
 def read_config(words: Sequence[str]) -> dict[str, Any]:
-    """Return the TOML file's values by ``section.key``, overridden by unparsed flags, or {} if the file is unreadable.
+    """Return the command's torchtitan settings by ``section.key``, taken from its flags and its TOML file.
 
-    Flag values remain strings, or booleans if the flag has no value. An unreadable file may be inside a container
-    image, for example.
+    Flags override the file. Their values remain strings, or booleans if the flag has no value. The result is {} if the
+    file is unreadable, for example because it is inside a container image.
     """
     flags: dict[str, Any] = {}
     for word, following in zip(words, [*words[1:], "--"], strict=True):

@@ -9,7 +9,11 @@ from launcher.checkpoints.hf_model import has_safetensors
 
 
 def find_suspicious_values(config: Any) -> Iterator[str]:
-    """Yield warnings about unused weights and, except for recipes, odd learning rate, clipping or validation values."""
+    """Yield warnings about config values that are valid but probably unintended.
+
+    They cover weights in the tokenizer directory that the run does not load and, unless the model is a recipe, the
+    learning rate, gradient clipping and validation interval.
+    """
     folder, checkpoint = config.model.hf_assets_path, config.checkpoint
     if not (checkpoint.initial_load_path or checkpoint.initial_load_in_hf) and has_safetensors(folder):
         yield f"{folder} contains weights, but this run starts from random weights. To load them, add --from {folder}"

@@ -100,7 +100,10 @@ def with_extra_fields(manager: type[Any]) -> type[Any]:
             return values or None
 
         def _maybe_add_custom_config(self, args: list[str], values: dict[str, Any] | None) -> type[Any]:
-            """Return the config class with the extra fields, kept as ``known``, or raise if ``values`` is invalid."""
+            """Return the config class with the extra fields, or raise ConfigFieldsError if ``values`` is invalid.
+
+            The class is also stored in ``self.known``, so that an error about a flag can be explained later.
+            """
             config: type[Any] = super()._maybe_add_custom_config(args, values)
             merged: type[Any] = self._merge_configs(config, ExtraJobConfig)
             field_errors.check_fields(merged, values or {})
