@@ -47,8 +47,8 @@ class Plan:
 
 
 def count_fragments(config: Any) -> int:
-    """Return the length of a torchtitan config's list of model fragments, or ``num_fragments`` if that list is empty.
+    """Return the number of model fragments that LocalSGD or DiLoCo synchronizes in turn.
 
-    LocalSGD and DiLoCo synchronize these fragments in turn.
+    This is the length of the torchtitan config's list of fragments, or its ``num_fragments`` if that list is empty.
     """
     return len(config.fault_tolerance.module_fqns_per_model_fragment) or int(config.fault_tolerance.num_fragments)

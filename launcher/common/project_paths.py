@@ -40,7 +40,10 @@ def default_outputs() -> Path:
 
 
 def find_file(path: str | Path) -> Path:
-    """Return ``path`` if it exists, otherwise the packaged file (never a directory) of that name, or else ``path``."""
+    """Return ``path``, or the package's copy of that file if ``path`` does not exist.
+
+    Only files fall back to the package, never directories. If neither exists, ``path`` is returned.
+    """
     packaged = PACKAGED_DIR / path
     return packaged if not Path(path).exists() and packaged.is_file() else Path(path)
 
@@ -72,10 +75,10 @@ def scripts_root() -> str:
 
 
 def shadowing_module() -> str:
-    """Return the path of a ``launcher.py``, or a ``launcher`` package without ``task.py``, in this directory, or "".
+    """Return the path of an unrelated ``launcher`` module in the current directory, or "" if there is none.
 
-    `python -m launcher` would run such an unrelated module in the current directory instead of this package. A package
-    takes precedence over ``launcher.py``.
+    `python -m launcher` would run that module instead of this package. It is either a ``launcher`` package without
+    ``task.py`` or a ``launcher.py``. A package takes precedence over ``launcher.py``.
     """
     package = Path("launcher/__init__.py")
     if package.is_file() and not package.with_name("task.py").is_file():
@@ -86,10 +89,10 @@ def shadowing_module() -> str:
 
 
 def copy_packaged_files(names: Sequence[str]) -> Iterator[str]:
-    """Lazily copy packaged files or folders here, skipping existing and ``.pyc`` files, and yield each new name.
+    """Copy packaged files or folders to the current directory, and yield the path of each file that is created.
 
-    Files are copied to the current directory only as the iterator is consumed. It raises UsageError for a name that is
-    not in the package.
+    Files are copied only as the iterator is consumed. Existing files and ``.pyc`` files are skipped. Raises UsageError
+    for a name that is not in the package.
     """
     for name in names:
         packaged = PACKAGED_DIR / name

@@ -23,7 +23,11 @@ class RunKind(Enum):
 
     @classmethod
     def derive(cls, *, trainer: str, script: str, python: str, has_replica_groups: bool) -> RunKind:
-        """Return a command kind if ``python`` is set, else the script kind if ``script`` is set, else the trainer's."""
+        """Determine the kind of a run from its settings.
+
+        A nonempty ``python`` means a user's command, which uses torchft if ``has_replica_groups`` is set. Otherwise a
+        nonempty ``script`` means a torchft script. If both are empty, ``trainer`` selects one of the two trainers.
+        """
         if python:
             return cls.TORCHFT_COMMAND if has_replica_groups else cls.PLAIN_COMMAND
         if script:

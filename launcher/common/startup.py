@@ -15,9 +15,10 @@ GC_THRESHOLD = 100_000
 
 
 def configure_interpreter() -> None:
-    """If run with ``-m`` or as ``launcher``, raise the GC threshold and demote PYTHONPATH, except a trainer's torch.
+    """Make garbage collection less frequent, and move the PYTHONPATH entries to the end of ``sys.path``.
 
-    In `launcher.train` processes, PYTHONPATH entries that contain training packages keep their precedence.
+    This does nothing unless the program was started with ``python -m`` or as ``launcher``. In `launcher.train`
+    processes, PYTHONPATH entries that contain one of `TRAINING_PACKAGES` keep their precedence.
     """
     if sys.argv and os.path.basename(sys.argv[0]) in ("-m", "launcher"):
         gc.set_threshold(GC_THRESHOLD)

@@ -28,7 +28,7 @@ def data_parallel_size(parallelism: Any, ranks: int) -> int:
 
 
 def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: int) -> int:
-    """Return the micro-batches per step (8 for a negative global size), or raise ValueError if the sizes do not fit.
+    """Return the number of micro-batches per step, which is 8 if ``global_batch_size`` is negative.
 
     Args:
         global_batch_size: Samples per step, or a negative value to use `DEFAULT_MICRO_BATCHES`.
@@ -53,9 +53,10 @@ def count_micro_batches(global_batch_size: int, local_batch_size: int, readers: 
 
 
 def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
-    """Return ``(micro-batches, samples)`` per step, by default 8 micro-batches, or raise ValueError if sizes conflict.
+    """Return the number of micro-batches and the number of samples in one step, summed over all replica groups.
 
-    ``ranks`` is the size of one replica group. Both the batch sizes and the parallelism degrees must fit it.
+    A step has 8 micro-batches by default. ``ranks`` is the size of one replica group. Raises ValueError unless both the
+    batch sizes and the parallelism degrees fit that size.
     """
     training = config.training
     data_parallel_ranks = data_parallel_size(config.parallelism, ranks)
@@ -64,7 +65,10 @@ def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
 
 
 def describe_group_loss_slowdown(count: int, groups: int) -> str:
-    """Describe how much slower a step of ``count`` micro-batches is with up to 3 groups down, or "" for one group."""
+    """Describe how much longer a step takes while 1 to 3 replica groups are down, or return "" for a single group.
+
+    ``count`` is the number of micro-batches per step, and ``groups`` is the full number of replica groups.
+    """
     full = math.ceil(count / groups)
     factors = [math.ceil(count / (groups - lost)) / full for lost in (1, 2, 3) if lost < groups]
     if not factors:

@@ -23,17 +23,22 @@ from launcher.data.assets.tokenizer_training import ensure_tokenizer
 
 
 def download_model_assets(outputs: Path, model: str, *, weights: bool) -> Path:
-    """Download a Hub model's tokenizer and optional weights and return their folder, or an existing one if offline."""
+    """Download a Hugging Face model's tokenizer, and optionally its weights, and return their folder.
+
+    ``model`` is a repository ID or URL. The folder is in ``outputs/assets``. If the Hub is unreachable, an existing
+    folder may be returned; see `launcher.data.assets.hub.download_model`.
+    """
     return hub.download_model(hub.parse_model_name(model), outputs / "assets", weights=weights)
 
 
 def import_c4(
     outputs: Path, name: str, count: int, tokenizer: Path, echo: Echo, *, remove_others: bool = False
 ) -> Path:
-    """Download and tokenize the first ``count`` shards of the c4 split ``name`` unless done, and return its folder.
+    """Download and tokenize the first ``count`` shards of the c4 split ``name``, and return the dataset's folder.
 
-    ``remove_others`` deletes all other token files in the dataset. Raises
-    UsageError if ``name`` is not a c4 split, ``count`` is too large, or another command is writing to the dataset.
+    Shards that are already tokenized are skipped. ``remove_others`` deletes all other token files in the dataset.
+    Raises UsageError if ``name`` is not a c4 split, ``count`` is too large, or another command is writing to the
+    dataset.
     """
     if name not in hub.C4_SHARDS:
         name = name.rpartition("datasets/")[2]  # Strip the URL prefix.
@@ -73,7 +78,7 @@ def import_text(
     remove_others: bool = False,
     new_tokenizer: int = 0,
 ) -> Path:
-    """Tokenize new or changed inputs into a dataset and return its folder, ignoring ``tokenizer`` if training one.
+    """Tokenize new or changed inputs into the dataset ``outputs/assets/NAME``, and return that folder.
 
     The inputs are the user's files and folders, and are validated first. ``remove_others`` deletes token files that
     earlier commands built from other inputs. If ``new_tokenizer`` is not 0, ``tokenizer`` is ignored: a tokenizer with

@@ -79,7 +79,9 @@ def build_token_files(
 def reuse_up_to_date(
     staging: Path, folder: Path, inputs: Mapping[str, TextInput], how: Mapping[str, Any], *, has_default_options: bool
 ) -> dict[str, TextInput]:
-    """Delete stale staged files, update the records of moved inputs, and return the inputs that need conversion.
+    """Return the inputs that still need to be tokenized, and delete their outdated files in ``staging``.
+
+    The source record of an up-to-date input is updated if the input has moved.
 
     An input needs conversion if it has no up-to-date token file, either staged or published. For ``how`` and
     ``has_default_options``, see `launcher.data.assets.sources.is_up_to_date`.
@@ -147,7 +149,10 @@ def convert_all(
 
 
 def file_error(path: Path) -> KitError | None:
-    """Return the error if a file is unreadable or starts like an unsupported format, or None. Folders always pass."""
+    """Return a KitError if a file is unreadable or in an unsupported format, or None otherwise.
+
+    Only the start of the file is checked. A folder always gives None.
+    """
     try:
         if not path.is_dir():
             file_types.check_supported(path)
@@ -157,8 +162,9 @@ def file_error(path: Path) -> KitError | None:
 
 
 def raise_file_errors(errors: Sequence[KitError], total: int) -> None:
-    """Raise a single error as it is, or a summary of several with the type of the first, and do nothing for none.
+    """Raise one error that reports all of ``errors``, or do nothing if there are none.
 
+    A single error is raised unchanged. Several errors are summarized in an error of the same type as the first.
     ``total`` counts all input files.
     """
     if len(errors) == 1:
@@ -177,11 +183,11 @@ load_encoder = functools.lru_cache(maxsize=1)(DocumentEncoder)
 def convert_file(
     staging: Path, name: str, fetch: Callable[[], Path], tokenizer: Path, reading: ReadOptions, source: SourceRecord
 ) -> tuple[int, list[str]] | KitError:
-    """Tokenize an input into ``staging``, delete it if downloaded, and return ``(tokens, warnings)`` or its KitError.
+    """Tokenize one input into ``staging``, and return ``(token count, warnings)``, or a KitError if it is unusable.
 
-    ``tokens`` is a count. An input counts as downloaded if it is inside ``staging``. An empty input produces no index.
-    Errors that would also affect other inputs, such as a network failure or a full disk, are raised as KitError or
-    OSError instead.
+    A downloaded input, meaning one inside ``staging``, is deleted afterward, even on failure. An empty input produces
+    no index. Errors that would also affect other inputs, such as a network failure or a full disk, are raised as
+    KitError or OSError instead of being returned.
     """
     path = fetch()
     try:

@@ -107,7 +107,11 @@ class CsvLayout(NamedTuple):
     """Whether any sampled row spans several lines."""
 
     def fit_score(self, row: CsvRow) -> float:
-        """Return 1 if a row has one cell per column, 0.9 if it has the text column and no extra content, or else 0."""
+        """Score how well a row matches the header, from 0 to 1.
+
+        A row with one cell per column scores 1. Any other row scores 0.9 if it includes the text column and any surplus
+        cells are blank, and 0 otherwise.
+        """
         width = len(self.column_names)
         if len(row.cells) == width:
             return 1.0
@@ -115,9 +119,10 @@ class CsvLayout(NamedTuple):
 
     @property
     def is_plausible(self) -> bool:
-        """Guess whether this is CSV: several short column names, several mostly fitting rows, and no pipe delimiter.
+        """Whether the content looks like CSV, regardless of the file name.
 
-        The file name is not considered. A table delimited by a pipe counts as Markdown.
+        This requires several columns with short names, and several rows, most of which match the header. A table
+        delimited by a pipe counts as Markdown.
         """
         has_names = len(self.column_names) > 1 and max(map(len, self.column_names)) <= MAX_COLUMN_NAME_CHARS
         return (
@@ -129,10 +134,11 @@ class CsvLayout(NamedTuple):
 
 
 def detect_layout(prefix: str, field: str) -> CsvLayout | None:
-    """Guess the CSV layout with a column ``field``, or return None, and raise the process-wide csv field size limit.
+    """Guess the layout of a CSV file from ``prefix``, its start, or return None if no column matches ``field``.
 
-    ``prefix`` is the start of the file. The result is None only if no dialect yields a header with that column in the
-    first `HEADER_SEARCH_ROWS` rows; otherwise it is the best fit, however poor.
+    The result is None only if no dialect yields a header with that column in the first `HEADER_SEARCH_ROWS` rows;
+    otherwise it is the best fit, however poor. As a side effect, this increases the `csv` module's field size limit for
+    the entire process.
     """
     csv.field_size_limit(MAX_CELL_CHARS)
     lines = [*io.StringIO(prefix)]
@@ -150,9 +156,10 @@ def detect_layout(prefix: str, field: str) -> CsvLayout | None:
 
 
 def _candidate_layouts(dialect: CsvDialect, lines: Sequence[str], field: str) -> Iterator[CsvLayout]:
-    """Yield a scored layout if the first 20 rows have a header for ``field``, plus one with R's row names if likely.
+    """Yield up to two scored layouts for ``dialect``, or none if the first 20 rows have no header with ``field``.
 
-    R's header omits the column of row names. A space-delimited header is accepted only if it starts with a quote.
+    The second layout adds an unnamed first column. It is yielded if the file may come from R, whose header omits the
+    column of row names. A space-delimited header is accepted only if it starts with a quote.
     """
     rows = dialect.parse_rows(lines)
     header = _find_header(islice(rows, HEADER_SEARCH_ROWS), field)
@@ -171,7 +178,7 @@ def _candidate_layouts(dialect: CsvDialect, lines: Sequence[str], field: str) ->
 
 
 def _find_header(rows: Iterable[CsvRow], field: str) -> CsvRow | None:
-    """Return the first row that names ``field``, unless an earlier row of equal width looks like the header, or None.
+    """Return the header row that has a column for ``field``, or None if there is none.
 
     A data cell may happen to equal the field name. The first row with a letter in every cell therefore counts as the
     real header, rather than a title, if it has several cells and as many as the matching row. A blank row or Excel's
@@ -189,7 +196,11 @@ def _find_header(rows: Iterable[CsvRow], field: str) -> CsvRow | None:
 
 
 def _column_index(names: Sequence[str], field: str) -> int:
-    """Return the index of the column named ``field``, ignoring case, or named after its dotted prefix, or else -1."""
+    """Return the index of the column that contains ``field``, or -1 if there is none.
+
+    An exact match is preferred to one that ignores case. A nested field such as ``data.text`` also matches the column
+    ``data``.
+    """
     candidates = (field, match_field_name(field, names), field.partition(".")[0])
     return next((names.index(name) for name in candidates if name in names), -1)
 

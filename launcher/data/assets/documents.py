@@ -155,9 +155,11 @@ class DocumentReader:
         return kind if kind not in ("text", "") else self._guess_format(is_named=kind == "text")
 
     def _guess_format(self, *, is_named: bool) -> str:
-        """Guess "json", "csv" or "text" from the file's start; with ``is_named``, JSON must mention a requested field.
+        """Guess from the start of the file whether its format is "json", "csv" or "text".
 
         ``is_named`` means that the extension indicates plain text. Files of records are sometimes named `.txt`.
+
+        If ``is_named`` is set, the file counts as JSON only if its start mentions a requested field.
         """
         prefix = self._reader.peek()
         fields = (self._options.field, *self._options.extra_fields)
@@ -176,10 +178,11 @@ class DocumentReader:
             yield itertools.chain([first], blocks)
 
     def _skip_empty_records(self, unit: str, numbered_texts: Iterable[Record]) -> Iterator[Iterable[str]]:
-        """Yield normalized texts, skipping blank, "null" and bad records, or raise if the first 1,000 are bad.
+        """Yield each record that has text as an iterator of text blocks, and count the other records as skipped.
 
-        Skipped records are counted, and `NULL_TEXT_PATTERN` lists the placeholders for null. The UsageError is raised
-        if `MAX_LEADING_BAD_RECORDS` malformed records precede the first document.
+        Newlines are normalized and trailing NULs are removed. Skipped records are blank, malformed, or a null
+        placeholder from `NULL_TEXT_PATTERN`. Raises UsageError if `MAX_LEADING_BAD_RECORDS` malformed records precede
+        the first document.
         """
         for number, text in numbered_texts:
             if isinstance(text, str):
@@ -195,7 +198,9 @@ class DocumentReader:
                 yield split_blocks(text)
 
     def _records(self, kind: str) -> Iterator[Record]:
-        """Yield ``(number, text or MissingText)`` per record, joining the nonempty fields and marking them as seen.
+        """Yield ``(number, text or MissingText)`` for each record, joining the text of all requested fields.
+
+        Empty fields are omitted. A field that has text is removed from ``_unseen_fields``.
 
         If no field has text, the first field's value is yielded: a `MissingText`, a blank string or a null placeholder.
 

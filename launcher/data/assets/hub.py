@@ -51,9 +51,10 @@ HTTP_STATUS_HINTS = {
 
 
 def parse_model_name(argument: str) -> str:
-    """Return the repository ID in a Hub URL, rejecting datasets and non-main branches, or any other name unchecked.
+    """Return the repository ID for a model that is given by its name or its Hugging Face URL.
 
-    A rejected URL raises UsageError. Other arguments only lose surrounding whitespace and trailing slashes.
+    Raises UsageError for the URL of a dataset or of a branch other than main. An argument that is not a Hub URL is not
+    validated, and only loses surrounding whitespace and trailing slashes.
     """
     address = HUB_URL_PATTERN.match(argument.strip())
     if address is None:
@@ -70,7 +71,7 @@ def parse_model_name(argument: str) -> str:
 
 
 def download_model(model: str, assets: Path, *, weights: bool) -> Path:
-    """Download a model's tokenizer and optional weights and return their folder, or an existing one if offline.
+    """Download a model's tokenizer, and optionally its weights, and return their folder.
 
     The folder is in ``assets`` and records the model that it came from. If the default folder holds another model, a
     folder qualified by the owner is used. If the Hub is unreachable, a complete folder of unknown origin is returned
@@ -162,9 +163,9 @@ def check_model_type(model: str, config: Path) -> None:
 
 
 def list_repo_files(model: str) -> set[str] | None:
-    """Return a Hub repository's file names, or None if empty or the query fails, but raise for a bad or unknown name.
+    """Return the file names on a Hub repository's main branch, or None if there are none or the query fails.
 
-    An invalid name or a missing repository raises huggingface_hub's error. Only the main branch is listed.
+    An invalid name or a missing repository raises huggingface_hub's error instead.
     """
     from huggingface_hub import HfApi
     from huggingface_hub.errors import HFValidationError, RepositoryNotFoundError
@@ -178,7 +179,11 @@ def list_repo_files(model: str) -> set[str] | None:
 
 
 def missing_files_problem(model: str, files: Collection[str], folder: Path, *, weights: bool) -> str:
-    """Return an error text for a missing tokenizer.json or requested weights, or GGUF without safetensors, or ""."""
+    """Return an error message if a repository's ``files`` lack something that is required, or "" otherwise.
+
+    ``tokenizer.json`` is always required. Safetensors weights are required if ``weights`` is set or the repository has
+    GGUF files. ``folder`` is used only in the message.
+    """
     has_weights = any(name.endswith(".safetensors") and "/" not in name for name in files)
     if any(name.endswith(".gguf") for name in files) and not has_weights:
         return f"{model} has only GGUF weights, which are not supported; use the model that they were converted from"

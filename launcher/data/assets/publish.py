@@ -32,9 +32,10 @@ def dataset_lock(folder: Path) -> Iterator[None]:
 
 
 def copy_tokenizer(tokenizer: Path, folder: Path) -> None:
-    """Copy the tokenizer to ``folder/tokenizer``, or if tokens and a copy exist, only raise UsageError if it differs.
+    """Copy the tokenizer to ``folder/tokenizer``, unless the dataset already has both token files and a tokenizer.
 
-    The copy allows runs with a different tokenizer to be rejected.
+    In that case nothing is copied, and UsageError is raised if the two tokenizers differ. The copy allows runs with a
+    different tokenizer to be rejected.
     """
     copy = folder / "tokenizer"
     if has_tokens(folder) and (copy / "tokenizer.json").exists():

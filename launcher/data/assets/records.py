@@ -50,7 +50,9 @@ Record = tuple[int, str | MissingText]
 
 
 def record_text(record: Any, field: str) -> str | MissingText:
-    """Return the text in a record's ``field``, a plain string or list record itself as text, or else a `MissingText`.
+    """Return the text in a record's ``field``, or a `MissingText` if there is none.
+
+    If the record is a plain string or a list of text parts, the record itself is the text.
 
     A string that holds a JSON record with that field is decoded first. The `MissingText` explains why there is no text.
     """
@@ -83,10 +85,10 @@ def decode_nested_json(text: str) -> Any:
 
 
 def parse_python_literal(text: str) -> Any:
-    """Leniently parse the repr of a list or dict, with None for non-literal parts, or return None for other text.
+    """Parse the Python repr of a list or dict, or return None if the text is not such a repr.
 
-    pandas writes such reprs to CSV files. Tuples inside the value become lists, and the commas that NumPy omits between
-    dicts or strings are added.
+    pandas writes such reprs to CSV files. Inside the value, tuples become lists, and expressions that are not literals
+    become None. The commas that NumPy omits between dicts or strings are added.
     """
     if text.lstrip().startswith(("{", "[")):
         with contextlib.suppress(ValueError, SyntaxError, RecursionError, MemoryError):
@@ -120,7 +122,7 @@ def cell_text(cell: str, field: str) -> str | MissingText:
 
 
 def lookup_field(record: Any, field: str) -> Any:
-    """Resolve a dotted, case-insensitive path, mapping over lists and passing text and None through, or else raise.
+    """Return the value of ``field`` in a record, following dots into nested records and ignoring case.
 
     A missing field raises LookupError or TypeError.
 
@@ -183,7 +185,10 @@ def format_field_names(names: Iterable[str], field: str) -> str:
 
 
 def field_text(content: Any, field: str) -> str | MissingText:
-    """Convert a string, bytes or list of parts to text, or return a `MissingText`, marked null for None, NaN or []."""
+    """Convert a field's value to text, or return a `MissingText` if it is not a string, bytes or a list of text parts.
+
+    The `MissingText` has ``is_null`` set if the value is None, NaN or an empty list.
+    """
     text = join_parts(content)
     if text is not None:
         return text
@@ -195,7 +200,9 @@ def field_text(content: Any, field: str) -> str | MissingText:
 
 
 def join_parts(content: Any) -> str | None:
-    """Return a string, bytes or list of parts as text, dropping media and guessing the separator, or None if not text.
+    """Convert a string, bytes or a list of text parts to one string, or return None if the content is not text.
+
+    Media and tool calls without text are dropped.
 
     The parts are concatenated if the first one ends in whitespace, or if a list looks like rich text that mixes strings
     and objects. Otherwise a list of single words is joined with spaces, and any other list or tuple with newlines.
@@ -223,10 +230,10 @@ def join_parts(content: Any) -> str | None:
 
 
 def message_part_text(part: Any) -> Any:
-    """Unwrap a typed chat message part, returning None for media, tool calls and lists without text, and others as is.
+    """Return the content of a chat message part such as ``{"type": "text", "text": …}``, or None to drop the part.
 
-    A typed part looks like ``{"type": "text", "text": …}``. A media or tool call part with a ``text`` key returns that
-    text.
+    A media or tool call part gives its ``text`` value, or None if it has none. A list gives None if all of its items
+    do. Any other value that is not such a part is returned unchanged.
     """
     if isinstance(part, list) and all(message_part_text(item) is None for item in part):
         return None
@@ -285,10 +292,10 @@ def read_json_records(reader: TextFileReader, path: Path, field: str) -> Iterato
 
 
 def parse_json_lines(reader: TextFileReader) -> Iterator[tuple[int, Any]]:
-    """Yield ``(line number, value)`` for each JSON value or Python literal, or a `MissingText` for an unparsable rest.
+    """Parse a file line by line, and yield ``(line number, value)`` for each JSON value or Python literal.
 
-    A line may contain several values if files were concatenated or two programs wrote to the same file. A
-    `MissingText` stands for the rest of its line.
+    A line may contain several values if files were concatenated or two programs wrote to the same file. If the rest of
+    a line cannot be parsed, a `MissingText` is yielded as its value.
     """
     for line in reader.lines():
         text = line.strip(" \t\r\n,\ufeff\x1e")  # Concatenated files contain byte-order marks.
@@ -305,7 +312,9 @@ def parse_json_lines(reader: TextFileReader) -> Iterator[tuple[int, Any]]:
 
 
 def unwrap_records(root: Any, field: str) -> tuple[list[Any], str]:
-    """Split a list or table at ``root`` or along ``field`` into ``(records, remaining path)``, or keep ``root`` whole.
+    """Find the records inside a top-level JSON value, and return them with the path of the text in each record.
+
+    The records come from a list or table that is either ``root`` itself or located along the dotted path ``field``.
 
     A table is a pandas-style table or an object keyed by row; see `unwrap_pandas_json`. ``{"data": [{"text": …}, …]}``
     is split if the field is ``data.text``, but not if it is ``text`` or ``data``, because a list of objects is split
@@ -432,7 +441,11 @@ def read_table_records(path: Path, field: str) -> Iterator[Record]:
 
 
 def find_column(schema: Any, path: Path, field: str) -> str:
-    """Return the Arrow column named ``field``, ignoring case, or named after its dotted prefix, or raise UsageError."""
+    """Return the name of the Arrow column that contains ``field``, or raise UsageError if there is none.
+
+    An exact match is preferred to one that ignores case. A nested field such as ``data.text`` also matches the column
+    ``data``.
+    """
     for name in (field, match_field_name(field, schema.names), field.partition(".")[0]):
         if name in schema.names:
             return str(name)

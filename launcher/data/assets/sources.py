@@ -71,7 +71,9 @@ def save_record(index: Path, source: SourceRecord) -> None:
 
 
 def is_up_to_date(index: Path, current: SourceRecord, how: Mapping[str, Any], *, has_default_options: bool) -> bool:
-    """Guess from size, mtime and options whether a token file is current, assuming so if it exists without a record.
+    """Return True if a token file exists and its input's size, modification time and import options are unchanged.
+
+    A token file without a source record is assumed to be up to date.
 
     Content is never compared, and a remote input is assumed to be unchanged. For a record without a size, the path must
     match and the index must be at least as new as the input.
@@ -114,7 +116,7 @@ def update_location(index: Path, current: SourceRecord) -> None:
 def assign_names(
     files: Iterable[Path], records: Mapping[str, SourceRecord], *, remove_others: bool = False
 ) -> dict[str, Path]:
-    """Key the inputs by unique token file names, reusing recorded ones, or raise UsageError on a clash or likely move.
+    """Choose a unique token file name for each input, and return a dict that maps the names to the inputs.
 
     An input that was imported before keeps its name. A new input is named after its stem. To resolve a collision, the
     folders that distinguish the inputs are prepended, or the extension is kept.

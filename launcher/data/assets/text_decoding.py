@@ -74,7 +74,9 @@ class TextFileReader:
             return NUL_PADDING.sub("", file.read(BLOCK_CHARS))
 
     def check_error_rate(self) -> None:
-        """Raise UsageError if UTF-8 was assumed and errors exceed both the non-ASCII count and 0.01% of the text.
+        """Raise UsageError if the file was assumed to be UTF-8 but has too many invalid characters for that.
+
+        Too many means more than the number of valid non-ASCII characters, and also more than 0.01% of the text read.
 
         Call this after reading the entire file, because the checks during reading start only after the first block.
         """

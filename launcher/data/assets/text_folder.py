@@ -41,7 +41,10 @@ HELD_OUT_SPLIT_PATTERN = re.compile(
 
 
 def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> list[Path]:
-    """Expand paths and globs into inputs, skipping non-data files and listing a folder in place of its small files.
+    """Expand the user's files, folders and glob patterns into a list of inputs, one for each token file.
+
+    A folder expands to its large files, plus the folder itself, which represents all of its small files. A dataset that
+    `datasets` saved expands to its data files, whatever their size.
 
     Files inside a folder are filtered by `classify_files`, but a file that is specified directly is kept without
     checking its content. Metadata that `datasets` wrote is omitted silently in both cases. A notice is printed about
@@ -72,9 +75,10 @@ def resolve_inputs(paths: Sequence[Path], echo: Echo, reading: ReadOptions = DEF
 
 
 def _warn_about_held_out_files(paths: Sequence[Path], text_files: Sequence[Path], echo: Echo) -> None:
-    """Warn if some but not all files are named like held-out data; with folders, one must also be named like "train".
+    """Warn if some of the files, but not all, are named like validation or test data.
 
-    A file in a folder may merely be about tests, so its name alone is not enough evidence.
+    If ``paths`` includes a folder, the warning also requires a file that is named like training data. A file in a
+    folder may merely be about tests, so its name alone is not enough evidence.
     """
     common_parent = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in paths])
     relative_paths = [os.path.abspath(file).removeprefix(common_parent).lstrip("/") for file in text_files]
@@ -116,7 +120,9 @@ def _group_small_files(folder: Path, text_files: Sequence[Path]) -> list[Path]:
 
 
 def classify_files(folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) -> tuple[list[Path], list[Path]]:
-    """Guess ``(files to import, files to skip)`` under a folder, with hidden and `datasets` metadata files in neither.
+    """Guess which files under a folder are training text, and return ``(files to import, files to skip)``.
+
+    Hidden files and the metadata and cache files of `datasets` are in neither list.
 
     Files with a known extension are imported unless their name matches `NON_DATA_FILE_PATTERN`. If the folder is mostly
     source code, other text files are imported too, and record files without text are skipped.
@@ -140,11 +146,11 @@ def classify_files(folder: Path, reading: ReadOptions = DEFAULT_READ_OPTIONS) ->
 def _texts_in_code_folder(
     known_format: Sequence[Path], other: Sequence[Path], reading: ReadOptions
 ) -> set[Path] | None:
-    """Return the ``known_format`` files with text if the ``other`` files outweigh them, as in a code folder, or None.
+    """Return the ``known_format`` files to import if the folder is mostly source code, or None if it is not.
 
-    If the ``other`` text files are smaller in total, they are probably just loader scripts. Record files without text
-    do not count in the comparison. Neither do Markdown files if they are fewer than the ``other`` files, but they are
-    still returned.
+    The folder is mostly source code if the ``other`` text files are larger in total than the ``known_format`` files. If
+    they are smaller, they are probably just loader scripts. Record files without text are neither counted nor returned.
+    Markdown files are not counted if they are fewer than the ``other`` files, but they are still returned.
     """
     code_surplus = sum(file_sizes(other))
     markdown = [file for file in known_format if file.suffix.lower() == ".md"]
@@ -187,9 +193,10 @@ def is_hf_auxiliary_file(file: Path) -> bool:
 
 
 def hf_dataset_files(folder: Path) -> list[Path]:
-    """Return the data files of a `save_to_disk` folder or [] for other folders, or raise UsageError if it has splits.
+    """Return the data files of a Hugging Face dataset written by `save_to_disk`, or [] for any other folder.
 
-    Raises KitError if the Hugging Face dataset's JSON metadata is unreadable.
+    Raises UsageError if the folder contains splits, because the user must choose one, and KitError if the dataset's
+    JSON metadata is unreadable.
     """
     tables = (read_json(folder / HF_STATE_FILE) or {}).get("_data_files")
     splits = (read_json(folder / "dataset_dict.json") or {}).get("splits")
@@ -254,7 +261,10 @@ class SmallFilesReader:
         self._warnings: list[str] = []
 
     def chunks(self) -> Iterator[Chunk]:
-        """Yield ``(text, ends a document)`` chunks, skipping unusable files, then raise UsageError if most were."""
+        """Yield the ``(text, ends a document)`` chunks of all small files, skipping files that are unusable.
+
+        Raises UsageError after the last chunk if more than half of the files were skipped.
+        """
         for file in small_text_files(self._folder, self._options):
             self._num_files += 1
             reader = DocumentReader(file, self._options)

@@ -73,7 +73,7 @@ class DocumentEncoder:
         """The highest token ID plus one."""
 
     def encode(self, chunks: Iterable[Chunk]) -> Iterator[tuple[list[int], bool]]:
-        """Yield ``(tokens, ends a document)`` per chunk or part, adding BOS and EOS unless parsed from the text itself.
+        """Tokenize chunks and yield ``(tokens, ends a document)``, adding BOS and EOS tokens around each document.
 
         With ``parse_special_tokens``, a boundary token that the text already contains is not added again.
 
@@ -95,9 +95,10 @@ class DocumentEncoder:
                 yield tokens, ends
 
     def _with_boundaries(self, chunks: Iterable[Chunk]) -> Iterator[tuple[str, bool, bool]]:
-        """Yield ``(text, is_first, is_last)``, splitting special tokens and dropping spaces the tokenizer re-adds.
+        """Prepare chunks for the tokenizer, and yield ``(text, starts a document, ends a document)`` for each piece.
 
-        The flags mark the start and end of a document. Special tokens are split only if needed to encode them as text.
+        A chunk is cut inside a special token if that is needed to encode the token as plain text. If the tokenizer
+        prepends a space to every input, one leading space is removed from each piece that continues a document.
         """
         starts = True
         for chunk, ends in chunks:
@@ -131,12 +132,14 @@ class DocumentEncoder:
     # -- Document boundaries -------------------------------------------------------------------
 
     def _resolve_boundary_ids(self, folder: Path, end: str | None) -> tuple[list[int], list[int]]:
-        """Register and return the IDs to add (before, after) a document, guessing a missing EOS or raising UsageError.
+        """Return the token IDs to add before each document and those to add after it.
 
         Unless ``end`` overrides the end token, the IDs are chosen to match those that torchtitan adds. A declared BOS
         or EOS token is registered as special if it is in the vocabulary and not overridden. A token that is both is
         added only after the document. The EOS token is guessed only if the declared one is not in the vocabulary, or if
         the tokenizer has no boundary tokens at all.
+
+        Raises UsageError if ``end`` is not in the vocabulary, or if the EOS token must be guessed and that fails.
         """
         text = self._encode_short("a")
         with_special = self._encode_short("a", added=True)

@@ -49,12 +49,10 @@ def train_tokenizer(texts: Iterable[str], size: int, folder: Path) -> int:
 
 
 def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: ReadOptions, echo: Echo) -> Path:
-    """Train or reuse a tokenizer in ``folder/tokenizer``, or raise UsageError if the dataset was built with another.
+    """Train a tokenizer on ``files`` unless it already exists, and return its directory, ``folder/tokenizer``.
 
-    Returns that directory.
-
-    A tokenizer is reused if it was trained here for the same ``size``. Otherwise, the dataset in ``folder`` must not
-    contain token files yet, and training blocks until a worker process finishes.
+    A tokenizer is reused if it was trained here for the same ``size``. Otherwise, UsageError is raised if the dataset
+    in ``folder`` already contains token files. Training blocks until a worker process finishes.
     """
     tokenizer_dir = folder / "tokenizer"
     marker = tokenizer_dir / "made-here.json"
@@ -78,7 +76,7 @@ def ensure_tokenizer(folder: Path, files: Sequence[Path], size: int, reading: Re
 
 
 def train_on_files(files: Sequence[Path], size: int, reading: ReadOptions, tokenizer_dir: Path) -> int:
-    """Train and save a tokenizer on file prefixes, shortened until they fit the memory limits, and return its size.
+    """Train a tokenizer on the start of each file, save it to ``tokenizer_dir``, and return its vocabulary size.
 
     Each file gets an equal share of `MAX_TRAINING_CHARS`, which is reduced until the distinct words fit within
     `MAX_UNIQUE_WORD_BYTES`.
@@ -106,7 +104,10 @@ def read_prefixes(files: Sequence[Path], reading: ReadOptions, share: int) -> It
 
 
 def chars_until_word_limit(texts: Iterable[str]) -> int:
-    """Return how many characters were read when the distinct words exceeded `MAX_UNIQUE_WORD_BYTES`, or 0 if never."""
+    """Return the number of characters after which the distinct words exceed `MAX_UNIQUE_WORD_BYTES` in total size.
+
+    Returns 0 if the texts stay within that limit.
+    """
     seen: set[str] = set()
     read = size = 0
     for text in texts:
