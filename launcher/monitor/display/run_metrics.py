@@ -22,10 +22,11 @@ from launcher.monitor.state.run_state import RunState
 
 
 def failure_metrics(state: RunState, now: float | None = None) -> dict[str, float | None]:
-    """Return the failure costs by name (None if unknown), with median times over unplanned group losses only.
+    """Return the metrics that show what failures have cost the run, with None for unknown values.
 
-    The costs are the detection and recovery times, lost steps, participation and efficiency. Participation is measured
-    up to the latest event, or up to ``now`` if it is given and the run is unfinished.
+    They are the detection and recovery times, lost steps, participation and efficiency. The times are medians over the
+    unplanned losses of replica groups. Participation is measured up to the latest event, or up to ``now`` if it is
+    given and the run is unfinished.
     """
     lost = [incident for incident in state.incidents if incident.replica is not None and not incident.is_planned]
     # Clamp at zero, because the two timestamps can come from machines whose clocks differ.
@@ -64,7 +65,10 @@ def failure_metrics(state: RunState, now: float | None = None) -> dict[str, floa
 
 
 def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | None:
-    """Return the mean seconds per step phase over each group's slowest-reading rank, or None if none has reported."""
+    """Return the seconds spent in each phase of a step, averaged over the groups, or None if none has reported.
+
+    Each group is represented by the rank that spends the most time reading data.
+    """
     # Use the rank that reads longest: the other ranks of its group measure their wait for it as compute time.
     measured = [
         max(group.latest_attempt.step_times_by_rank.values(), key=itemgetter("read"))
@@ -152,9 +156,9 @@ def _group_to_json(group: GroupStatus) -> dict[str, Any]:
 
 
 def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
-    """Return an incident as JSON data, with undetermined fields listed and, except for ``first_sign``, set to None.
+    """Return an incident's cause, timeline and cost as JSON data.
 
-    The data gives the cause, timeline and cost. The list of undetermined fields is under ``unknown``.
+    Fields that the logs do not determine are listed under ``unknown``. They are set to None, except for ``first_sign``.
     """
     unknown = state.unknown_fields(incident)
     data = {

@@ -74,7 +74,10 @@ def send_all(
 
 
 def main() -> None:
-    """Wait up to 5 minutes for earlier batches, send the alerts from stdin, and exit with the first failing code."""
+    """Send the batch of alerts that stdin describes as JSON, and exit with the code of the first failed command.
+
+    Before sending, wait up to 5 minutes for the run's earlier batches.
+    """
     request = json.load(sys.stdin)
     lock_path = Path(request["lock"])  # Its modification time records when the previous batch ended.
     with ThreadPoolExecutor(len(request["alerts"])) as pool:

@@ -39,9 +39,10 @@ def open_exporters(
     is_guardian: bool = False,
     cause_timeout: float = CAUSE_TIMEOUT_SECONDS,
 ) -> Iterator[PublishCallback]:
-    """Open the configured exporters (W&B only for this user's non-sweep run), and yield a callback that feeds them.
+    """Open the configured exporters, and yield a callback that sends them the run's metrics and new alerts.
 
-    The callback sends metrics and new alerts to Prometheus, W&B and the ``--on-alert`` command.
+    The exporters are Prometheus, W&B and the ``--on-alert`` command. W&B is skipped for another user's run and inside a
+    W&B sweep.
 
     Args:
         prometheus: ``[ADDRESS:]PORT`` on which to serve metrics, or empty to disable Prometheus.
@@ -77,9 +78,10 @@ def open_exporters(
 
 @contextlib.contextmanager
 def export_in_background(run: RunDir) -> Iterator[None]:
-    """Run ``--on-alert`` and log to W&B from a thread while the context is open, unless the run has a guardian log.
+    """Run ``--on-alert`` and log to W&B from a thread while the context is open, in place of a guardian.
 
-    Slurm is not queried. The first poll happens on entry, and reports the failure that ended the previous attempt.
+    Nothing is sent once a guardian has started for the run, which is detected by its log file. Slurm is not queried.
+    The first poll happens on entry, and reports the failure that ended the previous attempt.
     """
     with Watcher.for_run(run) as watcher, open_exporters(run, "", print, is_guardian=True, cause_timeout=0) as send:
 
@@ -103,7 +105,7 @@ def export_in_background(run: RunDir) -> Iterator[None]:
 def collect_alerts(
     state: RunState, findings: Sequence[Finding], cause_timeout: float = CAUSE_TIMEOUT_SECONDS
 ) -> list[Finding]:
-    """Return warnings for recent unrecovered failures, delaying those without a known cause, then ``findings``.
+    """Return the current alerts: a warning for each recent unrecovered failure, followed by ``findings``.
 
     Failures of replica groups and of the lighthouse count, but planned exits do not. A failure is omitted once it is
     `ALERT_COOLDOWN_SECONDS` old, and for its first ``cause_timeout`` seconds if its cause is unknown.
@@ -119,7 +121,11 @@ def collect_alerts(
 
 
 def _should_alert(incident: Incident, cause_timeout_seconds: float) -> bool:
-    """Return True for an unplanned, open loss under 10 minutes old that has evidence or has outlasted the timeout."""
+    """Return True if the incident is a recent, unrecovered failure whose alert no longer has to wait for a cause.
+
+    Recent means under 10 minutes old, and a planned exit is not a failure. The wait ends when the incident has evidence
+    or is older than ``cause_timeout_seconds``.
+    """
     age = time.time() - incident.opened_at
     if incident.recovered_at is not None or incident.is_planned or age >= ALERT_COOLDOWN_SECONDS:
         return False

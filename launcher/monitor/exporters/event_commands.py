@@ -70,7 +70,11 @@ class AfterCheckpointHook:
                 yield f"{what}: see {self._log_path(step)}"
 
     def _start(self, step: int, checkpoint: Path) -> None:
-        """Start the command with a log file, unless it is unset, is running or has ended, or the checkpoint is gone."""
+        """Start the command for one checkpoint in the background, with its output in the step's log file.
+
+        Nothing happens if no command is set, the checkpoint is gone, or the step's command is running or has already
+        ended.
+        """
         command = self._run.manifest().after_checkpoint
         if not command or not checkpoint.exists():  # The checkpoint may have been deleted in the meantime.
             return
@@ -107,9 +111,10 @@ class AlertHook:
         """
 
     def start(self, alerts: Iterable[Finding]) -> None:
-        """Send ``alerts`` from a new process, critical ones first, or drop them if no command is set or can start.
+        """Start a background process that runs the alert command for each of ``alerts``, critical ones first.
 
-        Each call first reaps earlier senders. A failure to start the process is recorded as a delivery error.
+        The alerts are dropped if no command is set or the process cannot start. Each call first reaps earlier senders.
+        A failure to start the process is recorded as a delivery error.
         """
         self._reap_senders()
         batch = sorted(alerts, key=lambda alert: alert.severity != "critical")
@@ -168,7 +173,10 @@ def send_test_alert(command: str) -> str:
 
 
 def run_alert_command(command: str, variables: Mapping[str, str], timeout: int) -> tuple[int, str]:
-    """Run a shell command with extra environment ``variables``, kill it on timeout, and return its code and output."""
+    """Run a shell command with extra environment ``variables``, and return its exit code and output.
+
+    The command is killed after ``timeout`` seconds.
+    """
     with open_memory_file() as log:
         code = _spawn_command(command, log, variables, seconds=timeout).wait()
         log.seek(0)
@@ -198,7 +206,7 @@ def _spawn_command(
     lock: Lock | None = None,
     seconds: int = 0,
 ) -> subprocess.Popen[bytes]:
-    """Start a shell command at low priority in a new session, queued behind others if ``mark`` is set, and return.
+    """Start a shell command in the background, at low priority and in a new session, and return its wrapper process.
 
     The command's output goes to ``log``. This function does not wait for the command.
 

@@ -40,10 +40,11 @@ class WandbSender:
         self._has_failed = False
 
     def publish(self, state: RunState, findings: Sequence[Finding], new: Sequence[Finding]) -> None:
-        """Send due metrics and new critical or group-loss alerts to W&B, or drop them if the W&B lock is taken.
+        """Send the metrics and the important alerts in ``new`` to W&B, unless another monitor holds the W&B lock.
 
-        Each call tries to take the run's W&B lock file until it succeeds, and then starts the W&B run. Metrics are due
-        every `LOG_INTERVAL_SECONDS`, after a quorum change, and once the run has finished or failed.
+        An alert is important if it is critical or reports a lost replica group. Without the lock, alerts are dropped.
+        Each call tries to take the run's W&B lock file until it succeeds, and then starts the W&B run. Metrics are sent
+        only every `LOG_INTERVAL_SECONDS`, after a quorum change, and once the run has finished or failed.
         """
         self._wandb = self._wandb or self._try_start_run()
         if self._wandb is None:
@@ -102,9 +103,10 @@ class WandbSender:
 
 
 def alert_title(alert: Finding) -> str:
-    """Return a short title made of the alert's kind, replica group and the end of its subject, not its message.
+    """Return a short title that names the alert's kind, its replica group and the affected file, node or GPU.
 
-    W&B sends a given title only once per `ALERT_COOLDOWN_SECONDS`, and truncates long titles.
+    The title omits the alert's message, and keeps only the end of a long name. W&B sends a given title only once per
+    `ALERT_COOLDOWN_SECONDS`, and truncates long titles.
     """
     if alert.kind == "replica_lost":
         return f"replica {alert.replica} is lost"

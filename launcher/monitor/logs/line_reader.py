@@ -71,11 +71,11 @@ class LineReader:
         """None until the first read."""
 
     def read_blocks(self) -> Iterator[tuple[bytes, bool]]:
-        """Yield ``(new complete lines without prefixes, whether they are old)``, never rereading a converted file.
+        """Yield the file's new complete lines in blocks, each with a flag that is True if the block is old history.
 
-        A compressed, UTF-16 or reversed file is converted once and counts as old history, as does a block that is not
-        near the end of the file. Reading restarts from the top if a plain file was replaced or truncated. Raises
-        OSError if the file cannot be read.
+        Prefixes are stripped from the lines. A compressed, UTF-16 or reversed file is read only once and counts as old
+        history, as does a block that is not near the end of the file. Reading restarts from the top if a plain file was
+        replaced or truncated. Raises OSError if the file cannot be read.
         """
         if self._strip_prefixes is None:
             self._strip_prefixes = PrefixStripper(self._path.stat().st_mtime)

@@ -24,10 +24,11 @@ IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0
 
 
 def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> ClusterStatus:
-    """Query Slurm, test-write to the disk and, if the run may be active, probe the lighthouse, returning any errors.
+    """Return the status of the run's Slurm tasks, the cluster's nodes, the run's disk and its lighthouse.
 
-    Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node data uses
-    `NODE_CACHE_SECONDS` instead. A failed query is reported in the result's ``problem`` field.
+    The disk is checked with a test write, and the lighthouse is probed only if the run may be active. Their errors are
+    stored in the result. Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node
+    data uses `NODE_CACHE_SECONDS` instead. A failed query is reported in the result's ``problem`` field.
     """
     started_at = time.time()
     task_client = slurm.with_shared_cache(max_age)
@@ -74,7 +75,10 @@ def events_from_status(state: RunState, status: ClusterStatus) -> Iterator[Event
 
 
 def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield a ``queued`` event for each launched group whose task is pending again, unless it is requeued or done."""
+    """Yield a ``queued`` event for each group that was launched before and whose Slurm task is pending again.
+
+    Groups that are already marked REQUEUED or DONE are skipped.
+    """
     known = (GroupState.REQUEUED, GroupState.DONE)
     for job in status.jobs:
         group = None if job.task is None else state.groups.get(job.task)
@@ -85,9 +89,10 @@ def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
 
 
 def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield a ``node`` event for each recent open incident with a down or unresponsive node, if that adds information.
+    """Yield a ``node`` event for each recent open incident that involves a down or unresponsive node.
 
-    It adds information if the incident has no host yet, or if the node was cut off and no evidence shows that.
+    The event is yielded only if it adds information: the incident has no host yet, or the node was cut off and no
+    evidence shows that.
     """
     for incident in state.recent_incidents:
         nodes = [status.nodes[name] for name in incident.nodes if name in status.nodes]

@@ -71,17 +71,21 @@ class StandaloneLogSource(EventSource):
         self.clock_offsets = offsets
 
     def read_new_events(self, *, final: bool) -> Iterator[Event]:
-        """Yield the new events and, unless ``final`` is set, any change in a wait for ``--min_replicas`` groups."""
+        """Yield the logs' new events, followed by any change in the lighthouse's wait for ``--min_replicas`` groups.
+
+        Those changes are omitted if ``final`` is set.
+        """
         yield from super().read_new_events(final=final)
         for log in self._logs:
             if isinstance(log.reader, LighthouseLogParser) and not final:
                 yield from log.reader.shortage_changes()
 
     def _validate_files(self) -> None:
-        """Record logs without events as read errors if no file is torchft output, or else list the unexpected ones.
+        """Record the logs that have produced no events, in either ``read_errors`` or ``logs_without_events``.
 
-        The errors keep unrelated files from looking like a healthy run. The list, ``logs_without_events``, excludes
-        ``.err`` files and stays empty if a replica group's event file was given.
+        They are read errors if no file is torchft output, which keeps unrelated files from looking like a healthy run.
+        Otherwise they go to ``logs_without_events``, which excludes ``.err`` files and stays empty if a replica group's
+        event file was given.
         """
         with_events = {log.path for log in self._logs if log.has_events}
         silent = {str(log.path) for log in self._logs if log.path not in with_events} - self.read_errors.keys()
@@ -106,10 +110,11 @@ def _read_first_block(path: Path) -> bytes:
 
 
 def estimate_clock_offsets(lighthouses: Sequence[Path], others: Sequence[Path]) -> dict[Path, float]:
-    """Estimate each group log's lead over the lighthouse log (or else a group log), keeping only offsets over 5 s.
+    """Estimate by how many seconds the clock of each replica group's log is ahead of the lighthouse's clock.
 
-    The offsets are in seconds, and come from the steps and quorum IDs that the logs share. Logs with too few of those
-    are omitted too. Without a lighthouse log, the reference is the first replica group log that contains a commit.
+    The offsets come from the steps and quorum IDs that the logs share. A log is omitted if it shares too few of those,
+    or if it is off by at most 5 s in either direction. Without a lighthouse log, the reference is the first replica
+    group log that contains a commit.
     """
     commits = _first_number_times(others, _COMMIT)
     if lighthouses:
@@ -126,7 +131,10 @@ def estimate_clock_offsets(lighthouses: Sequence[Path], others: Sequence[Path]) 
 def _median_offsets(
     times_by_log: Mapping[Path, Mapping[int, float]], reference: Mapping[int, float], min_samples: int = 1
 ) -> dict[Path, float]:
-    """Return each log's median offset from ``reference``, if they have at least ``min_samples`` numbers in common."""
+    """Return the median seconds by which each log's times for the same steps or quorums are ahead of ``reference``.
+
+    A log is omitted if it shares fewer than ``min_samples`` steps or quorum IDs with ``reference``.
+    """
     differences = {
         path: [t - reference[number] for number, t in times.items() if number in reference]
         for path, times in times_by_log.items()
@@ -139,14 +147,21 @@ def _median_offsets(
 
 
 def _first_number_times(paths: Sequence[Path], pattern: re.Pattern[bytes]) -> dict[Path, dict[int, float]]:
-    """Read each log and map the numbers in the first 20 timestamped matches of ``pattern`` to their lines' times."""
+    """Return, for each log, the times of the first steps or quorum IDs that ``pattern`` captures.
+
+    Only the first `MAX_CLOCK_SAMPLES` matches on timestamped lines are used.
+    """
     return {path: dict(islice(_scan_numbers(path, pattern), MAX_CLOCK_SAMPLES)) for path in paths}
 
 
 def _lighthouse_times(
     lighthouses: Sequence[Path], times_by_log: Mapping[Path, Mapping[int, float]], pattern: bytes, offset: int = 0
 ) -> dict[int, float]:
-    """Map each number in ``times_by_log`` to when a lighthouse quorum first showed ``number + offset``, if one did."""
+    """Return the time at which the lighthouse first logged each step or quorum ID that occurs in ``times_by_log``.
+
+    For each number, the lighthouse's quorum lines are searched for ``number + offset``, which replaces the ``%s`` in
+    ``pattern``. The result is keyed by the original number, and omits those that were not found.
+    """
     wanted = {number + offset for times in times_by_log.values() for number in times}
     first_times: dict[int, float] = {}
     for path in lighthouses if wanted else ():

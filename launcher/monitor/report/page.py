@@ -141,7 +141,11 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
 
 
 def median_startup_phases(state: RunState) -> dict[str, float]:
-    """Return the seconds per startup phase of the median-length recovery, or else of the median group's last start."""
+    """Return the seconds spent in each startup phase during a typical restart.
+
+    This is the recovery with the median total duration. If no recovery was timed, it is the median among the groups'
+    latest starts. The result is empty if no start was timed either.
+    """
     recoveries = [
         {
             "waiting for the restart": max(0.0, incident.started_at - incident.first_symptom_at),

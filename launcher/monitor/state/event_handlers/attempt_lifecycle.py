@@ -14,10 +14,11 @@ from launcher.monitor.state.run_state import RunState
 
 
 def on_launch(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Start a new attempt, opening an incident if the previous one left failure evidence, and return a notice.
+    """Record that a new attempt of the group was launched, and return a notice.
 
-    No incident is opened if one is already open, or if the group is done or surplus. This function is also called for
-    any other event that has a new attempt number, in case the launch event was lost.
+    An incident is opened if the previous attempt left evidence of a failure, unless one is already open or the group is
+    done or surplus. This function is also called for any other event that has a new attempt number, in case the launch
+    event was lost.
     """
     incident = state.unresolved_incident(group.replica)
     failed_before_quorum = group.attempt and group.latest_attempt.evidence and group.state is not GroupState.DONE
@@ -79,9 +80,10 @@ def on_training_end(state: RunState, group: GroupStatus, event: Event) -> None:
 
 
 def on_exit(state: RunState, group: GroupStatus, event: Event) -> str:
-    """Record an exit and return a notice, marking the group DONE (code 0, cancelled or surplus) or else LOST.
+    """Record that the group's attempt exited, mark the group DONE or LOST, and return a notice.
 
-    The attempt also records what happens next: a restart in place, a requeue, or a fatal error.
+    The group is DONE if the exit code is 0, the run was cancelled, or a resize made the group surplus. The attempt also
+    records what happens next: a restart in place, a requeue, or a fatal error.
     """
     next_action = event.get("next")
     group.latest_attempt.has_ended = True
@@ -186,7 +188,11 @@ def on_fenced(state: RunState, group: GroupStatus, event: Event) -> str:
 
 
 def on_requeued(state: RunState, group: GroupStatus, event: Event) -> str | None:
-    """Mark a group REQUEUED unless done or relaunched, as a loss if it was training, and return a notice if new."""
+    """Record that Slurm requeued the group, and return a notice unless the group was already marked REQUEUED.
+
+    The requeue counts as a loss if the group was in the quorum and had not left on request. The event is ignored if the
+    group is done or has been launched again since.
+    """
     if group.state is GroupState.DONE or event.t < group.latest_attempt.launched_at:
         return None
 

@@ -8,10 +8,10 @@ from launcher.monitor.state.run_state import RunState
 
 
 def on_resize(state: RunState, event: Event) -> str:
-    """Apply a new group count, readmitting groups and retiring surplus ones and their incidents; return a notice.
+    """Record that the run was resized to a new number of replica groups, and return a notice.
 
-    Returning groups become PENDING. Surplus groups are flagged as having left. Those outside the quorum also become
-    DONE, and their open incidents are closed.
+    Groups that return to the run become PENDING. Surplus groups, which exceed the new number, are flagged as having
+    left. Those outside the quorum also become DONE, and their open incidents are closed.
     """
     state.past_participation = state.participation_seconds(event.t)
     state.quorum_since = event.t if state.members else None
