@@ -37,6 +37,7 @@ class DocumentIndex(NamedTuple):
         return int(byte_offset) // np.dtype(self.file.dtype).itemsize
 
     def read_tokens(self, start: int, count: int) -> np.ndarray:
+        """Read ``count`` tokens from the token file, starting at token offset ``start``."""
         dtype = np.dtype(self.file.dtype)
         return np.fromfile(self.file.path, dtype, count, offset=start * dtype.itemsize)
 

@@ -68,10 +68,10 @@ def boundary_token_ids(dataset: str, dataset_path: str | None = None) -> tuple[i
 
 
 def parse_validation_sets(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
-    """Parse comma-separated names into entries with share 1, or treat ``dataset`` as one name if it has a path.
+    """Parse a comma-separated list of validation sets into entries that each have a share of 1.
 
-    An example is ``c4_validation,mine``. Each set gets a separate loss. Raises ValueError if a name is empty, repeated
-    or has a weight.
+    An example is ``c4_validation,mine``. Each set gets a separate loss. If ``dataset_path`` is given, ``dataset`` is
+    treated as a single name. Raises ValueError if a name is empty, repeated or has a weight.
     """
     names = [dataset] if dataset_path else [name.strip() for name in dataset.split(",")]
     for name in names:

@@ -60,9 +60,10 @@ class Overlap(NamedTuple):
 
 
 def identical_files(files: Sequence[DocumentIndex]) -> Iterator[tuple[Path, Path]]:
-    """Yield (earlier, later) paths of files that appear identical, judging large files only by size and samples.
+    """Yield the (earlier, later) paths of token files that appear to be identical.
 
-    Each duplicate is paired with the first file that it matches.
+    Large files are compared only by their token and document counts and at `FILE_SAMPLE_POINTS` positions. Each
+    duplicate is paired with the first file that it matches.
     """
     by_size = defaultdict[tuple[int, int], list[DocumentIndex]](list)
     for index in files:
@@ -89,14 +90,18 @@ def _file_fingerprint(index: DocumentIndex) -> bytes:
 
 
 def find_duplicates(files: Sequence[DocumentIndex]) -> Overlap:
-    """Estimate duplication from a sample biased toward long documents, comparing only length and leading tokens."""
+    """Sample a dataset's documents, and count those that occur in it more than once.
+
+    The result is an estimate. The sample favors long documents, and only their lengths and leading tokens are compared.
+    """
     return _document_overlap(files, files, is_same_dataset=True)
 
 
 def find_validation_leakage(validation: Sequence[DocumentIndex], training: Sequence[DocumentIndex]) -> Overlap:
-    """Count sampled validation documents in the training data, or excerpts if none match and that data is small.
+    """Sample the validation documents, and count those that also occur in the training data.
 
-    The result is an estimate. Small means at most `FULL_SCAN_MAX_TOKENS` tokens.
+    The result is an estimate. If no document matches and the training data has at most `FULL_SCAN_MAX_TOKENS` tokens,
+    short excerpts of the validation documents are searched for and counted instead.
     """
     document_overlap = _document_overlap(validation, training, is_same_dataset=False)
     if document_overlap.num_matches or sum(index.file.length for index in training) > FULL_SCAN_MAX_TOKENS:
@@ -107,9 +112,10 @@ def find_validation_leakage(validation: Sequence[DocumentIndex], training: Seque
 def _document_overlap(
     sources: Sequence[DocumentIndex], targets: Sequence[DocumentIndex], *, is_same_dataset: bool
 ) -> Overlap:
-    """Count sampled long ``sources`` documents that match a target by length and prefix, skipping common lengths.
+    """Sample long documents from ``sources``, and count those that also occur in ``targets``.
 
-    With ``is_same_dataset``, a document does not match itself.
+    Documents match if they have the same length and leading tokens. A sampled document is not checked if too many
+    targets have its length. With ``is_same_dataset``, a document does not match itself.
     """
     sampled_by_length = defaultdict[int, list[DocumentRef]](list)
     for document in _sample_long_documents(sources):
@@ -156,9 +162,10 @@ def _document_fingerprint(document: DocumentRef) -> tuple[int, bytes]:
 
 
 def _documents_by_length(files: Sequence[DocumentIndex], lengths: Sequence[int]) -> dict[int, list[DocumentRef]]:
-    """Group documents of the given lengths among the first `MAX_LENGTHS_READ`, omitting lengths that are too common.
+    """Map each of the given lengths to the documents that have it, omitting lengths that are too common.
 
-    A length is omitted if more than `MAX_DOCUMENTS_READ` documents have it.
+    A length is omitted if more than `MAX_DOCUMENTS_READ` documents have it. Only the first `MAX_LENGTHS_READ` documents
+    are scanned.
     """
     by_length: dict[int, list[DocumentRef]] = {length: [] for length in lengths}
     remaining = MAX_LENGTHS_READ

@@ -110,7 +110,7 @@ def plan_data(config: Any, samples: int) -> tuple[dict[str, Any], list[str]]:
 
 
 def describe_dataset_change(config: Any, before: Sequence[Mapping[str, Any]], *, resume_config: Any = None) -> str:
-    """Describe the first readable dataset whose token count changed and that any resuming run uses, or return "".
+    """Describe the first dataset whose token count has changed since the run started, or return "" if none has.
 
     A different token count changes the order of all samples in the dataset. Datasets whose token files are missing or
     corrupt are skipped.
@@ -157,10 +157,10 @@ def _new_phase(config: Any, samples: int, first: int) -> Phase:
 
 
 def finished_phases(old: Any, new: Any, samples: tuple[int, int], step: int, skipped: int) -> list[Phase]:
-    """Return the finished phases, ending the current one only if the data settings or seed change or on a skip.
+    """Return the phases that are already finished when a run resumes from the checkpoint at ``step``.
 
-    The current phase then ends at ``step``, and the dataset paths of all phases are respelled as in the new
-    configuration.
+    The old run's current phase is included only if the data settings or the seed change, or if steps are skipped. That
+    phase then ends at ``step``, and the dataset paths of all phases are respelled as in the new configuration.
 
     Args:
         old: Configuration of the run that saved the checkpoint.
@@ -182,7 +182,11 @@ def finished_phases(old: Any, new: Any, samples: tuple[int, int], step: int, ski
 
 
 def _with_folders(phase: Phase, entries: Sequence[mix.MixEntry]) -> Phase:
-    """Return the phase with each dataset path respelled as in ``entries``, if it is the same or seems to have moved."""
+    """Return the phase with its dataset paths spelled as they are in ``entries``.
+
+    A path is replaced only if an entry resolves to the same folder, or if the dataset seems to have moved to an entry's
+    path.
+    """
     by_real_path = {os.path.realpath(part.path): part.path for part in entries}
     old_folders = phase.folders or [part.path for part in mix.parse_mix(phase.dataset, phase.dataset_path)]
     folders = [

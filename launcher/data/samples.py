@@ -26,7 +26,7 @@ class TokenDataset:
     """
 
     def __init__(self, path: str, seq_len: int, seed: int | None, find: TokenFileFinder = token_files) -> None:
-        """Open the token files, shuffling unless ``seed`` is None, or raise ValueError if unusable or too short.
+        """Find the token files and set up the sample order, which is shuffled unless ``seed`` is None.
 
         Args:
             path: A folder of token files or a single token file (see `launcher/data/tokens.py`).
@@ -114,7 +114,7 @@ class MixedDataset:
         tokens_read: Mapping[str, int] | None = None,
         find: TokenFileFinder = token_files,
     ) -> None:
-        """Open each dataset to continue after ``tokens_read`` at ``start_position``, or raise ValueError if unusable.
+        """Open each dataset to continue where earlier phases stopped, or raise ValueError if one is unusable.
 
         Args:
             parts: The result of `launcher.data.mix.parse_mix`.
@@ -155,7 +155,10 @@ class MixedDataset:
         )
 
     def batch(self, first: int, count: int) -> np.ndarray:
-        """Read samples as int64 [count, seq_len + 1] from position ``first``, which must be in the current phase."""
+        """Return ``count`` samples, starting at position ``first``, as an int64 array of shape [count, seq_len + 1].
+
+        ``first`` must be in the current phase.
+        """
         locations = map(self._locate_sample, range(first, first + count))
         return np.concatenate([samples.batch(number, 1) for samples, number in locations])
 

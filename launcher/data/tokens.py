@@ -121,11 +121,10 @@ def _read_dtype_and_size(index: Path) -> tuple[str, int]:
 
 
 def read_source(tokens: Path) -> dict[str, Any]:
-    """Return a token file's NAME.source record, only ``{"file": text}`` if it is plain text, or {} if it is unreadable.
+    """Return the import record that is stored next to a token file in NAME.source, or {} if it cannot be read.
 
-    The keys are the fields of `SourceRecord`. A missing file also gives {}.
-
-    Version 1.0.0 stored only the input path, and other tools store no record.
+    The keys are the fields of `SourceRecord`. Version 1.0.0 stored only the input path as plain text, which is returned
+    as ``{"file": text}``. Other tools store no record, and a missing file also gives {}.
     """
     with contextlib.suppress(OSError, ValueError):
         text = tokens.with_suffix(".source").read_text(encoding="utf-8", errors="surrogateescape")

@@ -85,6 +85,7 @@ def describe_duration(
 
 
 def _gpus_per_group(settings: Settings) -> int:
+    """Return the number of ranks in a replica group, each of which counts as a GPU even in a CPU run."""
     return settings.local_world_size * settings.nodes_per_replica
 
 
@@ -100,9 +101,10 @@ def _build_step_model(settings: Settings, training: PreflightResult, speed: floa
 
 
 def _gradient_bytes(settings: Settings, training: PreflightResult) -> float:
-    """Return the size in bytes of one group's gradients as they are sent, assuming one parameter if unknown.
+    """Return the size in bytes of one group's gradients, in the data type in which they are sent.
 
-    The assumed size cancels out, because the bandwidth is then derived from an earlier run's transfer time.
+    If the parameter count is unknown, it is taken to be 1. That size cancels out, because the bandwidth is then derived
+    from an earlier run's transfer time.
     """
     return GRADIENT_BYTES_PER_PARAMETER.get(settings.sums, 4.0) * (training.parameters or 1)
 
@@ -187,9 +189,10 @@ def _estimated_throughput(
 
 
 def _measured_throughput(settings: Settings, training: PreflightResult) -> ThroughputEstimate | None:
-    """Estimate throughput from group 0 of the latest recent run with the same model and GPU type, or return None.
+    """Estimate the throughput from the latest run with the same model and GPU type, or return None.
 
-    Only the last `MAX_RUNS_SEARCHED` runs are searched. Runs that are unreadable or recorded no throughput are skipped.
+    Only the last `MAX_RUNS_SEARCHED` runs are searched, and only the events of group 0 are read. Runs that are
+    unreadable or recorded no throughput are skipped.
     """
     outputs = Outputs(settings.outputs)
     for run in reversed(outputs.runs()[-MAX_RUNS_SEARCHED:]):
@@ -221,10 +224,11 @@ def _has_same_model_and_gpu(manifest: Manifest, settings: Settings, training: Pr
 def _throughput_from_events(
     events: Sequence[Event], manifest: Manifest, settings: Settings, training: PreflightResult
 ) -> ThroughputEstimate | None:
-    """Return an earlier run's last throughput, without network time if known and the layout differs, or None if absent.
+    """Estimate the new run's throughput from an earlier run's last measurement, or return None if there is none.
 
-    The layout is the number of groups, the tokens per step and the ranks per group. The network is modeled only if the
-    events record its timing.
+    The network is modeled only if the events record its timing. In that case, if the two runs differ in layout, the
+    result is the compute-only throughput. The layout is the number of groups, the tokens per step and the ranks per
+    group.
     """
     latest = {event.kind: event for event in events}
     metrics, network = latest.get("metrics"), latest.get("network")

@@ -49,10 +49,11 @@ FIRST_NODE_ONLY_WARNING = (
 
 
 def prepare_command(argv: Sequence[str]) -> list[str]:
-    """Return ``argv`` with ``env`` before any assignments, or with stdin saved as the script of a bare shell.
+    """Return a user's command in a form that can be run later, without the shell and the stdin of this process.
 
-    The assignments are leading ``NAME=value`` arguments. For ``submit -- bash < job.sh``, stdin is read into a
-    temporary file, which is deleted when this process exits.
+    If the command starts with a ``NAME=value`` assignment, ``env`` is prepended. For a shell without a script, as in
+    ``submit -- bash < job.sh``, stdin is read into a temporary file, whose path is appended. The file is deleted when
+    this process exits. Any other command is unchanged.
     """
     if argv and re.match(r"\w+=", argv[0]):  # A shell-style variable assignment.
         return ["env", *argv]
@@ -72,9 +73,9 @@ def script_header(text: str) -> str:
 
 
 def read_sbatch_script(argv: Sequence[str]) -> str:
-    """Return a command's shell script or directly run ``.py`` file if it has ``#SBATCH`` lines, or else "".
+    """Return the text of the script that a command runs if it has ``#SBATCH`` lines, or else "".
 
-    Raises UsageError if those lines have bad quoting.
+    The script is a shell script or a directly run ``.py`` file. Raises UsageError if those lines have bad quoting.
     """
     text = read_command_script(argv) if argv else ""
     with contextlib.suppress(OSError, UnicodeDecodeError):
@@ -91,11 +92,12 @@ def sbatch_directives(text: str) -> list[str]:
 
 
 def runs_on_each_node(text: str, explicit: Collection[str]) -> bool:
-    """Return True if a group option is explicit, or the script seems to run a multi-node torchrun on one node only.
+    """Return True if the launcher must start the job script on every node, rather than once as sbatch would.
 
-    The launcher must then start the script on every node. The group options are `GROUP_OPTIONS`, and accelerate counts
-    like torchrun. A multi-node command counts only if the directives request several nodes. Under plain sbatch, that
-    torchrun would wait for the other nodes in its rendezvous.
+    This is the case if ``explicit``, the names of the options that the user set, includes one of `GROUP_OPTIONS`. It is
+    also the case if the script requests several nodes and runs a multi-node torchrun or accelerate command, but does
+    not use srun or an MPI launcher. Under plain sbatch, that command would start only on the first node and wait for
+    the others in its rendezvous.
     """
     if GROUP_OPTIONS & {*explicit}:
         return True
@@ -111,9 +113,10 @@ def requested_node_count(text: str) -> int:
 
 
 def per_node_settings(text: str, explicit: Collection[str]) -> dict[str, Any]:
-    """Return settings with a script's directives and, unless explicit, its node count; a job array raises UsageError.
+    """Return the settings that a script's ``#SBATCH`` lines imply when the launcher starts it on every node.
 
-    These settings are for a script that the launcher starts on every node. ``--array=0`` is accepted.
+    ``lines`` holds the directives, and ``nodes_per_replica`` holds their node count unless that setting is in
+    ``explicit``. A job array other than ``--array=0`` raises UsageError.
     """
     directives = sbatch_directives(text)
     requested = ParsedFlags.parse(directives).values
@@ -178,10 +181,11 @@ def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit
 def submit_job_script(
     argv: Sequence[str], text: str, settings: Settings, explicit: Collection[str], echo: Echo, *, dry_run: bool
 ) -> None:
-    """Submit a job script, and create its run and guardian unless it is an array; ``dry_run`` only tests and prints.
+    """Submit a user's job script under `launcher run`, create its run directory, and start its guardian.
 
-    Each task of a job array creates a separate run when it starts. With ``dry_run``, nothing is submitted: the outputs
-    directory is created, and the sbatch command is printed with Slurm's verdict on it.
+    A job array is only submitted, and each of its tasks creates a separate run when it starts. With ``dry_run``,
+    nothing is submitted: the outputs directory is created, and the sbatch command is printed with Slurm's verdict on
+    it.
     """
     nodes = requested_node_count(text)
     if nodes > 1 and not MULTI_NODE_LAUNCH_PATTERN.search(text):

@@ -13,10 +13,11 @@ from launcher.run import RunDir
 
 
 def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
-    """Print a step's samples and reset SIGPIPE, or raise UsageError for a script, changed data or an earlier phase.
+    """Print the decoded training samples that a run reads at ``step``.
 
-    Each sample is printed with its source file, and is truncated unless ``full`` is set. The step must be in the run's
-    current data phase. SIGPIPE is reset to its default action for the whole process.
+    Each sample is printed with its source file, and is truncated unless ``full`` is set. SIGPIPE is reset to its
+    default action for the whole process. Raises UsageError if the run uses a custom script, its data is missing or has
+    changed, or the step is outside its current data phase.
     """
     manifest = run.manifest()
     if not manifest.tokens_per_step or manifest.steps is None:

@@ -58,7 +58,10 @@ class StepCostModel:
         return self.total_compute_seconds * math.ceil(self.micro_batches / self.groups) / self.micro_batches
 
     def wait_seconds(self, network: NetworkModel) -> float:
-        """Return the average exchange time per step, less overlap and plus a fixed overhead, or 0 for one group."""
+        """Return the average time per step that a group waits for the gradient exchange, or 0 if it is the only group.
+
+        Each exchange costs the transfer time that does not overlap with compute, plus `SYNC_OVERHEAD_SECONDS`.
+        """
         if self.groups == 1:
             return 0.0
         sending = 2 * (self.groups - 1) / self.groups * self.gradient_bytes / network.bandwidth
@@ -103,10 +106,10 @@ class SpeedupOption:
 
 
 def speedup_options(step: StepCostModel, network: NetworkModel) -> Iterator[SpeedupOption]:
-    """Yield up to one larger-batch and one larger-group option if the wait is too long and the step has micro-batches.
+    """Yield ways to shorten a long gradient wait: a larger batch and, if possible, larger groups.
 
-    The wait is too long if it exceeds `MAX_WAIT_FRACTION`. Each option uses the smallest factor that is sufficient, or
-    else the largest that is possible.
+    Nothing is yielded if the wait is at most `MAX_WAIT_FRACTION` of the step, or if the step has no micro-batches. Each
+    of the two options uses the smallest factor that is sufficient, or else the largest that is possible.
     """
     if step.wait_fraction(network) <= MAX_WAIT_FRACTION or not step.micro_batches:
         return
