@@ -53,10 +53,11 @@ class GroupedCommands(typer.core.TyperGroup):
 
 
 class SettingsCommand(typer.core.TyperCommand):
-    """A command that accepts the settings as options, and keeps the arguments after ` -- ` unparsed.
+    """A command that collects its settings options in ``ctx.obj`` and rejects misplaced torchtitan and sbatch flags.
 
-    The option values are stored in ``context.obj``. The arguments after ` -- ` (torchtitan flags, script flags or a
-    command) are stored in ``context.args``.
+    Each setting in `OPTIONS` becomes an option, whose value is not passed to the command's function as a parameter. The
+    arguments after ` -- ` (torchtitan flags, script flags or a command) are stored unparsed in ``ctx.args``. A
+    torchtitan flag or a common sbatch flag before ` -- ` raises UsageError.
     """
 
     def get_params(self, ctx: Any) -> list[Any]:

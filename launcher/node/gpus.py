@@ -57,11 +57,11 @@ def count_mig_slices() -> int:
 
 
 def health_problem(nvml: Any, ranks: int) -> str:
-    """Return why the GPUs cannot run ``ranks`` ranks, or "", waiting briefly for free memory and raising if NVML fails.
+    """Return why this node's GPUs cannot run ``ranks`` ranks, or "" if they are healthy.
 
-    It checks the number of GPUs, their memory and hardware faults, and whether a GPU has fewer active NVLinks than
-    another. NVMLError is raised if NVML cannot be initialized. With 0 ranks, it checks only for faulty hardware and
-    tolerates a missing NVML library.
+    It checks the number of GPUs, their free memory and hardware faults, and whether a GPU has fewer active NVLinks than
+    another. It waits briefly for memory to be freed. NVMLError is raised if NVML cannot be initialized. With 0 ranks,
+    it checks only for faulty hardware and tolerates a missing NVML library.
     """
     try:
         nvml.nvmlInit()
@@ -84,9 +84,10 @@ def health_problem(nvml: Any, ranks: int) -> str:
 
 
 def _gpu_problem(nvml: Any, index: int, *, needs_memory: bool) -> str:
-    """Return a non-MIG GPU's first fault or "", counting less than half of its memory free as one if ``needs_memory``.
+    """Return the first problem found on GPU ``index``, or "" if there is none.
 
-    It waits up to `MEMORY_RELEASE_TIMEOUT_SECONDS` for the memory to be freed. A GPU in MIG mode is not checked.
+    If ``needs_memory`` is true, at least half of the GPU's memory must be free. It waits up to
+    `MEMORY_RELEASE_TIMEOUT_SECONDS` for the memory to be freed. A GPU in MIG mode is not checked.
     """
     with contextlib.suppress(nvml.NVMLError):  # older GPUs do not support MIG
         is_sliced, _ = nvml.nvmlDeviceGetMigMode(nvml.nvmlDeviceGetHandleByIndex(index))

@@ -49,20 +49,21 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
 
 
 def check_node_for_user_command(device: str) -> tuple[str, str]:
-    """Return ``(site script's problem, built-in checks' problems)`` or "" for each, ignoring free memory and GPU count.
+    """Check the node for a user's command, and return the site script's problem and the built-in checks' problems.
 
-    Those two are not checked because the command's needs are unknown. It may share its GPUs with other processes of its
-    job, and they need not be NVIDIA's.
+    Each of the two strings is empty if there is no problem. Free memory and the number of GPUs are not checked, because
+    the command's needs are unknown. It may share its GPUs with other processes of its job, and they need not be
+    NVIDIA's.
     """
     return _run_with_timeout(str(NODE_CHECK_SCRIPT), _run_check_script), check_node(device, 0, skip_script=True)
 
 
 def _run_with_timeout(name: str, check: Callable[[], str]) -> str:
-    """Return the problem, exception or timeout of ``check`` as text, or "", which includes a disk or script timeout.
+    """Run ``check`` with a timeout, and return a description of its problem or exception, or "" if it passes.
 
     The check runs in a thread, which is abandoned after `CHECK_TIMEOUT_SECONDS`. A timeout normally counts as a
-    problem, because an unresponsive device is faulty. However, the disk check and the site's script may be blocked on a
-    shared file system, and then moving to another node would not help.
+    problem, because an unresponsive device is faulty. However, a timeout of the disk check or the site's script returns
+    "". They may be blocked on a shared file system, and then moving to another node would not help.
     """
     results = ["" if check in (_check_disk, _run_check_script) else f"{name} did not respond in time"]
 

@@ -86,10 +86,11 @@ def fail(message: str) -> NoReturn:
 
 
 def create_venv() -> None:
-    """Wipe the image's virtual environment and install missing packages, or exit without x86-64 or a usable torch.
+    """Recreate the image's virtual environment from scratch, and install the packages that the image lacks in it.
 
-    It also exits if pip fails. The new environment is next to the host's. `PINNED_PACKAGES` are installed in their
-    exact versions, and all other packages come from the image if it has them.
+    This exits if the node is not x86-64, if torch is missing or unsupported, or if pip fails. The new environment is
+    next to the host's. `PINNED_PACKAGES` are installed in their exact versions, and all other packages come from the
+    image if it has them.
     """
     if platform.machine() != "x86_64":
         fail(f"torchft is not available for this node's architecture ({platform.machine()}); use x86-64 nodes")
@@ -123,7 +124,11 @@ def create_venv() -> None:
 
 
 def requirements_to_install(requirements: str) -> list[str]:
-    """Select the ranks' requirements, dropping the version of installed packages except for `PINNED_PACKAGES`."""
+    """Return the pip requirements of the ranks, given the text of ``requirements.txt``.
+
+    A package that is already installed is listed without a version, so that pip keeps it, unless it is one of
+    `PINNED_PACKAGES`.
+    """
     found = []
     for line in requirements.splitlines():
         name = re.split(r"[=<>]", line)[0].strip()

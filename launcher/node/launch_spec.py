@@ -153,9 +153,10 @@ class LaunchSpec:
 def build_launch_spec(
     task: TaskContext, attempt: int, env: Mapping[str, str], lighthouse: str, master: str
 ) -> LaunchSpec:
-    """Build the first node's spec with its transport and pyxis flags, limiting a command to one rank per GPU.
+    """Build the `LaunchSpec` of the group's first node for one attempt.
 
-    The limit applies only to a user's command that requests GPUs. A local run gets no pyxis flags.
+    The spec includes the transport variables and, unless the run is local, the flags for a pyxis image. A user's
+    command that requests GPUs gets at most one rank per GPU.
     """
     spec = LaunchSpec(
         entry=SCRIPT_MODULE if task.manifest.kind.is_user_code else TRAINER_MODULE,
@@ -200,21 +201,21 @@ def trainer_flags(config: Path | str, folder: Path, *extra_flags: str) -> list[s
 
 
 def wandb_flags(env: Mapping[str, str], file: Mapping[str, Any]) -> list[str]:
-    """Return ``["--metrics.enable_wandb"]`` if ``env`` enables W&B and the config does not decide, or else [].
+    """Return the flag that turns on W&B if ``env`` enables it and the config omits ``enable_wandb``, or else [].
 
-    Later flags can still override it.
+    The flag is ``--metrics.enable_wandb``, and ``file`` is the parsed config. Later flags can still override it.
     """
     is_configured = "enable_wandb" in file.get("metrics", {})
     return ["--metrics.enable_wandb"] if is_enabled(env) and not is_configured else []
 
 
 def common_environment(base: Mapping[str, str], settings: Settings, *, deterministic: bool = False) -> dict[str, str]:
-    """Return ``base`` plus common rank variables, clearing ``http_proxy``, or raise for an unknown interface.
+    """Return ``base`` plus the rank variables that both fault-tolerant and classic jobs need.
 
-    A GLOO_SOCKET_IFNAME pattern in ``base`` is resolved to this node's interface names. UsageError is raised if none
-    matches.
+    ``http_proxy`` is cleared. A GLOO_SOCKET_IFNAME pattern in ``base``, or else the ``interface`` setting, is resolved
+    to this node's interface names. UsageError is raised if none matches.
 
-    Both fault-tolerant and classic jobs use it. ``deterministic`` is the value of ``debug.deterministic``.
+    ``deterministic`` is the value of ``debug.deterministic``.
     """
     env = {**TIMEOUT_ENV, "OMP_NUM_THREADS": "1", **base}  # as torchrun does for several ranks
     if settings.device == "cuda":
@@ -237,7 +238,10 @@ def common_environment(base: Mapping[str, str], settings: Settings, *, determini
 
 
 def gpu_env_defaults(base: Mapping[str, str], *, deterministic: bool) -> dict[str, str]:
-    """Return the allocator, NCCL and optional determinism variables that have no value in ``base`` under any name."""
+    """Return defaults for the allocator, NCCL and (optionally) determinism variables that ``base`` does not set.
+
+    A variable counts as set if it has a non-empty value under its current name or one of its `LEGACY_ENV_NAMES`.
+    """
     defaults = GPU_ENV_DEFAULTS | (DETERMINISTIC_ENV if deterministic else {})
     return {
         name: value

@@ -25,6 +25,6 @@ class TaskContext:
 
     @property
     def survives_node_loss(self) -> bool:
-        """Whether the task is a command without torchft that has spare nodes or can train on fewer nodes."""
+        """Whether the task runs a user's command without torchft and has spare nodes or can train on fewer nodes."""
         manifest = self.manifest
         return not manifest.uses_torchft and manifest.min_nodes < manifest.nodes_per_group + self.settings.spare_nodes

@@ -48,9 +48,10 @@ class TrainingProgress:
             self.step_times.popleft()
 
     def record_loss(self, step: int, loss: float) -> None:
-        """Record a loss and, if it is finite, start or clear a spike, ignoring a step that is not new unless it is 0.
+        """Record the loss of a new step, and update ``loss_spike`` if the loss is finite.
 
-        Step 0 means that the step is unknown.
+        A step that is not later than the previous one is ignored. The exception is step 0, which means that the step is
+        unknown.
         """
         if self.loss is not None and step <= self.loss[0] and step:  # Step 0 means that the step is unknown.
             return
@@ -84,9 +85,10 @@ class TrainingProgress:
 
 
 def detect_loss_spike(losses: Sequence[float]) -> tuple[float, float] | None:
-    """Return ``(baseline, first high loss)`` if the last three losses jump far above 25 or more earlier ones, or None.
+    """Return ``(baseline, first high loss)`` if the last three losses are far above the earlier ones, or else None.
 
-    A single high loss is not a spike, because one unusual document can cause it.
+    The baseline is the median of the earlier losses, of which there must be at least 25. A single high loss is not a
+    spike, because one unusual document can cause it.
     """
     earlier = losses[:-SPIKE_LOSSES]
     latest = losses[-SPIKE_LOSSES:]

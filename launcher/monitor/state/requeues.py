@@ -16,10 +16,10 @@ MIN_RUNTIME_FOR_REQUEUE_SECONDS = 1200.0
 
 
 def should_requeue_task(state: RunState, job: Job) -> bool:
-    """Return True if ``job`` failed in an ongoing run and its group is eligible, except after an early timeout.
+    """Return True if the array task ``job`` failed in an ongoing run and its replica group can be requeued.
 
-    A cancelled task does not count as failed, and an early timeout is one within 20 minutes of the launch.
-    `can_requeue_group` decides whether the group is eligible.
+    A cancelled task does not count as failed. A task that hit its time limit within 20 minutes of the launch is not
+    requeued. `can_requeue_group` decides whether the group is eligible.
     """
     group = None if job.task is None else state.groups.get(job.task)
     if group is None or job.state not in FAILED_STATES or state.finished or state.cancelled:
@@ -31,10 +31,11 @@ def should_requeue_task(state: RunState, job: Job) -> bool:
 
 
 def can_requeue_group(state: RunState, group: GroupStatus) -> bool:
-    """Return True if the group has requeues left, no fatal error or clean exit, and it has launched or a quorum exists.
+    """Return True if the group has requeues left, did not exit cleanly, and is not likely to just fail again.
 
-    A fatal error means that its launcher gave up, and the limit on requeues is `MAX_REQUEUES`. If a group never
-    launched while others are in a quorum, that points to a faulty node instead of a user error.
+    The limit on requeues is `MAX_REQUEUES`. A group is likely to fail again if its launcher gave up (a fatal error), or
+    if it never launched and no quorum exists. If a group never launched while others are in a quorum, that points to a
+    faulty node instead of a user error.
     """
     if group.latest_attempt.fatal_error or group.latest_attempt.ended_cleanly:
         return False
