@@ -96,9 +96,10 @@ def _post_request(folder: Path, name: str) -> None:
 
 
 def query_groups(run: RunDir, question: Mapping[str, Any], replicas: Iterable[int], seconds: float) -> dict[int, Any]:
-    """Send a query file to each group that has a lease directory, and return the timely responses by group.
+    """Send ``question`` to the groups' launchers, wait up to ``seconds``, and return the responses by group number.
 
-    Groups that do not respond within ``seconds`` are omitted. The query and response files are removed afterwards.
+    Groups that do not respond in time, or have no lease directory (their mailbox) yet, are omitted. The query and
+    response files are removed afterwards.
     """
     request_id = _now_ms()
     responses = dict[int, Any]()
@@ -149,9 +150,10 @@ class Mailbox:
         self._polled_at = time.monotonic()
 
     def poll(self) -> None:
-        """Update the fencing, restart and shutdown flags from the files, and respond to new queries in threads.
+        """Check the directory for newer attempts and for requests, update the flags, and respond to new queries.
 
-        If the directory cannot be listed, the flags keep their values.
+        Each query is handled in its own thread. Once set, ``restart_requested`` stays set. If the directory cannot be
+        listed, the flags keep their values.
         """
         try:
             names = os.listdir(self._folder)

@@ -25,7 +25,9 @@ class NoLighthouseError(UsageError):
 def discover_lighthouse(
     outputs: Outputs, requested_url: str, echo: Callable[[str], None] = print, default_url: str = ""
 ) -> tuple[str, LighthouseDir]:
-    """Select and probe a run's lighthouse, possibly another user's, and return its URL and directory, or raise.
+    """Select the lighthouse for a run, check that it is reachable, and return its URL and directory.
+
+    The lighthouse may belong to another user or be busy, because this function does not claim it.
 
     Args:
         requested_url: The URL that the user set. If empty, a published lighthouse is selected.
@@ -64,11 +66,11 @@ def _find_by_url(outputs: Outputs, requested_url: str, echo: Callable[[str], Non
 
 
 def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: str) -> tuple[str, LighthouseDir]:
-    """Select a published lighthouse, possibly another user's, with a fallback to an idle ``default_url``, or raise.
+    """Return the URL and directory of the best published lighthouse, or of an idle one at ``default_url``.
 
-    Returns its URL and directory. Lighthouses that were started for a single run are ignored. Among several candidates,
-    reachable ones are preferred, then those of the current user. Selecting another user's lighthouse prints a warning.
-    Raises UsageError if a tie remains, and NoLighthouseError if there is no candidate.
+    ``default_url`` is tried only if there is no published candidate. Lighthouses that were started for a single run are
+    ignored. Among several candidates, reachable ones are preferred, then those of the current user. Selecting another
+    user's lighthouse prints a warning. Raises UsageError if a tie remains, and NoLighthouseError if nothing is usable.
     """
     matches = [(folder, address) for folder, address in published_lighthouses(outputs) if not address.with_run]
     if len(matches) > 1:  # A killed lighthouse leaves its address published.
@@ -99,7 +101,10 @@ def _find_default(outputs: Outputs, echo: Callable[[str], None], default_url: st
 
 
 def _unusable_reason(url: str) -> str:
-    """Return a message suffix if the lighthouse is unreachable, has groups or was started by the launcher, or ""."""
+    """Return why the unpublished lighthouse at ``url`` cannot be used, as a message suffix, or "" if it can.
+
+    It is unusable if it is unreachable, already has replica groups, or was started by the launcher.
+    """
     try:
         # A lighthouse with a name was started by the launcher for runs in another outputs directory.
         is_in_use = bool(query_group_count(url) or query_name(url))
@@ -109,9 +114,10 @@ def _unusable_reason(url: str) -> str:
 
 
 def find_idle_lighthouse(outputs: Outputs, slurm: Slurm) -> tuple[str, LighthouseDir] | None:
-    """Find this user's first reusable, responsive lighthouse with no active run and release its claim, or return None.
+    """Return the URL and directory of an idle lighthouse that this user can reuse, or None if there is none.
 
-    The result is its URL and directory. A lighthouse is reusable unless it was started for a single run.
+    Selects this user's first lighthouse that responds, has no active run, and was not started for a single run. The
+    claim of its previous run is released, but no new claim is made.
     """
     for folder, address in reusable_lighthouses(outputs):
         is_up = not (folder.reachability_problem(address.url) or status_problem(address.url))

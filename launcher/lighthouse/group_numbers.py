@@ -25,7 +25,7 @@ def parse_group_number(replica_id: str) -> int | None:
 
 
 class GroupNumbering:
-    """Numbers one run's replica groups by the trailing digits of their names, and guesses if those are unusable.
+    """Maps one run's torchft replica IDs to group numbers, normally by the trailing digits of their names.
 
     If a name has no trailing digits, or several groups share them, a new instance gets the lowest number that no other
     quorum member has, which is normally the lost group's number.

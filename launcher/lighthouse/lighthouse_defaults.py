@@ -22,13 +22,14 @@ DEFAULT_PORT, PORT_SEARCH_RANGE = 29510, 200
 
 
 def choose_port(outputs: Outputs, host: str, name: str) -> int:
-    """Return the first port that is free or already has this user's lighthouse, with a fallback to `DEFAULT_PORT`.
+    """Return the default port for a new lighthouse, which is deliberately in use if this user already runs one.
 
-    If the search reaches one of this user's running, reusable lighthouses, its port is returned even though it is in
-    use, so that starting another one fails. Manually submitted jobs could not choose between two lighthouses, so a
-    second one requires an explicit port.
+    The search for a free port starts at `DEFAULT_PORT`, skips ports whose lighthouse directory is not writable, and
+    returns `DEFAULT_PORT` if it finds none.
 
-    The search starts at `DEFAULT_PORT`, and skips ports whose lighthouse directory is not writable.
+    If the search reaches one of this user's running, reusable lighthouses, its port is returned, so that starting
+    another one fails. Manually submitted jobs could not choose between two lighthouses, so a second one requires an
+    explicit port. If ``name`` is set, only the lighthouse with that name counts, and the result is then `DEFAULT_PORT`.
     """
     own_paths = {
         folder.path for folder, address in reusable_lighthouses(outputs) if not folder.reachability_problem(address.url)
@@ -55,7 +56,7 @@ def _is_port_free(host: str, port: int) -> bool:
 
 
 def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: str) -> LighthouseDir:
-    """Return this user's only reusable lighthouse on this machine, or else ``default``, or raise if it is ambiguous.
+    """Return this user's lighthouse on this machine if there is exactly one candidate, otherwise ``default``.
 
     The candidates are still alive and were not started for a single run. If ``host`` is not empty, they must be
     published under it.
@@ -77,7 +78,11 @@ def choose_lighthouse_to_stop(outputs: Outputs, default: LighthouseDir, host: st
 
 
 def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> Iterator[str]:
-    """Yield warnings if the new lighthouse may be killed early, or this user's active run lost another lighthouse."""
+    """Yield the warnings to show when the lighthouse in ``folder`` is started.
+
+    One warns that the lighthouse may be killed early. The others name this user's active runs whose own lighthouse is
+    down, because those runs will not switch to the new one.
+    """
     if why := early_exit_risk():
         yield f"{why}: for a long run, start the lighthouse as a job instead (`{lighthouse_job_command()}`)"
 

@@ -130,14 +130,22 @@ class LighthouseLogParser:
         self._reported_shortage: QuorumShortage | None = None
 
     def read(self, block: bytes) -> Iterator[Event]:
-        """Consume a block of complete log lines and yield its events, skipping lines while the quorum is unchanged."""
+        """Parse the next block of complete log lines and yield its events.
+
+        The parser's state changes only as the iterator is consumed. While the quorum is unchanged, most lines are
+        skipped, and those of the block's last two quorums are deferred: they are stored and parsed only when needed.
+        """
         if start := self._skippable_bytes(block):
             self._deferred_lines = block[start:]
         else:
             yield from self._read_lines(self._deferred_lines + block)
 
     def _read_lines(self, lines: bytes) -> Iterator[Event]:
-        """Clear the deferred lines, then parse ``lines`` and yield their events, unless no timestamp is known yet."""
+        """Parse every line in ``lines`` and yield the resulting events.
+
+        Clears ``_deferred_lines``, so the caller must include them in ``lines``. The lines are dropped if the log has
+        had no timestamp yet.
+        """
         self._deferred_lines = b""
         # Lines before the log's first timestamp are given that timestamp.
         self._latest_time = self._latest_time or self._parse_time(lines) or 0.0
@@ -149,10 +157,11 @@ class LighthouseLogParser:
             self._latest_line = line or self._latest_line
 
     def _skippable_bytes(self, block: bytes) -> int:
-        """Return how many leading bytes can be skipped, or 0 on a restart or new quorum, or until its first commits.
+        """Return the number of bytes at the start of ``block`` that do not need to be parsed.
 
         Lines can be skipped while the quorum is unchanged, which applies to most of a log. The last two "Quorum!" lines
-        are never skipped.
+        are never skipped. The result is 0 if the block contains a restart, a new quorum ID or no quorum, or if the
+        parser is still waiting for first commits after a membership change.
         """
         current_marker = b"%s%s," % (_QUORUM, self._quorum_id)
         last_match = block.rfind(current_marker)
@@ -180,7 +189,10 @@ class LighthouseLogParser:
             self._clear_requests()
 
     def _read_quorum(self, line: bytes, at: int, t: float) -> Iterator[Event]:
-        """Apply a "Quorum!" line, unless its ID at ``at`` is cut off, and yield events near a membership change."""
+        """Record a "Quorum!" line, and yield events if the membership changed with this line or shortly before.
+
+        ``at`` is the offset of the quorum ID in the line. The line is ignored if that ID is truncated.
+        """
         quorum_id = line[at : line.find(b",", at, at + 24)]
         if not quorum_id.isdigit():
             return  # The line was truncated when the server died.
@@ -226,7 +238,7 @@ class LighthouseLogParser:
         self._status = b""
 
     def _steps_around_change(self) -> Iterator[Event]:
-        """Yield a ``steps`` event and track who has not committed since the membership change, up to a quorum limit.
+        """Yield a ``steps`` event after a membership change, and remove members that committed from ``_uncommitted``.
 
         After `MAX_QUORUMS_AFTER_CHANGE` quorums, the remaining members are forgotten and nothing is yielded.
         """
@@ -300,7 +312,10 @@ class LighthouseLogParser:
             yield from self.trailing_events() if shortage else [self._waiting_event()]
 
     def _waiting_event(self) -> Event:
-        """Return a ``waiting`` event, first advancing the log time to the status line if too few groups are alive."""
+        """Return a ``waiting`` event that describes the current wait for a quorum.
+
+        If too few groups are alive, the event and the parser's latest time are set to the time of the status line.
+        """
         waiting = self.waiting
         t = self._advance_time(self._status) if parse_shortage(waiting.status) else self._latest_time
         return Event(t=t, kind="waiting", fields={"waited": waiting})

@@ -138,7 +138,7 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 
 
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
-    """Stop a lighthouse, withdraw its address and return whether it was running, or raise if it is on another host.
+    """Stop the lighthouse in ``folder``, withdraw its address, and return whether it was running.
 
     Sends SIGTERM, then SIGKILL after a timeout, and waits for the exit. Raises BlindError if the lighthouse is on
     another machine, and KitError if it survives SIGKILL.

@@ -75,7 +75,11 @@ class ServerOutputReader:
                 self._echo(line.decode(errors="replace"))
 
     def emit_state_events(self, now: float) -> None:
-        """Queue an event if a quorum wait of 1 s or more starts, changes or ends, and for new steps every 30 s."""
+        """Queue events for changes in the wait for a quorum and in the groups' latest steps.
+
+        A ``waiting`` event is queued when a wait of at least one second starts, changes or ends. New steps are queued
+        as a ``newest`` event at most every 30 seconds.
+        """
         waiting = self.parser.waiting
         if waiting.since is None or now - waiting.since < WAIT_EVENT_THRESHOLD_SECONDS:
             waiting = QuorumWait()

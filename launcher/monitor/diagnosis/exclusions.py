@@ -32,10 +32,12 @@ NON_NODE_CAUSES = {
 
 
 def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
-    """Return the recently bad or vacated nodes, capped at the spare count, or only the group's own if that is unknown.
+    """Return the names of the nodes to exclude when ``group`` starts again.
 
-    A node is bad if it was unhealthy or groups were often lost on it. The group's current nodes are excluded first. The
-    number of spare nodes is unknown if Slurm lists no nodes.
+    A node is a candidate if, in the last 30 minutes, it was unhealthy, groups were often lost on it, or this group
+    vacated it. At most as many nodes are excluded as there are spare nodes, starting with the group's current ones. If
+    Slurm lists no nodes, the number of spares is unknown, and only candidates among the group's current nodes are
+    excluded.
     """
     lost_often = [
         node
@@ -52,7 +54,7 @@ def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
 
 
 def losses_by_node(state: RunState, now: float) -> Counter[str]:
-    """Count each node's group losses in the last 30 minutes, merging related ones and skipping those not its fault.
+    """Count how often replica groups were lost on each node in the last 30 minutes.
 
     Consecutive losses on a node count once if they happened at the same step, or hit different groups within a minute.
     Drills and `NON_NODE_CAUSES` are skipped.
@@ -96,10 +98,11 @@ def count_spare_nodes(snapshot: Snapshot) -> int:
 
 
 def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved: bool) -> list[Node]:
-    """Return the nodes that are up and match ``used`` in GPUs, reservation and guessed partition, including its own.
+    """Return those of ``nodes`` that could host a run that now uses the nodes in ``used``.
 
-    A node qualifies if it is up and has the same GPU type and enough GPUs. A run in a reservation (``is_reserved``) can
-    move only to reserved nodes, and any other run only to unreserved nodes.
+    A node qualifies if it is up, is in the same partition, and has the same GPU type and enough GPUs. A run in a
+    reservation (``is_reserved``) can move only to reserved nodes, and any other run only to unreserved nodes. The nodes
+    in ``used`` can qualify too, regardless of their reservation.
 
     The partition is the smallest one that contains all of ``used``. The result is empty if there is none, or if
     ``used`` is empty.

@@ -13,9 +13,10 @@ POSSIBLE_NETWORK_CAUSES = (Cause.CRASH, Cause.HANG, Cause.UNKNOWN)
 
 
 def suggest_fallback(manifest: Manifest, cause: Cause) -> str:
-    """Suggest TCP, one group or a GPU check after a crash, hang or unknown failure, or return "", as for user code.
+    """Return advice on what simpler setup to try after a failure with ``cause``, or "" if there is none.
 
-    There is also no advice for a single group on CPUs.
+    The advice is to use TCP, to use one replica group, or to check the GPUs. It is given only after a crash, a hang or
+    an unknown failure, and never for user code or for a single group on CPUs.
     """
     if manifest.kind.is_user_code or cause not in POSSIBLE_NETWORK_CAUSES:
         return ""

@@ -88,7 +88,10 @@ class TimingSample:
         return max(timing.local_seconds for timing in self.groups.values()) + self.exchange
 
     def relative_delay(self, replica: int) -> float:
-        """Return the fraction by which a group lengthens the step versus the median group, or 0 for at most 50 ms."""
+        """Return the fraction by which a group lengthens the step because it is slower than the median group.
+
+        A delay of at most `MIN_STEP_DELAY_SECONDS` counts as 0.
+        """
         extra = self.groups[replica].local_seconds - statistics.median_low(
             timing.local_seconds for timing in self.groups.values()
         )
@@ -150,10 +153,11 @@ def _percentile_90(values: Iterable[float]) -> float:
 def candidate_slowdowns(
     baseline: Sequence[TimingSample], recent: Sequence[TimingSample]
 ) -> Iterator[tuple[Slowdown, list[float]]]:
-    """Yield unconfirmed causes (slowest group, slow sender, all groups), each with its size in every recent sample.
+    """Yield the possible causes of a slowdown, each with the relative slowdown that it shows in every recent sample.
 
-    The most specific cause comes first. Each size is a relative slowdown that the caller must compare with a threshold.
-    The first and last causes are yielded even if nothing is slow.
+    The most specific cause comes first: the slowest group, then a group with a slow network, then all groups. The first
+    and last are yielded even if nothing is slow, so the caller must compare the values with a threshold. The caller
+    must also set ``since``, which is 0.
     """
     before, now = median_sample(baseline), median_sample(recent)
     slower = now.step / (before.step or now.step or 1.0) - 1
@@ -188,7 +192,11 @@ def _largest_increase(before: StepTimeSample, now: StepTimeSample) -> tuple[str,
 
 
 def _find_slow_sender(before: TimingSample, now: TimingSample) -> int | None:
-    """Return the slowest sender if its peers' median and its own baseline are over three times as fast, or None."""
+    """Return the number of the group whose network has become much slower than the others', or None.
+
+    Only the group with the lowest send rate is considered. Both the other groups' median rate and its own rate in
+    ``before`` must be more than `SLOW_NETWORK_FACTOR` times its current rate.
+    """
     sends = {replica: timing.send_rate for replica, timing in now.groups.items() if not math.isnan(timing.send_rate)}
     if len(sends) < 2:
         return None
@@ -207,10 +215,11 @@ class SlowSaveDetector:
     """Start time and duration in seconds of the latest saves."""
 
     def record_save(self, t: float, seconds: float, replica: int, host: str) -> Slowdown | None:
-        """Record a save, and return a `Slowdown` if the last three took at least twice the baseline and were costly.
+        """Record a save, and return a `Slowdown` if the last three saves were all much slower than the baseline.
 
-        Also updates the baseline. Returns None unless each of the three saves exceeded the baseline by
-        `MIN_SAVE_DELAY_SECONDS` and their extra time is at least `MIN_SAVE_COST_FRACTION` of the elapsed time.
+        Also updates the baseline. Each of the three saves must take at least twice the baseline and exceed it by
+        `MIN_SAVE_DELAY_SECONDS`, and their extra time must be at least `MIN_SAVE_COST_FRACTION` of the elapsed time.
+        Otherwise, the result is None.
         """
         self.recent_saves.append((t, seconds))
         durations = [seconds for _, seconds in self.recent_saves][-SAVE_WINDOW:]
@@ -254,7 +263,10 @@ class SlowdownDetector:
     """Baseline samples for each set of replica groups, with the most recently used set last."""
 
     def has_baseline(self, part: str) -> bool:
-        """Return True if enough saves (for ``part="save"``) or else steps were measured to detect a slowdown."""
+        """Return True if there are enough measurements to detect a slowdown of the phase ``part``.
+
+        The phase ``save`` requires earlier saves. Any other phase requires earlier steps of the current set of groups.
+        """
         if part == "save":
             return self.saves.baseline_seconds < math.inf
         return len(self._baselines.get(self._members, ())) >= RECENT_SAMPLES
@@ -324,10 +336,10 @@ class SlowdownDetector:
                 self._recent_samples.clear()  # Keep the slow samples out of the baseline.
 
     def _detect_slowdown(self, baseline: Sequence[TimingSample]) -> Slowdown | None:
-        """Return the most specific slowdown that all recent samples show, or a known slow group that persists, or None.
+        """Compare the recent samples with ``baseline``, and return the most specific slowdown found, or None.
 
-        A known slowdown of one group remains in effect until its median drops to half of `SLOWDOWN_THRESHOLD`. The
-        threshold for a new slowdown is higher while the sampling interval is short.
+        A new slowdown must show in every recent sample, and its threshold is higher while the sampling interval is
+        short. A known slowdown of one group remains in effect until its median drops to half of `SLOWDOWN_THRESHOLD`.
         """
         before = self.step_slowdown
         needed = SLOWDOWN_THRESHOLD * math.cbrt(
