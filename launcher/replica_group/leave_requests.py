@@ -90,10 +90,11 @@ class LeaveRequests:
         return TIME_IS_UP if time.monotonic() > self._leave_at else ""
 
     def leave_timeout(self) -> float:
-        """Return the seconds that the ranks have to exit: 20 after a stop signal, otherwise depending on the reason.
+        """Return how many seconds the ranks have to exit before they are killed, which depends on why they must stop.
 
-        A cancellation uses the cancel timeout. A move or a time limit uses the rest of the notice period, but at least
-        `LEAVE_TIMEOUT_SECONDS`. After that time, the ranks are killed.
+        A stop signal allows `SIGTERM_GRACE_SECONDS`, and a cancellation allows the cancel timeout. A time limit allows
+        the rest of the notice period, and a move allows as long as the last group to leave has before a time limit.
+        Both allow at least `LEAVE_TIMEOUT_SECONDS`.
         """
         if self.stop_signal:
             return SIGTERM_GRACE_SECONDS
@@ -123,9 +124,10 @@ class LeaveRequests:
         self._must_move = True
 
     def _on_time_limit_signal(self, number: int, frame: FrameType | None) -> None:
-        """Schedule the stop unless the task is younger than the notice period, and check for preemption in a thread.
+        """Schedule the ranks to stop before the time limit, and check in a thread whether the task is being preempted.
 
-        The ranks stop before the time limit, after the delay that `leave_delay_fraction` assigns to the group.
+        The ranks stop after the delay that `leave_delay_fraction` assigns to the group. No stop is scheduled if the
+        task has not yet run for longer than the notice period.
         """
         now = time.monotonic()
         # Otherwise, the time limit is too short for a requeue to help.
@@ -191,11 +193,11 @@ def _await_preemption(node: str, on_preemption: Callable[[], None]) -> None:
 
 
 def leave_delay_fraction(replica: int) -> float:
-    """Return the fraction of the time-limit notice period for which a replica group waits before it leaves.
+    """Return the fraction of the time-limit notice period that a group waits, so that the groups leave in two waves.
 
-    Even-numbered groups leave first. Odd-numbered groups leave halfway through, when the others should have rejoined,
-    so that some group always holds the training state. In each half, one group stays slightly longer and saves a
-    checkpoint if no other group is training by then.
+    Even-numbered groups leave at once (0). Odd-numbered groups leave halfway through (0.5), when the others should have
+    rejoined, so that some group always holds the training state. Groups 0 and 1 stay slightly longer than their waves
+    (0.1 and 0.6), and save a checkpoint if no other group is training by then.
     """
     is_in_second_half = replica % 2 == 1
     stays_longer = replica < 2

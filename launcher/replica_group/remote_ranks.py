@@ -59,7 +59,10 @@ class RemoteRanks:
         self._step.start_ranks(spec)
 
     def failures(self, seconds: float = 0.0) -> list[Failure] | None:
-        """Return the node's failures, [] on success, or None while it runs, waiting ``seconds`` only for node 0."""
+        """Return the node's failures, [] if its ranks succeeded, or None if they are still starting or running.
+
+        For node 0, this waits up to ``seconds`` for the ranks to exit. For other nodes, it does not wait.
+        """
         has_exited = self._step.wait_for_ranks(seconds if self._spec.node == 0 else 0.0)
         code = self._step.returncode
         if not has_exited and code is None and not self._check_start_timeout():
@@ -84,9 +87,10 @@ class RemoteRanks:
         )
 
     def _check_start_timeout(self) -> bool:
-        """Return True if srun has not reached the node by the startup timeout, which differs for a container image.
+        """Return True if the startup timeout has expired and the node's agent has still not started.
 
-        Once the node is known to have been reached, that result is cached.
+        A run with a container image uses the timeout for loading the image. Once the agent is known to have started,
+        that result is cached.
         """
         timeout = LOAD_TIMEOUT_SECONDS if self._spec.image else NODE_START_TIMEOUT_SECONDS
         if self._has_started or time.monotonic() - self._started_at <= timeout:
@@ -113,10 +117,11 @@ class RemoteRanks:
         self._step.send({"do": "leave"})
 
     def inspect_ranks(self, *, with_stacks: bool = True, is_last: bool = False) -> list[RankSnapshot]:
-        """Return live rank snapshots (marked unresponsive after 4 s), the stored ones after an exit, or else [].
+        """Return snapshots of the node's running ranks or, after they exit, any final snapshots that the agent stored.
 
-        The ranks are marked unresponsive if their agent does not respond. Final snapshots are stored only if a hang may
-        have caused a failure. Before the ranks start, this returns [].
+        The ranks are marked unresponsive if their agent does not respond within `INSPECT_TIMEOUT_SECONDS`. Final
+        snapshots are stored only if a hang may have caused a failure. Without them, and before the ranks start, this
+        returns [].
         """
         spec = self._spec
         has_exited = self._step.wait_for_ranks(0.0)
@@ -138,7 +143,10 @@ class RemoteRanks:
         ]
 
     def profile(self, number: int, seconds: float, path: str) -> str | None:
-        """Profile a rank into ``path``, and return an error, "" on success, or None if not found or on a timeout."""
+        """Profile rank ``number`` for ``seconds`` into ``path``, and return "" on success or an error message.
+
+        The result is None if the rank is not running on this node, or if the agent does not respond in time.
+        """
         request = {"do": "profile", "rank": number, "seconds": seconds, "path": path}
         response: str | None = self._step.request(
             request, PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS
@@ -213,12 +221,12 @@ class NodeAgent:
         wait_until(lambda: self._kill_requested or all(map(exists_in_listing, files)), seconds, interval=0.5)
 
     def _run_ranks(self, spec: LaunchSpec) -> list[Failure]:
-        """Check the node unless it is the first, run its ranks, and return their failures, or [] after a kill request.
+        """Run this node's ranks until they exit or a kill is requested, and return their failures, if any.
 
-        Nodes other than the first also sample their GPUs. If a hang may have caused a failure, the ranks' final
-        snapshots are written to a file.
+        Nodes other than the first run a health check beforehand, and sample their GPUs while the ranks run. If the
+        health check fails, its failure is returned and no ranks are started.
 
-        If the health check fails, its failure is returned and no ranks are started.
+        If a hang may have caused a failure, the ranks' final snapshots are written to a file.
         """
         env = spec.env
         is_first = spec.node == 0
