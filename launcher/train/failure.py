@@ -33,7 +33,10 @@ NODE_NAME_KEY = "TFT_NODE_NAME"
 
 
 class KilledChild(NamedTuple):
-    """The negated signal number and the PID or rank of a killed child process. Status 0 means there is none."""
+    """Identifies a child process that was killed by a signal, by its PID or its rank.
+
+    ``status`` is the negated signal number, or 0 if no child was killed.
+    """
 
     status: int = 0
     pid: int = 0
@@ -42,9 +45,9 @@ class KilledChild(NamedTuple):
 
 @contextlib.contextmanager
 def record_failures() -> Iterator[None]:
-    """If the body raises or exits with a failure, write the error file, set an alarm for a slow exit, and re-raise.
+    """Record a failure of the body in the rank's error file, and kill the rank if it then hangs while exiting.
 
-    A SystemExit with status 0 is not a failure. The alarm kills the rank.
+    The exception is re-raised. A SystemExit with status 0 is not a failure. See `arm_exit_timeout` for the kill.
     """
     try:
         yield
@@ -56,10 +59,10 @@ def record_failures() -> Iterator[None]:
 
 
 def write_error_file(error: BaseException, env: Mapping[str, str] = os.environ) -> None:
-    """Try to write the cause of ``error`` to ``<rank>.error``, with its message unless it has a numeric exit code.
+    """Write the cause and message of ``error`` to ``<rank>.error`` for the launcher, ignoring write errors.
 
-    The launcher reads the file. Write errors are ignored. If torch could not be imported and LD_LIBRARY_PATH is set,
-    the message includes a hint about that variable.
+    The error's message is omitted if it has a numeric exit code. If torch could not be imported and LD_LIBRARY_PATH is
+    set, the message includes a hint about that variable.
     """
     # With a numeric exit code, as from argparse, the reason is in the last line of the log instead.
     has_message = not isinstance(getattr(error, "code", ""), int)
@@ -116,9 +119,10 @@ def exception_chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def find_killed_child(error: BaseException) -> KilledChild:
-    """Return the signal-killed child that the exception chain reports, with a dummy signal for Ray, or status 0.
+    """Search the exception chain for a child process that was killed by a signal.
 
-    Errors from subprocess, torch.multiprocessing and Ray Train are recognized. Ray does not report the real signal.
+    The result has status 0 if there is none. Errors from subprocess, torch.multiprocessing and Ray Train are
+    recognized. Ray does not report the real signal, so `UNKNOWN_SIGNAL` is used instead.
     """
     for exception in exception_chain(error):
         workers = getattr(exception, "worker_failures", None)
@@ -168,7 +172,10 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def is_transient(error: BaseException) -> bool:
-    """Guess by type and message if a restart may fix ``error``: a GPU, network or OS error except FileExistsError."""
+    """Guess from the type and message of ``error`` whether a restart may fix it.
+
+    GPU, network and OS errors count as transient, except for FileExistsError.
+    """
     if isinstance(error, FileExistsError):  # The conflicting file will still exist after a restart.
         return False
     return any(kind.__name__ in TRANSIENT_ERROR_TYPES for kind in type(error).__mro__) or bool(

@@ -28,7 +28,9 @@ MIN_BLOCK_MAGNITUDE = 2.0**-100
 
 
 def pack(sums: torch.Tensor) -> torch.Tensor:
-    """Round values to float8 and return them as uint8 blocks of 32 zero-padded values, each followed by its scale.
+    """Round values to float8 and pack them into uint8 blocks, each holding 32 values followed by their scale.
+
+    An incomplete last block is padded with zeros.
 
     The last dimension is replaced by two: blocks, and the bytes of each block.
     """

@@ -75,7 +75,10 @@ def end_slowdowns(*_: object) -> None:
 
 
 class InjectedDelay:
-    """Delays each call of an operation by the time since the previous delay ended, clamped to ``seconds``."""
+    """Slows down a loop to about half its speed by sleeping before each call of an operation.
+
+    Each sleep lasts as long as the time since the previous one ended, clamped to the range ``seconds``.
+    """
 
     def __init__(
         self, before_each: Callable[[Callable[[], None]], None], seconds: tuple[float, float] = DELAY_RANGE_SECONDS
@@ -125,9 +128,9 @@ def set_cpu_affinity(cpus: Collection[int]) -> None:
 
 
 def before_each_micro_batch(hook: Callable[[], None]) -> None:
-    """Patch the built-in trainer to call ``hook`` before each micro-batch, or else patch the data loaders.
+    """Arrange for ``hook`` to run before each micro-batch, or before each batch read in a user's script.
 
-    In a user's script, ``hook`` therefore runs before each batch read.
+    This patches the built-in trainer if it is loaded, and otherwise the data loaders.
     """
     if trainer := sys.modules.get("launcher.train.loop"):
         add_pre_hook(trainer.titan.TitanModel, "forward_backward", hook)

@@ -78,9 +78,9 @@ def _check_sizes(arguments: Any) -> None:
 
 
 def model_sizes(arguments: Any, module: Any) -> Sizes:
-    """Return a model's sizes, keyed as in ``[model.sizes]``, reading ``hidden_dim`` from layer 0, which must exist.
+    """Return a model's sizes under the keys of ``[model.sizes]``.
 
-    ``n_kv_heads`` defaults to ``n_heads``.
+    ``hidden_dim`` is read from layer 0, which ``module`` must contain. ``n_kv_heads`` defaults to ``n_heads``.
     """
     scaling = arguments.rope_scaling_args
     sizes = {

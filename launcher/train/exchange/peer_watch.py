@@ -24,7 +24,10 @@ GOODBYE = b"."
 
 
 class PeerWatch:
-    """Runs callbacks once, in a thread, when an idle TCP connection to a group member ends without a goodbye."""
+    """Detects the first lost member of a process group and then runs callbacks in a background thread.
+
+    It keeps an idle TCP connection to each member. A member is lost if its connection ends without `GOODBYE`.
+    """
 
     def __init__(self, on_loss: Sequence[Callable[[], object]], host: str) -> None:
         """Listen on a free port of ``host``, this rank's address. Watching starts only with `connect`.

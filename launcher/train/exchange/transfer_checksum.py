@@ -37,7 +37,10 @@ class TransferChecksum:
         self._entries: list[torch.Tensor] = []
 
     def add(self, tensor: torch.Tensor, times: int = 1) -> None:
-        """Add ``times`` the `word_sum` of ``tensor`` to the checksum. Call this in the stream that uses the tensor."""
+        """Add the `word_sum` of ``tensor``, multiplied by ``times``, to the checksum.
+
+        Call this in the stream that uses the tensor.
+        """
         self._entries.append(times * word_sum(tensor))
 
     def total(self, device: torch.device) -> torch.Tensor:
