@@ -81,9 +81,9 @@ def estimate_host_memory(
     sum_bytes, wire_bytes = SUM_BYTES_PER_PARAM[sums if shares_steps else torch.float32]
 
     def buffers(size: float) -> float:
-        """Return ``size`` on CPU or, on GPU nodes, the total after rounding each rank's share up to a power of two.
+        """Return the memory that a node allocates for buffers of ``size`` bytes in total.
 
-        torch rounds pinned memory up in this way.
+        On GPU nodes the buffers are pinned, so torch rounds each rank's share up to a power of two.
         """
         return ranks * pinned_block_bytes(size / ranks) if on_gpu else size
 
@@ -204,9 +204,10 @@ def explain_gpu_oom(config: Any) -> Iterator[None]:
 
 
 def out_of_memory_error(problem: str, *flags: str) -> RankExit:
-    """Return an out-of-memory `RankExit` that suggests more nodes (with DDP, HSDP) and then the non-empty ``flags``.
+    """Return a `RankExit` that reports ``problem`` and suggests how to make the model fit in memory.
 
-    Use it for a shortage that would recur on any node.
+    The first suggestion is more nodes per replica group, or a switch to HSDP if the method is DDP. The non-empty
+    ``flags`` follow. Use this for a shortage that would recur on any node.
     """
     scale_up = "more nodes per replica group (--nodes-per-replica)"
     if os.environ.get("TFT_METHOD") == "ddp":  # With DDP, a group is always one GPU.

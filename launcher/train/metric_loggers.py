@@ -37,7 +37,9 @@ class MetricLoggers:
         outlets: Any,
         writer: Callable[[], Any],
     ) -> None:
-        """Log the job configuration and give ``processor`` the enabled loggers, with W&B by default only on rank 0.
+        """Log the job configuration and attach the enabled TensorBoard and W&B loggers to torchtitan's processor.
+
+        Only rank 0 logs to W&B, unless ``metrics.save_for_all_ranks`` is set.
 
         Args:
             processor: torchtitan's metrics processor, which computes and logs the metrics.
@@ -62,7 +64,11 @@ class MetricLoggers:
         """This rank's compute time per micro-batch, for each step since metrics were last logged."""
 
     def log(self, step: int, loss: float, norm: float, rate: float, groups: int, timing: StepTiming) -> None:
-        """Accumulate a step's timing and, if logging is due, log the metrics and record them as an event on rank 0."""
+        """Add a step to the throughput measurement, and log the metrics if logging is due at this step.
+
+        Call this after every step. Rank 0 also records the logged metrics as an event. ``norm`` is the gradient norm,
+        ``rate`` is the learning rate, and ``groups`` is the number of participating replica groups.
+        """
         processor = self._processor
         processor.ntokens_since_last_log += timing.micro_batches * self._tokens_per_micro_batch
         processor.data_loading_times.append(timing.seconds["read"])
@@ -157,15 +163,19 @@ class AsyncTensorBoardLogger:
 
 
 def _create_wandb_run(config: Any, rank: int) -> WandbRun:
-    """Create this rank's W&B run, first appending a nonzero ``rank`` to any run ID and name in ``os.environ``."""
+    """Create a separate W&B run for this rank.
+
+    On ranks other than 0, this first appends the rank to any W&B run ID and name in ``os.environ``.
+    """
     os.environ |= run_identity_env(os.environ, "rank", rank)
     return WandbRun(logger.warning, config.job.dump_folder, config=config.to_dict())
 
 
 def _log_job_config(config: Any, recorder: Recorder) -> None:
-    """Log the job description and, if configured, print the configuration and try to save it in replica group 0.
+    """Log the job description, and print or save the configuration if the job's settings request it.
 
-    The settings are ``job.print_config`` and ``job.save_config_file``. A write error only causes a warning.
+    The settings are ``job.print_config`` and ``job.save_config_file``. Only replica group 0 saves the file, and a write
+    error only causes a warning.
     """
     logger.info(f"Starting job: {config.job.description}")
     if recorder.replica:  # Only replica group 0 writes the file.

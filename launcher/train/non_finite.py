@@ -43,7 +43,10 @@ class NonFiniteSteps:
         self._skipped = range(step - self.skipped_before(step), step + 1)
 
     def history(self, step: int, group: int, groups: int) -> torch.Tensor:
-        """Return a zeroed table with a row per group, and ``(has_failed, skipped_before)`` in the row of ``group``."""
+        """Return this group's history at ``step`` as a table that can be summed across groups and passed to `merge`.
+
+        The table has ``groups`` rows. Row ``group`` contains ``(has_failed, skipped_before)``, and the others are zero.
+        """
         table = torch.zeros(groups, 2, dtype=torch.int64)
         table[group] = torch.tensor([self.has_failed(step), self.skipped_before(step)])
         return table

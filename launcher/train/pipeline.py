@@ -80,9 +80,10 @@ class Pipeline:
         return torch.stack([loss.detach() for loss in losses]).sum()
 
     def _build_eval_schedule(self, count: int) -> Any:
-        """Build a forward-only schedule for ``count`` slices on new stages, whose type follows from the stage layout.
+        """Build a forward-only schedule that passes a micro-batch through the stages in ``count`` slices.
 
-        It is GPipe for one stage per rank, ZBV for a V-shaped layout, and looped BFS otherwise.
+        The schedule uses new stage objects that share the training stages' modules. It is GPipe for one stage per rank,
+        ZBV for a V-shaped layout, and looped BFS otherwise.
 
         Works around: torch 2.13 can evaluate with the training schedule, but it then reinitializes all stages on every
         switch between training and evaluation, and it fails if one rank has both the first and the last stage.

@@ -65,7 +65,7 @@ def subtrees_in(share: range, count: int) -> tuple[Subtree, ...]:
 
 
 def num_merges(number: int, *, is_last: bool) -> int:
-    """Return how many pending sums merge into micro-batch ``number`` of a subtree: all of them if ``is_last``.
+    """Return how many earlier partial sums must be added to the gradient of micro-batch ``number`` of a subtree.
 
     There is one pending sum for each set bit of ``number``. At index 6, for example, sums of 4 and 2 micro-batches are
     pending. If ``is_last`` is True, the part ends here and all pending sums are merged, even in a partial subtree.
@@ -82,9 +82,9 @@ MergePlan = tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]
 
 @cache
 def merge_plan(layout: StepLayout) -> MergePlan:
-    """Return, for each tree level, the pairs of rows to add so that row 0 ends up with the step's total.
+    """Return the additions, level by level, that combine the subtree sums of all groups into the step's total.
 
-    The rows are the subtree sums of all groups, in step order.
+    The plan refers to those sums as rows, numbered in micro-batch order. The total ends up in row 0.
     """
     nodes = [(row, part.size) for row, part in enumerate(part for parts in layout.parts for part in parts)]
     levels = []
@@ -112,7 +112,7 @@ def merge_plan(layout: StepLayout) -> MergePlan:
 
 
 def reduce_rows(rows: Sequence[torch.Tensor], levels: MergePlan) -> torch.Tensor:
-    """Add ``rows`` as ``levels`` specifies and return the total, overwriting them unless they are packed float8.
+    """Return the sum of ``rows``, added in the order that ``levels`` specifies. This may overwrite the rows.
 
     The rows are the parts of all groups, and ``levels`` comes from `merge_plan`. Plain rows are added in place. Packed
     rows (`launcher.train.float8_blocks`) are left unchanged, each addition is rounded, and the result is also packed.
@@ -184,9 +184,10 @@ def _balanced_shares(count: int, groups: int, max_parts: int) -> tuple[range, ..
 
 
 def _try_partition(cut_points: Sequence[int], groups: int, max_size: int, max_parts: int) -> tuple[range, ...] | None:
-    """Split at ``cut_points`` into the fewest ranges within both limits, padded to ``groups``, or return None.
+    """Split the micro-batches at ``cut_points`` into one share per group, or return None if no split fits the limits.
 
-    A share has at most ``max_size`` micro-batches and ``max_parts`` parts. Groups that are not needed get empty shares.
+    A share has at most ``max_size`` micro-batches and ``max_parts`` parts. The split uses as few groups as possible,
+    and the remaining groups get empty shares.
     """
     count = cut_points[-1]
     fewest = {0: 0}

@@ -55,7 +55,7 @@ class SdcCheck:
         self._inject_corruption = True
 
     def run_if_due(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
-        """If enabled, compare gradients with any other groups once per interval and quorum, raising on a suspect.
+        """Compare gradients with the other groups if the quorum has changed or a new comparison interval has started.
 
         Does nothing if comparisons are disabled or there is only one group.
 
@@ -71,10 +71,11 @@ class SdcCheck:
             self._latest_check = now
 
     def _compare(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
-        """Compare gradients across groups unless one has disabled the check, and on a mismatch raise or disable it.
+        """Compute the same micro-batch in all groups, and call `_handle_mismatch` if their gradients differ.
 
-        The groups first merge their comparison history. They then compute one micro-batch, and repeat it on a
-        mismatch. A match clears the record of a moved group that took part.
+        The groups first merge their comparison history, and skip the comparison if any of them has disabled the check.
+        After a mismatch, they compute the micro-batch a second time to test if each result is reproducible. A match
+        clears the record of a moved group that took part.
         """
         members = self._sync_history(manager)
         if self._history.is_disabled:
@@ -118,7 +119,7 @@ class SdcCheck:
     # -- Collectives -----------------------------------------------------------------------------
 
     def _sync_history(self, manager: Any) -> list[tuple[int, int]]:
-        """All-gather and merge the groups' comparison histories, and return each ``(replica number, join step)``.
+        """Merge the comparison histories of all groups, and return each group's replica number and `join_step`.
 
         This passes the results of earlier comparisons on to groups that started later.
         """

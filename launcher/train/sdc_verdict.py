@@ -54,7 +54,7 @@ class SdcHistory:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SdcVerdict:
-    """The groups that must change nodes after a gradient mismatch, and the reason. No suspects disables the check."""
+    """The decision after a gradient mismatch: which groups must move to another node, if any, and why."""
 
     reason: str
     suspects: frozenset[int] = frozenset()
@@ -64,7 +64,9 @@ class SdcVerdict:
 
 
 def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step: int) -> SdcVerdict:
-    """Guess which groups must change nodes after a gradient mismatch, or none if unclear or a past move did not help.
+    """Decide which groups must move to another node after a gradient mismatch.
+
+    The verdict has no suspects if no group can be singled out, or if an earlier move did not help.
 
     The digests must not all be equal. The module docstring lists the rules.
     """
@@ -88,9 +90,11 @@ def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step
 
 
 def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
-    """Guess the faulty groups: a sole irreproducible one, unique outliers from a majority, or the older of two.
+    """Guess which groups are faulty from this comparison alone, using rules 1 to 5 of the module docstring.
 
-    In any other case there are no suspects. The digests must not all be equal.
+    The suspects are the only group that cannot reproduce its result, the groups with unique results against a majority,
+    or, if there are only two groups, the one that joined first. In any other case there are no suspects. The digests
+    must not all be equal.
     """
     irreproducible = [digest.replica for digest in digests if digest.first != digest.second]
     if irreproducible:
