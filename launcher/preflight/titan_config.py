@@ -32,9 +32,9 @@ _cached_modules: dict[str, ModuleType] = {}
 
 
 def load_toml(file: Path) -> dict[str, Any]:
-    """Parse a TOML config, raising UsageError if unreadable, invalid, or with a top-level value or misescaped path.
+    """Parse a TOML config file, raising UsageError if it is unreadable or invalid.
 
-    A top-level value is one outside any section. A misescaped path is one that contains a control character.
+    A value outside any section is rejected too, and so is a path that contains a control character.
     """
     text = ""
     try:

@@ -19,9 +19,10 @@ SHELL_SETTINGS = ("config", "lighthouse", "lighthouse_host", "lighthouse_port")
 
 
 def inapplicable_setting_warnings(settings: Settings, kind: RunKind) -> Iterator[str]:
-    """Yield a warning per command-line option that ``kind`` ignores, and one for most other such non-default settings.
+    """Yield warnings about the settings that have no effect on this ``kind`` of run.
 
-    The exceptions are the `SHELL_SETTINGS` that come from environment variables, which produce no warning.
+    Each command-line option gets its own warning. Non-default settings from other sources share a single warning, which
+    omits the `SHELL_SETTINGS` that come from environment variables.
     """
     inherited: dict[str, list[str]] = {}
     for name, kinds in APPLICABLE_KINDS.items():
@@ -57,5 +58,5 @@ def _differs_from_default(settings: Settings, name: str) -> bool:
 
 
 def _option(name: str) -> str:
-    """Return how messages refer to a setting: as its command-line flag, or as "the config file"."""
+    """Return a setting's command-line flag for use in a message, or "the config file" for the setting ``config``."""
     return "the config file" if name == "config" else f"--{name.replace('_', '-')}"

@@ -125,9 +125,10 @@ def sort_root_cause_first(failures: Iterable[Failure]) -> list[Failure]:
 
 
 def unwrap_exit_code(error: Path, pid: int, code: int) -> int:
-    """Guess the exit code or negated signal behind a wrapper's ``code``, deleting ``error`` if it only has a signal.
+    """Return the negated number of the signal that seems to have killed a wrapper's child, or else ``code``.
 
-    Each wrapper reports a signal differently: `accelerate launch` raises an exception that is recorded in the file
+    The file ``error`` is deleted if it only records that a signal killed a child, unless process ``pid`` wrote it. Each
+    wrapper reports a signal differently: `accelerate launch` raises an exception that is recorded in the file
     ``error``, torchrun logs it, a shell exits with a code above 128, and DeepSpeed with a code near 256. If ``error``
     records any other exception, ``code`` is returned unchanged.
     """
@@ -176,7 +177,7 @@ def diagnose_rank_failure(log: Path, pid: int | None, code: int, node: str, kill
 
 
 def _failure_from_error_file(error: Path, who: str, code: int, failure: partial[Failure]) -> Failure:
-    """Build a failure from the error file or else the log, guessing a setup error from exit code 2 or 127 or the text.
+    """Build a failure from a rank's error file or else its log, and guess whether the setup is at fault.
 
     Only a generic crash is reclassified. Exit code 2 means invalid arguments, unless Python could not open the script.
     Exit code 127 or a container error means a broken environment.

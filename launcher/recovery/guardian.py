@@ -53,10 +53,10 @@ class Guardian:
     @classmethod
     @contextlib.contextmanager
     def acquire_for_run(cls, run: RunDir, slurm: Slurm, renew: SubmitTaskCallback) -> Iterator[Guardian]:
-        """Lock the run and yield its guardian, then wait for uploads, or raise UsageError if another guardian runs.
+        """Yield a guardian while holding the run's guardian lock, or raise UsageError if another guardian holds it.
 
-        The run directory is created if it is missing. Uploads are awaited only on a normal exit. ``renew`` submits a
-        new task for a replica group.
+        The run directory is created if it is missing. On a normal exit only, this waits for the checkpoint uploads.
+        ``renew`` submits a new task for a replica group.
         """
         run.path.mkdir(parents=True, exist_ok=True)
         lock = acquire_lock(run.guardian_lock)
@@ -108,10 +108,13 @@ class Guardian:
         return notices
 
     def _probe(self, snapshot: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
-        """Ping launchers at a limited rate and return the failed ``probes``, or [] unless a healthy peer passes too.
+        """Ping the launchers of the groups in ``probes``, and return the probes that failed.
 
-        A probe fails if its launcher does not respond or cannot reach the lighthouse. If the peer fails as well, the
-        shared file system or the lighthouse's host is at fault.
+        A probe fails if its launcher does not respond or cannot reach the lighthouse. A healthy peer is pinged too. If
+        it fails as well, the shared file system or the lighthouse's host is at fault, and the result is empty.
+
+        The result is also empty, and nothing is sent, if there is no healthy peer or if pings with an empty result were
+        sent within the retry interval.
         """
         peer = healthy_peer(snapshot)
         if not probes or peer is None or time.time() < self._next_probe_at:

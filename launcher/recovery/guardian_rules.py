@@ -179,7 +179,7 @@ def _launcher_hosts(job: Job) -> list[str]:
 
 
 def _actions_for_silent_group(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a restart or requeue for a group that is silent too long or lost its launcher, unless silence is explained.
+    """Yield a ``restart`` or ``requeue`` if a group has been silent for too long or has lost its launcher's node.
 
     The group's task is running. Silence is left alone if Slurm reports one of its nodes as unresponsive, if the group
     is waiting for the others, if it is being replaced after a probe, or if it is starting and may be training alone.
@@ -231,11 +231,12 @@ def _silence_timeout(group: GroupStatus) -> float:
 
 
 def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> GuardianAction:
-    """Return a ``restart`` for a hung group, or a ``requeue`` if that timed out and it is eligible and next in line.
+    """Return a ``restart`` for a hung group, or a ``requeue`` if its launcher has ignored an earlier restart request.
 
-    The launcher restarts the group on the same node. The request is a file, so it never arrives if the node has lost
-    the shared file system. After `RESTART_TIMEOUT_SECONDS`, Slurm is therefore asked to requeue the task. If Slurm
-    rejects that, the two actions alternate.
+    A requeue also requires that the group may be requeued and that it is its turn (see `_is_next_to_requeue`). The
+    launcher restarts the group on the same node. The request is a file, so it never arrives if the node has lost the
+    shared file system. After `RESTART_TIMEOUT_SECONDS`, Slurm is therefore asked to requeue the task. If Slurm rejects
+    that, the two actions alternate.
     """
     attempt = group.latest_attempt
     restart_timed_out = snapshot.now - attempt.restart_pending_since > RESTART_TIMEOUT_SECONDS
@@ -259,9 +260,10 @@ def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> 
 
 
 def _is_next_to_requeue(snapshot: Snapshot, group: GroupStatus) -> bool:
-    """Return True if, of the groups with nodes, this one has waited longest for a restart and no requeued peer is down.
+    """Return True if it is this hung group's turn to be requeued.
 
-    A requeued peer no longer counts as down once it has requested to join the quorum.
+    Of the groups with nodes, it must have waited longest for a restart, and no requeued peer may still be down. A
+    requeued peer no longer counts as down once it has requested to join the quorum.
 
     If the file system is down on all nodes, no requeued group could start. Groups are therefore requeued one at a time,
     each after the previous one has rejoined.

@@ -34,11 +34,12 @@ CLOCK_SKEW_SECONDS = 10.0
 
 
 def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a ``probe`` or ``replace`` for a silent or stuck task that is the only one of a needed torchft group.
+    """Yield a ``probe`` or ``replace`` action if a group's task has gone silent or is stuck in ``COMPLETING``.
 
-    A silent task is probed first, which requires a healthy peer, and is replaced after a failed probe. A requeued task
-    is stuck if it stays ``COMPLETING`` for `COMPLETING_TIMEOUT_SECONDS`. Other tasks of the group do not count if they
-    are exiting after a cancellation.
+    This applies only if the run uses torchft and still needs the group, and the group has no other task. A silent task
+    is probed first, which requires a healthy peer, and is replaced after a failed probe. A requeued task is stuck if it
+    stays ``COMPLETING`` for `COMPLETING_TIMEOUT_SECONDS`. Other tasks of the group do not count if they are exiting
+    after a cancellation.
     """
     state = snapshot.state
     is_wanted = not (
@@ -90,9 +91,10 @@ def _is_requeued(snapshot: Snapshot, job: Job) -> bool:
 
 
 def _is_silent(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
-    """Guess whether ``job``'s attempt vanished without an exit: lost for 20 s, or starting on an unresponsive node.
+    """Guess whether the group's attempt in ``job`` has vanished without reporting an exit.
 
-    A group that is waiting for a quorum does not count as lost.
+    The group must have been lost for `PROBE_AFTER_SECONDS`, or be starting on a node that Slurm reports as
+    unresponsive. A group that is waiting for a quorum does not count as lost.
     """
     has_launched = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at + CLOCK_SKEW_SECONDS
     if group.latest_attempt.has_ended or not has_launched or first_host(job.node) != group.host:
@@ -146,10 +148,10 @@ def _is_fenced(job: Job, group: GroupStatus) -> bool:
 
 
 def orphaned_replacement_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
-    """Yield a ``cancel`` per remaining task if the original array was cancelled and only replaced groups are active.
+    """Yield a ``cancel`` for each replacement task that is left over after the run's original array was cancelled.
 
-    Replacements have job IDs of their own, so ``scancel ARRAY`` misses them. Tasks that are already ``COMPLETING`` are
-    skipped.
+    Nothing is yielded while a group that was never replaced still has an active task. Replacements have job IDs of
+    their own, so ``scancel ARRAY`` misses them. Tasks that are already ``COMPLETING`` are skipped.
     """
     state = snapshot.state
     array = state.manifest.array_job_id

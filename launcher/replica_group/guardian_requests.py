@@ -60,10 +60,10 @@ def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, str]
 
 
 def _submit_copy(context: TaskContext, replica: int, exclude: list[str]) -> None:
-    """Submit a copy of this task as array task ``replica``, avoiding ``exclude``, or raise KitError for ``--nodelist``.
+    """Submit a copy of this task that runs replica group ``replica`` and avoids the nodes in ``exclude``.
 
-    The copy has this task's job script, resources and environment, but requests the run's full node count per group. A
-    failed submission also raises an error.
+    The copy has this task's job script, resources and environment, but requests the run's full node count per group.
+    Raises KitError if this task was submitted with ``--nodelist``. A failed submission also raises an error.
     """
     job = context.slurm.job_fields(context.task_id)
     flags = [*sbatch_flags(job), f"--nodes={context.manifest.nodes_per_group}", f"--array={replica}", "--export=ALL"]

@@ -38,10 +38,11 @@ LighthouseRef = tuple[str, LighthouseDir | None]
 
 
 def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -> TaskContext:
-    """Join or create this array task's run and claim any lighthouse, raising `UsageError` if the task does not fit.
+    """Join the run that this array task belongs to, creating it if necessary, and return the task's context.
 
-    Creating a run includes the preflight checks and the wait for a lighthouse. With TFT_RUN, the task joins that run
-    and registers its array there. The returned context omits spare nodes.
+    If the run uses torchft, this also claims the lighthouse, which serves one run at a time. Creating a run includes
+    the preflight checks and the wait for a lighthouse. With TFT_RUN, the task joins that run and registers its array
+    there. The returned context omits spare nodes.
 
     Args:
         script: The user's training script and its arguments, or empty to train with torchtitan.
@@ -155,10 +156,11 @@ def _record_rejection(run: RunDir, replica: int, reason: str) -> None:
 
 
 def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: Slurm) -> None:
-    """Validate the array and setup, await and claim a lighthouse, and write the manifest, skipping torchft if unneeded.
+    """Create the run by checking the array and the setup, claiming a lighthouse if needed, and writing the manifest.
 
-    The array's indices must be 0 to N-1. A user's command in a single task runs without torchft and needs no
-    lighthouse, unless one is configured. Several tasks may create the run concurrently.
+    This waits for the lighthouse to become available. The array's indices must be 0 to N-1. A user's command in a
+    single task runs without torchft and needs no lighthouse, unless one is configured. Several tasks may create the run
+    concurrently.
     """
     count = int(env["SLURM_ARRAY_TASK_COUNT"])
     first = int(env["SLURM_ARRAY_TASK_MIN"])
@@ -185,10 +187,10 @@ def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: 
 
 
 def wait_for_lighthouse(settings: Settings, fallback_url: str) -> tuple[str, LighthouseDir]:
-    """Wait up to ``start_wait`` seconds for a configured, published or else fallback lighthouse, or raise an error.
+    """Wait up to ``start_wait`` seconds for a lighthouse, and return its URL and directory.
 
-    The result is its URL and directory. The lighthouse may start after this task. If none is configured or published, a
-    plain torchft lighthouse is tried at ``fallback_url``. The error after the timeout is `NoLighthouseError`.
+    The lighthouse may start after this task. If none is configured or published, a plain torchft lighthouse is tried at
+    ``fallback_url``. Raises `NoLighthouseError` after the timeout.
     """
     outputs = Outputs(settings.outputs)
     deadline = time.monotonic() + settings.start_wait
@@ -245,6 +247,9 @@ def write_manifest(
 
 
 def _package_versions(flags: Sequence[str]) -> dict[str, str]:
-    """Return the installed versions of torch, torchft and torchtitan, using torchtitan 0.4's for recipe ``flags``."""
+    """Return the installed versions of torch, torchft and torchtitan.
+
+    If ``flags`` select a recipe, the torchtitan version is that of the torchtitan 0.4 installation.
+    """
     versions = {name: version for name in RECORDED_PACKAGES if (version := installed_version(name))}
     return versions | ({"torchtitan": recipes.titan4_version()} if recipes.is_recipe(flags) else {})

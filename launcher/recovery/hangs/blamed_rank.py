@@ -129,7 +129,11 @@ class RankSnapshot:
 
     @property
     def line(self) -> StackFrame | None:
-        """The innermost non-drill frame, preferring user code and then the launcher, or None without a stack."""
+        """The stack frame that best shows where the rank is, or None without a stack.
+
+        This is the innermost frame of user code, or else of the launcher, or else of any code. Frames of the fault
+        injection code for drills are skipped.
+        """
         # Skip the function in which a drill hangs: its caller is the frame of interest.
         stack = [frame for frame in self.stack if not frame.file.endswith("launcher/train/injected_faults.py")]
         own_code = [frame for frame in stack if not (is_site_package(frame.file) or is_stdlib(frame.file))]
@@ -280,9 +284,10 @@ def blame_equally(ranks: Sequence[RankSnapshot]) -> Blame:
 
 
 def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the ranks in ``failed`` that share the first one's state, such as stopped, or return None if it is empty.
+    """Blame ranks that are stopped, unresponsive or gone, or return None if ``failed`` is empty.
 
-    The diagnosis names the collective in which most of the responsive ``ranks`` are waiting, if there is one.
+    Only the ranks in ``failed`` with the same `RankSnapshot.trouble` as the first one are named. The diagnosis names
+    the collective in which most of the responsive ``ranks`` are waiting, if there is one.
     """
     if not failed:
         return None
@@ -302,10 +307,10 @@ def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapsh
 
 
 def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the non-waiting suspect that most ranks await in a collective, with those on its line, or return None.
+    """Blame the suspect that has not entered a collective in which others wait, or return None if there is none.
 
-    Only ``suspects`` that have not entered a collective in which others wait are candidates. Suspects that are
-    themselves waiting for a rank are skipped.
+    Suspects that are themselves waiting for a rank in a collective are skipped. Of the remaining candidates, the one
+    for which the most ranks wait is named, along with those on the same line of code.
     """
     # Each rank's latest collective number in each process group.
     latest_numbers = {
@@ -332,7 +337,10 @@ def blame_absent(ranks: Sequence[RankSnapshot], suspects: Sequence[RankSnapshot]
 
 
 def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot]) -> Blame | None:
-    """Return a diagnosis that the least blocked ranks in ``behind`` delay the rest, or None if it has none or all."""
+    """Blame the least blocked ranks in ``behind`` for keeping the other ranks waiting.
+
+    Returns None if ``behind`` is empty or contains all ``ranks``.
+    """
     if not behind or len(behind) == len(ranks):
         return None
     blamed = least_blocked_ranks(behind)
@@ -341,10 +349,10 @@ def blame_lagging(ranks: Sequence[RankSnapshot], behind: Sequence[RankSnapshot])
 
 
 def least_blocked_ranks(ranks: Sequence[RankSnapshot]) -> list[RankSnapshot]:
-    """Return the least blocked ranks that are on the rarest line of code, or all ranks if each waits for other ranks.
+    """Return the likeliest culprits of a hang, judged by what each rank is waiting for.
 
-    These are the likeliest culprits. The least blocked ranks are those with the lowest `WaitTarget`. ``ranks`` must not
-    be empty.
+    Of the ranks with the lowest `WaitTarget`, these are the ones on the least common line of code. If every rank is
+    waiting for other ranks, all are returned. ``ranks`` must not be empty.
     """
     least = min(rank.wait_target for rank in ranks)
     if least is WaitTarget.OTHERS:
@@ -368,10 +376,10 @@ def ranks_missing_from(call: CollectiveCall, latest_numbers: Mapping[int, Mappin
 
 
 def blame_mismatched(ranks: Sequence[RankSnapshot]) -> Blame | None:
-    """Blame the minority at the earliest recent collective that differs within the replica group, or return None.
+    """Blame the ranks that called a different collective than most others, or return None if all calls match.
 
-    Each rank's last 200 calls are compared by `call_signature`, except for cross-replica calls. Only the ranks on the
-    same line as the first outlier are named.
+    The earliest mismatch is reported. Each rank's last 200 calls are compared by `call_signature`, except for
+    cross-replica calls. Only the ranks on the same line as the first outlier are named.
     """
     calls = defaultdict[tuple[str, int], dict[int, CollectiveCall]](dict)
     for rank in ranks:
@@ -440,10 +448,13 @@ def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
 def collective_arrival_times(
     ranks: Sequence[RankSnapshot],
 ) -> Iterator[tuple[Sequence[RankSnapshot], Sequence[Mapping[int, float]], bool]]:
-    """Yield (ranks, entry times, uses NCCL) per rank set with at least 8 intra-replica collectives in the last 60 s.
+    """Yield the times at which ranks entered their recent collectives, for each set of ranks that shares collectives.
+
+    Each item holds the ranks, a mapping from rank number to entry time for each collective, and whether the collectives
+    use NCCL. A set needs at least two ranks and 8 collectives within the replica group in the last 60 s.
 
     The 60 s end at each rank's latest call, not now. A collective counts only if all ranks that used its process group
-    in that time have entered it, and a set needs at least two ranks.
+    in that time have entered it.
     """
     calls = defaultdict[tuple[str, int], dict[int, float]](dict)
     members = defaultdict[str, set[int]](set)
@@ -466,10 +477,11 @@ def collective_arrival_times(
 def find_late_rank(
     ranks: Sequence[RankSnapshot], collectives: Sequence[Mapping[int, float]], is_over_nccl: bool
 ) -> tuple[int, float]:
-    """Estimate which of two or more ranks is latest, and return it with its lead over the runner-up as a time fraction.
+    """Return the number of the rank that lags most, and the estimated fraction of time that others wait for it alone.
 
-    The fraction approximates how much of the time the others wait for this rank alone, and can exceed 1. With NCCL,
-    only increases in a rank's delay count. Otherwise, delays are measured against ranks on the same node.
+    ``ranks`` must contain at least two ranks. The fraction is the rank's total delay minus that of the next slowest
+    rank, divided by the elapsed time, and can exceed 1. With NCCL, only increases in a rank's delay count. Otherwise,
+    delays are measured against ranks on the same node.
     """
     # Each rank's delay at each collective in seconds, relative to the median arrival.
     typical = [statistics.median_low(times.values()) for times in collectives]

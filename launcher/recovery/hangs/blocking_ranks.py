@@ -34,10 +34,11 @@ def watch_for_blocking_rank(
     over: threading.Event,
     progress: Callable[[], Hashable] | None = None,
 ) -> None:
-    """Until ``over`` is set, report when a hung rank, or a slow one without ``progress``, changes or clears (None).
+    """Poll the ranks until ``over`` is set, and call ``report`` when a rank starts or stops blocking the others.
 
-    The ranks are polled every `POLL_INTERVAL_SECONDS`, and ``report`` is called only if the fault or the first faulty
-    rank differs from the previous report.
+    ``report`` receives the diagnosis of a hung or slow rank, or None once no rank blocks the others. The ranks are
+    polled every `POLL_INTERVAL_SECONDS`, and ``report`` is called only if the fault or the first faulty rank differs
+    from the previous report.
 
     ``progress`` returns a value that changes while the ranks are working. If it is given, the ranks are inspected only
     after it has been constant for `HANG_TIMEOUT_SECONDS`, and slow ranks are not reported. This is because inspecting a
@@ -76,10 +77,10 @@ def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True
 
 
 def sample_slow_line(slow: Blame, inspect_ranks: InspectRanks) -> Blame:
-    """Sample stacks up to 200 times, and return ``slow`` with the line where it most often delays others, if any.
+    """Sample the slow rank's stack, and return ``slow`` with the line at which the others most often wait for it.
 
-    Sampling stops after `REQUIRED_SAMPLES` samples that show the others waiting for the rank. If there is no such
-    sample, ``slow`` is returned unchanged.
+    Sampling stops after `MAX_SAMPLE_POLLS` polls, or after `REQUIRED_SAMPLES` samples that show the others waiting for
+    the rank. If there is no such sample, ``slow`` is returned unchanged.
     """
     samples = list[RankSnapshot]()
     for _ in range(MAX_SAMPLE_POLLS):

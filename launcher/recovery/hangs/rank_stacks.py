@@ -156,9 +156,10 @@ def _inspect_collectives(process: RankProcess, node: str) -> RankSnapshot:
 
 
 def _capture_stack(process: RankProcess, rank: RankSnapshot, *, is_last: bool) -> RankSnapshot:
-    """Dump a rank's stacks, resuming it if stopped and ``is_last``, and return ``rank`` with the results added.
+    """Dump a rank's stacks and return a copy of the snapshot ``rank`` that includes them.
 
-    The snapshot also gains the rank's apparent wait target and the bytes that its main thread has written.
+    A stopped rank is resumed for the dump only if ``is_last`` is true, which means that it is about to be killed. The
+    snapshot also gains the rank's apparent wait target and the bytes that its main thread has written.
     """
     state = process_state(process.pid)
     waits = guess_wait_target(process, state)
@@ -204,7 +205,10 @@ def child_cpu_seconds(pids: Sequence[int]) -> float:
 
 
 def unresponsive_reason(process: RankProcess, state: str) -> str:
-    """Return why a rank does not respond: `EXITED` if it has logged a failure, or else a text for its ``state``."""
+    """Return a phrase that explains why a rank does not respond, such as "is stopped".
+
+    The phrase is `EXITED` if the rank has logged a failure. Otherwise, it describes the ``ps`` state ``state``.
+    """
     error = process.stack_dump_path.with_name(f"{process.rank}.error")
     has_failed = error.exists() or read_abort_reason(error.with_suffix(".log"))
     return blamed_rank.EXITED if has_failed else STATE_DESCRIPTIONS.get(state, blamed_rank.UNRESPONSIVE)
@@ -239,7 +243,10 @@ def query_nccl_recorder(path: Path) -> bytes:
 
 
 def guess_wait_target(process: RankProcess, state: str) -> WaitTarget:
-    """Guess what a rank awaits from its kernel state and store counters, counting sleep() and disk I/O as nothing."""
+    """Guess what a rank is waiting for from its ``ps`` state and from whether it is blocked on torch's TCPStore.
+
+    A rank in sleep() or in disk I/O counts as waiting for nothing.
+    """
     if state != SLEEPING_STATE or SLEEP_WCHAN in read_wchan(process.pid):
         return WaitTarget.NOTHING
 

@@ -25,10 +25,11 @@ def watch_for_stall(
     report: Callable[[], None],
     over: threading.Event,
 ) -> None:
-    """Block until ``over`` is set, or call ``report`` and return once nothing changes for ``seconds`` and five polls.
+    """Poll the ranks until they have shown no activity for ``seconds``, then call ``report`` once and return.
 
-    ``progress`` returns a value that changes while the ranks are working. While it is constant, the ranks and their
-    stacks are polled too.
+    A stall must also last for `MIN_POLLS` polls. If ``over`` is set first, this returns without a report. ``progress``
+    returns a value that changes while the ranks are working. While it is constant, the ranks and their stacks are
+    polled too.
     """
     last_progress: Hashable = None
     activity: Hashable = None
