@@ -32,7 +32,7 @@ TEMP_PREFIX = ".launcher-"
 
 
 def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) -> str:
-    """Return the location of ``path`` in backup ``name``, creating directories, possibly outside the run directory.
+    """Return where the backup directory ``name`` stores ``path``, after creating that location's parent directories.
 
     If ``path`` is on another file system than the run and ``in_run`` is not set, the location is in the topmost
     ancestor there that the user owns, if any, and a symlink to that backup directory is created in the run.
@@ -52,7 +52,7 @@ def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) 
 
 
 def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read_only: bool = False) -> str:
-    """Try to hard-link ``path`` into backup ``name``, or leave a marker, and return the backup if it is that file.
+    """Try to preserve ``path`` as a hard link in the backup directory ``name``, or else leave a marker there.
 
     An existing backup is kept. A marker is left if ``path`` is new, with ``read_only``, after the disk has been full,
     or if linking fails. Other file system errors are ignored.
@@ -106,16 +106,13 @@ def remove_backups(folders: Iterable[Path]) -> None:
 
 
 def create_replacement(path: str, listing: str) -> str:
-    """Return a path for replacing ``path`` in a new directory noted in ``listing``, or "" if that is not possible.
+    """Return a temporary path at which to write the new version of ``path``, or "" if it must be written in place.
 
     If ``path`` exists, the replacement is created empty, with the same owner, group, mode, ACL and xattrs.
 
     The replacement gets the same name, because torch stores the name in the archive. It is therefore in a temporary
     subdirectory of the target's directory, whose group, default ACL and striping it inherits. The subdirectory is
-    appended to ``listing``, so that the launcher can remove it after a kill.
-
-    Returns:
-        The replacement's path, or an empty string if ``path`` must be written in place.
+    appended to the file ``listing``, so that the launcher can remove it after a kill.
     """
     folder = f"{os.path.dirname(path)}/{TEMP_PREFIX}{os.getpid()}-{time.time_ns()}"
     replacement = f"{folder}/{os.path.basename(path)}"
@@ -134,7 +131,7 @@ def create_replacement(path: str, listing: str) -> str:
 
 
 def create_like(original: str, path: str) -> None:
-    """Create an empty file with the owner, group, mode and xattrs of ``original``, or raise `OSError`."""
+    """Create ``path`` as an empty file with the owner, group, mode and xattrs of ``original``, or raise `OSError`."""
     try:
         os.mknod(path)  # Lustre accepts a layout (the `lustre.lov` attribute) only until a file is first opened.
     except OSError:

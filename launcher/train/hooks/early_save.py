@@ -84,9 +84,11 @@ class EarlySave:
         return self._env["RANK"] == "0"
 
     def after_step(self) -> None:
-        """Poll for and schedule a requested save, and at its step wait for rank 0 and flag it if all ranks agreed.
+        """Schedule a save if one was requested, and signal the script to save once the agreed step is reached.
 
-        At its first step, rank 0 starts the thread that waits for the launcher's request.
+        At that step, the other ranks wait for rank 0 to confirm that all ranks agreed. The signal consists of `is_due`
+        and the file that `SAVE_NOW_VARIABLE` names. At its first step, rank 0 starts the thread that waits for the
+        launcher's request.
         """
         step = self._steps.local_step
         if step == 1 and self._is_first_rank:
@@ -115,7 +117,10 @@ class EarlySave:
         self._is_requested = True
 
     def _schedule_save(self, step: int) -> None:
-        """Publish a requested save's step on rank 0; on other ranks, acknowledge it or skip the round if it passed."""
+        """Choose and publish the step of a requested save on rank 0, or read and acknowledge it on another rank.
+
+        ``step`` is the current local step. A rank that is already past the published step skips this round.
+        """
         store, ranks = default_store_and_size()
         if self._is_first_rank and self._is_requested:
             self._is_requested = False
@@ -131,9 +136,10 @@ class EarlySave:
                 self._round += 1
 
     def _confirm_with_all_ranks(self) -> bool:
-        """Return whether all ranks acknowledged the step, blocking on rank 0, which renews the request if not.
+        """Return True if all ranks acknowledged the scheduled step, waiting for rank 0 to decide that.
 
-        Rank 0 publishes the decision in the store. A single rank returns True immediately.
+        Rank 0 publishes the decision in the store, and renews the request if an acknowledgment is missing. A single
+        rank returns True immediately.
         """
         store, ranks = default_store_and_size()
         if ranks == 1:
@@ -150,7 +156,11 @@ class EarlySave:
     # -- Saving ------------------------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """If a save was due, clear its flag, wait for it, report the result on rank 0, and sleep 20 s if it saved."""
+        """If a save was due, wait for it to finish, and then pause so that the launcher can stop the rank.
+
+        The signal to save is cleared first, and rank 0 reports the result to the launcher. The pause lasts
+        `POST_SAVE_WAIT_SECONDS`, and is skipped if no checkpoint was written.
+        """
         if not self.is_due:
             return
         self.is_due = False

@@ -55,9 +55,10 @@ def read_records(folder: Path) -> dict[int, RankRecord]:
 
 
 def node_name(env: Mapping[str, str]) -> str:
-    """Return Slurm's node name or else the launcher's, or the short host name if that was copied from another host.
+    """Return the name of the node on which this process runs.
 
-    mpirun and ssh copy the name. ``env`` contains the hook variables.
+    This is Slurm's node name, or else the launcher's node name. mpirun and ssh may copy the launcher's node name to
+    another host, in which case the short host name is returned. ``env`` contains the hook variables.
     """
     launcher_node, hostname = env.get("TFT_HOST", ""), os.uname().nodename
     node = os.environ.get("SLURMD_NODENAME", launcher_node) if env.get("TFT_JOB") else launcher_node
@@ -88,9 +89,10 @@ def serve_on_unlinked_socket(stack: contextlib.ExitStack) -> str:
 
 
 def start_node_watcher(folder: str) -> None:
-    """Start a detached process that serves hang checks unless the node has one, raising only if the shell fails.
+    """Start the node watcher, a detached process that handles the launcher's hang checks on a remote node.
 
-    The process is always started, and exits immediately if the node already has a watcher.
+    The process is always started, and exits immediately if the node already has a watcher. This raises only if the
+    shell that starts it fails.
     """
     watcher = [sys.executable, "-S", "-m", "launcher.recovery.hangs.node_watcher", folder]
     # The shell keeps the watcher from being a child of the rank. Signals for the whole step must not stop it.

@@ -16,7 +16,10 @@ ASSIGN_REPLICA_ID_VARIABLE = "TFT_NAMES_REPLICA"
 
 
 class TorchftManagerHook:
-    """Observes the script's torchft ``Manager``, assigns its replica ID, and aborts if a required one is missing."""
+    """Observes the script's torchft ``Manager`` and assigns its replica ID.
+
+    It also aborts the rank if the run has several replica groups but the script creates no ``Manager``.
+    """
 
     def __init__(self, record_event: Callable[..., None], env: Mapping[str, str]) -> None:
         """Read the number of replica groups; torchft is not patched until `on_torchft_import`."""

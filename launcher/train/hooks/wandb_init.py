@@ -77,12 +77,13 @@ class WandbInit:
         wandb.init = init
 
     def _init(self, original: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        """Start a run with defaults, falling back to a new run, or in an outage to offline unless ``mode`` is set.
+        """Call the original ``wandb.init`` with the launcher's defaults, and retry once if a fallback applies.
 
-        A new run is started only if W&B rejects resuming the run that this hook chose.
+        If W&B rejects resuming the run that this hook chose, a new run is started. If W&B is unreachable, the run logs
+        offline.
 
-        The error propagates if a rejected call did not resume a run, or if the user chose a ``mode`` and
-        W&B is unreachable.
+        The error propagates if a rejected call did not resume a run, or if the user chose a ``mode`` and W&B is
+        unreachable.
         """
         added: dict[str, Any] = {}
         purpose = ""
@@ -126,7 +127,10 @@ class WandbInit:
         return added
 
     def _user_value(self, arguments: Mapping[str, Any], option: str) -> Any:
-        """Return an option's first value among the arguments, settings, `wandb.setup` and variables, or None."""
+        """Return the value that the user chose for a W&B option, or None if the user left it unset.
+
+        The order of precedence is the arguments, ``settings``, `wandb.setup` and environment variables.
+        """
         name = SETTING_NAMES.get(option, option)
         session = getattr(sys.modules.get("wandb.sdk.wandb_setup"), "_singleton", None)  # Set by `wandb.setup`.
         values = [arguments.get(option)]
@@ -151,7 +155,11 @@ class WandbInit:
         return repr([os.path.basename(sys.argv[0]), *destination, arguments.get("job_type")])
 
     def _claim_previous_run(self, purpose: str) -> str | None:
-        """Claim the previous W&B run and return its ID, or None if it is missing, ambiguous, different or claimed."""
+        """Claim this rank's W&B run from an earlier attempt and return its ID, or return None if it cannot be resumed.
+
+        It cannot be resumed if there is none, if the rank ever started several runs in one attempt, if its `_run_key`
+        differs from ``purpose``, or if it is already claimed.
+        """
         records = sorted((int(path.name.partition(".")[0]), path) for path in self._records_dir().glob("[0-9]*"))
         attempts = [attempt for attempt, _ in records]
         if not records or len(set(attempts)) < len(attempts) or attempts[-1] >= self._attempt:
@@ -166,9 +174,10 @@ class WandbInit:
         return create_once(self._records_dir() / f"{self._attempt}.{run_id}", purpose)
 
     def _on_started(self, run: Any, arguments: Mapping[str, Any], purpose: str, *, is_resumed: bool) -> None:
-        """If a run is online, record it, allow config changes if resumed, and by default limit its upload on a crash.
+        """Record a newly started online run so that a later attempt can resume it, and limit its upload after a crash.
 
-        The upload is not limited if the user set ``finish_timeout``.
+        The upload is not limited if the user set ``finish_timeout``. A resumed run is also allowed to change its config
+        values. Offline and disabled runs are ignored.
         """
         if run.disabled or run.offline:
             return

@@ -22,7 +22,10 @@ _local = threading.local()
 
 @dataclass(eq=False)
 class Writer:
-    """A source of file changes: a thread, a thread-pool task, or a worker's handling of one step's queue items."""
+    """A thread or background task that changes files, tracked so that its changes are attributed to the right save.
+
+    A task is either one thread-pool task, or a queue worker's handling of the items that were queued at one step.
+    """
 
     thread: threading.Thread = field(default_factory=threading.current_thread)
     future: weakref.ref[Future[Any]] | None = None
@@ -78,7 +81,10 @@ def track_tasks(current_step: Callable[[], int]) -> None:
 
     @functools.wraps(original_put)
     def put(self: Queue[Any], item: Any, *args: Any, **kwargs: Any) -> None:
-        """Remember the current step for ``item``, forgetting all others if there are too many, and enqueue it."""
+        """Enqueue ``item``, and remember the training step at which it was queued.
+
+        The steps of all other items are forgotten once there are `MAX_QUEUED_ITEMS` of them.
+        """
         if len(step_by_item) >= MAX_QUEUED_ITEMS:
             step_by_item.clear()
         step_by_item[id(item)] = current_step()
