@@ -18,7 +18,7 @@ from torch.distributed import ReduceOp
 
 
 class StepRequests(NamedTuple):
-    """The number of ranks that request a new quorum, and that request to leave the run, before the next step."""
+    """Counts the ranks that request a new quorum before the next step, and the ranks that request to leave the run."""
 
     quorum: int = 0
     """Requests for a new quorum, typically because another group is waiting to join."""
@@ -66,7 +66,10 @@ class DeviceResults(StepMessage):
 
 @dataclass(frozen=True, slots=True)
 class InterGroupMessage(StepMessage):
-    """The loss, requests, checksum and timing that a rank sums with the same rank of the other groups per step."""
+    """The values that a rank sums with the same rank of all other replica groups, once per step.
+
+    They include the loss, requests, checksum and timing.
+    """
 
     loss: torch.Tensor
     requests: StepRequests
@@ -79,9 +82,10 @@ class InterGroupMessage(StepMessage):
     """See `launcher.train.non_finite.NonFiniteSteps.history`."""
 
     def all_reduce(self, manager: Any) -> Self:
-        """Wait for and return the sum across all groups, which is undefined if ``manager`` then has an error.
+        """Sum this message across all replica groups, wait for the result, and return it as a new message.
 
-        A lost group causes such an error. No exception is raised.
+        A lost group raises no exception here. Check ``manager`` for an error afterwards: if it has one, the result is
+        undefined.
         """
         row = self.to_tensor()
         manager.allreduce(row, reduce_op=ReduceOp.SUM).wait()

@@ -103,7 +103,10 @@ class StepTimer:
         self._reduce_end = device_timestamp()
 
     def measure_ready_us(self) -> int:
-        """Store and return the microseconds from step start to `end_compute`, after `end_reduce` and a GPU sync ran."""
+        """Return the microseconds from the start of the step until this rank finished computing.
+
+        Call this after `end_reduce` and after synchronizing with the GPU. The time is also stored for `end_step`.
+        """
         self._ready_seconds = (
             time.perf_counter() - self._step_start - elapsed_seconds(self._compute_end, self._reduce_end)
         )
@@ -162,7 +165,10 @@ class StepThrottle:
         self._previous_end = -math.inf
 
     def sleep(self, computed: int) -> None:
-        """Sleep until the minimum time for ``computed`` micro-batches has passed since the previous call, if any."""
+        """Sleep until the minimum time for ``computed`` micro-batches has passed since the previous call returned.
+
+        The first call does not sleep.
+        """
         time.sleep(max(0.0, self._previous_end + self._seconds_per_micro_batch * computed - time.monotonic()))
         self._previous_end = time.monotonic()
 

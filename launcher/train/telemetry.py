@@ -23,19 +23,20 @@ from launcher.train.weight_hash import weight_hash
 
 
 def weights(step: int, *models: torch.nn.Module) -> None:
-    """Wait for the device and record a hash of this rank's parameters, which must now be equal in all replica groups.
+    """Record a hash of this rank's parameters, so that they can be compared across replica groups.
 
-    Buffers are not hashed. ``step`` must be the manager's step, which is the same in every group.
+    Call this at a point where the parameters must be equal in all groups. It waits for the device. Buffers are not
+    hashed. ``step`` must be the manager's step, which is the same in every group.
     """
     parameters = [weight for model in models for weight in model.parameters()]
     recorder().record("weights", step=step, hash=weight_hash(parameters))
 
 
 def metrics(step: int, **values: float) -> None:
-    """Record a ``metrics`` event only on the group's rank 0, silently dropping values with reserved names like ``t``.
+    """Record ``values`` as a ``metrics`` event if this is the group's rank 0, and otherwise do nothing.
 
     The monitor shows ``loss`` and ``tokens_per_second``. Values named ``t``, ``kind``, ``replica``, ``rank``,
-    ``attempt`` or ``host`` are dropped, because every event has those fields.
+    ``attempt`` or ``host`` are silently dropped, because every event has those fields.
     """
     reserved = ("t", "kind", "replica", "rank", "attempt", "host")  # Fields that every event has.
     fields = {name: value for name, value in values.items() if name not in reserved}

@@ -26,7 +26,9 @@ class StepOffset:
         self._offset = 0
 
     def apply(self, kind: str, fields: dict[str, Any]) -> dict[str, Any]:
-        """Return the fields with any ``step`` shifted, first updating the offset if torchtitan's trainer committed.
+        """Return an event's fields with the offset added to ``step``, if they contain one.
+
+        A commit event first updates the offset from torchtitan's running trainer.
 
         A nonzero offset is also included as ``step_offset``. The offset stays 0 with any other trainer.
         """
@@ -41,10 +43,10 @@ class StepOffset:
 
 
 def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> None:
-    """Divert torchft's records from the text log to ``write``, dropping quorums and commits except on the first rank.
+    """Send torchft's error, quorum and commit records to ``write`` as events, instead of to the text log.
 
-    This installs filters on the error, quorum and commit loggers, and sets them to the INFO level. Errors are written
-    on every rank.
+    Errors are written on every rank, but quorums and commits only if ``is_first_rank``. This installs filters on the
+    three loggers, and sets them to the INFO level.
     """
     offset = StepOffset()
     for name, kind in LOGGERS.items():

@@ -10,7 +10,9 @@ from torch.distributed.tensor import DTensor
 
 
 def weight_hash(weights: Iterable[torch.Tensor]) -> str:
-    """Wait for and return a 16-digit hex hash of this rank's shards, which ignores the element order within a shard.
+    """Return a hash of this rank's shards of ``weights`` as 16 hex digits, waiting for the device.
+
+    The hash ignores the order of the elements within a shard.
 
     Each shard is reduced to the XOR of its elements' bits (``torch.hash_tensor``), so changing any single weight
     changes the hash. The reduction runs on the device and needs only one small copy to the host.

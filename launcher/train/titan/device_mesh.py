@@ -18,10 +18,11 @@ from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:
-    """Initialize ``torch.distributed`` collectively and return the layout, or exit if several ranks do not use FSDP.
+    """Initialize ``torch.distributed`` for this replica group, and return torchtitan's parallelism layout.
 
-    The process group spans this replica group. This also sets the flight recorder size in ``config`` if it has
-    torchtitan's default, and enables symmetric memory for asynchronous tensor parallelism on GPUs.
+    All ranks of the group must call this. It exits if the group has several ranks but the layout does not use FSDP. It
+    also sets the flight recorder size in ``config`` if that has torchtitan's default, and enables symmetric memory for
+    asynchronous tensor parallelism on GPUs.
     """
     if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user kept the default
         config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
@@ -79,10 +80,10 @@ def patch_histc_for_cpu() -> None:
 
 
 def set_determinism(dims: ParallelDims, device: torch.device, config: JobConfig) -> None:
-    """Seed the RNGs and set determinism collectively, keeping the user's cuBLAS setting and new tensors unfilled.
+    """Seed the RNGs and apply torchtitan's determinism settings. All ranks of the group must call this.
 
-    Otherwise, this applies torchtitan's determinism settings. torchtitan overwrites ``CUBLAS_WORKSPACE_CONFIG``, so a
-    nonempty value is restored afterwards.
+    This differs from torchtitan in two ways: a nonempty ``CUBLAS_WORKSPACE_CONFIG`` is restored after torchtitan
+    overwrites it, and deterministic mode does not fill the uninitialized memory of new tensors.
     """
     name = "CUBLAS_WORKSPACE_CONFIG"
     before = os.environ.get(name)

@@ -53,7 +53,10 @@ class UpstreamTrainer(train.Trainer):
 
     @train_spec.setter
     def train_spec(self, spec: Any) -> None:
-        """Store the spec with custom sizes for llama3 and any tied embeddings, but no tokenizer or data loader."""
+        """Store a copy of ``spec`` that builds no tokenizer or data loader.
+
+        The copy also applies ``[model.sizes]`` to llama3, and keeps tied embeddings tied when the model is sharded.
+        """
         model = self.job_config.model
         sizes = spec.model_args[model.flavor]
         if model.name == "llama3":
@@ -70,7 +73,10 @@ class UpstreamTrainer(train.Trainer):
         )
 
     def init_distributed(self) -> Any:
-        """Initialize the process group collectively and return its layout, or exit if several ranks lack FSDP."""
+        """Initialize the process group and return its parallelism layout. All ranks of the group must call this.
+
+        It exits if the group has several ranks but the layout does not use FSDP.
+        """
         return device_mesh.init_parallel_dims(self.job_config)
 
     def forward_backward_step(self, **micro_batch: Any) -> torch.Tensor:
@@ -131,7 +137,7 @@ class UpstreamModel(TitanModel):
     def train_step(
         self, step: int, samples: Iterable[torch.Tensor], count: int, commit: Callable[[torch.Tensor], None]
     ) -> None:
-        """Compute ``count`` micro-batches collectively, call ``commit``, and step the optimizer unless it raises.
+        """Compute ``count`` micro-batches collectively, call ``commit``, and step the optimizer if that call succeeds.
 
         ``commit`` is called with this rank's share of the mean loss once this group has computed all its gradients.
         Before the step, the expert token counts are reset and garbage is collected if that is due.

@@ -79,7 +79,10 @@ GROUP_DEPENDENT_MODULES = (QuantileBalancedTopKRouter, QKClipFlexInnerAttention)
 
 
 def find_problems(config: Any, recipe: Any) -> Iterator[str]:
-    """Yield the unsupported features and the conflicts with ``config``, stopping early at a wrong recipe type."""
+    """Yield a message for each recipe feature that is unsupported and each conflict with the settings in ``config``.
+
+    If the recipe is not a configuration of torchtitan's ``Trainer``, this reports that and skips the remaining checks.
+    """
     defaults = type(config)()
     for name in RECIPE_OWNED_SETTINGS:
         if attrgetter(name)(config) != attrgetter(name)(defaults):
@@ -102,7 +105,11 @@ def find_problems(config: Any, recipe: Any) -> Iterator[str]:
 
 
 def find_ignored_fields(recipe: Any) -> list[str]:
-    """List the non-default recipe fields that the launcher ignores, as "field" or "field (replacing setting)"."""
+    """List the recipe fields that differ from their defaults but that the launcher ignores.
+
+    If the setting or command to use instead has a different name, it follows in parentheses, as in "dataloader
+    (training.dataset)".
+    """
     return [
         name if replacement == name else f"{name} ({replacement})"
         for name, replacement in IGNORED_FIELDS.items()
@@ -120,10 +127,10 @@ def _differs_from_default(recipe: Any, name: str) -> bool:
 
 
 def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
-    """Yield problems for mismatched settings (debug ones only if the recipe sets them), pipelines, semi-sync or chunks.
+    """Yield a message for each run setting or training method that cannot be used with the recipe.
 
-    Pipelining and semi-sync training are always rejected. The number of loss chunks must divide the tokens of a
-    micro-batch.
+    The settings in `MIRRORED_FIELDS` must match the recipe, but debug settings only if the recipe sets them. Pipelining
+    and semi-sync training are always rejected. The number of loss chunks must divide the tokens of a micro-batch.
     """
     missing = [
         f"--{setting}={wanted}"

@@ -39,7 +39,10 @@ def _attention_head_config(model: Any) -> HfConfig:
 
 
 def _llama_config(model: Any) -> HfConfig:
-    """Return the Llama-specific ``config.json`` fields from the first layer, dropping RoPE scaling of other types."""
+    """Return the Llama-specific ``config.json`` fields, which are read from the first layer.
+
+    ``rope_scaling`` is None unless the model uses Llama's type of RoPE scaling.
+    """
     rope = model.layers[0].attention.rope
     scaling = {
         "rope_type": "llama3",

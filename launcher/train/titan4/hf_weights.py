@@ -44,14 +44,17 @@ def move_to_hf_names(model_config: Any, module: nn.Module, weights: dict[str, to
 
 
 def load(module: nn.Module, model_config: Any, folder: Path) -> None:
-    """Overwrite this rank's shards of ``module`` from the safetensors in ``folder``, or raise if one is missing."""
+    """Load this rank's shards of ``module`` from the safetensors in ``folder``, or raise if a weight is missing."""
     load_hf_weights(
         unique_weights(module), state_dict_adapter(model_config), folder, is_tied=model_config.enable_weight_tying
     )
 
 
 def find_mismatch(folder: Path, model_config: Any) -> str:
-    """Return why the weights in ``folder`` are unreadable or do not fit a supported model, or "" if they are usable."""
+    """Return the reason why the model cannot start from the weights in ``folder``, or "" if it can.
+
+    The weights may be unreadable or may not fit the model, or the model's family may be unsupported.
+    """
     try:
         _require_matching_model(folder, model_config)
     except (OSError, ValueError) as error:
@@ -60,9 +63,10 @@ def find_mismatch(folder: Path, model_config: Any) -> str:
 
 
 def _require_matching_model(folder: Path, model_config: Any) -> None:
-    """Raise ValueError if the config, shapes or tying in ``folder`` differ or the family is unsupported, or OSError.
+    """Raise ValueError unless the Hugging Face model in ``folder`` matches the recipe's model.
 
-    OSError means that the files are unreadable. ``architectures`` is not compared.
+    This compares ``config.json`` (except ``architectures``), the weight shapes and the tying of the embeddings. An
+    unsupported model family also raises ValueError, and unreadable files raise OSError.
     """
     from transformers import AutoConfig
 

@@ -32,7 +32,9 @@ class TitanModel(ReplicaModel):
     """One rank's shard of a torchtitan 0.4 model and its optimizer, computed by torchtitan's training engine."""
 
     def __init__(self, config: Any, local_rank: int, *, dry_run: bool = False) -> None:
-        """Set the device and process group collectively, and build the sharded model and optimizer unless ``dry_run``.
+        """Connect the ranks of the replica group, and build this rank's model shard and optimizer.
+
+        All ranks of the group must call this. It sets the device and initializes the process group.
 
         Raises `RankExit` if the model would not fit in host memory. With ``dry_run``, only build the unsharded model on
         the meta device and count its parameters and FLOPs.
@@ -88,10 +90,10 @@ class TitanModel(ReplicaModel):
         hf_weights.load(self.module, self.config.recipe.model, folder)
 
     def forward_backward(self, samples: torch.Tensor, tokens: int) -> torch.Tensor:
-        """Accumulate gradients collectively and return this rank's loss share, or exit if a fixed buffer changes.
+        """Accumulate a micro-batch's gradients collectively, and return this rank's share of the step's mean loss.
 
-        The share is that of the step's mean loss. Only the second call checks whether the micro-batch changed a buffer
-        that must stay constant. Every call first resets the cumulative expert counts.
+        ``tokens`` is the number of tokens in the whole step. Every call first resets the cumulative expert counts. The
+        second call, and only that one, exits if the micro-batch changed a buffer that must stay constant.
         """
         before = self._buffer_versions()
         for count in self._cumulative_counts:
@@ -168,10 +170,10 @@ class TitanModel(ReplicaModel):
 
 
 def _create_engine(config: Any, local_rank: int) -> TrainingEngine:
-    """Set the device and ``LOCAL_RANK``, initialize the process group collectively, and create an engine with GC on.
+    """Initialize the process group and create torchtitan's training engine. All ranks of the group must call this.
 
-    torchtitan's engine turns automatic garbage collection (GC) off, so this re-enables it. This also stops
-    deterministic mode from filling new tensors.
+    This also sets the device and ``LOCAL_RANK``, re-enables Python's automatic garbage collection, which the engine
+    turns off, and stops deterministic mode from filling the uninitialized memory of new tensors.
     """
     recipe = config.recipe
     folder = config.job.dump_folder

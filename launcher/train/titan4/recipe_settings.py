@@ -33,7 +33,9 @@ DEFAULT_SEED = 0
 
 
 def load_config(flags: Sequence[str]) -> Any:
-    """Set up logging, merge the settings with their recipe, and patch torchtitan on CPU, or raise if they conflict.
+    """Load the run's settings and the recipe that they name, and return the merged configuration.
+
+    This also sets up logging and, on CPU, patches the recipe and torchtitan (see `cpu_fallbacks`).
 
     The first flag must be ``--job.config_file=FILE``. The result holds the recipe in ``recipe`` and its ignored fields
     in ``ignored``. Recipe values that the trainer needs are copied into the regular settings. Raises ValueError if the
@@ -74,7 +76,10 @@ def build_tokenizer(config: Any) -> Any:
 
 @contextlib.contextmanager
 def _use_older_torchtitan() -> Iterator[None]:
-    """Temporarily hide torchtitan 0.4, which must be on ``sys.path``, so that imports find 0.2.2 and its settings."""
+    """Temporarily make imports of torchtitan find version 0.2.2, which defines the run's settings, instead of 0.4.
+
+    Version 0.4 must be on ``sys.path``.
+    """
     newer = {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] == "torchtitan"}
     sys.path.remove(TORCHTITAN_DIR)
     try:
@@ -85,7 +90,11 @@ def _use_older_torchtitan() -> Iterator[None]:
 
 
 def _load_recipe(name: str, seq_len: int) -> Any:
-    """Import and call ``module:function``, passing ``seq_len`` if accepted, or raise ValueError if not found."""
+    """Import the function that ``name`` specifies as ``module:function``, call it, and return its recipe.
+
+    ``seq_len`` is passed only if the function has that parameter. Raises ValueError if the module or function does not
+    exist.
+    """
     module_name, _, function_name = name.partition(":")
     try:
         module = importlib.import_module(module_name)
@@ -111,7 +120,9 @@ def _load_recipe(name: str, seq_len: int) -> Any:
 
 
 def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
-    """Copy the clip norm and dtype to ``config``, set defaults, and overwrite its flavor and activation checkpointing.
+    """Update ``config`` with the recipe values that the trainer needs, such as the gradient clipping norm and dtype.
+
+    This also fills in an unset seed and, with ``initial_load_in_hf``, an unset initial load path.
 
     ``model.flavor`` becomes a hash of the recipe. ``activation_checkpoint.mode`` becomes "full", whatever the recipe
     uses.
@@ -129,7 +140,10 @@ def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
 
 
 def _copy_config_to_recipe(recipe: Any, config: Any) -> None:
-    """Copy run settings into ``recipe``, disable its CUDA graphs, checkpointer and SDC replayer, and validate it."""
+    """Copy the run's settings into ``recipe``, and validate the result.
+
+    This also disables the recipe's CUDA graphs, checkpointer and replayer for silent data corruption (SDC).
+    """
     training = recipe.training
     training.steps = config.training.steps
     training.num_tokens_per_microbatch_per_dp_rank = config.training.local_batch_size * config.training.seq_len
