@@ -58,9 +58,11 @@ def relocate_environment(environment: Path) -> bool:
 
 
 def with_new_path(text: str, old: Path, environment: Path, *, is_activation: bool) -> str:
-    """Return ``text`` with the parent of ``old`` replaced by that of ``environment``, adapting shebangs and quotes.
+    """Return ``text`` with the clone's old path replaced by its new path.
 
-    The parent directories are the old and the new path of the clone.
+    These paths are the parents of ``old`` and ``environment``, the virtual environment's old and new location. So that
+    the new path may contain spaces, a shebang is rewritten with `SHEBANG_TEMPLATE`, and the path is quoted in an
+    activate script (``is_activation``).
     """
     shebang = re.compile(rf"\A#!{re.escape(str(old))}/bin/(\S+)$", re.MULTILINE)
     text = shebang.sub(lambda match: SHEBANG_TEMPLATE.format(environment / "bin" / match[1]), text)

@@ -44,7 +44,7 @@ def emit(**facts: Any) -> None:
 
 
 def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, node: int) -> None:
-    """Run one rank of an all-reduce benchmark in a new process group, across nodes if several; rank 0 prints the best.
+    """Run one rank of the all-reduce benchmark in a new process group, and print the bandwidth on rank 0.
 
     All ranks reduce at the same time. With several nodes, each rank reduces with the same local rank on the other
     nodes, as replica groups do.

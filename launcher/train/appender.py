@@ -91,7 +91,10 @@ class AsyncAppender:
                 time.sleep(RETRY_INTERVAL_SECONDS)
 
     def _write_pending(self) -> None:
-        """Write the queued lines, keeping any unwritten bytes queued and logging the first error instead of raising."""
+        """Write the queued lines, and keep any bytes that could not be written in the queue.
+
+        An OSError is not raised. It is logged unless the previous write also failed.
+        """
         lines = bytes(self._pending)
         written = 0
         try:

@@ -84,7 +84,9 @@ def start_server(path: str) -> Any:
 
 
 def enable_flight_recorder(dump: Callable[[], object] | None) -> None:
-    """Set the Flight Recorder's buffer size in the environment if it is unset, and call ``dump`` to apply it.
+    """Make torch's Flight Recorder keep recent collectives, by setting its buffer size unless that is already set.
+
+    The size is set in ``os.environ``, and ``dump`` is called once to apply it.
 
     The recorder keeps the most recent collectives. It reads its buffer size on first use, so this function uses gloo's
     recorder immediately. Otherwise, on CPU, ``comm.trace_buf_size`` in the configuration could disable it, although
