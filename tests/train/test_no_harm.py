@@ -81,6 +81,10 @@ def test_a_save_stays_open_until_its_pointer_is_written(tmp_path: Path, save: st
     run_no_harm("--script", str(script))
 
 
+def test_a_best_model_does_not_excuse_deleting_the_checkpoint_that_a_killed_save_was_replacing() -> None:
+    try_scripts(2100956, 1)
+
+
 @pytest.mark.timeout(1200)
 def test_observing_hooks_make_no_difference() -> None:
     try_scripts(1, 15, "--hooks", "observe")
