@@ -53,7 +53,7 @@ class UpstreamTrainer(train.Trainer):
 
     @train_spec.setter
     def train_spec(self, spec: Any) -> None:
-        """Store a copy of ``spec`` that builds no tokenizer or data loader.
+        """Store a copy of ``spec`` with the size overrides and weight tying, but no tokenizer or data loader.
 
         The copy also applies ``[model.sizes]`` to llama3, and keeps tied embeddings tied when the model is sharded.
         """
