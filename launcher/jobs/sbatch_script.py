@@ -52,8 +52,8 @@ def prepare_command(argv: Sequence[str]) -> list[str]:
     """Return a user's command in a form that can be run later, without the shell and the stdin of this process.
 
     If the command starts with a ``NAME=value`` assignment, ``env`` is prepended. For a shell without a script, as in
-    ``submit -- bash < job.sh``, stdin is read into a temporary file, whose path is appended. The file is deleted when
-    this process exits. Any other command is unchanged.
+    ``submit -- bash < job.sh``, stdin is read into a temporary file, whose path is appended, unless stdin is a terminal
+    or empty. The file is deleted when this process exits. Any other command is unchanged.
     """
     if argv and re.match(r"\w+=", argv[0]):  # A shell-style variable assignment.
         return ["env", *argv]
@@ -183,9 +183,9 @@ def submit_job_script(
 ) -> None:
     """Submit a user's job script under `launcher run`, create its run directory, and start its guardian.
 
-    A job array is only submitted, and each of its tasks creates a separate run when it starts. With ``dry_run``,
-    nothing is submitted: the outputs directory is created, and the sbatch command is printed with Slurm's verdict on
-    it.
+    A job array is only submitted, and each of its tasks creates a separate run when it starts. If Slurm cannot be
+    queried after the submission, the job is assumed not to be an array. With ``dry_run``, nothing is submitted: the
+    outputs directory is created, and the sbatch command is printed with Slurm's verdict on it.
     """
     nodes = requested_node_count(text)
     if nodes > 1 and not MULTI_NODE_LAUNCH_PATTERN.search(text):

@@ -71,17 +71,20 @@ class Failure:
     t: float = 0.0
     """Unix time of the failure in seconds, or 0 if it was not recorded."""
     killed: bool = False
-    """True if a signal or a node problem stopped the ranks, so that other ranks' failures are likely consequences."""
+    """True if a signal or a node problem stopped the ranks, so that other ranks' failures are likely consequences.
+
+    It is False for a signaled rank that recorded an exception, or that torch aborted after a timeout or a peer's exit.
+    """
     node: str = ""
     """The affected node. It may be empty if that is the launcher's own node or is unknown."""
     output: str = ""
     """Path of the file that contains the rank's full output."""
 
     is_sudden: bool = False
-    """True if a rank crashed or hung, or a shell script failed in a command other than the training command.
+    """True if a rank hung or died of a signal, or a shell script failed in a command other than the training command.
 
-    In those cases, training may already have finished. Otherwise, a program exited with an error that may have come
-    from the training itself.
+    In those cases, training may already have finished. Other failures may have come from the training itself. They
+    normally include an OOM kill, a signal after a recorded exception, and a hang after which all ranks have exited.
     """
     lost_peer: bool = False
     """True if the rank's own error shows that another rank exited first."""

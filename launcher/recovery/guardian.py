@@ -111,7 +111,8 @@ class Guardian:
         """Ping the launchers of the groups in ``probes``, and return the probes that failed.
 
         A probe fails if its launcher does not respond or cannot reach the lighthouse. A healthy peer is pinged too. If
-        it fails as well, the shared file system or the lighthouse's host is at fault, and the result is empty.
+        it fails as well, the shared file system or the lighthouse's host is presumed to be at fault, and the result is
+        empty.
 
         The result is also empty, and nothing is sent, if there is no healthy peer or if pings with an empty result were
         sent within the retry interval.

@@ -278,7 +278,11 @@ def _is_next_to_requeue(snapshot: Snapshot, group: GroupStatus) -> bool:
 
 
 def _groups_with_nodes(snapshot: Snapshot) -> list[GroupStatus]:
-    """Return the groups that have nodes or are only in a requeue delay. Other pending groups may wait for days."""
+    """Return the groups whose task has nodes or is pending until a start time (``BeginTime``).
+
+    That wait is usually Slurm's requeue delay, but a start time that a user chose counts too. Other pending groups are
+    omitted, because they may wait for days.
+    """
     jobs = [
         job
         for job in snapshot.slurm.jobs
@@ -295,7 +299,8 @@ def _next_move_action(snapshot: Snapshot) -> Iterator[GuardianAction]:
 
     Groups move one at a time so that they can heal. Groups that are waiting for a node are not considered. No group
     moves under `launcher run`, or with torchft if it has no peer. A move that a user requested also waits while another
-    group is waiting for a node. A node in maintenance counts as drained, unless the run uses a reservation.
+    group is waiting for a node, unless that group is held or surplus. A node in maintenance counts as drained, unless
+    the run uses a reservation.
     """
     groups = _groups_with_nodes(snapshot)
     # A replica group needs a peer to heal from. A command without torchft resumes from its checkpoint instead.

@@ -55,9 +55,9 @@ def launch_ranks(spec: LaunchSpec) -> Iterator[list[NodeRanks]]:
 def poll_failures(handles: Sequence[NodeRanks], seconds: float) -> list[Failure] | None:
     """Return the ranks' failures, an empty list if all ranks succeeded, or None if they are still running.
 
-    This waits about ``seconds``. A failure on one node is returned even if other nodes are still running. The root
-    cause comes first. Unless a rank was killed, the other nodes get up to `FAILURE_REPORT_TIMEOUT_SECONDS` more to
-    report their failures.
+    This waits up to about ``seconds``. A failure on one node is returned even if other nodes are still running. The
+    likeliest root cause comes first. Unless a rank was killed, the other nodes get up to
+    `FAILURE_REPORT_TIMEOUT_SECONDS` more to report their failures.
     """
     results = [handle.failures(seconds) for handle in handles]
     failures = [failure for handle in results for failure in handle or ()]

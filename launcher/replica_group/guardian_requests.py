@@ -62,8 +62,9 @@ def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, str]
 def _submit_copy(context: TaskContext, replica: int, exclude: list[str]) -> None:
     """Submit a copy of this task that runs replica group ``replica`` and avoids the nodes in ``exclude``.
 
-    The copy has this task's job script, resources and environment, but requests the run's full node count per group.
-    Raises KitError if this task was submitted with ``--nodelist``. A failed submission also raises an error.
+    The copy has this task's job script, environment and main sbatch flags (see `sbatch_flags`), but requests the run's
+    full node count per group. Raises KitError if this task was submitted with ``--nodelist``. A failed submission also
+    raises an error.
     """
     job = context.slurm.job_fields(context.task_id)
     flags = [*sbatch_flags(job), f"--nodes={context.manifest.nodes_per_group}", f"--array={replica}", "--export=ALL"]

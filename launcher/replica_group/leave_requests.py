@@ -196,7 +196,7 @@ def leave_delay_fraction(replica: int) -> float:
     """Return the fraction of the time-limit notice period that a group waits, so that the groups leave in two waves.
 
     Even-numbered groups leave at once (0). Odd-numbered groups leave halfway through (0.5), when the others should have
-    rejoined, so that some group always holds the training state. Groups 0 and 1 stay slightly longer than their waves
+    rejoined, so that some group normally keeps the training state. Groups 0 and 1 stay slightly longer than their waves
     (0.1 and 0.6), and save a checkpoint if no other group is training by then.
     """
     is_in_second_half = replica % 2 == 1

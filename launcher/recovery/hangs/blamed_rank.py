@@ -1,7 +1,7 @@
 """Identify the rank that the others are waiting for, from snapshots of all ranks. All functions are pure.
 
 The ranks of a replica group call the same collectives in the same order. torch numbers the collectives of each process
-group, and its Flight Recorder keeps the latest ones. The faulty rank is behind the others and is not waiting for any::
+group, and its Flight Recorder keeps the latest ones. A hung rank is typically behind the others and waits for none::
 
     rank 0   all_gather 811   all_gather 812 …
     rank 1   all_gather 811   all_gather 812 …
@@ -44,7 +44,7 @@ class WaitTarget(enum.IntEnum):
     """What a rank is waiting for. The lower the value, the more likely it is that this rank blocks the others."""
 
     NOTHING = 0
-    """The rank is computing, sleeping or reading a file."""
+    """No wait was detected. The rank may be computing, sleeping or reading a file."""
     SOMETHING = 1
     """The rank is waiting for something like its data loader, a lock or a server."""
     OTHERS = 2
@@ -97,7 +97,10 @@ class RankSnapshot:
     trouble: str = ""
     """Why the rank did not respond, such as ``is stopped``, or empty if it responded."""
     seems_to_wait: WaitTarget = WaitTarget.NOTHING
-    """What the rank appears to be waiting for, judged without its stack and collectives."""
+    """What the rank appears to be waiting for, judged without its stack and collectives.
+
+    It is determined only when stacks are captured, and is `WaitTarget.NOTHING` otherwise.
+    """
     calls: Sequence[CollectiveCall] = ()
     """The rank's latest collectives, oldest first."""
     stack: Sequence[StackFrame] = ()
@@ -155,7 +158,8 @@ def is_in_distributed_code(stack: Sequence[StackFrame]) -> bool:
     """Guess from its path whether the innermost frame outside the standard library communicates between ranks.
 
     It does not matter how that code waits, whether on a Python lock or on the GPU. Outer frames are ignored, because a
-    distributed library can call code that computes, such as a pipeline stage.
+    distributed library can call code that computes, such as a pipeline stage. Frames of a function named
+    ``synchronize`` are skipped.
     """
     for frame in stack:
         # For ``synchronize``, the caller shows why the rank is waiting for the GPU.
@@ -177,7 +181,7 @@ class RankFault(enum.Enum):
     TROUBLE = enum.auto()
     """The rank's process is stopped, unresponsive or gone."""
     ALONE = enum.auto()
-    """No rank is waiting for another rank of this replica group, so the listed ranks are equally suspect."""
+    """No rank was found to block the others, so the listed ranks are equally suspect. All ranks may be waiting."""
     SLOW = enum.auto()
     """The rank repeatedly reaches collectives later than the others."""
 
@@ -287,7 +291,7 @@ def blame_not_running(failed: Sequence[RankSnapshot], ranks: Sequence[RankSnapsh
     """Blame ranks that are stopped, unresponsive or gone, or return None if ``failed`` is empty.
 
     Only the ranks in ``failed`` with the same `RankSnapshot.trouble` as the first one are named. The diagnosis names
-    the collective in which most of the responsive ``ranks`` are waiting, if there is one.
+    the collective in which the largest number of responsive ``ranks`` are waiting, if there is one.
     """
     if not failed:
         return None
@@ -430,7 +434,7 @@ def detect_slow_rank(ranks: Sequence[RankSnapshot]) -> Blame | None:
     Ranks that share a part of the model reach a collective at about the same time, unless one computes for longer. That
     rank's peers are then late for their collectives with other ranks, so the rank with the largest total across process
     groups is chosen. This does not work for a user's script on GPUs, where the rank that prints the loss synchronizes
-    with its GPU and therefore always appears late.
+    with its GPU and can therefore appear late.
     """
     shares = defaultdict[int, list[float]](list)
     for peers, collectives, is_over_nccl in collective_arrival_times(ranks):

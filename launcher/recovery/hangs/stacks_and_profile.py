@@ -19,10 +19,11 @@ PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 60.0
 
 
 def request_stacks(run: RunDir, replica: int | None, *, full: bool) -> Iterator[str]:
-    """Yield a stack report for one replica group or all active ones, raising BlindError only if no launcher responds.
+    """Yield a stack report for one replica group or all active ones, raising BlindError if no launcher responds.
 
     The report groups the ranks by line of code. With ``full``, each line is followed by the stack of one of its ranks.
-    Groups that are still starting or do not respond are listed last.
+    Groups that are still starting or do not respond are listed last. BlindError is also raised if a response is
+    unreadable, or if all groups are requested and the run's manifest is unreadable.
     """
     replicas = _active_replicas(run) if replica is None else [replica]
     responses = query_groups(run, {"do": "stacks"}, replicas, RESPONSE_TIMEOUT_SECONDS)

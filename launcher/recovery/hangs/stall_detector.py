@@ -53,7 +53,7 @@ def watch_for_stall(
 
 
 def activity_fingerprint(ranks: Sequence[RankSnapshot]) -> Hashable:
-    """Return a value that changes whenever one of the ranks shows activity."""
+    """Return a value that changes with the ranks' responsiveness, collectives, main stacks and activity counters."""
     return tuple(
         (rank.rank, rank.trouble, rank.written, rank.main_thread_bytes, rank.works, (*rank.calls,), (*rank.stack,))
         for rank in ranks
