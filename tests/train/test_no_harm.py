@@ -85,6 +85,10 @@ def test_a_best_model_does_not_excuse_deleting_the_checkpoint_that_a_killed_save
     try_scripts(2100956, 1)
 
 
+def test_a_rollback_keeps_an_empty_directory_that_a_distributed_save_recreated() -> None:
+    try_scripts(2300166, 1)
+
+
 @pytest.mark.timeout(1200)
 def test_observing_hooks_make_no_difference() -> None:
     try_scripts(1, 15, "--hooks", "observe")
