@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -17,13 +18,13 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.arena import keep
 from benchmarks.command_systems import COMMAND_SYSTEMS, install_ft_launcher
 from benchmarks.torchft_systems import TORCHFT_SYSTEMS
-from benchmarks.trials import CLUSTER_DESCRIPTION, POWER_LOSS, Trial, format_cell, run_trials
+from benchmarks.trials import CLUSTER_DESCRIPTION, POWER_LOSS, System, Trial, format_cell, run_trials
 
 #: Slow steps leave the CPU free while several runs wait for Slurm.
 STEP_SECONDS = 1.0
 #: The system that the README quotes, and how long its recovery has the CPU to itself.
 HEADLINE, EXCLUSIVE_SECONDS = "launcher", 120.0
-SYSTEMS = {
+SYSTEMS: dict[str, Callable[..., System]] = {
     **{name: partial(start, step_seconds=STEP_SECONDS) for name, start in TORCHFT_SYSTEMS.items()},
     **{name: partial(start, hang_timeout=False) for name, start in COMMAND_SYSTEMS.items()},
 }
