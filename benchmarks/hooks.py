@@ -29,7 +29,7 @@ STEPS: Mapping[str, tuple[int, int, int]] = {"short": (8, 1, 100), "long": (512,
 EXPLANATION = """\
 The same two-rank script runs as a plain Slurm job (the baseline) and under `launcher submit -- torchrun …`. Both
 jobs stay up and take turns, so background load, including the launcher and the guardian, affects both. Values are
-the median and range of five launches. The first row uses a model with 288 weights to expose the fixed cost of the
+the median and range of {starts} launches. The first row uses a model with 288 weights to expose the fixed cost of the
 hooks per step. CPU time is the better measure there, because the ranks mostly wait for each other."""
 
 Turn = tuple[float, float]
@@ -134,7 +134,7 @@ def main() -> None:
                 found.append({"kind": kind, "turns": turns})
                 print(table(found), flush=True)
 
-    text = f"{table(found)}\n\n{EXPLANATION}"
+    text = f"{table(found)}\n\n{EXPLANATION.format(starts=options.starts)}"
     print(text)
     keep("hooks", options.keep, {"found": found}, text)
 

@@ -46,8 +46,8 @@ def main() -> None:
 
     names = options.systems * options.runs
     results = run_trials(
-        [Trial(name, SYSTEMS[name], [POWER_LOSS], EXCLUSIVE_SECONDS) for name in names if name == HEADLINE],
         [Trial(name, SYSTEMS[name], [POWER_LOSS]) for name in names if name != HEADLINE],
+        [Trial(name, SYSTEMS[name], [POWER_LOSS], EXCLUSIVE_SECONDS) for name in names if name == HEADLINE],
     )
 
     rows = ["| | longest pause of the surviving group | time until both nodes train |", "| --- | --- | --- |"]
