@@ -38,13 +38,13 @@ row, the runs overlapped, which can add a few seconds to each.
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--runs", type=int, default=3, help=f"runs of the system {HEADLINE!r}; the others run once")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
     version = install_ft_launcher()
 
-    names = options.systems * options.runs
+    names = [name for name in options.systems for _ in range(options.runs if name == HEADLINE else 1)]
     results = run_trials(
         [Trial(name, SYSTEMS[name], [POWER_LOSS]) for name in names if name != HEADLINE],
         [Trial(name, SYSTEMS[name], [POWER_LOSS], EXCLUSIVE_SECONDS) for name in names if name == HEADLINE],

@@ -26,8 +26,9 @@ from benchmarks.torchft_systems import (
 from benchmarks.trials import CLUSTER_DESCRIPTION, NODE_DOWN, Trial, format_table, run_trials
 
 STEP_SECONDS = 0.2
+DEFAULT_SYSTEMS = [name for name in TORCHFT_SYSTEMS if "--trainer" not in name]
 #: Nodes are marked down last, because the launcher excludes them afterwards.
-FAILURES = [*[RANK_KILLED] * 5, RANK_HUNG, LIGHTHOUSE_OUTAGE, *[NODE_DOWN] * 3]
+FAILURES = [*[RANK_KILLED] * 5, RANK_HUNG, LIGHTHOUSE_OUTAGE, *[NODE_DOWN] * 2]
 METHOD = f"""\
 Two replica groups with {RANKS} ranks each train a tiny model, with steps padded to {STEP_SECONDS} s. One system runs at
 a time. Cells show the median, the range and the number of failures.
@@ -36,7 +37,7 @@ a time. Cells show the median, the range and the number of failures.
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--systems", nargs="+", choices=TORCHFT_SYSTEMS, default=list(TORCHFT_SYSTEMS))
+    parser.add_argument("--systems", nargs="+", choices=TORCHFT_SYSTEMS, default=DEFAULT_SYSTEMS)
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
