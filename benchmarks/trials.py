@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import compileall
 import contextlib
+import fcntl
 import os
 import shutil
 import statistics
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -77,15 +77,15 @@ class Trial:
     results: list[dict[str, Any]] = field(default_factory=list)
     """One entry per failure. Its ``seconds`` is None if the job did not recover."""
 
-    def run(self, cpu: threading.Lock) -> None:
+    def run(self) -> None:
         while len(self.results) < len(self.failures):
             with contextlib.ExitStack() as stack:
-                with cpu:
+                with _cpu_lock():
                     system = self.start(stack.enter_context(production_cluster()))
                     system.wait_until_ready()
                     since = self._inject(system)
                 while self._record(system, since) and len(self.results) < len(self.failures):
-                    with cpu:
+                    with _cpu_lock():
                         system.cluster.root(RESUME_NODES, code=None)  # Fails if no node is down.
                         system.wait_until_ready()
                         since = self._inject(system)
@@ -108,6 +108,14 @@ class Trial:
         self.results.append(result)
         print(time.strftime("%H:%M:%S"), result, flush=True)
         return recovered_at is not None
+
+
+@contextlib.contextmanager
+def _cpu_lock() -> Iterator[None]:
+    """Hold a lock that all trials of this clone share, so that two benchmarks can overlap as well."""
+    with open(__file__) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 def _wait_for_recovery(system: System, since: float, seconds: float) -> float | None:
@@ -139,10 +147,9 @@ def run_trials(*phases: Sequence[Trial]) -> list[dict[str, Any]]:
         compileall.compile_dir(REPOSITORY / package, quiet=2)
     os.umask(0o022)
 
-    cpu = threading.Lock()
     for trials in filter(None, phases):
         with ThreadPoolExecutor(len(trials)) as pool:
-            list(pool.map(lambda trial: trial.run(cpu), trials))
+            list(pool.map(Trial.run, trials))
     return [result for trials in phases for trial in trials for result in trial.results]
 
 
