@@ -25,6 +25,7 @@ HANG_TIMEOUT_SECONDS = 120
 RESTART_GAP_SECONDS = 2.0
 JOB_HEADER = """#!/bin/bash
 #SBATCH --nodes=2 --ntasks-per-node=1 --exclusive --mem=0 --requeue --open-mode=append --output=job.log
+export OMP_NUM_THREADS=1 # As under the launcher. Otherwise, idle threads spin and slow down other trials.
 head=$(scontrol show hostnames | head -n 1)
 """
 RENDEZVOUS = '--nnodes=2 --nproc-per-node=1 --rdzv-backend=c10d --rdzv-endpoint="$head:29500" --rdzv-id=$SLURM_JOB_ID'

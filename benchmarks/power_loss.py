@@ -32,7 +32,7 @@ METHOD = f"""\
 One of two nodes loses its network and all of its processes, without notifying Slurm or its TCP peers. The first
 systems run two replica groups as in [Recovery](#recovery), but with {STEP_SECONDS:.0f} s steps. The others run one
 torchrun job as in [Comeback](#comeback), so all of their nodes stop. Each run has a new cluster. Except in the first
-row, the runs overlapped, which can add a few seconds to each.
+row, the runs overlapped, so their restarts competed for the CPU.
 {CLUSTER_DESCRIPTION}"""
 
 

@@ -27,7 +27,7 @@ from tests.system_packages import install_system_packages
 #: Two nodes for the job, and one spare.
 NODES = 3
 #: A system that makes no new step within this time has not recovered.
-RECOVERY_TIMEOUT_SECONDS = 600.0
+RECOVERY_TIMEOUT_SECONDS = 900.0
 RESUME_NODES = "scontrol update nodename=$(sinfo --noheader --states=down --format=%N) state=resume"
 CLUSTER_DESCRIPTION = """\
 The cluster is the one in `tests/strict`, with three nodes, a 3 s Prolog, a 15 s Epilog and Slurm's default timers: a

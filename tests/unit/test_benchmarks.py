@@ -89,7 +89,7 @@ def test_a_cell_shows_the_number_of_runs_and_those_without_recovery() -> None:
     assert format_cell([4.0]) == "4.0 s (1 run)"
     assert format_cell([5.18, 5.24]) == "5.2 s (2 runs)"
     assert format_cell([30.0, 20.0, 70.0]) == "30.0 s (20.0 s to 1 min 10 s, 3 runs)"
-    assert format_cell([None, 20.0, None]) == "20.0 s (1 run); no recovery within 10 min in 2 of 3 runs"
+    assert format_cell([None, 20.0, None]) == "20.0 s (1 run); no recovery within 15 min in 2 of 3 runs"
 
 
 @pytest.mark.torch
