@@ -1,6 +1,6 @@
 """Compare the speed and extra memory of healing with torchft's HTTPTransport and with bare sockets.
 
-    python benchmarks/large_heal.py [--gigabytes 0.5 1] [--megabits 10000] [--repetitions 3] [--keep MACHINE]
+    python benchmarks/large_heal.py [--gigabytes 0.5 1] [--megabits 10000 0] [--repetitions 3] [--keep MACHINE]
 
 The sender and the receiver are one rank each, in separate network namespaces. The benchmark requires root, and five
 times as much memory as the largest state. With ``--keep`` the results go to ``benchmarks/results``.
@@ -9,6 +9,7 @@ times as much memory as the largest state. With ``--keep`` the results go to ``b
 from __future__ import annotations
 
 import argparse
+import itertools
 import multiprocessing
 import re
 import socket
@@ -34,14 +35,18 @@ from benchmarks.exchange import heard
 from benchmarks.links import Host, hosts
 from launcher.train.healing import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
 
-#: A state is sent in tensors of so many numbers.
+#: Number of elements in each tensor of the state.
 ELEMENTS = 8 << 20
-#: torchft's time limit, which the transfer does not use.
-PATIENCE = timedelta(seconds=600)
+#: The timeout argument of torchft's transport interface.
+TIMEOUT = timedelta(seconds=600)
+METHOD = """\
+Median of {repetitions} transfers between two ranks, timed until the state is in the receiver's own tensors. Only the
+launcher's time includes checksums. A restarted group receives in place, while a group that fell behind keeps its old
+state until the new one is verified. In training, all ranks of a group transfer their shards at the same time."""
 
 
 def memory(what: str) -> float:
-    """GB of this process: VmRSS now, VmHWM at most since the last look."""
+    """Return this process's memory in GB: VmRSS is the current use, and VmHWM the peak since the previous call."""
     status = Path("/proc/self/status").read_text()
     Path("/proc/self/clear_refs").write_text("5")
     return int(re.findall(rf"{what}:\s+(\d+)", status)[0]) * 1024 / 1e9
@@ -81,7 +86,7 @@ class BareSockets:
 
 
 def http_transport(chunks: int, *_: object) -> Any:
-    return HTTPTransport(PATIENCE, chunks)
+    return HTTPTransport(TIMEOUT, chunks)
 
 
 #: Each transport is created from a host address and that host's tensors.
@@ -104,11 +109,11 @@ def rank(line: Connection, host: Host, is_sender: bool, name: str, tensors: int)
     source = line.recv()
     began = time.perf_counter()
     if is_sender:
-        transport.send_checkpoint([1], 1, {"shards": shards}, PATIENCE)
+        transport.send_checkpoint([1], 1, {"shards": shards}, TIMEOUT)
         address = transport.metadata().replace(f"//{socket.gethostname()}:", f"//{host.address}:")
         line.send((address, time.perf_counter() - began))
     else:
-        received = transport.recv_checkpoint(0, source, 1, PATIENCE)
+        received = transport.recv_checkpoint(0, source, 1, TIMEOUT)
         for own, new in zip(shards, received["shards"], strict=True):
             own.copy_(new)
         line.send(time.perf_counter() - began)
@@ -123,7 +128,7 @@ def heal(name: str, gigabytes: float, megabits: int) -> dict[str, float]:
     """Heal one rank from another one."""
     tensors = max(1, round(gigabytes * 1e9 / 4 / ELEMENTS))
     context: Any = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__])
+    context.set_forkserver_preload(["torch", "torchft"])
     with hosts(2, megabits) as made:
         lines, theirs = zip(*(context.Pipe() for _ in made), strict=True)
         roles = zip(theirs, made, (True, False), strict=True)
@@ -153,46 +158,43 @@ def heal(name: str, gigabytes: float, megabits: int) -> dict[str, float]:
     }
 
 
+def measure(gigabytes: float, megabits: int, repetitions: int) -> dict[str, dict[str, float]]:
+    """Return each transport's medians. The transports take turns, so that a change in load affects all of them."""
+    rounds = []
+    for number in range(1, repetitions + 1):
+        print(f"{gigabytes:g} GB, --megabits {megabits}: round {number} of {repetitions}", flush=True)
+        rounds.append({name: heal(name, gigabytes, megabits) for name in TRANSPORTS})
+    return {
+        name: {key: statistics.median(each[name][key] for each in rounds) for key in rounds[0][name]}
+        for name in TRANSPORTS
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--gigabytes", type=float, nargs="+", default=[2], help="state sizes")
-    parser.add_argument("--megabits", type=int, default=10_000, help="link speed in Mbit/s, or 0 for no limit")
+    parser.add_argument("--megabits", type=int, nargs="+", default=[10_000, 0], help="link speeds; 0 means no limit")
     parser.add_argument("--repetitions", type=int, default=3, help="runs per transfer; the median is reported")
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
-    head = ["transport", "state (GB)", "seconds", "Gbit/s", "extra sender memory (GB)", "extra receiver memory (GB)"]
-    rows = [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
-    found = []
-    for gigabytes in options.gigabytes:
-        # The transports take turns, so that a change in load affects all of them.
-        rounds = [
-            {name: heal(name, gigabytes, options.megabits) for name in TRANSPORTS} for _ in range(options.repetitions)
-        ]
-        for name in TRANSPORTS:
-            one = {key: statistics.median(each[name][key] for each in rounds) for key in rounds[0][name]}
-            found.append({"transport": name, **one})
-            speed = 8 * one["state_gb"] / one["seconds"]
-            cells = f"{one['seconds']:.2f} | {speed:.1f} | {one['sender_gb']:.2f} | {one['receiver_gb']:.2f}"
-            rows.append(f"| {name} | {one['state_gb']:.2f} | {cells} |")
-            print(rows[-1], flush=True)
+    head = ["transport", "seconds", "Gbit/s", "speed relative to the best HTTPTransport", "extra receiver memory (GB)"]
+    found, lines = [], []
+    for gigabytes, megabits in itertools.product(options.gigabytes, options.megabits):
+        medians = measure(gigabytes, megabits, options.repetitions)
+        found += [{"transport": name, "megabits": megabits, **one} for name, one in medians.items()]
+        baseline = min(one["seconds"] for name, one in medians.items() if name.startswith("HTTPTransport"))
+        link = f"a {megabits / 1000:g} Gbit/s link" if megabits else "a link that only the CPU limits"
+        lines += [f"{gigabytes:g} GB over {link}:", "", f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
+        for name, one in medians.items():
+            seconds = one["seconds"]
+            cells = f"{seconds:.2f} | {8 * one['state_gb'] / seconds:.1f} | {baseline / seconds:.2f}"
+            lines.append(f"| {name} | {cells} | {one['receiver_gb']:.2f} |")
+        lines.append("")
 
-    link = f"a {options.megabits / 1000:g} Gbit/s link" if options.megabits else "an unthrottled link"
-    rows += [
-        "",
-        (
-            f"Median of {options.repetitions} transfers between two ranks over {link}, timed until the state is in the "
-            "receiver's own tensors. Only the launcher's time includes checksums. In training, all ranks of a "
-            "replica group transfer their shards at the same time."
-        ),
-    ]
-    text = "\n".join(rows)
-    keep(
-        "large_heal",
-        options.keep,
-        {"megabits": options.megabits, "repetitions": options.repetitions, "heals": found},
-        text,
-    )
+    text = "\n".join([*lines, METHOD.format(repetitions=options.repetitions)])
+    print(text)
+    keep("large_heal", options.keep, {"repetitions": options.repetitions, "heals": found}, text)
 
 
 if __name__ == "__main__":

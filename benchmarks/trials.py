@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import compileall
 import contextlib
-import fcntl
 import os
 import shutil
 import statistics
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +28,9 @@ from tests.system_packages import install_system_packages
 NODES = 3
 #: A system that makes no new step within this time has not recovered.
 RECOVERY_TIMEOUT_SECONDS = 900.0
+#: A trial may have to wait for all others to start.
+LOCK_TIMEOUT_SECONDS = 3600.0
+_CPU_LOCK = threading.Lock()
 RESUME_NODES = "scontrol update nodename=$(sinfo --noheader --states=down --format=%N) state=resume"
 CLUSTER_DESCRIPTION = """\
 The cluster is the one in `tests/strict`, with three nodes, a 3 s Prolog, a 15 s Epilog and Slurm's default timers: a
@@ -112,10 +115,13 @@ class Trial:
 
 @contextlib.contextmanager
 def _cpu_lock() -> Iterator[None]:
-    """Hold a lock that all trials of this clone share, so that two benchmarks can overlap as well."""
-    with open(__file__) as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+    """Keep other trials from starting or injecting a failure. Raises TimeoutError if the lock stays taken."""
+    if not _CPU_LOCK.acquire(timeout=LOCK_TIMEOUT_SECONDS):
+        raise TimeoutError(f"other trials have used the CPU for {LOCK_TIMEOUT_SECONDS:.0f} s")
+    try:
         yield
+    finally:
+        _CPU_LOCK.release()
 
 
 def _wait_for_recovery(system: System, since: float, seconds: float) -> float | None:
