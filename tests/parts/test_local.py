@@ -83,6 +83,13 @@ def test_a_launcher_that_is_always_killed_is_given_up(run: RunDir, monkeypatch: 
     assert ends == ["requeued"] * MAX_REQUEUES + ["given up"]
 
 
+def test_a_launcher_that_is_killed_after_a_cancellation_is_not_restarted(run: RunDir) -> None:
+    record_event(run.events(0), "launch", replica=0, attempt=1, nodes=["here"])
+    runs.record_user_event(run, "cancel", by="user")
+    start(run, "echo started; kill -9 $$").join()
+    assert run.log(0, "out").read_text() == "started\n"
+
+
 def test_a_cancelled_run_ends_though_a_group_does_not_want_to(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "KILL_TIMEOUT_SECONDS", 0.2)
     stubborn = "trap '' TERM; touch \"$ONCE\"; while :; do sleep 0.05; done"
