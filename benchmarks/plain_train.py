@@ -1,7 +1,7 @@
 """A plain torchrun script that does not use this kit: ``torchrun --nproc-per-node 2 plain_train.py FOLDER``.
 
-It saves every ten steps and resumes from the latest save. Creating a file named ``sleep`` or ``error`` in FOLDER makes
-the last rank hang or fail. Collectives time out after ten minutes, as with NCCL, or after ``--limit`` seconds.
+It saves every ten steps and resumes from the latest save. Creating a file named ``sleep`` in FOLDER makes the last
+rank hang. Collectives time out after ten minutes, as with NCCL, or after ``--limit`` seconds.
 """
 
 import argparse
@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 SAVE_EVERY = 10
-#: Seconds between two steps.
+#: Interval between steps, in seconds.
 PACE = 0.2
 
 
@@ -46,7 +46,7 @@ def main(after_step: Callable[[], None] = lambda: None) -> None:
 
     while True:
         if rank == dist.get_world_size() - 1:
-            have_a_bug(folder, step)
+            hang_if_requested(folder)
         loss = model(torch.randn(32, 256, device=device)).square().mean()
         optimizer.zero_grad()
         loss.backward()
@@ -65,14 +65,10 @@ def main(after_step: Callable[[], None] = lambda: None) -> None:
         time.sleep(PACE)
 
 
-def have_a_bug(folder: Path, step: int) -> None:
-    """What is in the code of many trainers, somewhere."""
+def hang_if_requested(folder: Path) -> None:
     if (folder / "sleep").exists():
         (folder / "sleep").unlink()
         time.sleep(24 * 3600)
-    error = folder / "error"
-    if error.exists() and step >= int(error.read_text()):
-        raise ValueError(f"the sample of step {step + 1} has no text")
 
 
 if __name__ == "__main__":

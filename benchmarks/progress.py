@@ -12,19 +12,19 @@ SCRIPT = Path(__file__).with_name("plain_train.py")
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Of a training that writes into a folder."""
+    """The progress of a script that writes to ``folder``."""
 
     folder: Path
 
     def steps(self) -> list[tuple[float, int]]:
-        """When each step was done, and which. Some come again after a restart."""
+        """Return the time and number of each completed step. Some steps are repeated after a restart."""
         path = self.folder / "steps"
         whole_lines = path.read_text().rpartition("\n")[0] if path.exists() else ""
         return [(float(t), int(step)) for t, step in map(str.split, whole_lines.splitlines())]
 
     @property
     def newest(self) -> int:
-        """The highest step that was done."""
+        """The highest completed step."""
         return max((step for _, step in self.steps()), default=0)
 
     def signal(self, rank: int, number: signal.Signals) -> None:
@@ -32,9 +32,5 @@ class Progress:
 
     @property
     def bug(self) -> Path:
-        """While this file is there, the next step of the last rank sleeps for ever. The script removes it then."""
+        """Creating this file makes the last rank delete it and hang in its next step."""
         return self.folder / "sleep"
-
-    def fail_always(self) -> None:
-        """From here on, each start fails at the same step."""
-        (self.folder / "error").write_text(f"{self.newest}")
