@@ -49,7 +49,7 @@ def _cuda_visible_devices() -> list[str]:
 
 
 def count_mig_slices() -> int:
-    """Count the MIG slices listed in CUDA_VISIBLE_DEVICES, because NVML tells unprivileged users little about them."""
+    """Count the MIG slices listed in CUDA_VISIBLE_DEVICES, because NVML reports few details to unprivileged users."""
     return sum(name.startswith("MIG-") for name in _cuda_visible_devices())
 
 

@@ -91,7 +91,7 @@ def arm_exit_timeout() -> None:
 def classify_error(error: BaseException) -> ExitInfo:
     """Return the exit information attached to ``error``, or guess it from the exception chain, defaulting to a crash.
 
-    A crash counts as a mistake in the code if ``error`` is an `Exception` and nothing in its chain looks transient.
+    A crash counts as a bug in the code if ``error`` is an `Exception` and nothing in its chain looks transient.
     """
     if known := getattr(error, "exit_info", None):
         return known if isinstance(known, ExitInfo) else ExitInfo()

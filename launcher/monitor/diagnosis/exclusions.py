@@ -32,7 +32,7 @@ NON_NODE_CAUSES = {
 
 
 def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
-    """Return the names of the nodes to exclude when ``group`` starts again.
+    """Return the names of the nodes to exclude when ``group`` restarts.
 
     A node is a candidate if, in the last 30 minutes, it was unhealthy, groups were often lost on it, or this group
     vacated it. At most as many nodes are excluded as there are spare nodes, starting with the group's current ones. If

@@ -59,7 +59,7 @@ class Writer:
 
 
 def current_writer() -> Writer:
-    """Return the writer that stands for the calling thread's current task, creating it on first use."""
+    """Return the writer that represents the calling thread's current task, creating it on first use."""
     if not hasattr(_local, "writer"):
         _local.writer = Writer()
     writer: Writer = _local.writer
