@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
@@ -35,19 +37,10 @@ a time. Cells show the median, the range and the number of failures.
 {CLUSTER_DESCRIPTION}"""
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--systems", nargs="+", choices=TORCHFT_SYSTEMS, default=DEFAULT_SYSTEMS)
-    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
-    options = parser.parse_args()
-
-    systems = options.systems
-    trials = [Trial(name, partial(TORCHFT_SYSTEMS[name], step_seconds=STEP_SECONDS), FAILURES) for name in systems]
-    results = run_trials(*([trial] for trial in trials))
-
+def format_results(results: Sequence[dict[str, Any]], systems: Sequence[str]) -> str:
     losses = [result for result in results if result["failure"] != LIGHTHOUSE_OUTAGE.name]
     restarted = {f"{one['system']} ({one['failure']})": None for one in results if one.get("survivor_restarted")}
-    text = "\n\n".join(
+    return "\n\n".join(
         [
             "Longest pause of the surviving group:",
             format_table(results, systems, "survivor_pause"),
@@ -58,6 +51,18 @@ def main() -> None:
             SYSTEMS_DESCRIPTION,
         ]
     )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--systems", nargs="+", choices=TORCHFT_SYSTEMS, default=DEFAULT_SYSTEMS)
+    parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
+    options = parser.parse_args()
+
+    systems = options.systems
+    trials = [Trial(name, partial(TORCHFT_SYSTEMS[name], step_seconds=STEP_SECONDS), FAILURES) for name in systems]
+    results = run_trials(*([trial] for trial in trials))
+    text = format_results(results, systems)
     print(text)
     keep("recovery", options.keep, {"results": results}, text)
 

@@ -61,9 +61,9 @@ SYSTEMS_DESCRIPTION = """\
   `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and `torchft_lighthouse --min_replicas 1 --quorum_tick_ms 100
   --join_timeout_ms 10000`, following [its guide][guide]. A loop resubmits missing groups every ten seconds, as in
   [torchft's Slurm example][slurm]. `benchmarks/titan_on_cpu.py` patches it to run on CPUs.
-- The tuned baseline has the launcher's 1.5 s heartbeat timeout instead of 5 s, and resubmits every second. It also
-  has `--comm.train_timeout_seconds=30` instead of 100, so that a hung group restarts before the survivor's quorum
-  times out, and `TORCHFT_QUORUM_RETRIES=20`.
+- The tuned baseline has the launcher's 1.5 s heartbeat timeout instead of 5 s, resubmits every second, and sets
+  `TORCHFT_QUORUM_RETRIES=20`. To detect hangs sooner, `--comm.train_timeout_seconds` and `--comm.init_timeout_seconds`
+  are 30 instead of 100 and 300. torchtitan switches to the former at step 1, so a restarted group keeps the latter.
 
 [guide]: https://github.com/pytorch/torchtitan/blob/v0.2.2/torchtitan/experiments/ft/torchft.md
 [slurm]: https://github.com/meta-pytorch/torchft/tree/main/torchft/examples/slurm"""
@@ -186,7 +186,7 @@ class TitanRun(TorchftRun):
         self._tuned = tuned
         self.start_lighthouse()
         variables = f"STEP_SECONDS={step_seconds} {'TORCHFT_QUORUM_RETRIES=20' if tuned else ''}"
-        flags = "--comm.train_timeout_seconds=30" if tuned else ""
+        flags = "--comm.train_timeout_seconds=30 --comm.init_timeout_seconds=30" if tuned else ""
         cluster.put("titan.sh", TITAN_JOB.format(variables=variables, flags=flags))
         cluster.run(f"bash -c {shlex.quote(RESUBMIT_LOOP.format(seconds=1 if tuned else 10))} >~/loop.log 2>&1 &")
 
