@@ -118,7 +118,7 @@ def test_limits_of_slurm_are_found(shell: Workspace) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 def test_a_busy_cluster_is_no_failure_and_is_not_waited_for(shell: Workspace, sandbox: Sandbox) -> None:
     flags = ["--parsable", "--nodes=5", "--exclusive", "--output=/dev/null", "--wrap=sleep 600"]
     busy = int(shell.sh("sbatch", *flags))
@@ -133,8 +133,10 @@ def test_a_busy_cluster_is_no_failure_and_is_not_waited_for(shell: Workspace, sa
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
         ) as doctor:
-            eventually(lambda: doctors_jobs(shell), 20, "its job waits")
-            doctor.send_signal(signal.SIGTERM)
+            try:
+                eventually(lambda: doctors_jobs(shell), 120, "its job waits")  # It imports torchtitan first.
+            finally:
+                doctor.send_signal(signal.SIGTERM)
             assert doctor.wait(20) == 130
         assert not doctors_jobs(shell)
     finally:
