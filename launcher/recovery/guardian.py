@@ -160,6 +160,8 @@ class Guardian:
             case "restart":
                 mailbox.request_restart(self._run.lease_dir(action.replica), group.attempt)
             case "start_now":
+                if group.required_nodes:  # The launcher's own request fails if Slurm's accounting is slow.
+                    self._slurm.resize(task, group.required_nodes)
                 self._slurm.skip_requeue_delay(task, self._nodes_to_exclude(action, group, task))
             case "release":
                 self._slurm.release(task)

@@ -64,6 +64,16 @@ def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run
     assert kinds == ["queued", "action"]
 
 
+def test_a_task_is_resized_for_its_checkpoint_before_it_starts(run: RunDir, fake_run: FakeRun) -> None:
+    fake_run.on("scontrol", "update", "JobId=60_1", "NumNodes=3-3")
+    fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now+1")
+    state = ended()
+    state.groups[1].required_nodes = 3
+    with watching(run, state, DELAYED) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
+        guardian.run_once(watcher)
+    assert [call[3] for call in fake_run.calls] == ["NumNodes=3-3", "StartTime=now+1"]
+
+
 def test_everybody_hears_of_a_command_that_has_failed(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
