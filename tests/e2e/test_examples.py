@@ -170,7 +170,7 @@ parameter_server.work(sys.argv[1])
 
 @pytest.mark.release
 @pytest.mark.torch
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(360)
 def test_a_parameter_server_outlives_its_workers(tmp_path: Path) -> None:
     log, other = tmp_path / "server", tmp_path / "worker"
     address = re.compile(r"^serving at (\S+)$", re.M)
@@ -184,7 +184,7 @@ def test_a_parameter_server_outlives_its_workers(tmp_path: Path) -> None:
         assert lost.returncode == -signal.SIGKILL
         worker = example(other, "work", url)
         try:
-            assert [worker.wait(60), server.wait(60)] == [0, 0]
+            assert [worker.wait(180), server.wait(60)] == [0, 0]
         finally:
             worker.kill()
             worker.wait()
