@@ -77,7 +77,7 @@ def test_cluster_is_removed_when_the_test_process_is_killed() -> None:
 from tests.strict.cluster import Cluster
 cluster = Cluster(1)
 cluster.start({}, short_timers=True, accounting=False, memory_mb=3000)
-cluster.wait_for_state(cluster.sbatch("#!/bin/sh\\\\nsleep 600"), "RUNNING")
+cluster.wait_for_state(cluster.sbatch("#!/bin/sh\\nsleep 600"), "RUNNING")
 print(cluster.directory, *cluster.machines.cgroups.values(), flush=True)
 input()
 """
