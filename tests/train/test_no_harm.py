@@ -42,6 +42,27 @@ if saving:
 RENAMES = 'dcp.save(state, checkpoint_id="out/new"); os.rename("out/new", f"out/step-{step}")'
 IN_POOL = "saving and saving.result(); saving = pool.submit(save, step, state)"
 
+#: Renames every second checkpoint to `best.pt`, and exports the weights without another step after the last rename.
+PROMOTES_THEN_EXPORTS = """
+import os, torch
+
+def save(step):
+    torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, "last.pt")
+
+model = torch.Model()
+optimizer = torch.Optimizer(model)
+if found := [torch.load(name) for name in ("last.pt", "best.pt") if os.path.exists(name)]:
+    saved = max(found, key=lambda saved: saved["step"])
+    model.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+for step in range(model.at + 1, STEPS + 1):
+    optimizer.step()
+    save(step)
+    if step % 2 == 0:
+        os.replace("last.pt", "best.pt")
+torch.save(model.state_dict(), "final.pt")
+"""
+
 
 def try_scripts(first: int, count: int, *flags: str) -> None:
     run_no_harm("--seed", str(first), "--scripts", str(count), *flags)
@@ -83,6 +104,13 @@ def test_a_save_stays_open_until_its_pointer_is_written(tmp_path: Path, save: st
 
 def test_a_best_model_does_not_excuse_deleting_the_checkpoint_that_a_killed_save_was_replacing() -> None:
     try_scripts(2100956, 1)
+
+
+@pytest.mark.parametrize("steps", [2, 4], ids=["the first best model", "a later best model"])
+def test_a_killed_export_does_not_undo_the_rename_to_a_best_model(tmp_path: Path, steps: int) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(PROMOTES_THEN_EXPORTS.replace("STEPS", str(steps)))
+    run_no_harm("--script", str(script))
 
 
 def test_a_rollback_keeps_an_empty_directory_that_a_distributed_save_recreated() -> None:
