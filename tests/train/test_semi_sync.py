@@ -425,8 +425,8 @@ def test_the_transfer_takes_no_sharded_state_of_diloco() -> None:
     outer.step()
 
     offer = StateOffer(1, outer.state_dict())
-    with pytest.raises(RuntimeError, match=r"mixed torch\.Tensor and DTensor"):
-        offer.read_chunk(offer.content[0], torch.empty(100, dtype=torch.uint8))
+    with pytest.raises(RuntimeError, match="not supported for tensor subclasses"):
+        offer.read_chunk(offer.content[0], torch.empty(100, dtype=torch.uint8)).numpy()
 
 
 class TestPatience:
