@@ -2,7 +2,7 @@
 
     python benchmarks/large_heal.py [--gigabytes 0.5 1] [--megabits 10000 0] [--repetitions 3] [--keep MACHINE]
 
-The sender and the receiver are one rank each, in separate network namespaces. The benchmark requires root, and five
+The sender and the receiver are one rank each, in separate network namespaces. The benchmark requires root, and six
 times as much memory as the largest state. With ``--keep`` the results go to ``benchmarks/results``.
 """
 
@@ -104,6 +104,9 @@ def rank(line: Connection, host: Host, is_sender: bool, name: str, tensors: int)
     torch.set_num_threads(1)  # As under torchrun and the launcher.
     shards = [torch.full((ELEMENTS,), float(is_sender * (number + 1))) for number in range(tensors)]
     transport = TRANSPORTS[name](host.address, shards)
+    # A virtual machine's host reclaims free memory and is slow to return it. Touch the memory once in advance, so that
+    # a transport's time does not depend on which transport ran before it.
+    torch.ones(2 * tensors * ELEMENTS)
     before = memory("VmRSS")
     line.send("ready")
     source = line.recv()
