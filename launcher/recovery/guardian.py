@@ -185,9 +185,11 @@ class Guardian:
         """Submit a new task for a group, through a healthy peer's launcher if the run has no saved submission.
 
         With a saved submission or without a healthy peer, the ``renew`` callback is used. The new task keeps the node
-        exclusions of ``old_task``. Raises KitError on failure, or if the peer does not confirm the submission in time.
+        exclusions of ``old_task``, except that a ``replace`` supersedes the guardian's own. Raises KitError on failure,
+        or if the peer does not confirm the submission in time.
         """
-        exclude = sorted({*self._slurm.excluded_nodes(old_task), *action.exclude})
+        superseded = snapshot.state.groups[action.replica].excluded_nodes if action.kind == "replace" else ()
+        exclude = sorted(set(self._slurm.excluded_nodes(old_task)).difference(superseded).union(action.exclude))
         peer = healthy_peer(snapshot)
         if peer is None or exists_in_listing(self._run.submission):
             self._renew(action.replica, exclude)

@@ -56,11 +56,12 @@ def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Ite
         seconds = snapshot.now - since
         if since and group.state not in IN_QUORUM and seconds > COMPLETING_TIMEOUT_SECONDS:
             why = f"its task is still COMPLETING on {job.node} after {seconds:.0f} s"
-            yield GuardianAction("replace", group.replica, why, nodes_to_avoid(snapshot, group))
+            exclude = nodes_to_avoid(snapshot, group, blocked_node=first_host(job.node))
+            yield GuardianAction("replace", group.replica, why, exclude)
 
     elif job.state == "RUNNING" and _is_silent(snapshot, job, group):
         if group.latest_attempt.action_times.get("probe", 0.0) > group.since:
-            exclude = sorted({group.host, *nodes_to_avoid(snapshot, group)})
+            exclude = sorted({group.host, *nodes_to_avoid(snapshot, group, blocked_node=group.host)})
             yield GuardianAction("replace", group.replica, f"{group.host} is unreachable", exclude)
         elif healthy_peer(snapshot) is not None:
             yield GuardianAction("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")

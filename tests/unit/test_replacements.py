@@ -114,6 +114,16 @@ def test_requeued_task_that_stays_completing_is_replaced() -> None:
     assert decide(taken_over(), 150.0, both(NEW, completing(150))) == ["cancel 60_1"]
 
 
+@pytest.mark.parametrize("bad", [["w2", "w3"], ["w1", "w2", "w3"]], ids=["other nodes are bad", "its node is bad too"])
+@pytest.mark.parametrize("is_completing", [False, True], ids=["unreachable", "completing"])
+def test_exclusions_leave_one_node_for_the_replacement(bad: list[str], is_completing: bool) -> None:
+    state, task = (ended(next="requeued"), completing(145)) if is_completing else (probed(), OLD)
+    state.avoided_nodes = dict.fromkeys(bad, 100.0)
+    snapshot = Snapshot(state=state, now=145.0, slurm=ClusterStatus(145.0, [PEER, task], nodes(4)))
+    (action,) = [each for each in required_actions(snapshot) if each.kind == "replace"]
+    assert {"w2", "w3"} - {*action.exclude} == {"w3"}
+
+
 def test_completing_task_is_not_replaced_before_any_event_of_its_group_was_read() -> None:
     state = planned(RunState(2))
     assert state.get_or_add_group(1).since == 0
@@ -176,9 +186,9 @@ def test_without_a_free_node_only_one_task_survives() -> None:
     assert "cancel 70_1" in decide(replaced(), 500.0, both(QUEUED, job(1, "PENDING", "Resources")))
 
 
-def tend(run: RunDir, fake_run: FakeRun, state: RunState) -> list[str]:
+def tend(run: RunDir, fake_run: FakeRun, state: RunState, excluded: str = "(null)") -> list[str]:
     """Run a guardian once, and return its messages other than restarts."""
-    fake_run.on("scontrol", "--oneliner", "show", "job", out="ExcNodeList=(null) ")
+    fake_run.on("scontrol", "--oneliner", "show", "job", out=f"ExcNodeList={excluded} ")
     with Watcher(
         EventSource(), state, query_status=lambda seconds: ClusterStatus(time.time(), [PEER, OLD], nodes(3))
     ) as watcher:
@@ -215,6 +225,24 @@ def test_old_task_survives_a_submit_limit(run: RunDir, fake_run: FakeRun, monkey
     assert "QOSMaxSubmitJobPerUserLimit" in message
     assert requests == [([0], {"do": "resubmit", "replica": 1, "exclude": ["w1"]})]
     assert "scancel" not in [call[0] for call in fake_run.calls]
+
+
+def test_replacement_keeps_the_users_exclusions_but_not_expired_ones(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests = []
+
+    def accept(run: RunDir, request: dict[str, Any], replicas: list[int], seconds: float) -> dict[int, Any]:
+        requests.append(request)
+        return {0: {"error": ""}}
+
+    monkeypatch.setattr(mailbox, "query_groups", accept)
+    fake_run.on("squeue")
+    fake_run.on("scontrol", "show", "hostnames", out="w2\nw9\n")
+    state = probed()
+    state.groups[1].excluded_nodes = ["w2"]
+    tend(run, fake_run, state, excluded="w2,w9")
+    assert [request["exclude"] for request in requests] == [["w1", "w9"]]
 
 
 @pytest.mark.parametrize("kind", ["afterok", "afterany"])

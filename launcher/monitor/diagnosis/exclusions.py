@@ -31,13 +31,15 @@ NON_NODE_CAUSES = {
 }
 
 
-def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
+def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus, *, blocked_node: str = "") -> list[str]:
     """Return the names of the nodes to exclude when ``group`` restarts.
 
     A node is a candidate if, in the last 30 minutes, it was unhealthy, groups were often lost on it, or this group
     vacated it. At most as many nodes are excluded as there are spare nodes, starting with the group's current ones. If
     Slurm lists no nodes, the number of spares is unknown, and only candidates among the group's current nodes are
     excluded.
+
+    ``blocked_node`` is a node that the group's old task still occupies. It uses up one spare, even if it is not bad.
     """
     lost_often = [
         node
@@ -50,7 +52,8 @@ def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
     if not snapshot.slurm.nodes:
         return sorted({*bad} & {*group.nodes})
     current_nodes_first = sorted(dict.fromkeys(bad), key=lambda node: node not in group.nodes)
-    return sorted(current_nodes_first[: count_spare_nodes(snapshot)])
+    spares = count_spare_nodes(snapshot) - bool(blocked_node and blocked_node not in bad)
+    return sorted(current_nodes_first[: max(0, spares)])
 
 
 def losses_by_node(state: RunState, now: float) -> Counter[str]:
