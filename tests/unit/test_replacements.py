@@ -119,6 +119,7 @@ def test_requeued_task_that_stays_completing_is_replaced() -> None:
 def test_exclusions_leave_one_node_for_the_replacement(bad: list[str], is_completing: bool) -> None:
     state, task = (ended(next="requeued"), completing(145)) if is_completing else (probed(), OLD)
     state.avoided_nodes = dict.fromkeys(bad, 100.0)
+    state.groups[1].vacated_nodes.clear()
     snapshot = Snapshot(state=state, now=145.0, slurm=ClusterStatus(145.0, [PEER, task], nodes(4)))
     (action,) = [each for each in required_actions(snapshot) if each.kind == "replace"]
     assert {"w2", "w3"} - {*action.exclude} == {"w3"}
