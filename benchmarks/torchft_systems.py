@@ -28,6 +28,8 @@ from tests.strict.cluster import Cluster, wait_until
 #: Ranks per replica group. With one rank, torchtitan 0.2.2 does not exchange gradients between the groups.
 RANKS = 2
 MODEL_FLAGS = "--experimental.custom_import=benchmarks.llamas --model.flavor=tiny --training.steps=1000000"
+#: The debug config shortens the launcher's default all-reduce timeout, which would flatter its recovery from a hang.
+DEFAULT_TIMEOUT = "--fault_tolerance.process_group_timeout_ms=30000"
 #: How long both groups train before each failure. The launcher prepares its standby ranks in that time.
 REST_SECONDS = 10.0
 OUTAGE_SECONDS = 10
@@ -56,7 +58,8 @@ done"""
 #: The line that torchft's manager logs for each step.
 COMMIT_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:(\S+)/0 - step \d+\] should_commit=True")
 SYSTEMS_DESCRIPTION = """\
-- The launcher runs as in the README: `launcher lighthouse up`, then `sbatch --array=0-1`.
+- The launcher runs as in the README: `launcher lighthouse up`, then `sbatch --array=0-1`. It has its default
+  30 s all-reduce timeout. Both groups train for 10 s before each failure, so its standby ranks have imported torch.
 - The baseline is `torchtitan.experiments.ft.train` (0.2.2) under `torchrun --max_restarts=10` with
   `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and `torchft_lighthouse --min_replicas 1 --quorum_tick_ms 100
   --join_timeout_ms 10000`, following [its guide][guide]. A loop resubmits missing groups every ten seconds, as in
@@ -145,7 +148,7 @@ class LauncherRun(TorchftRun):
         cluster.run(
             f"export TFT_CONFIG=configs/debug-cpu.toml TFT_RANKS_PER_NODE={RANKS} TFT_RESTARTS=1000 TFT_REQUEUES=1000\n"
             f"export TFT_MIN_STEP_SECONDS={step_seconds} {f'TFT_TRAINER={trainer}' if trainer else ''}\n"
-            f"export TFT_EXTRA_ARGS='{MODEL_FLAGS} --training.global_batch_size={2 * RANKS}'\n"
+            f"export TFT_EXTRA_ARGS='{MODEL_FLAGS} {DEFAULT_TIMEOUT} --training.global_batch_size={2 * RANKS}'\n"
             "sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh"
         )
         self._run = cluster.outputs.run_for_array(1)
