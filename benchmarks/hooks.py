@@ -103,7 +103,7 @@ def measure(arena: Arena, place: Path, kind: str, turns: int, *, is_first: bool)
 def table(found: Sequence[Mapping[str, Any]]) -> str:
     """Of each start counts the median of its turns. The table has the median of the starts, with the least and the
     most."""
-    lines = ["| baseline step time | change with the launcher | baseline CPU time per rank | change with the launcher |"]
+    lines = ["| baseline step time | with the launcher | baseline CPU time per rank | with the launcher |"]
     lines.append("|---" * 4 + "|")
     for kind in dict.fromkeys(start["kind"] for start in found):
         starts = [start["turns"] for start in found if start["kind"] == kind]

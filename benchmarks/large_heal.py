@@ -43,7 +43,7 @@ METHOD = """\
 Median of {repetitions} transfers between two ranks, timed until the state is in the receiver's own tensors. Only the
 launcher's time includes checksums. A restarted group receives in place, while a group that fell behind keeps its old
 state until the new one is verified. In training, all ranks of a group transfer their shards at the same time.
-The tensors are on the CPU. On GPUs, every transport also copies them through host memory, which is not measured here."""
+The tensors are on the CPU. On GPUs, every transport also copies them through host memory, which is not measured."""
 
 
 def memory(what: str) -> float:
