@@ -1,0 +1,62 @@
+"""Retention of the checkpoints on disk."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+
+from launcher.checkpoints import on_disk
+from tests.conftest import write_checkpoint
+
+
+def prune(folder: Path, keep: int, keep_every: int = 0) -> set[int]:
+    """Delete the removable checkpoints as the trainer and the uploader do, and return the remaining steps."""
+    for _, path in on_disk.removable_checkpoints(folder, keep, keep_every):
+        shutil.rmtree(path)
+    return {step for step, _ in on_disk.list_checkpoints(folder)}
+
+
+@pytest.mark.parametrize("keep", [0, -1, -2, -100])
+def test_retention_keeps_all_checkpoints_unless_the_count_is_positive(tmp_path: Path, keep: int) -> None:
+    for step in 1, 2, 3:
+        write_checkpoint(tmp_path / f"step-{step}")
+    assert prune(tmp_path, keep) == {1, 2, 3}
+
+
+def test_retention_deletes_nothing_if_the_latest_checkpoint_is_unreadable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def fail(folder: Path) -> str:
+        raise OSError("Stale file handle")
+
+    for step in 1, 2:
+        write_checkpoint(tmp_path / f"step-{step}")
+    monkeypatch.setattr(on_disk, "checkpoint_problem", fail)
+    assert prune(tmp_path, 1) == {1, 2}
+    assert "Stale file handle" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_retention_keeps_exactly_the_protected_checkpoints_of_a_random_history(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    keep, keep_every = rng.randint(-3, 3), rng.choice([0, 0, 1, 4, 7])
+    present, intact, pinned = set[int](), set[int](), set[int]()
+    for step in sorted(rng.sample(range(1, 40), 10)):
+        checkpoint = tmp_path / f"step-{step}"
+        write_checkpoint(checkpoint)
+        present.add(step)
+        if rng.random() < 0.35:
+            (checkpoint / rng.choice([on_disk.METADATA_FILE, "__0_0.distcp"])).write_bytes(b"")
+        else:
+            intact.add(step)
+        if rng.random() < 0.15:
+            on_disk.pin_checkpoint(checkpoint)
+            pinned.add(step)
+
+        latest = sorted(present)[-keep:] if keep > 0 else present
+        permanent = {saved for saved in present if keep_every and saved % keep_every == 0}
+        present = prune(tmp_path, keep, keep_every)
+        assert present == {*latest, *permanent, *pinned, *sorted(intact)[-1:]}
