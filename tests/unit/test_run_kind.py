@@ -32,6 +32,7 @@ IGNORED_BY = {
     "trainer": ("torchtitan", USER_CODE),
     "sums": ("float8", {TITAN, *USER_CODE}),
     "overlap": ("on", USER_CODE),
+    "micro_batches_per_group": ("2", USER_CODE),
     "compare_every": ("8", USER_CODE),
     "max_skipped_steps": ("3", USER_CODE),
     "keep_every": ("10", USER_CODE),
