@@ -11,14 +11,9 @@ import re
 from collections import Counter
 from collections.abc import Mapping
 
-from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS
+from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS, path_pattern
 
 Roles = Mapping[str, str]
-
-
-def path_pattern(path: str) -> str:
-    """Return ``path`` with each number replaced by ``#``, so that corresponding files of different saves match."""
-    return re.sub(r"\d+", "#", path)
 
 
 def state_file_patterns(save: Roles) -> set[str]:

@@ -2,10 +2,11 @@
 
 A backup directory mirrors the absolute paths that one save modified. For replica group 0, attempt 3, step 20::
 
-    run/kept/0-3-20/home/me/out/last.pt    a hard link to the previous file
+    run/kept/0-3-20/home/me/out/last.pt    the previous file
     run/kept/0-3-20/home/me/out/step-20    a symlink to `CREATED`: the save created this path
 
-Hard links cannot cross file systems, so each other file system gets its own backup directory.
+A backup is a hard link on a coherent file system, and a copy on any other (see `file_systems`). Neither hard links nor
+server-side copies can cross file systems, so each other file system gets its own backup directory.
 """
 
 from __future__ import annotations
@@ -16,16 +17,17 @@ import os
 import shutil
 import stat
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from launcher.train.hooks.file_systems import NFS_TYPES, file_system_of
 from launcher.train.hooks.saved_files import files_in
 
 #: The backup root in the run directory. It also holds rolled-back files, and a marker if the disk has been full.
 BACKUP_ROOT, INCOMPLETE_DIR, DISK_FULL_MARKER = "kept", "incomplete", "no-room"
 #: Suffix of the backup of a checkpoint that existed before an attempt trained from scratch.
 PRE_ATTEMPT_SUFFIX = "-before"
-#: Symlink targets that take the place of a hard link: the path did not exist, or it was not linked.
+#: Symlink targets that take the place of a backup: the path did not exist, or it was not backed up.
 CREATED, NOT_LINKED = "nothing-was-here", "no-second-name"
 #: Prefix of the temporary directory in which a replacement file is written.
 TEMP_PREFIX = ".launcher-"
@@ -51,11 +53,23 @@ def backup_path(path: str, run: str | Path, name: str, *, in_run: bool = False) 
     return f"{root}{path}"
 
 
-def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read_only: bool = False) -> str:
-    """Try to preserve ``path`` as a hard link in the backup directory ``name``, or else leave a marker there.
+def back_up(
+    path: str,
+    run: str | Path,
+    name: str,
+    copy: Callable[[str, str], bool] | None,
+    *,
+    is_new: bool = False,
+    read_only: bool = False,
+) -> str:
+    """Try to preserve ``path`` in the backup directory ``name``, or else leave a marker there.
 
     An existing backup is kept. A marker is left if ``path`` is new, with ``read_only``, after the disk has been full,
-    or if linking fails. Other file system errors are ignored.
+    or if linking or copying fails. Other file system errors are ignored.
+
+    Args:
+        copy: Copies the file where a hard link is unsafe, and returns whether it succeeded. None means that the file is
+            not worth a copy.
 
     Returns:
         The backup if it is a hard link to the current file, so that overwriting the file would destroy it, or else "".
@@ -66,8 +80,10 @@ def back_up(path: str, run: str | Path, name: str, *, is_new: bool = False, read
         try:
             if is_new or read_only or os.path.exists(f"{run}/{BACKUP_ROOT}/{DISK_FULL_MARKER}"):
                 os.symlink(CREATED if is_new else NOT_LINKED, backup)
-            else:
+            elif file_system_of(path).is_coherent:
                 os.link(path, backup, follow_symlinks=False)
+            elif not os.path.lexists(backup) and not (copy and copy(path, backup)):
+                os.symlink(NOT_LINKED, backup)
         except FileExistsError:
             if is_new and os.path.isdir(backup) and not any(map(is_restorable, files_in(backup))):
                 shutil.rmtree(backup)  # One marker for the new directory replaces the markers for its files.
@@ -87,12 +103,17 @@ def backup_dirs(run: str | Path, name: str) -> list[Path]:
 def list_backups(folders: Iterable[Path]) -> dict[str, str]:
     """Map the original path of each file or marker in the backup directories ``folders`` to its backup."""
     found = {backup[len(str(folder)) :]: backup for folder in folders for backup in files_in(str(folder))}
-    return {path: backup for path, backup in found.items() if not path.endswith(TEMP_PREFIX)}  # From earlier versions.
+    return {path: backup for path, backup in found.items() if not path.endswith(TEMP_PREFIX)}  # Partial copies.
 
 
 def is_restorable(backup: str) -> bool:
-    """Return True unless ``backup`` is only a marker for a path that was new or was not hard-linked."""
-    return not os.path.islink(backup) or os.readlink(backup) not in (CREATED, NOT_LINKED)
+    """Return True unless ``backup`` is only a marker for a path that was new or was not backed up."""
+    return read_marker(backup) not in (CREATED, NOT_LINKED)
+
+
+def read_marker(backup: str) -> str:
+    """Return the target of a symlink in a backup directory, such as `CREATED`, or "" for a regular file."""
+    return os.readlink(backup) if os.path.islink(backup) else ""
 
 
 def remove_backups(folders: Iterable[Path]) -> None:
@@ -103,6 +124,29 @@ def remove_backups(folders: Iterable[Path]) -> None:
         with contextlib.suppress(OSError):  # The parent may hold other backups.
             folder.unlink(missing_ok=True)
             target.parent.rmdir()
+
+
+def is_safe_to_replace(path: str, run: str | Path, link: str = "") -> bool:
+    """Return True if renaming a new file to ``path`` shows all readers the same contents as writing ``path`` in place.
+
+    That is not so if the old file has a hard link that is not a backup, or if another node may have cached its name.
+    Unknown file systems may not support renames at all. ``link`` is the file's hard-link backup, if the caller has one.
+    """
+    file_system = file_system_of(path)
+    if not os.path.exists(path):
+        return file_system.is_coherent or file_system.type in NFS_TYPES
+    if not file_system.is_coherent:
+        return False
+
+    status = os.stat(path)
+    if status.st_nlink <= (2 if link else 1):
+        return True
+    own_links = set[str]()
+    for backup in [file for folder in backup_dirs(run, "*") for file in files_in(str(folder.resolve()))]:
+        with contextlib.suppress(FileNotFoundError):  # The launcher may delete backups concurrently.
+            if os.path.samestat(status, os.lstat(backup)):
+                own_links.add(backup)
+    return os.stat(path).st_nlink <= 1 + len(own_links)
 
 
 def create_replacement(path: str, listing: str) -> str:
