@@ -1,25 +1,45 @@
 """Entry point of ``python -m launcher`` and of the equivalent ``launcher`` executable."""
 
+import os
 import sys
-from pathlib import Path
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
 
 #: The conventional exit code of a command that was interrupted by SIGINT.
 SIGINT_EXIT_CODE = 130
+#: A file by which a clone is recognized.
+CLONE_MARKER = "launcher/task.py"
 
 
 def program() -> None:
-    """Run the command line as the ``launcher`` executable, preferring the code of a clone in the current directory.
+    """Run the command line as the ``launcher`` executable, preferring the user's own clone in the current directory.
 
-    Like ``python -m``, this puts the current directory first on ``sys.path``. If that directory is a clone, the
-    installed package is unloaded, so that the clone's code replaces it. Neither happens if Python runs with -P.
+    Only the clone's ``launcher`` package is imported, never another file of the directory. With -P, the installed
+    package always runs.
     """
     sys.argv[0] = sys.argv[0].removesuffix("-python")  # `launcher/bin/launcher` starts it under that name.
-    if not sys.flags.safe_path:
-        sys.path[0] = ""
-        if Path("launcher/task.py").is_file():  # In a clone, use its code instead of the installed package.
-            for name in [name for name in sys.modules if name.partition(".")[0] == "launcher"]:
-                del sys.modules[name]
+    if not sys.flags.safe_path and is_other_clone():
+        if all(os.stat(path).st_uid == os.geteuid() for path in (os.curdir, "launcher", CLONE_MARKER)):
+            load_clone()
+        else:
+            print(f"{os.getcwd()} is another user's clone, so the installed launcher runs instead", file=sys.stderr)
     main()
+
+
+def is_other_clone() -> bool:
+    """Return True if the current directory is a clone whose package is not the running one."""
+    return os.path.isfile(CLONE_MARKER) and not os.path.samefile("launcher", os.path.dirname(__file__))
+
+
+def load_clone() -> None:
+    """Replace the imported ``launcher`` package with the one in the current directory."""
+    spec = PathFinder.find_spec("launcher", [os.getcwd()])
+    assert spec is not None
+    assert spec.loader is not None
+    for name in [name for name in sys.modules if name.partition(".")[0] == "launcher"]:
+        del sys.modules[name]
+    sys.modules["launcher"] = package = module_from_spec(spec)
+    spec.loader.exec_module(package)
 
 
 def main() -> None:

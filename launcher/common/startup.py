@@ -1,6 +1,7 @@
 """Interpreter setup that runs before all other imports of `python -m launcher` and its submodules.
 
-It speeds up imports, and gives the Python environment precedence over PYTHONPATH.
+It speeds up imports, takes the working directory off the import path, and gives the Python environment precedence over
+PYTHONPATH. Only built-in modules may be imported here, because files in the working directory could replace any other.
 """
 
 import gc
@@ -15,30 +16,37 @@ GC_THRESHOLD = 100_000
 
 
 def configure_interpreter() -> None:
-    """Make garbage collection less frequent, and move the PYTHONPATH entries to the end of ``sys.path``.
+    """Make garbage collection less frequent, drop the working directory from ``sys.path``, and demote PYTHONPATH.
 
-    This does nothing unless the program was started with ``python -m`` or as ``launcher``. In `launcher.train`
+    This does nothing unless the program is ``launcher``, or one of its modules under ``python -m``. In `launcher.train`
     processes, PYTHONPATH entries that contain one of `TRAINING_PACKAGES` keep their precedence.
     """
-    if sys.argv and os.path.basename(sys.argv[0]) in ("-m", "launcher"):
+    program = os.path.basename(sys.argv[0]) if sys.argv else ""
+    if program == "-m" and sys.version_info >= (3, 11):
+        program = sys.orig_argv[-len(sys.argv)].removeprefix("-m")
+        if program.partition(".")[0] == "launcher" and not sys.flags.safe_path:
+            del sys.path[0]
+    if program.partition(".")[0] in ("launcher", "launcher-python"):
         gc.set_threshold(GC_THRESHOLD)
-        is_training = any(arg.startswith("launcher.train") for arg in sys.orig_argv[1:3])
-        demote_pythonpath(also_for_torch=not is_training)
+        demote_pythonpath(also_for_torch=not program.startswith("launcher.train"))
 
 
 def demote_pythonpath(*, also_for_torch: bool = False) -> None:
     """Move the PYTHONPATH entries to the end of ``sys.path``, by default except those with training packages.
 
-    A site's environment modules often add directories with outdated versions of the launcher's dependencies.
+    A site's environment modules often add directories with outdated versions of the launcher's dependencies. An
+    empty entry, as left by ``PYTHONPATH=$PYTHONPATH:…``, stands for the working directory.
 
     Args:
         also_for_torch: Also move entries that contain one of `TRAINING_PACKAGES`. Used by processes that do not train.
     """
-    entries = {os.path.abspath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder}
+    if not (variable := os.environ.get("PYTHONPATH")):
+        return
+    entries = {os.path.abspath(folder) for folder in variable.split(os.pathsep)}
     demoted = [
-        folder for folder in sys.path[1:] if folder in entries and (also_for_torch or not has_training_packages(folder))
+        folder for folder in sys.path if folder in entries and (also_for_torch or not has_training_packages(folder))
     ]
-    sys.path[1:] = [folder for folder in sys.path[1:] if folder not in demoted] + demoted
+    sys.path[:] = [folder for folder in sys.path if folder not in demoted] + demoted
 
 
 def has_training_packages(folder: str) -> bool:

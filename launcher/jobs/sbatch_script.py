@@ -22,6 +22,7 @@ from typing import Any
 
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.files import create_once
+from launcher.common.import_paths import module_argv
 from launcher.common.system import Echo, format_command
 from launcher.jobs.submit import create_outputs_dir, next_step_hints, start_guardian
 from launcher.own_command.command_parser import read_command_script, shell_index
@@ -156,7 +157,7 @@ def wrap_job_script(argv: Sequence[str], text: str, settings: Settings, explicit
 
     task_env = {**settings.task_env({}), "TFT_OUTPUTS": str(settings.outputs.absolute())}
     program = [str(Path(sys.prefix, "bin", "launcher"))]
-    program = program if os.path.exists(program[0]) else [sys.executable, "-m", "launcher"]
+    program = program if os.path.exists(program[0]) else module_argv("launcher")
     start = shlex.join(["env", *(f"{name}={text}" for name, text in task_env.items()), *program, "run", "--requeue"])
 
     copy, command = "", f"exec {shlex.join(argv)}\n"

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from launcher.common.import_paths import module_argv
 from launcher.common.system import start_detached, terminate_processes
 from launcher.run import Outputs, RunDir
 
@@ -34,7 +35,7 @@ POLL_INTERVAL_SECONDS = 1.0
 def guardian_argv(outputs: Outputs) -> list[str]:
     """Return the command, without the run name, for a guardian that exits when this process does."""
     parent_flags = ["--with-parent", f"--parent={os.getpid()}"]
-    return [sys.executable, "-m", "launcher", "monitor", f"--outputs={outputs.root}", "--act", *parent_flags]
+    return [*module_argv("launcher"), "monitor", f"--outputs={outputs.root}", "--act", *parent_flags]
 
 
 class GuardianProcess:
@@ -79,7 +80,7 @@ class GuardianProcess:
 def start_standalone(run: RunDir, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
     """Start a detached process that keeps the guardian of ``run`` running until the run is over."""
     with guardian_log_path(run).open("ab") as log:
-        return start_detached([sys.executable, "-m", __name__, str(run.path)], log, env)
+        return start_detached([*module_argv(__name__), str(run.path)], log, env)
 
 
 def guardian_for_run(run: RunDir) -> GuardianProcess:

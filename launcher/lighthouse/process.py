@@ -7,12 +7,12 @@ import getpass
 import os
 import resource
 import signal
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from launcher.common.errors import BlindError, KitError, UsageError
 from launcher.common.files import probe_disk_full
+from launcher.common.import_paths import module_argv
 from launcher.common.system import CommandRunner, run, start_detached, wait_until
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import Address, LighthouseDir, is_supervisor_alive
@@ -91,7 +91,7 @@ def start_lighthouse(args: Sequence[str], folder: LighthouseDir, env: Mapping[st
         KitError: The lighthouse did not start or is unreachable. The supervisor is terminated, and the message is its
             output or a diagnosis. This is a UsageError if the supervisor exited with one.
     """
-    command = [sys.executable, "-m", "launcher", *(arg for arg in args if arg != "--detach")]
+    command = [*module_argv("launcher"), *(arg for arg in args if arg != "--detach")]
     folder.path.mkdir(parents=True, exist_ok=True)
     with folder.supervisor_log.open("ab") as log:
         log_offset = log.tell()

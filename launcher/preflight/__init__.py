@@ -4,6 +4,7 @@
 - `titan_config.py`: parses a config file as torchtitan does
 - `extra_fields.py`: the fields that the launcher adds to torchtitan's configuration
 - `recipes.py`: torchtitan 0.4 recipes
+- `user_modules.py`: makes the modules that a config names importable from the working directory
 - `toml_errors.py`: explains TOML syntax errors
 - `field_errors.py`: explains unknown fields and values of the wrong type
 - `ignored_fields.py`: fields that the launcher rejects or ignores

@@ -24,6 +24,7 @@ from launcher.common.errors import UsageError
 from launcher.common.output import strip_ansi
 from launcher.preflight import field_errors, toml_errors
 from launcher.preflight.extra_fields import with_extra_fields
+from launcher.preflight.user_modules import allow_user_modules
 
 #: Packages that are replaced with empty stubs, because their ``__init__`` imports torch.
 STUBBED_PACKAGES = ("torchtitan", "torchtitan.config", "torchtitan.components", "torchtitan.components.ft")
@@ -62,12 +63,14 @@ def parse_job_config(file: Path, flags: Sequence[str]) -> Any:
 
     Only a ``UserWarning`` counts, which is how torchtitan reports a value of the wrong type.
     """
+    arguments = [f"--job.config_file={file}", *flags]
+    allow_user_modules(arguments)
     output = io.StringIO()
     try:
         with _config_manager_without_torch() as manager, warnings.catch_warnings(), contextlib.redirect_stderr(output):
             warnings.simplefilter("error", UserWarning)  # torchtitan only warns about values of the wrong type.
             reader = with_extra_fields(manager)()
-            return reader.parse_args([f"--job.config_file={file}", *flags])
+            return reader.parse_args(arguments)
     except SystemExit:
         raise UsageError(
             f"torchtitan rejected the flags: {_explain_flag_error(output.getvalue(), reader.known, flags)}"

@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from launcher.common.import_paths import module_argv
 from launcher.settings import Settings
 
 #: The GPU type to assume if none is configured.
@@ -47,7 +47,7 @@ def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> Mod
     A skipped check has a note and no problems. The subprocess acts as one of ``ranks`` ranks, and is given
     `CHECK_TIMEOUT_SECONDS`. ``flags`` override the file. `DEFAULT_GPU_TYPE` is assumed if no GPU type is configured.
     """
-    command = [sys.executable, "-m", "launcher.train.model_check", str(ranks)]
+    command = [*module_argv("launcher.train.model_check"), str(ranks)]
     command.append("cpu" if settings.device == "cpu" else settings.gpu_type or DEFAULT_GPU_TYPE)
     extra_flags = ["--fault_tolerance.enable"] if settings.replicas else []  # The tasks get this flag too.
     try:

@@ -26,6 +26,7 @@ from launcher.checkpoints.storage.transfer import checkpoint_bytes, save_id
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.events import Event, append_events
 from launcher.common.files import read_json, write_atomic
+from launcher.common.import_paths import module_argv
 from launcher.common.locks import acquire_lock
 from launcher.common.system import Echo, start_detached
 from launcher.run import RunDir
@@ -247,7 +248,7 @@ class UploadSupervisor:
         if steps and (is_new or not all(self._run.upload_record(step).exists() for step in steps)):
             self._run.uploads.mkdir(exist_ok=True)
             with (self._run.uploads / "copier.log").open("a") as log:
-                self._process = start_detached([sys.executable, "-m", __name__, str(self._run.path)], log)
+                self._process = start_detached([*module_argv(__name__), str(self._run.path)], log)
 
     def wait_for_uploads(self) -> None:
         """Start an uploader if necessary and block, possibly for days, until it exits, ignoring errors.

@@ -11,6 +11,7 @@ from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 
 from launcher.common.errors import KitError
+from launcher.common.import_paths import safe_multiprocessing
 from launcher.common.parent import die_with_parent
 
 
@@ -23,7 +24,7 @@ def worker_pool(count: int) -> Iterator[ProcessPoolExecutor]:
     """
     context = multiprocessing.get_context("spawn")
     threads = max(1, len(os.sched_getaffinity(0)) // count)
-    with ProcessPoolExecutor(count, context, init_worker, (threads,)) as pool:
+    with safe_multiprocessing(), ProcessPoolExecutor(count, context, init_worker, (threads,)) as pool:
         try:
             yield pool
         except BrokenProcessPool as error:

@@ -23,6 +23,7 @@ from typing import IO
 
 from launcher.common.errors import KitError
 from launcher.common.events import Event, append_events
+from launcher.common.import_paths import module_argv
 from launcher.common.locks import Lock, acquire_lock
 from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.findings import Finding
@@ -123,7 +124,7 @@ class AlertHook:
         variables = [{"RUN": self._run.cli_argument, **_alert_env(self._run.name, alert)} for alert in batch]
         lock = str(self._run.path / ".alerts.lock")
         fields = {"command": self._command, "alerts": variables, "timeout": ALERT_TIMEOUT_SECONDS, "lock": lock}
-        argv = [sys.executable, "-m", "launcher.monitor.exporters.alert_queue"]
+        argv = module_argv("launcher.monitor.exporters.alert_queue")
         log: IO[str] | int = subprocess.DEVNULL
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):  # On a full disk, send the alerts without a log.
@@ -217,7 +218,7 @@ def _spawn_command(
         seconds: Timeout, or 0 for none.
     """
     return subprocess.Popen(
-        [sys.executable, "-m", "launcher.monitor.exporters.event_commands", str(mark or ""), str(seconds), command],
+        [*module_argv("launcher.monitor.exporters.event_commands"), str(mark or ""), str(seconds), command],
         env={**os.environ, **variables},
         stdin=subprocess.DEVNULL,
         stdout=log,
