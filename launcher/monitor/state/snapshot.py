@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import NamedTuple
 
+from launcher.common.reservations import Reservation
 from launcher.monitor.state.run_state import RunState
 from launcher.slurm import Job, Node
 
@@ -28,6 +29,10 @@ class ClusterStatus(NamedTuple):
     """The error message if the run's disk is full or its quota is exceeded, otherwise empty."""
     moved_from: str = ""
     """The path at which the tasks expect the run directory, if it was moved after they started."""
+    reservations: Sequence[Reservation] = ()
+    """The cluster's reservations. They are queried only if one may explain why a task is pending or timed out."""
+    checkpoint_steps: Sequence[int] | None = None
+    """The steps of the run's checkpoints that are on disk, or None if they were not listed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
