@@ -7,6 +7,7 @@
 - `all_ranks.py`: starts, polls and inspects the ranks on all nodes of the group
 - `remote_ranks.py`: controls the ranks that srun starts on other nodes or in a container
 - `leave_requests.py`: tracks when the group must leave its nodes, and how long it may take
+- `reservation_end.py`: waits for the end of the task's reservation
 - `guardian_requests.py`: responds to the guardian's probe, and submits a replacement task for another group
 - `classic.py`: runs a job without replica groups
 - `in_job_script.py`: implements `launcher run`, which wraps a command in the user's job script

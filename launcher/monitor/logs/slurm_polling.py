@@ -7,10 +7,12 @@ import os
 import time
 from collections.abc import Iterator
 
+from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.errors import KitError
 from launcher.common.events import Event
 from launcher.common.exit_causes import Cause
 from launcher.common.files import probe_disk_full
+from launcher.common.reservations import is_waiting_for_maintenance
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import LighthouseDir
 from launcher.monitor.state.group_state import GroupState
@@ -38,6 +40,12 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
         status = ClusterStatus(jobs=task_client.tasks(run), nodes=nodes)
     except (KitError, OSError) as error:  # OSError means that the run directory is unavailable.
         status = ClusterStatus(problem=str(error))
+
+    with contextlib.suppress(OSError):  # The monitor reports an unreadable run directory through its logs.
+        status = status._replace(checkpoint_steps=[step for step, _ in list_checkpoints(run.checkpoints)])
+    if any(is_waiting_for_maintenance(job.reason) or (job.reservation and not job.is_active) for job in status.jobs):
+        with contextlib.suppress(KitError):  # The findings then give advice without the times.
+            status = status._replace(reservations=node_client.reservations())
 
     may_run = bool(status.problem) or any(job.is_active for job in status.jobs)
     return status._replace(

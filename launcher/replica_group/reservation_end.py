@@ -1,0 +1,64 @@
+"""Wait for the end of a task's reservation. Slurm then kills the task without the notice that a time limit has."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+
+from launcher.common.errors import KitError
+from launcher.common.launcher_log import log_error
+from launcher.slurm import Slurm, time_limit_minutes
+
+#: Longest interval between queries. An administrator can shorten a reservation at any time.
+QUERY_INTERVAL_SECONDS = 1800.0
+#: Interval between tries of a failed query.
+RETRY_INTERVAL_SECONDS = 60.0
+#: The notice period is at most this fraction of the time that a task has in its reservation.
+MAX_NOTICE_FRACTION = 1 / 3
+
+
+def watch_reservation(
+    slurm: Slurm, env: Mapping[str, str], notice: float, on_notice: Callable[[str, float], None]
+) -> None:
+    """If the job uses a reservation, start a thread that calls ``on_notice`` shortly before that reservation ends.
+
+    ``on_notice`` receives the reservation's name and the seconds that remain, which are at most ``notice``.
+    """
+    if name := env.get("SLURM_JOB_RESERVATION"):
+        threading.Thread(target=lambda: on_notice(name, wait_for_notice(slurm, name, notice)), daemon=True).start()
+
+
+def wait_for_notice(slurm: Slurm, name: str, notice: float) -> float:
+    """Sleep until the notice period of a reservation starts, and return the seconds that remain.
+
+    The end is queried again after each sleep, so an extended reservation does not stop the run. If that query fails,
+    the last known end applies. This never returns for a reservation that does not end its jobs.
+    """
+    started_at = time.time()
+    end = math.inf
+    has_logged = False
+    while True:
+        interval = QUERY_INTERVAL_SECONDS
+        try:
+            end = _query_end(slurm, name)
+        except KitError as error:
+            interval = RETRY_INTERVAL_SECONDS
+            if not has_logged:
+                log_error(f"could not query the end of reservation {name}, and will try again: {error}")
+            has_logged = True
+
+        wait = end - min(notice, MAX_NOTICE_FRACTION * (end - started_at)) - time.time()
+        if wait <= 0:
+            return max(0.0, end - time.time())
+        time.sleep(min(wait, interval))
+
+
+def _query_end(slurm: Slurm, name: str) -> float:
+    """Return the Unix time at which Slurm kills the reservation's jobs, or infinity if it does not or is not listed."""
+    reservation = next((each for each in slurm.reservations() if each.name == name), None)
+    if reservation is None or not reservation.ends_jobs:
+        return math.inf
+    overrun = slurm.config("ResvOverRun").removesuffix(" min")
+    return reservation.end + (0.0 if overrun == "0" else 60 * (time_limit_minutes(overrun) or 0.0))
