@@ -1,0 +1,161 @@
+"""The end of a reservation is treated like a time limit, and a wait for maintenance comes with advice."""
+
+from __future__ import annotations
+
+import math
+import random
+import re
+import time
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from launcher.common.errors import BlindError
+from launcher.common.exit_causes import TIME_IS_UP
+from launcher.common.reservations import Reservation, parse_reservations
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.diagnosis.pending_tasks import maintenance_advice
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.replica_group import reservation_end
+from launcher.replica_group.leave_requests import LeaveRequests
+from launcher.slurm import time_limit_minutes
+from tests.unit.story import job, planned, training
+
+HOUR = 3600.0
+MAINTENANCE = Reservation(name="patch", start=20 * HOUR, end=30 * HOUR, nodes=8, flags=frozenset({"MAINT"}))
+TEAM = Reservation(name="team", start=0.0, end=5 * HOUR)
+
+
+class StillWaitingError(Exception):
+    """The simulated clock passed one week."""
+
+
+class Cluster:
+    """A simulated clock, and a Slurm client whose reservation changes at given times. None is an outage."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, history: dict[float, Reservation | None], overrun: str = "0"):
+        self.now = 0.0
+        self._history = history
+        self._overrun = overrun
+        monkeypatch.setattr(reservation_end, "time", self)
+
+    def time(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+        if self.now > 168 * HOUR:
+            raise StillWaitingError
+
+    def reservations(self) -> list[Reservation]:
+        reservation = self._history[max(t for t in self._history if t <= self.now)]
+        if reservation is None:
+            raise BlindError("Unable to contact slurm controller")
+        return [MAINTENANCE, reservation]
+
+    def config(self, name: str) -> str:
+        return f"{self._overrun} min" if self._overrun.isdigit() else self._overrun
+
+
+def wait(cluster: Any) -> float:
+    return reservation_end.wait_for_notice(cluster, "team", 600.0)
+
+
+def test_reservations_are_parsed_from_scontrol() -> None:
+    line = (
+        "ReservationName=root_1 StartTime=2026-12-27T09:50:43 EndTime=2026-12-27T19:50:43 Duration=10:00:00 "
+        "Nodes=worker-[0-1] NodeCnt=2 CoreCnt=4 Features=(null) PartitionName=(null) Flags=MAINT,IGNORE_JOBS TRES=cpu=4"
+    )
+    (reservation,) = parse_reservations(line)
+    assert (reservation.name, reservation.end - reservation.start, reservation.nodes) == ("root_1", 10 * HOUR, 2)
+    assert reservation.is_maintenance
+    assert parse_reservations("No reservations in the system\n") == []
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_the_notice_precedes_the_final_end_of_a_changing_reservation(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    rng = random.Random(seed)
+    t, end = 0.0, rng.uniform(2, 9) * HOUR
+    history: dict[float, Reservation | None] = {t: replace(TEAM, end=end)}
+    for _ in range(rng.randrange(5)):
+        t = rng.uniform(t, end - 700)
+        history[t] = None
+        t = rng.uniform(t, min(t + HOUR, end - 700))
+        end = t + rng.uniform(1, 9) * HOUR
+        history[t] = replace(TEAM, end=end)
+
+    cluster = Cluster(monkeypatch, history)
+    assert wait(cluster) == pytest.approx(600)
+    assert cluster.now == pytest.approx(end - 600)
+
+
+def test_the_last_known_end_applies_while_slurm_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(monkeypatch, {0: TEAM, 1: None})
+    assert (wait(cluster), cluster.now) == (600, TEAM.end - 600)
+
+
+def test_a_short_reservation_has_a_shorter_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert wait(Cluster(monkeypatch, {0: replace(TEAM, end=90)})) == pytest.approx(30)
+
+
+def test_the_overrun_of_a_reservation_is_used_for_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(monkeypatch, {0: TEAM}, overrun="30")
+    assert (wait(cluster), cluster.now) == (600, TEAM.end + 1200)
+
+
+@pytest.mark.parametrize(
+    ("reservation", "overrun"),
+    [(replace(TEAM, flags=frozenset({"FLEX"})), "0"), (TEAM, "UNLIMITED"), (replace(TEAM, name="other"), "0")],
+)
+def test_a_run_continues_if_slurm_would_not_kill_it(
+    monkeypatch: pytest.MonkeyPatch, reservation: Reservation, overrun: str
+) -> None:
+    with pytest.raises(StillWaitingError):
+        wait(Cluster(monkeypatch, {0: reservation}, overrun))
+
+
+def test_groups_leave_a_reservation_in_the_same_order_as_before_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    groups = [LeaveRequests(replica, 600, lambda: None) for replica in range(4)]
+    for group in groups:
+        group.leave_before_reservation_ends("team", 600)
+    later = time.monotonic() + 310
+    monkeypatch.setattr(time, "monotonic", lambda: later)
+    assert [group.leave_reason() for group in groups] == [TIME_IS_UP, "", TIME_IS_UP, TIME_IS_UP]
+
+
+@pytest.mark.parametrize(
+    ("reservations", "expected"),
+    [([], "its reservation team ended. Continue with `.* submit --resume tft-77`"), ([TEAM], "longer `--time-limit`")],
+)
+def test_a_timeout_names_the_reservation_only_if_it_ended(reservations: list[Reservation], expected: str) -> None:
+    jobs = [replace(job(task, "TIMEOUT"), reservation="team") for task in (0, 1)]
+    status = ClusterStatus(1.0, jobs, reservations=reservations)
+    snapshot = Snapshot(state=planned(training(), run="tft-77"), now=120, wall_time=200, slurm=status, has_ended=True)
+    (finding,) = diagnose(snapshot)
+    assert re.search(expected, finding.message)
+
+
+def test_a_task_that_waits_for_maintenance_gets_a_limit_that_ends_before_it() -> None:
+    pending = job(1, "PENDING", "ReqNodeNotAvail, Reserved for maintenance")
+    status = ClusterStatus(1.0, [pending], reservations=[TEAM, MAINTENANCE])
+    (finding,) = diagnose(Snapshot(state=planned(training()), now=120, slurm=status))
+    (limit,) = re.findall(r"`scontrol update JobId=60 TimeLimit=(\S+)`", finding.message)
+    assert 19.5 * 60 < (time_limit_minutes(limit) or math.inf) < 20 * 60 - 2
+
+
+@pytest.mark.parametrize(
+    ("reservations", "now", "expected"),
+    [
+        ([], 0, "that Slurm does not show"),
+        ([MAINTENANCE], 19.9 * HOUR, "Too little time remains"),
+        ([MAINTENANCE], 21 * HOUR, "its nodes are in maintenance (patch) until"),
+        ([MAINTENANCE, replace(MAINTENANCE, name="repair", start=0, nodes=1)], 0, "TimeLimit=19:50:00"),
+    ],
+)
+def test_a_shorter_limit_is_advised_only_if_it_helps(
+    reservations: list[Reservation], now: float, expected: str
+) -> None:
+    assert expected in maintenance_advice(reservations, now, 60)
