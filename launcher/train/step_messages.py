@@ -5,7 +5,8 @@ Every message stalls all GPUs, so there are only two. Each is a vector of intege
 1. `InterGroupMessage` goes to the same rank of all other replica groups, once the summed gradients have arrived.
 2. `IntraGroupMessage` goes to the other ranks of the same group, together with the commit vote.
 
-`StepMessage` converts between the fields of a message and that vector.
+`StepMessage` converts between the fields of a message and that vector. The GPU is idle meanwhile, so the conversion
+skips every view that would change nothing.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class StepMessage:
     def from_tensor(self, row: torch.Tensor) -> Self:
         """Return a message with this message's field types and shapes, whose tensors are views of ``row``."""
         values = self._values()
-        parts = row.split([_to_int64(value).numel() for value in values])
+        parts = row.split_with_sizes([each.numel() if isinstance(each, torch.Tensor) else len(each) for each in values])
         return type(self)(*map(_from_int64, values, parts))
 
     def _values(self) -> list[Any]:
@@ -114,12 +115,15 @@ def one_hot_slot(value: torch.Tensor | int, number: int, *, size: int) -> torch.
 
 def _to_int64(value: torch.Tensor | StepRequests) -> torch.Tensor:
     """Reinterpret the bits of a 64-bit tensor as flat int64 values, or convert `StepRequests` to a CPU tensor."""
-    numbers = value if isinstance(value, torch.Tensor) else torch.tensor(value, dtype=torch.int64)
-    return numbers.flatten().view(torch.int64)
+    if not isinstance(value, torch.Tensor):
+        return torch.tensor(value, dtype=torch.int64)
+    numbers = value if value.dim() == 1 else value.flatten()
+    return numbers if numbers.dtype == torch.int64 else numbers.view(torch.int64)
 
 
 def _from_int64(value: Any, row: torch.Tensor) -> Any:
     """Reinterpret ``row`` as a field with the type and shape of ``value``."""
-    if isinstance(value, torch.Tensor):
-        return row.view(value.dtype).view(value.shape)
-    return type(value)(*row.tolist())
+    if not isinstance(value, torch.Tensor):
+        return type(value)(*row.tolist())
+    numbers = row if value.dtype == torch.int64 else row.view(value.dtype)
+    return numbers if value.dim() == 1 else numbers.view_as(value)

@@ -90,7 +90,7 @@ def test_a_rank_whose_quorum_fails_alone_does_not_wait_for_the_others(monkeypatc
 
 @dataclass(frozen=True)
 class Said(StepMessage):
-    number: int
+    number: torch.Tensor
     wishes: StepRequests
 
 
@@ -101,7 +101,7 @@ def test_the_votes_of_the_ranks_carry_what_else_they_say(one_rank: None, monkeyp
             manager.start_quorum()
             if error:
                 manager.report_error(error)
-            said = Said(5, StepRequests(quorum=7))
+            said = Said(torch.tensor(5), StepRequests(quorum=7))
             assert commit(manager, said) == (error is None, said), "the sums over one rank"
         assert manager.current_step() == 1
         manager.shutdown()

@@ -10,6 +10,8 @@ buffer that was read too early, makes the sum nonzero.
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import torch
 from torch.nn.functional import pad
 
@@ -34,18 +36,22 @@ class TransferChecksum:
     """Accumulates one rank's share of a checksum that sums to 0 over all groups if no transfer was corrupted."""
 
     def __init__(self) -> None:
-        self._entries: list[torch.Tensor] = []
+        self._sums: defaultdict[int, list[torch.Tensor]] = defaultdict(list)
+        """The word sums by their multiplier. Multiplying each one separately would cost a kernel launch."""
 
     def add(self, tensor: torch.Tensor, times: int = 1) -> None:
         """Add the `word_sum` of ``tensor``, multiplied by ``times``, to the checksum.
 
         Call this in the stream that uses the tensor.
         """
-        self._entries.append(times * word_sum(tensor))
+        self._sums[times].append(word_sum(tensor))
 
     def total(self, device: torch.device) -> torch.Tensor:
-        """Synchronize the device and return this rank's contribution to the sum over all groups."""
-        if device.type != "cpu":
-            # Wait for all streams, so that the checksum cannot suffer from the same race that it should detect.
-            torch.accelerator.synchronize()
-        return torch.stack(self._entries).sum() if self._entries else torch.zeros((), dtype=torch.int64, device=device)
+        """Return this rank's contribution to the sum over all groups, without waiting for the device.
+
+        The current stream must already wait for every stream in which `add` was called.
+        """
+        total = torch.zeros((), dtype=torch.int64, device=device)
+        for times, sums in self._sums.items():
+            total.add_(torch.stack(sums).sum(), alpha=times)
+        return total

@@ -31,6 +31,8 @@ MUTABLE_BUFFER_SUFFIXES = (EXPERT_TOKENS_SUFFIX, CUMULATIVE_COUNTS_SUFFIX, ".ins
 class TitanModel(ReplicaModel):
     """One rank's shard of a torchtitan 0.4 model and its optimizer, computed by torchtitan's training engine."""
 
+    _expert_counts_name = EXPERT_TOKENS_SUFFIX.removeprefix(".")
+
     def __init__(self, config: Any, local_rank: int, *, dry_run: bool = False) -> None:
         """Connect the ranks of the replica group, and build this rank's model shard and optimizer.
 
@@ -77,10 +79,6 @@ class TitanModel(ReplicaModel):
             buffer for name, buffer in self._buffers() if name.endswith(CUMULATIVE_COUNTS_SUFFIX)
         ]
         self._micro_batches_done = 0
-
-    def expert_token_counts(self) -> list[torch.Tensor]:
-        """Return the live buffers that count the tokens routed to each expert, or [] for a dense model."""
-        return [buffer for name, buffer in self._buffers() if name.endswith(EXPERT_TOKENS_SUFFIX)]
 
     def on_weights_changed(self) -> None:
         """Do nothing, because no state is derived from the weights."""

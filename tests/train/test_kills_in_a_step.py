@@ -1,0 +1,132 @@
+"""A rank that is killed at any point of a step does not change the weights.
+
+The test runs this file as a program, because the ranks come from a fork server that lasts as long as its process.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from launcher.common.network import free_port
+from launcher.common.system import wait_until
+from launcher.node.launch_spec import (
+    TORCHFT_ENV_DEFAULTS,
+    TRAINER_MODULE,
+    LaunchSpec,
+    common_environment,
+    trainer_flags,
+)
+from launcher.node.ranks import Ranks
+from launcher.settings import Settings
+from tests.conftest import REPOSITORY, write_tokens
+from tests.gpu.training import steps, weights
+from tests.train.quorum import lighthouse
+
+KILL_POINTS = (
+    "before forward_backward",
+    "after send",
+    "before local_squared_norm",
+    "before all_reduce",
+    "before commit",
+    "after clip_gradients",
+    "before _after_step",  # The optimizer has just run.
+    "after _after_step",
+)
+GROUPS, RANKS, VICTIM = 3, 2, 1
+TIMEOUT_SECONDS = 120.0
+
+
+@pytest.mark.torch
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_kills_at_eight_points_leave_the_weights_of_a_run_without_failures(tmp_path: Path) -> None:
+    argv = [sys.executable, "-m", "tests.train.test_kills_in_a_step", str(tmp_path)]
+    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert not done.returncode, done.stdout[-3000:] + done.stderr[-3000:]
+
+    found, expected = weights(tmp_path / "kills"), weights(tmp_path / "reference")
+    assert len(found) > RANKS * len(KILL_POINTS)
+    assert found == {place: expected[place] for place in found}
+    events = map(json.loads, (tmp_path / "kills" / f"{VICTIM}.jsonl").read_text().splitlines())
+    assert {event["attempt"] for event in events if event["kind"] == "heal"} >= {len(KILL_POINTS) + 1}
+
+
+def start(folder: Path, address: str, groups: int, number: int, attempt: int = 1, kill_point: str = "") -> Ranks:
+    """Start the ranks of one replica group of a run that has more steps than the test needs."""
+    env = {
+        **common_environment(os.environ, Settings(device="cpu", compare_every=0, start_wait=int(TIMEOUT_SECONDS))),
+        **TORCHFT_ENV_DEFAULTS,
+        "KILL_POINT": kill_point,
+        "NUM_REPLICA_GROUPS": str(groups),
+        "REPLICA_GROUP_ID": str(number),
+        "TFT_ATTEMPT": str(attempt),
+        "TFT_EVENTS": str(folder / f"{number}.jsonl"),
+        "TFT_NODE_ADDRESS": "127.0.0.1",
+        "TORCHFT_LIGHTHOUSE": address,
+    }
+    flags = trainer_flags(
+        REPOSITORY / "configs" / "debug-cpu.toml",
+        folder,
+        *("--experimental.custom_import=tests.train.kill_points", "--model.sizes.dim=32", "--model.sizes.n_layers=1"),
+        *("--training.steps=10000", "--training.seq_len=16", f"--training.dataset_path={folder.parent / 'data'}"),
+        *(f"--training.global_batch_size={GROUPS * RANKS}", "--training.max_norm=0.1", "--fault_tolerance.enable"),
+        *(f"--fault_tolerance.replica_id={number}", f"--fault_tolerance.group_size={groups}"),
+    )
+    output = folder / f"{number}.{attempt}"
+    output.mkdir(parents=True)
+    master = f"127.0.0.1:{free_port()}"
+    ranks = Ranks(
+        LaunchSpec(
+            entry=TRAINER_MODULE, flags=flags, env=env, folder=str(output), ranks=RANKS, master=master, nodes=("here",)
+        )
+    )
+    ranks.fork()
+    return ranks
+
+
+def stop(*groups: Ranks) -> None:
+    for group in groups:
+        group.abort()
+    for group in groups:
+        group.wait()
+
+
+def latest_step(folder: Path, group: int) -> int:
+    return max(steps(folder / f"{group}.jsonl"), default=0)
+
+
+def train_with_kills(folder: Path) -> None:
+    """Restart the victim after each kill, and train until it has taken part in three more steps."""
+    with lighthouse(heartbeat_timeout_ms=2500, join_timeout_ms=5000) as address:
+        survivors = [start(folder, address, GROUPS, number) for number in range(GROUPS) if number != VICTIM]
+        for attempt, point in enumerate(KILL_POINTS, 1):
+            victim = start(folder, address, GROUPS, VICTIM, attempt, point)
+            assert wait_until(victim.failures, TIMEOUT_SECONDS), f"no rank was killed {point}"
+            assert "SIGKILL" in {failure.ending.error for failure in victim.failures() or []}, point
+            stop(victim)
+
+        victim = start(folder, address, GROUPS, VICTIM, len(KILL_POINTS) + 1)
+        target = latest_step(folder, 0) + 3
+        assert wait_until(lambda: latest_step(folder, VICTIM) >= target, TIMEOUT_SECONDS), "the victim did not rejoin"
+        assert [group.failures() for group in survivors] == [None, None]
+        stop(victim, *survivors)
+
+
+def train_reference(folder: Path, last_step: int) -> None:
+    with lighthouse() as address:
+        group = start(folder, address, 1, 0)
+        assert wait_until(lambda: latest_step(folder, 0) > last_step + 1, TIMEOUT_SECONDS)
+        stop(group)
+
+
+if __name__ == "__main__":
+    root = Path(sys.argv[1])
+    write_tokens(root / "data" / "tokens", [n * n % 2048 for n in range(5000)])
+    train_with_kills(root / "kills")
+    train_reference(root / "reference", max(latest_step(root / "kills", group) for group in range(GROUPS)))
