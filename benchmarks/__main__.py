@@ -8,7 +8,15 @@ import subprocess
 import sys
 from pathlib import Path
 
-BENCHMARKS = ("command_speed.py", "large_heal.py", "hooks.py", "recovery.py", "comeback.py", "power_loss.py")
+BENCHMARKS = (
+    "command_speed.py",
+    "step_cost.py",
+    "large_heal.py",
+    "hooks.py",
+    "recovery.py",
+    "comeback.py",
+    "power_loss.py",
+)
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("machine", help="description of this machine for the results page")

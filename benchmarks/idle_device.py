@@ -1,0 +1,120 @@
+"""Measure how long a GPU would be idle while a trainer on CPU does its host work. See ``benchmarks/step_cost.py``.
+
+The model of the GPU has three rules:
+
+- The host launches a micro-batch faster than the GPU computes it, so the GPU stays busy until the host next waits for
+  it. The gradient transfer is hidden in the backward pass.
+- The host waits only where it would with NCCL: in torchft's check for errors, and when it reads a result.
+- An optimizer step keeps the GPU busy for `OPTIMIZER_SECONDS`.
+
+Time is the CPU time of the training thread, so it does not depend on how many ranks share a core. It excludes waits for
+the network and the work of other threads.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import Any
+
+#: Fused AdamW reads and writes 28 GB per GPU for Llama 3.1 8B on eight GPUs, at about 2.8 TB/s.
+OPTIMIZER_SECONDS = 0.010
+
+
+class IdleDevice:
+    """A modeled GPU that attributes its idle time to the phase that the training thread is in."""
+
+    def __init__(self, clock: Callable[[], float] = time.thread_time) -> None:
+        self._clock = clock
+        self._busy_until = self._since = clock()
+        self._phases = ["other"]
+        self._idle: defaultdict[str, float] = defaultdict(float)
+        self.idle_before_latest_micro_batch: dict[str, float] = {}
+        """Seconds per phase for which the device was idle between the starts of the last two micro-batches."""
+
+    def _account(self) -> None:
+        """Add the idle time since the previous call to the current phase."""
+        now = self._clock()
+        self._idle[self._phases[-1]] += max(0.0, now - max(self._since, self._busy_until))
+        self._since = now
+
+    @contextlib.contextmanager
+    def phase(self, name: str) -> Iterator[None]:
+        """Attribute the idle time in the block to ``name``."""
+        self._account()
+        self._phases.append(name)
+        try:
+            yield
+        finally:
+            self._account()
+            self._phases.pop()
+
+    def enqueue(self, seconds: float) -> None:
+        """Keep the device busy for ``seconds`` after the work that it already has."""
+        self._account()
+        self._busy_until = max(self._since, self._busy_until) + seconds
+
+    @contextlib.contextmanager
+    def micro_batch(self) -> Iterator[None]:
+        """Publish the idle time since the previous micro-batch, and keep the device busy until the host waits."""
+        self.enqueue(math.inf)
+        self.idle_before_latest_micro_batch, self._idle = dict(self._idle), defaultdict(float)
+        yield
+
+    @contextlib.contextmanager
+    def synchronized(self) -> Iterator[None]:
+        """Let the device finish its work after the block, if the block runs in the training thread."""
+        yield
+        if threading.current_thread() is threading.main_thread():
+            self._account()
+            self._busy_until = self._since
+
+
+def wrap(owner: object, name: str, context: Callable[[], contextlib.AbstractContextManager[None]]) -> None:
+    """Patch the function or method ``name`` of ``owner`` to run inside ``context``."""
+    function = getattr(owner, name)
+
+    @functools.wraps(function)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        with context():
+            return function(*args, **kwargs)
+
+    setattr(owner, name, wrapped)
+
+
+def attach(device: IdleDevice) -> None:
+    """Patch all trainers in this process to drive ``device``, and to name the phases of a step."""
+    import torchft
+    from torchtitan import train
+    from torchtitan.components.optimizer import OptimizersContainer
+    from torchtitan.distributed import utils
+
+    from launcher.train import loop, step_messages, titan
+
+    @contextlib.contextmanager
+    def optimizer_step() -> Iterator[None]:
+        with device.phase("optimizer launch"):
+            yield
+        device.enqueue(OPTIMIZER_SECONDS)
+
+    wrap(titan.TitanModel, "forward_backward", device.micro_batch)
+    wrap(train.Trainer, "forward_backward_step", device.micro_batch)
+    wrap(OptimizersContainer, "step", optimizer_step)
+    wrap(torchft.ProcessGroupGloo, "errored", device.synchronized)  # torchft's NCCL group synchronizes here.
+    wrap(step_messages.DeviceResults, "to_host", device.synchronized)
+    wrap(utils, "_dist_reduce", device.synchronized)  # It ends with `item()`.
+
+    for owner, name, phase in (
+        (loop.Trainer, "_finish_gradients", "checks"),
+        (step_messages.InterGroupMessage, "all_reduce", "message between groups"),
+        (loop, "commit", "commit vote"),
+        (torchft.Manager, "should_commit", "commit vote"),
+        (titan.TitanModel, "clip_gradients", "clipping"),
+        (utils, "clip_grad_norm_", "clipping"),
+    ):
+        wrap(owner, name, functools.partial(device.phase, phase))

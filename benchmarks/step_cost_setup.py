@@ -1,0 +1,52 @@
+"""The systems, workloads and records that ``benchmarks/step_cost.py`` shares with its ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class System(NamedTuple):
+    """A way to train the same model on the same ranks."""
+
+    name: str
+    has_replica_groups: bool = True
+    titan_trainer: str = ""
+    """The torchtitan class that trains, or "" if the launcher's loop does."""
+    trainer: str = "kit"
+    """The value of ``--trainer`` for the launcher's loop."""
+
+
+PLAIN_HSDP = System("Plain HSDP", has_replica_groups=False, titan_trainer="torchtitan.train.Trainer")
+STOCK_TORCHFT = System("Stock torchft", titan_trainer="torchtitan.experiments.ft.train.FTTrainer")
+TORCHTITAN_TRAINER = System("`--trainer torchtitan`", trainer="torchtitan")
+BUILTIN_TRAINER = System("Built-in trainer")
+SYSTEMS = (PLAIN_HSDP, STOCK_TORCHFT, TORCHTITAN_TRAINER, BUILTIN_TRAINER)
+
+
+class Workload(NamedTuple):
+    """A Llama of which each group computes one micro-batch per step."""
+
+    dim: int
+    layers: int
+    seq_len: int
+    is_one_fsdp_unit: bool = False
+    """Whether FSDP shards the model as a whole. That saves CPU time in the passes, and changes nothing after them."""
+    ranks: int = 2
+    """Ranks per group. torchtitan averages across torchft groups only if the model is sharded."""
+
+
+#: Has the 291 tensors of Llama 3.1 8B, so the host does the same work as with that model, but almost no arithmetic.
+MANY_TENSORS = Workload(dim=16, layers=32, seq_len=16, is_one_fsdp_unit=True)
+#: Has 15 million parameters, so that copies of the gradients show in the time and in the memory.
+LARGE_TENSORS = Workload(dim=512, layers=4, seq_len=64)
+
+
+class StepRecord(NamedTuple):
+    """One rank's measurements of one step."""
+
+    seconds: float
+    idle_seconds: Mapping[str, float]
+    """The time for which a GPU would have been idle before this step's micro-batch, by phase."""
+    peak_bytes: int
+    """The highest resident memory of the process so far."""
