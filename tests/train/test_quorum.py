@@ -15,6 +15,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+import torch
 from torch.distributed import TCPStore
 from torchft import Manager
 from torchft.process_group import ProcessGroupWrapper
