@@ -2,6 +2,7 @@
 
 - `remote_folder.py`: file operations on a folder in a bucket
 - `s3.py`: S3 access through boto3
+- `obstore_variables.py`: translates the variables of the previous S3 client into boto3's options
 - `access.py`: runs storage operations with a timeout, because a bucket may never respond
 - `transfer.py`: uploads and downloads one checkpoint so that a partial copy never appears complete
 - `copier.py`: uploads a run's checkpoints in order and prunes the local copies

@@ -19,7 +19,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, SSLError
 from s3transfer.utils import ReadFileChunk
 
-from launcher.checkpoints.storage import OnProgress
+from launcher.checkpoints.storage import OnProgress, obstore_variables
 
 #: Parts of one file that are uploaded concurrently.
 UPLOAD_THREADS = 12
@@ -39,7 +39,7 @@ class S3Files:
         """Create the S3 client from the user's AWS configuration, with anonymous access if there are no credentials."""
         self._client = make_client()
         self._sends_md5 = False
-        self._parameters = _request_parameters()
+        self._parameters = obstore_variables.request_parameters()
 
     def ls(self, path: str, **_: object) -> list[dict[str, Any]]:
         """Return the files and subfolders directly under ``path``, fetching every page of the listing."""
@@ -94,12 +94,13 @@ class S3Files:
         }
 
         def send_part(start: int) -> dict[str, Any]:
-            """Upload the part at byte offset ``start``, report progress, and return its part number and ETag."""
+            """Upload the part at byte offset ``start``, report progress, and return its number and checksums."""
             number = start // part_size + 1
             with ReadFileChunk.from_filename(source, start, part_size) as part:
                 response = self._put("upload_part", part, PartNumber=number, **upload)
                 on_progress(len(part))
-            return {"PartNumber": number, "ETag": response["ETag"]}
+            names = {"ETag", f"Checksum{self._parameters.get('ChecksumAlgorithm', '')}"}.intersection(response)
+            return {"PartNumber": number, **{name: response[name] for name in names}}
 
         try:
             parts = _map_bounded(send_part, range(0, size, part_size))
@@ -163,43 +164,26 @@ def make_client(default_cas: str | None = None) -> Any:
     Args:
         default_cas: File of CA certificates to trust if the user has not configured a CA bundle.
     """
-    session = boto3.Session(region_name=os.environ.get("AWS_REGION") or None)  # The AWS CLI reads it; boto3 does not.
+    obstore_variables.warn_about_unsupported()
+    region = os.environ.get("AWS_REGION") or None  # The AWS CLI reads it; boto3 does not.
+    session = boto3.Session(region_name=region, **obstore_variables.credentials())
+    if metadata_endpoint := os.environ.get("AWS_METADATA_ENDPOINT"):
+        session._session.set_config_variable("ec2_metadata_service_endpoint", metadata_endpoint)
+    # Public buckets need no credentials.
+    is_anonymous = obstore_variables.is_enabled("AWS_SKIP_SIGNATURE") or not session.get_credentials()
     config = Config(
         connect_timeout=10,
         read_timeout=120,
         max_pool_connections=UPLOAD_THREADS,
         request_checksum_calculation="when_required",  # Many S3-compatible servers reject boto3's default checksums.
-        signature_version=None if session.get_credentials() else UNSIGNED,  # Public buckets need no credentials.
-        s3={"addressing_style": "virtual"} if _is_enabled("AWS_VIRTUAL_HOSTED_STYLE_REQUEST") else None,
-    )
+        signature_version=UNSIGNED if is_anonymous else None,
+    ).merge(Config(**obstore_variables.client_options()))
+
     has_bundle = session._session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
-    # Earlier versions used obstore, which reads AWS_ENDPOINT. Ignoring that would send checkpoints to Amazon instead.
-    has_endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT_URL_S3")
-    endpoint = None if has_endpoint else os.environ.get("AWS_ENDPOINT") or None
-    return session.client("s3", config=config, endpoint_url=endpoint, verify=None if has_bundle else default_cas)
-
-
-def _request_parameters() -> dict[str, Any]:
-    """Return the boto3 encryption and requester-pays parameters that ``AWS_*`` environment variables select.
-
-    These are obstore's variables, which earlier versions honored.
-    """
-    env = os.environ
-    parameters: dict[str, Any] = {
-        "ServerSideEncryption": env.get("AWS_SERVER_SIDE_ENCRYPTION"),
-        "SSEKMSKeyId": env.get("AWS_SSE_KMS_KEY_ID"),
-        "BucketKeyEnabled": _is_enabled("AWS_SSE_BUCKET_KEY_ENABLED"),
-        "RequestPayer": _is_enabled("AWS_REQUEST_PAYER") and "requester",
-    }
-    if parameters["ServerSideEncryption"] == "sse-c":
-        key = base64.b64decode(env.get("AWS_SSE_CUSTOMER_KEY_BASE64", ""))
-        parameters |= {"ServerSideEncryption": None, "SSECustomerAlgorithm": "AES256", "SSECustomerKey": key}
-    return {name: value for name, value in parameters.items() if value}
-
-
-def _is_enabled(variable: str) -> bool:
-    """Return True if an environment variable is set to a true value or to "requester"."""
-    return os.environ.get(variable, "").lower() in ("1", "true", "on", "yes", "y", "requester")
+    verify: str | bool | None = None if has_bundle else default_cas
+    if obstore_variables.is_enabled("AWS_ALLOW_INVALID_CERTIFICATES"):
+        verify = False
+    return session.client("s3", config=config, endpoint_url=obstore_variables.endpoint(), verify=verify)
 
 
 def _bucket_and_key(path: str) -> dict[str, str]:
