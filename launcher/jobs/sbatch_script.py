@@ -26,6 +26,7 @@ from launcher.common.import_paths import module_argv
 from launcher.common.system import Echo, format_command
 from launcher.jobs.submit import create_outputs_dir, next_step_hints, start_guardian
 from launcher.own_command.command_parser import read_command_script, shell_index
+from launcher.own_command.interrupted_save import PROTECTION_NOTE
 from launcher.own_command.script_copy import COPY_MARKER_VARIABLE, command_script_index, rewrite_bash_source
 from launcher.own_command.shell_script import MULTI_NODE_LAUNCH_PATTERN, SHELLS, ParsedFlags, script_index
 from launcher.settings import SBATCH_FLAGS, Settings, without_job_variables
@@ -191,6 +192,8 @@ def submit_job_script(
     nodes = requested_node_count(text)
     if nodes > 1 and not MULTI_NODE_LAUNCH_PATTERN.search(text):
         print(FIRST_NODE_ONLY_WARNING.format(nodes), file=sys.stderr)
+    if settings.hooks == "on":
+        print(PROTECTION_NOTE, file=sys.stderr)
     outputs, slurm = create_outputs_dir(settings), Slurm()
     flags, script = sbatch_flags_for(settings, explicit), wrap_job_script(argv, text, settings, explicit)
     script_position = command_script_index(argv)

@@ -7,6 +7,7 @@ text only disambiguates when a script skips a line after a requeue, or starts se
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import os
@@ -15,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from launcher.common.files import create_once, exists_in_listing, read_json
+from launcher.common.project_paths import default_outputs
 from launcher.run import Outputs, RunDir
 
 
@@ -25,11 +27,12 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
     directory is not writable, or if the command was run interactively or outside a job.
     """
     in_cwd, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
+    first_run = _numbered_run(in_cwd, job, 1)
     if (
         env.get("TFT_OUTPUTS")
         or not (job and submit_dir)
         or os.isatty(0)
-        or exists_in_listing(_numbered_run(in_cwd, job, 1).command_file)
+        or (exists_in_listing(first_run.command_file) and not first_run.path.is_symlink())
     ):
         return in_cwd
     in_submit_dir = Path(submit_dir, configured)
@@ -38,6 +41,17 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
         if os.access(in_submit_dir if in_submit_dir.exists() else submit_dir, os.W_OK)
         else in_cwd
     )
+
+
+def link_into_default_outputs(run: RunDir) -> None:
+    """Create a symlink to ``run`` wherever a command in the working directory would look for it, ignoring errors.
+
+    The run is in the job's submit directory, but the job script may have changed to another directory.
+    """
+    link = Outputs(default_outputs()).torchft / run.name
+    with contextlib.suppress(OSError):  # The run or its link is already there, or the directory is read-only.
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(run.path)
 
 
 def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count: str) -> RunDir:

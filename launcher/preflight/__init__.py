@@ -10,6 +10,7 @@
 - `ignored_fields.py`: fields that the launcher rejects or ignores
 - `defaults.py`: defaults that are derived from other values
 - `setting_rules.py`: invalid or unsupported combinations of settings
+- `number_ranges.py`: the limits of numeric config fields
 - `config_warnings.py`: valid values that are probably unintended
 - `unused_settings.py`: launcher settings that have no effect on a run
 - `data_rules.py`: checks the tokenizer and token files

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,11 +21,8 @@ def find_suspicious_values(config: Any) -> Iterator[str]:
     if ":" in config.model.name:  # A recipe defines its own schedule.
         return
     yield from _learning_rate_warnings(config)
-    if config.training.max_norm <= 0:
-        yield (
-            f"training.max_norm = {config.training.max_norm:g} clips every gradient to 0, so the model learns nothing. "
-            "To disable clipping, set it to 1e9"
-        )
+    if config.training.max_norm == math.inf:
+        yield "gradients are not clipped, because training.max_norm is not a positive, finite number"
     if config.validation.enable and config.validation.freq > config.training.steps:
         yield f"the run ends before its first validation: validation.freq is {config.validation.freq} steps"
 

@@ -24,6 +24,11 @@ def inapplicable_setting_warnings(settings: Settings, kind: RunKind) -> Iterator
     Each command-line option gets its own warning. Non-default settings from other sources share a single warning, which
     omits the `SHELL_SETTINGS` that come from environment variables.
     """
+    if (source := settings.unused_python_source) and not kind.is_user_code:
+        yield f"warning: --python has no effect on {kind.value}; add --script FILE, or remove it (from {source})"
+    for name in ("restarts", "requeues"):
+        if getattr(settings, name) < 0:
+            yield f"warning: a negative {settings.source_of(name)} allows no {name}; for no limit, use a large number"
     inherited: dict[str, list[str]] = {}
     for name, kinds in APPLICABLE_KINDS.items():
         source = settings.source_of(name)

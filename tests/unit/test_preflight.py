@@ -307,7 +307,7 @@ def test_a_checkpoint_to_begin_with_must_be_one() -> None:
 def test_a_seed_has_a_limit() -> None:
     with Path("c.toml").open("a") as file:
         file.write("[debug]\nseed = 4294967296\n")
-    with pytest.raises(UsageError, match=r"debug\.seed must be from 0 to 4294967295, not 4294967296"):
+    with pytest.raises(UsageError, match=r"debug\.seed must be at most 4294967295, not 4294967296"):
         checked()
 
 

@@ -55,3 +55,23 @@ def test_requeued_job_runs_its_new_command_in_the_same_run(tmp_path: Path) -> No
         assert done.stdout == f"{address}\n"
         assert f"attempt {count + 1}" in done.stderr
     assert [run.name for run in Outputs(tmp_path).runs()] == ["tft-5"]
+
+
+def test_run_is_found_from_the_submit_directory_and_from_the_working_directory(tmp_path: Path) -> None:
+    code = tmp_path / "code"
+    code.mkdir()
+
+    def launcher(folder: Path, *words: str, **job: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "launcher", *words]
+        env = {**os.environ, **job, "PATH": str(tmp_path)}
+        return subprocess.run(command, cwd=folder, env=env, input="", capture_output=True, text=True, timeout=100)
+
+    for count in "01":
+        job = {"SLURM_JOB_ID": "5", "SLURM_SUBMIT_DIR": str(tmp_path), "SLURM_RESTART_COUNT": count}
+        assert "--hooks observe" in launcher(code, "run", "/bin/true", **job).stderr
+
+    for folder in tmp_path, code:
+        assert [run.path.resolve() for run in Outputs(folder / "outputs").runs()] == [
+            tmp_path / "outputs/torchft/tft-5"
+        ]
+        assert launcher(folder, "report", "tft-5").returncode == 0

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.common.run_kind import RunKind
+from launcher.preflight.unused_settings import inapplicable_setting_warnings
 from launcher.settings import PROFILES_DIR, Settings, resolve_settings
 from tests.conftest import REPOSITORY
 
@@ -93,6 +95,14 @@ def test_ranks_follow_the_gpus_of_the_task() -> None:
         ("partion: x", {}, "p.yaml: partion .*partition"),
         ("gpus_per_node: many", {}, "p.yaml: gpus_per_node: .*integer.* not 'many'"),
         ("sbatch_flags: --array=1", {}, "--array=1 cannot be set here"),
+        ("sbatch_flags: --wait", {}, "--wait cannot be set here"),
+        ("sbatch_flags: --gpus-per-task=1", {}, "--gpus-per-task=1 cannot be set here"),
+        ("replicas: 1000000000000", {}, "replicas: .*less than or equal to 100000"),
+        ("nodes_per_replica: 0", {}, "nodes_per_replica: .*greater than or equal to 1"),
+        ("ranks_per_node: 1000000000000", {}, "ranks_per_node: .*less than or equal to 1024"),
+        ("", {"TFT_TIME_LIMIT_NOTICE": "-1"}, r"\$TFT_TIME_LIMIT_NOTICE: notice: "),
+        ("", {"TFT_TIME_LIMIT_NOTICE": "inf"}, r"\$TFT_TIME_LIMIT_NOTICE: notice: "),
+        ("", {"TFT_MIN_STEP_SECONDS": "nan"}, r"\$TFT_MIN_STEP_SECONDS: min_step_seconds: "),
         ("sbatch_flags: --clusters=b", {}, "--clusters=b cannot be set here"),
         ("sbatch_flags: x", {}, "sbatch_flags: x is not a flag; .* --name=value$"),
         ("sbatch_flags: --mem=5G x", {}, "sbatch_flags: x is not a flag; .* --name=value$"),
@@ -267,3 +277,27 @@ def test_the_tasks_have_recipes_if_this_command_has(
     monkeypatch.setattr("sys.prefix", str(own))
 
     assert resolve_settings({}, {}).environment == (own if has_recipes else Path(".env"))
+
+
+@pytest.mark.parametrize("flag", ["--wait-all-nodes=1", "--cluster-constraint=h100"])
+def test_sbatch_flag_that_only_starts_like_a_reserved_one_is_accepted(flag: str) -> None:
+    assert resolve_settings({"sbatch_flags": flag}, {}).to_sbatch_flags()[-1] == flag
+
+
+@pytest.mark.parametrize(
+    ("options", "env"), [({"python": "/env/python", "replicas": "2"}, {}), ({}, {"TFT_PYTHON": "/env/python"})]
+)
+def test_python_without_a_script_is_dropped_with_a_warning(options: dict[str, str], env: dict[str, str]) -> None:
+    settings = resolve_settings({**options, "config": "configs/debug-cpu.toml"}, env)
+
+    assert settings.kind is RunKind.BUILTIN_TRAINER
+    assert (settings.config.name, settings.replicas) == ("debug-cpu.toml", int(options.get("replicas", 1)))
+    assert settings.task_env(env)["TFT_PYTHON"] == ""
+    (warning,) = inapplicable_setting_warnings(settings, settings.kind)
+    assert "--python has no effect on the built-in trainer" in warning
+
+
+def test_negative_restart_limit_gets_a_warning() -> None:
+    settings = resolve_settings({}, {"TFT_RESTARTS": "-1"})
+    (warning,) = inapplicable_setting_warnings(settings, settings.kind)
+    assert "$TFT_RESTARTS allows no restarts" in warning

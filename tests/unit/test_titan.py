@@ -121,4 +121,4 @@ def test_a_value_that_does_something_else_than_most_people_mean_is_told() -> Non
     assert "warms up until the last step and never decays" in told("--lr_scheduler.warmup_steps=200")
     assert "warms up for most of the run and decays for only 5 steps" in told("--lr_scheduler.warmup_steps=95")
     assert told("--lr_scheduler.warmup_steps=200", "--lr_scheduler.total_steps=9000") == "", "it goes on later"
-    assert "learns nothing" in told("--lr_scheduler.warmup_steps=10", "--training.max_norm=0")
+    assert "not clipped" in told("--lr_scheduler.warmup_steps=10", "--training.max_norm=inf")

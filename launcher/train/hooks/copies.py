@@ -11,6 +11,7 @@ import time
 
 from launcher.train.hooks.backups import TEMP_PREFIX, create_like
 from launcher.train.hooks.file_systems import file_system_of, revalidate
+from launcher.train.hooks.made_files import log_once
 from launcher.train.hooks.saved_files import file_identity
 from launcher.train.hooks.script_log import log
 
@@ -66,6 +67,15 @@ class BackupCopier:
                 f"{path} is not protected against an interrupted save: on {file_system_of(path).type}, a backup is a "
                 f"copy, and copying failed ({error.strerror}). Save each checkpoint under a new name to avoid the copy"
             )
+
+
+def skip_copy(path: str, backup: str) -> bool:
+    """Log once that overwritten files are unprotected with torchft, and return False without copying ``path``."""
+    log_once(
+        f"with torchft, a checkpoint that is overwritten on {file_system_of(path).type} is not protected against an "
+        "interrupted save. Save each checkpoint under a new name"
+    )
+    return False
 
 
 def copy_with_metadata(path: str, target: str, deadline: float) -> None:
