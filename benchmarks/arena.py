@@ -128,10 +128,9 @@ class Arena:
             with Watcher.for_run(run, self.sandbox.slurm()) as watcher:
                 yield Training(self, run, watcher)
         finally:
-            slurm, arrays = self.sandbox.slurm(), {job, *run.array_job_ids()}  # Replacement tasks have their own IDs.
-            for array in arrays:
-                slurm.cancel(array)
-            until(lambda: not any(task.is_active for task in slurm.jobs(*arrays)), "the run ends")
+            slurm = self.sandbox.slurm()
+            slurm.cancel(*{job, *(task.array_job_id for task in slurm.run_jobs(run))})  # Replacements have other IDs.
+            until(lambda: not any(task.is_active for task in slurm.run_jobs(run)), "the run ends")
             shutil.rmtree(run.path, ignore_errors=True)
 
 

@@ -17,6 +17,7 @@ Top-level modules (ARCHITECTURE.md describes the subpackages):
 - options.py: generates options from the settings, and groups the help into sections
 - run.py: the layout of a run directory, and its manifest
 - settings.py: defines, merges and validates all settings
+- run_jobs.py: identifies the Slurm jobs of a run
 - slurm.py: runs Slurm's commands and parses their output
 - task.py: entry point of the job scripts
 - wandb_run.py: non-blocking logging to Weights & Biases

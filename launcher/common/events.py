@@ -5,7 +5,7 @@ Every event has `t` (Unix time) and `kind`. Events that a replica group writes a
 
 Lifecycle of a replica group:
 
-- launch (nodes): an attempt started
+- launch (nodes, task): an attempt started in this Slurm task
 - start (rank, pid, begun): a process finished importing torch
 - ready (rank): the model was built
 - leaving (why): the launcher is about to make the group leave the run. Its node may be failing, in which case Slurm has
@@ -75,6 +75,7 @@ Guardian, monitor and Slurm:
 - after_checkpoint (problem): the `--after-checkpoint` command failed
 - on_alert (problem): the `--on-alert` command failed. An empty `problem` means that it works again
 - queued (reason): Slurm requeued the group
+- task_ended: the group's task ended while other tasks of the run's first array continued
 - suspended: Slurm suspended the task of a lost group
 - node (host, state, silent): Slurm reports a node as down or not responding
 - finished: the run finished, but its final events were deleted. The monitor creates this event in memory only

@@ -1,4 +1,4 @@
-"""Remove flags from a job script that conflict with the flags of a submission.
+"""Prepare a job script for a submission: remove the flags that conflict with it, and put its tag in the path.
 
 The ``#SBATCH`` directives in the job scripts are defaults for users who run sbatch by hand. Command-line flags override
 them, but sbatch rejects mutually exclusive flags, so those directives must be removed.
@@ -30,10 +30,13 @@ def conflicting_flags(flags: Sequence[str], env: Mapping[str, str]) -> set[str]:
     """
     given = {flag.partition("=")[0] for flag in flags}
     given |= {NODE_RANGE_FLAG for flag in flags if re.match(r"--nodes=\d+-", flag)}
-    given |= {
-        f"--{name[7:].lower().replace('_', '-')}" for name, text in env.items() if name.startswith("SBATCH_") and text
-    }
+    given |= {flag_of_variable(name) for name, text in env.items() if name.startswith("SBATCH_") and text}
     return {name for name, others in CONFLICTING_FLAGS.items() if others & given}
+
+
+def flag_of_variable(name: str) -> str:
+    """Return the sbatch flag that a variable such as ``SBATCH_MEM_PER_CPU`` is named after."""
+    return f"--{name.removeprefix('SBATCH_').lower().replace('_', '-')}"
 
 
 def without_flags(flags: Sequence[str], names: Collection[str]) -> list[str]:
@@ -50,22 +53,37 @@ def directive_pattern(names: Collection[str]) -> str:
     return "|".join(f"^#SBATCH {name}(=|$)" for name in sorted(names))
 
 
-@contextlib.contextmanager
-def script_without_flags(path: str, folder: str | None, names: Collection[str]) -> Iterator[str]:
-    """Yield the path of a temporary copy of a job script that omits the ``#SBATCH`` lines of the flags in ``names``.
+def without_directives(text: str, names: Collection[str]) -> str:
+    """Return a job script without the ``#SBATCH`` lines of the flags in ``names``, which must not be empty."""
+    return "".join(line for line in text.splitlines(keepends=True) if not re.search(directive_pattern(names), line))
 
-    If ``names`` is empty, ``path`` itself is yielded. Otherwise, a relative ``path`` is resolved against ``folder`` to
-    read the script.
+
+def path_in(directory: Path, script: str) -> Path:
+    """Return the path for a copy of ``script`` in ``directory``, and create its parent.
+
+    The path keeps the script's name and parent directory. Slurm shows them, and they are used to find runs.
     """
-    if not names:
+    path = Path(directory, *[part for part in Path(script).parts if part not in ("/", "..")][-2:])
+    path.parent.mkdir(exist_ok=True)
+    return path
+
+
+@contextlib.contextmanager
+def script_without_flags(path: str, folder: str | None, names: Collection[str], prefix: str = "") -> Iterator[str]:
+    """Yield a temporary path to a job script that omits the ``#SBATCH`` lines of the flags in ``names``.
+
+    The name of the temporary directory starts with ``prefix``. Without ``names`` and ``prefix``, ``path`` itself is
+    yielded. A relative ``path`` is resolved against ``folder``.
+    """
+    if not names and not prefix:
         yield path
         return
 
-    lines = Path(folder or "", path).read_text(encoding="utf-8").splitlines(keepends=True)
-    with tempfile.TemporaryDirectory(prefix="tft-job-") as temp_dir:
-        copy = Path(temp_dir, *Path(path).parts[-2:])  # Slurm shows this name, which is used to find runs.
-        copy.parent.mkdir(exist_ok=True)
-        copy.write_text(
-            "".join(line for line in lines if not re.search(directive_pattern(names), line)), encoding="utf-8"
-        )
+    source = Path(folder or "", path).absolute()
+    with tempfile.TemporaryDirectory(prefix=prefix or "tft-job-") as directory:
+        copy = path_in(Path(directory), path)
+        if names:
+            copy.write_text(without_directives(source.read_text(encoding="utf-8"), names), encoding="utf-8")
+        else:
+            copy.symlink_to(source)
         yield str(copy)

@@ -10,13 +10,14 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from launcher.common.errors import LAUNCHER, BlindError, KitError
+from launcher.common.errors import LAUNCHER, BlindError, KitError, MissingProgramError
 from launcher.common.files import exists_in_listing
 from launcher.common.launcher_log import log_error
 from launcher.common.system import signals_ignored
 from launcher.lighthouse.guardian_process import guardian_log_path
 from launcher.node.task_context import TaskContext
 from launcher.own_command.elastic_nodes import is_compatible_node
+from launcher.recovery.job_requests import allows_exclusion
 from launcher.slurm import JobStatus, helper_step_argv
 
 #: Delay before a requeued job may start, on sites with and without an Epilog. If the delay has passed by the time the
@@ -55,6 +56,8 @@ class JobRequeue:
             try:
                 retry_while_unreachable(lambda: self._check_job(is_requested), math.inf)
             except KitError as error:
+                if isinstance(error, MissingProgramError):  # For example, in a container.
+                    self.is_possible = False
                 log_error(f"warning: the job may not be requeued after a node failure: {error}")
 
         if self.is_possible:
@@ -108,7 +111,7 @@ class JobRequeue:
             retry_while_unreachable(lambda: self._requeue(self._updated_exclusions(bad_node)), RETRY_TIMEOUT_SECONDS)
         except KitError as error:
             log_error(f"could not requeue the job, so it stays on its nodes: {error}")
-            self.is_possible = isinstance(error, BlindError)
+            self.is_possible = is_transient(error)
             return False
         return True
 
@@ -154,10 +157,12 @@ class JobRequeue:
         return EPILOG_DELAY_SECONDS if self._slurm.has_site_script("Epilog") else REQUEUE_DELAY_SECONDS
 
     def _updated_exclusions(self, bad_node: str) -> list[str] | None:
-        """Return the job's excluded nodes plus ``bad_node``, or None if it is "" or too few similar nodes remain."""
+        """Return the job's excluded nodes plus ``bad_node``, or None if it is "" or too few usable nodes remain."""
         if not bad_node:
             return None
         excluded = sorted({*self._slurm.excluded_nodes(self._context.task_id), bad_node})
+        if not allows_exclusion(self._slurm, self._context.task_id, excluded):
+            return None
         nodes = self._slurm.nodes()
         if not nodes:  # With PrivateData=nodes, the remaining nodes cannot be counted.
             return excluded
@@ -168,13 +173,18 @@ class JobRequeue:
         return excluded if len(usable) >= len(self._context.nodes) else None
 
 
+def is_transient(error: KitError) -> bool:
+    """Return True if an error means that Slurm is unreachable for now, so that a retry may succeed."""
+    return isinstance(error, BlindError) and not isinstance(error, MissingProgramError)
+
+
 def retry_while_unreachable(action: Callable[[], None], seconds: float) -> None:
-    """Call ``action`` with backoff until it raises no `BlindError`, and re-raise that error after ``seconds``."""
+    """Call ``action`` with backoff until it raises no transient error, and re-raise that error after ``seconds``."""
     started_at = time.monotonic()
     while True:
         try:
             return action()
-        except BlindError:
-            if time.monotonic() - started_at > seconds:
+        except BlindError as error:
+            if not is_transient(error) or time.monotonic() - started_at > seconds:
                 raise
         time.sleep(RETRY_INTERVAL_SECONDS + (time.monotonic() - started_at) / 10)

@@ -5,7 +5,12 @@ These modules choose and perform the next action:
 - `restarts.py`: the policy for a group whose ranks have exited, applied by `launcher/replica_group/launcher_loop.py`
 - `guardian_rules.py`: the policy for a group that its own launcher cannot recover
 - `replacements.py`: the guardian's rules for unreachable nodes and stuck tasks
-- `guardian.py`: performs the guardian's actions
+- `group_tasks.py`: the role of each task of a group that is being replaced
+- `run_end.py`: the guardian's rules for a cancelled run
+- `guardian.py`: performs and records the guardian's actions
+- `slurm_actions.py`: combines those actions into few Slurm commands
+- `new_tasks.py`: submits replacements and additional groups
+- `job_requests.py`: rebuilds a job's sbatch flags, and tests its node exclusions
 
 These modules determine what happened:
 

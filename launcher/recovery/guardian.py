@@ -1,62 +1,64 @@
 """The guardian (``launcher monitor --act``), which performs the actions that `guardian_rules.py` chooses.
 
 It runs with the permissions of the run's owner. Each successful action is recorded as an event, so that a later
-guardian does not repeat it.
+guardian does not repeat it. A submission is also recorded beforehand, because it can succeed without a reply.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
 from launcher import mailbox
 from launcher.checkpoints.storage.copier import UploadSupervisor
 from launcher.common.errors import KitError, UsageError
 from launcher.common.events import Event, append_events
-from launcher.common.files import exists_in_listing
 from launcher.common.locks import acquire_lock
 from launcher.monitor.diagnosis import bad_nodes
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
 from launcher.monitor.state.event_handlers import MonitorNotice
-from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.guardian_actions import ACTIONS, GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian_rules import required_actions
+from launcher.recovery.new_tasks import has_run_environment, submit_replacements
 from launcher.recovery.replacements import healthy_peer
+from launcher.recovery.slurm_actions import SUBMISSIONS, Batch, SlurmActions
 from launcher.run import RunDir
+from launcher.run_jobs import forget_purged_jobs
 from launcher.slurm import Slurm
 
-#: Submits a new task for a replica group of a run from `launcher submit`, given the nodes to exclude.
-SubmitTaskCallback = Callable[[int, list[str]], None]
 #: Seconds for a launcher to respond to a probe. It polls its mailbox once a second.
 PROBE_TIMEOUT_SECONDS = 5.0
 #: Seconds for a launcher to submit a replacement task.
 RESUBMIT_TIMEOUT_SECONDS = 30.0
+#: Interval between checks for job IDs that Slurm has purged.
+PURGE_CHECK_INTERVAL_SECONDS = 30.0
 
 
 class Guardian:
     """Restarts, requeues and replaces the replica groups of one run, and supervises its checkpoint uploads."""
 
-    def __init__(self, run: RunDir, slurm: Slurm, renew: SubmitTaskCallback) -> None:
-        """Set up the guardian without taking the run's lock. ``renew`` submits a new task for a replica group."""
+    def __init__(self, run: RunDir, slurm: Slurm, env: Mapping[str, str] = os.environ) -> None:
+        """Set up the guardian without taking the run's lock. ``env`` is the environment that it was started with."""
         self._run = run
         self._slurm = slurm
-        self._renew = renew
+        self._env = env
+        self._slurm_actions = SlurmActions(slurm)
         self._after_checkpoint = AfterCheckpointHook(run)
         self._upload_supervisor = UploadSupervisor(run)
         self._node_failure_log = bad_nodes.NodeFailureLog(run)
         self._reported_problems: set[str] = set()
-        self._next_probe_at = 0.0
+        self._next_probe_at = self._next_purge_check_at = 0.0
 
     @classmethod
     @contextlib.contextmanager
-    def acquire_for_run(cls, run: RunDir, slurm: Slurm, renew: SubmitTaskCallback) -> Iterator[Guardian]:
+    def acquire_for_run(cls, run: RunDir, slurm: Slurm, unused: object = None) -> Iterator[Guardian]:
         """Yield a guardian while holding the run's guardian lock, or raise UsageError if another guardian holds it.
 
         The run directory is created if it is missing. On a normal exit only, this waits for the checkpoint uploads.
-        ``renew`` submits a new task for a replica group.
         """
         run.path.mkdir(parents=True, exist_ok=True)
         lock = acquire_lock(run.guardian_lock)
@@ -65,7 +67,7 @@ class Guardian:
                 f"another guardian is already running for {run.name}, probably with its lighthouse; omit --act"
             )
         with lock:
-            guardian = cls(run, slurm, renew)
+            guardian = cls(run, slurm)
             yield guardian
             guardian._upload_supervisor.wait_for_uploads()
 
@@ -89,23 +91,37 @@ class Guardian:
         with contextlib.suppress(KitError, OSError):
             self._node_failure_log.run_once(snapshot.state)
 
-        actions = list(required_actions(snapshot))
+        with contextlib.suppress(OSError):
+            self._forget_purged_jobs(snapshot)
+
+        actions = list(required_actions(snapshot, has_cancel_marker=watcher.has_cancel_marker))
         if unreachable := self._probe(snapshot, [action for action in actions if action.kind == "probe"]):
             # Decide the rest after the next poll: a launcher may have reported its exit during the probe.
-            return notices + [
-                notice for action in unreachable for notice in self._execute_and_record(watcher, snapshot, action)
-            ]
+            return notices + self._record(watcher, unreachable)
 
-        for action in (action for action in actions if action.kind != "probe"):
-            group = snapshot.state.groups[action.replica]
-            is_due = (
-                time.time() - group.latest_attempt.action_times.get(action.kind, 0.0)
-                >= ACTIONS[action.kind].retry_seconds
-            )
-            # Slurm actions must not be based on a stale status. If it is stale, the action waits for a later poll.
-            if is_due and (action.kind == "restart" or watcher.confirm_status_or_request_refresh()):
-                notices += self._execute_and_record(watcher, snapshot, action)
+        due = [action for action in actions if action.kind != "probe" and _is_due(snapshot, action)]
+        # Slurm actions must not be based on a stale status. If it is stale, they wait for a later poll.
+        if any(action.kind != "restart" for action in due) and not watcher.confirm_status_or_request_refresh():
+            due = [action for action in due if action.kind == "restart"]
+        due.sort(key=lambda action: action.kind in SUBMISSIONS)  # A submission can block for a long time.
+        try:
+            batches = self._slurm_actions.form_batches(snapshot.state, due)
+        except KitError as error:
+            return notices + self._report_once(f"guardian: could not read the tasks' excluded nodes: {error}")
+        for batch in batches:
+            try:
+                notices += self._execute_and_record(watcher, snapshot, batch)
+            except (KitError, OSError) as error:
+                notices += self._report_failure(snapshot, batch, error)
         return notices
+
+    def _forget_purged_jobs(self, snapshot: Snapshot) -> None:
+        """Periodically remove the records of jobs that Slurm has purged, or raise OSError."""
+        status = snapshot.slurm
+        if status.jobs and status.queried_at >= self._next_purge_check_at and not self._run.is_local:
+            self._next_purge_check_at = status.queried_at + PURGE_CHECK_INTERVAL_SECONDS
+            listed = {task.array_job_id for job in status.jobs for task in job.group_tasks}
+            forget_purged_jobs(self._run, listed, status.queried_at)
 
     def _probe(self, snapshot: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
         """Ping the launchers of the groups in ``probes``, and return the probes that failed.
@@ -130,84 +146,117 @@ class Guardian:
         self._next_probe_at = 0.0 if unreachable else time.time() + ACTIONS["probe"].retry_seconds
         return unreachable
 
-    def _execute_and_record(self, watcher: Watcher, snapshot: Snapshot, action: GuardianAction) -> list[MonitorNotice]:
-        """Perform and record an action, or on failure delay its retry and return a notice once per distinct error."""
-        group = snapshot.state.groups[action.replica]
-        t = round(time.time(), 3)
-        try:
-            self._execute(snapshot, action, group)
-        except (KitError, OSError) as error:
-            group.latest_attempt.action_times[action.kind] = t
-            problem = f"guardian: the action for replica {action.replica} failed ({action.kind}): {error}"
-            if problem in self._reported_problems:
-                return []
-            self._reported_problems.add(problem)
-            return [MonitorNotice(t, problem)]
-
-        fields = {"attempt": group.attempt, "action": action.kind, "why": action.why, "exclude": action.exclude}
-        if action.cause:
-            fields["cause"] = action.cause.name
-        return watcher.record_event(Event(t=t, kind="action", replica=action.replica, fields=fields))
-
-    def _execute(self, snapshot: Snapshot, action: GuardianAction, group: GroupStatus) -> None:
-        """Perform an action through Slurm or a mailbox, but reject a ``replace`` if another job depends on the run.
-
-        A rejection raises KitError, and a failure raises KitError or OSError. A ``probe`` does nothing here, because
-        `_probe` has already sent it.
-        """
-        task = next((job.name for job in snapshot.slurm.jobs if job.task == action.replica), "")
-        match action.kind:
+    def _execute_and_record(self, watcher: Watcher, snapshot: Snapshot, batch: Batch) -> list[MonitorNotice]:
+        """Perform and record a batch of actions and return the notices, or raise KitError or OSError."""
+        match batch.kind:
+            case "submit" | "renew":
+                return self._submit(watcher, snapshot, batch)
+            case "stop":
+                mailbox.request_shutdown(self._run, snapshot.state.groups)
+                event = Event(t=round(time.time(), 3), kind="cancel", fields={"by": "scancel"})
+                notice = f"guardian: {batch.actions[0].why}, so its replacement tasks save and exit"
+                return [MonitorNotice(event.t, notice), *watcher.record_event(event)]
             case "restart":
-                mailbox.request_restart(self._run.lease_dir(action.replica), group.attempt)
-            case "start_now":
-                if group.required_nodes:  # The launcher's own request fails if Slurm's accounting is slow.
-                    self._slurm.resize(task, group.required_nodes)
-                self._slurm.skip_requeue_delay(task, self._nodes_to_exclude(action, group, task))
-            case "release":
-                self._slurm.release(task)
-            case "renew":
-                self._submit_task(snapshot, action, task)
-                self._slurm.cancel(task)
-            case "replace":
-                # Cancelling the old task would start a dependent job too early, or never.
-                if self._slurm.dependency_job_ids("[a-z]+").intersection(self._run.array_job_ids()):
-                    raise KitError("another job depends on this run (--dependency), so the group waits for Slurm")
-                self._submit_task(snapshot, action, task)
-            case "cancel":
-                for job in action.tasks:
-                    (self._slurm.cancel_if_pending if job.state == "PENDING" else self._slurm.cancel)(job.name)
-            case "requeue":
-                self._slurm.requeue(task)
-            case "move":
-                self._slurm.request_move(task)
+                for action in batch.actions:
+                    attempt = snapshot.state.groups[action.replica].attempt
+                    mailbox.request_restart(self._run.lease_dir(action.replica), attempt)
+            case "replace":  # The task exists already.
+                pass
+            case _:
+                self._slurm_actions.execute(snapshot.state, batch)
+        return self._record(watcher, batch.actions)
 
-    def _submit_task(self, snapshot: Snapshot, action: GuardianAction, old_task: str) -> None:
-        """Submit a new task for a group, through a healthy peer's launcher if the run has no saved submission.
+    def _record(self, watcher: Watcher, actions: Sequence[GuardianAction], kind: str = "") -> list[MonitorNotice]:
+        """Record an event for each action, under ``kind`` if it is given, and return the notices."""
+        notices = []
+        t = round(time.time(), 3)
+        for action in actions:
+            attempt = watcher.state.groups[action.replica].attempt
+            fields = {"attempt": attempt, "action": kind or action.kind, "why": action.why, "exclude": action.exclude}
+            if action.cause:
+                fields["cause"] = action.cause.name
+            notices += watcher.record_event(Event(t=t, kind="action", replica=action.replica, fields=fields))
+        return notices
 
-        With a saved submission or without a healthy peer, the ``renew`` callback is used. The new task keeps the node
-        exclusions of ``old_task``, except that a ``replace`` supersedes the guardian's own. Raises KitError on failure,
-        or if the peer does not confirm the submission in time.
+    def _report_failure(self, snapshot: Snapshot, batch: Batch, error: Exception) -> list[MonitorNotice]:
+        """Delay the retry of a failed batch, and return a notice once per distinct error."""
+        t = round(time.time(), 3)
+        for action in batch.actions:
+            snapshot.state.groups[action.replica].latest_attempt.action_times[action.kind] = t
+        replicas = ", ".join(str(action.replica) for action in batch.actions)
+        kind = "replace" if batch.kind == "submit" else batch.kind
+        return self._report_once(f"guardian: the action for replica {replicas} failed ({kind}): {error}")
+
+    def _report_once(self, problem: str) -> list[MonitorNotice]:
+        """Return a notice for a problem, unless this guardian has reported it before."""
+        if problem in self._reported_problems:
+            return []
+        self._reported_problems.add(problem)
+        return [MonitorNotice(time.time(), problem)]
+
+    def _submit(self, watcher: Watcher, snapshot: Snapshot, batch: Batch) -> list[MonitorNotice]:
+        """Submit new tasks from this process or through a healthy peer, record them and return the notices.
+
+        Raises KitError if the submission is rejected or unconfirmed, or if another job depends on a run that is to be
+        replaced early.
         """
-        superseded = snapshot.state.groups[action.replica].excluded_nodes if action.kind == "replace" else ()
-        exclude = sorted(set(self._slurm.excluded_nodes(old_task)).difference(superseded).union(action.exclude))
-        peer = healthy_peer(snapshot)
-        if peer is None or exists_in_listing(self._run.submission):
-            self._renew(action.replica, exclude)
-            return
+        arrays = {task.array_job_id for job in snapshot.slurm.jobs for task in job.group_tasks}
+        # Cancelling the old task would start a dependent job too early, or never.
+        if batch.kind == "submit" and arrays & self._slurm.dependency_job_ids("[a-z]+"):
+            raise KitError("another job depends on this run (--dependency), so the group waits for Slurm")
+        peer = None if has_run_environment(self._run, self._env) else _require_peer(snapshot, batch)
 
-        request = {"do": "resubmit", "replica": action.replica, "exclude": exclude}
-        reply = mailbox.query_groups(self._run, request, [peer], RESUBMIT_TIMEOUT_SECONDS).get(peer)
-        if not isinstance(reply, dict) or "error" not in reply:  # older launchers do not support the request
-            raise KitError(f"the launcher of replica {peer} did not confirm that it submitted a new task")
-        if reply["error"]:
-            raise KitError(reply["error"])
+        replicas = [action.replica for action in batch.actions]
+        exclude = self._slurm_actions.nodes_to_exclude(batch)
+        self._record(watcher, batch.actions, "submit")
+        if peer is None:
+            submit_replacements(self._run, replicas, self._env, exclude, on_idle_nodes=batch.is_surplus)
+        else:
+            replicas = self._submit_through_peer(peer, replicas, exclude, on_idle_nodes=batch.is_surplus)
 
-    def _nodes_to_exclude(self, action: GuardianAction, group: GroupStatus, task: str) -> list[str] | None:
-        """Return the user's exclusions plus the action's, dropping the guardian's old ones, or None to change nothing.
+        submitted = [action._replace(exclude=()) for action in batch.actions if action.replica in replicas]
+        return self._record(watcher, submitted, "replace" if batch.kind == "submit" else "renew")
 
-        None means that neither the action nor the group excludes a node, so the task's list stays unchanged.
+    def _submit_through_peer(
+        self, peer: int, replicas: list[int], exclude: list[str], *, on_idle_nodes: bool
+    ) -> list[int]:
+        """Have a group's launcher submit replacements, and return the groups that it handled, or raise KitError.
+
+        A launcher of an earlier version handles one group per request. Groups that are left after the timeout are
+        omitted.
         """
-        if not action.exclude and not group.excluded_nodes:
-            return None
-        user_excluded = set(self._slurm.excluded_nodes(task)) - set(group.excluded_nodes)
-        return sorted(user_excluded | set(action.exclude))
+        handled: list[int] = []
+        deadline = time.monotonic() + RESUBMIT_TIMEOUT_SECONDS
+        while (rest := replicas[len(handled) :]) and time.monotonic() < deadline:
+            request = {
+                "do": "resubmit",
+                "replica": rest[0],
+                "replicas": rest,
+                "exclude": exclude,
+                "idle": on_idle_nodes,
+            }
+            reply = mailbox.query_groups(self._run, request, [peer], RESUBMIT_TIMEOUT_SECONDS).get(peer)
+            if not isinstance(reply, dict) or "error" not in reply:  # Even older launchers lack this request.
+                raise KitError(f"the launcher of replica {peer} did not confirm that it submitted a new task")
+            if reply["error"]:
+                raise KitError(reply["error"])
+            handled += rest if "replicas" in reply else rest[:1]
+        return handled
+
+
+def _is_due(snapshot: Snapshot, action: GuardianAction) -> bool:
+    """Return True if the retry interval has passed since the action was last tried for the group's attempt."""
+    times = snapshot.state.groups[action.replica].latest_attempt.action_times
+    kinds = SUBMISSIONS if action.kind in SUBMISSIONS else [action.kind]
+    return time.time() - max(times.get(kind, 0.0) for kind in kinds) >= ACTIONS[action.kind].retry_seconds
+
+
+def _require_peer(snapshot: Snapshot, batch: Batch) -> int:
+    """Return a group whose launcher can submit a task with the run's environment, or raise KitError."""
+    peer = healthy_peer(snapshot)
+    if peer is None:
+        outcome = "the group waits for Slurm"
+        if batch.kind == "renew":
+            outcome = f"ask an administrator to release {batch.actions[0].tasks[0].name}, or submit the run again"
+        raise KitError(f"no running process has the environment that the run was submitted with, so {outcome}")
+    return peer

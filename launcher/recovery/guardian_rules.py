@@ -10,27 +10,31 @@
 | A group keeps the others waiting too long, or is silent while its task runs | ``restart`` |
 | The group's launcher ignores the restart, for example without the shared file system | ``requeue`` |
 | A task lost its launcher's node but still holds its other nodes | ``requeue`` |
-| A node is unreachable, or a task is stuck in ``COMPLETING`` | ``probe``, ``replace``, ``cancel``: `replacements.py` |
+| A node is unreachable, or a task is stuck in ``COMPLETING`` | ``probe``, ``submit``, ``cancel``: `replacements.py` |
+| The run or its first array was cancelled | ``stop``, ``cancel``: `run_end.py` |
 
-Rules that infer a failure from silence are skipped while logs are unreadable or the lighthouse is unreachable.
+The rules apply to each task of a group, including a replacement. Rules that infer a failure from silence
+are skipped while logs are unreadable or the lighthouse is unreachable.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property
 
 from launcher.common.exit_causes import Cause
 from launcher.common.timestamps import time_in
-from launcher.monitor.diagnosis.exclusions import nodes_to_avoid
-from launcher.monitor.state.group_state import GroupState, GroupStatus
+from launcher.monitor.diagnosis.exclusions import NodeExclusions
+from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS, JOIN_TIMEOUT_STEPS, overdue_groups
 from launcher.monitor.state.requeues import FAILED_STATES, can_requeue_group, should_requeue_task
-from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.recovery.replacements import orphaned_replacement_actions, redundant_task_actions, replacement_actions
-from launcher.slurm import Job, first_host
+from launcher.recovery import replacements, run_end
+from launcher.recovery.group_tasks import GroupTasks
+from launcher.slurm import LAUNCH_FAILED_REASONS, Job, first_host
 
 #: How long a group with a running task may stay silent: outside the quorum, and during startup.
 SILENCE_TIMEOUT_SECONDS = 20.0
@@ -48,84 +52,169 @@ KILL_WAIT_SECONDS = 35.0
 MAX_REQUEUE_DELAY_SECONDS = 600.0
 #: Slurm's reason for a task that is waiting out its requeue delay.
 BEGIN_TIME_REASON = "BeginTime"
-#: Slurm's reasons when a node rejected a task, for example because the previous copy had not fully exited.
-LAUNCH_FAILED_REASONS = ("launch failed requeued held", "user env retrieval failed requeued held")
 #: Slurm's reason after a task submitted with ``--requeue=expedite`` fails. It also appears if a user held the task.
 REQUEUE_HELD_REASON = "job requeued in held state"
+#: Slurm's reasons for a task whose script failed. While it is ``COMPLETING``, they tell it from a cancelled task.
+FAILURE_REASONS = ("NonZeroExitCode", "JobLaunchFailure", "RaisedSignal", "OutOfMemory")
+#: How long a failed task may stay ``COMPLETING`` before it is requeued anyway.
+FAILED_COMPLETING_SECONDS = 60.0
+#: Maximum number of node names in a notice.
+MAX_LISTED_NODES = 8
 #: Causes after which the old copy of the group may still be running.
 UNCONFIRMED_EXIT_CAUSES = (Cause.NODE_DOWN, Cause.NODE_UNREACHABLE, Cause.UNKNOWN)
 
 
-def required_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
+class RunFacts:
+    """Facts about all groups of a snapshot, which are computed at most once instead of once per group."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self.snapshot = snapshot
+        state, status = snapshot.state, snapshot.slurm
+        self.groups = [
+            GroupTasks(job, state.groups[job.task], status.queried_at)
+            for job in status.jobs
+            if job.task in state.groups
+        ]
+        # Silence proves nothing if a group's events may be unreadable, or if there is no lighthouse to form a quorum.
+        self.may_miss_events = snapshot.has_unreadable_logs or snapshot.may_lack_events or bool(status.lighthouse_error)
+
+    @cached_property
+    def has_finished(self) -> bool:
+        return self.snapshot.state.reached_last_step
+
+    @cached_property
+    def has_healthy_peer(self) -> bool:
+        return replacements.healthy_peer(self.snapshot) is not None
+
+    @cached_property
+    def exclusions(self) -> NodeExclusions:
+        """The exclusions, given that the nodes of stuck tasks are unusable."""
+        stuck = [task for tasks in self.groups for task in tasks.live if self.is_stuck(tasks, task)]
+        return NodeExclusions(self.snapshot, {first_host(task.node) for task in stuck})
+
+    def is_stuck(self, tasks: GroupTasks, task: Job) -> bool:
+        return bool(replacements.stuck_reason(self.snapshot, tasks, task))
+
+
+def required_actions(snapshot: Snapshot, *, has_cancel_marker: bool = False) -> Iterator[GuardianAction]:
     """Yield the recovery actions that an unfinished run needs, skipping rules whose evidence is stale or unreliable.
 
-    The actions are not performed, and a cancelled run gets none. The module docstring lists the rules.
+    The actions are not performed. A cancelled run only loses its leftover tasks. The module docstring lists the rules.
     """
-    if snapshot.state.finished or snapshot.state.cancelled:
+    state = snapshot.state
+    if state.finished:
         return
-    # Silence proves nothing if a group's events may be unreadable, or if there is no lighthouse to form a quorum.
-    may_miss_events = snapshot.has_unreadable_logs or snapshot.may_lack_events or bool(snapshot.slurm.lighthouse_error)
+    facts = RunFacts(snapshot)
+    up_to_date = [tasks for tasks in facts.groups if _is_status_newer(snapshot, tasks.group)]
+    if not state.cancelled and len(up_to_date) == len(facts.groups):
+        yield from run_end.cancelled_array_actions(snapshot, facts.groups)
+    if state.cancelled or has_cancel_marker:
+        yield from run_end.leftover_task_actions(up_to_date)
+        return
 
-    for job in snapshot.slurm.jobs:
-        group = None if job.task is None else snapshot.state.groups.get(job.task)
-        if group is None or snapshot.slurm.queried_at <= max(
-            [group.latest_attempt.launched_at, *group.latest_attempt.action_times.values()]
-        ):
-            continue  # The Slurm status predates the group's latest launch or the latest action on it.
-        yield from redundant_task_actions(snapshot, job, group)
-        if not may_miss_events:
-            yield from replacement_actions(snapshot, job, group)
-        if job.state == "PENDING":
-            yield from _actions_for_pending_task(snapshot, job, group)
-        elif job.state in FAILED_STATES:
-            yield from _actions_for_failed_task(snapshot, job, group)
-        elif job.state == "RUNNING" and not may_miss_events:
-            yield from _actions_for_silent_group(snapshot, job, group)
-
-    for replica in {} if may_miss_events else overdue_groups(snapshot.state, snapshot.now):
-        group = snapshot.state.groups[replica]
+    for tasks in up_to_date:
+        yield from _actions_for_group(facts, tasks)
+    for replica in {} if facts.may_miss_events else overdue_groups(state, snapshot.now):
+        group = state.groups[replica]
         # Skip a group that was requeued after the last Slurm query: Slurm is already stopping it.
         if snapshot.slurm.queried_at >= group.latest_attempt.action_times.get("requeue", 0.0):
-            waited = snapshot.now - (snapshot.state.waiting.since or snapshot.now)
+            waited = snapshot.now - (state.waiting.since or snapshot.now)
             yield _action_for_hung_group(
                 snapshot, group, f"hung: did not join the quorum that others waited {waited:.0f} s for"
             )
     yield from _next_move_action(snapshot)
-    yield from orphaned_replacement_actions(snapshot)
+
+
+def _is_status_newer(snapshot: Snapshot, group: GroupStatus) -> bool:
+    """Return True if the Slurm status is newer than the group's latest launch and the latest action on the group."""
+    attempt = group.latest_attempt
+    return snapshot.slurm.queried_at > max([attempt.launched_at, *attempt.action_times.values()])
+
+
+def _actions_for_group(facts: RunFacts, tasks: GroupTasks) -> Iterator[GuardianAction]:
+    """Yield the actions that remove a group's redundant tasks, and that recover or replace the others."""
+    snapshot, group = facts.snapshot, tasks.group
+    yield from replacements.unreported_replacement_actions(tasks)
+    redundant = replacements.redundant_tasks(snapshot, tasks, has_finished=facts.has_finished)
+    yield from replacements.removal_actions(snapshot, tasks, redundant)
+
+    kept = [task for task in tasks.live if task.name not in redundant]
+    for task in kept:
+        if task.state == "PENDING":
+            yield from _actions_for_pending_task(facts, tasks, task)
+    if requeues := [*_actions_for_failed_tasks(facts, tasks, kept)]:
+        yield from requeues
+    elif not facts.may_miss_events and _may_be_replaced(facts, group):
+        for action in replacements.replacement_actions(snapshot, tasks, kept):
+            if action.kind == "submit":
+                yield action._replace(exclude=sorted({*facts.exclusions.blocked, *facts.exclusions.for_group(group)}))
+            elif facts.has_healthy_peer:
+                yield action
+
+    running = [task for task in kept if task.state == "RUNNING"]
+    if running and not facts.may_miss_events:
+        yield from _actions_for_silent_group(snapshot, tasks, running[-1])
+
+
+def _may_be_replaced(facts: RunFacts, group: GroupStatus) -> bool:
+    """Return True if the run uses torchft and still needs the group, which is not training."""
+    state = facts.snapshot.state
+    if group.state in IN_QUORUM or not state.manifest.uses_torchft:
+        return False
+    return not (facts.has_finished or replacements.has_stopped_for_good(group) or state.is_surplus(group))
 
 
 # -- Pending tasks ---------------------------------------------------------------------------
 
 
-def _actions_for_pending_task(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+def _actions_for_pending_task(facts: RunFacts, tasks: GroupTasks, job: Job) -> Iterator[GuardianAction]:
     """Yield an action, if needed, to resubmit or release a held task, skip its requeue delay or update exclusions."""
+    snapshot, group = facts.snapshot, tasks.group
     if job.is_held_at_requeue_limit:
-        yield GuardianAction("renew", group.replica, f"Slurm reports {job.reason}")
+        if job.added_at == tasks.all[-1].added_at:  # Otherwise it has been renewed already.
+            yield GuardianAction(
+                "renew", group.replica, f"Slurm reports {job.reason}", group.excluded_nodes, tasks=[job]
+            )
         return
     if job.reason in LAUNCH_FAILED_REASONS or (
-        job.reason == REQUEUE_HELD_REASON and _is_held_after_failure(snapshot.state, group)
+        job.reason == REQUEUE_HELD_REASON and _is_held_after_failure(snapshot, group)
     ):
-        yield GuardianAction("release", group.replica, f"Slurm reports {job.reason}")
+        yield GuardianAction("release", group.replica, f"Slurm reports {job.reason}", tasks=[job])
+        return
+    if job.is_held_by_user:
         return
 
-    avoid = nodes_to_avoid(snapshot, group)
-    exclusion_note = f", excluding {', '.join(avoid)}" if avoid else ""
+    still_blocked = {*group.excluded_nodes}.intersection(facts.exclusions.blocked)
+    avoid = sorted(still_blocked.union(facts.exclusions.for_group(group)))
     if job.reason == BEGIN_TIME_REASON:
-        if _is_in_requeue_delay(snapshot, job, group) and _has_previous_attempt_exited(snapshot, group):
-            yield GuardianAction("start_now", group.replica, f"skipping Slurm's requeue delay{exclusion_note}", avoid)
-    elif (group.excluded_nodes or group.attempt) and [*group.excluded_nodes] != avoid and not job.is_held:
+        is_due = _is_in_requeue_delay(snapshot, job, group) and _has_previous_attempt_exited(snapshot, group)
+        why = "skipping Slurm's requeue delay"
+    else:
         # The excluded nodes may be the only ones left, or the task had no requeue delay in which to set exclusions.
-        yield GuardianAction("start_now", group.replica, f"its excluded nodes have changed{exclusion_note}", avoid)
+        is_due = bool(group.excluded_nodes or group.attempt) and [*group.excluded_nodes] != avoid
+        why = "its excluded nodes have changed"
+    if is_due:
+        note = f", excluding {_abbreviate(avoid)}" if avoid else ""
+        yield GuardianAction("start_now", group.replica, why + note, avoid, tasks=[job])
 
 
-def _is_held_after_failure(state: RunState, group: GroupStatus) -> bool:
-    """Guess whether a held task failed and may be requeued, from the events of its group's latest attempt.
+def _abbreviate(nodes: Sequence[str]) -> str:
+    """Return the first few node names and the number of the others."""
+    others = len(nodes) - MAX_LISTED_NODES
+    return ", ".join(nodes[:MAX_LISTED_NODES]) + (f" and {others} more" if others > 0 else "")
 
-    If a user holds the task instead, its launcher reports that it was stopped.
+
+def _is_held_after_failure(snapshot: Snapshot, group: GroupStatus) -> bool:
+    """Guess whether Slurm held a task with expedited requeue after it failed, from the events of its latest attempt.
+
+    Only a command without torchft uses expedited requeue. If a user holds the task instead, its launcher reports that
+    it was stopped, unless its node is down.
     """
-    was_killed = not group.latest_attempt.has_ended
+    nodes = [snapshot.slurm.nodes[name] for name in group.nodes if name in snapshot.slurm.nodes]
+    was_killed = not group.latest_attempt.has_ended and all(node.is_responding for node in nodes)
     requested_requeue = group.requeue_requested_at > group.latest_attempt.launched_at
-    return (was_killed or requested_requeue) and can_requeue_group(state, group)
+    is_failure = not snapshot.state.manifest.uses_torchft and (was_killed or requested_requeue)
+    return is_failure and can_requeue_group(snapshot.state, group)
 
 
 def _is_in_requeue_delay(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
@@ -160,14 +249,38 @@ def _has_previous_attempt_exited(snapshot: Snapshot, group: GroupStatus) -> bool
 # -- Failed tasks ----------------------------------------------------------------------------
 
 
-def _actions_for_failed_task(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a ``requeue`` if a failed task should run again, avoiding its node if the launcher never started."""
-    if should_requeue_task(snapshot.state, job):
+def _actions_for_failed_tasks(facts: RunFacts, tasks: GroupTasks, kept: Sequence[Job]) -> Iterator[GuardianAction]:
+    """Yield a ``requeue`` for a group's latest failed task if it should run again and all ``kept`` tasks are stuck.
+
+    The task avoids its node if its launcher never started.
+    """
+    group = tasks.group
+    failed = [task for task in tasks.all if _needs_requeue(facts.snapshot, tasks, task)]
+    if failed and all(facts.is_stuck(tasks, task) for task in kept):
+        job = failed[-1]
         # If the launcher never started, no event marks the node as bad, so exclude it here.
-        never_started = group.state in (GroupState.PENDING, GroupState.REQUEUED)
-        yield GuardianAction(
-            "requeue", group.replica, f"Slurm reports {job.state}", _launcher_hosts(job) if never_started else ()
-        )
+        never_started = group.state in (GroupState.PENDING, GroupState.REQUEUED) or job is not tasks.current
+        exclude = _launcher_hosts(job) if never_started else ()
+        why = f"Slurm reports {job.reason if job.is_active else job.state}"
+        yield GuardianAction("requeue", group.replica, why, exclude, tasks=[job])
+
+
+def _needs_requeue(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> bool:
+    """Return True if a task has failed and should run again, even if it is lingering in ``COMPLETING``.
+
+    Slurm may purge such a task as soon as it leaves that state, and it could then never be requeued. The task keeps its
+    reason if it is requeued and then cancelled, so the reason counts only until the first requeue.
+    """
+    is_lingering = (
+        task.state == "COMPLETING"
+        and snapshot.now - task.state_since > FAILED_COMPLETING_SECONDS
+        and task not in tasks.live
+        and task.reason.startswith(FAILURE_REASONS)
+        and tasks.group.requeue_requested_at < (time_in(task.end) or 0.0)
+    )
+    if not (is_lingering or task.state in FAILED_STATES) or tasks.is_superseded(task):
+        return False
+    return should_requeue_task(snapshot.state, replace(task, state="FAILED") if is_lingering else task)
 
 
 def _launcher_hosts(job: Job) -> list[str]:
@@ -178,34 +291,36 @@ def _launcher_hosts(job: Job) -> list[str]:
 # -- Silent groups ---------------------------------------------------------------------------
 
 
-def _actions_for_silent_group(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
+def _actions_for_silent_group(snapshot: Snapshot, tasks: GroupTasks, job: Job) -> Iterator[GuardianAction]:
     """Yield a ``restart`` or ``requeue`` if a group has been silent for too long or has lost its launcher's node.
 
     The group's task is running. Silence is left alone if Slurm reports one of its nodes as unresponsive, if the group
     is waiting for the others, if it is being replaced after a probe, or if it is starting and may be training alone.
     """
+    group, is_current = tasks.group, job is tasks.current
+    if is_current and group.state in IN_QUORUM and len(group.nodes) == 1:  # This is the common case.
+        return
     task_started_at = time_in(job.start) or 0.0
-    launched_in_task = task_started_at < group.latest_attempt.launched_at
+    launched_in_task = is_current and task_started_at < group.latest_attempt.launched_at
     if len(group.nodes) > 1 and launched_in_task and job.node and first_host(job.node) != group.host:
-        yield GuardianAction("requeue", group.replica, f"{group.host} is lost, along with the group's launcher")
+        why = f"{group.host} is lost, along with the group's launcher"
+        yield GuardianAction("requeue", group.replica, why, tasks=[job])
         return
     nodes = [snapshot.slurm.nodes[name] for name in group.nodes if name in snapshot.slurm.nodes]
-    if not all(node.is_responding for node in nodes):
+    if (launched_in_task or not job.node) and not all(node.is_responding for node in nodes):
         return  # The launcher is unreachable.
     if group.replica in snapshot.state.waiting.requested:
         return  # The group is waiting for the others.
 
     seconds = snapshot.now - max(group.since, group.latest_attempt.grace_until, task_started_at)
-    is_new_replacement = group.was_replaced and task_started_at > group.since and first_host(job.node) != group.host
-    if group.latest_attempt.has_ended or group.state is GroupState.REQUEUED or is_new_replacement:
+    if group.latest_attempt.has_ended or group.state is GroupState.REQUEUED or not is_current:
         # Slurm's Prolog may run checks or copy data for minutes before the task starts.
-        never_started = task_started_at > group.since
+        never_started = task_started_at > group.since or not is_current
         timeout = GROUP_START_TIMEOUT_SECONDS if never_started else STALE_TASK_TIMEOUT_SECONDS
         if seconds > timeout and can_requeue_group(snapshot.state, group):  # Otherwise its launcher restarts it.
             exclude = _launcher_hosts(job) if never_started else ()  # The node may lack the shared file system.
-            yield GuardianAction(
-                "requeue", group.replica, f"none of its processes has run for {seconds:.0f} s", exclude
-            )
+            why = f"none of its processes has run for {seconds:.0f} s"
+            yield GuardianAction("requeue", group.replica, why, exclude, tasks=[job])
 
     elif group.state is GroupState.LOST:
         is_being_replaced = (
@@ -255,6 +370,7 @@ def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> 
                 f"{why}, and the group's launcher did not respond to the restart request",
                 hosts,
                 Cause.HANG,
+                tasks,
             )
     return GuardianAction("restart", group.replica, why)
 
@@ -324,5 +440,6 @@ def _next_move_action(snapshot: Snapshot) -> Iterator[GuardianAction]:
         nodes = [snapshot.slurm.nodes[name] for name in group.nodes if name in snapshot.slurm.nodes]
         must_free_node = any(node.is_drained or (node.is_in_maintenance and not is_reserved) for node in nodes)
         if must_free_node or (may_find_node and snapshot.state.nodes_to_leave(group)):
-            yield GuardianAction("move", group.replica, f"away from {group.nodes_label}")
+            tasks = [job for job in snapshot.slurm.jobs if job.task == group.replica]
+            yield GuardianAction("move", group.replica, f"away from {group.nodes_label}", tasks=tasks)
             return

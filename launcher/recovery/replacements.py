@@ -1,70 +1,49 @@
 """Decide when a replica group gets a replacement task, and which of its tasks to cancel afterward.
 
 Slurm keeps a task on an unreachable node until ``SlurmdTimeout`` expires, and does not restart a requeued task while it
-is ``COMPLETING``. The guardian avoids both delays in three steps:
+is ``COMPLETING``. The guardian avoids both delays in these steps:
 
 1. ``probe``: if a group has dropped out of the quorum without reporting why, ping its launcher.
-2. ``replace``: submit a second task for the group. The old task stays, so a rejected submission costs nothing.
-3. ``cancel``: once one of the two tasks runs the group, cancel the other.
+2. ``submit``: record the request, and submit a second task. The old task stays, so a rejection costs nothing.
+3. ``replace``: report the new task once the submission is confirmed or Slurm lists the task.
+4. ``cancel``: once one of the two tasks runs the group, cancel the other. A task that is just starting is requeued
+   first (``withdraw``), because it may take over the group at any moment.
 
 A false alarm is safe, because the newer copy of a group fences the older one (`launcher/mailbox.py`). A command without
-torchft is never replaced: nothing stops an unreachable copy from writing checkpoints, and its checkpoint path may
+torchft is never replaced early: nothing stops an unreachable copy from writing checkpoints, and its checkpoint path may
 contain the job ID.
 
-All functions are pure.
+The rules keep these invariants, which `tests/simulation/test_histories.py` checks on random histories:
+
+- While nodes are available, every wanted group eventually has exactly one task.
+- After the run ends or is cancelled, none of its jobs remains.
+- The guardian never stops the last group that has the weights without a save.
+- A task that a person held or cancelled stays that way, and no other run's job is touched.
+- Without a node failure, no job ID changes.
+
+Each decision depends only on the snapshot, so a guardian can die between any two steps. All functions are pure.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 
-from launcher.common.timestamps import time_in
-from launcher.monitor.diagnosis.exclusions import nodes_to_avoid
 from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm import Job, first_host
+from launcher.recovery.group_tasks import GroupTasks
+from launcher.slurm import CLOCK_SKEW_SECONDS, Job, first_host
 
 #: Seconds that a group must be silent and out of the quorum before its launcher is probed.
 PROBE_AFTER_SECONDS = 20.0
-#: Seconds that a requeued task may stay ``COMPLETING`` before it is replaced. This is Slurm's default ``KillWait``.
+#: Seconds that a task may be starting or ``COMPLETING`` on a node that does not respond to Slurm. This is Slurm's
+#: default ``KillWait``.
 COMPLETING_TIMEOUT_SECONDS = 30.0
-#: Tolerated difference between the clocks of slurmctld and the guardian, in seconds.
-CLOCK_SKEW_SECONDS = 10.0
-
-
-def replacement_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield a ``probe`` or ``replace`` action if a group's task has gone silent or is stuck in ``COMPLETING``.
-
-    This applies only if the run uses torchft and still needs the group, and the group has no other task. A silent task
-    is probed first, which requires a healthy peer, and is replaced after a failed probe. A requeued task is stuck if it
-    stays ``COMPLETING`` for `COMPLETING_TIMEOUT_SECONDS`. Other tasks of the group do not count if they are exiting
-    after a cancellation.
-    """
-    state = snapshot.state
-    is_wanted = not (
-        state.reached_last_step
-        or group.latest_attempt.fatal_error
-        or group.latest_attempt.ended_cleanly
-        or state.is_surplus(group)
-    )
-    if not state.manifest.uses_torchft or not is_wanted or not job.node or _viable_tasks(snapshot, job.duplicates):
-        return
-
-    if job.state == "COMPLETING" and _is_requeued(snapshot, job):
-        since = max(group.since, group.requeue_requested_at)  # 0 until an event of the group has been read
-        seconds = snapshot.now - since
-        if since and group.state not in IN_QUORUM and seconds > COMPLETING_TIMEOUT_SECONDS:
-            why = f"its task is still COMPLETING on {job.node} after {seconds:.0f} s"
-            exclude = nodes_to_avoid(snapshot, group, blocked_node=first_host(job.node))
-            yield GuardianAction("replace", group.replica, why, exclude)
-
-    elif job.state == "RUNNING" and _is_silent(snapshot, job, group):
-        if group.latest_attempt.action_times.get("probe", 0.0) > group.since:
-            exclude = sorted({group.host, *nodes_to_avoid(snapshot, group, blocked_node=group.host)})
-            yield GuardianAction("replace", group.replica, f"{group.host} is unreachable", exclude)
-        elif healthy_peer(snapshot) is not None:
-            yield GuardianAction("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")
+#: Seconds that a requeued task may stay ``COMPLETING`` on a responding node before that counts as a node failure. This
+#: includes the Epilog. It is Slurm's default ``SlurmdTimeout``.
+EPILOG_TIMEOUT_SECONDS = 300.0
+#: Time allowed for a launch event to reach the guardian after its task was requeued.
+EVENT_DELAY_SECONDS = 10.0
 
 
 def healthy_peer(snapshot: Snapshot) -> int | None:
@@ -75,97 +54,143 @@ def healthy_peer(snapshot: Snapshot) -> int | None:
     )
 
 
-def _viable_tasks(snapshot: Snapshot, tasks: Iterable[Job]) -> list[Job]:
-    """Return ``tasks`` without those that appear to be ``COMPLETING`` after a cancellation.
-
-    A cancelled task can stay in that state for minutes.
-    """
-    return [task for task in tasks if task.state != "COMPLETING" or _is_requeued(snapshot, task)]
+def has_stopped_for_good(group: GroupStatus) -> bool:
+    """Return True if a group has finished, has given up or was removed by scaling down."""
+    return bool(group.latest_attempt.fatal_error) or group.latest_attempt.ended_cleanly
 
 
-def _is_requeued(snapshot: Snapshot, job: Job) -> bool:
-    """Guess from its start time whether a ``COMPLETING`` task was requeued rather than cancelled.
-
-    squeue prints the same state for both, but it shows an expected start time only for a task that will run again.
-    """
-    return (time_in(job.start) or 0.0) > snapshot.slurm.queried_at - CLOCK_SKEW_SECONDS
+# -- Stuck tasks -----------------------------------------------------------------------------
 
 
-def _is_silent(snapshot: Snapshot, job: Job, group: GroupStatus) -> bool:
-    """Guess whether the group's attempt in ``job`` has vanished without reporting an exit.
+def stuck_reason(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> str:
+    """Return why a node failure keeps a live task from running its group for minutes, or "" if none does."""
+    if task.is_held_by_user or not task.node:
+        return ""
+    group, host = tasks.group, first_host(task.node)
+    if host == group.host and _has_failed_probe(group) and (task.state == "COMPLETING" or _is_silent(snapshot, tasks)):
+        return f"{host} is unreachable"
+
+    seconds = snapshot.now - task.state_since
+    node = snapshot.slurm.nodes.get(host)
+    is_waiting = task.state == "COMPLETING" or (task.state == "RUNNING" and not tasks.has_launched(task))
+    if is_waiting and seconds > COMPLETING_TIMEOUT_SECONDS and node is not None and not node.is_responding:
+        return f"{host} does not respond to Slurm"
+    if task.state == "COMPLETING" and seconds > EPILOG_TIMEOUT_SECONDS:
+        return f"its task is still COMPLETING on {task.node} after {seconds:.0f} s"
+    return ""
+
+
+def _has_failed_probe(group: GroupStatus) -> bool:
+    """Return True if the group's launcher failed a probe, and the group has not been in the quorum since."""
+    return group.state not in IN_QUORUM and group.latest_attempt.action_times.get("probe", 0.0) > group.since
+
+
+def _is_silent(snapshot: Snapshot, tasks: GroupTasks) -> bool:
+    """Guess whether the group's attempt has vanished from its running task without reporting an exit.
 
     The group must have been lost for `PROBE_AFTER_SECONDS`, or be starting on a node that Slurm reports as
     unresponsive. A group that is waiting for a quorum does not count as lost.
     """
-    has_launched = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at + CLOCK_SKEW_SECONDS
-    if group.latest_attempt.has_ended or not has_launched or first_host(job.node) != group.host:
-        return False
-    if group.state is GroupState.STARTING:  # it has not joined a quorum, so only Slurm can detect the loss
+    group, task = tasks.group, tasks.current
+    if group.state is GroupState.STARTING:  # It has not joined a quorum, so only Slurm can detect the loss.
         node = snapshot.slurm.nodes.get(group.host)
-        return node is not None and not node.is_responding
-    is_missing = group.state is GroupState.LOST and group.replica not in snapshot.state.waiting.requested
-    return is_missing and snapshot.now - group.since > PROBE_AFTER_SECONDS
+        is_missing = node is not None and not node.is_responding
+    else:
+        is_lost = group.state is GroupState.LOST and snapshot.now - group.since > PROBE_AFTER_SECONDS
+        is_missing = is_lost and group.replica not in snapshot.state.waiting.requested
+    if not is_missing or group.latest_attempt.has_ended or task is None or task.state != "RUNNING":
+        return False
+    return tasks.has_launched(task) and first_host(task.node) == group.host
 
 
-def redundant_task_actions(snapshot: Snapshot, job: Job, group: GroupStatus) -> Iterator[GuardianAction]:
-    """Yield one ``cancel`` for a group's superseded or duplicate pending tasks, only if the group has several tasks.
+def replacement_actions(snapshot: Snapshot, tasks: GroupTasks, kept: Sequence[Job]) -> Iterator[GuardianAction]:
+    """Yield a ``probe`` for a silent group, or a ``submit`` if all of its ``kept`` tasks are stuck.
 
-    ``job`` is the group's most advanced task. The running task that started last is kept once it runs the group. Until
-    then, the oldest pending task is kept too. After the run's last step, only the pending tasks are cancelled.
+    The action has no exclusions yet. A group whose replacement a user cancelled gets no second one until it has trained
+    or restarted.
     """
-    tasks = [job, *job.duplicates]
-    pending = [task for task in tasks if task.state == "PENDING"]
-    running = [task for task in tasks if task.state == "RUNNING"]
-    # The task that started last fences the others as soon as it launches the group.
-    latest = max(running, key=lambda task: (task.start, task.array_job_id), default=None)
+    group = tasks.group
+    if not kept or any(task.is_held_by_user for task in kept):
+        return
+    reasons = [stuck_reason(snapshot, tasks, task) for task in kept]
+    if not all(reasons):
+        if _is_silent(snapshot, tasks) and not _has_failed_probe(group):
+            yield GuardianAction("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")
+        return
+
+    attempt = group.latest_attempt
+    was_replaced = attempt.action_times.get("replace", 0.0) > (attempt.last_commit or 0.0)
+    if not was_replaced or any(map(tasks.is_replacement, kept)):
+        yield GuardianAction("submit", group.replica, reasons[-1], tasks=kept[::-1])
+
+
+def unreported_replacement_actions(tasks: GroupTasks) -> Iterator[GuardianAction]:
+    """Yield a ``replace`` if Slurm lists a replacement whose confirmation was lost, or whose guardian died first."""
+    group = tasks.group
+    requested_at = group.replacement_requested_at
+    if requested_at > group.replaced_at:
+        new = [task for task in tasks.all if task.added_at > requested_at - CLOCK_SKEW_SECONDS]
+        if new and tasks.is_replacement(new[0]):
+            yield GuardianAction("replace", group.replica, f"Slurm lists it as {new[0].name}")
+
+
+# -- Redundant tasks -------------------------------------------------------------------------
+
+
+def redundant_tasks(snapshot: Snapshot, tasks: GroupTasks, *, has_finished: bool) -> dict[str, str]:
+    """Map the names of a group's unneeded live tasks to the reason. A task that a user holds is never included."""
+    reasons = {
+        task.name: _redundancy(snapshot, tasks, task, has_finished=has_finished)
+        for task in tasks.live
+        if not task.is_held_by_user
+    }
+    # Of several waiting tasks, keep the current one, or else the one that has been in the queue longest.
+    pending = [
+        task
+        for task in tasks.live
+        if task.state == "PENDING" and reasons.get(task.name) == "" and not task.is_held_at_requeue_limit
+    ]
+    pending.sort(key=lambda task: task is not tasks.current)
+    reasons |= {task.name: f"{pending[0].name} is in the queue" for task in pending[1:]}
+    return {name: why for name, why in reasons.items() if why}
+
+
+def _redundancy(snapshot: Snapshot, tasks: GroupTasks, task: Job, *, has_finished: bool) -> str:
+    """Return why a group does not need a live task, or "" if it may."""
+    state, group, current = snapshot.state, tasks.group, tasks.current
+    if task.is_held_at_requeue_limit and any(other.added_at > task.added_at for other in tasks.live):
+        return "only an administrator could release it"
+    if state.is_surplus(group) and group.was_removed and tasks.is_replacement(task):
+        return "" if [*state.members] == [group.replica] else "the group was removed while it was submitted"
+    if task is current:
+        return ""
+
+    if tasks.is_superseded(task) and (current is not None or task.state == "RUNNING"):
+        return "a newer task has taken over"
+    if tasks.is_replacement(task) and (has_finished or has_stopped_for_good(group)):
+        return "the run has finished" if has_finished else "the group has stopped"
+    if current not in tasks.live:
+        return ""
+    assert current is not None
+    if current.is_held_by_user and current.state != "RUNNING":
+        return f"{current.name} is held" if tasks.is_replacement(task) else ""
     # The old task may restart the group on a node that is still cut off, so it counts only once it is in the quorum.
-    is_newest = latest is max(tasks, key=lambda task: task.array_job_id)
-    is_active = group.state in IN_QUORUM or (group.is_running and is_newest)
-
-    if snapshot.state.reached_last_step:
-        redundant, why = pending, "the run has finished"
-    elif latest is not None and first_host(latest.node) == group.host and is_active:
-        redundant, why = (
-            [task for task in _viable_tasks(snapshot, tasks) if task is not latest],
-            f"{latest.name} runs the group",
-        )
-    elif job.state == "RUNNING" and _is_fenced(job, group):
-        redundant, why = [job], "a newer task has taken over"
-    else:  # keep the oldest: it has been in the queue longest
-        redundant, why = sorted(pending, key=lambda task: task.array_job_id)[1:], "an older task is in the queue"
-
-    if job.duplicates and redundant:
-        yield _cancel_action(group, redundant, why)
+    is_active = group.state in IN_QUORUM or (group.is_running and current.added_at > task.added_at)
+    return f"{current.name} runs the group" if current.state == "RUNNING" and is_active else ""
 
 
-def _is_fenced(job: Job, group: GroupStatus) -> bool:
-    """Guess from job IDs, times and hosts whether a newer task has taken over the group from ``job``.
+def removal_actions(snapshot: Snapshot, tasks: GroupTasks, redundant: dict[str, str]) -> Iterator[GuardianAction]:
+    """Yield the ``withdraw`` and ``cancel`` actions that remove the ``redundant`` tasks of a group.
 
-    The replacement counts even if it has been requeued since.
+    A task that is just starting could fence the current task before a cancellation arrives, which would leave the group
+    with no task at all. After a requeue, it can restart if it did take over, and is cancelled otherwise.
     """
-    has_successor = any(other.array_job_id > job.array_job_id for other in job.duplicates)
-    started_before = (time_in(job.start) or 0.0) < group.latest_attempt.launched_at
-    return has_successor and started_before and first_host(job.node) != group.host
-
-
-def orphaned_replacement_actions(snapshot: Snapshot) -> Iterator[GuardianAction]:
-    """Yield a ``cancel`` for each replacement task that is left over after the run's original array was cancelled.
-
-    Nothing is yielded while a group that was never replaced still has an active task. Replacements have job IDs of
-    their own, so ``scancel ARRAY`` misses them. Tasks that are already ``COMPLETING`` are skipped.
-    """
-    state = snapshot.state
-    array = state.manifest.array_job_id
-    jobs = [(job, state.groups[job.task]) for job in snapshot.slurm.jobs if job.task in state.groups]
-    originals = [job for job, group in jobs if job.array_job_id == array and not state.is_surplus(group)]
-    live = [(job, group) for job, group in jobs if job.is_active]
-    is_cancelled = bool(originals) and all(job.state == "CANCELLED" for job in originals)
-    if is_cancelled and all(group.was_replaced for _, group in live):
-        for job, group in live:
-            if job.state != "COMPLETING":
-                yield _cancel_action(group, [job], f"job {array} was cancelled")
-
-
-def _cancel_action(group: GroupStatus, tasks: list[Job], why: str) -> GuardianAction:
-    """Return an action that cancels ``tasks``, without performing it."""
-    return GuardianAction("cancel", group.replica, f"{', '.join(task.name for task in tasks)}: {why}", tasks=tasks)
+    group = tasks.group
+    unneeded = [task for task in tasks.live if task.name in redundant]
+    starting = [task for task in unneeded if task.state == "RUNNING" and not tasks.has_launched(task)]
+    may_have_launched = snapshot.now - group.latest_attempt.action_times.get("withdraw", 0.0) < EVENT_DELAY_SECONDS
+    stopped = [] if may_have_launched else [task for task in unneeded if task not in starting]
+    for kind, selected in (("withdraw", starting), ("cancel", stopped)):
+        if selected:
+            why = "; ".join(f"{task.name}: {redundant[task.name]}" for task in selected)
+            yield GuardianAction(kind, group.replica, why, tasks=selected)

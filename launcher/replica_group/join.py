@@ -40,9 +40,9 @@ LighthouseRef = tuple[str, LighthouseDir | None]
 def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -> TaskContext:
     """Join the run that this array task belongs to, creating it if necessary, and return the task's context.
 
-    If the run uses torchft, this also claims the lighthouse, which serves one run at a time. Creating a run includes
-    the preflight checks and the wait for a lighthouse. With TFT_RUN, the task joins that run and registers its array
-    there. The returned context omits spare nodes.
+    If the run uses torchft, this also claims the lighthouse, which serves one run at a time, unless the run has ended.
+    Creating a run includes the preflight checks and the wait for a lighthouse. With TFT_RUN, the task's array becomes
+    one of that run's jobs. The returned context omits spare nodes.
 
     Args:
         script: The user's training script and its arguments, or empty to train with torchtitan.
@@ -74,18 +74,18 @@ def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -
         size = {"nodes_per_replica": len(nodes)} if "nodes_per_replica" not in settings.model_fields_set else {}
         _create_run(settings.model_copy(update={**size, **script_settings}), run, env, slurm)
     manifest = run.manifest()
-    if manifest.uses_torchft:
+    if manifest.uses_torchft and not run.has_ended():  # The task then exits, and another run may need the lighthouse.
         _claim_lighthouse(run, manifest, slurm)
     if settings.spare_nodes:
         nodes = nodes[: manifest.nodes_per_group]
 
     if reason := _mismatch_reason(manifest, replica, len(nodes), settings.local_world_size):
-        if array in run.array_job_ids():  # The guardian monitors this task and must not restart it.
+        if slurm.is_run_job(run, array):  # The guardian monitors this task and must not restart it.
             _record_rejection(run, replica, reason)
         raise UsageError(reason)
 
     if settings.run:
-        run.register_array(array)
+        slurm.adopt(run, array)
     return TaskContext(settings, _relative_to_cwd(run), manifest, replica, nodes, f"{array}_{replica}", slurm)
 
 

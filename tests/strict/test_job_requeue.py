@@ -33,6 +33,27 @@ def test_job_moves_off_a_faulty_node_within_a_minute(start_cluster: StartCluster
     assert cluster.job(1, "%x") == "worker-0"
 
 
+@pytest.mark.parametrize(
+    ("option", "reserved", "excluded"),
+    [("--reservation=team", "0", ""), ("--nodelist=worker-0", "", ""), ("--reservation=team", "[0-1]", "worker-0")],
+    ids=["full reservation", "node list", "reservation with a spare"],
+)
+def test_job_never_excludes_the_only_node_that_it_may_use(
+    start_cluster: StartCluster, option: str, reserved: str, excluded: str
+) -> None:
+    cluster = start_cluster(nodes=3, accounting=False)
+    cluster.put("slurm/node-check.sh", NODE_CHECK)
+    if reserved:
+        times = "StartTime=now Duration=1-0"
+        cluster.root(f"scontrol create reservation Reservation=team {times} Users=alice Nodes=worker-{reserved}")
+    job = cluster.sbatch(f"{HEADER}launcher run {COMMAND}\n", option)
+    log = cluster.home / "job.log"
+    wait_until(lambda: "Restarts=0" not in cluster.root(f"scontrol show job {job}"), 200, "the requeue")
+    launches = count_lines("launching", log)
+    wait_until(lambda: count_lines("launching", log) > launches, 120, "the next start")
+    assert cluster.job(job, "%x") == excluded
+
+
 def test_requeue_flag_overrides_the_site_default(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=3, accounting=False, JobRequeue=0)
     lines = {

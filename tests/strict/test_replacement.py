@@ -23,16 +23,24 @@ from tests.strict.conftest import StartCluster
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
 SBATCH = f"TFT_EXTRA_ARGS='--training.steps 5000' sbatch --parsable --qos=low --time=1:30:00 --comment='a b' {SCRIPT}"
+SUBMIT = "launcher submit --replicas 2 --sbatch-flags=--comment=mine -- --training.steps=5000"
 SECRET = "not-for-the-disk"
+#: Loses the reply to one submission, as when slurmctld needs longer than MessageTimeout.
+LOSSY_SBATCH = """#!/bin/sh
+rm ~/lose-reply 2>/dev/null || exec /usr/bin/sbatch "$@"
+/usr/bin/sbatch "$@" >~/lost-reply
+echo "sbatch: error: Batch job submission failed: Socket timed out on send/recv operation" >&2
+exit 1
+"""
 
 
 class Run:
     """A run of two replica groups. Faults are injected into group 1."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, command: str = f"SBATCH_ARRAY_INX=0-1 {SBATCH}") -> None:
         self.cluster = cluster
         cluster.run("launcher lighthouse up --detach")
-        cluster.run(f"MY_TOKEN={SECRET} TFT_MIN_STEP_SECONDS=2 SBATCH_ARRAY_INX=0-1 {SBATCH}")
+        cluster.run(f"MY_TOKEN={SECRET} TFT_MIN_STEP_SECONDS=2 {command}")
         self.directory = cluster.outputs.run_for_array(1)
         wait_until(self.directory.manifest_path.exists, 180, "the run starts")
         self._watcher = Watcher.for_run(self.directory)
@@ -131,15 +139,15 @@ def test_dead_node_and_stuck_task_are_replaced(start_cluster: StartCluster) -> N
     assert any(process.environ().get("MY_TOKEN") == SECRET for process in cluster.processes(run.host))
     assert cluster.root(f"grep -rl {SECRET} {cluster.run('pwd')}/outputs/torchft", code=1) == ""
 
+    assert run.guardian_lines("`scancel 1` and --dependency do not cover") == 1
+
     cluster.set_epilog("sleep 900", run.host)
+    old_host = run.host
     cluster.run(f"scontrol requeue {task}")
-    lost_at = time.time()
-    run.wait_for_attempt(3)
+    time.sleep(10)
+    cluster.power_off(old_host)
+    wait_until(lambda: run.state.groups[1].attempt == 3, 240, "a task that is COMPLETING on a dead node is replaced")
     run.wait_until_healthy()
-    incident = run.state.last_incident[1]
-    print(f"stuck in COMPLETING: launched after {incident.started_at - lost_at:.1f} s")
-    print(f"stuck in COMPLETING: trained after {incident.recovered_at - lost_at:.1f} s")
-    assert incident.started_at - lost_at < 50
 
     time.sleep(70)  # the guardian polls more often for a minute after each event
     before = user_requests(cluster)
@@ -174,7 +182,7 @@ def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluste
         time.sleep(90)
     run.directory.groups.chmod(mode)
     run.wait_until_healthy()
-    assert run.directory.array_job_ids() == [1], "none of these faults needs a replacement"
+    assert not run.guardian_lines("gets a replacement"), "none of these faults needs a replacement"
 
     # The user is at the submit limit.
     cluster.root("sacctmgr --immediate modify qos low set MaxSubmitJobsPerUser=2")
@@ -204,3 +212,52 @@ def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluste
     cluster.run("launcher cancel --now tft-1", timeout=240)
     wait_until(lambda: not cluster.queue(), 120, "no job is left")
     run.check_weights()
+
+
+def test_replacement_of_a_submitted_run_has_its_environment_and_never_leaks(start_cluster: StartCluster) -> None:
+    """The lighthouse was started from a shell without the run's variables, and sbatch's reply is lost."""
+    cluster = start_cluster(nodes=3, trainer=True, SlurmdTimeout=300)
+    cluster.put("bin/sbatch", LOSSY_SBATCH)
+    cluster.put(".profile", f"{(cluster.home / '.profile').read_text()}PATH=~/bin:$PATH\n")
+    run = Run(cluster, SUBMIT)
+    cluster.run("scontrol update JobId=1_1 TimeLimit=2:00:00")
+    fields = "%j %q %l %k %a %P %b %m %C %h"
+    requests = cluster.job("1_1", fields)
+
+    cluster.put("lose-reply")
+    cluster.power_off(run.host)
+    run.wait_for_attempt(2)
+    run.wait_until_healthy()
+    (task,) = run.tasks()
+    assert (cluster.home / "lost-reply").read_text().strip() == task.partition("_")[0]
+    assert cluster.job(task, fields) == requests
+    assert any(process.environ().get("MY_TOKEN") == SECRET for process in cluster.processes(run.host))
+    assert run.directory.array_job_ids() == [1], "the replacement is found by its tag"
+
+    cluster.power_off(run.host)  # No node is free for the second replacement.
+    wait_until(lambda: run.tasks("PENDING"), 120, "a second replacement is submitted")
+    cluster.root(
+        f"scontrol update NodeName={','.join({*cluster.workers} - {run.state.groups[0].host})} State=DOWN Reason=x"
+    )
+    cluster.run("launcher cancel --now tft-1", timeout=240)
+    wait_until(lambda: not cluster.queue(), 60, "no job is left")
+
+
+def test_slow_epilog_and_hold_change_no_job_id(start_cluster: StartCluster) -> None:
+    cluster = start_cluster(nodes=4, trainer=True)
+    cluster.set_epilog("sleep 50")
+    run = Run(cluster, SUBMIT)
+
+    cluster.run("scancel --batch --signal=USR1 1_1")  # The group leaves and requeues itself, as at its time limit.
+    run.wait_for_attempt(2)
+    run.wait_until_healthy()
+    assert run.tasks() == ["1_1"]
+
+    cluster.root("scontrol requeuehold 1_1")
+    cluster.power_off(run.host)
+    time.sleep(75)
+    assert run.tasks("PENDING|RUNNING|COMPLETING|REQUEUE_HOLD") == ["1_1"]
+    assert cluster.job("1_1", "%Q") == "0"
+
+    cluster.run("scancel 1")
+    wait_until(lambda: not cluster.queue(), 120, "no job is left")

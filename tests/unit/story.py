@@ -75,9 +75,9 @@ def job(task: int, state: str, reason: str = "None", start: str = "") -> Job:
 DELAYED = job(1, "PENDING", "BeginTime")
 
 
-def queue(state: str, reason: str = "None") -> str:
-    """A task of group 1, as squeue prints it."""
-    return f"1|1|1|{state}|w|2026-11-20T14:09:00|(null)|main|{reason}\n"
+def queue(state: str, reason: str = "None", array: int = 5183502) -> str:
+    """A task of group 1, as squeue prints it. The default array is that of the recorded run."""
+    return f"{array}|{array}|1|{state}|w|2026-11-20T14:09:00|(null)|main|{reason}\n"
 
 
 def nodes(count: int, **states: str) -> dict[str, Node]:

@@ -135,7 +135,7 @@ def test_a_lighthouse_whose_run_has_ended_is_free(
     for number, url in enumerate(urls, start=7):
         LighthouseDir.for_url(Outputs(tmp_path), url).claim(number, "hsdp", Slurm(fake_run))
 
-    fake_run.on("squeue", out="7|7|0|RUNNING|w|2026-11-20T15:00:00|(null)|main|None\n")
+    fake_run.on("squeue", out="".join(f"{n}|{n}|0|RUNNING|w|N/A|(null)|main|None\n" for n in (7, 8)))
     assert find_idle_lighthouse(Outputs(tmp_path), Slurm(fake_run)) is None
 
     fake_run.on("squeue", out="")

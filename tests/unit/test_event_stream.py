@@ -14,6 +14,7 @@ from launcher.common.events import Event
 from launcher.common.exit_causes import Cause
 from launcher.monitor.display.follow import print_status
 from launcher.monitor.logs import line_reader
+from launcher.monitor.logs.event_stream import RunDirSource
 from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TRAINING_PATTERNS, TextLogParser
 from launcher.monitor.state.incidents import evidence_from_event
 from launcher.monitor.watcher import Watcher
@@ -190,3 +191,21 @@ def test_a_log_of_errors_may_have_nothing_of_torchft(tmp_path: Path) -> None:
     errors.write_text("a warning\n")
     with Watcher.for_log_files(None, [log, errors]) as watcher:
         assert print_status(watcher, echo=lambda line: None) == 0
+
+
+def test_a_large_run_reads_text_logs_rarely_and_sooner_after_a_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs = [tmp_path / f"tft-7_{replica}.err" for replica in (0, 1)]
+    for log in logs:
+        log.touch()
+    source = RunDirSource(tmp_path)
+
+    def read_at(t: float) -> list[int | None]:
+        monkeypatch.setattr(time, "monotonic", lambda: t)
+        return [event.replica for event in source.read_new_events(final=False, training={0})]
+
+    assert read_at(0) == []
+    for log in logs:
+        log.write_text(f"slurmstepd: error: {CANCELLED} DUE TO TIME LIMIT ***\n")
+    assert [read_at(t) for t in (5, 10, 59, 60)] == [[], [1], [], [0]]

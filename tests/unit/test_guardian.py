@@ -6,6 +6,7 @@ import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus
 from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
+from launcher.recovery.new_tasks import SUBMISSION_VARIABLE
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Job, Slurm
 from tests.conftest import FakeRun, unpacked
@@ -29,10 +31,6 @@ def run(tmp_path: Path) -> RunDir:
     run = Outputs(tmp_path).run_for_array(5188040)
     shutil.copytree(unpacked("hang"), run.path)
     return run
-
-
-def no_task(replica: int, exclude: list[str]) -> None:
-    raise AssertionError(f"replica {replica} needs no new task")
 
 
 @contextmanager
@@ -50,13 +48,13 @@ def watching(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
 def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now+1")
     with watching(run, ended(), DELAYED) as watcher:
-        with Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
+        with Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
             (notice,) = guardian.run_once(watcher)
             assert notice.text == "guardian: replica 1 starts now (skipping Slurm's requeue delay)"
             watcher.poll(final=True)
             assert guardian.run_once(watcher) == []
 
-        with Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
+        with Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
             assert guardian.run_once(watcher) == []
 
     assert len(fake_run.calls) == 1
@@ -69,7 +67,7 @@ def test_a_task_is_resized_for_its_checkpoint_before_it_starts(run: RunDir, fake
     fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now+1")
     state = ended()
     state.groups[1].required_nodes = 3
-    with watching(run, state, DELAYED) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
+    with watching(run, state, DELAYED) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
         guardian.run_once(watcher)
     assert [call[3] for call in fake_run.calls] == ["NumNodes=3-3", "StartTime=now+1"]
 
@@ -80,7 +78,7 @@ def test_everybody_hears_of_a_command_that_has_failed(
     problem = "the after-checkpoint command for step 5 failed (exit code 1)"
     with (
         watching(run, training(), job(1, "RUNNING")) as watcher,
-        Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
+        Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
     ):
         monkeypatch.setattr(guardian._after_checkpoint, "run_once", lambda saved: iter([problem]))
         assert problem not in [notice.text for notice in guardian.run_once(watcher)], "it is read from the file, once"
@@ -88,40 +86,41 @@ def test_everybody_hears_of_a_command_that_has_failed(
 
 
 def test_a_run_has_one_guardian(run: RunDir, fake_run: FakeRun) -> None:
-    second = Guardian.acquire_for_run(run, Slurm(fake_run), no_task)
+    second = Guardian.acquire_for_run(run, Slurm(fake_run))
     with (
-        Guardian.acquire_for_run(run, Slurm(fake_run), no_task),
+        Guardian.acquire_for_run(run, Slurm(fake_run)),
         pytest.raises(UsageError, match="another guardian is already running for"),
     ):
         second.__enter__()
 
 
-def test_a_group_gets_a_new_task(run: RunDir, fake_run: FakeRun) -> None:
-    fake_run.on("scancel")
-    fake_run.on("scontrol", "--oneliner", "show", "job", out="JobId=51 ExcNodeList=w3 ")
-    fake_run.on("scontrol", "show", "hostnames", "w3", out="w3\n")
-    run.submission.write_text("{}")
-    renewed: list[tuple[int, list[str]]] = []
-    held = job(1, "PENDING", "JobHoldMaxRequeue")
-    with (
-        watching(run, ended(), held) as watcher,
-        Guardian.acquire_for_run(run, Slurm(fake_run), lambda *of: renewed.append(of)) as guardian,
-    ):
+@pytest.mark.parametrize("submission_id", ["of this run", "of another run"])
+def test_the_guardian_submits_a_task_itself_only_with_the_runs_environment(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, submission_id: str
+) -> None:
+    run.submission.write_text('{"id": "of this run"}')
+    env = {SUBMISSION_VARIABLE: submission_id}
+    submitted = []
+    monkeypatch.setattr("launcher.recovery.guardian.submit_replacements", lambda *words, **_: submitted.append(words))
+    state = ended()
+    state.members = {}
+    with watching(run, state, replace(job(1, "PENDING", "JobHoldMaxRequeue"), excluded="w3")) as watcher:
+        guardian = Guardian(run, Slurm(fake_run), env)
         (notice,) = guardian.run_once(watcher)
         assert guardian.run_once(watcher) == []
 
-    assert renewed == [(1, ["w3"])]
-    assert fake_run.calls[-1] == ("scancel", held.name)
-    assert notice.text.startswith("guardian: replica 1 gets a new task (Slurm reports ")
+    if submission_id == "of this run":
+        assert submitted == [(run, [1], env, ["w3"])]
+        assert notice.text.startswith("guardian: replica 1 gets a new task (Slurm reports ")
+    else:
+        assert not submitted
+        assert "ask an administrator to release 60_1" in notice.text
 
 
 def test_the_launcher_of_a_hung_group_is_told(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     state = training()
     quorum(state, 112.0, 0, step=20)
-    with (
-        watching(run, state, job(1, "RUNNING")) as watcher,
-        Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
-    ):
+    with watching(run, state, job(1, "RUNNING")) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
         (notice,) = guardian.run_once(watcher)
     assert "stopped: silent for " in notice.text
 
@@ -142,10 +141,7 @@ def test_a_guardian_that_was_held_up_first_reads_what_is_new(
     """It was stopped, a disk hung, or it got no CPU. The groups went on meanwhile."""
     state = training()
     quorum(state, 112.0, 0, step=20)
-    with (
-        watching(run, state, job(1, "RUNNING")) as watcher,
-        Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
-    ):
+    with watching(run, state, job(1, "RUNNING")) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
         began = time.time()
         monkeypatch.setattr(time, "time", lambda: began + 60)
         assert guardian.run_once(watcher) == []
@@ -155,23 +151,27 @@ def test_a_guardian_that_was_held_up_first_reads_what_is_new(
         assert [notice.text[:32] for notice in guardian.run_once(watcher)] == ["guardian: replica 1 is restarted"]
 
 
-def test_nodes_that_the_owner_has_left_out_stay_so(run: RunDir, fake_run: FakeRun) -> None:
-    fake_run.on("scontrol", "--oneliner", "show", "job", out="JobId=7 ExcNodeList=bad-1 X=1\n")
-    fake_run.on("scontrol", "show", "hostnames", out="bad-1\n")
+@pytest.mark.parametrize(
+    ("fields", "test_only_code", "expected"),
+    [("", 1, "bad-1,bad-2,w1"), ("Reservation=team", 0, "bad-1,bad-2,w1"), ("Features=ib", 1, "bad-1,bad-2")],
+)
+def test_a_bad_node_is_added_to_the_users_exclusions_if_the_task_can_still_start(
+    run: RunDir, fake_run: FakeRun, fields: str, test_only_code: int, expected: str
+) -> None:
+    fake_run.on("scontrol", "show", "job", out=f"JobId=7 {fields}\n")
+    fake_run.on("scontrol", "show", "hostnames", out="bad-1\nbad-2\n")
+    fake_run.on("sbatch", "--test-only", code=test_only_code)
     fake_run.on("scontrol", "update")
     state = ended("unfit node: x")
     state.avoided_nodes["w1"] = time.time()
-    with watching(run, state, DELAYED) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian:
-        guardian.run_once(watcher)
-    assert fake_run.calls[-1][-1] == "ExcNodeList=bad-1,w1"
+    with watching(run, state, replace(DELAYED, excluded="bad-[1-2]")) as watcher:
+        Guardian(run, Slurm(fake_run)).run_once(watcher)
+    assert fake_run.calls[-1][-1] == f"ExcNodeList={expected}"
 
 
 def test_a_slurm_that_refuses_is_told_of_once(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", err="Access/permission denied", code=1)
-    with (
-        watching(run, ended(), DELAYED) as watcher,
-        Guardian.acquire_for_run(run, Slurm(fake_run), no_task) as guardian,
-    ):
+    with watching(run, ended(), DELAYED) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
         (notice,) = guardian.run_once(watcher)
         assert "the action for replica 1 failed (start_now)" in notice.text
         watcher.state.groups[1].latest_attempt.action_times.clear()

@@ -15,14 +15,13 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.recovery.guardian_rules import (
     GROUP_START_TIMEOUT_SECONDS,
-    LAUNCH_FAILED_REASONS,
     REQUEUE_HELD_REASON,
     RESTART_TIMEOUT_SECONDS,
     SILENCE_TIMEOUT_SECONDS,
     STALE_TASK_TIMEOUT_SECONDS,
     required_actions,
 )
-from launcher.slurm import Job
+from launcher.slurm import LAUNCH_FAILED_REASONS, Job
 from tests.unit.story import DELAYED, commit, ended, happen, job, nodes, others_wait, planned, quorum, training
 
 RUNS = job(0, "RUNNING"), job(1, "RUNNING")
@@ -91,10 +90,16 @@ def test_a_task_that_a_node_refused_is_released() -> None:
 def test_a_task_that_slurm_holds_because_it_has_failed_is_released() -> None:
     """Slurm does so with one that was to start again with priority."""
     held = job(1, "PENDING", REQUEUE_HELD_REASON)
-    assert actions(silent(), 112.5, held) == [("release", 1)], "its launcher was killed"
-    assert actions(ended(next="requeued"), 112.5, held) == [("release", 1)], "Slurm could not be asked for a requeue"
-    assert actions(ended(), 112.5, held) == [], "a person has held it, and so stopped it"
-    assert actions(ended(next="given up"), 112.5, held) == []
+
+    def command(state: RunState) -> RunState:
+        return planned(state, script="torchrun", python="python")
+
+    assert actions(command(silent()), 112.5, held) == [("release", 1)], "its launcher was killed"
+    assert actions(command(ended(next="requeued")), 112.5, held) == [("release", 1)], "its requeue request failed"
+    assert actions(command(ended()), 112.5, held) == [], "a person has held it, and so stopped it"
+    assert actions(command(silent()), 112.5, held, nodes=nodes(3, w1="down*")) == [], "a person held it on a dead node"
+    assert actions(command(ended(next="given up")), 112.5, held) == []
+    assert actions(ended(next="requeued"), 112.5, held) == [], "a replica group has no expedited requeue"
 
 
 @pytest.mark.parametrize("reason", ["launch failure limit exceeded requeued held", "JobHoldMaxRequeue"])

@@ -108,12 +108,12 @@ def test_lighthouse_up_warns_about_the_login_node_and_a_stranded_run(
     old.withdraw(old.publish(Address(url="http://127.0.0.1:1", host="a", pid=1, identity="", user="")))
     monkeypatch.setattr(lighthouse_defaults, "early_exit_risk", lambda: "logout kills it")
 
-    fake_run.on("squeue", out=queue("RUNNING"))
+    fake_run.on("squeue", out=queue("RUNNING", array=1))
     killed, stranded = lighthouse_defaults.startup_warnings(outputs, new, slurm)
     assert killed.startswith("logout kills it")
     assert stranded.endswith("--name old`")
 
-    fake_run.on("squeue", out=queue("CANCELLED"))
+    fake_run.on("squeue", out=queue("CANCELLED", array=1))
     assert list(lighthouse_defaults.startup_warnings(outputs, new, slurm)) == [killed]
 
 

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from launcher import mailbox
-from launcher.common.errors import KitError
 from launcher.common.exit_causes import Cause
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.logs.event_stream import EventSource
@@ -18,7 +17,6 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
 from launcher.recovery.guardian_rules import required_actions
-from launcher.replica_group.guardian_requests import sbatch_flags
 from launcher.run import RunDir
 from launcher.slurm import Job, Slurm
 from tests.conftest import FakeRun
@@ -27,21 +25,25 @@ from tests.unit.test_guardian_rules import local, silent
 
 PEER = replace(job(0, "RUNNING", start=local(85)), node="w0")
 OLD = replace(job(1, "RUNNING", start=local(85)), node="w1")
-QUEUED = replace(job(1, "PENDING", "Resources"), array_job_id=70)
-NEW = replace(QUEUED, state="RUNNING", node="w2", start=local(142))
+QUEUED = replace(job(1, "PENDING", "Resources"), array_job_id=7, added_at=139.0)  # The job IDs have wrapped around.
+NEW = replace(QUEUED, state="RUNNING", node="w2", start=local(142), state_since=142.0)
 
 
-def both(primary: Job, duplicate: Job) -> Job:
-    return replace(primary, duplicates=(duplicate,))
+def both(primary: Job, other: Job) -> Job:
+    return replace(primary, duplicates=(other,)) if other.is_active else replace(primary, ended=(other,))
 
 
-def completing(now: float) -> Job:
-    """Return group 1's task as squeue shows it while it is requeued but still COMPLETING."""
-    return replace(OLD, state="COMPLETING", start=local(now))
+def completing(now: float, task: Job = OLD) -> Job:
+    """Return a task as squeue shows it while it is requeued but has been COMPLETING since t=111."""
+    return replace(task, state="COMPLETING", start=local(now), end=local(now + 3600), state_since=111.0)
+
+
+def cancelled(task: Job, t: float) -> Job:
+    return replace(task, state="CANCELLED", end=local(t), state_since=t)
 
 
 def decide(state: RunState, now: float, task: Job, *, peer: Job = PEER, **fields: Any) -> list[str]:
-    """Return the guardian's actions other than restarts, each with the tasks that it cancels."""
+    """Return the guardian's actions other than restarts, each with its tasks."""
     slurm = ClusterStatus(
         now, [peer, task], fields.pop("nodes", nodes(3)), lighthouse_error=fields.pop("lighthouse", "")
     )
@@ -62,9 +64,10 @@ def replaced() -> RunState:
     return state
 
 
-def taken_over() -> RunState:
+def taken_over(task: str = "") -> RunState:
+    """The replacement launched the group at t=146. Earlier versions did not name the ``task``."""
     state = replaced()
-    happen(state, 146.0, "launch", 1, attempt=2, host="w2")
+    happen(state, 146.0, "launch", 1, attempt=2, host="w2", task=task)
     return state
 
 
@@ -77,7 +80,7 @@ def rejoin(state: RunState, t: float) -> RunState:
 def test_silent_node_is_probed_and_then_replaced() -> None:
     assert decide(silent(), 131.0, OLD) == []
     assert decide(silent(), 133.0, OLD) == ["probe"]
-    assert decide(probed(), 139.0, OLD) == ["replace"]
+    assert decide(probed(), 139.0, OLD) == ["submit 60_1"]
     assert probed().unresolved_incident(1).cause is Cause.NODE_UNREACHABLE
 
 
@@ -88,11 +91,12 @@ def test_node_that_dies_during_startup_is_probed_once_slurm_misses_it() -> None:
     assert decide(state, 200.0, OLD, nodes=nodes(3, w1="alloc*")) == ["probe"]
 
 
-def test_old_task_is_cancelled_only_after_the_replacement_has_launched() -> None:
+@pytest.mark.parametrize("task", ["7_1", ""])
+def test_old_task_is_cancelled_only_after_the_replacement_has_launched(task: str) -> None:
     assert decide(replaced(), 141.0, both(OLD, QUEUED)) == []
     assert decide(replaced(), 145.0, both(NEW, OLD)) == []
-    assert decide(taken_over(), 147.0, both(NEW, OLD)) == ["cancel 60_1"]
-    assert decide(taken_over(), 160.0, both(NEW, replace(OLD, state="COMPLETING"))) == [], "it is already cancelled"
+    assert decide(taken_over(task), 147.0, both(NEW, OLD)) == ["cancel 60_1"]
+    assert decide(taken_over(task), 160.0, both(NEW, replace(OLD, state="COMPLETING"))) == [], "it is already cancelled"
 
 
 def test_replacement_may_have_a_long_prolog() -> None:
@@ -103,15 +107,87 @@ def test_replacement_may_have_a_long_prolog() -> None:
 
 
 def test_old_task_is_cancelled_even_if_the_replacement_was_requeued() -> None:
-    state = taken_over()
+    state = taken_over("7_1")
     happen(state, 147.0, "exit", 1, attempt=2, code=1, reason="unfit node: x", next="requeued")
-    assert decide(state, 150.0, both(OLD, QUEUED)) == ["cancel 60_1"]
+    assert decide(state, 150.0, both(OLD, QUEUED))[0] == "cancel 60_1"
 
 
-def test_requeued_task_that_stays_completing_is_replaced() -> None:
-    assert decide(ended(next="requeued"), 130.0, completing(130)) == []
-    assert decide(ended(next="requeued"), 145.0, completing(145)) == ["replace"]
+def test_slow_epilog_is_no_reason_for_a_replacement() -> None:
+    assert decide(ended(next="requeued"), 400.0, completing(400)) == []
+
+
+def test_requeued_task_is_replaced_if_its_node_is_silent_or_hangs() -> None:
+    assert decide(ended(next="requeued"), 145.0, completing(145), nodes=nodes(3, w1="comp*")) == ["submit 60_1"]
+    assert decide(ended(next="requeued"), 420.0, completing(420)) == ["submit 60_1"]
     assert decide(taken_over(), 150.0, both(NEW, completing(150))) == ["cancel 60_1"]
+
+
+def test_held_task_is_not_replaced() -> None:
+    held = replace(completing(900), has_hold=True)
+    assert decide(ended(), 900.0, held, nodes=nodes(3, w1="comp*")) == []
+    assert decide(probed(), 139.0, replace(OLD, has_hold=True)) == []
+    assert decide(replaced(), 900.0, both(QUEUED, held)) == ["cancel 7_1"]
+
+
+def test_task_that_was_cancelled_during_its_prolog_is_not_replaced() -> None:
+    task = replace(completing(145), end=local(144))
+    assert decide(ended(next="requeued"), 145.0, task, nodes=nodes(3, w1="comp*")) == []
+
+
+def test_cancelled_replacement_is_not_submitted_again() -> None:
+    assert decide(replaced(), 220.0, OLD) == []
+
+
+def test_unconfirmed_replacement_is_reported_and_not_submitted_again() -> None:
+    state = probed()
+    assert happen(state, 138.9, "action", 1, attempt=1, action="submit", why="", exclude=["w1"]) == ""
+    assert decide(state, 220.0, OLD) == ["submit 60_1"]
+    assert decide(state, 220.0, both(OLD, QUEUED)) == ["replace"]
+
+
+def test_notice_says_that_scancel_misses_the_replacement() -> None:
+    state = planned(probed(), run="tft-60", array_job_id=60)
+    notice = happen(state, 139.0, "action", 1, attempt=1, action="replace", why="w1 is unreachable")
+    assert "`scancel 60` and --dependency do not cover its new job ID" in notice
+    assert notice.endswith("launcher cancel tft-60`")
+
+
+@pytest.mark.parametrize(
+    ("replacement", "expected"),
+    [
+        (replace(QUEUED, reason="launch failed requeued held", has_hold=True), "release 7_1"),
+        (replace(QUEUED, reason="JobHoldMaxRequeue", has_hold=True), "renew 7_1"),
+        (replace(QUEUED, reason="BeginTime", start=local(300)), "start_now 7_1"),
+        (replace(NEW, state="FAILED", end=local(150)), "requeue 7_1"),
+        (replace(NEW, node="w3"), "submit 7_1 60_1"),
+    ],
+    ids=["failed Prolog", "requeue limit", "requeue delay", "failed", "second dead node"],
+)
+def test_replacement_is_recovered_while_the_old_task_is_still_running(replacement: Job, expected: str) -> None:
+    assert decide(replaced(), 220.0, both(OLD, replacement), nodes=nodes(5, w3="alloc*")) == [expected]
+
+
+def test_replacement_loses_exclusions_that_leave_it_no_node() -> None:
+    state = replaced()
+    state.avoided_nodes["w2"] = 100.0
+    state.groups[1].excluded_nodes = ["w1", "w2"]
+    assert decide(state, 220.0, both(OLD, QUEUED), nodes=nodes(4)) == []
+    assert decide(state, 220.0, both(OLD, QUEUED), nodes=nodes(4, w3="down")) == ["start_now 7_1"]
+
+
+def test_failed_replacement_is_requeued_although_its_job_id_is_lower() -> None:
+    assert decide(taken_over("7_1"), 200.0, both(replace(NEW, state="FAILED"), cancelled(OLD, 147))) == ["requeue 7_1"]
+
+
+def test_fenced_task_does_not_revive_a_group_whose_replacement_was_cancelled() -> None:
+    state = taken_over("7_1")
+    assert decide(state, 200.0, both(cancelled(NEW, 190), replace(OLD, state="FAILED", end=local(147)))) == []
+
+
+def test_failed_task_is_requeued_before_slurm_can_purge_it() -> None:
+    failed = replace(OLD, state="COMPLETING", reason="NonZeroExitCode", end=local(111), state_since=111.0)
+    assert decide(silent(), 150.0, failed) == []
+    assert decide(silent(), 180.0, failed) == ["requeue 60_1"]
 
 
 @pytest.mark.parametrize("bad", [["w2", "w3"], ["w1", "w2", "w3"]], ids=["other nodes are bad", "its node is bad too"])
@@ -120,20 +196,15 @@ def test_exclusions_leave_one_node_for_the_replacement(bad: list[str], is_comple
     state, task = (ended(next="requeued"), completing(145)) if is_completing else (probed(), OLD)
     state.avoided_nodes = dict.fromkeys(bad, 100.0)
     state.groups[1].vacated_nodes.clear()
-    snapshot = Snapshot(state=state, now=145.0, slurm=ClusterStatus(145.0, [PEER, task], nodes(4)))
-    (action,) = [each for each in required_actions(snapshot) if each.kind == "replace"]
+    snapshot = Snapshot(state=state, now=145.0, slurm=ClusterStatus(145.0, [PEER, task], nodes(4, w1="alloc*")))
+    (action,) = [each for each in required_actions(snapshot) if each.kind == "submit"]
     assert {"w2", "w3"} - {*action.exclude} == {"w3"}
 
 
-def test_completing_task_is_not_replaced_before_any_event_of_its_group_was_read() -> None:
-    state = planned(RunState(2))
-    assert state.get_or_add_group(1).since == 0
-    assert decide(state, 145.0, completing(145)) == []
-
-
 def test_cancelled_predecessor_does_not_block_another_replacement() -> None:
-    stuck = replace(completing(145), array_job_id=70)
-    assert decide(ended(next="requeued"), 145.0, both(stuck, replace(OLD, state="COMPLETING"))) == ["replace"]
+    state = taken_over("7_1")
+    happen(state, 147.0, "exit", 1, attempt=2, code=1, reason="crashed", next="requeued")
+    assert decide(state, 500.0, both(completing(500, NEW), replace(OLD, state="COMPLETING"))) == ["submit 7_1"]
 
 
 def test_cancelled_task_that_stays_completing_is_not_replaced() -> None:
@@ -147,17 +218,41 @@ def test_command_without_torchft_waits_for_slurm_and_is_reported() -> None:
     assert "task_completing" in [finding.kind for finding in findings]
 
 
-def test_scancel_of_the_array_also_cancels_replacements() -> None:
-    assert decide(taken_over(), 200.0, NEW, peer=replace(PEER, state="CANCELLED")) == ["cancel 70_1"]
-    assert decide(taken_over(), 200.0, NEW, peer=replace(PEER, state="COMPLETED")) == []
+def test_scancel_of_the_array_stops_the_replacements_with_a_save() -> None:
+    assert decide(taken_over(), 205.0, NEW, peer=cancelled(PEER, 200)) == [], "a resize event may still arrive"
+    assert decide(taken_over(), 215.0, NEW, peer=cancelled(PEER, 200)) == ["stop"]
+    assert decide(taken_over(), 215.0, NEW, peer=replace(cancelled(PEER, 200), state="COMPLETED")) == []
     scaled = planned(training(), array_job_id=60)
-    assert decide(scaled, 200.0, NEW, peer=replace(PEER, state="CANCELLED")) == [], "the user submitted that task"
+    assert decide(scaled, 215.0, NEW, peer=cancelled(PEER, 200)) == [], "the user submitted that task"
+
+
+def test_task_that_was_cancelled_earlier_does_not_stop_the_run() -> None:
+    assert decide(taken_over(), 215.0, NEW, peer=cancelled(PEER, 120)) == []
+    state = replaced()
+    happen(state, 141.0, "task_ended", 0)
+    happen(state, 146.0, "launch", 1, attempt=2, host="w2")
+    assert decide(state, 215.0, NEW, peer=cancelled(PEER, 140)) == []
+
+
+def test_scaling_down_and_up_does_not_stop_the_run() -> None:
+    state = planned(training(), array_job_id=60)
+    happen(state, 139.0, "action", 0, attempt=1, action="replace", why="w0 is unreachable")
+    happen(state, 146.0, "launch", 0, attempt=2, host="w2", task="7_0")
+    happen(state, 200.0, "resize", replicas=1)
+    happen(state, 214.0, "resize", replicas=2)
+    assert decide(state, 215.0, cancelled(OLD, 200), peer=replace(NEW, task=0)) == []
+
+
+def test_queued_tasks_of_a_cancelled_run_are_cancelled() -> None:
+    state = replaced()
+    happen(state, 150.0, "cancel")
+    assert decide(state, 151.0, both(OLD, QUEUED)) == ["cancel 7_1"]
 
 
 def test_pending_replacement_is_cancelled_when_the_run_finishes() -> None:
     state = replaced()
     happen(state, 150.0, "exit", 0, attempt=1, code=0, finished=True)
-    assert decide(state, 151.0, both(OLD, QUEUED)) == ["cancel 70_1"]
+    assert decide(state, 151.0, both(OLD, QUEUED)) == ["cancel 7_1"]
 
 
 # -- False alarms ----------------------------------------------------------------------------
@@ -165,6 +260,14 @@ def test_pending_replacement_is_cancelled_when_the_run_finishes() -> None:
 
 def test_node_that_returns_after_the_replacement_started_loses() -> None:
     assert decide(rejoin(taken_over(), 147.0), 149.0, both(NEW, OLD)) == ["cancel 60_1"]
+
+
+def test_starting_replacement_is_requeued_before_it_can_fence_a_recovered_group() -> None:
+    state = rejoin(replaced(), 143.0)
+    assert decide(state, 145.0, both(NEW, OLD)) == ["withdraw 7_1"]
+    happen(state, 145.0, "action", 1, attempt=1, action="withdraw", why="")
+    assert decide(state, 150.0, both(OLD, completing(150, NEW))) == [], "its launch event may still arrive"
+    assert decide(state, 160.0, both(OLD, completing(160, NEW))) == ["cancel 7_1"]
 
 
 def test_node_that_was_cut_off_for_20_seconds_keeps_its_task() -> None:
@@ -183,22 +286,18 @@ def test_nothing_is_replaced_while_the_file_system_stalls(stall: dict[str, Any])
 
 def test_without_a_free_node_only_one_task_survives() -> None:
     assert decide(replaced(), 400.0, both(OLD, QUEUED)) == []
-    assert decide(rejoin(replaced(), 200.0), 202.0, both(OLD, QUEUED)) == ["cancel 70_1"]
-    assert "cancel 70_1" in decide(replaced(), 500.0, both(QUEUED, job(1, "PENDING", "Resources")))
+    assert decide(rejoin(replaced(), 200.0), 202.0, both(OLD, QUEUED)) == ["cancel 7_1"]
+    assert "cancel 7_1" in decide(replaced(), 500.0, both(QUEUED, job(1, "PENDING", "Resources")))
 
 
-def tend(run: RunDir, fake_run: FakeRun, state: RunState, excluded: str = "(null)") -> list[str]:
+def tend(run: RunDir, fake_run: FakeRun, state: RunState, excluded: str = "") -> list[str]:
     """Run a guardian once, and return its messages other than restarts."""
-    fake_run.on("scontrol", "--oneliner", "show", "job", out=f"ExcNodeList={excluded} ")
-    with Watcher(
-        EventSource(), state, query_status=lambda seconds: ClusterStatus(time.time(), [PEER, OLD], nodes(3))
-    ) as watcher:
+    jobs = [PEER, replace(OLD, excluded=excluded)]
+    with Watcher(EventSource(), state, lambda seconds: ClusterStatus(time.time(), jobs, nodes(3))) as watcher:
         watcher.poll(final=True)
         watcher.poll()
-        with Guardian.acquire_for_run(
-            run, Slurm(fake_run), lambda *_: pytest.fail("the run has no submission record")
-        ) as guardian:
-            return [notice.text for notice in guardian.run_once(watcher) if "is restarted" not in notice.text]
+        notices = Guardian(run, Slurm(fake_run)).run_once(watcher)
+    return [notice.text for notice in notices if "is restarted" not in notice.text]
 
 
 @pytest.mark.parametrize(
@@ -224,7 +323,7 @@ def test_old_task_survives_a_submit_limit(run: RunDir, fake_run: FakeRun, monkey
     fake_run.on("squeue")
     (message,) = tend(run, fake_run, probed())
     assert "QOSMaxSubmitJobPerUserLimit" in message
-    assert requests == [([0], {"do": "resubmit", "replica": 1, "exclude": ["w1"]})]
+    assert requests == [([0], {"do": "resubmit", "replica": 1, "replicas": [1], "exclude": ["w1"], "idle": False})]
     assert "scancel" not in [call[0] for call in fake_run.calls]
 
 
@@ -239,7 +338,6 @@ def test_replacement_keeps_the_users_exclusions_but_not_expired_ones(
 
     monkeypatch.setattr(mailbox, "query_groups", accept)
     fake_run.on("squeue")
-    fake_run.on("scontrol", "show", "hostnames", out="w2\nw9\n")
     state = probed()
     state.groups[1].excluded_nodes = ["w2"]
     tend(run, fake_run, state, excluded="w2,w9")
@@ -248,57 +346,6 @@ def test_replacement_keeps_the_users_exclusions_but_not_expired_ones(
 
 @pytest.mark.parametrize("kind", ["afterok", "afterany"])
 def test_run_with_a_dependent_job_waits_for_slurm(run: RunDir, fake_run: FakeRun, kind: str) -> None:
-    fake_run.on("squeue", out=f"{kind}:{run.array_job_id}_*(unfulfilled)\n")
+    fake_run.on("squeue", out=f"{kind}:60_*(unfulfilled)\n")
     (message,) = tend(run, fake_run, probed())
     assert "another job depends on this run" in message
-
-
-# -- Slurm's view ----------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "primary", "duplicates"),
-    [
-        ("1|RUNNING|w1", "1|PENDING|", "50_1", ["70_1"]),
-        ("1|RUNNING|w1", "1|RUNNING|w2", "70_1", ["50_1"]),
-        ("1|COMPLETING|w1", "1|FAILED|w2", "70_1", ["50_1"]),
-        ("1|FAILED|w1", "1|CANCELLED|", "50_1", []),
-        ("1|RUNNING|w1", "N/A|CANCELLED|", "50_1", []),
-    ],
-)
-def test_most_advanced_task_represents_the_group(
-    run: RunDir, fake_run: FakeRun, old: str, new: str, primary: str, duplicates: list[str]
-) -> None:
-    run.register_array(70)
-    for array, fields in ((50, old), (70, new)):
-        query = ("squeue", "--noheader", "--array", "--states=all", f"--jobs={array}")
-        fake_run.on(*query, out=f"{array}|{array}|{fields}|N/A|(null)|main|None\n")
-    (task,) = Slurm(fake_run).tasks(run)
-    assert (task.name, [other.name for other in task.duplicates]) == (primary, duplicates)
-
-
-@pytest.mark.parametrize("gpus", ["gres:gpu:h100:4", "gres/gpu:h100:4", "gres/gpu:h100=4"])
-def test_replacement_requests_the_same_resources(fake_run: FakeRun, gpus: str) -> None:
-    shown = f"""JobId=2 ArrayJobId=1 ArrayTaskId=0 JobName=my run
-       Priority=100 Nice=0 Account=team QOS=low WCKey=*default
-       RunTime=00:00:04 TimeLimit=1-00:00:00 TimeMin=N/A
-       Partition=gpu AllocNode:Sid=login-0:0
-       ReqNodeList=(null) ExcNodeList=(null)
-       NumNodes=1 NumCPUs=2 NumTasks=1 CPUs/Task=16 ReqB:S:C:T=0:0:*:*
-       MinCPUsNode=1 MinMemoryNode=0 MinTmpDiskNode=0
-       Features=ib&h100 DelayBoot=00:00:00
-       OverSubscribe=NO Contiguous=0 Licenses=(null) Network=(null)
-       Comment=a QOS=b
-       TresPerNode={gpus},gres/nvme:1
-    """
-    fake_run.on("scontrol", "show", "job", "1_0", out=shown)
-    assert set(sbatch_flags(Slurm(fake_run).job_fields("1_0"))) == {
-        *("--job-name=my run", "--nice=0", "--account=team", "--qos=low", "--time=1-00:00:00", "--partition=gpu"),
-        *("--cpus-per-task=16", "--mem=0", "--constraint=ib&h100", "--exclusive", "--comment=a QOS=b"),
-        *("--gpus-per-node=h100:4", "--gres=nvme:1"),
-    }
-
-
-def test_run_that_is_pinned_to_nodes_is_not_replaced() -> None:
-    with pytest.raises(KitError, match=r"restricted to w\[0-1\]"):
-        sbatch_flags({"ReqNodeList": "w[0-1]"})

@@ -162,11 +162,10 @@ def test_tasks_that_are_not_among_those_of_this_user_are_asked_for_by_number(
     run.register_array(60)
     run.register_array(70)
     about = ("squeue", "--noheader", "--array", "--states=all")
-    fake_run.on(*about, "--jobs=60", out=task(2, array=60))
-    fake_run.on(*about, "--jobs=70", err="slurm_load_jobs error: Invalid job id specified", code=1)
+    fake_run.on(*about, "--jobs=60,70", out=task(2, array=60))
     for _ in range(3):
         assert [job.name for job in slurm.with_shared_cache(30.0).tasks(run)] == ["50_0", "50_1", "60_2"]
-    assert len(fake_run.calls) == 3
+    assert len(fake_run.calls) == 2
 
 
 def test_who_could_not_ask_is_blind_and_so_are_the_others(run: RunDir, slurm: Slurm, fake_run: FakeRun) -> None:

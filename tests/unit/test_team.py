@@ -64,7 +64,7 @@ def test_what_slurm_refuses_leaves_no_trace_in_the_run(run: RunDir, fake_run: Fa
 def test_without_a_name_a_command_takes_no_run_of_another_user(run: RunDir, fake_run: FakeRun) -> None:
     """A coordinator could cancel it."""
     fake_run.on("squeue")
-    fake_run.on("squeue", "--all", "--noheader", "--format=%F", out="50\n")
+    fake_run.on("squeue", "--all", "--noheader", "--format=%F|%o", out="50\n")
     outputs = Outputs(run.path.parent.parent)
     with pytest.raises(UsageError, match=r"specify a run\. Active runs: tft-50"):
         runs.find_run_or_active(outputs, "", Slurm(fake_run))
@@ -115,7 +115,7 @@ def closed(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> RunDir:
 
 def test_a_closed_run_does_not_hide_the_others(closed: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("squeue")
-    fake_run.on("squeue", "--all", "--noheader", "--format=%F", out="50\n")
+    fake_run.on("squeue", "--all", "--noheader", "--format=%F|%o", out="50\n")
     outputs = Outputs(closed.path.parent.parent)
     assert [run.name for run in runs.active_runs(outputs, Slurm(fake_run))] == ["tft-50"]
 

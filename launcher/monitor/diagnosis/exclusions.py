@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from functools import cached_property
 
 from launcher.common.exit_causes import Cause
 from launcher.monitor.state.group_state import GroupStatus
@@ -31,29 +32,46 @@ NON_NODE_CAUSES = {
 }
 
 
-def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus, *, blocked_node: str = "") -> list[str]:
-    """Return the names of the nodes to exclude when ``group`` restarts.
+class NodeExclusions:
+    """Chooses exclusions for the groups of one snapshot, and evaluates the cluster only once for all of them."""
 
-    A node is a candidate if, in the last 30 minutes, it was unhealthy, groups were often lost on it, or this group
-    vacated it. At most as many nodes are excluded as there are spare nodes, starting with the group's current ones. If
-    Slurm lists no nodes, the number of spares is unknown, and only candidates among the group's current nodes are
-    excluded.
+    def __init__(self, snapshot: Snapshot, blocked: Collection[str] = ()) -> None:
+        """Store the snapshot and the ``blocked`` nodes, on which tasks are stuck. Each of those uses up one spare."""
+        self._snapshot = snapshot
+        self.blocked = blocked
 
-    ``blocked_node`` is a node that the group's old task still occupies. It uses up one spare, even if it is not bad.
-    """
-    lost_often = [
-        node
-        for node, losses in losses_by_node(snapshot.state, snapshot.now).most_common()
-        if losses >= BAD_NODE_LOSS_THRESHOLD
-    ]
-    unhealthy = [*snapshot.state.avoided_nodes.items(), *group.vacated_nodes.items()]
-    bad = [node for node, t in unhealthy if snapshot.now - t < BAD_NODE_WINDOW_SECONDS] + lost_often
-    # With PrivateData=nodes, the number of spare nodes is unknown, so exclude as few as possible.
-    if not snapshot.slurm.nodes:
-        return sorted({*bad} & {*group.nodes})
-    current_nodes_first = sorted(dict.fromkeys(bad), key=lambda node: node not in group.nodes)
-    spares = count_spare_nodes(snapshot) - bool(blocked_node and blocked_node not in bad)
-    return sorted(current_nodes_first[: max(0, spares)])
+    def for_group(self, group: GroupStatus) -> list[str]:
+        """Return the names of the nodes to exclude when ``group`` restarts.
+
+        A node is a candidate if, in the last 30 minutes, it was unhealthy, groups were often lost on it, or this group
+        vacated it. At most as many nodes are excluded as there are spare nodes, starting with the group's current ones.
+        If Slurm lists no nodes, the number of spares is unknown, and only candidates among the group's current nodes
+        are excluded.
+        """
+        snapshot = self._snapshot
+        unhealthy = [*snapshot.state.avoided_nodes.items(), *group.vacated_nodes.items()]
+        bad = [node for node, t in unhealthy if snapshot.now - t < BAD_NODE_WINDOW_SECONDS] + self._lost_often
+        # With PrivateData=nodes, the number of spare nodes is unknown, so exclude as few as possible.
+        if not snapshot.slurm.nodes or not bad:
+            return sorted({*bad} & {*group.nodes})
+        current_nodes_first = sorted(dict.fromkeys(bad), key=lambda node: node not in group.nodes)
+        usable = [node for node in current_nodes_first if node not in self.blocked]
+        return sorted([*usable[: max(0, self._spares)], *{*bad}.intersection(self.blocked)])
+
+    @cached_property
+    def _lost_often(self) -> list[str]:
+        losses = losses_by_node(self._snapshot.state, self._snapshot.now)
+        return [node for node, count in losses.most_common() if count >= BAD_NODE_LOSS_THRESHOLD]
+
+    @cached_property
+    def _spares(self) -> int:
+        nodes = self._snapshot.slurm.nodes
+        return count_spare_nodes(self._snapshot) - sum(name in nodes and nodes[name].is_up for name in self.blocked)
+
+
+def nodes_to_avoid(snapshot: Snapshot, group: GroupStatus) -> list[str]:
+    """Return the names of the nodes to exclude when ``group`` restarts. See `NodeExclusions.for_group`."""
+    return NodeExclusions(snapshot).for_group(group)
 
 
 def losses_by_node(state: RunState, now: float) -> Counter[str]:
@@ -112,13 +130,14 @@ def equivalent_nodes(used: Sequence[Node], nodes: Iterable[Node], *, is_reserved
     """
     gpus = min((node.gpus for node in used), default=0)
     gpu_types = {node.gpu_types for node in used}
+    used_names = {node.name for node in used}
     usable = [
         node
         for node in nodes
         if node.is_up
         and node.gpus >= gpus
         and node.gpu_types in gpu_types
-        and (node in used or node.state.startswith("resv") == is_reserved)
+        and (node.name in used_names or node.state.startswith("resv") == is_reserved)
     ]
     # Infer the partition as the one that contains all used nodes. If several do, assume the smallest.
     partitions = set.intersection(*(set(node.partitions) for node in used)) if used else set()

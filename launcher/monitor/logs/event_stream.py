@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import heapq
+import math
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from operator import attrgetter
@@ -15,10 +17,17 @@ from launcher.common.events import Event, read_events
 from launcher.lighthouse.log_parser import LighthouseLogParser
 from launcher.monitor.logs.line_reader import LineReader
 from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TextLogParser
-from launcher.run import FINISHED_FILE
+from launcher.run import CANCELLED_FILE, FINISHED_FILE
 
 #: The suffix that logrotate or a user adds to a rotated or compressed log.
 _ROTATION_SUFFIX = re.compile(r"(?:[.-]\d+)*(?:\.(?:gz|bz2|xz))?$")
+
+#: From this many replica groups on, a run is large: its files are read less often, because each read costs a metadata
+#: request on a network file system.
+LARGE_RUN_GROUPS = 16
+#: Intervals between reads of a group's text logs in a large run, while the group is training and while it is not.
+#: These logs only help to explain a failure.
+TEXT_LOG_INTERVAL_SECONDS, FAILED_TEXT_LOG_INTERVAL_SECONDS = 60.0, 10.0
 
 
 class LogFile:
@@ -37,6 +46,10 @@ class LogFile:
         self.path = path
         self.reader = reader
         self.has_events = False
+        self.read_at = -math.inf
+        """Time on the monotonic clock of the latest read that reached the end of the file."""
+        self.replica = replica_from_filename(path) if isinstance(reader, TextLogParser) else None
+        """The replica group whose text log this is, if any."""
         self._clock_offset = clock_offset or 0.0
         self._latest_time = 0.0
         self._lines = LineReader(path, is_static=clock_offset is not None)
@@ -55,6 +68,7 @@ class LogFile:
                     self._latest_time = event.t or self._latest_time
                     t = self._latest_time - self._clock_offset
                     yield event if event.t == t else replace(event, t=t)
+            self.read_at = time.monotonic()
         except OSError as error:
             read_errors[str(self.path)] = error.strerror or str(error)
 
@@ -72,18 +86,23 @@ class EventSource:
         """Files that are readable but contain no events."""
         self.has_finished = False
         """Whether the run directory contains the marker file of a finished run."""
+        self.has_cancel_marker = False
+        """Whether the run directory contains the marker file of a cancelled run."""
         self._logs = [*logs]
 
-    def read_new_events(self, *, final: bool) -> Iterator[Event]:
+    def read_new_events(self, *, final: bool, training: Collection[int] | None = None) -> Iterator[Event]:
         """Yield all files' new events in rough time order, storing errors in ``read_errors`` instead of raising them.
 
         Args:
             final: Also yield the lighthouse events that would otherwise wait for the next quorum, such as the latest
                 steps.
+            training: In a large run, the groups that are training. The groups' text logs are then read only when they
+                are due.
         """
         self.read_errors.clear()
         self._discover_files()
-        yield from heapq.merge(*(log.events(self.read_errors) for log in self._logs), key=attrgetter("t"))
+        logs = self._logs if training is None or final else [log for log in self._logs if _is_due(log, training)]
+        yield from heapq.merge(*(log.events(self.read_errors) for log in logs), key=attrgetter("t"))
         self._validate_files()
         if final:
             readers = (log.reader for log in self._logs)
@@ -96,6 +115,14 @@ class EventSource:
 
     def _validate_files(self) -> None:
         """Do nothing. Subclasses override this hook to check the content of the logs after each read."""
+
+
+def _is_due(log: LogFile, training: Collection[int]) -> bool:
+    """Return True if a log of a large run should be read now, given the groups that are training."""
+    if log.replica is None:
+        return True
+    interval = TEXT_LOG_INTERVAL_SECONDS if log.replica in training else FAILED_TEXT_LOG_INTERVAL_SECONDS
+    return time.monotonic() - log.read_at >= interval
 
 
 # -- Run directories -------------------------------------------------------------------------
@@ -111,10 +138,11 @@ class RunDirSource(EventSource):
         """Prepare to read the logs in ``folder``, which is not listed until the first read."""
         super().__init__()
         self._folder = folder
-        self._has_listed = False
+        self._names: set[str] | None = None
+        """The previous listing."""
 
     def _discover_files(self) -> None:
-        """Add new logs (rotated ones only in the first listing), drop deleted ones, and set ``has_finished``.
+        """Add new logs (rotated ones only in the first listing), drop deleted ones, and check the marker files.
 
         If the run directory cannot be listed, the error is stored in ``read_errors`` and nothing else changes.
         """
@@ -124,13 +152,16 @@ class RunDirSource(EventSource):
             self.read_errors[str(self._folder)] = error.strerror or str(error)
             return
 
+        if names == self._names:
+            return
         self.has_finished = FINISHED_FILE in names
+        self.has_cancel_marker = CANCELLED_FILE in names
         self._logs = [log for log in self._logs if log.path.name in names]  # Drop deleted files.
 
-        new = names - {log.path.name for log in self._logs}
-        if self._has_listed:  # A newly rotated log was already read under its original name.
+        new = names - (self._names or set())
+        if self._names is not None:  # A newly rotated log was already read under its original name.
             new = {name for name in new if name == unrotated_name(name)}
-        self._has_listed = True
+        self._names = names
         logs = (_make_log_file(self._folder / name) for name in sorted(new, key=_log_sort_key))
         self._logs += filter(None, logs)
 

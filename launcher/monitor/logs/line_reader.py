@@ -89,9 +89,9 @@ class LineReader:
                 is_past = size - self._offset > 1.1 * CHUNK_BYTES
                 self._offset += len(lines)
                 yield self._strip_prefixes(lines), is_past
-            elif len(data) < self._read_size:
+            if len(data) < self._read_size:
                 return  # At most a partial line remains.
-            else:
+            if not lines:
                 self._read_size *= 16  # With many replica groups, one line can be a megabyte long.
 
     def _read_chunk(self) -> tuple[bytes, int]:

@@ -76,8 +76,9 @@ def _probe_lighthouse(run: RunDir) -> str:
 
 
 def events_from_status(state: RunState, status: ClusterStatus) -> Iterator[Event]:
-    """Yield events for the requeues, node failures and suspensions in ``status`` that are new to ``state``."""
+    """Yield events for the requeues, exits, node failures and suspensions in ``status`` that ``state`` lacks."""
     yield from _requeue_events(state, status)
+    yield from _task_end_events(state, status)
     yield from _node_failure_events(state, status)
     yield from _suspension_events(state, status)
 
@@ -94,6 +95,24 @@ def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
             continue
         if job.state == "PENDING" and group.latest_attempt.launched_at < status.queried_at:
             yield Event(t=status.queried_at, kind="queued", replica=job.task, fields={"reason": job.reason})
+
+
+def _task_end_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
+    """Yield a ``task_ended`` event for each task of the run's first array that has ended while another one continues.
+
+    Later, once the other tasks have been replaced, Slurm's status would look the same as after ``scancel ARRAY``.
+    """
+    array = state.manifest.array_job_id
+    originals = [task for job in status.jobs for task in job.group_tasks if task.array_job_id == array]
+    ending = [task for task in originals if not task.will_run(status.queried_at)]
+    if len(ending) == len(originals):
+        return
+    for task in ending:
+        group = None if task.task is None else state.groups.get(task.task)
+        if group is None or group.state is GroupState.DONE or group.latest_attempt.ended_before_array:
+            continue
+        if group.latest_attempt.task in ("", task.name) and group.latest_attempt.launched_at < status.queried_at:
+            yield Event(t=status.queried_at, kind="task_ended", replica=task.task)
 
 
 def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import statistics
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -70,7 +70,7 @@ class StandaloneLogSource(EventSource):
         super().__init__(logs)
         self.clock_offsets = offsets
 
-    def read_new_events(self, *, final: bool) -> Iterator[Event]:
+    def read_new_events(self, *, final: bool, training: Collection[int] | None = None) -> Iterator[Event]:
         """Yield the logs' new events, followed by any change in the lighthouse's wait for ``--min_replicas`` groups.
 
         Those changes are omitted if ``final`` is set.

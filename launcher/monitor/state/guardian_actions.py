@@ -13,7 +13,7 @@ class ActionKind(NamedTuple):
     """The notice text and retry delay of one kind of guardian action."""
 
     log_text: str
-    """The text that follows the group's name in the notice."""
+    """The text that follows the group's name in the notice, or empty if the action has no notice."""
     retry_seconds: float
     """Delay before the action is repeated for the same attempt if it had no effect."""
 
@@ -21,9 +21,12 @@ class ActionKind(NamedTuple):
 ACTIONS = {
     "start_now": ActionKind("starts now", 3.0),
     "release": ActionKind("is released", 15.0),
-    "renew": ActionKind("gets a new task", 300.0),
+    "renew": ActionKind("gets a new task", 60.0),
     "probe": ActionKind("is unreachable", 20.0),
-    "replace": ActionKind("gets a replacement task", 60.0),
+    "submit": ActionKind("", 60.0),
+    "replace": ActionKind("gets a replacement task", 0.0),
+    "withdraw": ActionKind("has a redundant task, which is stopped", 15.0),
+    "stop": ActionKind("", 15.0),
     "cancel": ActionKind("has a redundant task, which is cancelled", 5.0),
     "requeue": ActionKind("is requeued", 15.0),
     "move": ActionKind("is moved", 60.0),
@@ -42,4 +45,4 @@ class GuardianAction(NamedTuple):
     cause: Cause | None = None
     """The cause to record for the resulting loss of the group, if it is known."""
     tasks: Sequence[Job] = ()
-    """The tasks to cancel."""
+    """The Slurm tasks that the action changes or replaces."""

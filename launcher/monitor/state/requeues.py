@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+
+from launcher.common.timestamps import time_in
 from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.run_state import RunState
 from launcher.slurm import Job
@@ -19,7 +22,8 @@ def should_requeue_task(state: RunState, job: Job) -> bool:
     """Return True if the array task ``job`` failed in an ongoing run and its replica group can be requeued.
 
     A cancelled task does not count as failed. A task that hit its time limit within 20 minutes of the launch is not
-    requeued. `can_requeue_group` decides whether the group is eligible.
+    requeued, nor is one whose group another task has run since. `can_requeue_group` decides whether the group is
+    eligible.
     """
     group = None if job.task is None else state.groups.get(job.task)
     if group is None or job.state not in FAILED_STATES or state.finished or state.cancelled:
@@ -27,7 +31,16 @@ def should_requeue_task(state: RunState, job: Job) -> bool:
     is_short = (
         job.state == "TIMEOUT" and group.since - group.latest_attempt.launched_at <= MIN_RUNTIME_FOR_REQUEUE_SECONDS
     )
-    return can_requeue_group(state, group) and not is_short
+    return can_requeue_group(state, group) and not is_short and not _is_obsolete(job, group)
+
+
+def _is_obsolete(job: Job, group: GroupStatus) -> bool:
+    """Return True if another task has taken over the group from a failed task, or has run it since the failure."""
+    attempt = group.latest_attempt
+    if attempt.task in ("", job.name):
+        return False
+    active_at = max(attempt.launched_at, attempt.last_commit or 0.0)
+    return job.name in group.task_launches or (time_in(job.end) or math.inf) < active_at
 
 
 def can_requeue_group(state: RunState, group: GroupStatus) -> bool:

@@ -21,6 +21,7 @@ def on_resize(state: RunState, event: Event) -> str:
     for replica in range(state.target_group_count):
         state.get_or_add_group(replica).readmit(event.t)
     for group in filter(state.is_surplus, state.groups.values()):
+        group.was_removed = True
         group.latest_attempt.has_left = True
         group.latest_attempt.ended_cleanly = True
         if group.replica in state.members:

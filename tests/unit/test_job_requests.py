@@ -1,0 +1,63 @@
+"""A job's sbatch flags are rebuilt from `scontrol show job`."""
+
+from __future__ import annotations
+
+import pytest
+
+from launcher.recovery.job_requests import sbatch_flags, with_current_requests
+from launcher.slurm import Slurm
+from tests.conftest import FakeRun
+
+
+@pytest.mark.parametrize("gpus", ["gres:gpu:h100:4", "gres/gpu:h100:4", "gres/gpu:h100=4"])
+def test_flags_request_the_same_resources(fake_run: FakeRun, gpus: str) -> None:
+    shown = f"""JobId=2 ArrayJobId=1 ArrayTaskId=0 JobName=my run
+       Priority=100 Nice=0 Account=team QOS=low WCKey=*default
+       RunTime=00:00:04 TimeLimit=1-00:00:00 TimeMin=N/A
+       Partition=gpu AllocNode:Sid=login-0:0
+       ReqNodeList=(null) ExcNodeList=(null)
+       NumNodes=1 NumCPUs=2 NumTasks=1 CPUs/Task=16 ReqB:S:C:T=0:0:*:*
+       MinCPUsNode=1 MinMemoryNode=0 MinTmpDiskNode=0
+       Features=ib&h100 DelayBoot=00:00:00
+       OverSubscribe=NO Contiguous=0 Licenses=(null) Network=(null)
+       Comment=a QOS=b
+       TresPerNode={gpus},gres/nvme:1
+    """
+    fake_run.on("scontrol", "show", "job", "1_0", out=shown)
+    assert set(sbatch_flags(Slurm(fake_run).job_fields("1_0"))) == {
+        *("--job-name=my run", "--nice=0", "--account=team", "--qos=low", "--time=1-00:00:00", "--partition=gpu"),
+        *("--cpus-per-task=16", "--mem=0", "--constraint=ib&h100", "--exclusive", "--comment=a QOS=b"),
+        *("--gpus-per-node=h100:4", "--gres=nvme:1"),
+    }
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"OverSubscribe": "NO"}, ["--exclusive"]),
+        ({"OverSubscribe": "USER"}, ["--exclusive=user"]),
+        ({"OverSubscribe": "OK"}, []),
+        ({"OverSubscribe": "NO", "Exclusive": "NO"}, []),
+        ({"OverSubscribe": "NO", "Exclusive": "USER"}, ["--exclusive=user"]),
+        ({"OverSubscribe": "NO", "Exclusive": "NODE"}, ["--exclusive"]),
+        ({"OverSubscribe": "YES", "Exclusive": "NO"}, ["--oversubscribe"]),
+        ({"SegmentSize": "4", "Prefer": "ib", "MinTmpDiskNode": "1G"}, ["--prefer=ib", "--segment=4", "--tmp=1G"]),
+        ({"CpusPerTres": "gres/gpu:12", "CPUs/Task": "96"}, ["--cpus-per-gpu=12"]),
+        ({"MemPerTres": "gres/gpu:900", "MinMemoryCPU": "1G"}, ["--mem-per-gpu=900"]),
+    ],
+)
+def test_fields_become_flags(fields: dict[str, str], expected: list[str]) -> None:
+    assert sbatch_flags(fields) == [*expected, "--gpus-per-node="]
+
+
+def test_current_requests_override_the_submitted_flags() -> None:
+    submitted = ["--time=4:00:00", "--partition=a,b", "--mem-per-cpu=1G", "--gres=gpu:8", "--no-kill", "--constraint=x"]
+    job = {"TimeLimit": "02:00:00", "Partition": "b", "Reservation": "team", "MinMemoryNode": "0"}
+    assert with_current_requests(submitted, {**job, "TresPerNode": "gres/gpu:8"}, "") == [
+        *("--partition=a,b", "--no-kill", "--time=02:00:00", "--reservation=team", "--mem=0", "--gpus-per-node=8"),
+        "--constraint=",
+    ]
+
+
+def test_reservation_that_was_removed_from_the_job_is_cleared_in_its_script() -> None:
+    assert "--reservation=" in with_current_requests([], {}, "#SBATCH --reservation=team\n")

@@ -1,0 +1,47 @@
+"""`launcher run` neither excludes the only nodes that its job may use, nor waits for Slurm commands that it lacks."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from launcher.node.task_context import TaskContext
+from launcher.own_command.job_requeue import JobRequeue
+from launcher.run import RunDir
+from launcher.settings import Settings
+from launcher.slurm import Slurm
+from tests.conftest import FakeRun
+from tests.unit.conftest import MANIFEST
+
+
+def job_requeue(run: RunDir, slurm: Slurm) -> JobRequeue:
+    return JobRequeue(TaskContext(Settings(), run, MANIFEST, 0, ("w0",), "50", slurm), {})
+
+
+@pytest.mark.parametrize("field", ["Reservation=team", "ReqNodeList=w0", "Features=ib"])
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_restricted_job_excludes_a_node_only_if_sbatch_accepts_that(
+    run: RunDir, fake_run: FakeRun, field: str, is_accepted: bool
+) -> None:
+    shown = f"JobState=RUNNING Requeue=1 BatchFlag=1 StartTime=2026-01-01T00:00:00 NumNodes=1 {field}"
+    fake_run.on("scontrol", "--oneliner", "show", "job", out=shown)
+    fake_run.on("scontrol", "show", "job", out=shown)
+    fake_run.on("sinfo", out="main*|w0|alloc|gpu:8\nmain*|w1|idle|gpu:8\n")
+    fake_run.on("sbatch", "--test-only", code=0 if is_accepted else 1)
+    fake_run.on("srun")
+    assert job_requeue(run, Slurm(fake_run)).requeue("w0")
+    assert ("ExcNodeList=w0" in fake_run.calls[-1][-1]) is is_accepted
+
+
+def test_job_without_scontrol_restarts_in_place_at_once(
+    run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "sleep", lambda seconds: pytest.fail("a missing program must not be retried"))
+    slurm = Slurm(env={"PATH": str(tmp_path)})
+    checked, unchecked = job_requeue(run, slurm), job_requeue(run, slurm)
+    checked.check_job(is_requested=False)
+    assert not checked.is_possible
+    assert not unchecked.requeue("w0")
+    assert not unchecked.is_possible
