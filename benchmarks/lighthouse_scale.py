@@ -74,7 +74,7 @@ class Measured:
     """Of one core, during the steps."""
 
 
-def keep_lighthouse(answer: Connection) -> None:
+def keep_lighthouse(answer: Connection, heartbeat_ms: int = GENEROUS_MS) -> None:
     """In a process of its own: what the supervisor does, with the lighthouse as its child."""
     from launcher.common.events import append_events
     from launcher.common.system import start_detached, terminate_processes
@@ -84,7 +84,7 @@ def keep_lighthouse(answer: Connection) -> None:
     listener = ServerOutputReader(print)
     log = Path(tempfile.mkstemp()[1])
     # A simulator that is too slow for its machine must not cost anybody his place.
-    flags = [f"--{name}_timeout_ms={GENEROUS_MS}" for name in ("heartbeat", "join")]
+    flags = [f"--heartbeat_timeout_ms={heartbeat_ms}", f"--join_timeout_ms={GENEROUS_MS}"]
     program = str(REPOSITORY / "launcher" / "lighthouse" / "server.py")
     env = {**os.environ, "RUST_LOG": "info", "TZ": "UTC"}
     server = start_detached([sys.executable, program, *flags], listener.write_fd, env)
@@ -98,7 +98,8 @@ def keep_lighthouse(answer: Connection) -> None:
         while answer.recv():
             events = [listener.events.get() for _ in range(listener.events.qsize())]
             append_events(log, *events)
-            answer.send(log.stat().st_size)
+            sizes = [len(event.get("members")) for event in events if event.kind == "membership"]
+            answer.send((log.stat().st_size, sizes))
     finally:
         terminate_processes([server], 5.0)
         log.unlink()
@@ -176,7 +177,7 @@ def measure(groups: int, steps: int, seconds: float, step_seconds: float) -> Mea
 
             def log_bytes() -> int:
                 told.send(True)
-                return int(told.recv())
+                return int(told.recv()[0])
 
             crowd.live(2.0)
             make_steps(crowd, range(WARM_STEPS), step_seconds)
