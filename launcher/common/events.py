@@ -31,11 +31,12 @@ Training:
 - quorum (quorum_id, step): the group joined a new quorum
 - heal (step, source): the group copied the training state from the group `source`
 - gathered (seconds): the group waited this long until all groups in the quorum had the state
-- network (groups, transport, exchange, nccl_given_up, nccl_problem, overlap, overlap_given_up, overlap_problem): the
-  groups agreed on a `transport` for gradients, `gloo` or `nccl`. `groups` is the number of groups. `exchange` is the
-  time to exchange a part of the gradients, measured in micro-batches. `overlap` is `taken`, `off` or `given_up`, and
-  records whether NCCL sends gradients during the backward pass. The `_problem` fields describe a failure as this rank
-  saw it
+- network (groups, transport, exchange, nccl_given_up, nccl_problem, overlap, overlap_given_up, overlap_problem,
+  fallbacks): the groups agreed on a `transport` for gradients, `gloo` or `nccl`. `groups` is the number of groups.
+  `exchange` is the time to exchange a part of the gradients, measured in micro-batches. `overlap` is `taken`, `off` or
+  `given_up`, and records whether NCCL sends gradients during the backward pass. The `_problem` fields describe a
+  failure as this rank saw it. `fallbacks` encodes the suspended transports (`launcher/common/transport.py`). The event
+  is repeated every 500 steps
 - commit (step, committed): a step was committed or failed. This `step` is one less than in `metrics` and `weights`.
   With torchtitan's own program, `step_offset` is the difference between `step` and torchft's step
 - metrics (step, loss, grad_norm, lr, participants, tokens_per_second, busy_seconds, mfu, pid): training metrics.
