@@ -49,8 +49,7 @@ def answers(machine: Machine) -> Iterator[str]:
     seconds = (START + SECONDS + ABORT_SECONDS + PATIENCE) * arena.patience_factor
     problem: Exception | None = None
     works = Transport.TCP
-    if not machine.is_small:
-        GPU_CHECK_REPORT.unlink(missing_ok=True)  # if this check is ended, an older one must not count
+    note(machine, Transport.NCCL)  # A check that hangs or is interrupted must veto overlap.
 
     for overlaps in (False, True):
         when = "during" if overlaps else "after"

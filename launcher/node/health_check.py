@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import tempfile
 import threading
 import time
@@ -10,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from launcher.common import infiniband
 from launcher.common.launcher_log import log_error
 from launcher.common.system import run
 from launcher.node import gpus
@@ -20,7 +20,6 @@ MIN_BYTES_PER_RANK = 1 << 30
 CHECK_TIMEOUT_SECONDS = 60.0
 #: Optional site-specific check, relative to the repository root.
 NODE_CHECK_SCRIPT = Path("slurm/node-check.sh")
-INFINIBAND_SYSFS = Path("/sys/class/infiniband")
 #: InfiniBand devices that had an active port in an earlier check by this process.
 PORTS_SEEN_ACTIVE = set[str]()
 
@@ -119,15 +118,9 @@ def _check_infiniband() -> str:
     Each call remembers the active links. A loss is reported only while some link is still active. A link that went down
     before the first check may be either faulty or unused, so it is only logged.
     """
-    up, unplugged = set[str](), set[str]()
-    for port in sorted(INFINIBAND_SYSFS.glob("*/ports/*")):
-        with contextlib.suppress(OSError):  # not every device provides these files
-            if "InfiniBand" not in (port / "link_layer").read_text():
-                continue
-            if "ACTIVE" in (port / "state").read_text():
-                up.add(port.parts[-3])
-            elif int((port / "counters/link_downed").read_text()):
-                unplugged.add(port.parts[-3])
+    ports = [port for port in infiniband.read_ports() if port.is_infiniband]
+    up = {port.device for port in ports if port.is_active}
+    unplugged = {port.device for port in ports if port.was_unplugged}
 
     lost = sorted(PORTS_SEEN_ACTIVE - up)
     PORTS_SEEN_ACTIVE.update(up)

@@ -19,12 +19,14 @@ from torch.distributed import ReduceOp
 
 
 class StepRequests(NamedTuple):
-    """Counts the ranks that request a new quorum before the next step, and the ranks that request to leave the run."""
+    """Counts the ranks that request a new quorum or a faster transport before the next step, or to leave the run."""
 
     quorum: int = 0
     """Requests for a new quorum, typically because another group is waiting to join."""
     leave: int = 0
     """Requests to leave the run. The group leaves when all groups next request a quorum."""
+    retry: int = 0
+    """Requests to retry a faster transport, which needs no new quorum."""
 
 
 class StepMessage:

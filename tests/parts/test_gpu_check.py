@@ -262,3 +262,17 @@ def test_gpus_are_shared_out() -> None:
     assert [eight.visible(0), eight.visible(1), eight.visible(1, is_shuffled=True)] == ["0,1,2,3", "4,5,6,7", "4,6,5,7"]
     assert [one.visible(0), one.visible(1)] == ["3", "3"]
     assert "--training.global_batch_size=32" in eight.flags("94M"), "each of 4 ranks has a sample of each micro-batch"
+
+
+def test_an_interrupted_exchange_check_vetoes_overlap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*details: object, **more: object) -> None:
+        raise KeyboardInterrupt
+
+    for module in exchange, transport_choice:
+        monkeypatch.setattr(module, "GPU_CHECK_REPORT", tmp_path / "gpu-check.json")
+    monkeypatch.setattr(transport_choice, "library_versions", lambda: {"nvidia-nccl-cu13": "2.29.7"})
+    monkeypatch.setattr(exchange, "both_groups", interrupt)
+    assert transport_choice.verified_transport(transport_choice.node_fingerprint()) is Transport.OVERLAP
+    with pytest.raises(KeyboardInterrupt):
+        list(exchange.answers(replace(GPUS, is_small=False)))
+    assert transport_choice.verified_transport(transport_choice.node_fingerprint()) is Transport.NCCL

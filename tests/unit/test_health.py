@@ -132,7 +132,7 @@ def test_a_port_of_infiniband_that_loses_its_link_is_named(
         mlx5_3=(up, "InfiniBand", 0),
         mlx5_4=(down, "InfiniBand", 1),  # somebody has unplugged it, perhaps a year ago
     )
-    monkeypatch.setattr(health_check, "INFINIBAND_SYSFS", folder)
+    monkeypatch.setattr("launcher.common.infiniband.SYSFS_DIR", folder)
     assert health_check.check_node("cpu", 1) == ""
     assert "link on mlx5_4 went down" in capsys.readouterr().err
 

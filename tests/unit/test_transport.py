@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 from launcher.common.events import Event, append_events
 from launcher.common.exit_causes import Cause, ExitInfo
 from launcher.common.plan import Plan
-from launcher.common.transport import Transport
+from launcher.common.transport import OVERLAP_PROBATION_STEPS, Backoff, Fallbacks, Transport
 from launcher.node import transport_choice
 from launcher.run import RunDir
 from launcher.settings import Settings
@@ -25,9 +26,13 @@ def event(kind: str, **fields: Any) -> Event:
 
 
 def uses(transport: Transport, groups: int = 2) -> list[Event]:
-    """The ranks say how they send."""
-    overlap = "taken" if transport is OVERLAP else "off"
-    return [event("network", groups=groups, transport="gloo" if transport is TCP else "nccl", overlap=overlap)]
+    """Return the event with which ranks record their transport, after a fallback from any faster one."""
+    history = Fallbacks() if transport is OVERLAP else Fallbacks().after_failure(Transport(transport - 1), 0.0)
+    fields = {
+        "transport": "gloo" if transport is TCP else "nccl",
+        "overlap": "taken" if transport is OVERLAP else "off",
+    }
+    return [event("network", groups=groups, fallbacks=history.to_numbers(0.0), **fields)]
 
 
 def ended(error: str = "", cause: Cause = Cause.CRASH) -> list[Event]:
@@ -37,6 +42,8 @@ def ended(error: str = "", cause: Cause = Cause.CRASH) -> list[Event]:
 
 CRASH, KILL, HANG = ended("SIGSEGV"), ended("SIGKILL"), ended(cause=Cause.HANG)
 TRAINED = [event("commit", committed=True)] * transport_choice.STEPS_UNTIL_STABLE
+PROVEN = [event("commit", committed=True)] * OVERLAP_PROBATION_STEPS
+CUDA_ERROR = ended("AcceleratorError at x.py:3")
 
 
 @pytest.mark.parametrize(
@@ -56,6 +63,15 @@ TRAINED = [event("commit", committed=True)] * transport_choice.STEPS_UNTIL_STABL
         ([*uses(OVERLAP), event("drill"), *HANG], OVERLAP),
         ([*uses(OVERLAP, groups=1), *CRASH], OVERLAP),  # nothing was sent
         ([*CRASH], OVERLAP),
+        ([*uses(OVERLAP), *PROVEN, *HANG], OVERLAP),
+        ([*uses(OVERLAP), *PROVEN, *uses(OVERLAP), *HANG], OVERLAP),  # a new quorum does not restart the probation
+        ([*uses(OVERLAP), *PROVEN, *HANG, *uses(OVERLAP), *HANG], NCCL),
+        ([*uses(OVERLAP), *PROVEN, *HANG, *uses(OVERLAP), *PROVEN, *HANG], NCCL),  # it might never reach a checkpoint
+        ([*uses(OVERLAP), event("xid", xid=48), *CUDA_ERROR], OVERLAP),  # ECC error
+        ([*uses(OVERLAP), event("xid", xid=79), *HANG], OVERLAP),  # the GPU fell off the bus
+        ([*uses(OVERLAP), event("xid", xid=31), *CUDA_ERROR], NCCL),  # the program used a wrong address
+        ([*uses(OVERLAP), event("xid", xid=48), *CUDA_ERROR, *uses(OVERLAP), *CRASH], NCCL),
+        ([*uses(OVERLAP), *CUDA_ERROR, *ended(cause=Cause.UNFIT_NODE)], OVERLAP),  # the health check found the cause
         ([*uses(NCCL), *CRASH], NCCL),
         ([*uses(NCCL), *CRASH, *uses(NCCL), *HANG], TCP),
         ([*uses(OVERLAP), *CRASH, *uses(NCCL), *CRASH], NCCL),
@@ -66,7 +82,24 @@ TRAINED = [event("commit", committed=True)] * transport_choice.STEPS_UNTIL_STABL
 def test_after_a_failure_that_the_exchange_may_have_caused_a_safer_transport_follows(
     events: list[Event], follows: Transport
 ) -> None:
-    assert transport_choice.next_attempt_transport(events, OVERLAP) is follows
+    assert transport_choice.inherited_fallbacks(events).history.choose(OVERLAP, TCP, now=1.0) is follows
+
+
+def test_a_fallback_after_a_crash_expires_and_lasts_longer_after_the_next_crash() -> None:
+    first, is_new = transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH])
+    assert is_new
+    assert [first.choose(OVERLAP, TCP, now=60 * minutes) for minutes in (39, 41)] == [NCCL, OVERLAP]
+
+    retried = event("network", groups=2, transport="nccl", overlap="taken", fallbacks=first.to_numbers(41 * 60))
+    assert not transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH, retried]).is_new
+    second, _ = transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH, retried, *CRASH])
+    assert second.overlap == Backoff(8, 16 * 40 * 60)
+
+
+def test_corruption_outlasts_a_restart() -> None:
+    numbers = Fallbacks().after_corruption(OVERLAP).to_numbers(0.0)
+    recorded = event("network", groups=2, transport="nccl", overlap="taken", fallbacks=numbers)
+    assert transport_choice.inherited_fallbacks([recorded, *KILL]).history.choose(OVERLAP, TCP, now=1e9) is NCCL
 
 
 @pytest.mark.parametrize(
@@ -99,16 +132,51 @@ def test_a_report_counts_for_the_same_gpu_driver_and_versions(tmp_path: Path, mo
     assert transport_choice.verified_transport(HERE) is NCCL
 
 
-def test_ranks_are_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("version", "begins"), [("2.25.1", NCCL), ("2.26.2", OVERLAP), ("2.29.7", OVERLAP)])
+def test_overlap_is_the_default_if_nccl_orders_its_launches(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, begins: Transport
+) -> None:
     monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", tmp_path / "none")
+    assert transport_choice.verified_transport({**HERE, "nvidia-nccl-cu13": version}) is begins
+
+
+@pytest.mark.parametrize(
+    "text", [json.dumps({"transport": "NCCL", "with": {**HERE, "nvidia-nccl-cu13": "2.29.7"}}), "{"]
+)
+def test_a_failed_or_unreadable_check_vetoes_overlap(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", report := tmp_path / "gpu-check.json")
+    report.write_text(text)
+    assert transport_choice.verified_transport({**HERE, "nvidia-nccl-cu13": "2.29.7"}) is NCCL
+
+
+def test_a_container_overlaps_only_on_request() -> None:
+    for overlap, begins in {"auto": NCCL, "on": OVERLAP}.items():
+        settings = Settings.model_validate({"container": "image.sif", "overlap": overlap})
+        assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=True), OVERLAP) is begins
+
+
+def test_the_ranks_receive_the_history_and_can_return_to_overlap(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", tmp_path / "none")
+    monkeypatch.setattr(time, "time", lambda: 1.0)
     run = RunDir(tmp_path)
-    settings = Settings(device="cuda", overlap="on")
-    early = {"TFT_FASTEST_TRANSPORT": "OVERLAP", "TFT_TRANSPORT": "OVERLAP", **transport_choice.ORDERED_LAUNCH_ENV}
-    assert transport_choice.transport_environment(run, 0, settings, Plan()) == early
+    settings = Settings(device="cuda", overlap="on", nodes_per_replica=2)
 
+    def first_transport() -> Transport:
+        env = transport_choice.transport_environment(run, 0, settings, Plan())
+        assert env.items() >= {"TFT_FASTEST_TRANSPORT": "OVERLAP", **transport_choice.ORDERED_LAUNCH_ENV}.items()
+        inherited = json.loads(env["TFT_FALLBACKS"])
+        return Fallbacks.from_numbers(inherited["numbers"], inherited["t"]).choose(OVERLAP, TCP, time.time())
+
+    assert first_transport() is OVERLAP
     append_events(run.events(0), *uses(OVERLAP), *HANG)
-    safer = {"TFT_FASTEST_TRANSPORT": "OVERLAP", "TFT_TRANSPORT": "NCCL"}
-    assert transport_choice.transport_environment(run, 0, settings, Plan()) == safer
+    assert first_transport() is NCCL
 
+    append_events(run.events(0, node=1), Event(t=-1.0, kind="xid", replica=0, fields={"xid": 48}))
+    assert first_transport() is OVERLAP, "a GPU of the second node failed"
+    run.events(0, node=1).unlink()
     append_events(run.command_events(-1.0), Event(t=-1.0, kind="drill", replica=0, fields={"loses": True}))
-    assert transport_choice.transport_environment(run, 0, settings, Plan()) == early, "it was a drill"
+    assert first_transport() is OVERLAP, "it was a drill"

@@ -1,0 +1,128 @@
+"""Decide with the other replica groups which transport to use. See `launcher.common.transport` for the rules."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable
+
+from launcher.common import infiniband
+from launcher.common.exit_causes import Cause, RankExit, format_reason
+from launcher.common.transport import Fallbacks, Transport, has_passed_probation, has_reached_threshold
+
+
+class FallbackPolicy:
+    """Counts one rank's transport failures, and merges its history of fallbacks with those of all other ranks."""
+
+    def __init__(self, safest: Transport, clock: Callable[[], float] = time.time) -> None:
+        """Note the active network ports, and read the history that the launcher passed in ``TFT_FALLBACKS``."""
+        self._safest = safest
+        self._clock = clock
+        inherited = json.loads(os.environ.get("TFT_FALLBACKS") or "{}")
+        self.history = Fallbacks.from_numbers(inherited.get("numbers", ()), inherited.get("t", 0.0))
+        self._has_new_crash: bool = inherited.get("is_new", False)
+        """True if this group's latest attempt caused a fallback that the other groups have not adopted yet."""
+
+        self.has_proposed_fallback = False
+        """True if this rank itself proposed a safer transport in the latest negotiation."""
+
+        self._active_devices = infiniband.active_devices()
+        self._member_ids: frozenset[str] = frozenset()
+        """Members of the quorum at the latest negotiation."""
+        self._failures = 0
+        """Number of consecutive failures of the current transport that count toward a fallback."""
+        self._has_failed = False
+        """True if NCCL has failed since the latest negotiation, even if that failure does not count."""
+        self._successes = 0
+        """Number of exchanges since the latest failure or change of transport."""
+
+    def choose(self, fastest: int) -> Transport:
+        """Return the transport that this rank's history allows now."""
+        return self.history.choose(fastest, self._safest, self._clock())
+
+    def numbers(self) -> list[int]:
+        """Return the history in the form that a ``network`` event stores."""
+        return self.history.to_numbers(self._clock())
+
+    def record_success(self) -> None:
+        """Reset the failure count after a completed exchange."""
+        self._failures = 0
+        self._successes += 1
+
+    def record_failure(self, transport: int) -> None:
+        """Count a failed exchange or connection toward a fallback, unless overlap has passed its probation."""
+        self._failures += not has_passed_probation(transport, self._successes)
+        self._successes = 0
+        self._has_failed = transport != Transport.TCP
+
+    def record_failed_retry(self) -> None:
+        """Suspend NCCL again, because it could not connect after a backoff."""
+        self.history = self.history.after_failure(Transport.NCCL, self._clock())
+        self._has_failed = True
+
+    def record_corruption(self, transport: int) -> None:
+        """Rule out ``transport`` for the rest of the run."""
+        self.history = self.history.after_corruption(transport)
+
+    def agree(
+        self,
+        fastest: int,
+        current: Transport,
+        member_ids: frozenset[str],
+        member_index: int,
+        global_max: Callable[..., list[int]],
+    ) -> Transport:
+        """Merge the histories of all ranks in all groups in one collective, and return the transport that all now use.
+
+        Args:
+            fastest: The fastest transport that all ranks allow.
+            current: The transport that this rank has used so far.
+            member_ids: The members of the quorum.
+            member_index: The index of this group among them.
+            global_max: Returns each argument's maximum over all ranks of all groups.
+
+        Raises:
+            RankExit: NCCL failed and this node has lost a network port, so the group must move.
+            RuntimeError: Another rank exits for that reason, so a new quorum is needed.
+        """
+        previous_ids, self._member_ids = self._member_ids, member_ids
+        if not previous_ids <= member_ids:  # The loss of a member explains the failures.
+            self._failures, self._has_failed = 0, False
+        now = self._clock()
+        falls_back = current < self._safest and has_reached_threshold(current, self._failures)
+        proposal = self.history.after_failure(current, now) if falls_back else self.history
+        self.has_proposed_fallback = proposal.choose(fastest, self._safest, now) > current
+        lost_devices = self._active_devices - infiniband.active_devices() if self._has_failed else set()
+
+        groups = len(member_ids)
+        has_lost_port = [bool(lost_devices) and index == member_index for index in range(groups)]
+        has_new_members = bool(previous_ids) and previous_ids != member_ids
+        is_new_failure, has_new_members, *rest = global_max(
+            falls_back or self._has_new_crash, has_new_members, *has_lost_port, *proposal.to_numbers(now)
+        )
+        _move_groups_with_lost_ports(sum(rest[:groups]), groups, lost_devices)
+
+        # From here on, only the merged numbers may affect the choice. The origin of the times cancels out.
+        self.history = Fallbacks.from_numbers(rest[groups:], now)
+        if has_new_members and not is_new_failure:
+            self.history = self.history.after_member_change(now)
+        self._has_new_crash = self._has_failed = False
+        chosen = self.history.choose(fastest, self._safest, now)
+        if chosen != current:
+            self._failures = self._successes = 0
+        return chosen
+
+
+def _move_groups_with_lost_ports(affected: int, groups: int, lost_devices: set[str]) -> None:
+    """Raise `RankExit` on ranks with ``lost_devices`` and RuntimeError on all others, if the affected groups must move.
+
+    They stay if they are the majority. The fault is then probably in a switch, and other nodes would not help. At least
+    half of the groups therefore always remain and keep the training state.
+    """
+    if not 0 < affected <= groups // 2:
+        return
+    if lost_devices:
+        problem = f"InfiniBand link lost on {', '.join(sorted(lost_devices))}"
+        raise RankExit(f"error: {format_reason(Cause.UNFIT_NODE, problem)}", Cause.UNFIT_NODE, error=problem)
+    raise RuntimeError("a replica group lost an InfiniBand link, and moves to another node")
