@@ -75,9 +75,14 @@ def run_no_harm(*flags: str) -> None:
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("first", range(1, 201, 50))
+@pytest.mark.parametrize("first", range(1, 151, 50))
 def test_random_scripts_lose_nothing(first: int) -> None:
     try_scripts(first, 50)
+
+
+@pytest.mark.timeout(1200)
+def test_random_scripts_lose_nothing_if_backups_are_copies() -> None:
+    try_scripts(151, 50, "--copies")
 
 
 @pytest.mark.timeout(1200)
@@ -134,6 +139,13 @@ def test_observing_hooks_make_no_difference_in_hundreds_of_scripts(ranks: str) -
 @pytest.mark.parametrize("first", range(1000, 6000, 500))
 def test_thousands_of_random_scripts_lose_nothing(first: int) -> None:
     try_scripts(first, 500)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("ranks", ["1", "2"])
+def test_hundreds_of_scripts_lose_nothing_if_backups_are_copies(ranks: str) -> None:
+    try_scripts(1000, 500, "--copies", "--ranks", ranks)
 
 
 @pytest.mark.release

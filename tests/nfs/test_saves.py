@@ -1,0 +1,54 @@
+"""On NFS, the hooks never change what another node reads, and an interrupted save is rolled back for all nodes."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.nfs.conftest import NfsCluster
+from tests.strict.cluster import wait_until
+
+pytestmark = pytest.mark.timeout(1800)
+WORKERS = 2
+JOB_SCRIPT = """#!/bin/bash
+#SBATCH --nodes=2 --ntasks-per-node=1 --exclusive --mem=0 --time=20 --output=job.log
+export MASTER_ADDR=$SLURMD_NODENAME MASTER_PORT=29500 WORLD_SIZE=2
+launcher run srun bash -c 'RANK=$SLURM_PROCID LOCAL_RANK=0 exec python ~/kit/tests/{command}'
+"""
+
+
+def run_on_two_nodes(cluster: NfsCluster, command: str) -> str:
+    """Run a script of the tests under `launcher run` in a new directory, and return the job's log."""
+    folder = cluster.run("mktemp -d ~/job-XXXX")
+    cluster.write(f"{folder}/job.sh", JOB_SCRIPT.format(command=command))
+    return cluster.run(f"cd {folder} && sbatch --wait job.sh; cat job.log")
+
+
+def test_every_reader_on_both_nodes_loads_the_checkpoint_that_was_just_saved(cluster: NfsCluster) -> None:
+    log = run_on_two_nodes(cluster, "nfs/save_and_load.py")
+
+    loads = re.findall(r"rank \d, .*: saved (\d+), loaded (\d+)", log)
+    assert len(loads) == 2 * 4 * 3, log
+    assert all(saved == loaded for saved, loaded in loads), log
+    assert "not protected" not in log
+
+
+@pytest.mark.parametrize("failure", ["0 before dies", "1 during raises"])
+def test_both_nodes_resume_from_the_step_before_an_interrupted_save(cluster: NfsCluster, failure: str) -> None:
+    log = run_on_two_nodes(cluster, f"trainers/overwrites_shards.py {failure}")
+
+    assert sorted(re.findall(r"rank (\d) resumed from step (\d+)", log)) == [("0", "10"), ("1", "10")], log
+
+
+def test_random_scripts_lose_nothing_and_the_second_node_reads_what_it_would_without_hooks(cluster: NfsCluster) -> None:
+    cluster.run("setsid python tests/nfs/read_files.py worker-1 29600 >/tmp/reader.log 2>&1 &", on="worker-1")
+    wait_until(lambda: "29600" in cluster.run("ss -ltn", on="worker-1"), 120, "the reader listens")
+
+    output = cluster.run(
+        "TMPDIR=$(mktemp -d ~/no-harm-XXXX) python tests/train/no_harm.py --scripts 12 --second-node worker-1:29600 "
+        """--fix '{"thread": "", "forks": false}'""",
+        on="worker-0",
+    )
+
+    assert "times the second node read a file" in output
