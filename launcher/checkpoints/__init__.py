@@ -10,6 +10,7 @@ The code that saves a checkpoint, and the code that finds it again, depend on th
 
 - `on_disk.py`: lists a run's checkpoints and validates them by file names and sizes
 - `hf_model.py`: inspects a Hugging Face model that provides a run's initial weights
+- `export_defaults.py`: the transformers settings that an export inherits
 - `storage/`: uploads checkpoints to object storage and downloads them
 
 `launcher/jobs/run_checkpoints.py` resolves the checkpoint that a user specifies.

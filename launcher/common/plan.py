@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 #: Methods in which groups train independently between syncs. Each maps to its name in torchtitan and its default sync
@@ -25,9 +25,18 @@ class Plan:
     micro_batches: int = 0
     """Micro-batches per step, divided among the replica groups, or 0 if each group has its own or it is unknown."""
     datasets: Sequence[Mapping[str, Any]] = ()
-    """For each dataset: its name, share of the samples, token count, and how much of it earlier phases read."""
+    """For each dataset: its name, share of the samples, token count and fingerprint, and what earlier phases read."""
     phases: Sequence[Mapping[str, Any]] = ()
-    """Step ranges with the same data, batch size and sequence length. The last phase belongs to this run."""
+    """Step ranges with the same data, batch size and sequence length. The last phase belongs to this run, and the
+    earlier ones may be summed into one entry."""
+    initial_step: int = 0
+    """Number of steps that were trained before this run. Older manifests do not record it."""
+    resumed_run: str = ""
+    """Name of the run that this one continues, if known."""
+    export_defaults: Mapping[str, Any] | None = None
+    """The fields of `launcher.checkpoints.export_defaults.ExportDefaults`, or None in older manifests."""
+    recorded: Mapping[str, Any] = field(default_factory=dict)
+    """Further settings that a resume compares with its own."""
     saves: bool = False
     """Whether the run writes checkpoints."""
     keep_latest: int = 0
@@ -43,7 +52,7 @@ class Plan:
 
     def plan_fields(self) -> dict[str, Any]:
         """Return only the fields that `Plan` defines, for example to construct a subclass."""
-        return {field.name: getattr(self, field.name) for field in fields(Plan)}
+        return {each.name: getattr(self, each.name) for each in fields(Plan)}
 
 
 def count_fragments(config: Any) -> int:

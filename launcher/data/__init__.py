@@ -4,6 +4,7 @@
 - `document_index.py`: access to individual documents in token files
 - `overlap.py`: detects duplicate documents and validation data that leaked into the training data
 - `mix.py`: weighted dataset mixes, and the dataset that supplies each sample
+- `identity.py`: recognizes a dataset by its contents
 - `phases.py`: training phases, for runs that resume with different data
 - `samples.py`: reads samples by position
 - `batches.py`: splits a step into micro-batches and across ranks

@@ -44,7 +44,7 @@ def parse_mix(dataset: str, dataset_path: str | None = None) -> list[MixEntry]:
     weights: dict[str, Fraction] = {}
     for item in dataset.split(","):
         name, _, weight = (word.strip() for word in item.rpartition("="))
-        if not name or not re.fullmatch(r"\d+\.?\d*|\.\d+", weight) or not Fraction(weight):
+        if not name or not re.fullmatch(r"(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", weight) or not Fraction(weight):
             raise ValueError(f"invalid dataset weight {item!r}; expected a mix such as c4=0.7,mine=0.3")
         if name in weights:
             raise ValueError(f"dataset {name} is listed twice; combine its weights")

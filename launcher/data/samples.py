@@ -5,13 +5,13 @@ Any replica group can therefore compute any part of a step, and there is no data
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable
 
 import grain
 import numpy as np
 
-from launcher.data import mix, phases
+from launcher.data import mix
+from launcher.data.phases import Phase
 from launcher.data.tokens import TokenFileInfo, token_files
 
 #: A function that lists the token files at a path, such as `token_files`.
@@ -104,55 +104,19 @@ def _read_tokens(file: TokenFileInfo, start: int, count: int) -> np.ndarray:
 class MixedDataset:
     """An endless sequence of samples from a weighted mix of datasets, accessed by position."""
 
-    def __init__(
-        self,
-        parts: Sequence[mix.MixEntry],
-        seq_len: int,
-        seed: int,
-        *,
-        start_position: int = 0,
-        tokens_read: Mapping[str, int] | None = None,
-        find: TokenFileFinder = token_files,
-    ) -> None:
+    def __init__(self, phase: Phase, find: TokenFileFinder = token_files) -> None:
         """Open each dataset to continue where earlier phases stopped, or raise ValueError if one is unusable.
 
-        Args:
-            parts: The result of `launcher.data.mix.parse_mix`.
-            seq_len: Number of input tokens per sample.
-            seed: Shuffle seed.
-            start_position: Position of the first sample of the current phase.
-            tokens_read: Tokens consumed before that position, by dataset path.
-            find: Lists the token files of a dataset.
+        ``find`` lists the token files of a dataset.
         """
-        self._datasets = [TokenDataset(part.path, seq_len, seed, find) for part in parts]
+        parts = phase.parts
+        self._datasets = [TokenDataset(part.path, phase.seq_len, phase.seed, find) for part in parts]
         self._shares = [part.share for part in parts]
-        self._start_position = start_position
-        self._samples_consumed = [(tokens_read or {}).get(part.path, 0) // seq_len for part in parts]
-        """Number of samples consumed from each dataset before ``start_position``."""
-
-        files = [samples.files for samples in self._datasets]
-        names_and_shares = [(part.name, str(part.share)) for part in parts]
-        self.fingerprint_data: object = files[0] if len(parts) == 1 else list(zip(names_and_shares, files, strict=True))
-        """Input of the data fingerprint. Its form for a single dataset must match the checkpoints of older versions."""
-        if start_position:
-            self.fingerprint_data = self.fingerprint_data, start_position, self._samples_consumed
-
-    @classmethod
-    def from_config(cls, config: Any, samples: int, find: TokenFileFinder = token_files) -> MixedDataset:
-        """Open the datasets of a training configuration, continuing after the data that earlier phases read.
-
-        ``samples`` is the number of samples per step. Raises ValueError if a dataset is unusable.
-        """
-        training = config.training
-        earlier_phases = phases.parse_phases(training.phases)
-        return cls(
-            mix.parse_mix(training.dataset, training.dataset_path),
-            training.seq_len,
-            config.debug.seed or 0,
-            start_position=phases.steps_done(earlier_phases) * samples,
-            tokens_read=phases.tokens_read(earlier_phases),
-            find=find,
-        )
+        self._start_position = phase.start.step * phase.samples
+        self._samples_consumed = phase.samples_before()
+        """Number of samples consumed from each dataset in earlier phases."""
+        self.digest = phase.digest({part.path: each.files for part, each in zip(parts, self._datasets, strict=True)})
+        """Digest that identifies the data of all steps."""
 
     def batch(self, first: int, count: int) -> np.ndarray:
         """Return ``count`` samples, starting at position ``first``, as an int64 array of shape [count, seq_len + 1].

@@ -37,6 +37,16 @@ TOKENIZER_FILE = "tokenizer.json"
 #: Tokenizer files in formats that predate tokenizer.json.
 LEGACY_TOKENIZER_FILES = ("tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json", "vocab.txt")
 
+#: The files of a tokenizer in a directory that may also contain a model.
+TOKENIZER_FILE_PATTERNS = (
+    "tokenizer*",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "*.jinja",
+    "vocab.*",
+    "merges.txt",
+)
+
 #: Keys of tokenizer.json that affect only batching or the tokens added around a document, not the tokens within it.
 IGNORED_TOKENIZER_KEYS = ("truncation", "padding", "post_processor")
 
@@ -152,6 +162,11 @@ def find_tokenizer(folder: Path) -> Path:
     return fallback if not (folder / TOKENIZER_FILE).is_file() and (fallback / TOKENIZER_FILE).is_file() else folder
 
 
+def tokenizer_files(folder: Path) -> list[Path]:
+    """Return the files in ``folder`` that match `TOKENIZER_FILE_PATTERNS`."""
+    return sorted({file for pattern in TOKENIZER_FILE_PATTERNS for file in folder.glob(pattern) if file.is_file()})
+
+
 def tokenizer_conversion_hint(files: Collection[str], model: object, folder: Path) -> str:
     """Return advice to convert a legacy tokenizer or to replace Meta's original one, or "" if ``files`` has neither.
 
@@ -176,19 +191,18 @@ def tokenizer_conversion_hint(files: Collection[str], model: object, folder: Pat
     )
 
 
-def is_same_tokenizer(first: Path, second: Path) -> bool:
+def is_same_tokenizer(first: Path, second: Path, also_ignored: Collection[str] = ()) -> bool:
     """Return True if two ``tokenizer.json`` files match, ignoring formatting, dropout and `IGNORED_TOKENIZER_KEYS`.
 
     Comparing bytes is not enough: transformers rewrites the file with the merges in another form, and adds the
-    truncation and padding settings of the last batch.
+    truncation and padding settings of the last batch. ``also_ignored`` lists further keys to ignore.
     """
     if filecmp.cmp(first, second, shallow=False):
         return True
     try:
         contents = [json.loads(path.read_text(encoding="utf-8")) for path in (first, second)]
-        parts = [
-            {name: part for name, part in content.items() if name not in IGNORED_TOKENIZER_KEYS} for content in contents
-        ]
+        ignored = {*IGNORED_TOKENIZER_KEYS, *also_ignored}
+        parts = [{name: part for name, part in content.items() if name not in ignored} for content in contents]
         for part in parts:
             merges = [" ".join(pair) if isinstance(pair, list) else pair for pair in part["model"].get("merges") or ()]
             # Dropout is disabled during import; see `launcher.data.assets.token_writer`.

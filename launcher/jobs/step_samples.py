@@ -6,9 +6,11 @@ import signal
 from pathlib import Path
 
 from launcher.common.errors import UsageError
-from launcher.data import mix, phases, preview
+from launcher.data import preview
+from launcher.data.identity import describe_difference, inspect_dataset
+from launcher.data.phases import Phase
 from launcher.data.samples import MixedDataset
-from launcher.preflight import titan_config
+from launcher.preflight import data_rules, flag_lists, titan_config
 from launcher.run import RunDir
 
 
@@ -25,20 +27,27 @@ def print_step_samples(run: RunDir, step: int, *, full: bool) -> None:
             f"cannot show samples for {run.name}: it runs a custom script, whose data the launcher does not track"
         )
 
-    config = titan_config.parse_job_config(run.config, manifest.extra_args)
-    earlier = phases.steps_done(phases.parse_phases(config.training.phases))
+    config = titan_config.parse_job_config(run.config, flag_lists.effective_flags(manifest.extra_args))
+    count = manifest.tokens_per_step // config.training.seq_len
+    try:
+        phase = Phase.from_config(config, count)
+    except ValueError as error:
+        raise UsageError(f"{run.manifest_path}: {error}") from None
+    earlier = phase.start.step
     if not earlier < step <= manifest.steps:
         raise UsageError(f"{run.name} covers steps {earlier + 1} to {manifest.steps}: choose a step in that range")
 
-    count = manifest.tokens_per_step // config.training.seq_len
-    datasets = mix.parse_mix(config.training.dataset, config.training.dataset_path)
-    decoder = preview.TokenDecoder(Path(str(config.model.hf_assets_path)), datasets[0].path)
+    decoder = preview.TokenDecoder(Path(str(config.model.hf_assets_path)), phase.entries[0].path)
     try:
-        samples = MixedDataset.from_config(config, count)
+        samples = MixedDataset(phase)
+        for recorded in data_rules.recorded_datasets(manifest, phase):
+            if recorded.differs_from(found := inspect_dataset(recorded.path)[0]):
+                raise UsageError(
+                    f"{recorded.path} {describe_difference(recorded, found)}: the samples of a step can no longer be "
+                    "reconstructed"
+                )
     except ValueError as error:
         raise UsageError(f"the data of {run.name} is no longer available: {error}") from None
-    if changed := phases.describe_dataset_change(config, manifest.datasets):
-        raise UsageError(f"{changed}: the samples of a step can no longer be reconstructed")
 
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Exit silently when piped into `head`.
     first = (step - 1) * count

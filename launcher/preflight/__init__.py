@@ -14,6 +14,8 @@
 - `config_warnings.py`: valid values that are probably unintended
 - `unused_settings.py`: launcher settings that have no effect on a run
 - `data_rules.py`: checks the tokenizer and token files
+- `resuming/`: compares the run with the checkpoint that it starts from
+- `flag_lists.py`: selects, deduplicates and reads flags by field
 - `packages.py`: checks the installed packages
 - `torchtitan_check.py`: builds the model with torchtitan in a subprocess. Its rules, including those for model sizes,
   are in `launcher/train/titan/model_rules.py`

@@ -6,12 +6,22 @@ Like any other field, they can be set in the config file (``[model.sizes]``) or 
 # Do not add `from __future__ import annotations`: torchtitan reads these fields' types at run time.
 
 import tomllib
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from launcher.common import text_files
 from launcher.preflight import field_errors
+
+#: Fields that apply to one resume only, each with the flag that resets it. They are never inherited.
+RESUME_FIELDS = {
+    "training.skip_steps": "--training.skip_steps=0",
+    "training.allow_changed_data": "--training.no_allow_changed_data",
+    "training.resumed_run": "--training.resumed_run=",
+    "training.data_position": "--training.data_position=",
+    "training.phases": "--training.phases=",
+}
 
 
 @dataclass
@@ -59,8 +69,20 @@ class ExtraModelFields:
 class ExtraTrainingFields:
     """The fields that the launcher adds to torchtitan's ``[training]`` section."""
 
+    skip_steps: int = 0
+    """Number of steps after the initial checkpoint whose data is skipped; set by `submit --skip-steps`"""
+
+    allow_changed_data: bool = False
+    """Whether to resume although token files have changed, and read those datasets from their start"""
+
+    resumed_run: str = ""
+    """Directory of a run that started from the initial checkpoint and is continued; set by `submit --resume`"""
+
+    data_position: str = ""
+    """Position in the data at which the current phase starts; set at submission"""
+
     phases: str = ""
-    """Completed data phases; set by `submit --resume`"""
+    """Completed data phases, as earlier versions stored them instead of data_position"""
 
 
 @dataclass
@@ -80,6 +102,25 @@ class ExtraJobConfig:
     debug: ExtraDebugFields = field(default_factory=ExtraDebugFields)
 
 
+def with_datasets_as_strings(file: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a config file's values, with a [training.dataset] table and a list of validation sets as strings."""
+    values = dict(file)
+    if isinstance(datasets := values.get("training", {}).get("dataset"), dict):
+        values["training"] = {**values["training"], "dataset": ",".join(_weighted_names(datasets))}
+    if isinstance(sets := values.get("validation", {}).get("dataset"), list):
+        values["validation"] = {**values["validation"], "dataset": ",".join(map(str, sets))}
+    return values
+
+
+def _weighted_names(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield ``name=weight`` for each dataset, joining a name such as ``web-1.7``, which TOML reads as nested tables."""
+    for name, weight in table.items():
+        if isinstance(weight, dict) and weight:
+            yield from _weighted_names(weight, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}={weight}"
+
+
 def with_extra_fields(manager: type[Any]) -> type[Any]:
     """Return a subclass of torchtitan's ``ConfigManager`` that accepts the extra fields and validates the file."""
 
@@ -91,13 +132,7 @@ def with_extra_fields(manager: type[Any]) -> type[Any]:
             # torchtitan's own loader accepts only plain UTF-8.
             paths = [arg.partition("=")[2] for arg in args if arg.startswith("--job.config_file=")]
             values: dict[str, Any] = tomllib.loads(text_files.read(Path(paths[0]))) if paths else {}
-            training = values.get("training", {})
-            if isinstance(datasets := training.get("dataset"), dict):  # A [training.dataset] table.
-                training["dataset"] = ",".join(f"{name}={weight}" for name, weight in datasets.items())
-            validation = values.get("validation", {})
-            if isinstance(sets := validation.get("dataset"), list):
-                validation["dataset"] = ",".join(map(str, sets))
-            return values or None
+            return with_datasets_as_strings(values) or None
 
         def _maybe_add_custom_config(self, args: list[str], values: dict[str, Any] | None) -> type[Any]:
             """Return the config class with the extra fields, or raise ConfigFieldsError if ``values`` is invalid.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from launcher.common.import_paths import module_argv
@@ -32,6 +32,10 @@ class ModelCheckResult(NamedTuple):
     """Typical training tokens per second for a GPU of this type, or 0 if unknown."""
     gpu_memory: float = 0.0
     """Bytes that training requires on each GPU, or 0 if unknown."""
+    tensors: Mapping[str, Sequence[int]] | None = None
+    """The shape of each weight that a checkpoint must contain, by name, or None if unknown."""
+    attention_heads: int = 0
+    """The number of attention heads, or 0 if unknown."""
     note: str = ""
     """A message for the user, such as the reason why the check was skipped."""
     is_loaded: bool = True

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 
 from launcher import mailbox
+from launcher.checkpoints.on_disk import hold_checkpoint
 from launcher.checkpoints.storage.copier import UploadSupervisor
 from launcher.common.errors import KitError, UsageError
 from launcher.common.events import Event, append_events
@@ -90,6 +91,9 @@ class Guardian:
 
         with contextlib.suppress(KitError, OSError):
             self._node_failure_log.run_once(snapshot.state)
+        if (spike := snapshot.state.progress.loss_spike) and not snapshot.state.manifest.kind.is_user_code:
+            with contextlib.suppress(OSError):  # Retried on the next poll.
+                hold_checkpoint(self._run.checkpoints, spike.last_normal_step)
 
         with contextlib.suppress(OSError):
             self._forget_purged_jobs(snapshot)

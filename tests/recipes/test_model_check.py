@@ -1,8 +1,14 @@
 """`submit` builds a recipe's model in a separate process before it submits the run."""
 
+from pathlib import Path
+from typing import Any
+
+import pytest
+
 from launcher.preflight.torchtitan_check import run_model_check
 from launcher.settings import resolve_settings
-from tests.recipes.test_recipes import LLAMA
+from tests.conftest import write_tokens
+from tests.recipes.test_recipes import LLAMA, RECIPES, flags
 
 
 def test_submit_checks_the_model_of_a_recipe():
@@ -12,3 +18,16 @@ def test_submit_checks_the_model_of_a_recipe():
 
     assert result.parameters > 0, result
     assert not result.problems
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Those of torch about DTensors on a CPU.
+@pytest.mark.parametrize(
+    "recipe", ["llama3:llama3_debugmodel", "qwen3:qwen3_debugmodel", "deepseek_v3:deepseek_v3_debugmodel"]
+)
+def test_the_check_reports_the_weights_that_a_checkpoint_has(titan: Any, recipe: str, tmp_path: Path) -> None:
+    from launcher.train.titan4.recipe_rules import check_model
+
+    write_tokens(tmp_path / "tokens", range(200))
+    arguments = flags(f"{RECIPES}.{recipe}", f"--training.dataset_path={tmp_path}")
+    saved = titan.TitanModel(titan.load_config(arguments), 0).weight_shapes()
+    assert check_model(arguments, gpu="")["tensors"] == saved

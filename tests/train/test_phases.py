@@ -1,61 +1,124 @@
-"""A training goes on with other data: the step and the state of the optimizer stay."""
+"""The trainer continues a run as its submission has planned."""
 
 from __future__ import annotations
 
+import random
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from launcher.data import phases
+from launcher.checkpoints import on_disk
+from launcher.preflight import checks
+from launcher.preflight.resuming.setting_changes import learning_rate
+from launcher.preflight.torchtitan_check import ModelCheckResult
 from tests.conftest import write_tokens
-from tests.train.conftest import STEPS, result
+from tests.train.conftest import CONFIG, STEPS, recorder, result
+from tests.unit import resumes
+from tests.unit.resumes import Submitted, submit
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
 
 
-def test_another_phase_keeps_the_step_and_the_optimizer(trainer: Make, tmp_path: Path) -> None:
-    first = trainer("--checkpoint.enable", "--lr_scheduler.total_steps=9")
-    first.run()
-    saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    begin = (f"--checkpoint.initial_load_path={saved}", "--checkpoint.no_initial_load_model_only")
-    longer = (*begin, "--training.steps=6", "--lr_scheduler.total_steps=9", "--checkpoint.enable")
-    other = (*longer, "--training.seq_len=32", "--training.global_batch_size=4")
+def start(run: Submitted) -> Any:
+    """Return the trainer of a submitted run, after it has loaded its checkpoint."""
+    from launcher.train import titan
+    from launcher.train.loop import Trainer
+
+    flags = [f"--job.config_file={run.run.config}", f"--job.dump_folder={run.run.path}", *run.run.manifest().extra_args]
+    return Trainer(titan.load_config(flags), recorder(Path(f"{run.name}.jsonl").absolute()))
+
+
+@pytest.fixture
+def workspace(one_rank: None, trainer: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    resumes.set_up(tmp_path, monkeypatch)
+    monkeypatch.setattr(checks, "run_model_check", lambda *details: ModelCheckResult())
+    text = CONFIG.read_text().replace("./outputs/assets/debug/tokenizer", "tokenizer")
+    Path("c.toml").write_text(text.replace("seq_len = 128", "seq_len = 16"))
+
+
+@pytest.mark.usefixtures("workspace")
+def test_a_chain_of_resumes_has_the_weights_of_an_uninterrupted_run(tmp_path: Path) -> None:
+    rng = random.Random(0)
+    flags = ("--checkpoint.enable", "--lr_scheduler.total_steps=12", "--training.dataset=a=1,b=2")
+    uninterrupted = submit(*flags, "--training.steps=12")
+    start(uninterrupted).run()
+
+    first, *later = sorted(rng.sample(range(1, 12), 2))
+    run = submit(*flags, f"--training.steps={first}")
+    start(run).run()
+    for stop in *later, 12:
+        (_, checkpoint) = on_disk.list_checkpoints(run.run.checkpoints)[-1]
+        archived = checkpoint.rename(f"archived-{stop}")
+        run.run.manifest_path.unlink()
+        a, b = (shutil.copytree(f"outputs/assets/{name}", f"copy/{rng.random()}") for name in "ab")
+        run = submit(f"--training.steps={stop}", f"--training.dataset={a}=1,{b}=2", resume=archived)
+        start(run).run()
+    assert result(tmp_path, run.name)[12] == result(tmp_path, uninterrupted.name)[12]
+
+
+@pytest.mark.usefixtures("workspace")
+def test_a_new_phase_keeps_the_state_unless_the_data_changes_in_the_queue() -> None:
+    first = submit("--checkpoint.enable", "--training.dataset=a", f"--training.steps={STEPS}")
+    trained = start(first)
+    trained.run()
+    second = submit("--training.steps=6", "--training.seq_len=32", "--training.global_batch_size=4", resume=first.name)
+    resumed = start(second)
+    assert resumed._manager.current_step() == STEPS
+    for mine, theirs in zip(resumed._model.state(), trained._model.state(), strict=True):
+        assert mine.shape != theirs.shape or mine.equal(theirs), "only the rotary embeddings depend on seq_len"
+
+    write_tokens(Path("outputs/assets/a/more"), range(100))
     with pytest.raises(SystemExit, match="was saved with different training data"):
-        trainer(*other, name="by accident")
-
-    data = str(tmp_path / "data")
-    over = phases.serialize_phases(
-        [phases.Phase(dataset="debug", dataset_path=data, seq_len=16, samples=6, last=STEPS)]
-    )
-    second = trainer(*other, f"--training.phases={over}", name="second")
-    assert second._manager.current_step() == STEPS
-    for mine, theirs in zip(second._model.state(), first._model.state(), strict=True):
-        assert mine.shape != theirs.shape or mine.equal(theirs), "of the positions only"
-    second.run()
-    assert list(result(tmp_path, "second")) == [5, 6]
-
-    again = (f"--checkpoint.initial_load_path={tmp_path}/second/checkpoint/step-6", *longer[1:], *other[-2:])
-    goes_on = trainer(*again, f"--training.phases={over}", "--training.steps=7", name="third")
-    assert goes_on._manager.current_step() == 6
+        start(second)
 
 
-def test_a_phase_reads_on_where_the_one_before_has_ended(tmp_path: Path) -> None:
-    from launcher.data.mix import parse_mix
-    from launcher.data.samples import MixedDataset, TokenDataset
+@pytest.mark.parametrize(
+    "flags",
+    [
+        (),
+        ("--model.sizes.tied_embeddings", "--activation_checkpoint.mode=full"),
+        ("--model.name=qwen3", "--model.flavor=debugmodel"),
+    ],
+)
+def test_the_model_check_reports_the_weights_that_a_checkpoint_has(trainer: Make, flags: tuple[str, ...]) -> None:
+    from launcher.train import titan
+    from launcher.train.titan.model_rules import check_model
 
-    for name in "a", "b":
-        write_tokens(tmp_path / name / "tokens", range(1000))
-    whole = TokenDataset(str(tmp_path / "a"), 5, 1).batch(0, 50).tolist()
-    over = [phases.Phase(dataset="a", dataset_path=f"{tmp_path}/a", seq_len=5, samples=4, last=5, skipped=1)]
-    read = phases.tokens_read(over)
-    assert (
-        MixedDataset(parse_mix("a", f"{tmp_path}/a"), 5, 1, start_position=5 * 6, tokens_read=read)
-        .batch(5 * 6, 26)
-        .tolist()
-        == whole[24:]
-    )
-    mix = MixedDataset(parse_mix(f"{tmp_path}/a=1,{tmp_path}/b=1"), 5, 1, start_position=5 * 6, tokens_read=read)
-    assert mix.batch(5 * 6 + 1, 1).tolist()[0] == whole[24]
+    arguments = [f"--job.config_file={CONFIG}", *flags]
+    saved = titan.TitanModel(titan.load_config(arguments), 0).weight_shapes()
+    assert check_model(arguments, gpu="")["tensors"] == saved
+
+
+def test_the_contents_of_a_checkpoint_are_read_without_torch(trainer: Make, tmp_path: Path) -> None:
+    made = trainer("--checkpoint.enable")
+    made.run()
+    contents = on_disk.read_contents((tmp_path / "run" / "checkpoint" / f"step-{STEPS}").rename(tmp_path / "best"))
+    assert (contents.step, contents.data_digest) == (STEPS, made._batches.digest)
+    assert contents.tensors["model.tok_embeddings.weight"] == (2048, 64)
+
+
+def test_the_announced_learning_rate_is_that_of_torchtitan() -> None:
+    import torch
+    from torchtitan.components.lr_scheduler import build_lr_schedulers
+    from torchtitan.config import LRScheduler
+
+    rng = random.Random(0)
+    for _ in range(40):
+        steps = rng.randint(1, 40)
+        schedule: dict[str, Any] = {
+            "warmup_steps": rng.randint(0, 20),
+            "total_steps": rng.choice([None, steps + rng.randint(0, 20)]),
+            "decay_ratio": rng.choice([None, 0.0, 0.1, 0.9]),
+            "decay_type": rng.choice(["linear", "sqrt", "cosine"]),
+            "min_lr_factor": rng.choice([0.0, 0.1]),
+        }
+        optimizers: Any = [torch.optim.SGD([torch.zeros(1)])]
+        factor = build_lr_schedulers(optimizers, LRScheduler(**schedule), steps).schedulers[0].lr_lambdas[0]
+        values = {"optimizer.lr": 2.0, "training.steps": steps, **{f"lr_scheduler.{k}": v for k, v in schedule.items()}}
+        assert [learning_rate(values, step + 1) for step in range(steps)] == pytest.approx(
+            [2 * factor(step) for step in range(steps)]
+        )

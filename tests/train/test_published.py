@@ -5,17 +5,15 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from launcher.checkpoints import hf_model
+from launcher.checkpoints.export_defaults import ExportDefaults
 from launcher.jobs.resume import resolve_run_settings
-from launcher.run import RunDir
 from tests.train.conftest import CONFIG, STEPS, result
-from tests.unit.conftest import MANIFEST
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
@@ -68,7 +66,7 @@ def test_the_first_loss_is_that_of_transformers(
     assert loss > 8, "the weights are large, so that it matters"
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    export_model(made._config, saved, tmp_path / "half", "bfloat16")
+    export_model(made._config, saved, tmp_path / "half", ExportDefaults(), "bfloat16")
     assert (
         hf_model.read_tensor_entries(tmp_path / "half").keys()
         == hf_model.read_tensor_entries(tmp_path / "model").keys()
@@ -76,7 +74,7 @@ def test_the_first_loss_is_that_of_transformers(
     half, whole = (sum(file.stat().st_size for file in (tmp_path / name).glob("*.safe*")) for name in ("half", "model"))
     assert half == pytest.approx(whole / 2, rel=0.05)
 
-    export_model(made._config, saved, tmp_path / "export")
+    export_model(made._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
     assert model.config.tie_word_embeddings is tied
     assert model.config.max_position_embeddings == theirs.config.max_position_embeddings
@@ -109,7 +107,7 @@ def test_a_last_layer_of_its_own_is_kept(trainer: Make, tmp_path: Path) -> None:
     made.run()
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    export_model(made._config, saved, tmp_path / "export")
+    export_model(made._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
     assert model.config.pad_token_id == model.generation_config.pad_token_id == 6
     samples = torch.arange(60).view(3, 20)
@@ -178,26 +176,6 @@ def test_what_torchtitan_calculates_is_left_out(tmp_path: Path) -> None:
     assert model["norm"].weight.tolist() == [2.0, 2.0, 2.0]
 
 
-def test_a_model_that_is_trained_further_still_takes_long_texts(tmp_path: Path) -> None:
-    from launcher.train import titan
-    from launcher.train.export import inherited_configs
-
-    (tmp_path / "config.json").write_text('{"max_position_embeddings": 131072}')
-    first = f"--checkpoint.initial_load_path={tmp_path}"
-    resumed = f"--checkpoint.initial_load_path={tmp_path / 'step-5'}"
-
-    def longest(*flags: str) -> int:
-        config = titan.load_config([f"--job.config_file={CONFIG}", "--training.seq_len=8192", *flags])
-        return max(about["max_position_embeddings"] for _, about in inherited_configs(config, flags))
-
-    assert longest() == longest(resumed) == 8192
-    assert longest(first) == longest(first, resumed) == 131072
-
-    run = RunDir(tmp_path / "tft-50")
-    run.create(replace(MANIFEST, extra_args=(first,)), CONFIG)
-    assert longest(f"--checkpoint.initial_load_path={run.checkpoints / 'step-5'}") == 131072
-
-
 @pytest.mark.parametrize(
     ("published_stops", "expected"),
     [([1, 7], [1, 7]), (7, [7, 1]), (1, 1), (None, 1)],
@@ -206,7 +184,8 @@ def test_a_model_that_is_trained_further_still_takes_long_texts(tmp_path: Path) 
 def test_a_chat_model_that_is_trained_further_still_stops(tmp_path: Path, published_stops: Any, expected: Any) -> None:
     from launcher.train.export import eos_token_ids
 
-    assert eos_token_ids([{"max_position_embeddings": 512}, {"eos_token_id": published_stops}], 1) == expected
+    (tmp_path / "config.json").write_text(json.dumps({"eos_token_id": published_stops}))
+    assert eos_token_ids(ExportDefaults.from_model(tmp_path).eos_token_ids, 1) == expected
 
 
 def test_all_files_of_a_tokenizer_are_exported(tmp_path: Path) -> None:

@@ -161,6 +161,7 @@ SCENES: dict[str, Callable[[], Snapshot]] = {
     "step_fails": stuck,
     "ended_early": lambda: seen(training(), has_ended=True),
     "checkpoint_failed": lambda: told("checkpoint", step=500, problem="[Errno 122] Disk quota exceeded"),
+    "checkpoint_missing": lambda: seen(planned(told("checkpoint", step=15, problem="").state, keep_every=10)),
     "copies_late": late,
     "folder_moved": lambda: seen(
         training(), slurm=ClusterStatus(1.0, moved_from="/home/me/old/outputs/torchft/tft-50")

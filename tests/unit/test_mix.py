@@ -32,7 +32,7 @@ def test_weights_become_shares_in_any_order() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["c4=0.7,mine", "c4=", "=1", "c4=-1", "c4=0", "c4=0.7,", "c4=1,c4=2", "c4=nan", "c4=1e3"]
+    "text", ["c4=0.7,mine", "c4=", "=1", "c4=-1", "c4=0", "c4=0.7,", "c4=1,c4=2", "c4=nan", "c4=1e9999"]
 )
 def test_a_mistake_is_named(text: str) -> None:
     with pytest.raises(ValueError, match=r"such as c4=0.7,mine=0.3|listed twice"):

@@ -31,7 +31,7 @@ def answer(fake_run: FakeRun, *states: str) -> None:
 def with_checkpoints(folder: Path, manifest: Manifest, config: Path | None = None) -> RunDir:
     """A run that has saved its state after steps 20 and 100, and was interrupted at step 200."""
     run = Outputs(folder).run_for_array(50)
-    run.create(manifest, config)
+    run.create(manifest, config or Path("/dev/null"))
     for name in ("step-100", "step-20", "step-200.part"):
         write_checkpoint(run.path / "checkpoint" / name)
     return run

@@ -3,6 +3,7 @@ it."""
 
 from __future__ import annotations
 
+import hashlib
 import json
 import signal
 import subprocess
@@ -16,6 +17,7 @@ from tokenizers import Tokenizer, models
 
 from launcher.common.errors import UsageError
 from launcher.data.mix import parse_mix
+from launcher.data.phases import DataPosition, DatasetPosition, Phase
 from launcher.data.samples import MixedDataset, TokenDataset
 from launcher.jobs.step_samples import print_step_samples
 from launcher.run import Outputs
@@ -83,7 +85,7 @@ def test_files_are_open_only_while_they_are_read(folder: Path) -> None:
 
 
 def test_a_mix_has_the_samples_of_each_dataset_in_their_order(folder: Path) -> None:
-    mix = MixedDataset(parse_mix(f"{folder}/c=1,{folder}/a=3"), 4, 42)
+    mix = MixedDataset(Phase(entries=parse_mix(f"{folder}/c=1,{folder}/a=3"), seq_len=4, samples=2, seed=42))
     rows = mix.batch(0, 40).tolist()
     assert [mix.batch(number, 1)[0].tolist() for number in range(40)] == rows
     for name, share in ("a", 30), ("c", 10):
@@ -92,8 +94,9 @@ def test_a_mix_has_the_samples_of_each_dataset_in_their_order(folder: Path) -> N
 
 
 def test_the_place_of_a_sample_is_known(folder: Path) -> None:
+    start = DataPosition(step=4, datasets=(DatasetPosition(path=f"{folder}/a", read=12),))
     mix = MixedDataset(
-        parse_mix(f"{folder}/c=1,{folder}/a=3"), 4, 42, start_position=8, tokens_read={f"{folder}/a": 12}
+        Phase(entries=parse_mix(f"{folder}/c=1,{folder}/a=3"), seq_len=4, samples=2, seed=42, start=start)
     )
     for position in range(8, 20):
         file, first = mix.source(position)
@@ -101,14 +104,18 @@ def test_the_place_of_a_sample_is_known(folder: Path) -> None:
         assert mix.batch(position, 1)[0, :1].tolist() == beginning
 
 
-def test_what_a_mix_has_read_stands_for_its_data(folder: Path) -> None:
-    """Its text is in the digest of a checkpoint. That of one dataset is also in those of older versions."""
-    alone = MixedDataset(parse_mix("x", str(folder)), 4, 42)
-    assert repr(alone.fingerprint_data) == "[('a.bin', 31), ('b.bin', 1), ('c.bin', 71)]"
-    one, other = (
-        MixedDataset(parse_mix(f"{folder}/a=1,{folder}/c={weight}"), 4, 1).fingerprint_data for weight in (3, 2)
+def test_the_digest_of_the_data_is_that_of_released_versions(folder: Path) -> None:
+    def digest(text: str) -> int:
+        return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=7).digest())
+
+    alone = Phase(entries=parse_mix("x", str(folder)), seq_len=4, samples=2, seed=42)
+    assert MixedDataset(alone).digest == digest("([('a.bin', 31), ('b.bin', 1), ('c.bin', 71)], 4, 8, 42)")
+
+    start = DataPosition.parse("", '[{"dataset":"a","seq_len":4,"samples":2,"last":5,"skipped":1}]')
+    mix = replace(alone, entries=parse_mix("a=1,c=3"), start=start)
+    assert mix.digest({"./outputs/assets/a": [("a.bin", 31)], "./outputs/assets/c": [("c.bin", 71)]}) == digest(
+        "(([(('a', '1/4'), [('a.bin', 31)]), (('c', '3/4'), [('c.bin', 71)])], 10, [12, 0]), 4, 8, 42)"
     )
-    assert one != other
 
 
 def test_the_text_of_a_step_is_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -137,7 +144,7 @@ def test_the_text_of_a_step_is_shown(tmp_path: Path, capsys: pytest.CaptureFixtu
     dataset = {"name": "data", "share": 1.0, "tokens": 90, "read": 0}
     run.manifest_path.unlink()
     run.create(replace(MANIFEST, tokens_per_step=8, steps=3, datasets=[dataset]), config)
-    with pytest.raises(UsageError, match=r"data had 90 tokens when this run started and now has 100"):
+    with pytest.raises(UsageError, match=r"data had 90 tokens and now has 100"):
         print_step_samples(run, 2, full=False)
 
     (tmp_path / "data" / "a.idx").unlink()

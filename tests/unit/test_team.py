@@ -146,10 +146,10 @@ def test_the_report_of_a_run_in_which_nobody_else_writes_is_here(
 
 def test_an_export_that_cannot_be_written_is_refused_at_once(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     write_checkpoint(run.checkpoints / "step-7")
-    monkeypatch.setattr("launcher.preflight.titan_config.load_toml", lambda path: None)
+    run.config.touch()
     monkeypatch.setattr(os, "access", lambda path, mode: False)
     with pytest.raises(UsageError, match="--out"):
-        run_checkpoints.export_checkpoint(run, None, None)
+        run_checkpoints.export_checkpoint(run_checkpoints.NamedCheckpoint(run.checkpoints / "step-7", None), None)
 
 
 def test_a_closed_folder_is_no_problem_of_the_network() -> None:

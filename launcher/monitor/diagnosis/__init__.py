@@ -2,6 +2,7 @@
 
 - `findings.py`: the rules that produce findings, which are problems that need the user's attention
 - `pending_tasks.py`: identifies pending tasks that Slurm will not start without intervention
+- `rollback.py`: finds the checkpoint to roll back to, and missing permanent checkpoints
 - `slowdowns.py`: detects that a run is slower than in its first hour, and finds the cause
 - `slowdown_messages.py`: formats slowdowns as messages
 - `exclusions.py`: chooses the nodes that a replica group must avoid

@@ -8,6 +8,7 @@ import statistics
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 #: The time window for measuring speed, and the minimum number of samples to keep even if they are older.
 SPEED_WINDOW_SECONDS = 600.0
@@ -22,6 +23,18 @@ SPIKE_DEVIATIONS = 8.0
 SPIKE_FRACTION = 0.1
 
 
+class LossSpike(NamedTuple):
+    """A sudden and lasting increase of the training loss."""
+
+    step: int
+    """The first logged step with a high loss."""
+    last_normal_step: int
+    """The last logged step before it whose loss was close to the baseline."""
+    baseline: float
+    loss: float
+    """The first high loss."""
+
+
 @dataclass(slots=True)
 class TrainingProgress:
     """Tracks recent step times and losses to measure the training speed and detect stalls and loss spikes."""
@@ -29,8 +42,10 @@ class TrainingProgress:
     loss: tuple[int, float] | None = None
     """The latest step with a reported loss, and that loss."""
     losses: deque[float] = field(default_factory=lambda: deque(maxlen=BASELINE_LOSSES + SPIKE_LOSSES))
-    loss_spike: tuple[int, float, float] | None = None
-    """For an ongoing spike: the step at which it was detected, the baseline loss, and the first high loss."""
+    loss_steps: deque[int] = field(default_factory=lambda: deque(maxlen=BASELINE_LOSSES + SPIKE_LOSSES))
+    """The step of each of `losses`."""
+    loss_spike: LossSpike | None = None
+    """The ongoing spike, if any."""
     validation: dict[str, tuple[int, float]] = field(default_factory=dict)
     """The latest step and loss of each validation set."""
     step_times: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=10 * MIN_SPEED_SAMPLES))
@@ -60,12 +75,15 @@ class TrainingProgress:
             return
 
         self.losses.append(loss)
+        self.loss_steps.append(step)
         if self.loss_spike is not None:
-            _, baseline, _ = self.loss_spike
-            if loss < baseline * (1 + SPIKE_FRACTION / 2):
+            if _is_near_baseline(loss, self.loss_spike.baseline):
                 self.loss_spike = None  # The loss has recovered.
         elif spike := detect_loss_spike(list(self.losses)):
-            self.loss_spike = step, *spike
+            baseline, first_high = spike
+            earlier = list(zip(self.loss_steps, self.losses, strict=True))[:-SPIKE_LOSSES]
+            normal_step = max((each for each, value in earlier if _is_near_baseline(value, baseline)), default=0)
+            self.loss_spike = LossSpike(self.loss_steps[-SPIKE_LOSSES], normal_step, baseline, first_high)
 
     @property
     def steps_per_second(self) -> float | None:
@@ -82,6 +100,10 @@ class TrainingProgress:
             return False
         mean_interval = (self.step_times[-1][0] - self.step_times[0][0]) / (len(self.step_times) - 1)
         return now - self.step_times[-1][0] > max(SPEED_WINDOW_SECONDS, 3 * mean_interval)
+
+
+def _is_near_baseline(loss: float, baseline: float) -> bool:
+    return loss < baseline * (1 + SPIKE_FRACTION / 2)
 
 
 def detect_loss_spike(losses: Sequence[float]) -> tuple[float, float] | None:

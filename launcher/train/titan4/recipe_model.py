@@ -53,6 +53,7 @@ class TitanModel(ReplicaModel):
             module = model_config.build()
         self.num_parameters, self.flops_per_token = model_config.get_nparams_and_flops(module, config.training.seq_len)
         if dry_run:
+            self.parts = [module]
             return
 
         self._require_memory()

@@ -35,11 +35,15 @@ def check_model(flags: Sequence[str], *, gpu: str) -> dict[str, Any]:
 
     folder = config.checkpoint.initial_load_path
     problem = hf_weights.find_mismatch(Path(folder), config.recipe.model) if folder and has_safetensors(folder) else ""
+    shapes = model.weight_shapes()
+    if getattr(config.recipe.model, "enable_weight_tying", False):  # A model without weights may not be tied yet.
+        shapes.pop("lm_head.weight", None)
     ignored = ", ".join(config.ignored)
     return {
         "problems": [problem] if problem else [],
         "vocabulary": config.recipe.model.vocab_size,
         "parameters": model.num_parameters,
+        "tensors": shapes,
         "speed": TYPICAL_MFU * get_peak_flops(gpu.upper()) / model.flops_per_token if gpu else 0.0,
         "note": f"these recipe fields are ignored in favor of the run settings: {ignored}" if ignored else "",
     }

@@ -1,0 +1,153 @@
+"""Compare a new run with a checkpoint and the run that saved it, and return a plan. All functions are pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+
+from launcher.checkpoints.on_disk import BUILTIN_KEY_PREFIX, TORCHTITAN_KEY_PREFIX, CheckpointContents, Shape
+from launcher.common.errors import LAUNCHER
+from launcher.data.phases import DataPosition, Phase
+from launcher.preflight.resuming.data_plan import ALLOW_CHANGED_DATA, DataPlan, DataRequest, RunData, plan_data
+from launcher.preflight.resuming.setting_changes import Values, describe_changes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunFacts:
+    """The resolved settings of the old or the new run."""
+
+    values: Values
+    name: str = ""
+    data: RunData | None = None
+    """None if the data is missing, or if it is irrelevant because only weights are loaded."""
+    tensors: Mapping[str, Shape] = field(default_factory=dict)
+    """The model's weights by name. It is empty for the old run, or if the model could not be built."""
+    attention_heads: int = 0
+    """0 if unknown. Unlike other sizes, this need not affect the shape of any tensor."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResumePlan:
+    """What a run that starts from a checkpoint will do, or why it must not start."""
+
+    step: int = 0
+    """Number of steps that are already trained."""
+    phase: Phase | None = None
+    """The phase in which the run trains, or None if the comparison does not determine it."""
+    lines: tuple[str, ...] = ()
+    problems: tuple[str, ...] = ()
+
+
+def plan_resume(
+    checkpoint: CheckpointContents, old: RunFacts | None, new: RunFacts, request: DataRequest | None
+) -> ResumePlan:
+    """Return the plan of a run that starts from a checkpoint.
+
+    Args:
+        old: The run that saved the checkpoint, or None if its settings are unknown.
+        request: How to continue the data, or None if the run loads only the weights.
+    """
+    origin = f"{checkpoint.path} of {old.name}" if old and old.name not in checkpoint.path.parts else checkpoint.path
+    problems = [*_compare_models(checkpoint, old, new)]
+    if request is None:
+        model = {name: value for name, value in new.values.items() if name.startswith("model.")}
+        changes = [*describe_changes(old.values, model, 0)] if old else []
+        lines = (f"loading only the weights from {origin}: training starts at step 1 with a new optimizer", *changes)
+        return ResumePlan(lines=lines, problems=tuple(problems))
+
+    step, total = request.step, new.values["training.steps"]
+    if total <= step:
+        problems.append(
+            f"nothing is left to train: {checkpoint.path} is at step {step:,}, and training.steps ({total:,}) is the "
+            f"total including those steps. For {total:,} more steps, add `-- --training.steps {step + total}`"
+        )
+    data = _plan_data(checkpoint, old, new.data, request) if new.data and step else None
+    changes = [*describe_changes(old.values, new.values, step)] if old else []
+    summary = "no setting changes" if old else "the settings of the checkpoint's run are unknown and were not compared"
+    start = (
+        f"at step {step + 1:,}: {total - step:,} of {total:,} steps remain" if step else "at the step that it stores"
+    )
+    return ResumePlan(
+        step=step,
+        phase=data.phase if data else None,
+        lines=(f"resuming from {origin} {start}", *(data.lines if data else ()), *(changes or [summary])),
+        problems=(*problems, *(data.problems if data else ())),
+    )
+
+
+def _plan_data(checkpoint: CheckpointContents, old: RunFacts | None, new: RunData, request: DataRequest) -> DataPlan:
+    """Plan the data. Without the old run's data settings, the checkpoint's digest must show that they are unchanged."""
+    old_data = old.data if old else None
+    phase = (old_data or new).phase
+    if request.step < phase.start.step:
+        problem = (
+            f"{checkpoint.path} predates the data phase that starts after step {phase.start.step:,}: pass it to "
+            "--resume, without training.phases or training.data_position"
+        )
+        return DataPlan(phase=new.phase, problems=(problem,))
+    if old_data:
+        return plan_data(old_data, new, request, checkpoint.data_digest)
+
+    request = replace(request, aliases={path: path for path in new.datasets})
+    if checkpoint.data_digest in (0, phase.digest(new.files)) or request.step == phase.start.step:
+        unused = {dataset.path: dataset for dataset in phase.start.datasets}
+        return plan_data(replace(new, datasets={**unused, **new.datasets}), new, request, 0)
+    if not request.allows_changes:
+        problem = (
+            f"{checkpoint.path} was saved with other data settings or token files, and the position in the data is "
+            "unknown because the run.json of its run is missing. Copy that file into the checkpoint, restore the "
+            f"dataset, seq_len, global_batch_size and seed of that run, or add {ALLOW_CHANGED_DATA} to keep the step "
+            "and the optimizer state and read the data from its start"
+        )
+        return DataPlan(phase=new.phase, problems=(problem,))
+
+    phase = replace(phase, start=DataPosition(step=request.step, finished_phases=1))
+    plan = plan_data(replace(new, phase=phase), new, request, 0)
+    return replace(plan, lines=("the old position in the data is unknown, so some data may be repeated", *plan.lines))
+
+
+def _compare_models(checkpoint: CheckpointContents, old: RunFacts | None, new: RunFacts) -> Iterator[str]:
+    """Yield an error if the model lacks a weight of the checkpoint, needs another one, or uses one differently."""
+    differences = [*_compare_tensors(checkpoint, new.tensors)] if new.tensors else []
+    if old and old.attention_heads and new.attention_heads not in (0, old.attention_heads):
+        differences.append(f"it has {old.attention_heads} attention heads, but the model has {new.attention_heads}")
+    if not differences:
+        return
+
+    advice = "Set model.name, model.flavor and [model.sizes] as in the run that saved it"
+    if old and (flags := [*_flags_to_restore_model(old.values, new.values)]):
+        advice = f"To use the model of {old.name}, add `-- {' '.join(flags)}`"
+    elif old:
+        advice += f", whose model `{LAUNCHER} submit --resume` uses by default"
+    more = f" (and {len(differences) - 1:,} more differences)" if len(differences) > 1 else ""
+    yield f"{checkpoint.path} does not fit the model: {differences[0]}{more}. {advice}"
+
+
+def _compare_tensors(checkpoint: CheckpointContents, needed: Mapping[str, Shape]) -> Iterator[str]:
+    """Yield each difference between the names and shapes of the checkpoint's weights and the model's."""
+    if checkpoint.is_torchtitan_format:
+        # torchtitan also saves derived buffers, and an output layer that is tied to the embeddings.
+        saved = {
+            name: shape
+            for name, shape in checkpoint.tensors.items()
+            if name in needed or name.startswith(TORCHTITAN_KEY_PREFIX)
+        }
+    else:
+        weights = (name for name in checkpoint.tensors if name.startswith(BUILTIN_KEY_PREFIX))
+        saved = {name.removeprefix(BUILTIN_KEY_PREFIX): checkpoint.tensors[name] for name in weights}
+
+    for name in sorted({*saved, *needed}):
+        if name not in saved:
+            yield f"it lacks the tensor {name}"
+        elif name not in needed:
+            yield f"the model does not use its tensor {name}"
+        elif list(saved[name]) != list(needed[name]):
+            yield f"its tensor {name} has the shape {list(saved[name])}, but the model needs {list(needed[name])}"
+
+
+def _flags_to_restore_model(old: Values, new: Values) -> Iterator[str]:
+    """Yield a flag with the old value for each changed field that selects the model's architecture."""
+    for name, value in old.items():
+        if name.startswith(("model.name", "model.flavor", "model.sizes.")) and value != new.get(name, value):
+            section, _, key = name.rpartition(".")
+            yield f"--{section}.{'' if value else 'no_'}{key}" if isinstance(value, bool) else f"--{name}={value}"

@@ -1,0 +1,97 @@
+"""List the settings that differ between a run and its successor, with their consequences. All functions are pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+#: A run's resolved settings: torchtitan's by dotted field name, and the launcher's by option, such as ``--on-alert``.
+Values = Mapping[str, Any]
+
+_RESHUFFLED = "the data is reshuffled, so some of it is repeated and some is omitted in this epoch"
+#: The consequence of changing a setting. A name that ends with a dot stands for the other fields of that section.
+CONSEQUENCES = {
+    "training.seq_len": _RESHUFFLED,
+    "debug.seed": _RESHUFFLED,
+    "training.global_batch_size": "each step trains on a different number of tokens",
+    "training.dtype": "the weights and the optimizer state are converted",
+    "model.hf_assets_path": "",
+    "model.converters": "the loss may shift slightly",
+    "model.print_after_conversion": "",
+    "model.": "the same weights may compute a different result, so the loss may jump",
+    "optimizer.lr": "",
+    "optimizer.": "the optimizer state is kept",
+    "validation.dataset": "validation losses are not comparable with earlier ones",
+    "validation.seq_len": "validation losses are not comparable with earlier ones",
+    "--method": "the weights are kept, but the results differ from those of the old method",
+    "--sums": "gradients are summed in another precision",
+}
+#: The consequence of leaving an option unset that the old run had set.
+CONSEQUENCES_OF_DROPPING = {
+    "--on-alert": "no alerts are sent",
+    "--after-checkpoint": "no command runs after checkpoints",
+    "--keep-every": "no checkpoint is kept permanently",
+    "--storage": "checkpoints are not uploaded",
+    "--max-skipped-steps": "a non-finite gradient stops the run",
+}
+#: The fields, and the prefix of those, that determine the learning rate of a step.
+LEARNING_RATE_FIELDS = ("optimizer.lr", "training.steps", "lr_scheduler.")
+
+
+def describe_changes(old: Values, new: Values, step: int) -> Iterator[str]:
+    """Yield a line for each setting that changes and is known for both runs, and one if the learning rate changes.
+
+    ``step`` is the number of steps that the old run has trained.
+    """
+    changed = [name for name in new if name in old and _format(old[name]) != _format(new[name])]
+    changed = [name for name in changed if old[name] != new[name]]  # 1 and 1.0 are equal.
+    for name in changed:
+        consequence = CONSEQUENCES.get(name, CONSEQUENCES.get(f"{name.partition('.')[0]}.", ""))
+        if name in CONSEQUENCES_OF_DROPPING and not new[name]:
+            consequence = f"{CONSEQUENCES_OF_DROPPING[name]}. Pass {name} to keep it"
+        yield f"{name} changes from {_format(old[name])} to {_format(new[name])}{consequence and ': '}{consequence}"
+
+    if step and any(name.startswith(LEARNING_RATE_FIELDS) for name in changed):
+        yield _describe_learning_rate(old, new, step)
+
+
+def _format(value: Any) -> str:
+    """Format a value on one line. A string is quoted, because it may come from another user's run."""
+    return "none" if value is None or value == "" else repr(value)
+
+
+def _describe_learning_rate(old: Values, new: Values, step: int) -> str:
+    if ":" in new["model.name"]:
+        return "the recipe's learning rate schedule depends on the number of steps, so the rate may jump"
+    before, after = learning_rate(old, step), learning_rate(new, step + 1)
+    # The old schedule would have changed the rate too, but it has no value past its end.
+    expected = learning_rate(old, step + 1) if step < _schedule_steps(old) else before
+    if math.isclose(after, expected, rel_tol=0.01):
+        return f"the learning rate continues at {after:.3g}"
+    verb = "jumps" if after > expected else "drops"
+    return f"the learning rate {verb} from {before:.3g} at step {step:,} to {after:.3g} at step {step + 1:,}"
+
+
+def _schedule_steps(values: Values) -> int:
+    total = values["lr_scheduler.total_steps"]
+    return int(values["training.steps"] if total is None else total)
+
+
+def learning_rate(values: Values, step: int) -> float:
+    """Return the learning rate of a step, counted from 1, under torchtitan 0.2.2's warmup-stable-decay schedule.
+
+    torchtitan's own function needs torch and an optimizer. A test compares the two.
+    """
+    total = _schedule_steps(values)
+    warmup = min(values["lr_scheduler.warmup_steps"], total)
+    ratio = values["lr_scheduler.decay_ratio"]
+    decay = total - warmup if ratio is None else min(round(total * ratio), total - warmup)
+    peak = float(values["optimizer.lr"])
+    if step <= warmup:
+        return peak * step / int(warmup)
+
+    progress = max(0, step - (total + 1 - decay)) / max(1, decay)
+    curves = {"sqrt": 1 - math.sqrt(progress), "cosine": 0.5 * (1 + math.cos(math.pi * progress))}
+    floor = float(values["lr_scheduler.min_lr_factor"])
+    return peak * (floor + (1 - floor) * float(curves.get(values["lr_scheduler.decay_type"], 1 - progress)))

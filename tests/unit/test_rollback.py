@@ -1,0 +1,112 @@
+"""The advice after a loss spike or repeated failures leads to a checkpoint that exists, which retention then keeps."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from launcher.checkpoints import on_disk
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.logs.event_stream import EventSource
+from launcher.monitor.state.run_state import RunState
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.monitor.watcher import Watcher
+from launcher.recovery.guardian import Guardian
+from launcher.run import RunDir
+from launcher.slurm import Slurm
+from tests.conftest import FakeRun, write_checkpoint
+from tests.unit.story import happen, planned, training
+
+RESUMED = ("--checkpoint.initial_load_path=old/checkpoint/step-7", "--checkpoint.no_initial_load_model_only")
+
+
+def spiking(ramp: Sequence[float] = (), **manifest: Any) -> RunState:
+    """A run that logs every 10 steps and saves every 100, and whose loss is high from step 450 on."""
+    state = planned(training(), run="tft-77", **manifest)
+    losses = [3.0 + 0.01 * (number % 2) for number in range(44 - len(ramp))] + [*ramp] + [9.0] * 16
+    for number, loss in enumerate(losses, 1):
+        happen(state, 111, "metrics", 0, step=10 * number, loss=loss)
+        if number % 10 == 0:
+            happen(state, 111, "checkpoint", 0, step=10 * number, problem="")
+    return state
+
+
+def message(state: RunState, kind: str, listed: Sequence[int] | None = None) -> str:
+    snapshot = Snapshot(state=state, now=112, slurm=ClusterStatus(1.0, checkpoint_steps=listed))
+    return "".join(finding.message for finding in diagnose(snapshot) if finding.kind == kind)
+
+
+def test_a_spike_names_its_first_step_and_the_last_checkpoint_before_it() -> None:
+    text = message(spiking(), "loss_jump", [400, 500, 600])
+    assert "text tft-77 --step 450`" in text
+    assert text.index("cancel tft-77`") < text.index("submit --resume tft-77/checkpoint/step-400 --skip-steps 50`")
+
+
+@pytest.mark.parametrize(
+    ("manifest", "listed", "expected"),
+    [
+        ({}, [200, 500], "--resume tft-77/checkpoint/step-200 --skip-steps 250`"),
+        ({}, [500], "no checkpoint from before the spike exists"),
+        ({"extra_args": RESUMED}, [500], "--resume tft-77/checkpoint/step-7 --skip-steps 443`"),
+        ({"storage": "s3://lake/tft-77"}, [500], "--resume s3://lake/tft-77/checkpoint/step-400 "),
+    ],
+)
+def test_a_pruned_checkpoint_is_not_advised(manifest: dict[str, Any], listed: list[int], expected: str) -> None:
+    assert expected in message(spiking(**manifest), "loss_jump", listed)
+
+
+def test_a_gradual_rise_is_rolled_back_to_its_start() -> None:
+    assert "checkpoint/step-300 " in message(spiking(ramp=[3.2] * 6), "loss_jump", [300, 400])
+
+
+def test_repeated_failures_before_the_first_save_advise_a_resume() -> None:
+    state = planned(training(), run="tft-77", extra_args=RESUMED)
+    for _ in range(3):
+        happen(state, 111, "exit", 1, attempt=1, code=1, reason="ValueError")
+    assert "submit --resume tft-77`. If that step's data is the cause, add `--skip-steps 14`" in message(
+        state, "step_fails"
+    )
+
+
+def test_a_missing_permanent_checkpoint_is_reported() -> None:
+    state = planned(training(), keep_every=5, extra_args=RESUMED)
+    for step in 10, 12:
+        happen(state, 111, "checkpoint", 0, step=step, problem="")
+    assert not message(state, "checkpoint_missing")
+    happen(state, 111, "checkpoint", 0, step=16, problem="")
+    assert "of step 15 was never saved, because" in message(state, "checkpoint_missing")
+    assert not message(state, "checkpoint_missing", [15]), "the event may have been lost"
+
+
+def test_one_checkpoint_is_held_until_the_hold_expires(tmp_path: Path) -> None:
+    def removable() -> list[int]:
+        return [step for step, _ in on_disk.removable_checkpoints(tmp_path, 1, 0)]
+
+    for step in 10, 20, 30, 40:
+        write_checkpoint(tmp_path / f"step-{step}")
+    on_disk.hold_checkpoint(tmp_path, 5)
+    on_disk.hold_checkpoint(tmp_path, 19)
+    assert removable() == [20, 30]
+    on_disk.hold_checkpoint(tmp_path, 20)
+    assert removable() == [10, 30]
+
+    expired = time.time() - on_disk.HOLD_DAYS * 86400 - 1
+    os.utime(tmp_path / "step-20" / on_disk.HOLD_MARKER, (expired, expired))
+    on_disk.hold_checkpoint(tmp_path, 20)
+    assert removable() == [10, 20, 30]
+
+
+def test_the_guardian_holds_the_checkpoint_before_a_loss_spike(run: RunDir, fake_run: FakeRun) -> None:
+    for step in 300, 400, 500, 600:
+        write_checkpoint(run.checkpoints / f"step-{step}")
+    with (
+        Watcher(EventSource(), spiking()) as watcher,
+        Guardian.acquire_for_run(run, Slurm(fake_run), lambda replica, exclude: None) as guardian,
+    ):
+        guardian.run_once(watcher)
+    assert [step for step, _ in on_disk.removable_checkpoints(run.checkpoints, 1, 0)] == [300, 500]
