@@ -11,21 +11,9 @@ from launcher.common.errors import UsageError
 from launcher.jobs import local
 from launcher.jobs.resume import resolve_run_settings
 from launcher.jobs.run_checkpoints import find_checkpoint, find_or_download_run
-from launcher.monitor.state.requeues import FAILED_STATES
 from launcher.run import Manifest, Outputs, RunDir
-from tests.conftest import FakeRun, write_checkpoint
+from tests.conftest import write_checkpoint
 from tests.unit.conftest import MANIFEST
-
-QUEUED = ("squeue", "--all", "--noheader", "--format=%F")
-JUST_FAILED = ("squeue", "--all", "--noheader", f"--states={','.join(FAILED_STATES)}")
-
-
-def answer(fake_run: FakeRun, *states: str) -> None:
-    """Have Slurm say how the tasks are."""
-    lines = (f"{50 + n}|50|{n}|{state}|worker-{n}|N/A|(null)|main|None\n" for n, state in enumerate(states))
-    fake_run.on("squeue", out="".join(lines))
-    fake_run.on(*JUST_FAILED)
-    fake_run.on(*QUEUED, out="50\n")
 
 
 def with_checkpoints(folder: Path, manifest: Manifest, config: Path | None = None) -> RunDir:
