@@ -33,8 +33,8 @@ from launcher.common.files import create_once, exists_in_listing, read_json
 from launcher.run import RunDir
 
 RESTART_PREFIX, LEAVE_FILE, REQUEST_PREFIX, RESPONSE_PREFIX = "restart-", "leave", "ask-", "answer-"
-#: Interval between checks for responses.
-POLL_INTERVAL_SECONDS = 0.1
+#: Interval between checks for responses. With many groups it is longer, to limit the directory listings per second.
+POLL_INTERVAL_SECONDS, MAX_LISTINGS_PER_SECOND = 0.1, 200
 
 RequestHandler = Callable[[Mapping[str, Any]], Any]
 
@@ -110,7 +110,7 @@ def query_groups(run: RunDir, question: Mapping[str, Any], replicas: Iterable[in
 
         deadline = time.monotonic() + seconds
         while len(responses) < len(lease_dirs) and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL_SECONDS)
+            time.sleep(max(POLL_INTERVAL_SECONDS, (len(lease_dirs) - len(responses)) / MAX_LISTINGS_PER_SECOND))
             for replica, folder in lease_dirs.items():
                 path = folder / f"{RESPONSE_PREFIX}{request_id}"
                 if replica not in responses and exists_in_listing(path) and (reply := read_json(path)):

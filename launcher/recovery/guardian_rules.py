@@ -171,10 +171,7 @@ def _actions_for_pending_task(facts: RunFacts, tasks: GroupTasks, job: Job) -> I
     """Yield an action, if needed, to resubmit or release a held task, skip its requeue delay or update exclusions."""
     snapshot, group = facts.snapshot, tasks.group
     if job.is_held_at_requeue_limit:
-        if job.added_at == tasks.all[-1].added_at:  # Otherwise it has been renewed already.
-            yield GuardianAction(
-                "renew", group.replica, f"Slurm reports {job.reason}", group.excluded_nodes, tasks=[job]
-            )
+        yield GuardianAction("renew", group.replica, f"Slurm reports {job.reason}", group.excluded_nodes, tasks=[job])
         return
     if job.reason in LAUNCH_FAILED_REASONS or (
         job.reason == REQUEUE_HELD_REASON and _is_held_after_failure(snapshot, group)
@@ -298,7 +295,7 @@ def _actions_for_silent_group(snapshot: Snapshot, tasks: GroupTasks, job: Job) -
     is waiting for the others, if it is being replaced after a probe, or if it is starting and may be training alone.
     """
     group, is_current = tasks.group, job is tasks.current
-    if is_current and group.state in IN_QUORUM and len(group.nodes) == 1:  # This is the common case.
+    if group.state in IN_QUORUM and (len(group.nodes) == 1 or not is_current):
         return
     task_started_at = time_in(job.start) or 0.0
     launched_in_task = is_current and task_started_at < group.latest_attempt.launched_at

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -27,8 +28,10 @@ def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, obje
     exclude = [str(node) for node in request["exclude"]]
     if any("/" in node for node in exclude):  # sbatch would read that file.
         return {"error": f"invalid node names: {exclude}"}
+    # The new task's job script activates the launcher's environment again, and a user's command undoes that only once.
+    env = {**os.environ, "PATH": os.environ.get("PATH", os.defpath).removeprefix(f"{sys.prefix}/bin:")}
     try:
-        submit_replacements(context.run, replicas, os.environ, exclude, on_idle_nodes=bool(request.get("idle")))
+        submit_replacements(context.run, replicas, env, exclude, on_idle_nodes=bool(request.get("idle")))
     except (KitError, OSError) as error:
         return {"error": str(error)}
     return {"error": "", "replicas": replicas}

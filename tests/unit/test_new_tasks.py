@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from subprocess import CompletedProcess
@@ -10,8 +11,12 @@ from subprocess import CompletedProcess
 import pytest
 
 from launcher.common.errors import KitError
+from launcher.node.task_context import TaskContext
 from launcher.recovery.new_tasks import submit_replacements
+from launcher.replica_group.guardian_requests import resubmit
 from launcher.run import RunDir
+from launcher.settings import Settings
+from launcher.slurm import Slurm
 from tests.simulation.slurm_model import SlurmModel
 
 ENV = {"MY_TOKEN": "secret", "TFT_TIME_LIMIT_NOTICE": "1800", "SLURM_JOB_ID": "51"}
@@ -80,3 +85,13 @@ def test_task_that_was_just_held_or_cancelled_is_not_replaced(run: RunDir, clust
     with pytest.raises(KitError, match="held or has ended"):
         submit_replacements(run, [1, 2], ENV, [], on_idle_nodes=False)
     assert not cluster.submissions
+
+
+def test_peer_serves_an_earlier_guardian_and_passes_on_the_path_of_the_submitting_shell(
+    run: RunDir, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", f"{sys.prefix}/bin:/conda/bin")
+    context = TaskContext(Settings(), run, run.manifest(), 0, ("w0",), "50_0", Slurm())
+    assert resubmit(context, {"replica": 1, "exclude": []}) == {"error": "", "replicas": [1]}
+    assert cluster.tasks[-1].env["PATH"] == "/conda/bin"
+    assert "invalid node names" in resubmit(context, {"replica": 1, "exclude": ["/a/file"]})["error"]

@@ -173,6 +173,8 @@ def test_replacement_loses_exclusions_that_leave_it_no_node() -> None:
     state.groups[1].excluded_nodes = ["w1", "w2"]
     assert decide(state, 220.0, both(OLD, QUEUED), nodes=nodes(4)) == []
     assert decide(state, 220.0, both(OLD, QUEUED), nodes=nodes(4, w3="down")) == ["start_now 7_1"]
+    blocked = replace(QUEUED, reason="BadConstraints", has_hold=True)
+    assert decide(state, 220.0, both(OLD, blocked), nodes=nodes(4, w3="down")) == ["start_now 7_1"]
 
 
 def test_failed_replacement_is_requeued_although_its_job_id_is_lower() -> None:
