@@ -56,7 +56,7 @@ class Guardian:
 
     @classmethod
     @contextlib.contextmanager
-    def acquire_for_run(cls, run: RunDir, slurm: Slurm, unused: object = None) -> Iterator[Guardian]:
+    def acquire_for_run(cls, run: RunDir, slurm: Slurm) -> Iterator[Guardian]:
         """Yield a guardian while holding the run's guardian lock, or raise UsageError if another guardian holds it.
 
         The run directory is created if it is missing. On a normal exit only, this waits for the checkpoint uploads.
