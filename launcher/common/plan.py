@@ -49,6 +49,11 @@ class Plan:
     """Backend that transfers gradients between groups: gloo, nccl, or auto to select one that works."""
     has_only_fsdp: bool = False
     """Whether FSDP is the only form of parallelism within a replica group."""
+    samples_per_step: int = 0
+    """The global batch size, or 0 for a job without replica groups and in older manifests."""
+    sum_buffer_bytes: int = 0
+    part_buffer_bytes: int = 0
+    """Host memory per node for one partial gradient sum, and for one that waits to be sent, or 0 if unknown."""
 
     def plan_fields(self) -> dict[str, Any]:
         """Return only the fields that `Plan` defines, for example to construct a subclass."""

@@ -62,24 +62,3 @@ def step_batch_sizes(config: Any, ranks: int) -> tuple[int, int]:
     data_parallel_ranks = data_parallel_size(config.parallelism, ranks)
     count = count_micro_batches(training.global_batch_size, training.local_batch_size, data_parallel_ranks)
     return count, count * training.local_batch_size * data_parallel_ranks
-
-
-def describe_group_loss_slowdown(count: int, groups: int) -> str:
-    """Describe how much longer a step takes while 1 to 3 replica groups are down, or return "" for a single group.
-
-    ``count`` is the number of micro-batches per step, and ``groups`` is the full number of replica groups.
-    """
-    full = math.ceil(count / groups)
-    factors = [math.ceil(count / (groups - lost)) / full for lost in (1, 2, 3) if lost < groups]
-    if not factors:
-        return ""
-    if factors[-1] == 1:
-        return (
-            f"if a replica group is lost, steps take as long as before: {count} micro-batches are too few to keep all "
-            "groups busy"
-        )
-    more = ", ".join(f"{lost} lost: {factor:.2g}" for lost, factor in enumerate(factors, 1) if factor > factors[0])
-    return (
-        f"if a replica group is lost, a step takes {factors[0]:.2g} times as long until it "
-        f"rejoins{more and f' ({more})'}"
-    )

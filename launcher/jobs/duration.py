@@ -10,8 +10,9 @@ from launcher.common.errors import LAUNCHER, KitError
 from launcher.common.events import Event
 from launcher.common.launcher_log import read_recent_events
 from launcher.common.transport import Transport
+from launcher.data.batch_advice import Batch, BytesPerParameter
 from launcher.jobs import step_time
-from launcher.jobs.step_time import NetworkModel, StepCostModel
+from launcher.jobs.step_time import ETHERNET_NODE_BANDWIDTH, INFINIBAND_GPU_BANDWIDTH, NetworkModel, StepCostModel
 from launcher.monitor.display.formatting import format_count, format_duration
 from launcher.node import transport_choice
 from launcher.preflight.checks import PreflightResult
@@ -20,12 +21,6 @@ from launcher.settings import Settings
 
 #: How many of the latest runs are searched for one that trained the same model.
 MAX_RUNS_SEARCHED = 20
-#: Bytes sent per gradient element, by ``--sums``. float8 adds one scale per 32 elements.
-GRADIENT_BYTES_PER_PARAMETER = {"bfloat16": 2.0, "float8": 33 / 32}
-#: Bytes per second per GPU over InfiniBand (80% of the line rate), and per node over Ethernet. Ethernet is CPU-bound
-#: (docs/guides/network.md, "Step time formula"): TCP saturates one core for each of 8 ranks, and one core sent 0.9
-#: GB/s while receiving as much (`python benchmarks/exchange.py --megabits 0 --groups 2`).
-INFINIBAND_GPU_BANDWIDTH, ETHERNET_NODE_BANDWIDTH = 40e9, 7e9
 #: Display names of the torch backends that transfer gradients.
 BACKEND_LABELS = {"nccl": "NCCL", "gloo": "TCP"}
 
@@ -97,16 +92,18 @@ def _build_step_model(settings: Settings, training: PreflightResult, speed: floa
         total_compute_seconds=training.tokens_per_step / (speed * _gpus_per_group(settings)),
         gradient_bytes=_gradient_bytes(settings, training) / settings.nodes_per_replica,
         sync_every=training.sync_every,
+        nodes_per_group=settings.nodes_per_replica,
+        ranks_per_node=settings.local_world_size,
     )
 
 
 def _gradient_bytes(settings: Settings, training: PreflightResult) -> float:
     """Return the size in bytes of one group's gradients, in the data type in which they are sent.
 
-    If the parameter count is unknown, it is taken to be 1. That size cancels out, because the bandwidth is then derived
-    from an earlier run's transfer time.
+    If the parameter count is unknown, it is taken to be 1. That size cancels out of the transfer, because the bandwidth is
+    then derived from an earlier run's transfer time.
     """
-    return GRADIENT_BYTES_PER_PARAMETER.get(settings.sums, 4.0) * (training.parameters or 1)
+    return BytesPerParameter.of(settings.sums).sent * (training.parameters or 1)
 
 
 def _speedup_hints(
@@ -118,16 +115,15 @@ def _speedup_hints(
         factor = option.factor
         if option.merges_groups:
             flags = (
-                f"--replicas {settings.replicas // factor} --nodes-per-replica {settings.nodes_per_replica * factor}"
+                f"`--replicas {settings.replicas // factor} --nodes-per-replica {settings.nodes_per_replica * factor}`"
             )
         else:
-            flags = f"-- --training.global_batch_size={training.samples_per_step * factor}"
-        hints.append(f"{option.wait_fraction:.0%} with `{flags}`")
+            flags = (
+                Batch.from_plan(training).resized(training.micro_batches * factor).describe_option(settings.replicas)
+            )
+        hints.append(f"{option.wait_fraction:.0%} with {flags}")
     if hints:
         over = f" over {network.name}" if network.name else ""
-        if network.potential_overlap:
-            overlapped = step.wait_fraction(replace(network, overlap_fraction=network.potential_overlap))
-            over += f" ({overlapped:.0%} during the backward pass, if `make gpu-check` shows that this works)"
         yield f"the gradient exchange takes {step.wait_fraction(network):.0%} of each step{over}: {', or '.join(hints)}"
 
 
@@ -160,9 +156,6 @@ def _estimated_throughput(
         name="InfiniBand",
         bandwidth=INFINIBAND_GPU_BANDWIDTH * settings.local_world_size,
         overlap_fraction=step_time.BACKWARD_FRACTION if overlaps else 0.0,
-        potential_overlap=step_time.BACKWARD_FRACTION
-        if settings.overlap == "auto" and training.has_only_fsdp and not overlaps
-        else 0.0,
         allows_multi_node_groups=True,
     )
     ethernet = NetworkModel(

@@ -1,16 +1,30 @@
 """Model the time of a failure-free step: compute time, time spent waiting for gradients, and ways to reduce the wait.
 
+This is the only model of a step. `duration.py` uses it for a submission, and `lost_time.py` adds failures to it.
 docs/guides/network.md gives the formula.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-#: Time per gradient exchange for all coordination between groups other than the gradient transfer.
-SYNC_OVERHEAD_SECONDS = 0.03
+from launcher.data.step_layout import StepLayout, plan_layout
+
+#: Host time per step for which the built-in trainer leaves the GPU idle with Llama 3.1 8B, less that of plain HSDP. It
+#: is the largest such difference in ``benchmarks/results/step_cost.json``, rounded up to a millisecond.
+HOST_SECONDS = 0.005
+#: Assumed GPU time per step for the last bucket's transfer and the checks after it.
+TAIL_SECONDS = 0.005
+#: Assumed GPU time per byte of a node's gradients, for the sums and checksums during the backward pass. For 32 GB, each
+#: of eight GPUs reads and writes 35 GB in 13 ms, about half of which is assumed to delay the computation.
+SUM_SECONDS_PER_BYTE = 0.007 / 32e9
+#: Assumed time per hop of gloo's ring all-reduce, between nodes and within a node.
+NETWORK_HOP_SECONDS, LOCAL_HOP_SECONDS = 50e-6, 25e-6
+#: Bytes per second per GPU over InfiniBand (80% of the line rate), and per node over Ethernet. Ethernet is CPU-bound
+#: (docs/guides/network.md, "Step time formula"): TCP saturates one core for each of 8 ranks, and one core sent 0.9
+#: GB/s while receiving as much (`python benchmarks/exchange.py --megabits 0 --groups 2`).
+INFINIBAND_GPU_BANDWIDTH, ETHERNET_NODE_BANDWIDTH = 40e9, 7e9
 #: The backward pass's share of a micro-batch. TCP transfers overlap with a step's last backward pass.
 BACKWARD_FRACTION = 2 / 3
 #: Speedups are suggested if the groups wait for more than this fraction of a step.
@@ -30,8 +44,6 @@ class NetworkModel:
     """Bytes per second that each node sends."""
     overlap_fraction: float = 0.0
     """Fraction of a micro-batch that overlaps with the transfer."""
-    potential_overlap: float = 0.0
-    """The overlap fraction that becomes available if `make gpu-check` shows that NCCL supports it."""
     allows_multi_node_groups: bool = False
     """Whether the network is fast enough to shard a model across nodes."""
 
@@ -49,30 +61,48 @@ class StepCostModel:
     """Gradient bytes per node."""
     sync_every: int = 1
     """Exchange interval, in steps."""
+    nodes_per_group: int = 1
+    ranks_per_node: int = 8
 
     @property
-    def compute_seconds(self) -> float:
-        """Compute time per step of the group with the most micro-batches."""
+    def fixed_seconds(self) -> float:
+        """Time per gradient exchange that plain HSDP does not spend: host work, checks and two small all-reduces."""
+        local_hop = LOCAL_HOP_SECONDS if self.nodes_per_group == 1 else NETWORK_HOP_SECONDS
+        between_groups = 2 * (self.groups - 1) * NETWORK_HOP_SECONDS
+        within_group = 2 * (self.nodes_per_group * self.ranks_per_node - 1) * local_hop
+        return HOST_SECONDS + TAIL_SECONDS + SUM_SECONDS_PER_BYTE * self.gradient_bytes + between_groups + within_group
+
+    @property
+    def micro_batch_seconds(self) -> float:
+        """Compute time of one micro-batch, or 0 if every group computes an equal share."""
+        return self.total_compute_seconds / self.micro_batches if self.micro_batches else 0.0
+
+    def _layout(self, network: NetworkModel) -> StepLayout:
+        """Return the layout that the trainer chooses on ``network``."""
         if not self.micro_batches:
-            return self.total_compute_seconds / self.groups
-        return self.total_compute_seconds * math.ceil(self.micro_batches / self.groups) / self.micro_batches
+            return plan_layout(self.groups, self.groups)
+        send_cost = self.gradient_bytes / network.bandwidth / self.micro_batch_seconds
+        return plan_layout(self.micro_batches, self.groups, send_cost)
+
+    def compute_seconds(self, network: NetworkModel) -> float:
+        """Return the compute time per step of the group with the most micro-batches."""
+        layout = self._layout(network)
+        return self.total_compute_seconds * layout.largest_share / layout.count
+
+    def transfer_seconds(self, network: NetworkModel) -> float:
+        """Return the time per gradient exchange for the transfers that do not overlap with compute."""
+        parts = max(map(len, self._layout(network).parts))
+        # Each group sends its parts and its piece of the total to all other groups.
+        sending = (parts + 1) * (self.groups - 1) / self.groups * self.gradient_bytes / network.bandwidth
+        return max(0.0, sending - network.overlap_fraction * self.micro_batch_seconds)
 
     def wait_seconds(self, network: NetworkModel) -> float:
-        """Return the average time per step that a group waits for the gradient exchange, or 0 if it is the only group.
-
-        Each exchange costs the transfer time that does not overlap with compute, plus `SYNC_OVERHEAD_SECONDS`.
-        """
-        if self.groups == 1:
-            return 0.0
-        sending = 2 * (self.groups - 1) / self.groups * self.gradient_bytes / network.bandwidth
-        hidden = (
-            network.overlap_fraction * self.total_compute_seconds / self.micro_batches if self.micro_batches else 0.0
-        )
-        return (max(0.0, sending - hidden) + SYNC_OVERHEAD_SECONDS) / self.sync_every
+        """Return the average time per step that a group waits for the gradient exchange, or 0 if it is alone."""
+        return 0.0 if self.groups == 1 else (self.transfer_seconds(network) + self.fixed_seconds) / self.sync_every
 
     def seconds(self, network: NetworkModel) -> float:
         """Return the average step time: compute time plus waiting time."""
-        return self.compute_seconds + self.wait_seconds(network)
+        return self.compute_seconds(network) + self.wait_seconds(network)
 
     def wait_fraction(self, network: NetworkModel) -> float:
         """Return the fraction of the step time that the groups spend waiting."""
@@ -92,6 +122,7 @@ class StepCostModel:
             micro_batches=self.micro_batches // factor,
             total_compute_seconds=self.total_compute_seconds / factor,
             gradient_bytes=self.gradient_bytes / factor,
+            nodes_per_group=self.nodes_per_group * factor,
         )
 
 

@@ -6,7 +6,6 @@ Without these checks, a node would run out of memory at its first checkpoint, or
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import resource
 import socket
@@ -17,14 +16,15 @@ import psutil
 import torch
 
 from launcher.common.exit_causes import Cause, RankExit
-from launcher.train import float8_blocks
-from launcher.train.gradients import (
+from launcher.data.step_layout import (
     OFFLOAD_THRESHOLD,
     max_subtrees_per_group,
     num_device_sums,
     num_host_sums,
-    sum_dtype,
+    pinned_block_bytes,
 )
+from launcher.train import float8_blocks
+from launcher.train.gradients import sum_dtype
 
 #: Bytes per float32 parameter for the weight and the optimizer's two moments.
 STATE_BYTES_PER_PARAM = 12
@@ -135,11 +135,6 @@ def estimate_gpu_memory(
         "activations": FRAGMENTATION_FACTOR * activations,
         "libraries": float(GPU_LIBRARY_BYTES + EXCHANGE_BUFFER_BYTES * fault_tolerance.enable),
     }
-
-
-def pinned_block_bytes(size: float) -> int:
-    """Return the bytes that torch allocates for pinned memory of this size: it rounds up to a power of two."""
-    return 1 << (math.ceil(size) - 1).bit_length()
 
 
 def require_host_memory(parameters: int, config: Any, *, on_gpu: bool, micro_batches: int) -> None:

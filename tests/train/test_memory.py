@@ -228,3 +228,24 @@ def test_a_step_without_enough_memory_says_what_to_do(monkeypatch: pytest.Monkey
     monkeypatch.delenv("TFT_EVENTS", raising=False)
     with pytest.raises(SystemExit, match=r"does not fit in GPU memory.*; use more nodes"):
         trainer.main()
+
+
+@pytest.mark.parametrize("sums", ["exact", "bfloat16", "float8"])
+def test_batch_advice_states_the_host_memory_that_the_ranks_require(sums: str) -> None:
+    from types import SimpleNamespace
+
+    from launcher.data.batch_advice import Batch, host_buffer_bytes
+    from launcher.train.gradients import sum_dtype
+    from launcher.train.memory import estimate_host_memory
+
+    config = SimpleNamespace(
+        fault_tolerance=SimpleNamespace(enable=True, semi_sync_method=None),
+        training=SimpleNamespace(dtype="float32"),
+        checkpoint=SimpleNamespace(enable=False),
+    )
+    needs = estimate_host_memory(
+        8 * 10**9, config, ranks=8, nodes=2, on_gpu=True, micro_batches=56, groups=8, sums=sum_dtype(sums)
+    )
+    buffers = host_buffer_bytes(8 * 10**9, sums, nodes=2, ranks_per_node=8, on_gpu=True)
+    batch = Batch(micro_batches=56, micro_batch_samples=16, buffer_bytes=buffers)
+    assert batch.host_bytes(8) == sum(needs.values()) - needs["processes"]

@@ -11,6 +11,7 @@ import pytest
 
 from launcher.common.events import Event, append_events
 from launcher.jobs.duration import describe_duration
+from launcher.node import transport_choice
 from launcher.preflight.checks import PreflightResult
 from launcher.run import Outputs
 from launcher.settings import resolve_settings
@@ -27,7 +28,15 @@ TRAINING = PreflightResult(
     parameters=8_030_261_248,
     typical_tokens_per_second=6000.0,
     has_only_fsdp=True,
+    sum_buffer_bytes=32 << 30,
+    part_buffer_bytes=32 << 30,
 )
+
+
+@pytest.fixture(autouse=True)
+def _recent_nccl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", tmp_path / "none")
+    monkeypatch.setattr(transport_choice, "library_versions", lambda: {"nvidia-nccl-cu13": "2.29.7"})
 
 
 def said(outputs: Path, training: PreflightResult = TRAINING, **more: Any) -> list[str]:
@@ -40,19 +49,19 @@ def hours(line: str) -> list[float]:
 
 
 def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None:
-    time, *advice = said(tmp_path)
-    assert "10.5 billion tokens take about 8 h 44 min over InfiniBand" in time
-    assert "or 47 h 18 min over 100 Gbit/s Ethernet" in time
+    time, advice = said(tmp_path)
+    assert "10.5 billion tokens take about 7 h 41 min over InfiniBand" in time
+    assert "or 47 h 14 min over 100 Gbit/s Ethernet" in time
     assert "6,000 tokens/s on each of 64 GPUs (calculated" in time
-    assert advice[0] == (
-        "the gradient exchange takes 13% of each step over InfiniBand (2% during the backward pass, if `make "
-        "gpu-check` shows that this works): 2% with `-- --training.global_batch_size=512`, or 7% with `--replicas 4 "
-        "--nodes-per-replica 2`"
+    assert "over 100 Gbit/s Ethernet" in advice, "with overlap, InfiniBand needs no advice"
+    assert "--nodes-per-replica" not in advice, "no model can be shared over Ethernet"
+    assert said(tmp_path, overlap="off")[1] == (
+        "the gradient exchange takes 12% of each step over InfiniBand: 2% with `-- --training.global_batch_size=512` "
+        "(160 GiB of host memory per node for gradient sums), or 6% with `--replicas 4 --nodes-per-replica 2`"
     )
-    assert "InfiniBand: 2% with" in said(tmp_path, overlap="off")[1]
-    assert "--nodes-per-replica" not in advice[1], "no model can be shared over Ethernet"
+    assert said(tmp_path, container="image.sif") == said(tmp_path, overlap="off")
 
-    assert hours(said(tmp_path, replace(TRAINING, initial_step=10_000))[0])[0] == pytest.approx(8.73 / 2, abs=0.02)
+    assert hours(said(tmp_path, replace(TRAINING, initial_step=10_000))[0])[0] == pytest.approx(7.68 / 2, abs=0.02)
     assert "InfiniBand" not in said(tmp_path, replace(TRAINING, transport="gloo"))[0]
     assert said(tmp_path, replace(TRAINING, typical_tokens_per_second=0.0)) == [], "nobody knows"
     assert len(said(tmp_path, replicas=1)) == 1, "one group exchanges nothing"
@@ -62,6 +71,8 @@ def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None
     ("row", "place", "more"),
     [
         ("InfiniBand, 8 .{1,3} 400 Gbit/s", 0, {}),
+        ("InfiniBand, with `--overlap off`", 0, {"overlap": "off"}),
+        ("Ethernet, 100 Gbit/s, with `--sums float8`", 1, {"sums": "float8"}),
         ("Ethernet, 100 Gbit/s, with `--sums bfloat16`", 1, {"sums": "bfloat16"}),
         ("Ethernet, 100 Gbit/s", 1, {}),
     ],
@@ -98,8 +109,10 @@ def test_an_earlier_run_of_the_same_model_tells_its_speed(tmp_path: Path) -> Non
     run_of(tmp_path, 6, settings={"model": {"flavor": "70B"}}, tokens_per_second=500.0)
     line, advice = said(tmp_path)
     assert "take about 15 h 10 min, with 3,000 tokens/s on each of 64 GPUs (measured in tft-5)" in line
-    assert advice.startswith("the gradient exchange takes 27% of each step: ")
-    assert said(tmp_path, replace(TRAINING, parameters=0)) == [line, advice], "the model is not known"
+    assert advice.startswith("the gradient exchange takes 26% of each step: ")
+    without_size = said(tmp_path, replace(TRAINING, parameters=0))
+    assert without_size[0] == line
+    assert without_size[1].startswith("the gradient exchange takes 26% of each step: ")
 
 
 def test_a_run_with_fewer_groups_tells_the_speed_of_its_gpus_and_of_its_network(tmp_path: Path) -> None:
@@ -107,5 +120,5 @@ def test_a_run_with_fewer_groups_tells_the_speed_of_its_gpus_and_of_its_network(
     run_of(tmp_path, 5, groups=2)
     line, advice = said(tmp_path)
     assert "4,096 tokens/s on each of 64 GPUs (measured in tft-5)" in line
-    assert hours(line) == [pytest.approx(20_000 * (2.0 + 0.7 + 0.03) / 3600, abs=0.02)]
-    assert advice.startswith("the gradient exchange takes 27% of each step: ")
+    assert hours(line) == [pytest.approx(20_000 * (2.0 + 0.7 + 0.018) / 3600, abs=0.02)]
+    assert advice.startswith("the gradient exchange takes 26% of each step: ")

@@ -16,7 +16,7 @@ import pytest
 
 from launcher.common.errors import LAUNCHER, UsageError
 from launcher.common.text_files import reject_empty_config
-from launcher.data.batches import count_micro_batches, describe_group_loss_slowdown
+from launcher.data.batches import count_micro_batches
 from launcher.data.tokens import INCOMPLETE_MARKER
 from launcher.preflight import checks, data_rules, titan_config
 from launcher.preflight.checks import PreflightResult, check_training
@@ -524,9 +524,3 @@ def test_micro_batches_do_not_depend_on_the_number_of_groups() -> None:
 
     (better,) = re.findall(r"(\d+), for example", str(no.value))
     assert count_micro_batches(int(better), 2, 8)
-
-
-def test_the_loss_of_a_group_that_is_alone_has_no_cost() -> None:
-    assert describe_group_loss_slowdown(8, 1) == ""
-    assert "steps take as long as before" in describe_group_loss_slowdown(1, 4)
-    assert describe_group_loss_slowdown(8, 8).endswith("2 times as long until it rejoins"), "two more change nothing"

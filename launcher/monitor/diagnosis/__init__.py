@@ -5,6 +5,7 @@
 - `rollback.py`: finds the checkpoint to roll back to, and missing permanent checkpoints
 - `slowdowns.py`: detects that a run is slower than in its first hour, and finds the cause
 - `slowdown_messages.py`: formats slowdowns as messages
+- `idle_gpus.py`: detects a batch size that leaves GPUs idle
 - `exclusions.py`: chooses the nodes that a replica group must avoid
 - `bad_nodes.py`: tracks nodes that fail repeatedly across runs
 - `fallbacks.py`: suggests a simpler setup for a run that never trained a step

@@ -98,14 +98,14 @@ class FallbackPolicy:
         groups = len(member_ids)
         has_lost_port = [bool(lost_devices) and index == member_index for index in range(groups)]
         has_new_members = bool(previous_ids) and previous_ids != member_ids
-        is_new_failure, has_new_members, *rest = global_max(
+        any_new_failure, any_new_members, *rest = global_max(
             falls_back or self._has_new_crash, has_new_members, *has_lost_port, *proposal.to_numbers(now)
         )
         _move_groups_with_lost_ports(sum(rest[:groups]), groups, lost_devices)
 
         # From here on, only the merged numbers may affect the choice. The origin of the times cancels out.
         self.history = Fallbacks.from_numbers(rest[groups:], now)
-        if has_new_members and not is_new_failure:
+        if any_new_members and not any_new_failure:
             self.history = self.history.after_member_change(now)
         self._has_new_crash = self._has_failed = False
         chosen = self.history.choose(fastest, self._safest, now)

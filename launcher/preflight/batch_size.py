@@ -1,0 +1,89 @@
+"""Derive the global batch size from the number of replica groups, on request or if a shipped config does not fit.
+
+The result becomes a torchtitan flag. The run's manifest stores that flag, so scaling and resuming keep the batch size.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+from launcher.common.errors import UsageError
+from launcher.common.run_kind import RunKind
+from launcher.data.batches import data_parallel_size
+from launcher.preflight.ignored_fields import fields_set_by
+from launcher.settings import Settings
+
+FIELD = "training.global_batch_size"
+#: The batch size of each shipped config, by file name. Any other batch size is the user's choice and is never changed.
+SHIPPED_BATCH_SIZES = {
+    "debug-cpu.toml": 6,
+    "debug-recipe.toml": 6,
+    "llama3.1-8b.toml": 64,
+    "llama3.1-8b-float8.toml": 64,
+    "llama3.2-1b.toml": 64,
+    "llama3.2-3b.toml": 64,
+    "recipe.toml": 64,
+    "smollm2-135m.toml": 4,
+}
+
+
+class DerivedBatchSize(NamedTuple):
+    """The flags that set the batch size, if it changes, and the notes for the user."""
+
+    flags: tuple[str, ...] = ()
+    messages: tuple[str, ...] = ()
+
+
+def derive_batch_size(settings: Settings, config: Any) -> DerivedBatchSize:
+    """Apply ``--micro-batches-per-group``, or choose a value for it if a shipped config's batch would be rejected.
+
+    A run that resumes keeps its batch size. Raises UsageError if both the setting and a flag set the batch size.
+    """
+    requested = settings.micro_batches_per_group
+    is_resumed = config.checkpoint.initial_load_path and not config.checkpoint.initial_load_model_only
+    if is_resumed or not settings.replicas:
+        why = "a resumed run keeps its batch size" if is_resumed else "this job has no replica groups"
+        note = f"--micro-batches-per-group has no effect, because {why}. For another size, add `-- --{FIELD}=N`"
+        return DerivedBatchSize(messages=(note,) if requested else ())
+    has_flag = FIELD in fields_set_by(settings.flags)
+    if requested and has_flag:
+        raise UsageError(
+            f"--{FIELD} and micro_batches_per_group ({settings.source_of('micro_batches_per_group')}) both set the "
+            "batch size: remove the flag, or add --micro-batches-per-group 0"
+        )
+
+    micro_batch = _micro_batch_samples(settings, config)
+    if not micro_batch:
+        return DerivedBatchSize()
+    if requested:
+        return DerivedBatchSize(flags=(f"--{FIELD}={requested * settings.replicas * micro_batch}",))
+
+    configured = config.training.global_batch_size
+    is_shipped = not has_flag and SHIPPED_BATCH_SIZES.get(settings.config.name) == configured
+    if not is_shipped or _is_accepted(settings, configured, micro_batch):
+        return DerivedBatchSize()
+    round_samples = settings.replicas * micro_batch
+    share = max(1, round(configured / round_samples), math.ceil(settings.up_to / settings.replicas))
+    note = (
+        f"the batch size of {settings.config.name} ({configured}) does not fit these replica groups, so the run uses "
+        f"--micro-batches-per-group {share}, which gives {share * round_samples} samples per step. training.steps and "
+        "optimizer.lr are unchanged"
+    )
+    return DerivedBatchSize(flags=(f"--{FIELD}={share * round_samples}",), messages=(note,))
+
+
+def _micro_batch_samples(settings: Settings, config: Any) -> int:
+    """Return the samples per micro-batch, or 0 if the sizes are invalid, which `setting_rules` reports."""
+    try:
+        readers = data_parallel_size(config.parallelism, settings.local_world_size * settings.nodes_per_replica)
+    except (ValueError, ZeroDivisionError):
+        return 0
+    return max(0, readers) * max(0, int(config.training.local_batch_size))
+
+
+def _is_accepted(settings: Settings, samples: int, micro_batch: int) -> bool:
+    """Return True if the run can start with ``samples`` per step, in micro-batches of ``micro_batch`` samples."""
+    count, remainder = divmod(samples, micro_batch)
+    is_uneven = settings.kind is RunKind.TORCHTITAN_TRAINER and count % settings.replicas
+    return not (remainder or is_uneven) and count >= max(settings.replicas, settings.up_to)

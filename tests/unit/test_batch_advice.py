@@ -1,0 +1,84 @@
+"""Advice on how well a batch size uses the replica groups, at submission and in the monitor."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from launcher.data.batch_advice import (
+    Batch,
+    describe_group_loss_slowdown,
+    describe_idle_gpus,
+    host_buffer_bytes,
+    nearest_fitting,
+)
+from launcher.data.step_layout import plan_layout
+from launcher.monitor.diagnosis.idle_gpus import describe_batch_problem
+from tests.conftest import REPOSITORY
+from tests.unit.story import planned, training
+
+LLAMA_BUFFERS = host_buffer_bytes(8_030_261_248, "exact", nodes=1, ranks_per_node=8, on_gpu=True)
+DEFAULT = Batch(micro_batches=8, micro_batch_samples=8, buffer_bytes=LLAMA_BUFFERS)
+
+
+def test_the_default_batch_is_reported_for_the_group_counts_that_it_does_not_fit() -> None:
+    assert [groups for groups in range(1, 9) if describe_idle_gpus(DEFAULT, groups)] == [3, 5, 6, 7]
+    text = describe_idle_gpus(DEFAULT, 6)
+    assert text.startswith("33% of the GPU time is idle")
+    assert "no faster than 4" in text
+    assert re.findall(r"global_batch_size=(\d+)` \((\w+)", text) == [("48", "no"), ("96", "64")]
+
+
+def test_exactly_ten_percent_of_idle_time_is_not_reported() -> None:
+    assert DEFAULT.resized(9).idle_fraction(5) == pytest.approx(0.1)
+    assert not describe_idle_gpus(DEFAULT.resized(9), 5)
+
+
+def test_every_suggested_batch_keeps_the_groups_busy_in_the_trainers_layout() -> None:
+    for groups in range(2, 20):
+        for count in (1, 8, 20, 64, 100):
+            *smaller, larger = nearest_fitting(DEFAULT.resized(count), groups)
+            assert all(each.micro_batches < count for each in smaller)
+            assert larger.micro_batches > count
+            for each in (*smaller, larger):
+                longest = max(map(len, plan_layout(each.micro_batches, groups).shares))
+                assert each.micro_batches >= 0.9 * groups * longest
+
+
+def test_the_suggestion_for_a_lost_group_follows_the_layout_and_states_its_memory() -> None:
+    assert [DEFAULT.resized(count).throughput_after_loss(8) for count in (8, 56, 64)] == [0.5, 0.875, 0.8]
+    assert "2 times as long until it rejoins, or 1.14 times with `-- --training.global_batch_size=448` (160 GiB" in (
+        describe_group_loss_slowdown(DEFAULT, 8)
+    )
+    assert "1.25 times as long" in describe_group_loss_slowdown(DEFAULT.resized(64), 8)
+    assert "global_batch_size" not in describe_group_loss_slowdown(DEFAULT.resized(56), 8)
+
+
+def test_a_loss_costs_nothing_if_there_are_no_other_groups_or_too_many() -> None:
+    assert describe_group_loss_slowdown(DEFAULT, 1) == ""
+    assert "steps take as long as before" in describe_group_loss_slowdown(DEFAULT.resized(1), 4)
+
+
+def test_the_manual_lists_the_calculated_batch_sizes() -> None:
+    page = (REPOSITORY / "docs" / "guides" / "models.md").read_text()
+    for share in (1, 2, 4, 7, 8):
+        batch = DEFAULT.resized(8 * share)
+        assert (
+            f"| {share} | {batch.samples} | {batch.throughput_after_loss(8):.3g} | {batch.host_bytes(8) >> 30} GiB |"
+            in page
+        )
+
+
+def test_the_monitor_reports_idle_gpus_for_the_target_size_but_not_for_a_lost_group() -> None:
+    state = planned(training(size=4), micro_batches=8, samples_per_step=64)
+    assert describe_batch_problem(state) == ""
+    state.target_group_count = 6
+    assert "`-- --training.global_batch_size=96`" in describe_batch_problem(state)
+    state.target_group_count = 8  # Only four groups are in the quorum.
+    assert describe_batch_problem(state) == ""
+
+
+def test_the_monitor_advises_in_micro_batches_if_an_older_manifest_lacks_the_samples() -> None:
+    state = planned(training(size=6), micro_batches=8)
+    assert describe_batch_problem(state).endswith("a training.global_batch_size of 12 micro-batches")
