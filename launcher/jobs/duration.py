@@ -100,8 +100,8 @@ def _build_step_model(settings: Settings, training: PreflightResult, speed: floa
 def _gradient_bytes(settings: Settings, training: PreflightResult) -> float:
     """Return the size in bytes of one group's gradients, in the data type in which they are sent.
 
-    If the parameter count is unknown, it is taken to be 1. That size cancels out of the transfer, because the bandwidth is
-    then derived from an earlier run's transfer time.
+    If the parameter count is unknown, it is taken to be 1. That size cancels out of the transfer time, because the
+    bandwidth is then derived from an earlier run's transfer time.
     """
     return BytesPerParameter.of(settings.sums).sent * (training.parameters or 1)
 

@@ -185,6 +185,7 @@ SCENES: dict[str, Callable[[], Snapshot]] = {
     "slow_rank": lambda: told("held_up", text="rank 5 on w1 is slow", fault="SLOW", rank=5, node="w1", gpu=5),
     "nccl_given_up": lambda: told("network", transport="gloo", nccl_given_up=True, nccl_problem="no route to host"),
     "overlap_given_up": lambda: told("network", overlap_given_up=True, overlap_problem="it makes a step 2.0% longer"),
+    "idle_gpus": lambda: seen(planned(training(size=3), micro_batches=8, samples_per_step=64)),
     "straggler": slow,
     "slower": slower,
     "gpu_xid": lambda: told("xid", host="w1", gpu=3, xid=79),
