@@ -37,6 +37,10 @@ TRAINER_FLAGS = (
     "--training.steps 100000 --checkpoint.enable --checkpoint.interval 10 --checkpoint.keep_latest_k 2 "
     "--fault_tolerance.process_group_timeout_ms 30000"
 )
+SBATCH = (
+    f"TFT_CONFIG=tiny.toml TFT_MIN_STEP_SECONDS=2 TFT_EXTRA_ARGS='{TRAINER_FLAGS}' "
+    "sbatch --parsable --array={array} llama3.1-8b-pretraining-torchft.sh"
+)
 
 
 class Run:
@@ -44,7 +48,8 @@ class Run:
 
     def __init__(self, cluster: NfsCluster, job: str) -> None:
         self.cluster = cluster
-        self.folder = f"/srv/home/alice/kit/outputs/torchft/tft-{job}"
+        self.name = f"tft-{job}"
+        self.folder = f"/srv/home/alice/kit/outputs/torchft/{self.name}"
 
     def on_server(self, script: str) -> str:
         return self.cluster.run(f"cd {self.folder} 2>/dev/null && {script}", on="root@nfs", check=False)
@@ -86,11 +91,7 @@ def run(cluster: NfsCluster) -> Run:
     # The lighthouse gets its own machine, so that it can be powered off without slurmctld.
     cluster.run("scontrol update nodename=worker-3 state=drain reason=lighthouse", on="root@login")
     cluster.run(LIGHTHOUSE_UP, on="worker-3")
-    job = cluster.run(
-        f"export TFT_CONFIG=tiny.toml TFT_MIN_STEP_SECONDS=2 TFT_EXTRA_ARGS='{TRAINER_FLAGS}'\n"
-        "sbatch --parsable --array=0-1 llama3.1-8b-pretraining-torchft.sh"
-    )
-    run = Run(cluster, job)
+    run = Run(cluster, cluster.run(SBATCH.format(array="0-1")))
     for group in 0, 1:
         run.wait_for_steps(group)
     return run
@@ -131,7 +132,9 @@ def test_move_restarts_a_group_on_another_node(run: Run) -> None:
 
 
 def test_scale_adds_and_removes_a_group(run: Run) -> None:
-    run.cluster.run("launcher scale --replicas 3")
+    advice = run.cluster.run("launcher scale --replicas 3", check=False)
+    assert f"TFT_RUN={run.name} sbatch --array=2" in advice  # The run was submitted with plain sbatch.
+    run.cluster.run(f"TFT_RUN={run.name} {SBATCH.format(array=2)}")
     run.wait_for_steps(2)
 
     run.cluster.run("launcher scale --replicas 2")
