@@ -107,10 +107,11 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import itertools
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
 from typing import Any
@@ -184,6 +185,9 @@ _ROUTINE_EVENT = re.compile(rb'\{"t":[\d.]+,"kind":"(?:metrics|weights)"')
 #: In an uninterrupted sequence of commits, keep this many at each end, and every Nth in between. That is enough to
 #: measure the step time and the pause that followed.
 _EDGE_COMMITS, _COMMIT_STRIDE = 3, 20
+#: The commits on both sides of a gap of more than this many median steps are kept too, because the gap is lost time.
+_PAUSE_STEPS = 2.0
+_EVENT_TIME = re.compile(rb'\{"t":(\d+\.?\d*),')
 
 
 def read_events(block: bytes, *, is_past: bool = False) -> Iterator[Event]:
@@ -207,12 +211,23 @@ def _downsample_history(lines: Iterable[bytes]) -> Iterator[bytes]:
         if line.endswith(_COMMITTED_SUFFIX):
             streak.append(len(kept))
         elif not _ROUTINE_EVENT.match(line):
-            for number, middle in enumerate(streak[_EDGE_COMMITS:-_EDGE_COMMITS], 1):
-                if number % _COMMIT_STRIDE:
-                    kept[middle] = b""
+            for position in _redundant_commits([kept[index] for index in streak]):
+                kept[streak[position]] = b""
             streak = []
         kept.append(line)
     return filter(None, kept)
+
+
+def _redundant_commits(commits: Sequence[bytes]) -> Iterator[int]:
+    """Yield the positions of the consecutive commit lines that are not required to measure step times and pauses."""
+    if len(commits) <= 2 * _EDGE_COMMITS:
+        return
+    times = [float(match[1]) if (match := _EVENT_TIME.match(line)) else 0.0 for line in commits]
+    gaps = [later - earlier for earlier, later in itertools.pairwise(times)]
+    longest_step = _PAUSE_STEPS * sorted(gaps)[len(gaps) // 2]
+    for number, position in enumerate(range(_EDGE_COMMITS, len(commits) - _EDGE_COMMITS), 1):
+        if number % _COMMIT_STRIDE and gaps[position - 1] <= longest_step >= gaps[position]:
+            yield position
 
 
 def parse_event(line: bytes) -> Event | None:

@@ -44,7 +44,7 @@ def test_the_page_says_what_has_happened(
     for part in (
         "Run tft-5183502 trained to the last step · 1 min 57 s from 2026-11-20 14:05:02 to 14:06:59 (UTC)",
         "Steps 119 committed, of 120",
-        "Goodput 91.4%",
+        "Goodput 80.0%",
         "Fingerprint 725c9e38807a1c24 of all weights after step 119",
         "Failures 1 recovered: 1",
         "replica 1 worker-1 unknown: stopped by SIGTERM 18.7 s 1 3.2 s",

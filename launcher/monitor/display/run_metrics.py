@@ -16,6 +16,7 @@ from typing import Any, cast
 
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.display.formatting import format_iso_time
+from launcher.monitor.state.goodput import TimeLoss
 from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.incidents import Incident
 from launcher.monitor.state.run_state import RunState
@@ -24,9 +25,9 @@ from launcher.monitor.state.run_state import RunState
 def failure_metrics(state: RunState, now: float | None = None) -> dict[str, float | None]:
     """Return the metrics that show what failures have cost the run, with None for unknown values.
 
-    They are the detection and recovery times, lost steps, participation and efficiency. The times are medians over the
-    unplanned losses of replica groups. Participation is measured up to the latest event, or up to ``now`` if it is
-    given and the run is unfinished.
+    They are the detection and recovery times, lost steps, participation, efficiency and goodput. The times are medians
+    over the unplanned losses of replica groups. Participation and goodput are measured up to the latest event, or up to
+    ``now`` if it is given and the run is unfinished.
     """
     lost = [incident for incident in state.incidents if incident.replica is not None and not incident.is_planned]
     # Clamp at zero, because the two timestamps can come from machines whose clocks differ.
@@ -61,6 +62,17 @@ def failure_metrics(state: RunState, now: float | None = None) -> dict[str, floa
         "participation": participation,
         "step_efficiency": efficiency,
         "training_efficiency": None if participation is None or efficiency is None else participation * efficiency,
+        **_goodput_metrics(state, end),
+    }
+
+
+def _goodput_metrics(state: RunState, now: float) -> dict[str, float | None]:
+    """Return the goodput, and the useful and lost seconds that add up to the time since the first launch."""
+    split = state.time_split(now)
+    return {
+        "goodput": split.goodput if split else None,
+        "useful_s": split.useful if split else None,
+        **{f"lost_to_{loss.value}_s": split.lost[loss] if split else None for loss in TimeLoss},
     }
 
 
@@ -117,7 +129,7 @@ def training_metrics(state: RunState) -> dict[str, Any]:
 # -- Machine-readable output -----------------------------------------------------------------
 
 
-def run_to_json(state: RunState, findings: Sequence[Finding]) -> dict[str, Any]:
+def run_to_json(state: RunState, findings: Sequence[Finding], now: float | None = None) -> dict[str, Any]:
     """Return the JSON object that ``monitor --once --json`` prints, with NaN and infinity replaced by None.
 
     Its keys are a public interface.
@@ -131,7 +143,7 @@ def run_to_json(state: RunState, findings: Sequence[Finding]) -> dict[str, Any]:
         "fingerprint_step": fingerprint_step,
         "replicas": [_group_to_json(group) for _, group in sorted(state.groups.items())],
         "failures": {
-            name: value if value is None else round(value, 4) for name, value in failure_metrics(state).items()
+            name: value if value is None else round(value, 4) for name, value in failure_metrics(state, now).items()
         },
         "incidents": [_incident_to_json(state, incident) for incident in state.incidents],
         "findings": [

@@ -52,6 +52,7 @@ CHARTS = {
     ],
     "Failures and recoveries, over seconds since the start": [
         Chart("Replica groups in the quorum", "tft/quorum_members", needs_trainer=False),
+        Chart("Goodput", "tft/goodput", needs_trainer=False),
         Chart("Failures", "tft/incidents", needs_trainer=False),
         Chart("Recoveries", "tft/recoveries", needs_trainer=False),
         Chart("Time to recover (s)", "tft/time_to_recover_s", needs_trainer=False),

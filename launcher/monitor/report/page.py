@@ -52,7 +52,7 @@ def render_html(history: RunHistory) -> str:
         state=state,
         manifest=state.manifest,
         status="trained to the last step" if state.finished else _describe_status(state),
-        failures=run_metrics.failure_metrics(state),
+        failures=run_metrics.failure_metrics(state, history.end),
         training=run_metrics.training_metrics(state),
         fingerprint=state.weights.latest_fingerprint(),
         surplus=sum(state.is_surplus(group) for group in state.groups.values()),

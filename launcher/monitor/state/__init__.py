@@ -3,6 +3,7 @@
 - `run_state.py`: the state of the run as a whole
 - `group_state.py`: the state of one replica group and its latest attempt
 - `progress.py`: training speed and loss
+- `goodput.py`: splits the wall time into useful time and losses
 - `event_handlers/`: updates the state for each kind of event
 - `incidents.py`: each failure's cause, recovery timeline and cost
 - `culprits.py`: the rank that caused a hang or slowdown

@@ -1,0 +1,121 @@
+"""Compare the reported goodput with this test's own clock, in real runs with each kind of failure.
+
+The step time is fixed, and the step count comes from the program's output, so the reference uses no event.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.conftest import rank_of
+from tests.e2e.conftest import Terminal, Workspace, eventually
+
+STEP_SECONDS = 1.0
+TOLERANCE = 0.03
+#: A training loop that saves every tenth step, and crashes once between two checkpoints.
+COMMAND = f"""
+import os, time, torch
+weight = torch.nn.Parameter(torch.zeros(1))
+optimizer = torch.optim.Adam([weight])
+first = 0
+if resumed := os.path.exists("state.pt"):
+    first, state = torch.load("state.pt")
+    optimizer.load_state_dict(state)
+for step in range(first + 1, 100000):
+    time.sleep({STEP_SECONDS})
+    weight.sum().backward()
+    optimizer.step()
+    print(f" step: {{step}} ", flush=True)
+    if step % 10 == 0:
+        torch.save((step, optimizer.state_dict()), "state.pt")
+    if step == 16 and not resumed:
+        os.kill(os.getpid(), 9)
+"""
+
+
+class TimedRun:
+    """A local run, and the goodput that an observer with a clock calculates for it."""
+
+    def __init__(self, shell: Workspace, terminal: Terminal) -> None:
+        self.shell, self.run = shell, terminal.run()
+        terminal.shows("launched (attempt 1)")
+        self.launched_at = time.time()
+
+    def highest_step(self) -> int:
+        logs = "".join(log.read_text() for log in self.run.path.glob("*.out"))
+        return max(map(int, re.findall(r" step: +(\d+) ", logs)), default=0)
+
+    def train(self, steps: int) -> None:
+        target = self.highest_step() + steps
+        eventually(lambda: self.highest_step() >= target, 150, f"step {target}")
+
+    def check_goodput(self, after: str) -> dict[str, float]:
+        """Assert that the monitor agrees with the clock, and return its failure metrics."""
+        output = self.shell.launcher("monitor", self.run.name, "--once", "--json")
+        expected = self.highest_step() * STEP_SECONDS / (time.time() - self.launched_at)
+        failures: dict[str, float] = json.loads(output)["failures"]
+        print(f"after {after}: clock {expected:.1%}, monitor {failures['goodput']:.1%}")
+        assert failures["goodput"] == pytest.approx(expected, abs=TOLERANCE), after
+        return failures
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_goodput_of_replica_groups_agrees_with_the_clock(workspace: Workspace, tmp_path: Path) -> None:
+    shell = workspace.having(
+        {"TFT_DEVICE": "cpu", "TFT_RANKS_PER_NODE": "1", "TFT_MIN_STEP_SECONDS": str(STEP_SECONDS)}
+    )
+    flags = ("--training.steps=100000", "--checkpoint.enable", "--checkpoint.interval=20")
+    terminal = Terminal(shell, tmp_path / "terminal", "configs/debug-cpu.toml", "--replicas=2", "--", *flags)
+    timed = TimedRun(shell, terminal)
+
+    def recover_from(fault: Callable[[], object]) -> None:
+        recoveries = terminal.text.count("replica 1 RECOVERED")
+        fault()
+        eventually(lambda: terminal.text.count("replica 1 RECOVERED") > recoveries, 150, "replica 1 recovers")
+        timed.train(4)
+
+    try:
+        timed.train(20)
+        ranks = [rank_of(timed.run, replica) for replica in (0, 1)]
+        for rank in ranks:
+            rank.suspend()
+        time.sleep(10)
+        for rank in ranks:
+            rank.resume()
+        timed.train(4)
+        assert timed.check_goodput("a stall of all groups")["lost_to_detection_s"] > 7
+
+        recover_from(rank_of(timed.run, 1).kill)
+        timed.check_goodput("a lost group")
+        recover_from(rank_of(timed.run, 1).suspend)
+        timed.check_goodput("a hang")
+
+        eventually(lambda: 6 <= timed.highest_step() % 20 <= 12, 60, "the run is between two checkpoints")
+        recover_from(lambda: [rank_of(timed.run, replica).kill() for replica in (0, 1)])
+        assert timed.check_goodput("a rollback")["lost_to_repeated_work_s"] > 4
+    finally:
+        shell.launcher("cancel", timed.run.name, "--now")
+        terminal.process.kill()
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_goodput_of_a_command_agrees_with_the_clock(workspace: Workspace, tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(COMMAND.replace("state.pt", str(tmp_path / "state.pt")))
+    terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--", sys.executable, str(script))
+    timed = TimedRun(workspace, terminal)
+    try:
+        timed.train(30)
+        assert timed.check_goodput("a rollback")["lost_to_repeated_work_s"] == pytest.approx(6, abs=1.5)
+    finally:
+        workspace.launcher("cancel", timed.run.name, "--now")
+        terminal.process.kill()
