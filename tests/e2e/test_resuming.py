@@ -1,0 +1,71 @@
+"""On a real Slurm, a run waits for maintenance, stops before its reservation ends, and resumes from an archive."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+
+import pytest
+
+from launcher.checkpoints.on_disk import list_checkpoints
+from launcher.monitor.watcher import load_run_state
+from launcher.tools.sandbox import Sandbox
+from tests.e2e.conftest import Workspace, eventually
+from tests.e2e.training import SCRIPT, shell, training
+
+__all__ = ["shell"]
+pytestmark = [pytest.mark.release, pytest.mark.slurm]
+
+
+@contextlib.contextmanager
+def reservation(shell: Workspace, *fields: str) -> Iterator[None]:
+    shell.sh("scontrol", "create", "reservation", "reservationname=team", "users=root", "nodes=ALL", *fields)
+    try:
+        yield
+    finally:
+        shell.sh("sh", "-c", "scontrol delete reservationname=team || true")  # Slurm purges one that has ended.
+
+
+@pytest.mark.timeout(200)
+def test_the_advised_time_limit_starts_a_run_before_maintenance(shell: Workspace, sandbox: Sandbox) -> None:
+    with (
+        reservation(shell, "starttime=now+20hours", "duration=600", "flags=maint,ignore_jobs"),
+        training(shell, sandbox, submit=["--time-limit=1-00:00:00"]) as going,
+    ):
+        slurm, job = sandbox.slurm(), going.run.array_job_id
+        eventually(lambda: any("maintenance" in task.reason for task in slurm.jobs(job)), 60, "it waits")
+        status = shell.launcher("monitor", going.run.name, "--once", "--json")
+        shell.sh(*shlex.split(re.findall(r"`(scontrol update [^`]+)`", status)[0]))
+        eventually(lambda: [task.state for task in slurm.jobs(job)] == ["RUNNING"] * 2, 60, "it starts")
+
+
+@pytest.mark.timeout(400)
+def test_a_run_saves_before_its_reservation_ends_and_resumes_from_an_archive(
+    shell: Workspace, sandbox: Sandbox
+) -> None:
+    slurm = sandbox.slurm()
+    options = ["--sbatch-flags=--reservation=team", "--time-limit=1-00:00:00", "--", "--checkpoint.enable"]
+    with reservation(shell, "starttime=now", "duration=2"), training(shell, sandbox, submit=options) as going:
+        run = going.run
+        going.full()
+        eventually(lambda: not any(task.is_active for task in slurm.jobs(run.array_job_id)), 150, "the tasks exit")
+        assert {task.state for task in slurm.jobs(run.array_job_id)} == {"FAILED"}, "Slurm did not have to kill them"
+    step, checkpoint = list_checkpoints(run.checkpoints)[-1]
+    assert step == load_run_state(run).step
+    assert "the end of reservation team" in shell.launcher("monitor", run.name, "--once", "--json", code=3)
+
+    archived = checkpoint.rename(shell.root / "archived")
+    shutil.rmtree(run.path)
+    load = f"--checkpoint.initial_load_path={archived} --checkpoint.no_initial_load_model_only"
+    resuming = shell.having({"TFT_EXTRA_ARGS": f"{load} --training.skip_steps=2 --training.steps={step + 2}"})
+    new = shell.outputs.run_for_array(int(resuming.sh("sbatch", "--parsable", "--array=0", SCRIPT)))
+    eventually(new.finished.exists, 120, "the new run finishes")
+    log = new.log(0, "out").read_text()
+    assert f"resuming from {archived} of {run.name} at step {step + 1}: 2 of {step + 2} steps remain" in log
+    assert f"dataset debug continues at sample {4 * (step + 2) + 1:,} of" in log
+
+    shell.launcher("export", "archived")
+    assert (shell.root / "export" / "archived" / "tokenizer.json").is_file()
