@@ -26,7 +26,7 @@ class ExportDefaults:
     boundary_token_ids: Sequence[int | None] | None = None
     """The BOS and EOS IDs that the import added to the training documents, if it recorded them."""
     missing_model: str = ""
-    """The path of an initial model that no longer existed, so that its settings are unknown."""
+    """The path of an initial model whose settings were missing or unreadable."""
 
     @classmethod
     def from_model(cls, folder: Path) -> ExportDefaults:

@@ -18,6 +18,7 @@ from launcher.jobs.resume import resolve_run_settings
 from launcher.jobs.run_checkpoints import export_checkpoint, locate_checkpoint
 from launcher.jobs.submit import pin_initial_checkpoint
 from launcher.preflight import flag_lists
+from launcher.preflight.resuming import saved_run
 from launcher.preflight.resuming.data_summary import format_epochs
 from launcher.run import Outputs
 from tests.conftest import write_tokens
@@ -324,6 +325,20 @@ def test_alerts_commands_and_retention_are_inherited_from_own_runs() -> None:
     manifest = submit(resume=run.name).run.manifest()
     assert (manifest.on_alert, manifest.after_checkpoint, manifest.keep_every) == ("./page", "./evaluate", 50)
     assert "--on-alert changes from './page' to none: no alerts" in submit(resume=run.name, on_alert="none").text
+
+
+def test_inherited_retention_is_aligned_with_the_new_intervals() -> None:
+    run = saved(keep_every=50)
+    assert "--keep-every changes from 50 to 60" in submit("--checkpoint.interval=30", resume=run.name).text
+    assert "--keep-every changes from 50 to 100" in submit(resume=run.name, method="diloco").text
+    with pytest.raises(UsageError, match="must be a multiple"):
+        submit("--checkpoint.interval=30", resume=run.name, keep_every=50)
+
+
+def test_an_unreadable_initial_model_is_left_to_the_export_to_report() -> None:
+    Path("model").mkdir()
+    Path("model/generation_config.json").write_text("{")
+    assert saved_run.collect_export_defaults([Path("model")]).missing_model == "model"
 
 
 @pytest.mark.parametrize("origin", ["other submitter", "other owner", "unpacked"])

@@ -15,7 +15,7 @@ from typing import Any
 
 from launcher.checkpoints import on_disk
 from launcher.checkpoints.export_defaults import ExportDefaults
-from launcher.common.errors import KitError, UsageError
+from launcher.common.errors import KitError
 from launcher.data.tokens import TOKENIZER_FILE
 from launcher.preflight import flag_lists
 from launcher.preflight.extra_fields import with_datasets_as_strings
@@ -126,7 +126,6 @@ def collect_export_defaults(folders: list[Path]) -> ExportDefaults:
     """Merge the transformers settings of the models and checkpoints in ``folders``, and of those they started from.
 
     A run that stores its `ExportDefaults` ends the search. Other runs are visited once each, and skipped if unreadable.
-    Raises UsageError if a model's settings cannot be read.
     """
     defaults = ExportDefaults()
     queue = list(folders)
@@ -134,8 +133,8 @@ def collect_export_defaults(folders: list[Path]) -> ExportDefaults:
     for folder in queue:
         try:
             defaults = defaults.merge(ExportDefaults.from_model(folder))
-        except (OSError, ValueError) as error:
-            raise UsageError(f"the settings of the model in {folder} cannot be read: {error}") from error
+        except (OSError, ValueError, AttributeError):  # Training does not need them, so only an export warns.
+            defaults = defaults.merge(ExportDefaults(missing_model=str(folder)))
 
         run = _find_readable_run(folder)
         if run is None:
