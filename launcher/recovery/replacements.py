@@ -106,8 +106,8 @@ def _is_silent(snapshot: Snapshot, tasks: GroupTasks) -> bool:
 def replacement_actions(snapshot: Snapshot, tasks: GroupTasks, kept: Sequence[Job]) -> Iterator[GuardianAction]:
     """Yield a ``probe`` for a silent group, or a ``submit`` if all of its ``kept`` tasks are stuck.
 
-    The action has no exclusions yet. A group whose replacement a user cancelled gets no second one until it has trained
-    or restarted.
+    The action has no exclusions yet. A group whose replacement a user cancelled gets no second one until it has
+    rejoined or restarted.
     """
     group = tasks.group
     if not kept or any(task.is_held_by_user for task in kept):
@@ -118,8 +118,9 @@ def replacement_actions(snapshot: Snapshot, tasks: GroupTasks, kept: Sequence[Jo
             yield GuardianAction("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")
         return
 
-    attempt = group.latest_attempt
-    was_replaced = attempt.action_times.get("replace", 0.0) > (attempt.last_commit or 0.0)
+    incident = snapshot.state.unresolved_incident(group.replica)
+    lost_at = (incident.detected_at or incident.opened_at) if incident else 0.0
+    was_replaced = group.latest_attempt.action_times.get("replace", 0.0) > lost_at
     if not was_replaced or any(map(tasks.is_replacement, kept)):
         yield GuardianAction("submit", group.replica, reasons[-1], tasks=kept[::-1])
 

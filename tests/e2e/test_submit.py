@@ -36,4 +36,4 @@ def test_two_runs_have_two_lighthouses_and_a_refused_one_leaves_none(shell: Work
     for said in (first, second):
         shell.launcher("cancel", run_of(said), timeout=120)
     eventually(lambda: not processes_mentioning(shell.env["TFT_OUTPUTS"]), 60, "no lighthouse is left")
-    assert sandbox.slurm().submitted_arrays(str(shell.root), SCRIPT_JOB) == []
+    assert sandbox.slurm().submitted_arrays(str(shell.root), SCRIPT_JOB) == {}

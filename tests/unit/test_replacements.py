@@ -138,6 +138,14 @@ def test_cancelled_replacement_is_not_submitted_again() -> None:
     assert decide(replaced(), 220.0, OLD) == []
 
 
+def test_attempt_that_recovered_is_replaced_again_after_its_next_loss() -> None:
+    state = rejoin(replaced(), 200.0)
+    quorum(state, 210.0, 0, step=21)
+    commit(state, 210.5, 21, 0, 1, committed=False)
+    happen(state, 235.0, "action", 1, attempt=1, action="probe", why="w1 is silent")
+    assert decide(state, 240.0, both(OLD, cancelled(QUEUED, 202))) == ["submit 60_1"]
+
+
 def test_unconfirmed_replacement_is_reported_and_not_submitted_again() -> None:
     state = probed()
     assert happen(state, 138.9, "action", 1, attempt=1, action="submit", why="", exclude=["w1"]) == ""

@@ -31,15 +31,16 @@ def should_requeue_task(state: RunState, job: Job) -> bool:
     is_short = (
         job.state == "TIMEOUT" and group.since - group.latest_attempt.launched_at <= MIN_RUNTIME_FOR_REQUEUE_SECONDS
     )
-    return can_requeue_group(state, group) and not is_short and not _is_obsolete(job, group)
+    return can_requeue_group(state, group) and not is_short and not _is_obsolete(state, job, group)
 
 
-def _is_obsolete(job: Job, group: GroupStatus) -> bool:
+def _is_obsolete(state: RunState, job: Job, group: GroupStatus) -> bool:
     """Return True if another task has taken over the group from a failed task, or has run it since the failure."""
     attempt = group.latest_attempt
     if attempt.task in ("", job.name):
         return False
-    active_at = max(attempt.launched_at, attempt.last_commit or 0.0)
+    incident = state.last_incident.get(group.replica)  # The time of the last commit is reset when a group is lost.
+    active_at = max(attempt.launched_at, attempt.last_commit or 0.0, incident.opened_at if incident else 0.0)
     return job.name in group.task_launches or (time_in(job.end) or math.inf) < active_at
 
 
