@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from launcher.jobs import lost_time
+from launcher.jobs.lost_time import Assumptions, Scenario
 from tests.conftest import REPOSITORY
 
 SCRIPT = REPOSITORY / "docs" / "getting-started" / "need.py"
@@ -28,6 +30,48 @@ def test_the_page_contains_both_generated_tables():
     assert totals in PAGE.read_text()
 
 
+@pytest.mark.release
+def test_the_page_contains_the_break_even_table():
+    assert run_script("--break-even").stdout in PAGE.read_text()
+
+
+def test_the_script_needs_no_installed_package(tmp_path):
+    result = subprocess.run([sys.executable, "-I", "-S", SCRIPT], cwd=tmp_path, capture_output=True, timeout=60)
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.parametrize(("batch_factor", "limit"), [(1, 0.02), (8, 0.003)])
+def test_replica_groups_on_64_gpus_stay_within_their_budget(batch_factor, limit):
+    scenario = Scenario(nodes=8, assumed=Assumptions(), batch_factor=batch_factor, gigabytes_per_second=320)
+    assert lost_time.replica_group_loss(scenario) <= limit
+
+
+@pytest.mark.parametrize("flags", [["--failures=3000"], ["--queue=100000"], ["--ethernet=0.001", "--failures=500"]])
+def test_no_loss_exceeds_all_of_the_time(flags):
+    losses = [float(number) for number in re.findall(r"(-?[\d.]+)%", run_script("--gpus=16,256", *flags).stdout)]
+    assert len(losses) == 30
+    assert 0 <= min(losses) <= max(losses) <= 100
+
+
+def test_every_scenario_has_a_batch_that_submit_accepts():
+    for nodes in range(2, 300):
+        step = Scenario(nodes=nodes, assumed=Assumptions()).step
+        assert step.micro_batches >= step.groups
+        assert step.groups * step.nodes_per_group == nodes
+
+
+def test_gpus_that_an_uneven_layout_leaves_idle_count_as_lost():
+    six, eight = (lost_time.replica_group_loss(Scenario(nodes=nodes, assumed=Assumptions())) for nodes in (6, 8))
+    assert eight < 0.02 < 1 / 3 < six
+
+
+def test_tuning_never_increases_a_loss():
+    for nodes in (2, 32, 128):
+        scenario = Scenario(nodes=nodes, assumed=Assumptions(queue=240))
+        for loss in (lost_time.hsdp_loss, lost_time.replica_group_loss):
+            assert loss(scenario, is_tuned=True) <= loss(scenario)
+
+
 def test_every_claim_about_another_tool_cites_a_source():
     page = PAGE.read_text()
     table = page.partition("## Feature comparison\n\n")[2].partition("\n\n")[0]
@@ -40,8 +84,8 @@ def test_every_claim_about_another_tool_cites_a_source():
 
 
 def test_the_page_quotes_the_cost_of_a_two_hour_queue():
-    assert read_percentages(run_script("--queue", "120").stdout, "--requeue")[-1] == 1.2
-    assert "loses 1.2% with 256 GPUs" in " ".join(PAGE.read_text().split())
+    assert read_percentages(run_script("--queue", "120").stdout, "--requeue")[-1] == 1.0
+    assert "loses 1.0% with 256 GPUs" in " ".join(PAGE.read_text().split())
 
 
 def test_a_higher_failure_rate_costs_more():
@@ -53,13 +97,13 @@ def test_a_higher_failure_rate_costs_more():
 def test_plain_hsdp_pays_for_its_own_gradient_exchange():
     """On two nodes, 10 GB take 10 s at 1 GB/s, and each node computes for 10 s."""
     output = run_script("--gpus=16", "--gradients=10", "--ethernet=1", "--compute=20", "--hidden=0").stdout
-    assert read_percentages(output, "Ethernet, 0.5M | Plain HSDP") == [50]
+    assert read_percentages(output, "Ethernet, default | Plain HSDP") == [50]
 
 
 def test_overlap_cannot_hide_more_than_the_backward_pass():
-    """The backward pass takes 4 of the 6 s of compute, which leaves 6 of the 10 s of transfer exposed."""
-    output = run_script("--gpus=16", "--gradients=10", "--ethernet=1", "--compute=12", "--hidden=100").stdout
-    assert read_percentages(output, "Ethernet, 0.5M | Plain HSDP") == [50]
+    """The last of four micro-batches has a backward pass of 1 s, which leaves 6 of the 7 s of transfer exposed."""
+    output = run_script("--gpus=16", "--gradients=7", "--ethernet=1", "--compute=12", "--hidden=100").stdout
+    assert read_percentages(output, "Ethernet, default | Plain HSDP") == [50]
 
 
 @pytest.mark.parametrize(
@@ -70,6 +114,8 @@ def test_overlap_cannot_hide_more_than_the_backward_pass():
         (["--failures", "0"], "greater than 0"),
         (["--ethernet", "0"], "greater than 0"),
         (["--queue", "-1"], "must not be negative"),
+        (["--gpus", "80000"], "at most 16384"),
+        (["--queue", "nan"], "finite"),
         (["--hangs", "2"], "between 0 and 1"),
     ],
 )
