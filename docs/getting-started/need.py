@@ -81,6 +81,13 @@ def print_tables(gpus: list[int], assumed: Assumptions) -> None:
     print(*format_table("Time lost to failures", failure_costs, gpus, assumed), sep="\n")
     print("| *Mean time between failures* | " + " | ".join(f"{interval:.3g} days" for interval in days) + " |\n")
     print(*format_table("Network, batch size | Training", total_costs, gpus, assumed), sep="\n")
+    for count in gpus:
+        step = Scenario(nodes=count // GPUS_PER_NODE, assumed=assumed).step
+        if step.micro_batches % step.groups:
+            print(
+                f"\nOn {count} GPUs, {step.groups} replica groups cannot share the default {step.micro_batches} "
+                "micro-batches evenly, and their losses include the idle GPUs. --micro-batches-per-group avoids that."
+            )
 
 
 def print_break_even(assumed: Assumptions) -> None:

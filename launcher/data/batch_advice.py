@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from itertools import count as count_from
 from typing import NamedTuple
@@ -15,6 +16,8 @@ MAX_IDLE_FRACTION = 0.1
 MAX_SUGGESTED_SHARE = 8
 #: Such a suggestion must raise the throughput after the loss by at least this factor.
 MIN_SUGGESTED_GAIN = 1.2
+#: Follows every suggestion of another batch size.
+STEPS_REMINDER = "With another batch size, adjust training.steps to keep the number of tokens"
 
 
 class BytesPerParameter(NamedTuple):
@@ -87,9 +90,10 @@ class Batch:
         """Return a phrase with the result of `host_bytes`, or "" if that is unknown."""
         if not any(self.buffer_bytes):
             return ""
-        size = self.host_bytes(groups)
-        amount = f"{size / 2**30:.0f} GiB of" if size >= 2**30 else f"{size / 2**20:.0f} MiB of" if size else "no"
-        return f"{amount} host memory per node for gradient sums"
+        if not (size := self.host_bytes(groups)):
+            return "needs no extra host memory"
+        amount = f"{size / 2**30:.0f} GiB" if size >= 2**30 else f"{math.ceil(size / 2**20)} MiB"
+        return f"needs {amount} of host memory per node for gradient sums"
 
     def describe_option(self, groups: int) -> str:
         """Return the flag that selects this batch size, with the host memory that it needs if that is known."""
@@ -121,7 +125,8 @@ def describe_idle_gpus(batch: Batch, groups: int) -> str:
     options = " or ".join(each.describe_option(groups) for each in nearest_fitting(batch, groups))
     return (
         f"{batch.idle_fraction(groups):.0%} of the GPU time is idle, because {groups} replica groups cannot share "
-        f"{batch.micro_batches} micro-batches evenly{no_faster}. To use all GPUs, submit with {options}"
+        f"{batch.micro_batches} micro-batches evenly{no_faster}. To use all GPUs, submit with {options}. "
+        f"{STEPS_REMINDER}"
     )
 
 
@@ -138,13 +143,24 @@ def describe_group_loss_slowdown(batch: Batch, groups: int) -> str:
             f"if a replica group is lost, steps take as long as before: {batch.micro_batches} micro-batches are too "
             "few to keep all groups busy"
         )
-    more = ", ".join(f"{lost} lost: {factor:.3g}" for lost, factor in enumerate(factors, 1) if factor > factors[0])
+    more = "; ".join(
+        f"with {lost} lost, {factor:.3g} times" for lost, factor in enumerate(factors, 1) if factor > factors[0]
+    )
     duration = "as long as before" if factors[0] == 1 else f"{factors[0]:.3g} times as long until it rejoins"
     text = f"if a replica group is lost, a step takes {duration}{more and f' ({more})'}"
 
-    shares = range(batch.micro_batches // groups + 1, MAX_SUGGESTED_SHARE + 1)
-    larger = [each for share in shares if (each := batch.resized(share * groups)).fits(groups)]
-    best = max(larger, key=lambda each: each.throughput_after_loss(groups), default=batch)
+    best = best_large_batch(batch, groups)
     if best.throughput_after_loss(groups) >= MIN_SUGGESTED_GAIN * batch.throughput_after_loss(groups):
         text += f", or {1 / best.throughput_after_loss(groups):.3g} times with {best.describe_option(groups)}"
+        text += f". {STEPS_REMINDER}"
     return text
+
+
+def best_large_batch(batch: Batch, groups: int) -> Batch:
+    """Return the fitting batch that suffers least from a lost group, among the moderately larger ones, or ``batch``.
+
+    Of equally good batches, the largest is chosen, because it also spends the least time on the gradient exchange.
+    """
+    shares = range(MAX_SUGGESTED_SHARE, batch.micro_batches // groups, -1)
+    larger = [each for share in shares if (each := batch.resized(share * groups)).fits(groups)]
+    return max(larger, key=lambda each: each.throughput_after_loss(groups), default=batch)

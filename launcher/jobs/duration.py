@@ -10,7 +10,7 @@ from launcher.common.errors import LAUNCHER, KitError
 from launcher.common.events import Event
 from launcher.common.launcher_log import read_recent_events
 from launcher.common.transport import Transport
-from launcher.data.batch_advice import Batch, BytesPerParameter
+from launcher.data.batch_advice import STEPS_REMINDER, Batch, BytesPerParameter, best_large_batch, nearest_fitting
 from launcher.jobs import step_time
 from launcher.jobs.step_time import ETHERNET_NODE_BANDWIDTH, INFINIBAND_GPU_BANDWIDTH, NetworkModel, StepCostModel
 from launcher.monitor.display.formatting import format_count, format_duration
@@ -110,21 +110,24 @@ def _speedup_hints(
     settings: Settings, training: PreflightResult, step: StepCostModel, network: NetworkModel
 ) -> Iterator[str]:
     """Yield a hint with faster configurations if the gradient exchange takes a large part of each step."""
-    hints = []
-    for option in step_time.speedup_options(step, network):
-        factor = option.factor
-        if option.merges_groups:
-            flags = (
-                f"`--replicas {settings.replicas // factor} --nodes-per-replica {settings.nodes_per_replica * factor}`"
-            )
-        else:
-            flags = (
-                Batch.from_plan(training).resized(training.micro_batches * factor).describe_option(settings.replicas)
-            )
-        hints.append(f"{option.wait_fraction:.0%} with {flags}")
-    if hints:
-        over = f" over {network.name}" if network.name else ""
-        yield f"the gradient exchange takes {step.wait_fraction(network):.0%} of each step{over}: {', or '.join(hints)}"
+    if step.wait_fraction(network) <= step_time.MAX_WAIT_FRACTION or not step.micro_batches:
+        return
+    # Suggest the same size as the advice on a lost group does, unless the batch is already that large.
+    groups, batch = settings.replicas, Batch.from_plan(training)
+    larger = best_large_batch(batch, groups)
+    if larger == batch:
+        larger = nearest_fitting(batch.resized(2 * batch.micro_batches - 1), groups)[-1]
+    hints = [
+        f"{step.with_batch(larger.micro_batches).wait_fraction(network):.0%} with {larger.describe_option(groups)}"
+    ]
+    if factor := step_time.larger_groups_factor(step, network):
+        flags = f"--replicas {groups // factor} --nodes-per-replica {settings.nodes_per_replica * factor}"
+        hints.append(f"{step.with_larger_groups(factor).wait_fraction(network):.0%} with `{flags}`")
+    over = f" over {network.name}" if network.name else ""
+    yield (
+        f"the gradient exchange takes {step.wait_fraction(network):.0%} of each step{over}: {', or '.join(hints)}. "
+        f"{STEPS_REMINDER}"
+    )
 
 
 # -- Estimates from typical hardware ---------------------------------------------------------------

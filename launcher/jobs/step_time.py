@@ -6,7 +6,6 @@ docs/guides/network.md gives the formula.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from launcher.data.step_layout import StepLayout, plan_layout
@@ -29,7 +28,7 @@ INFINIBAND_GPU_BANDWIDTH, ETHERNET_NODE_BANDWIDTH = 40e9, 7e9
 BACKWARD_FRACTION = 2 / 3
 #: Speedups are suggested if the groups wait for more than this fraction of a step.
 MAX_WAIT_FRACTION = 0.03
-#: Factors by which a suggestion may enlarge the batch or the groups.
+#: Factors by which a suggestion may enlarge the groups.
 SCALE_FACTORS = (2, 4, 8)
 #: Suggestions keep at least this many groups. With fewer, losing one costs too much throughput.
 MIN_GROUPS = 4
@@ -108,10 +107,10 @@ class StepCostModel:
         """Return the fraction of the step time that the groups spend waiting."""
         return self.wait_seconds(network) / self.seconds(network)
 
-    def with_larger_batch(self, factor: int) -> StepCostModel:
-        """Return the model for a global batch that is ``factor`` times larger."""
+    def with_batch(self, micro_batches: int) -> StepCostModel:
+        """Return the model for a global batch of ``micro_batches`` micro-batches."""
         return replace(
-            self, micro_batches=self.micro_batches * factor, total_compute_seconds=self.total_compute_seconds * factor
+            self, micro_batches=micro_batches, total_compute_seconds=micro_batches * self.micro_batch_seconds
         )
 
     def with_larger_groups(self, factor: int) -> StepCostModel:
@@ -126,42 +125,17 @@ class StepCostModel:
         )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SpeedupOption:
-    """A way to wait less: multiply the global batch size or, if ``merges_groups``, the group size by ``factor``."""
+def larger_groups_factor(step: StepCostModel, network: NetworkModel) -> int | None:
+    """Return the factor by which larger groups shorten the gradient wait, or None if the groups cannot be merged.
 
-    factor: int
-    merges_groups: bool
-    wait_fraction: float
-    """Fraction of each step that would still be spent waiting."""
-
-
-def speedup_options(step: StepCostModel, network: NetworkModel) -> Iterator[SpeedupOption]:
-    """Yield ways to shorten a long gradient wait: a larger batch and, if possible, larger groups.
-
-    Nothing is yielded if the wait is at most `MAX_WAIT_FRACTION` of the step, or if the step has no micro-batches. Each
-    of the two options uses the smallest factor that is sufficient, or else the largest that is possible.
+    The result is the smallest factor that brings the wait to `MAX_WAIT_FRACTION`, or else the largest possible one.
     """
-    if step.wait_fraction(network) <= MAX_WAIT_FRACTION or not step.micro_batches:
-        return
-    larger = [
-        SpeedupOption(
-            factor=candidate,
-            merges_groups=False,
-            wait_fraction=step.with_larger_batch(candidate).wait_fraction(network),
-        )
-        for candidate in SCALE_FACTORS
-    ]
-    merged = [
-        SpeedupOption(
-            factor=candidate,
-            merges_groups=True,
-            wait_fraction=step.with_larger_groups(candidate).wait_fraction(network),
-        )
-        for candidate in SCALE_FACTORS
+    factors = [
+        factor
+        for factor in SCALE_FACTORS
         if network.allows_multi_node_groups
-        and step.groups >= MIN_GROUPS * candidate
-        and step.groups % candidate == step.micro_batches % candidate == 0
+        and step.groups >= MIN_GROUPS * factor
+        and step.groups % factor == step.micro_batches % factor == 0
     ]
-    for options in filter(None, (larger, merged)):
-        yield next((candidate for candidate in options if candidate.wait_fraction <= MAX_WAIT_FRACTION), options[-1])
+    sufficient = (each for each in factors if step.with_larger_groups(each).wait_fraction(network) <= MAX_WAIT_FRACTION)
+    return next(sufficient, factors[-1] if factors else None)

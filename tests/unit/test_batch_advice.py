@@ -27,7 +27,8 @@ def test_the_default_batch_is_reported_for_the_group_counts_that_it_does_not_fit
     text = describe_idle_gpus(DEFAULT, 6)
     assert text.startswith("33% of the GPU time is idle")
     assert "no faster than 4" in text
-    assert re.findall(r"global_batch_size=(\d+)` \((\w+)", text) == [("48", "no"), ("96", "64")]
+    assert re.findall(r"global_batch_size=(\d+)` \(needs (\w+)", text) == [("48", "no"), ("96", "64")]
+    assert "adjust training.steps" in text
 
 
 def test_exactly_ten_percent_of_idle_time_is_not_reported() -> None:
@@ -48,8 +49,9 @@ def test_every_suggested_batch_keeps_the_groups_busy_in_the_trainers_layout() ->
 
 def test_the_suggestion_for_a_lost_group_follows_the_layout_and_states_its_memory() -> None:
     assert [DEFAULT.resized(count).throughput_after_loss(8) for count in (8, 56, 64)] == [0.5, 0.875, 0.8]
-    assert "2 times as long until it rejoins, or 1.14 times with `-- --training.global_batch_size=448` (160 GiB" in (
-        describe_group_loss_slowdown(DEFAULT, 8)
+    assert (
+        "2 times as long until it rejoins, or 1.14 times with `-- --training.global_batch_size=448` (needs 160 GiB"
+        in (describe_group_loss_slowdown(DEFAULT, 8))
     )
     assert "1.25 times as long" in describe_group_loss_slowdown(DEFAULT.resized(64), 8)
     assert "global_batch_size" not in describe_group_loss_slowdown(DEFAULT.resized(56), 8)
@@ -81,4 +83,4 @@ def test_the_monitor_reports_idle_gpus_for_the_target_size_but_not_for_a_lost_gr
 
 def test_the_monitor_advises_in_micro_batches_if_an_older_manifest_lacks_the_samples() -> None:
     state = planned(training(size=6), micro_batches=8)
-    assert describe_batch_problem(state).endswith("a training.global_batch_size of 12 micro-batches")
+    assert describe_batch_problem(state).count("a training.global_batch_size of 12 micro-batches") == 1

@@ -56,8 +56,9 @@ def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None
     assert "over 100 Gbit/s Ethernet" in advice, "with overlap, InfiniBand needs no advice"
     assert "--nodes-per-replica" not in advice, "no model can be shared over Ethernet"
     assert said(tmp_path, overlap="off")[1] == (
-        "the gradient exchange takes 12% of each step over InfiniBand: 2% with `-- --training.global_batch_size=512` "
-        "(160 GiB of host memory per node for gradient sums), or 6% with `--replicas 4 --nodes-per-replica 2`"
+        "the gradient exchange takes 12% of each step over InfiniBand: 4% with `-- --training.global_batch_size=448` "
+        "(needs 160 GiB of host memory per node for gradient sums), or 6% with `--replicas 4 --nodes-per-replica 2`. "
+        "With another batch size, adjust training.steps to keep the number of tokens"
     )
     assert said(tmp_path, container="image.sif") == said(tmp_path, overlap="off")
 
@@ -122,3 +123,14 @@ def test_a_run_with_fewer_groups_tells_the_speed_of_its_gpus_and_of_its_network(
     assert "4,096 tokens/s on each of 64 GPUs (measured in tft-5)" in line
     assert hours(line) == [pytest.approx(20_000 * (2.0 + 0.7 + 0.018) / 3600, abs=0.02)]
     assert advice.startswith("the gradient exchange takes 26% of each step: ")
+
+
+@pytest.mark.parametrize("micro_batches", [8, 128])
+def test_all_networks_get_one_suggested_batch_size_that_fits_the_groups(tmp_path: Path, micro_batches: int) -> None:
+    sizes = {"samples_per_step": 8 * micro_batches, "tokens_per_step": 65_536 * micro_batches}
+    training = replace(TRAINING, micro_batches=micro_batches, **sizes)  # type: ignore[arg-type]
+    for groups in range(2, 9):
+        text = " ".join(said(tmp_path, training, replicas=groups, overlap="off"))
+        (samples,) = set(re.findall(r"global_batch_size=(\d+)", text))
+        assert int(samples) > training.samples_per_step
+        assert int(samples) % (8 * groups) == 0

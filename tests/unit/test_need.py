@@ -65,6 +65,12 @@ def test_gpus_that_an_uneven_layout_leaves_idle_count_as_lost():
     assert eight < 0.02 < 1 / 3 < six
 
 
+def test_the_script_explains_the_loss_of_an_uneven_batch():
+    output = run_script("--gpus=48").stdout
+    assert read_percentages(output, "InfiniBand, default | Replica groups") == [34]
+    assert "6 replica groups cannot share the default 8 micro-batches evenly" in output
+
+
 def test_tuning_never_increases_a_loss():
     for nodes in (2, 32, 128):
         scenario = Scenario(nodes=nodes, assumed=Assumptions(queue=240))

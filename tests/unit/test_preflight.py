@@ -99,7 +99,10 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
     assert training.messages == (
         "method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches on 4 replica groups",
         "7 steps read 458,752 tokens. By the end, the model will have read mine 448 times",
-        "if a replica group is lost, a step takes 1.5 times as long until it rejoins (2 lost: 2, 3 lost: 4)",
+        (
+            "if a replica group is lost, a step takes 1.5 times as long until it rejoins "
+            "(with 2 lost, 2 times; with 3 lost, 4 times)"
+        ),
         (
             "these settings have no effect in the built-in trainer: profiling.enable_profiling "
             f"(use `{LAUNCHER} profile` to trace a rank)"
