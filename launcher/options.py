@@ -34,7 +34,18 @@ SBATCH_FLAG_PATTERN = re.compile(
 
 #: Sections of `launcher --help`, with the core workflow first.
 COMMAND_SECTIONS: Mapping[str, Sequence[str]] = {
-    "Core workflow": ("lighthouse", "submit", "run", "monitor", "drill", "report", "dashboard", "cancel"),
+    "Core workflow": (
+        "lighthouse",
+        "submit",
+        "run",
+        "status",
+        "monitor",
+        "logs",
+        "drill",
+        "report",
+        "dashboard",
+        "cancel",
+    ),
     "Setup": ("demo", "doctor", "assets", "init", "sandbox"),
     "Managing runs": ("list", "scale", "move", "export", "upload"),
     "Debugging": ("stacks", "profile", "text"),

@@ -69,6 +69,7 @@ _MEMBER = re.compile(
     rb'QuorumMember \{ replica_id: "([^"]{1,300})", address: "[^"]{0,1000}", '
     rb'store_address: "[^"]{0,1000}", step: (\d{1,15})\b'
 )
+_MEMBER_HOST = re.compile(rb'QuorumMember \{ replica_id: "([^"]{1,300})", address: "(?:\w+://)?([^"/]{1,300}):\d+/?"')
 #: Limit on the number of quorums after a membership change that are searched for each member's first commit.
 MAX_QUORUMS_AFTER_CHANGE = 64
 
@@ -87,17 +88,19 @@ class LighthouseLogParser:
     a membership change, they show which steps the groups committed.
     """
 
-    def __init__(self, numbering: GroupNumbering | None = None, *, utc: bool = False) -> None:
+    def __init__(self, numbering: GroupNumbering | None = None, *, utc: bool = False, hosts: bool = False) -> None:
         """Create a parser for one log.
 
         Args:
             numbering: Receives the group numbers, so that parsers of the groups' text logs can share them.
             utc: Interpret timestamps without a time zone as UTC instead of local time.
+            hosts: Add the host in each member's address to the ``membership`` events.
         """
         self.quorum = Quorum()
         """The latest quorum."""
         self._numbering = GroupNumbering() if numbering is None else numbering
         self._utc = utc
+        self._reports_hosts = hosts
         self._latest_time = 0.0
         """The most recently parsed timestamp, or 0 if there is none. Timestamps are parsed only when needed, because
         that is the slowest part of reading a line."""
@@ -222,6 +225,9 @@ class LighthouseLogParser:
         self._quorums_left = MAX_QUORUMS_AFTER_CHANGE
         yield from self._steps_around_change()
         fields = {"quorum_id": int(quorum_id), "members": members, "waited": waited}
+        if self._reports_hosts:
+            hosts = {_decode(replica_id): _decode(host) for replica_id, host in _MEMBER_HOST.findall(line)}
+            fields["hosts"] = [(number, hosts[name]) for number, name, _ in members if name in hosts]
         yield Event(t=t, kind="membership", fields=fields)
 
     def _record_quorum(self, line: bytes, t: float) -> None:

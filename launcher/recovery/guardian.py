@@ -19,6 +19,7 @@ from launcher.common.events import Event, append_events
 from launcher.common.locks import acquire_lock
 from launcher.monitor.diagnosis import bad_nodes
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
+from launcher.monitor.logs.guardian_heartbeat import HEARTBEAT_INTERVAL_SECONDS
 from launcher.monitor.state.event_handlers import MonitorNotice
 from launcher.monitor.state.guardian_actions import ACTIONS, GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
@@ -35,6 +36,8 @@ from launcher.slurm import Slurm
 PROBE_TIMEOUT_SECONDS = 5.0
 #: Seconds for a launcher to submit a replacement task.
 RESUBMIT_TIMEOUT_SECONDS = 30.0
+#: Seconds to wait for the guardian lock, which a monitor takes briefly to check for a guardian.
+LOCK_TIMEOUT_SECONDS = 1.0
 #: Interval between checks for job IDs that Slurm has purged.
 PURGE_CHECK_INTERVAL_SECONDS = 30.0
 
@@ -52,7 +55,7 @@ class Guardian:
         self._upload_supervisor = UploadSupervisor(run)
         self._node_failure_log = bad_nodes.NodeFailureLog(run)
         self._reported_problems: set[str] = set()
-        self._next_probe_at = self._next_purge_check_at = 0.0
+        self._next_probe_at = self._next_purge_check_at = self._next_heartbeat_at = 0.0
 
     @classmethod
     @contextlib.contextmanager
@@ -62,7 +65,7 @@ class Guardian:
         The run directory is created if it is missing. On a normal exit only, this waits for the checkpoint uploads.
         """
         run.path.mkdir(parents=True, exist_ok=True)
-        lock = acquire_lock(run.guardian_lock)
+        lock = acquire_lock(run.guardian_lock, LOCK_TIMEOUT_SECONDS)
         if lock is None:
             raise UsageError(
                 f"another guardian is already running for {run.name}, probably with its lighthouse; omit --act"
@@ -81,6 +84,10 @@ class Guardian:
         """
         snapshot = watcher.snapshot()
         notices: list[MonitorNotice] = []
+        if time.time() >= self._next_heartbeat_at:
+            self._next_heartbeat_at = time.time() + HEARTBEAT_INTERVAL_SECONDS
+            with contextlib.suppress(OSError):
+                os.utime(self._run.guardian_lock)
         # Report these problems through the event file, which all monitors read, including the one in this process.
         for problem in self._after_checkpoint.run_once(snapshot.state.checkpoint_steps):
             event = Event(t=round(time.time(), 3), kind="after_checkpoint", replica=None, fields={"problem": problem})

@@ -43,7 +43,7 @@ def test_a_lost_node_leaves_no_trace_in_the_weights(workspace: Workspace) -> Non
     with start(workspace, "--cluster=slurm") as demo:
         said, _ = demo.communicate(timeout=570)
     assert demo.returncode == 0, said
-    assert "Group 1 is back" in said
+    assert "Replica 1 is back" in said
     assert "They are the same, bit for bit" in said
     losses = re.findall(r"(step \d0: loss [\d.]+)", said)
     assert losses[:5] == losses[5:], "also on the way"

@@ -5,15 +5,17 @@ The step time is fixed, and the step count comes from the program's output, so t
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from launcher.run import RunDir
 from tests.conftest import rank_of
 from tests.e2e.conftest import Terminal, Workspace, eventually
 
@@ -38,6 +40,21 @@ for step in range(first + 1, 100000):
     if step == 16 and not resumed:
         os.kill(os.getpid(), 9)
 """
+
+
+@contextlib.contextmanager
+def frozen(run: RunDir, *replicas: int) -> Iterator[None]:
+    """Suspend the ranks of these groups, and their launchers so that nothing restarts the ranks."""
+    ranks = [rank_of(run, replica) for replica in replicas]
+    launchers = [each for rank in ranks for each in rank.parents() if "launcher.task" in each.cmdline()]
+    assert launchers
+    for process in *launchers, *ranks:
+        process.suspend()
+    try:
+        yield
+    finally:
+        for process in *ranks, *launchers:
+            process.resume()
 
 
 class TimedRun:
@@ -84,18 +101,14 @@ def test_goodput_of_replica_groups_agrees_with_the_clock(workspace: Workspace, t
 
     try:
         timed.train(20)
-        ranks = [rank_of(timed.run, replica) for replica in (0, 1)]
-        for rank in ranks:
-            rank.suspend()
-        time.sleep(10)
-        for rank in ranks:
-            rank.resume()
+        with frozen(timed.run, 0, 1):
+            time.sleep(10)
         timed.train(4)
         assert timed.check_goodput("a stall of all groups")["lost_to_detection_s"] > 7
 
         recover_from(rank_of(timed.run, 1).kill)
         timed.check_goodput("a lost group")
-        recover_from(rank_of(timed.run, 1).suspend)
+        recover_from(lambda: shell.launcher("drill", "DRILL", timed.run.name, "--replica=1", "--yes", timeout=150))
         timed.check_goodput("a hang")
 
         eventually(lambda: 6 <= timed.highest_step() % 20 <= 12, 60, "the run is between two checkpoints")

@@ -118,7 +118,7 @@ def test_prometheus_can_ask_for_the_documented_metrics(recorded: RunDir) -> None
     served_now = re.findall(r"^tft_(\w+) ", text, re.M)
     assert [name for name in documented if name in served_now] == served_now
     unknown = {name for name in documented if name not in served_now and not name.startswith("step_seconds_")}
-    assert unknown == {"mfu", "seconds_left", "epochs", "validation_loss"}
+    assert unknown == {"mfu", "seconds_left", "current_steps_per_second", "epochs", "validation_loss"}
 
 
 @pytest.mark.parametrize("address", ["[::1]", "::1"])

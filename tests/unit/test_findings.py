@@ -226,7 +226,7 @@ def test_groups_that_cannot_reach_each_other_are_named() -> None:
         found = [finding.message for finding in diagnose(Snapshot(state=state, now=t + 2))]
         assert bool(found) == (number > 5), number
 
-    assert found[0].endswith("72 s: replica 1 on w1: 10.0.0.1:29500 cannot be reached (timed out)")
+    assert found[0].endswith("1 min 12 s: replica 1 on w1: 10.0.0.1:29500 cannot be reached (timed out)")
     commit(state, t + 3, 20, 0, 1)
     assert not state.groups[1].latest_attempt.problem
 
@@ -238,7 +238,10 @@ def test_a_full_disk_hides_how_the_groups_stand() -> None:
 
 
 def test_what_the_guardian_does_for_a_hung_group_is_said_as_it_is() -> None:
-    scene = SCENES["replica_stalled"]()
+    scene = replace(SCENES["replica_stalled"](), slurm=ClusterStatus(has_guardian=False))
+    (finding,) = diagnose(scene)
+    assert "no guardian is running" in finding.message
+    scene = replace(scene, slurm=ClusterStatus(has_guardian=True))
     (finding,) = diagnose(scene)
     assert finding.message.endswith("the guardian will restart it")
     (_, finding) = diagnose(replace(scene, read_errors={"a log": "Permission denied"}))

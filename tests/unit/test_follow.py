@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import io
 import math
 import re
 import time
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from launcher.common.errors import CriticalError
 from launcher.common.project_paths import TORCHTITAN_JOB
@@ -47,7 +45,7 @@ def test_a_run_is_followed_to_its_end(recorded: RunDir, fake_run: FakeRun) -> No
         "time to recover 18.7 s",
     ):
         assert part in text
-    assert re.search(r"^1 +DONE +worker-1 +2 +119 ", text, re.MULTILINE)
+    assert re.search(r"^1 +DONE +worker-1 +2 +119$", text, re.MULTILINE)
 
 
 @pytest.fixture
@@ -184,19 +182,16 @@ def test_a_run_whose_tasks_have_just_begun_is_starting(
 
 @pytest.mark.parametrize(("width", "height"), [(120, 24), (200, 50)])
 def test_the_screen_fits_the_terminal(recorded: RunDir, width: int, height: int) -> None:
-    """Of many groups those that train are left out."""
+    """The groups that are training share one row."""
     with Watcher.for_run(recorded) as watcher:
         watcher.poll(final=True)
         for replica in range(2, 64):
             watcher.state.get_or_add_group(replica).state = GroupState.TRAINING
         watcher.state.get_or_add_group(40).state = GroupState.LOST
 
-        screen = io.StringIO()
-        shown = render_screen(watcher.snapshot(), [], height)
-        Console(file=screen, width=width, highlight=False).print(shown)
+        text = "\n".join(line.plain for line in render_screen(watcher.snapshot(), [], width, height))
 
-    text = screen.getvalue()
     assert len(text.splitlines()) <= height
     assert re.search(r"^ *40 +LOST", text, re.MULTILINE)
-    assert re.search(r"… and \d+ TRAINING", text)
+    assert re.search(r"2-39,41-63 +TRAINING +\(61 groups\)", text)
     assert "time to recover 18.7 s" in text

@@ -88,7 +88,7 @@ def test_a_slow_heal_counts_as_a_pause_of_the_other_groups(tmp_path: Path, heal_
     watcher = watch(tmp_path / "log", START + TRAINING + ALONE + REJOIN + healed, survivor)
     (incident,) = watcher.state.incidents
     assert incident.others_paused_s == pytest.approx(21 + heal_seconds)
-    text = _render_incident(watcher.snapshot(), 1, incident).plain
+    text = _render_incident(watcher.snapshot(), 1, incident, 200)[-1].plain
     assert text.endswith("15 min 21 s, including 15 min 00 s while it healed" if heal_seconds else "paused 21.0 s")
 
 

@@ -90,7 +90,7 @@ def test_however_it_is_cut_and_as_events_too_it_says_the_same(scene: Path, tmp_p
     def told(lighthouse: Path) -> dict[str, Any]:
         with Watcher.for_log_files(lighthouse, sorted(scene.glob("tft-*"))) as watcher:
             watcher.poll(final=True)
-            return run_to_json(watcher.state, watcher.update_findings())
+            return run_to_json(watcher.snapshot(), watcher.update_findings())
 
     assert told(events) == told(log)
 

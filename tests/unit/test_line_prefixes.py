@@ -32,7 +32,7 @@ NOW = 1795185106.0  # 2026-11-20 14:31:46
 def seen(lighthouse: Path | None, *others: Path) -> dict[str, Any]:
     with Watcher.for_log_files(lighthouse, others) as watcher:
         watcher.poll(final=True)
-        return run_to_json(watcher.state, watcher.update_findings())
+        return run_to_json(watcher.snapshot(), watcher.update_findings())
 
 
 def without_findings(found: dict[str, Any]) -> dict[str, Any]:

@@ -52,7 +52,7 @@ def test_a_run_that_stands_still_has_no_speed_for_programs() -> None:
     state = state_with_figures()
     assert run_metrics.exported_metrics(state, [])["tokens_per_second"] == 0.0
     assert "seconds_left" not in run_metrics.exported_metrics(state, [])
-    assert not state.progress.is_stalled(now=111.0)
+    assert not Snapshot(state=state, now=111.0).is_halted
 
 
 def test_the_first_sync_comes_before_the_first_step() -> None:
@@ -61,10 +61,10 @@ def test_the_first_sync_comes_before_the_first_step() -> None:
 
 
 def test_the_screen_says_the_same_in_words() -> None:
-    _, line, *_ = render_plain_text(Snapshot(state=state_with_figures(), now=111.0), [])
+    _, _, line, *_ = render_plain_text(Snapshot(state=state_with_figures(), now=111.0), [])
     assert line == (
-        "8 min 10 s left  2,000 tokens/s  validation loss 2.2500 (web, step 20)  20,000 tokens  0.00 epochs of c4  "
-        "1.00 epochs of mine  MFU 40.5%"
+        "2,000 tokens/s (100% of the normal 2,000 tokens/s)  8 min 10 s left  validation loss 2.2500 (web, step 20)  "
+        "20,000 tokens  0.00 epochs of c4  1.00 epochs of mine  MFU 40.5%"
     )
 
 
@@ -72,7 +72,7 @@ def test_the_speed_of_a_script_is_in_steps() -> None:
     """Nobody knows how many tokens a step of it has."""
     for seconds, shown in (0.25, "4 steps/s"), (2.0, "2 s/step"):
         state = planned(training(1, seconds), tokens_per_step=0)
-        assert shown in render_plain_text(Snapshot(state=state, now=state.last_event), [])[1]
+        assert shown in render_plain_text(Snapshot(state=state, now=state.last_event), [])[2]
 
 
 def test_the_speed_is_that_of_the_newest_minutes() -> None:
@@ -82,19 +82,20 @@ def test_the_speed_is_that_of_the_newest_minutes() -> None:
     assert run_metrics.training_metrics(state)["seconds_left"] == pytest.approx(20 * (1000 - 120))
 
 
-def test_where_the_time_of_a_step_goes() -> None:
+def test_where_the_time_of_a_step_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A rank that waits for another one of its group takes that for computing."""
     state = state_with_data()
     for replica, rank, read in (0, 0, 0.0), (0, 1, 0.5), (1, 0, 0.0), (1, 1, 0.0):
         seconds = {"read": read, "compute": 1.5 - read, "exchange": 0.25, "wait": 0.25, "save": 0.0, "other": 0.0}
         happen(state, 110.0, "weights", replica, step=20, rank=rank, hash="a", seconds=seconds)
 
+    monkeypatch.setattr("time.time", lambda: 111.0)
     expected = {"read": 0.25, "compute": 1.25, "exchange": 0.25, "wait": 0.25, "save": 0.0, "other": 0.0}
     assert run_metrics.training_metrics(state)["step_seconds"] == expected
     assert run_metrics.exported_metrics(state, [])["step_seconds_read"] == 0.25
-    slow, well = run_metrics.run_to_json(state, [])["replicas"]
+    slow, well = run_metrics.run_to_json(Snapshot(state=state, now=111.0), [])["replicas"]
     assert (slow["step_seconds"]["read"], well["step_seconds"]["read"]) == (0.5, 0.0)
-    _, line, *_ = render_plain_text(Snapshot(state=state, now=111.0), [])
+    _, _, line, *_ = render_plain_text(Snapshot(state=state, now=111.0), [])
     assert line.endswith("2 s per step (compute 62%, read 12%, exchange 12%, wait 12%)")
 
 
@@ -150,7 +151,7 @@ def test_programs_get_json_though_a_loss_is_no_number() -> None:
     state = RunState(1)
     state.progress.record_loss(7, math.nan)
     state.progress.validation["c4"] = 7, math.inf
-    training = json.loads(json.dumps(run_to_json(state, []), allow_nan=False))["training"]
+    training = json.loads(json.dumps(run_to_json(Snapshot(state=state, now=111.0), []), allow_nan=False))["training"]
     assert (training["loss"], training["validation"][0]["loss"]) == (None, None)
 
 

@@ -1,6 +1,6 @@
-"""Generate the CLI and settings references from the code, and check that the manual is up to date.
+"""Generate the CLI, settings and findings references from the code, and check that the manual is up to date.
 
-Run this file with REWRITE_GOLDEN=1 to regenerate both pages. The text above each page's marker is preserved.
+Run this file with REWRITE_GOLDEN=1 to regenerate the pages. The text above each page's marker is preserved.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ import typer.main
 
 from launcher import cli
 from launcher.common.run_kind import describe_kinds
+from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS
 from launcher.options import COMMAND_SECTIONS, SettingsCommand
 from launcher.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
 from tests.conftest import REPOSITORY, golden
+from tests.unit.test_findings import SCENES
 
 MARKER = "<!-- Generated below this line: REWRITE_GOLDEN=1 pytest tests/unit/test_reference.py -->\n"
 
@@ -95,3 +97,11 @@ def test_the_settings_reference_matches_the_code() -> None:
         header = format_row("Setting", "Description", "Default", "Variable")
         lines += [f"## Settings for {kinds}", "", header, "|---|---|---|---|", *rows, ""]
     check_page("settings.md", lines)
+
+
+def test_the_findings_reference_matches_the_code() -> None:
+    assert set(FINDING_KINDS) == set(SCENES)
+    lines = [format_row("Finding", "Meaning", "Training continues", "Response", "What to do"), "|---|---|---|---|---|"]
+    for name, kind in FINDING_KINDS.items():
+        lines.append(format_row(f"`{name}`", kind.meaning, kind.training, kind.response.value, kind.action))
+    check_page("findings.md", lines)

@@ -15,6 +15,7 @@ from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.report import page
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight
 from launcher.run import RunDir
+from tests.conftest import unpacked
 from tests.unit.story import planned
 
 HOSTILE = "<script>alert(1)</script>\" onload='x' </svg>\x1b[31m\u202e"
@@ -42,7 +43,7 @@ def test_the_page_says_what_has_happened(
 
     html = recorded.report.read_text()
     for part in (
-        "Run tft-5183502 trained to the last step · 1 min 57 s from 2026-11-20 14:05:02 to 14:06:59 (UTC)",
+        "Run tft-5183502 1 min 57 s from 2026-11-20 14:05:02 to 14:06:59 (UTC) FINISHED",
         "Steps 119 committed, of 120",
         "Goodput 80.0%",
         "Fingerprint 725c9e38807a1c24 of all weights after step 119",
@@ -53,7 +54,7 @@ def test_the_page_says_what_has_happened(
     ):
         assert part in words(html)
 
-    assert html.count("<svg") == 2
+    assert html.count("<svg") == 6, "the loss, the gradient norm and the timeline, in two widths"
     assert "wrong" not in words(html)
     assert not re.search(r"(src|href)=\"[^#]|url\((?!#)|#0a0b", html), "it loads nothing"
 
@@ -95,6 +96,13 @@ def test_the_page_shows_what_each_group_did(recorded: RunDir) -> None:
     assert sum(speed for _, speed in speeds) / len(speeds) == pytest.approx(mean, rel=0.2)
 
 
+def test_a_hang_is_drawn_as_a_hang() -> None:
+    history = report.read_history(RunDir(unpacked("hang")))
+    for lane in history.lanes.values():
+        assert sum(span.end - span.start for span in lane if span.activity == "stalled") == pytest.approx(32, abs=1)
+    assert sum(page.median_startup_phases(history.state).values()) < 15, "detecting the hang is not startup time"
+
+
 def test_a_script_may_tell_numbers_of_numpy(recorded: RunDir) -> None:
     """The recorder writes what is not JSON as text."""
     with recorded.events(0).open("a") as file:
@@ -133,7 +141,7 @@ def test_a_run_that_has_not_begun_has_a_page(recorded: RunDir) -> None:
         if path != recorded.manifest_path:
             path.unlink()
     text = words(report.write_report(recorded).read_text())
-    assert "2 pending" in text
+    assert "NEEDS ATTENTION" in text
     assert "critical cannot query Slurm" in text, "blind is not healthy"
 
 

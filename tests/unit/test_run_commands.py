@@ -358,7 +358,7 @@ def test_without_a_name_the_only_live_run_is_meant(run: RunDir, old: RunDir, fak
 
 
 def test_the_list_has_the_groups_and_the_steps_of_a_run(run: RunDir, old: RunDir) -> None:
-    assert list(runs.run_table_rows([run]))[1][2:] == ("0 of 2", "0")
+    assert list(runs.run_table_rows([run]))[1][2:] == ("0 of 2", "0", "STARTING")
     assert list(runs.run_table_rows([old]))[1][3] == "0 of 100", "steps, and not syncs"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import itertools
 import json
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 
 from launcher.common.timestamps import time_in
 from launcher.monitor.display.run_metrics import failure_metrics, run_to_json
+from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.watcher import Watcher
 from tests.conftest import FIXTURES, golden
 
@@ -27,7 +29,7 @@ def told_by(files: Sequence[Path]) -> Told:
     lighthouse = next((path for path in files if path.name == "lighthouse.log"), None)
     with Watcher.for_log_files(lighthouse, [path for path in files if path != lighthouse]) as watcher:
         watcher.poll(final=True)
-        return run_to_json(watcher.state, watcher.update_findings())
+        return run_to_json(watcher.snapshot(), watcher.update_findings())
 
 
 def seconds(stamp: str) -> float:
@@ -139,7 +141,7 @@ def test_what_is_left_out_of_the_past_changes_nothing(scene: Path, tmp_path: Pat
         with Watcher.for_log_files(scene / "lighthouse.log", files) as watcher:
             watcher.poll(final=True)
             state = watcher.state
-            told.append((run_to_json(state, [])["incidents"], failure_metrics(state)))
+            told.append((run_to_json(watcher.snapshot(), [])["incidents"], failure_metrics(state)))
     assert told[0] == told[1]
 
 
@@ -180,7 +182,7 @@ def test_a_failure_is_told_the_same_while_it_happens_and_logs_come_late(
             now[0] += 1.4
 
         watcher.poll(final=True)
-        followed = run_to_json(watcher.state, [])
+        followed = run_to_json(watcher.snapshot(), [])
 
     expected = json.loads((FIXTURES / f"{scene.name}.json").read_text())
     check_alike(followed, expected, 0.2)
@@ -189,3 +191,23 @@ def test_a_failure_is_told_the_same_while_it_happens_and_logs_come_late(
     for mine, theirs in zip(followed["incidents"], expected["incidents"], strict=True):
         assert mine["cause"] == theirs["cause"]
         assert mine["steps_lost"] == theirs["steps_lost"]
+
+
+def test_a_lighthouse_log_alone_gives_the_nodes_and_no_placeholder(tmp_path: Path) -> None:
+    def quorum_line(second: int, quorum_id: int, step: int, *replicas: int) -> str:
+        members = ", ".join(
+            f'QuorumMember {{ replica_id: "ft_{replica}:a", address: "http://worker-{replica}:4000", '
+            f'store_address: "worker-{replica}:29500", step: {step}, world_size: 8 }}'
+            for replica in replicas
+        )
+        quorum = f"Quorum {{ quorum_id: {quorum_id}, participants: [{members}] }}"
+        return f"2026-01-05T10:00:{second:02}.000 [INFO] [torchft::lighthouse] - Quorum! {quorum}\n"
+
+    log = tmp_path / "lighthouse.log"
+    log.write_text(quorum_line(0, 1, 20, 0, 1) + quorum_line(1, 1, 21, 0, 1) + quorum_line(50, 2, 142, 0))
+    with Watcher.for_log_files(log, []) as watcher:
+        watcher.poll(final=True)
+        text = "\n".join(render_plain_text(watcher.snapshot(), watcher.update_findings()))
+    assert "replica 1 on worker-1 lost" in text
+    assert re.search(r"^0 .* worker-0 .* 142$", text, re.MULTILINE)
+    assert not re.search(r"<run>|\bRUN\b", text)

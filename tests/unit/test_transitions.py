@@ -388,7 +388,7 @@ def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_has_not_trained
 def test_a_group_beyond_the_usual_number_is_counted_apart() -> None:
     state = training(2)
     quorum(state, 111.0, 0, 1, 2)
-    head = render_plain_text(Snapshot(state=state, now=112.0), [])[0]
+    head = render_plain_text(Snapshot(state=state, now=112.0), [])[1]
     assert "2 of 2 replica groups, and 1 more" in head
 
 
@@ -421,10 +421,10 @@ def test_a_validation_does_not_look_like_a_hang() -> None:
     state = training(2)
     happen(state, 111.0, "busy", 0, what="validation")
     snapshot = Snapshot(state=state, now=130.0)
-    assert "busy: validation" in render_plain_text(snapshot, [])[0]
+    assert "busy: validation" in render_plain_text(snapshot, [])[1]
 
     commit(state, 131.0, 20, 0)
-    assert "busy" not in render_plain_text(snapshot, [])[0]
+    assert "busy" not in render_plain_text(snapshot, [])[1]
 
 
 def test_the_story_has_colours_and_goes_on_below_the_text() -> None:
@@ -435,3 +435,27 @@ def test_the_story_has_colours_and_goes_on_below_the_text() -> None:
     assert "12:00:01" in first
     assert second.startswith("\x1b[2m" + " " * 10)
     assert "\x1b[1;31mLOST" in text.getvalue()
+
+
+def test_a_rollback_is_reported_with_its_checkpoint_and_repeated_steps() -> None:
+    state = training()
+    for replica in 0, 1:
+        happen(state, 111.0, "exit", replica, attempt=1, code=1, reason="crashed")
+    happen(state, 120.0, "launch", 0, attempt=2, host="w0")
+    quorum(state, 130.0, "0b")
+    assert happen(state, 131.0, "loaded", 0, step=15) == "replica 0 resumed from the checkpoint of step 15"
+    assert "ROLLED BACK to the checkpoint of step 15: 5 steps are repeated" in commit(state, 132.0, 15, 0)
+
+
+def test_a_lighthouse_outage_with_an_unknown_start_has_no_duration() -> None:
+    state = training()
+    happen(state, 350.0, "listening", last=350.0)
+    assert commit(state, 350.3, 20, 0) == "the lighthouse recovered after an unknown time"
+    assert state.unknown_fields(state.incidents[0]) == {"first_sign"}
+
+
+def test_a_requeue_is_reported_once_even_if_the_exit_follows_it() -> None:
+    state = training()
+    assert "requeued by Slurm" in happen(state, 111.0, "queued", 1, reason="BeginTime")
+    happen(state, 112.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")
+    assert not happen(state, 113.0, "queued", 1, reason="BeginTime")

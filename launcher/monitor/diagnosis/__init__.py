@@ -1,6 +1,8 @@
 """Diagnose problems with a run from a snapshot of its state, and suggest fixes.
 
 - `findings.py`: the rules that produce findings, which are problems that need the user's attention
+- `finding_kinds.py`: the meaning of each kind of finding, and who resolves it
+- `verdict.py`: summarizes a run as healthy, degraded, in need of attention and so on
 - `pending_tasks.py`: identifies pending tasks that Slurm will not start without intervention
 - `rollback.py`: finds the checkpoint to roll back to, and missing permanent checkpoints
 - `slowdowns.py`: detects that a run is slower than in its first hour, and finds the cause

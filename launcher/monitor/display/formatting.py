@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import datetime
+import re
+import textwrap
 from collections.abc import Mapping
 
 from launcher.common.output import strip_ansi
 
 #: Maximum number of characters shown of a string from a log.
 MAX_TEXT_LENGTH = 600
+#: Matches a cause whose detail names the failed process before its error (`launcher/recovery/failures.py`).
+_PROCESS_BEFORE_ERROR = re.compile(r"[^:]+: (?P<process>rank \d+ [^:]*(?:code \d+|failed|by SIG\w+)): (?P<error>.+)")
 
 
 def format_iso_time(t: float | None) -> str | None:
@@ -67,7 +71,31 @@ def pluralize(count: int, noun: str) -> str:
 
 def sanitize_text(text: str) -> str:
     """Make log text safe to print on one line: strip ANSI codes, replace unprintable characters and truncate."""
-    shown = "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in strip_ansi(text).strip())
-    if len(shown) > MAX_TEXT_LENGTH:
-        return shown[: MAX_TEXT_LENGTH - 1] + "…"
-    return shown
+    return shorten(printable(strip_ansi(text).strip()), MAX_TEXT_LENGTH)
+
+
+def printable(line: str) -> str:
+    """Strip a line's ANSI codes, expand its tabs and replace other unprintable characters."""
+    return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in strip_ansi(line).expandtabs())
+
+
+def shorten(text: str, width: int) -> str:
+    """Cut text to ``width`` at a word boundary and append an ellipsis. A word is split only if it is very long."""
+    if len(text) <= width:
+        return text
+    boundary = text.rfind(" ", 0, width - 1)
+    return f"{text[:boundary]} …" if boundary >= width // 3 else f"{text[: width - 1]}…"
+
+
+def wrap_text(text: str, width: int, max_lines: int | None = None, indent: str = "") -> list[str]:
+    """Wrap text at spaces, or at commas in a long list, and end it with an ellipsis if it exceeds ``max_lines``."""
+    text = re.sub(rf"\S{{{width - len(indent)},}}", lambda word: word[0].replace(",", ", "), text)
+    return textwrap.wrap(
+        text, width, subsequent_indent=indent, break_on_hyphens=False, max_lines=max_lines, placeholder=" …"
+    )
+
+
+def lead_with_error(cause: str) -> str:
+    """Reorder an incident's cause so that the exception comes before the rank, pid and exit code."""
+    match = _PROCESS_BEFORE_ERROR.fullmatch(sanitize_text(cause))
+    return f"{match['error']} [{match['process']}]" if match else cause

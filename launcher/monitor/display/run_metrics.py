@@ -15,11 +15,14 @@ from operator import itemgetter
 from typing import Any, cast
 
 from launcher.monitor.diagnosis.findings import Finding
+from launcher.monitor.diagnosis.verdict import judge
 from launcher.monitor.display.formatting import format_iso_time
+from launcher.monitor.state import stalls
 from launcher.monitor.state.goodput import TimeLoss
-from launcher.monitor.state.group_state import GroupStatus
+from launcher.monitor.state.group_state import GroupState, GroupStatus
 from launcher.monitor.state.incidents import Incident
 from launcher.monitor.state.run_state import RunState
+from launcher.monitor.state.snapshot import Snapshot
 
 
 def failure_metrics(state: RunState, now: float | None = None) -> dict[str, float | None]:
@@ -92,24 +95,46 @@ def step_time_breakdown(groups: Iterable[GroupStatus]) -> dict[str, float] | Non
     return {part: round(statistics.mean(seconds[part] for seconds in measured), 4) for part in measured[0]}
 
 
-def training_metrics(state: RunState) -> dict[str, Any]:
+def speed_metrics(state: RunState, now: float, *, is_halted: bool) -> dict[str, float | None]:
+    """Return the speed of the latest steps, which a halted or finished run lacks, and that of the healthy run."""
+    current = None if is_halted or state.finished else state.goodput.current_speed(now, state.quorum_since or 0.0)
+    step_seconds = state.goodput.normal_step_seconds(max(state.size, len(state.members)))
+    return {"current_steps_per_second": current, "normal_steps_per_second": 1 / step_seconds if step_seconds else None}
+
+
+def service_states(snapshot: Snapshot) -> dict[str, str | None]:
+    """Return the status of the guardian and the lighthouse, or None for one that is not in use or was not checked."""
+    status, uses_torchft = snapshot.slurm, snapshot.state.manifest.uses_torchft
+    if not status.queried_at or snapshot.state.finished or not (snapshot.has_active_tasks or status.problem):
+        return {"guardian": None, "lighthouse": None}
+    guardian = {True: "running", False: "not running", None: "unknown"}[status.has_guardian]
+    return {
+        "guardian": guardian if uses_torchft or status.has_guardian else None,
+        "lighthouse": ("down" if status.lighthouse_error else "up") if uses_torchft else None,
+    }
+
+
+def training_metrics(state: RunState, *, is_halted: bool = False) -> dict[str, Any]:
     """Return the run's losses, tokens, speed, MFU and time left by name, with None for unknown values.
 
     MFU and step times are means over the current quorum's members. A finished or cancelled run has None as its time
-    left.
+    left. A halted run has no speed, MFU or step time either.
     """
     progress = state.progress
-    members = [group for replica, group in state.groups.items() if replica in state.members]
+    members = [group for replica, group in state.groups.items() if replica in state.members and not is_halted]
     mfu_values = [group.latest_attempt.mfu for group in members if group.latest_attempt.mfu is not None]
 
-    speed = progress.steps_per_second
+    speed = None if is_halted else progress.steps_per_second
     tokens_per_second = None
     seconds_left = None
     if speed:
         tokens_per_second = round(speed * state.manifest.sync_every * state.manifest.tokens_per_step, 1) or None
         steps_left = max(0, (state.last_step or 0) - state.step)
         if steps_left and not state.finished and not state.cancelled:
-            seconds_left = round(steps_left / speed, 1)
+            # The average lags behind the loss of a group.
+            is_reduced = 0 < len(state.members) < state.size
+            current = state.goodput.current_speed(0.0, state.quorum_since or 0.0) if is_reduced else None
+            seconds_left = round(steps_left / (current or speed), 1)
 
     return {
         "loss": progress.loss[1] if progress.loss else None,
@@ -129,19 +154,28 @@ def training_metrics(state: RunState) -> dict[str, Any]:
 # -- Machine-readable output -----------------------------------------------------------------
 
 
-def run_to_json(state: RunState, findings: Sequence[Finding], now: float | None = None) -> dict[str, Any]:
+def run_to_json(snapshot: Snapshot, findings: Sequence[Finding]) -> dict[str, Any]:
     """Return the JSON object that ``monitor --once --json`` prints, with NaN and infinity replaced by None.
 
     Its keys are a public interface.
     """
+    state, now, is_halted = snapshot.state, snapshot.now, snapshot.is_halted
+    verdict = judge(snapshot, findings)
+    states = snapshot.reported_states()
+    checkpoint = state.latest_checkpoint
+    speeds = {name: value and round(value, 4) for name, value in speed_metrics(state, now, is_halted=is_halted).items()}
     fingerprint, fingerprint_step = state.weights.latest_fingerprint() or (None, None)
     data = {
+        "verdict": verdict.health.value,
+        "verdict_reason": verdict.reason or None,
+        **service_states(snapshot),
+        "checkpoint": checkpoint and {"step": checkpoint.step, "time": format_iso_time(checkpoint.t)},
         "quorum_id": state.quorum_id,
         "step": state.step,
-        "training": training_metrics(state),
+        "training": training_metrics(state, is_halted=is_halted) | speeds,
         "fingerprint": fingerprint,
         "fingerprint_step": fingerprint_step,
-        "replicas": [_group_to_json(group) for _, group in sorted(state.groups.items())],
+        "replicas": [_group_to_json(group, states[replica]) for replica, group in sorted(state.groups.items())],
         "failures": {
             name: value if value is None else round(value, 4) for name, value in failure_metrics(state, now).items()
         },
@@ -155,11 +189,11 @@ def run_to_json(state: RunState, findings: Sequence[Finding], now: float | None 
     return cast("dict[str, Any]", json.loads(json.dumps(data), parse_constant=lambda name: None))
 
 
-def _group_to_json(group: GroupStatus) -> dict[str, Any]:
+def _group_to_json(group: GroupStatus, state: GroupState) -> dict[str, Any]:
     """Return a group's ID, state, step, failed commits, attempts and step time breakdown for ``monitor --json``."""
     return {
         "id": group.replica,
-        "state": group.state.value,
+        "state": state.value,
         "step": group.step,
         "failed_commits": group.failed_commits,
         "attempts": group.attempts,
@@ -187,7 +221,9 @@ def _incident_to_json(state: RunState, incident: Incident) -> dict[str, Any]:
 
 
 def exported_metrics(state: RunState, findings: Sequence[Finding]) -> dict[str, float]:
-    """Return the known metrics for W&B and Prometheus by name, with a speed of 0 while the training is stalled."""
+    """Return the known metrics for W&B and Prometheus by name, with a speed of 0 while the run is halted."""
+    now = time.time()
+    is_halted = stalls.is_halted(state, now)
     failures = [incident for incident in state.incidents if not incident.is_planned]
     values = {
         "quorum_members": len(state.active_replicas),
@@ -198,17 +234,18 @@ def exported_metrics(state: RunState, findings: Sequence[Finding]) -> dict[str, 
         "incidents": len(failures),
         "recoveries": sum(incident.recovered_at is not None for incident in failures),
         "findings": len(findings),
-        **failure_metrics(state, time.time()),
-        **_flat_training_metrics(state),
+        **failure_metrics(state, now),
+        **_flat_training_metrics(state, is_halted=is_halted),
+        **speed_metrics(state, now, is_halted=is_halted),
     }
-    if state.progress.is_stalled(time.time()) and not state.finished:
-        values |= {"tokens_per_second": 0.0, "steps_per_second": 0.0, "seconds_left": None}
+    if is_halted and state.progress.steps_per_second:
+        values |= dict.fromkeys(["tokens_per_second", "steps_per_second", "current_steps_per_second"], 0.0)
     return {name: value for name, value in values.items() if value is not None}
 
 
-def _flat_training_metrics(state: RunState) -> dict[str, float | None]:
+def _flat_training_metrics(state: RunState, *, is_halted: bool) -> dict[str, float | None]:
     """Flatten `training_metrics`. If there are several datasets or validation sets, each gets a separate metric."""
-    metrics = training_metrics(state)
+    metrics = training_metrics(state, is_halted=is_halted)
     validation = metrics.pop("validation")
     epochs = metrics.pop("epochs")
     metrics |= {f"step_seconds_{part}": seconds for part, seconds in (metrics.pop("step_seconds") or {}).items()}

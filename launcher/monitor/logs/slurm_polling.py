@@ -15,6 +15,7 @@ from launcher.common.files import probe_disk_full
 from launcher.common.reservations import is_waiting_for_maintenance
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import LighthouseDir
+from launcher.monitor.logs.guardian_heartbeat import is_guardian_running
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus
@@ -26,7 +27,7 @@ IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0
 
 
 def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> ClusterStatus:
-    """Return the status of the run's Slurm tasks, the cluster's nodes, the run's disk and its lighthouse.
+    """Return the status of the run's Slurm tasks, the cluster's nodes, and its disk, lighthouse and guardian.
 
     The disk is checked with a test write, and the lighthouse is probed only if the run may be active. Their errors are
     stored in the result. Cached Slurm data may be up to ``max_age`` seconds old. From `IDLE_CACHE_SECONDS` upward, node
@@ -54,6 +55,7 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
         # Probe in a subdirectory if possible. Every node lists the run directory once per second, and on a network file
         # system, a new file there makes all of them fetch the listing again.
         disk_error=probe_disk_full(run.groups if os.path.isdir(run.groups) else run.path),
+        has_guardian=is_guardian_running(run),
         moved_from=run.moved_from if may_run else "",
     )
 

@@ -63,7 +63,7 @@ class StandaloneLogSource(EventSource):
         logs = []
         for path in lighthouse_logs:  # The supervisor writes JSON events; torchft writes text.
             has_events = is_event_log(path) or first_blocks[path].startswith(b'{"t":')
-            logs.append(LogFile(path, None if has_events else LighthouseLogParser(numbering), 0.0))
+            logs.append(LogFile(path, None if has_events else LighthouseLogParser(numbering, hosts=True), 0.0))
         for path in group_logs:
             reader = TextLogParser(replica_from_filename(path), patterns, numbering) if path in text_logs else None
             logs.append(LogFile(path, reader, offsets.get(path, 0.0)))

@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import datetime
 import itertools
-from collections import Counter
-from collections.abc import Sequence
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import jinja2
+from markupsafe import Markup, escape
 
+from launcher.monitor.diagnosis.verdict import judge
 from launcher.monitor.display import run_metrics
 from launcher.monitor.display.formatting import (
     format_count,
     format_duration,
     format_step_breakdown,
     format_time,
+    lead_with_error,
     pluralize,
     sanitize_text,
 )
+from launcher.monitor.display.screen import describe_speed, service_phrases
 from launcher.monitor.report import plots
 from launcher.monitor.report.run_history import RunHistory
-from launcher.monitor.state.incidents import Incident
+from launcher.monitor.state.incidents import SILENT_CAUSES, Incident
 from launcher.monitor.state.run_state import RunState
 
 #: Maximum number of incidents on the page. `monitor --once --json` lists all of them.
@@ -45,24 +50,48 @@ def render_html(history: RunHistory) -> str:
         )
         for incident in group_incidents
     ]
+    incidents = _incidents_to_show(state)
     now = datetime.datetime.fromtimestamp(history.end).astimezone()
 
     return _load_template().render(
         history=history,
         state=state,
         manifest=state.manifest,
-        status="trained to the last step" if state.finished else _describe_status(state),
+        verdict=judge(history.snapshot, history.findings),
+        services=service_phrases(history.snapshot),
+        speed=describe_speed(history.snapshot),
+        time_split=state.time_split(history.end),
+        open_incidents=[] if state.finished else [each for each in incidents if each.recovered_at is None],
+        activities={span.activity for lane in history.lanes.values() for span in lane},
         failures=run_metrics.failure_metrics(state, history.end),
-        training=run_metrics.training_metrics(state),
+        training=run_metrics.training_metrics(state, is_halted=history.snapshot.is_halted),
         fingerprint=state.weights.latest_fingerprint(),
         surplus=sum(state.is_surplus(group) for group in state.groups.values()),
         outages=outage_times,
-        incidents=_incidents_to_show(state),
+        incidents=incidents,
         startup_phases=median_startup_phases(state),
-        loss=plots.plot_loss(history.losses, outage_steps, history.validation),
+        loss=_plot_each_width(partial(plots.plot_by_step, history.losses, outage_steps, history.validation)),
+        gradient_norm=history.gradient_norms
+        and _plot_each_width(partial(plots.plot_by_step, history.gradient_norms, outage_steps)),
         sets=dict(zip(history.validation, itertools.cycle(plots.VALIDATION_COLORS), strict=False)),
-        timeline=plots.plot_timeline(history.lanes, *throughput_series(history), outage_times, now.tzinfo),
+        timeline=_plot_each_width(
+            partial(plots.plot_timeline, history.lanes, *throughput_series(history), outage_times, now.tzinfo)
+        ),
         zone=now.tzname(),
+    )
+
+
+def _plot_each_width(plot: Callable[..., Markup]) -> Markup:
+    """Draw a plot for wide and for narrow screens, so that a phone shows the whole run at a readable size."""
+    box = Markup('<div class="{}">{}</div>')
+    return Markup().join(box.format(name, plot(width=width)) for name, width in plots.WIDTHS.items())
+
+
+def _format_code_spans(text: str) -> Markup:
+    """Escape a message, and convert its `code spans` to HTML."""
+    parts = re.split(r"`([^`]*)`", sanitize_text(text))
+    return Markup().join(
+        Markup("<code>{}</code>").format(part) if i % 2 else escape(part) for i, part in enumerate(parts)
     )
 
 
@@ -85,6 +114,8 @@ def _load_template() -> jinja2.Template:
         "format_count": format_count,
         "format_step_breakdown": format_step_breakdown,
         "format_time": format_time,
+        "format_code_spans": _format_code_spans,
+        "lead_with_error": lead_with_error,
         "pluralize": pluralize,
         "format_duration": format_duration,
         "format_checkpoint_steps": format_checkpoint_steps,
@@ -97,14 +128,6 @@ def format_checkpoint_steps(steps: Sequence[int]) -> str:
     if len(steps) > MAX_CHECKPOINTS_LISTED:
         return f"{len(steps)} from step {steps[0]:,} to {steps[-1]:,}"
     return f"step{'s' * (len(steps) > 1)} {', '.join(f'{step:,}' for step in steps)}"
-
-
-def _describe_status(state: RunState) -> str:
-    """Describe an unfinished run: the step at which it was cancelled, or the number of groups in each state."""
-    if state.cancelled:
-        return f"cancelled at {state.step_unit} {state.step}"
-    counts = Counter(group.state.value.lower() for group in state.groups.values())
-    return "replica groups: " + ", ".join(f"{count} {name}" for name, count in counts.most_common())
 
 
 def _incidents_to_show(state: RunState) -> Sequence[Incident]:
@@ -127,17 +150,24 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
         unit = "steps per second"
         size = manifest.sync_every
 
-    interval = (history.end - history.start) / MAX_THROUGHPUT_POINTS
-    points = [(history.start, 0)]
-    for t, step in history.steps:
-        if t - points[-1][0] >= interval:
+    points = list(history.steps[:1])
+    for t, step in history.steps[1:]:
+        if t - points[-1][0] > (history.steps[-1][0] - history.steps[0][0]) / MAX_THROUGHPUT_POINTS:
             points.append((t, step))
+    if points and history.snapshot.is_halted and history.end > points[-1][0]:
+        points.append((history.end, points[-1][1]))
 
     measured = [
         (t, size * (step - step_before) / (t - t_before))
-        for (t_before, step_before), (t, step) in itertools.pairwise(points[1:])
+        for (t_before, step_before), (t, step) in itertools.pairwise(points)
     ]
     return unit, measured
+
+
+def _restart_began_at(incident: Incident) -> float:
+    """Return when a group began to wait for its restart, which excludes the time taken to detect a silent failure."""
+    detected_at = incident.detected_at or incident.opened_at
+    return detected_at if incident.cause in SILENT_CAUSES else incident.first_symptom_at
 
 
 def median_startup_phases(state: RunState) -> dict[str, float]:
@@ -148,7 +178,7 @@ def median_startup_phases(state: RunState) -> dict[str, float]:
     """
     recoveries = [
         {
-            "waiting for the restart": max(0.0, incident.started_at - incident.first_symptom_at),
+            "waiting for the restart": max(0.0, incident.started_at - _restart_began_at(incident)),
             **incident.startup_phases,
         }
         for incident in state.incidents

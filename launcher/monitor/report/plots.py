@@ -21,7 +21,7 @@ from launcher.monitor.report.run_history import ActivitySpan
 #: Placeholder colors. `_to_svg` replaces each with the CSS variable of the same name.
 COLORS = {
     name: f"#0a0b{number:02x}"
-    for number, name in enumerate(["line", "curve", "training", "validating", "healing", "waiting", "lost"])
+    for number, name in enumerate(["line", "curve", "training", "validating", "healing", "waiting", "stalled", "lost"])
 }
 STYLE: Any = {
     "svg.fonttype": "none",
@@ -39,7 +39,8 @@ STYLE: Any = {
 }
 #: matplotlib measures sizes in inches, and the page in points.
 POINTS_PER_INCH = 72
-WIDTH = 1060 / POINTS_PER_INCH
+#: Plot widths by CSS class. The page shows the plot that suits the width of the screen.
+WIDTHS = {"wide": 1060 / POINTS_PER_INCH, "narrow": 340 / POINTS_PER_INCH}
 CURVE_HEIGHT = 170 / POINTS_PER_INCH
 #: Height limits in points for one replica group's bar, and the total height that the bars share if there are many.
 MAX_BAR_HEIGHT = 26.0
@@ -55,22 +56,24 @@ TIME_FORMATS = ["%Y", "%b", "%b %d", "%H:%M", "%H:%M", "%H:%M:%S"]
 VALIDATION_COLORS = ("healing", "training", "lost", "waiting")
 
 
-def plot_loss(
-    losses: Mapping[int, float],
+def plot_by_step(
+    values: Mapping[int, float],
     outages: Sequence[tuple[float, float]],
     validation: Mapping[str, Mapping[int, float]] = MappingProxyType({}),
+    *,
+    width: float,
 ) -> Markup:
-    """Return an SVG plot of the training and validation losses by step, shading the step ranges in ``outages``."""
+    """Return an SVG plot of a metric and any validation losses by step, shading the step ranges in ``outages``."""
     with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(WIDTH, CURVE_HEIGHT), layout="constrained")
+        figure = Figure(figsize=(width, CURVE_HEIGHT), layout="constrained")
         axes = figure.subplots()
         _shade_outages(axes, outages)
-        axes.plot(*_sorted_points(losses), color=COLORS["curve"], linewidth=1.8)
-        for color, values in zip(itertools.cycle(VALIDATION_COLORS), validation.values(), strict=False):
-            axes.plot(*_sorted_points(values), color=COLORS[color], linewidth=1.8, marker="o", markersize=4)
+        axes.plot(*_sorted_points(values), color=COLORS["curve"], linewidth=1.8)
+        for color, losses in zip(itertools.cycle(VALIDATION_COLORS), validation.values(), strict=False):
+            axes.plot(*_sorted_points(losses), color=COLORS[color], linewidth=1.8, marker="o", markersize=4)
 
         axes.margins(x=0)
-        axes.xaxis.set_major_locator(MaxNLocator(integer=True))
+        axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True))
         return _to_svg(figure)
 
 
@@ -86,6 +89,8 @@ def plot_timeline(
     speeds: Sequence[tuple[float, float]],
     outages: Sequence[tuple[float, float]],
     zone: datetime.tzinfo | None,
+    *,
+    width: float,
 ) -> Markup:
     """Return an SVG plot with an activity bar per group (at least one is required) above the throughput over time.
 
@@ -95,13 +100,13 @@ def plot_timeline(
     bar = max(MIN_BAR_HEIGHT, min(MAX_BAR_HEIGHT, TOTAL_BAR_HEIGHT / len(lanes)))
     all_bars = len(lanes) * bar / POINTS_PER_INCH
     with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(WIDTH, CURVE_HEIGHT + all_bars), layout="constrained")
+        figure = Figure(figsize=(width, CURVE_HEIGHT + all_bars), layout="constrained")
         above, below = figure.subplots(2, sharex=True, height_ratios=[all_bars, CURVE_HEIGHT])
         _draw_bars(above, lanes, label_interval=-(-LABEL_HEIGHT // int(bar)))
         _shade_outages(below, [(start / DAY_SECONDS, end / DAY_SECONDS) for start, end in outages])
         _draw_throughput(below, unit, speeds)
 
-        locator = AutoDateLocator(zone)
+        locator = AutoDateLocator(zone, minticks=2, maxticks=max(6, int(width * 0.7)))
         below.xaxis.set_major_locator(locator)
         below.xaxis.set_major_formatter(ConciseDateFormatter(locator, zone, formats=TIME_FORMATS, show_offset=False))
         return _to_svg(figure)
@@ -111,7 +116,7 @@ def _draw_bars(axes: Axes, lanes: Mapping[int, Sequence[ActivitySpan]], label_in
     """Draw one bar per replica group, labeling every ``label_interval``-th bar with its group number."""
     for row, lane in enumerate(lanes.values()):
         # Spans have a border and losses are drawn last, so that even a brief loss in a long run is visible.
-        spans = sorted(lane, key=lambda span: span.activity == "lost")
+        spans = sorted(lane, key=lambda span: span.activity in ("stalled", "lost"))
         colors = [COLORS[span.activity] for span in spans]
         axes.broken_barh(
             [(span.start / DAY_SECONDS, (span.end - span.start) / DAY_SECONDS) for span in spans],

@@ -35,6 +35,10 @@ class TimeLoss(enum.Enum):
     REPEATED_WORK = "repeated_work"
     REDUCED_SPEED = "reduced_speed"
 
+    @property
+    def label(self) -> str:
+        return self.value.replace("_", " ")
+
 
 class TimeSplit(NamedTuple):
     """A run's wall time in seconds, split into the useful time and the losses."""
@@ -54,6 +58,7 @@ class IntervalContext(NamedTuple):
     """The target number of replica groups, or the actual number if there are more."""
     active: int
     """The number of replica groups that share the work."""
+    has_quorum: bool
     incidents: Sequence[Incident]
     """The incidents that were open at any time during the interval."""
     was_busy: bool
@@ -216,6 +221,8 @@ def _split_pause(start: float, end: float, expected: float, context: IntervalCon
     if detected_at is None:  # The other groups were training, and paused only for the heal.
         return {TimeLoss.HEAL: pause_end - start}
     detected_at = min(detected_at, pause_end)
+    if rejoined_at is None and context.has_quorum:  # The other groups continue without waiting for the restart.
+        return {TimeLoss.DETECTION: detected_at - start}
     restarted_at = min(max(rejoined_at or end, detected_at), pause_end)
     return {
         TimeLoss.DETECTION: detected_at - start,

@@ -37,7 +37,7 @@ class LossSpike(NamedTuple):
 
 @dataclass(slots=True)
 class TrainingProgress:
-    """Tracks recent step times and losses to measure the training speed and detect stalls and loss spikes."""
+    """Tracks recent step times and losses to measure the training speed and detect loss spikes."""
 
     loss: tuple[int, float] | None = None
     """The latest step with a reported loss, and that loss."""
@@ -93,13 +93,6 @@ class TrainingProgress:
         first_time, first_step = self.step_times[0]
         last_time, last_step = self.step_times[-1]
         return (last_step - first_step) / (last_time - first_time)
-
-    def is_stalled(self, now: float) -> bool:
-        """Return True if steps had been completing, but none has for both ten minutes and three average intervals."""
-        if len(self.step_times) < 2:
-            return False
-        mean_interval = (self.step_times[-1][0] - self.step_times[0][0]) / (len(self.step_times) - 1)
-        return now - self.step_times[-1][0] > max(SPEED_WINDOW_SECONDS, 3 * mean_interval)
 
 
 def _is_near_baseline(loss: float, baseline: float) -> bool:

@@ -9,6 +9,8 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from launcher.common.reservations import Reservation
+from launcher.monitor.state import stalls
+from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.slurm import Job, Node
 
@@ -33,6 +35,8 @@ class ClusterStatus(NamedTuple):
     """The cluster's reservations. They are queried only if one may explain why a task is pending or timed out."""
     checkpoint_steps: Sequence[int] | None = None
     """The steps of the run's checkpoints that are on disk, or None if they were not listed."""
+    has_guardian: bool | None = None
+    """Whether a guardian is running, or None if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +65,33 @@ class Snapshot:
     def has_unreadable_logs(self) -> bool:
         """Whether a log file or the run directory cannot be read. Failed Slurm queries do not count."""
         return any(name != "Slurm" for name in self.read_errors)
+
+    @property
+    def has_active_tasks(self) -> bool:
+        return any(job.is_active for job in self.slurm.jobs)
+
+    @property
+    def observed_at(self) -> float:
+        """``now`` or, if Slurm is unreachable and the run may therefore still be active, the wall time."""
+        return max(self.now, self.wall_time) if self.slurm.problem else self.now
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the groups that should be training do not commit steps."""
+        return not self.has_ended and stalls.is_stalled(self.state, self.observed_at)
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether the run has not finished and has no current speed."""
+        return (self.has_ended and not self.state.reached_last_step) or stalls.is_halted(self.state, self.observed_at)
+
+    def reported_states(self) -> dict[int, GroupState]:
+        """Return the state to show for each replica group."""
+        is_stalled, has_ended = self.is_stalled, self.has_ended and not self.state.reached_last_step
+        return {
+            replica: stalls.reported_state(group, is_run_stalled=is_stalled, has_run_ended=has_ended)
+            for replica, group in self.state.groups.items()
+        }
 
     @property
     def run(self) -> str:

@@ -1,0 +1,139 @@
+"""Render the table of a run's replica groups for a given terminal width. This module does no I/O."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from rich.text import Text
+
+from launcher.common.timestamps import time_in
+from launcher.monitor.display.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
+from launcher.monitor.state.group_state import GroupState, GroupStatus
+from launcher.monitor.state.snapshot import Snapshot
+from launcher.slurm import Job
+
+#: With more groups than this, those in the same situation share a row.
+MAX_SEPARATE_ROWS = 8
+#: Maximum width of a list of group numbers.
+MAX_NUMBERS_WIDTH = 18
+#: Maximum number of lines for the detail of one row.
+MAX_DETAIL_LINES = 2
+#: Terminal styles for group states. States that are not listed are yellow.
+STATE_STYLES = {
+    GroupState.TRAINING: "green",
+    GroupState.DONE: "green",
+    GroupState.STALLED: "bold red",
+    GroupState.LOST: "bold red",
+}
+_QUEUED = (GroupState.PENDING, GroupState.REQUEUED)
+
+
+class _Row(NamedTuple):
+    """One or more replica groups with the same state and detail."""
+
+    groups: Sequence[GroupStatus]
+    state: GroupState
+    detail: str
+
+
+def render_group_table(snapshot: Snapshot, width: int, height: int) -> list[Text]:
+    """Render the groups in about ``height`` lines, preferring those in trouble and counting those that do not fit.
+
+    Only the node column shrinks. A detail that does not fit in its row is printed below it.
+    """
+    rows = _collect_rows(snapshot)
+    cells = [["replica", "state", "since", "node", "attempt", snapshot.state.step_unit]]
+    cells += [_format_cells(snapshot, row) for row in rows]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    widths[3] = max(len("node"), min(widths[3], width - sum(widths) + widths[3] - 2 * (len(widths) - 1)))
+
+    def align(values: Sequence[str]) -> str:
+        padded = [_shorten_name(value, size).ljust(size) for value, size in zip(values, widths, strict=True)]
+        return "  ".join(padded[snapshot.state.manifest.is_plain_command :])
+
+    lines = [Text(align(cells[0]), style="dim")]
+    for index, row in enumerate(rows):
+        line = Text(align(cells[index + 1]))
+        line.highlight_words([row.state.value], STATE_STYLES.get(row.state, "yellow"))
+        block = [line]
+        if len(line) + 2 + len(row.detail) <= width:
+            line.append(f"  {row.detail}")
+        else:
+            block += [Text(f"  {text}") for text in wrap_text(row.detail, width - 2, MAX_DETAIL_LINES)]
+        if index and len(lines) + len(block) + (index + 1 < len(rows)) > height:
+            rest = Counter(each.state.value for each in rows[index:] for _ in each.groups)
+            return [*lines, Text("… and " + ", ".join(f"{count} {name}" for name, count in rest.items()))]
+        lines += block
+    return lines
+
+
+def _collect_rows(snapshot: Snapshot) -> list[_Row]:
+    """Return a row per group or, in a large run, per situation. The groups that are in trouble come first."""
+    jobs = {job.task: job for job in snapshot.slurm.jobs}
+    states = snapshot.reported_states()
+    is_large = len(states) > MAX_SEPARATE_ROWS
+    merged = defaultdict[tuple[GroupState, str, int | None], list[GroupStatus]](list)
+    for replica, group in sorted(snapshot.state.groups.items()):
+        detail = sanitize_text(_describe(snapshot, group, states[replica], jobs.get(replica)))
+        merged[states[replica], detail, None if is_large else replica].append(group)
+
+    rows = [_Row(groups, state, detail) for (state, detail, _), groups in merged.items()]
+    return sorted(rows, key=lambda row: row.state in (GroupState.TRAINING, GroupState.DONE))
+
+
+def _describe(snapshot: Snapshot, group: GroupStatus, state: GroupState, job: Job | None) -> str:
+    """Describe what a group is waiting for, with Slurm's expected start, or return "" if there is nothing to add."""
+    if job is not None and job.state == "PENDING":
+        start = time_in(job.start)
+        expected = "no start time estimated yet"
+        if start and start > snapshot.now:
+            when = format_time(start, date=start - snapshot.now > 12 * 3600)
+            expected = f"expected to start at {when}"
+        return expected if job.reason == "None" else f"{expected}; Slurm: {job.reason}"
+    if job is not None and job.state != "RUNNING" and state is not GroupState.DONE:
+        return f"its task is {job.state}"
+    if group.state is GroupState.STALLED:
+        return "blocks the other groups"
+    return ""
+
+
+def _format_cells(snapshot: Snapshot, row: _Row) -> list[str]:
+    """Return a row's group numbers, state, time in that state, nodes, attempt and step."""
+    first = row.groups[0]
+    since = max(
+        group.since if row.state is group.state else group.latest_attempt.last_commit or group.since
+        for group in row.groups
+    )
+    has_duration = since and row.state is not GroupState.DONE and not snapshot.has_ended
+    is_single = len(row.groups) == 1
+    nodes = sanitize_text(first.nodes_label) if is_single else f"({len(row.groups)} groups)"
+    return [
+        _format_numbers([group.replica for group in row.groups]),
+        row.state.value,
+        format_duration(snapshot.observed_at - since) if has_duration else "",
+        "-" if is_single and row.state in _QUEUED else nodes,
+        str(first.attempts) if is_single else "",
+        str(max(group.step for group in row.groups)),
+    ]
+
+
+def _format_numbers(numbers: Sequence[int]) -> str:
+    """Format sorted numbers as ranges, such as ``0-4,6``, with an ellipsis if there are too many."""
+    runs = [[number for _, number in run] for _, run in itertools.groupby(enumerate(numbers), lambda x: x[1] - x[0])]
+    ranges = " ".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
+    return shorten(ranges, MAX_NUMBERS_WIDTH).replace(" ", ",")
+
+
+def _shorten_name(name: str, width: int) -> str:
+    """Drop a long node name's domain, and then its first parts, because its end distinguishes it from other nodes."""
+    if len(name) <= width:
+        return name
+    host, _, more = name.partition(" ")
+    name = f"{host.partition('.')[0]} {more}".strip()
+    if len(name) <= width:
+        return name
+    tail = name[-(width - 1) :]
+    return "…" + tail[max(0, tail.find("-")) :]

@@ -1,0 +1,57 @@
+"""Decide whether a run is making progress, and which state to show for the groups of a run that is not.
+
+These functions affect only what is reported. The guardian acts on the states in `GroupStatus`.
+"""
+
+from __future__ import annotations
+
+from launcher.monitor.state.group_state import GroupState, GroupStatus
+from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS
+from launcher.monitor.state.run_state import RunState
+
+#: Training counts as stalled once no group has committed for both this many seconds and this many typical step times.
+STALL_TIMEOUT_SECONDS = 60.0
+STALL_TIMEOUT_STEPS = 10.0
+#: Replaces `STALL_TIMEOUT_SECONDS` for a command without torchft, which may validate without reporting it.
+COMMAND_STALL_TIMEOUT_SECONDS = 300.0
+#: States in which a group is expected to commit steps.
+_STEPPING = (GroupState.TRAINING, GroupState.STALLED)
+
+
+def last_commit_time(state: RunState) -> float | None:
+    """Return when any replica group last committed a step, or None if none has."""
+    times = [state.goodput.last_commit, *(group.latest_attempt.last_commit for group in state.groups.values())]
+    return max(filter(None, times), default=None)
+
+
+def is_stalled(state: RunState, now: float) -> bool:
+    """Return True if groups that should be training wait for a hung group, or have been silent for too long."""
+    groups = [group for group in state.groups.values() if group.state in _STEPPING]
+    if any(group.state is GroupState.STALLED for group in groups):
+        return True
+    last_commit = last_commit_time(state)
+    if not groups or last_commit is None or state.step >= (state.last_step or state.step + 1):
+        return False
+    if state.from_standalone_logs and not any(group.reports_commits for group in groups):
+        return False  # A lighthouse log alone does not show every step.
+
+    minimum = STALL_TIMEOUT_SECONDS if state.manifest.uses_torchft else COMMAND_STALL_TIMEOUT_SECONDS
+    timeout = max(minimum, STALL_TIMEOUT_STEPS * max(group.step_seconds for group in groups))
+    if not any(group.step_durations and group.latest_attempt.has_trained for group in groups):
+        timeout = max(timeout, FIRST_STEP_TIMEOUT_SECONDS)
+    active_at = max(last_commit, *(max(group.since, group.latest_attempt.grace_until) for group in groups))
+    return now - active_at > timeout
+
+
+def is_halted(state: RunState, now: float) -> bool:
+    """Return True if an unfinished run has no current speed, because it is stalled or none of its groups trains."""
+    if state.reached_last_step:
+        return False
+    return is_stalled(state, now) or not any(group.state is GroupState.TRAINING for group in state.groups.values())
+
+
+def reported_state(group: GroupStatus, *, is_run_stalled: bool, has_run_ended: bool) -> GroupState:
+    """Return the state to show for a group, which is never TRAINING in a run that is stalled or has no task left."""
+    if has_run_ended and group.state in _STEPPING:
+        return GroupState.LOST
+    return GroupState.STALLED if is_run_stalled and group.state is GroupState.TRAINING else group.state

@@ -1,0 +1,191 @@
+"""Golden status screens at 80 columns, and the verdict and JSON output of the same situations."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from launcher.common.locks import acquire_lock
+from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.diagnosis.verdict import Health, judge
+from launcher.monitor.display.formatting import shorten
+from launcher.monitor.display.run_metrics import run_to_json
+from launcher.monitor.display.screen import render_plain_text, render_screen
+from launcher.monitor.logs.guardian_heartbeat import HEARTBEAT_TIMEOUT_SECONDS, is_guardian_running
+from launcher.monitor.state.late_groups import update_stalled_groups
+from launcher.monitor.state.run_state import RunState
+from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.run import RunDir
+from launcher.slurm import Job
+from tests.conftest import golden
+from tests.unit.story import commit, happen, job, others_wait, planned
+
+#: 03:00:00 UTC.
+START = 1_800_068_400.0
+LONG_REASON = "Nodes required for job are DOWN, DRAINED or reserved for jobs in higher priority partitions"
+UNAVAILABLE = "ReqNodeNotAvail, UnavailableNodes:" + ",".join(f"gpu-{number:03}" for number in range(0, 90, 3))
+LONG_ERROR = (
+    "rank 3 (pid 48213) exited with code 1: RuntimeError: CUDA error: uncorrectable ECC error encountered. CUDA kernel "
+    "errors might be asynchronously reported at some other API call, so the stacktrace below might be incorrect. For "
+    "debugging consider passing CUDA_LAUNCH_BLOCKING=1"
+)
+
+
+def form_quorum(state: RunState, t: float, replicas: range | list[int]) -> None:
+    members = [(replica, f"u{replica}", state.step) for replica in replicas]
+    happen(state, t, "membership", quorum_id=state.quorum_id + 1, members=members)
+
+
+def launched(size: int, node: str = "gpu-{:03}") -> RunState:
+    state = planned(RunState(size, 20000), run="tft-60", lighthouse="http://login:29510", tokens_per_step=2**21)
+    for replica in range(size):
+        happen(state, START, "launch", replica, attempt=1, nodes=[node.format(replica)])
+    return state
+
+
+def trained(size: int = 2, node: str = "gpu-{:03}") -> RunState:
+    """Return a run that has committed 40 steps of 4 s, the last one 180 s after its launch."""
+    state = launched(size, node)
+    form_quorum(state, START + 20, range(size))
+    for step in range(40):
+        commit(state, START + 24 + 4 * step, step, *range(size))
+    happen(state, START + 104, "checkpoint", 0, step=20)
+    happen(state, START + 180, "metrics", 0, step=40, loss=2.914)
+    return state
+
+
+def observe(state: RunState, seconds: float, *jobs: Job, has_guardian: bool = True) -> Snapshot:
+    """Return a snapshot ``seconds`` after the launch, in which the tasks other than ``jobs`` are running."""
+    tasks = {replica: job(replica, "RUNNING") for replica in state.groups} | {each.task or 0: each for each in jobs}
+    now = START + seconds
+    update_stalled_groups(state, now)
+    status = ClusterStatus(now, list(tasks.values()), has_guardian=has_guardian)
+    return Snapshot(state=state, now=now, wall_time=now, slurm=status)
+
+
+def degraded(state: RunState, lost: list[int], reason: str) -> Snapshot:
+    survivors = [replica for replica in state.groups if replica not in lost]
+    for replica in lost:
+        log = f"outputs/torchft/tft-60/ranks/{replica}.1/3.log"
+        happen(state, START + 181, "exit", replica, code=1, cause="CRASH", reason=LONG_ERROR, output=log)
+        happen(state, START + 182, "queued", replica, reason=reason)
+    form_quorum(state, START + 183, survivors)
+    for step in range(40, 45):
+        commit(state, START + 191 + 8 * (step - 40), step, *survivors)
+    expected = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(START + 1200))
+    return observe(state, 225, *(job(replica, "PENDING", reason, expected) for replica in lost))
+
+
+def hung(*, has_guardian: bool) -> Snapshot:
+    return observe(others_wait(trained(), START + 181, 0), 220, has_guardian=has_guardian)
+
+
+def failed() -> Snapshot:
+    state = trained()
+    happen(state, START + 181, "exit", 1, code=1, cause="CRASH", reason="rank 0 was killed by SIGSEGV", next="given up")
+    return replace(observe(state, 181, job(0, "CANCELLED"), job(1, "FAILED")), has_ended=True)
+
+
+def finished() -> Snapshot:
+    state = trained()
+    state.last_step = 40
+    for replica in state.groups:
+        happen(state, START + 182, "exit", replica, code=0, finished=True)
+    return observe(state, 182, job(0, "COMPLETED"), job(1, "COMPLETED"))
+
+
+SITUATIONS: dict[str, tuple[Health, Callable[[], Snapshot]]] = {
+    "starting": (Health.STARTING, lambda: observe(launched(2), 10)),
+    "healthy": (Health.HEALTHY, lambda: observe(trained(), 181)),
+    "long-reason": (Health.DEGRADED, lambda: degraded(trained(), [1], LONG_REASON)),
+    "long-names": (
+        Health.DEGRADED,
+        lambda: degraded(trained(3, "production-h100-sxm5-rack-17-worker-{:04}.cluster.example.org"), [1], "Resources"),
+    ),
+    "256-groups": (Health.DEGRADED, lambda: degraded(trained(256), [5, 17, 18, 19, 77, 130, 201], UNAVAILABLE)),
+    "hung": (Health.DEGRADED, lambda: hung(has_guardian=True)),
+    "hung-without-guardian": (Health.NEEDS_ATTENTION, lambda: hung(has_guardian=False)),
+    "stalled": (Health.NEEDS_ATTENTION, lambda: observe(trained(), 2580, has_guardian=False)),
+    "failed": (Health.FAILED, failed),
+    "finished": (Health.FINISHED, finished),
+}
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_the_screen_fits_80_columns_and_24_lines(name: str) -> None:
+    health, observe_situation = SITUATIONS[name]
+    snapshot = observe_situation()
+    findings = diagnose(snapshot)
+    lines = [line.plain.rstrip() for line in render_screen(snapshot, findings, 80, 24)]
+    assert run_to_json(snapshot, findings)["verdict"] == health.value
+    assert max(map(len, lines)) <= 80
+    assert len(lines) <= 24
+    golden(Path(__file__).with_name("golden") / f"screen-{name}.txt", "\n".join(lines) + "\n")
+
+
+@pytest.mark.parametrize("name", ["stalled", "hung", "failed"])
+def test_a_run_without_progress_has_no_green_state_speed_or_time_left(name: str) -> None:
+    snapshot = SITUATIONS[name][1]()
+    output = run_to_json(snapshot, [])
+    assert "TRAINING" not in {group["state"] for group in output["replicas"]}
+    for key in "tokens_per_second", "steps_per_second", "current_steps_per_second", "seconds_left":
+        assert output["training"][key] is None
+    lines = render_screen(snapshot, diagnose(snapshot), 80, 24)
+    assert not [span for line in lines for span in line.spans if "green" in str(span.style)]
+
+
+def test_a_stall_is_reported_even_if_slurm_is_unreachable() -> None:
+    state = trained()
+    snapshot = Snapshot(state=state, now=state.last_event, wall_time=START + 3000, slurm=ClusterStatus(problem="down"))
+    assert "TRAINING" not in "".join(render_plain_text(snapshot, []))
+
+
+def test_a_long_checkpoint_is_not_a_stall() -> None:
+    state = trained()
+    happen(state, START + 180, "busy", 0, what="checkpoint", seconds=600)
+    assert judge(observe(state, 500), []).health is Health.HEALTHY
+
+
+def test_the_time_left_follows_the_loss_of_a_group_immediately() -> None:
+    training = run_to_json(SITUATIONS["long-reason"][1](), [])["training"]
+    assert (training["current_steps_per_second"], training["normal_steps_per_second"]) == (0.125, 0.25)
+    assert training["seconds_left"] == 8 * (20000 - 45)
+
+
+@pytest.mark.parametrize(("has_guardian", "health"), [(True, Health.DEGRADED), (False, Health.NEEDS_ATTENTION)])
+def test_a_silently_lost_group_recovers_only_with_a_guardian(has_guardian: bool, health: Health) -> None:
+    state = trained()
+    form_quorum(state, START + 183, [0])
+    assert judge(observe(state, 185, has_guardian=has_guardian), []).health is health
+
+
+def test_a_hang_that_the_guardian_has_not_ended_needs_attention() -> None:
+    snapshot = observe(others_wait(trained(), START + 181, 0), 900)
+    assert judge(snapshot, diagnose(snapshot)).health is Health.NEEDS_ATTENTION
+
+
+def test_text_is_cut_at_a_word_boundary() -> None:
+    assert shorten("CUDA error: uncorrectable ECC error", 22) == "CUDA error: …"
+    assert shorten("x" * 30, 10) == "x" * 9 + "…"
+
+
+def test_a_guardian_on_this_host_is_detected_by_its_lock(run: RunDir) -> None:
+    assert is_guardian_running(run) is False
+    with acquire_lock(run.guardian_lock) or pytest.fail("the lock is taken"):
+        assert is_guardian_running(run) is True
+    assert is_guardian_running(run) is False
+
+
+def test_a_guardian_on_another_host_is_detected_by_its_heartbeat(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    lock = run.path / ".guardian.another-host.lock"
+    lock.touch()
+    assert is_guardian_running(run) is True
+    later = time.time() + HEARTBEAT_TIMEOUT_SECONDS + 1
+    monkeypatch.setattr("time.time", lambda: later)
+    assert is_guardian_running(run) is False
+    with acquire_lock(lock) or pytest.fail("the lock is taken"):
+        assert is_guardian_running(run) is None

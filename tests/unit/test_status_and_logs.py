@@ -1,0 +1,116 @@
+"""The commands `launcher status` and `launcher logs`."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from launcher.cli import main
+from launcher.common.events import Event, append_events
+from launcher.monitor.display.follow import print_pending_status
+from launcher.monitor.display.log_viewer import print_logs
+from launcher.monitor.logs.rank_logs import read_tail
+from launcher.monitor.report import read_history, render_html
+from launcher.run import RunDir
+from launcher.slurm import Slurm
+from tests.conftest import FakeRun
+
+Command = Callable[..., tuple[int, str, str]]
+
+
+@pytest.fixture
+def launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Command:
+    """Return a function that runs a command and returns its exit code, stdout and stderr."""
+
+    def run_command(*args: str) -> tuple[int, str, str]:
+        monkeypatch.setattr("sys.argv", ["launcher", *args, f"--outputs={tmp_path}"])
+        with pytest.raises(SystemExit) as exited:
+            main()
+        return int(exited.value.code or 0), *capsys.readouterr()
+
+    return run_command
+
+
+@pytest.fixture
+def crashed(run: RunDir) -> RunDir:
+    """A run whose replica 1 crashed in rank 3 and restarted. Its directory was moved afterwards."""
+    for replica in 0, 1:
+        run.log(replica, "out").write_text(f"output of replica {replica}\n")
+    for attempt, text in (1, "Traceback\n\x1b[31mValueError: bad <batch>\x1b[0m\n"), (2, "training again\n"):
+        run.rank_log_dir(1, attempt).mkdir(parents=True)
+        (run.rank_log_dir(1, attempt) / "3.log").write_text(text)
+    failure = {"attempt": 1, "code": 1, "cause": "CRASH", "reason": "crashed", "output": "/old/ranks/1.1/3.log"}
+    events = [("launch", {"attempt": 1}), ("exit", failure), ("launch", {"attempt": 2})]
+    for offset, (kind, fields) in enumerate(events):
+        append_events(run.events(1), Event(t=time.time() - 10 + offset, kind=kind, replica=1, fields=fields))
+    return run
+
+
+def test_status_prints_the_verdict_first_and_no_event_log(recorded: RunDir, launcher: Command) -> None:
+    code, out, _ = launcher("status", recorded.name)
+    assert (code, out.splitlines()[0]) == (0, f"{recorded.name}  FINISHED")
+    assert "joined" not in out
+    assert json.loads(launcher("status", recorded.name, "--json")[1])["verdict"] == "finished"
+
+
+def test_status_of_a_queued_run_gives_the_reason(tmp_path: Path, fake_run: FakeRun) -> None:
+    fake_run.on("squeue", "--noheader", out="77|77|0|PENDING||2099-11-20T15:00:00|(null)|main|Resources\n")
+    lines: list[str] = []
+    assert print_pending_status(RunDir(tmp_path / "tft-77"), Slurm(fake_run), echo=lines.append) == 0
+    assert lines[0].startswith("tft-77  STARTING: ")
+    assert "PENDING (Resources). Slurm expects it to start at 2099-11-20 15:00:00" in lines[0]
+
+
+def test_logs_defaults_to_the_rank_that_caused_the_latest_failure(crashed: RunDir, launcher: Command) -> None:
+    code, out, err = launcher("logs", crashed.name)
+    assert (code, out) == (0, "Traceback\nValueError: bad <batch>\n")
+    assert "ranks/1.1/3.log" in err
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (["--replica=0"], "output of replica 0\n"),
+        (["--replica=1", "--rank=3"], "training again\n"),
+        (["--rank=3", "--attempt=1", "--lines=1"], "ValueError: bad <batch>\n"),
+    ],
+)
+def test_logs_shows_the_selected_log(crashed: RunDir, launcher: Command, options: list[str], expected: str) -> None:
+    assert launcher("logs", crashed.name, *options)[:2] == (0, expected)
+
+
+@pytest.mark.parametrize(("option", "error"), [("--replica=7", "--replica 0 to 1"), ("--rank=9", "no log for rank 9")])
+def test_logs_rejects_a_missing_group_or_rank(crashed: RunDir, launcher: Command, option: str, error: str) -> None:
+    code, _, err = launcher("logs", crashed.name, option)
+    assert code == 2
+    assert error in err
+
+
+def test_logs_follows_new_lines_until_the_run_ends(crashed: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = crashed.log(0, "out")
+    writes = iter(["first ", "half\n", "last\n"])
+
+    def write_more(seconds: float) -> None:
+        with log.open("a") as file:
+            file.write(text := next(writes))
+        if text == "half\n":
+            crashed.finished.touch()
+
+    monkeypatch.setattr("time.sleep", write_more)
+    lines: list[str] = []
+    print_logs(crashed, [log], 10, follow=True, echo=lines.append, note=lambda line: None)
+    assert lines == ["output of replica 0", "first half", "last"]
+
+
+def test_a_tail_can_span_several_blocks(tmp_path: Path) -> None:
+    lines = [f"line {number}" for number in range(30000)]
+    (tmp_path / "log").write_text("\n".join(lines) + "\n")
+    assert read_tail(tmp_path / "log", 20000)[0] == lines[-20000:]
+
+
+def test_the_report_contains_an_excerpt_of_the_error(crashed: RunDir) -> None:
+    assert "ValueError: bad &lt;batch&gt;" in render_html(read_history(crashed))
