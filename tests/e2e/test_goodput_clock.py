@@ -108,7 +108,7 @@ def test_goodput_of_replica_groups_agrees_with_the_clock(workspace: Workspace, t
 
         recover_from(rank_of(timed.run, 1).kill)
         timed.check_goodput("a lost group")
-        recover_from(lambda: shell.launcher("drill", "DRILL", timed.run.name, "--replica=1", "--yes", timeout=150))
+        recover_from(lambda: shell.launcher("drill", "hang", timed.run.name, "--replica=1", "--yes", timeout=150))
         timed.check_goodput("a hang")
 
         eventually(lambda: 6 <= timed.highest_step() % 20 <= 12, 60, "the run is between two checkpoints")
@@ -117,6 +117,7 @@ def test_goodput_of_replica_groups_agrees_with_the_clock(workspace: Workspace, t
     finally:
         shell.launcher("cancel", timed.run.name, "--now")
         terminal.process.kill()
+        terminal.process.wait(30)
 
 
 @pytest.mark.release
@@ -132,3 +133,4 @@ def test_goodput_of_a_command_agrees_with_the_clock(workspace: Workspace, tmp_pa
     finally:
         workspace.launcher("cancel", timed.run.name, "--now")
         terminal.process.kill()
+        terminal.process.wait(30)
