@@ -100,7 +100,7 @@ def test_goodput_of_replica_groups_agrees_with_the_clock(workspace: Workspace, t
         timed.train(4)
 
     try:
-        timed.train(20)
+        timed.train(23)
         with frozen(timed.run, 0, 1):
             time.sleep(10)
         timed.train(4)

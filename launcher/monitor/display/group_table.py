@@ -116,7 +116,7 @@ def _format_cells(snapshot: Snapshot, row: _Row) -> list[str]:
         format_duration(snapshot.observed_at - since) if has_duration else "",
         "-" if is_single and row.state in _QUEUED else nodes,
         str(first.attempts) if is_single else "",
-        str(max(group.step for group in row.groups)),
+        str(max(map(snapshot.state.reported_step, row.groups))),
     ]
 
 

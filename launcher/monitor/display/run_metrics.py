@@ -175,7 +175,10 @@ def run_to_json(snapshot: Snapshot, findings: Sequence[Finding]) -> dict[str, An
         "training": training_metrics(state, is_halted=is_halted) | speeds,
         "fingerprint": fingerprint,
         "fingerprint_step": fingerprint_step,
-        "replicas": [_group_to_json(group, states[replica]) for replica, group in sorted(state.groups.items())],
+        "replicas": [
+            _group_to_json(group, states[replica], state.reported_step(group))
+            for replica, group in sorted(state.groups.items())
+        ],
         "failures": {
             name: value if value is None else round(value, 4) for name, value in failure_metrics(state, now).items()
         },
@@ -189,12 +192,12 @@ def run_to_json(snapshot: Snapshot, findings: Sequence[Finding]) -> dict[str, An
     return cast("dict[str, Any]", json.loads(json.dumps(data), parse_constant=lambda name: None))
 
 
-def _group_to_json(group: GroupStatus, state: GroupState) -> dict[str, Any]:
+def _group_to_json(group: GroupStatus, state: GroupState, step: int) -> dict[str, Any]:
     """Return a group's ID, state, step, failed commits, attempts and step time breakdown for ``monitor --json``."""
     return {
         "id": group.replica,
         "state": state.value,
-        "step": group.step,
+        "step": step,
         "failed_commits": group.failed_commits,
         "attempts": group.attempts,
         "step_seconds": step_time_breakdown([group]),
