@@ -104,9 +104,6 @@ def test_one_checkpoint_is_held_until_the_hold_expires(tmp_path: Path) -> None:
 def test_the_guardian_holds_the_checkpoint_before_a_loss_spike(run: RunDir, fake_run: FakeRun) -> None:
     for step in 300, 400, 500, 600:
         write_checkpoint(run.checkpoints / f"step-{step}")
-    with (
-        Watcher(EventSource(), spiking()) as watcher,
-        Guardian.acquire_for_run(run, Slurm(fake_run), lambda replica, exclude: None) as guardian,
-    ):
+    with Watcher(EventSource(), spiking()) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
         guardian.run_once(watcher)
     assert [step for step, _ in on_disk.removable_checkpoints(run.checkpoints, 1, 0)] == [300, 500]
