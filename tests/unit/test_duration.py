@@ -51,7 +51,7 @@ def hours(line: str) -> list[float]:
 def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None:
     time, advice = said(tmp_path)
     assert "10.5 billion tokens take about 7 h 41 min over InfiniBand" in time
-    assert "or 47 h 15 min over 100 Gbit/s Ethernet" in time
+    assert "or 47 h 14 min over 100 Gbit/s Ethernet" in time
     assert "6,000 tokens/s on each of 64 GPUs (calculated" in time
     assert "over 100 Gbit/s Ethernet" in advice, "with overlap, InfiniBand needs no advice"
     assert "--nodes-per-replica" not in advice, "no model can be shared over Ethernet"

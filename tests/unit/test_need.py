@@ -1,12 +1,14 @@
 """Tests for the cost model, and for the figures that the manual takes from it."""
 
+import json
+import math
 import re
 import subprocess
 import sys
 
 import pytest
 
-from launcher.jobs import lost_time
+from launcher.jobs import lost_time, step_time
 from launcher.jobs.lost_time import Assumptions, Scenario
 from tests.conftest import REPOSITORY
 
@@ -38,6 +40,12 @@ def test_the_page_contains_the_break_even_table():
 def test_the_script_needs_no_installed_package(tmp_path):
     result = subprocess.run([sys.executable, "-I", "-S", SCRIPT], cwd=tmp_path, capture_output=True, timeout=60)
     assert result.returncode == 0, result.stderr
+
+
+def test_the_host_time_is_that_of_the_benchmark():
+    results = json.loads((REPOSITORY / "benchmarks" / "results" / "step_cost.json").read_text())["groups"]
+    extra_ms = max(each["Built-in trainer"]["idle_ms"] - each["Plain HSDP"]["idle_ms"] for each in results.values())
+    assert math.ceil(extra_ms) / 1000 == step_time.HOST_SECONDS
 
 
 @pytest.mark.parametrize(("batch_factor", "limit"), [(1, 0.02), (8, 0.003)])
