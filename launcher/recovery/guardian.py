@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from launcher import mailbox
 from launcher.checkpoints.on_disk import hold_checkpoint
 from launcher.checkpoints.storage.copier import UploadSupervisor
+from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError, UsageError
 from launcher.common.events import Event, append_events
 from launcher.common.locks import acquire_lock
@@ -86,23 +87,23 @@ class Guardian:
         notices: list[MonitorNotice] = []
         if time.time() >= self._next_heartbeat_at:
             self._next_heartbeat_at = time.time() + HEARTBEAT_INTERVAL_SECONDS
-            with contextlib.suppress(OSError):
+            with absorb("update the guardian's heartbeat", OSError):
                 os.utime(self._run.guardian_lock)
         # Report these problems through the event file, which all monitors read, including the one in this process.
         for problem in self._after_checkpoint.run_once(snapshot.state.checkpoint_steps):
             event = Event(t=round(time.time(), 3), kind="after_checkpoint", replica=None, fields={"problem": problem})
-            with contextlib.suppress(OSError):
+            with absorb("record a failure of --after-checkpoint", OSError):
                 append_events(self._run.guardian_events, event)
-        with contextlib.suppress(KitError, OSError):  # Retried on the next poll.
+        with absorb("start the uploader", KitError, OSError):  # Retried on the next poll.
             self._upload_supervisor.start_if_needed(snapshot.state.checkpoint_steps)
 
-        with contextlib.suppress(KitError, OSError):
+        with absorb("record the node failures", KitError, OSError):
             self._node_failure_log.run_once(snapshot.state)
         if (spike := snapshot.state.progress.loss_spike) and not snapshot.state.manifest.kind.is_user_code:
-            with contextlib.suppress(OSError):  # Retried on the next poll.
+            with absorb("keep the checkpoint before a loss spike", OSError):  # Retried on the next poll.
                 hold_checkpoint(self._run.checkpoints, spike.last_normal_step)
 
-        with contextlib.suppress(OSError):
+        with absorb("remove the records of purged jobs", OSError):
             self._forget_purged_jobs(snapshot)
 
         actions = list(required_actions(snapshot, has_cancel_marker=watcher.has_cancel_marker))
@@ -148,7 +149,7 @@ class Guardian:
         if not probes or peer is None or time.time() < self._next_probe_at:
             return []
         replies = {}
-        with contextlib.suppress(KitError, OSError):
+        with absorb("ping the launchers", KitError, OSError):
             replies = mailbox.query_groups(
                 self._run, {"do": "ping"}, [peer, *(each.replica for each in probes)], PROBE_TIMEOUT_SECONDS
             )

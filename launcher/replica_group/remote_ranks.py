@@ -21,6 +21,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from launcher.common.absorbed_errors import absorb
 from launcher.common.exit_causes import Cause, ExitInfo
 from launcher.common.files import exists_in_listing, write_atomic
 from launcher.common.launcher_log import record_event
@@ -252,7 +253,7 @@ class NodeAgent:
         # A connection error may only mean that a peer timed out on a hang, possibly on another node.
         if any(failure.ending.cause is Cause.HANG or failure.may_be_secondary for failure in failures or ()):
             # Inspection may fail with another torch version. The failures must still be reported.
-            with contextlib.suppress(Exception):
+            with absorb("record the final state of the ranks", Exception):
                 write_atomic(
                     final_inspection_path(spec), RANKS_ADAPTER.dump_json(ranks.inspect_ranks(is_last=True)).decode()
                 )

@@ -23,6 +23,7 @@ from launcher.checkpoints.storage.access import TRANSFER_IDLE_TIMEOUT_SECONDS, S
 from launcher.checkpoints.storage.download import validate_address
 from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.checkpoints.storage.transfer import checkpoint_bytes, save_id
+from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.events import Event, append_events
 from launcher.common.files import read_json, write_atomic
@@ -64,7 +65,7 @@ class UploadRecords:
         """Record a completed upload in memory and, if possible, in the run directory."""
         self._uploaded_save_ids[step] = save_id(checkpoint)
         record = {"address": self.address, "save": self._uploaded_save_ids[step]}
-        with contextlib.suppress(KitError, OSError):
+        with absorb("record an upload", KitError, OSError):
             self._run.uploads.mkdir(exist_ok=True)
             write_atomic(self._run.upload_record(step), json.dumps(record) + "\n")
 
@@ -92,7 +93,7 @@ def uploaded_steps(run: RunDir) -> dict[str, list[int]]:
     """Return the steps recorded as uploaded, keyed by the run's object storage URL, skipping unreadable records."""
     by_address: dict[str, list[int]] = {}
     for path in run.uploads.glob("step-*.json"):
-        with contextlib.suppress(KitError):
+        with absorb("read an upload record", KitError):
             record = read_json(path) or {}
             by_address.setdefault(str(record.get("address")), []).append(int(path.stem.removeprefix("step-")))
     return {address: sorted(steps) for address, steps in by_address.items()}
@@ -210,7 +211,7 @@ class CheckpointUploader:
 
     def _emit(self, kind: str, **fields: object) -> None:
         """Append an event to this host's upload event file, dropping it if the write fails."""
-        with contextlib.suppress(OSError):  # The disk may be full.
+        with absorb("store an upload event", OSError):  # The disk may be full.
             append_events(self._events_path, Event(t=time.time(), kind=kind, fields=fields))
 
 
@@ -256,7 +257,7 @@ class UploadSupervisor:
         Inside a Slurm job, the uploader would otherwise be killed when this process exits.
         """
         for _ in range(2):  # The last checkpoint may have appeared just as an uploader was exiting.
-            with contextlib.suppress(KitError, OSError, subprocess.TimeoutExpired):
+            with absorb("wait for the uploader", KitError, OSError, subprocess.TimeoutExpired):
                 self._next_poll_at = 0.0
                 self.start_if_needed(self._saved_steps)
                 if self._process is not None:

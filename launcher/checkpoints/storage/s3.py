@@ -20,6 +20,7 @@ from botocore.exceptions import BotoCoreError, ClientError, SSLError
 from s3transfer.utils import ReadFileChunk
 
 from launcher.checkpoints.storage import OnProgress, obstore_variables
+from launcher.common.absorbed_errors import absorb
 
 #: Parts of one file that are uploaded concurrently.
 UPLOAD_THREADS = 12
@@ -106,7 +107,9 @@ class S3Files:
             parts = _map_bounded(send_part, range(0, size, part_size))
             self._call("complete_multipart_upload", MultipartUpload={"Parts": parts}, **upload)
         except Exception:
-            with contextlib.suppress(BotoCoreError, ClientError):  # Parts that are left behind are billed.
+            with absorb(
+                "abort a multipart upload", BotoCoreError, ClientError
+            ):  # Parts that are left behind are billed.
                 self._call("abort_multipart_upload", **upload)
             raise
 

@@ -21,6 +21,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import IO
 
+from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError
 from launcher.common.events import Event, append_events
 from launcher.common.import_paths import module_argv
@@ -127,7 +128,7 @@ class AlertHook:
         argv = module_argv("launcher.monitor.exporters.alert_queue")
         log: IO[str] | int = subprocess.DEVNULL
         with contextlib.ExitStack() as stack:
-            with contextlib.suppress(OSError):  # On a full disk, send the alerts without a log.
+            with absorb("open the alert log", OSError):  # On a full disk, send the alerts without a log.
                 log = stack.enter_context(self._log_path.open("a"))
             try:
                 request = stack.enter_context(open_memory_file())
@@ -149,7 +150,7 @@ class AlertHook:
         """Try to append an ``on_alert`` event if the delivery error (empty after a success) has changed."""
         if problem != self._problem:
             event = Event(t=round(time.time(), 3), kind="on_alert", fields={"problem": problem})
-            with contextlib.suppress(OSError):
+            with absorb("record the status of --on-alert", OSError):
                 append_events(self._run.guardian_events, event)
                 self._problem = problem
 

@@ -25,6 +25,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError
 from launcher.common.files import create_once, exists_in_listing
 from launcher.recovery.hangs import rank_stacks
@@ -104,7 +105,7 @@ def profile_file(folder: Path, rank: int) -> Path:
 
 def respond(folder: Path, name: str) -> None:
     """Carry out the request in the file ``name`` and write a response unless it was withdrawn, ignoring errors."""
-    with contextlib.suppress(KitError, OSError, ValueError, LookupError):
+    with absorb("respond to a request", KitError, OSError, ValueError, LookupError):
         response = handle_request(folder, json.loads((folder / name).read_text()))
         if exists_in_listing(folder / name):
             create_once(folder / f"{RESPONSE_PREFIX}{name.removeprefix(REQUEST_PREFIX)}", json.dumps(response))
