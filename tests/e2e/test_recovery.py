@@ -127,6 +127,8 @@ def test_its_owner_can_ask_for_it(going: Training, folder: Path) -> None:
     shell, name = going.workspace, going.run.name
     assert name in shell.launcher("list")
     assert re.search(r"^ *0 +TRAINING", shell.launcher("monitor", name, "--once"), re.MULTILINE)
+    assert re.search(r"guardian: running +lighthouse: up", shell.launcher("status", name))
+    assert " step: " in shell.launcher("logs", name, "--replica=0", "--rank=0")
     code = (
         f"from launcher import find; r = find(outputs={str(folder / 'out')!r}); j = r.jobs[0];"
         "print(r.name, j.state, j.done(), bool(j.stdout()))"

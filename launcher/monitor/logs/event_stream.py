@@ -90,6 +90,15 @@ class EventSource:
         """Whether the run directory contains the marker file of a cancelled run."""
         self._logs = [*logs]
 
+    @property
+    def paths(self) -> list[Path]:
+        return [log.path for log in self._logs]
+
+    def forget_read_times(self) -> None:
+        """Make every log due for a read, because the times of earlier reads came from another machine's clock."""
+        for log in self._logs:
+            log.read_at = -math.inf
+
     def read_new_events(self, *, final: bool, training: Collection[int] | None = None) -> Iterator[Event]:
         """Yield all files' new events in rough time order, storing errors in ``read_errors`` instead of raising them.
 

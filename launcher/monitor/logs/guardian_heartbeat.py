@@ -24,7 +24,7 @@ def is_guardian_running(run: RunDir) -> bool | None:
     """
     is_uncertain = False
     try:
-        for lock in run.path.glob(".guardian.*.lock"):
+        for lock in run.guardian_locks():
             if lock == run.guardian_lock:
                 if is_lock_held(lock):
                     return True

@@ -75,7 +75,7 @@ class RunHistory:
 def read_history(run: RunDir) -> RunHistory:
     """Replay a run's logs, query Slurm and the lighthouse, and list its checkpoints to collect the report's data."""
     recorder = _HistoryRecorder()
-    with Watcher.for_run(run, Slurm()) as watcher:
+    with Watcher.for_run(run, Slurm(), use_cache=False) as watcher:
         watcher.on_event = recorder.record_event
         watcher.poll(final=True)
         snapshot = watcher.snapshot()

@@ -1,0 +1,108 @@
+"""A replay cache makes reading a run faster, and never changes the result."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from launcher.monitor import replay_cache
+from launcher.monitor.display.run_metrics import run_to_json
+from launcher.monitor.replay_cache import load_replay, save_replay
+from launcher.monitor.watcher import SETTLE_SECONDS, Watcher, update_replay_cache
+from launcher.run import RunDir
+from tests.unit.conftest import MANIFEST
+from tests.unit.test_scenes import timed
+
+
+def read(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:
+    """Return a run's JSON output and notices, which are sorted because simultaneous events have no order."""
+    with Watcher.for_run(run, use_cache=use_cache) as watcher:
+        notices = watcher.poll(final=True)
+        return sorted(notices), run_to_json(watcher.snapshot(), watcher.update_findings())
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_cache_that_was_updated_during_the_run_gives_the_same_result(
+    scene: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    run = RunDir(tmp_path / "tft-50")
+    run.create(MANIFEST)
+    logs = {run.path / path.name: timed(path) for path in [scene / "lighthouse.log", *scene.glob("*.jsonl")]}
+    times = [t for lines in logs.values() for t, _ in lines if t]
+    rng = random.Random(seed)
+
+    for now in [*sorted(rng.uniform(min(times), max(times)) for _ in range(3)), max(times) + SETTLE_SECONDS + 1]:
+        monkeypatch.setattr("time.time", lambda now=now: now)
+        for path, lines in logs.items():
+            visible_until = now - rng.uniform(0, 30)  # As on a network file system.
+            with path.open("a") as file:
+                file.writelines(line for t, line in lines if t <= visible_until)
+            lines[:] = [(t, line) for t, line in lines if t > visible_until]
+        update_replay_cache(run)
+        assert load_replay(run) is not None
+    assert read(run) == read(run, use_cache=False)
+
+
+def test_cached_events_are_not_replayed(recorded: RunDir) -> None:
+    update_replay_cache(recorded)
+    applied: list[str] = []
+    with Watcher.for_run(recorded) as watcher:
+        watcher.on_event = lambda state, event: applied.append(event.kind)
+        watcher.poll(final=True)
+    assert watcher.state.step == 119
+    assert "commit" not in applied
+
+
+def flip_a_byte(run: RunDir) -> None:
+    data = bytearray(run.replay_cache.read_bytes())
+    data[len(data) // 2] ^= 1
+    run.replay_cache.write_bytes(data)
+
+
+DAMAGE: dict[str, Callable[[RunDir], object]] = {
+    "missing": lambda run: run.replay_cache.unlink(),
+    "truncated": lambda run: os.truncate(run.replay_cache, 200),
+    "corrupt": flip_a_byte,
+    "writable by others": lambda run: run.replay_cache.chmod(0o666),
+    "log deleted": lambda run: run.events(1).unlink(),
+    "log truncated": lambda run: os.truncate(run.events(1), 3000),
+    "log rewritten": lambda run: run.events(1).write_bytes(run.events(0).read_bytes()),
+    "rotated log restored": lambda run: shutil.copy(run.events(1), f"{run.events(1)}.1"),
+    "other manifest": lambda run: (run.manifest_path.unlink(), run.create(replace(MANIFEST, group_size=3))),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_an_unusable_cache_is_ignored(recorded: RunDir, damage: str) -> None:
+    update_replay_cache(recorded)
+    DAMAGE[damage](recorded)
+    assert load_replay(recorded) is None
+    assert read(recorded) == read(recorded, use_cache=False)
+
+
+def test_a_cache_of_other_code_is_ignored(recorded: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    update_replay_cache(recorded)
+    monkeypatch.setattr(replay_cache, "code_fingerprint", lambda: "another version")
+    assert load_replay(recorded) is None
+
+
+def test_a_cache_with_an_unexpected_class_is_ignored(recorded: RunDir) -> None:
+    update_replay_cache(recorded)
+    replay = load_replay(recorded)
+    assert replay is not None
+    save_replay(recorded, replay._replace(notices=[random.Random(0)]))  # type: ignore[list-item]
+    assert load_replay(recorded) is None
+
+
+def test_a_cache_survives_a_move_of_the_run_directory(recorded: RunDir, tmp_path: Path) -> None:
+    expected = read(recorded)
+    update_replay_cache(recorded)
+    moved = RunDir(recorded.path.rename(tmp_path / "moved"))
+    assert load_replay(moved) is not None
+    assert read(moved) == expected
