@@ -10,6 +10,7 @@ from pathlib import Path
 
 BENCHMARKS = (
     "command_speed.py",
+    "status_speed.py",
     "step_cost.py",
     "large_heal.py",
     "hooks.py",
