@@ -48,10 +48,7 @@ EVENT_DELAY_SECONDS = 10.0
 
 def healthy_peer(snapshot: Snapshot) -> int | None:
     """Return the lowest number of a replica group that is in the quorum, or None if there is none."""
-    return min(
-        (each for each in snapshot.state.members if snapshot.state.get_or_add_group(each).state in IN_QUORUM),
-        default=None,
-    )
+    return min((each for each in snapshot.state.members if snapshot.state.group(each).state in IN_QUORUM), default=None)
 
 
 def has_stopped_for_good(group: GroupStatus) -> bool:

@@ -173,7 +173,7 @@ def _activity_label(state: RunState, replica: int) -> str:
 
     The label is "waiting", "healing", "training", "validating", "stalled" or "lost", or "" if the group is done.
     """
-    group = state.get_or_add_group(replica)
+    group = state.group(replica)
     incident = state.unresolved_incident(replica)
     if group.state is GroupState.LOST and incident is not None and incident.is_planned:
         return "waiting"
