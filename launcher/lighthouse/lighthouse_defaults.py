@@ -7,6 +7,7 @@ import os
 import socket
 from collections.abc import Iterator
 
+from launcher.common import cli_defaults
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.files import exists_in_listing
 from launcher.common.project_paths import lighthouse_job_command
@@ -18,7 +19,7 @@ from launcher.run import Outputs
 from launcher.slurm import Slurm
 
 #: The first port to try, and the number of consecutive ports to try.
-DEFAULT_PORT, PORT_SEARCH_RANGE = 29510, 200
+DEFAULT_PORT, PORT_SEARCH_RANGE = cli_defaults.LIGHTHOUSE_PORT, 200
 
 
 def choose_port(outputs: Outputs, host: str, name: str) -> int:

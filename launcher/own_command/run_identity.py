@@ -27,7 +27,7 @@ def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
     directory is not writable, or if the command was run interactively or outside a job.
     """
     in_cwd, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
-    first_run = _numbered_run(in_cwd, job, 1)
+    first_run = in_cwd.run_in_job_script(job, 1)
     if (
         env.get("TFT_OUTPUTS")
         or not (job and submit_dir)
@@ -64,7 +64,7 @@ def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count:
         job: The job ID, or ``<array job>_<index>`` for an array task.
         restart_count: The number of times Slurm has requeued the job.
     """
-    runs = (_numbered_run(outputs, job, number) for number in itertools.count(1))
+    runs = (outputs.run_in_job_script(job, number) for number in itertools.count(1))
     earlier = [
         (run, (read_json(run.command_file) or {}).get("words", []))
         for run in itertools.takewhile(lambda run: exists_in_listing(run.command_file), runs)
@@ -72,18 +72,13 @@ def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count:
     # The sort is stable, so position decides between equally similar commands.
     earlier.sort(key=lambda entry: -_similarity(entry[1], command))
     candidates = [run for run, original in earlier if not _runs_other_script(original, command)]
-    unused = (_numbered_run(outputs, job, number) for number in itertools.count(len(earlier) + 1))
+    unused = (outputs.run_in_job_script(job, number) for number in itertools.count(len(earlier) + 1))
     for run in itertools.chain(candidates, unused):
         run.groups.mkdir(parents=True, exist_ok=True)
         if create_once(run.groups / f"start-{restart_count}", ""):
             create_once(run.command_file, json.dumps({"words": command}))
             return run
     raise AssertionError
-
-
-def _numbered_run(outputs: Outputs, job: str, number: int) -> RunDir:
-    """Return the directory of the job's ``number``-th run, counting from 1, without creating it."""
-    return RunDir(outputs.torchft / f"tft-{job}{f'-{number}' if number > 1 else ''}")
 
 
 def _similarity(first: Sequence[str], second: Sequence[str]) -> int:

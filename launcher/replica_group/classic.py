@@ -12,6 +12,7 @@ from launcher.preflight import checks
 from launcher.preflight.checks import PreflightResult
 from launcher.replica_group.all_ranks import launch_ranks, poll_failures
 from launcher.replica_group.join import job_node_names
+from launcher.run import Outputs
 from launcher.settings import Settings
 from launcher.slurm import Slurm
 
@@ -45,7 +46,7 @@ def _build_launch_spec(
     settings: Settings, training: PreflightResult, nodes: Sequence[str], env: Mapping[str, str]
 ) -> LaunchSpec:
     """Return a spec for the built-in trainer on ``nodes`` with a free master port, and with torchft and uploads off."""
-    folder = settings.outputs.absolute() / "classic" / env["SLURM_JOB_ID"]
+    folder = Outputs(settings.outputs).conventional_job(env["SLURM_JOB_ID"])
     attempt = str(int(env.get("SLURM_RESTART_COUNT") or "0") + 1)
     job_env = {
         "REPLICA_GROUP_ID": "0",

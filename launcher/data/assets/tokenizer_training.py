@@ -19,8 +19,6 @@ from launcher.data.assets.workers import worker_pool
 
 #: The BOS and EOS tokens.
 SPECIAL_TOKENS = ("<|begin|>", "<|end|>")
-#: Every byte has a token, so that any text can be encoded.
-MIN_VOCAB_SIZE = 256 + len(SPECIAL_TOKENS)
 #: Limit on the training text. More would barely change the tokenizer.
 MAX_TRAINING_CHARS = 1 << 30
 #: Limit on the total size of the distinct words. With many cores, the trainer needs 180 times this much memory. English

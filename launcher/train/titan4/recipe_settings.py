@@ -76,9 +76,9 @@ def build_tokenizer(config: Any) -> Any:
 
 @contextlib.contextmanager
 def _use_older_torchtitan() -> Iterator[None]:
-    """Temporarily make imports of torchtitan find version 0.2.2, which defines the run's settings, instead of 0.4.
+    """Make imports of torchtitan in the block find version 0.2.2, which defines the run's settings, instead of 0.4.
 
-    Version 0.4 must be on ``sys.path``.
+    Version 0.4 must be on ``sys.path``. Modules that only the block imported stay in ``sys.modules``.
     """
     newer = {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] == "torchtitan"}
     sys.path.remove(TORCHTITAN_DIR)
