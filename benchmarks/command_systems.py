@@ -14,8 +14,8 @@ from benchmarks.arena import REPOSITORY
 from benchmarks.plain_train import SAVE_EVERY
 from benchmarks.progress import SCRIPT, Progress
 from benchmarks.trials import Failure
-from tests.own_environment import with_torch
-from tests.strict.cluster import Cluster, wait_until
+from tests.production_cluster.cluster import Cluster, wait_until
+from tests.support.user_environment import with_torch
 
 NVIDIA_ENV = REPOSITORY / ".env-nvidia"
 WITH_HEARTBEATS = SCRIPT.with_name("with_heartbeats.py")

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from benchmarks.trials import Failure
 from launcher.common.events import Event, read_events
 from launcher.train.injected_faults import HANG as HANG_SIGNAL
-from tests.strict.cluster import Cluster, wait_until
+from tests.production_cluster.cluster import Cluster, wait_until
 
 #: Ranks per replica group. With one rank, torchtitan 0.2.2 does not exchange gradients between the groups.
 RANKS = 2

@@ -1,7 +1,8 @@
 """Inject failures into training systems on production-like Slurm clusters, and time their recovery.
 
-Each trial gets its own cluster from ``tests/strict``, with Slurm's default timers. Most of a slow recovery is spent
-waiting for those timers, so trials overlap. A lock keeps them from starting or injecting a failure at the same time.
+Each trial gets its own cluster from ``tests/production_cluster``, with Slurm's default timers. Most of a slow
+recovery is spent waiting for those timers, so trials overlap. A lock keeps them from starting or injecting a failure at
+the same time.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import Any, Protocol
 from benchmarks.arena import REPOSITORY
 from launcher.data.assets import debug
 from launcher.monitor.display.formatting import format_duration
-from tests.strict.cluster import Cluster
+from tests.production_cluster.cluster import Cluster
 from tests.system_packages import install_system_packages
 
 #: Two nodes for the job, and one spare.
@@ -33,8 +34,8 @@ LOCK_TIMEOUT_SECONDS = 3600.0
 _CPU_LOCK = threading.Lock()
 RESUME_NODES = "scontrol update nodename=$(sinfo --noheader --states=down --format=%N) state=resume"
 CLUSTER_DESCRIPTION = """\
-The cluster is the one in `tests/strict`, with three nodes, a 3 s Prolog, a 15 s Epilog and Slurm's default timers: a
-requeued job waits 121 s, and `SlurmdTimeout` is 300 s."""
+The cluster is the one in `tests/production_cluster`, with three nodes, a 3 s Prolog, a 15 s Epilog and Slurm's default
+timers: a requeued job waits 121 s, and `SlurmdTimeout` is 300 s."""
 
 
 class System(Protocol):

@@ -13,7 +13,7 @@ chroots=${CHROOTS:-/var/cache/tft-slurm}
 # The release's python3 brings the libraries that this machine's Python needs.
 packages=slurmctld,slurmd,slurmdbd,slurm-client,munge,mariadb-server-core,mariadb-client-core
 packages+=,python3,iproute2,hostname,procps
-# tests/image.py copies make into its image, and the wheel is built from the files that git tracks.
+# tests/support/container_image.py copies make into its image, and the wheel is built from the files that git tracks.
 packages+=,make,git
 # pytest's exit code if the arguments select no test.
 no_tests=5
@@ -32,7 +32,7 @@ run_tests() {
     for path in /proc /dev /dev/pts /dev/shm /sys /etc/hosts "$PWD"; do share "$path"; done
     # The git directory of a linked worktree is outside of the worktree.
     if [ -f .git ]; then share "$(git rev-parse --path-format=absolute --git-common-dir)"; fi
-    .env/bin/python -c 'from tests.strict.machines import python_paths; print(*python_paths(), sep="\n")' |
+    .env/bin/python -c 'from tests.production_cluster.machines import python_paths; print(*python_paths(), sep="\n")' |
         while read -r path; do share "$path"; done
     # Not chroot: some tests enter mount namespaces, and come out at the root of those.
     cd "$root"

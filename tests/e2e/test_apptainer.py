@@ -12,11 +12,11 @@ import pytest
 
 from launcher.recovery.failures import IMAGE_ERROR_PATTERN
 from launcher.tools.sandbox import Sandbox
-from tests import image
 from tests.conftest import REPOSITORY
 from tests.e2e.conftest import Terminal, Workspace
 from tests.e2e.test_command import SCRIPT, hit, steps
-from tests.e2e.training import training
+from tests.support import container_image as image
+from tests.support.slurm_training import training
 
 #: Where `make test` installs it.
 APPTAINER = REPOSITORY / ".env" / "apptainer" / "bin"

@@ -16,8 +16,8 @@ from launcher.run import RunDir
 from launcher.train import injected_faults
 from tests.conftest import REPOSITORY, rank_of
 from tests.e2e.conftest import Terminal, Workspace, eventually
-from tests.own_environment import with_torch
-from tests.wandb_server import ENTITY, WandbServer
+from tests.support.user_environment import with_torch
+from tests.support.wandb_server import ENTITY, WandbServer
 
 TRAINERS = REPOSITORY / "tests" / "trainers"
 SCRIPT = TRAINERS / "like_nanogpt.py"

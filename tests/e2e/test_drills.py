@@ -1,7 +1,7 @@
 """Whole drills, on a run without Slurm: what is broken, and what the monitor says of it.
 
-`test_recovery.py` and `test_network.py` have those that need a Slurm of their own. `tests/train/test_drills.py` is
-quick.
+`test_recovery.py` and `test_network.py` have those that need a Slurm of their own.
+`tests/train/test_injected_faults.py` is quick.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from launcher.run import RunDir
 from launcher.tools.sandbox import Sandbox
 from tests.conftest import REPOSITORY, rank_of
 from tests.e2e.conftest import Terminal, Workspace, eventually
-from tests.e2e.training import submitted
+from tests.support.slurm_training import submitted
 
 JOB = "slurm/replica-group.sbatch"
 PORT = "29651"

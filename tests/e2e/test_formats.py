@@ -68,7 +68,7 @@ def test_a_checkpoint_that_an_earlier_version_has_kept_is_found(old: Workspace) 
     assert run.path / "kept" in Path(newest.checkpoint).parents
 
 
-@pytest.mark.release  # a test above reads the same checkpoint, and tests/train/test_published.py exports one
+@pytest.mark.release  # a test above reads the same checkpoint, and tests/train/test_published_weights.py exports one
 @pytest.mark.parametrize("number", NEXT)
 def test_a_model_of_an_earlier_version_is_exported(number: str, old: Workspace) -> None:
     (run,) = [path.name for path in old.outputs.torchft.glob("tft-*")]

@@ -13,7 +13,7 @@ import pytest
 from launcher.lighthouse import LighthouseDir
 from launcher.tools.sandbox import Sandbox
 from tests.e2e.conftest import Workspace, eventually
-from tests.e2e.training import training
+from tests.support.slurm_training import training
 
 pytestmark = [pytest.mark.release, pytest.mark.slurm]
 PORT = "29663"

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from launcher.run import RunDir
-from tests.bucket import NAME, Bucket, bucket
 from tests.e2e.conftest import Terminal, Workspace, eventually, processes_mentioning
+from tests.support.s3_server import NAME, Bucket, bucket
 
 __all__ = ["bucket"]
 

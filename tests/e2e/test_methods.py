@@ -10,7 +10,7 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
 from tests.e2e.conftest import Workspace, eventually
-from tests.e2e.training import submitted, training
+from tests.support.slurm_training import submitted, training
 
 pytestmark = [pytest.mark.release, pytest.mark.slurm]
 PORT = "29651"

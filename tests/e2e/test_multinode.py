@@ -10,7 +10,7 @@ import pytest
 
 from launcher.tools.sandbox import Sandbox
 from tests.e2e.conftest import Workspace
-from tests.e2e.training import shell, training
+from tests.support.slurm_training import shell, training
 
 __all__ = ["shell"]
 pytestmark = pytest.mark.slurm

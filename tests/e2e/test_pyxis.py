@@ -19,11 +19,11 @@ from pathlib import Path
 import pytest
 
 from launcher.tools.sandbox import Sandbox
-from tests import image
 from tests.conftest import REPOSITORY
 from tests.e2e.conftest import Workspace, eventually
 from tests.e2e.test_command import SCRIPT, hit, steps
-from tests.e2e.training import submitted, training
+from tests.support import container_image as image
+from tests.support.slurm_training import submitted, training
 
 # A node may need minutes to unpack an image.
 pytestmark = [pytest.mark.release, pytest.mark.slurm, pytest.mark.timeout(900)]

@@ -28,7 +28,7 @@ from launcher.tools.sandbox import Sandbox
 from launcher.train.injected_faults import HANG, WRONG_GRADIENTS
 from tests.conftest import HOSTILE, copy_of
 from tests.e2e.conftest import Terminal, Workspace, eventually, processes_mentioning
-from tests.e2e.training import Training, check_equal
+from tests.support.slurm_training import Training, check_equal
 
 pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
 NASTY = "a 'b' \"c\" $(touch oops) `touch oops` é 漢"

@@ -1,6 +1,6 @@
 """Nothing that a script has saved is taken away.
 
-`tests/train/test_no_harm.py` tries many scripts without a launcher.
+`tests/train/hooks/test_no_harm.py` tries many scripts without a launcher.
 """
 
 from __future__ import annotations

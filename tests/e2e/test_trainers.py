@@ -12,8 +12,8 @@ import pytest
 from tests.conftest import REPOSITORY, network_of_machine, rank_of
 from tests.e2e.conftest import Terminal, Workspace, eventually
 from tests.e2e.test_command import hit, steps
-from tests.own_environment import with_torch
-from tests.weight_hashes import assert_same_weights, shared_steps, weight_hashes
+from tests.support.user_environment import with_torch
+from tests.support.weight_hashes import assert_same_weights, shared_steps, weight_hashes
 
 TRAINERS = REPOSITORY / "tests" / "trainers"
 TITAN = TRAINERS / "titan_with_hashes.py"

@@ -9,8 +9,8 @@ import pytest
 
 from launcher.tools.sandbox import Sandbox
 from tests.e2e.conftest import Workspace, eventually
-from tests.e2e.training import PORT, training
-from tests.wandb_server import ENTITY, WandbServer
+from tests.support.slurm_training import PORT, training
+from tests.support.wandb_server import ENTITY, WandbServer
 
 pytestmark = pytest.mark.slurm
 FLAGS = (

@@ -148,7 +148,7 @@ class Impatient(subprocess.Popen[bytes]):
 
 
 FAILS, HANGS, WORKS = (
-    Part(does, f"It {does}", "tests.parts.parts_of_check", 100, (does,)) for does in ("fails", "hangs", "works")
+    Part(does, f"It {does}", "tests.integration.parts_of_check", 100, (does,)) for does in ("fails", "hangs", "works")
 )
 
 

@@ -26,7 +26,7 @@ from launcher.slurm import Slurm
 from launcher.wandb_run import WandbRun
 from tests.conftest import unpacked
 from tests.e2e.conftest import eventually
-from tests.wandb_file import records
+from tests.support.wandb_file import records
 
 
 @pytest.fixture(autouse=True)

@@ -31,7 +31,7 @@ from launcher.train.hooks.wandb_init import WandbInit
 from launcher.wandb_run import WandbRun
 from tests.conftest import REPOSITORY, unpacked
 from tests.e2e.conftest import eventually
-from tests.wandb_server import API_KEY, ENTITY, WandbServer
+from tests.support.wandb_server import API_KEY, ENTITY, WandbServer
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.nfs.conftest import NfsCluster
-from tests.strict.cluster import wait_until
+from tests.production_cluster.cluster import wait_until
 
 pytestmark = pytest.mark.timeout(1800)
 WORKERS = 2

@@ -11,7 +11,7 @@ import pytest
 from tests.conftest import REPOSITORY
 from tests.e2e.conftest import TINY
 from tests.nfs.conftest import NfsCluster
-from tests.strict.cluster import wait_until
+from tests.production_cluster.cluster import wait_until
 
 pytestmark = pytest.mark.timeout(2400)
 WORKERS = 4

@@ -29,7 +29,7 @@ import psutil
 
 from launcher.run import Outputs
 from tests.conftest import REPOSITORY
-from tests.strict.machines import CONTROLLER, HERE, Machines
+from tests.production_cluster.machines import CONTROLLER, HERE, Machines
 
 T = TypeVar("T")
 

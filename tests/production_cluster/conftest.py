@@ -13,8 +13,8 @@ import pytest
 
 from tests.conftest import REPOSITORY
 from tests.e2e.conftest import workspace  # noqa: F401
-from tests.strict.cluster import Cluster
-from tests.strict.machines import HERE, own_cgroups
+from tests.production_cluster.cluster import Cluster
+from tests.production_cluster.machines import HERE, own_cgroups
 from tests.system_packages import install_system_packages
 
 StartCluster = Callable[..., Cluster]

@@ -8,8 +8,8 @@ import psutil
 import pytest
 
 from tests.conftest import REPOSITORY
-from tests.strict.cluster import wait_until
-from tests.strict.conftest import CGROUPS_OMITTED, StartCluster, needs_cgroups
+from tests.production_cluster.cluster import wait_until
+from tests.production_cluster.conftest import CGROUPS_OMITTED, StartCluster, needs_cgroups
 
 pytestmark = pytest.mark.release
 
@@ -74,7 +74,7 @@ def test_memory_limit_is_enforced(start_cluster: StartCluster) -> None:
 @pytest.mark.usefixtures("strict_host")
 def test_cluster_is_removed_when_the_test_process_is_killed() -> None:
     script = """
-from tests.strict.cluster import Cluster
+from tests.production_cluster.cluster import Cluster
 cluster = Cluster(1)
 cluster.start({}, short_timers=True, accounting=False, memory_mb=3000)
 cluster.wait_for_state(cluster.sbatch("#!/bin/sh\\nsleep 600"), "RUNNING")
@@ -103,5 +103,5 @@ def is_alive(process: psutil.Process) -> bool:
 
 def test_ordinary_user_sees_how_many_tests_need_root(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=1, accounting=False)
-    output = cluster.run("pytest -p no:cacheprovider --numprocesses=1 tests/strict/test_readme_workflow.py")
+    output = cluster.run("pytest -p no:cacheprovider --numprocesses=1 tests/production_cluster/test_readme_workflow.py")
     assert "Tests skipped because they need root: 2" in output

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from tests.strict.cluster import ROOT
-from tests.strict.conftest import StartCluster
+from tests.production_cluster.cluster import ROOT
+from tests.production_cluster.conftest import StartCluster
 
 pytestmark = pytest.mark.release
 

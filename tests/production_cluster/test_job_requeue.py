@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from tests.strict.cluster import count_lines, wait_until
-from tests.strict.conftest import StartCluster, needs_cgroups
+from tests.production_cluster.cluster import count_lines, wait_until
+from tests.production_cluster.conftest import StartCluster, needs_cgroups
 
 pytestmark = pytest.mark.release
 HEADER = "#!/bin/bash\n#SBATCH --exclusive --mem=0 --open-mode=append --output=job.log\n"

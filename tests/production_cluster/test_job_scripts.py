@@ -10,8 +10,8 @@ import pytest
 
 from launcher.recovery.restarts import FailureRecord, load_failures
 from launcher.run import Outputs
-from tests.strict.cluster import Cluster, wait_until
-from tests.strict.conftest import StartCluster
+from tests.production_cluster.cluster import Cluster, wait_until
+from tests.production_cluster.conftest import StartCluster
 
 HERE = Path(__file__).parent
 QUICK = ("head_address", "one_task_per_rank")

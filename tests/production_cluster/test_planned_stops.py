@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.strict.cluster import count_lines, wait_until
-from tests.strict.conftest import StartCluster
+from tests.production_cluster.cluster import count_lines, wait_until
+from tests.production_cluster.conftest import StartCluster
 
 pytestmark = pytest.mark.release
 HEADER = "#!/bin/bash\n#SBATCH --exclusive --mem=0 --open-mode=append --output=job.log\n"

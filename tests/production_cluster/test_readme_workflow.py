@@ -2,9 +2,9 @@
 
 import re
 
-from tests.e2e.training import results
-from tests.strict.cluster import count_lines, wait_until
-from tests.strict.conftest import StartCluster
+from tests.production_cluster.cluster import count_lines, wait_until
+from tests.production_cluster.conftest import StartCluster
+from tests.support.slurm_training import results
 
 COMMIT = r'"committed": ?true'
 TWO_NODE_JOB = """#!/bin/bash

@@ -6,8 +6,8 @@ import pytest
 
 from launcher.recovery.restarts import load_failures
 from launcher.run import Outputs
-from tests.strict.cluster import Cluster, count_lines, wait_until
-from tests.strict.conftest import StartCluster
+from tests.production_cluster.cluster import Cluster, count_lines, wait_until
+from tests.production_cluster.conftest import StartCluster
 
 pytestmark = pytest.mark.release
 

@@ -16,9 +16,9 @@ import pytest
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
-from tests.e2e.training import SCRIPT, results
-from tests.strict.cluster import Cluster, count_lines, wait_until
-from tests.strict.conftest import StartCluster
+from tests.production_cluster.cluster import Cluster, count_lines, wait_until
+from tests.production_cluster.conftest import StartCluster
+from tests.support.slurm_training import SCRIPT, results
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 

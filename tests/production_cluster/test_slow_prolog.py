@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.strict.cluster import count_lines, wait_until
-from tests.strict.conftest import StartCluster
+from tests.production_cluster.cluster import count_lines, wait_until
+from tests.production_cluster.conftest import StartCluster
 
 
 @pytest.mark.release

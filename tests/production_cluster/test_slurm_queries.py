@@ -4,8 +4,8 @@ import shlex
 
 import pytest
 
-from tests.strict.cluster import Cluster
-from tests.strict.conftest import StartCluster
+from tests.production_cluster.cluster import Cluster
+from tests.production_cluster.conftest import StartCluster
 
 pytestmark = pytest.mark.release
 

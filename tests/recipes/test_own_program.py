@@ -15,7 +15,7 @@ from launcher.data.assets import debug
 from launcher.preflight import recipes
 from tests.conftest import REPOSITORY, rank_of
 from tests.e2e.conftest import Terminal, Workspace, eventually, workspace
-from tests.weight_hashes import assert_same_weights, shared_steps, weight_hashes
+from tests.support.weight_hashes import assert_same_weights, shared_steps, weight_hashes
 
 __all__ = ["workspace"]
 

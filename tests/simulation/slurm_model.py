@@ -1,4 +1,7 @@
-"""A model of Slurm with default timers. `tests/strict/test_slurm_queries.py` checks its main assumptions."""
+"""A model of Slurm with default timers.
+
+`tests/production_cluster/test_slurm_queries.py` checks its main assumptions.
+"""
 
 from __future__ import annotations
 

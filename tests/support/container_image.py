@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.own_environment import needed_by
+from tests.support.user_environment import needed_by
 
 #: What people and containers expect of a system.
 PROGRAMS = ("sh", "bash", "env", "sleep", "cat", "mkdir", "tr", "head", "ls", "ps", "make")

@@ -22,7 +22,7 @@ def answers(count: int, question: Callable[..., Any]) -> list[Any]:
     """
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.train.preload"])
+    context.set_forkserver_preload(["tests.support.preload"])
     pipes = [context.Pipe(duplex=False) for _ in range(count)]
     ranks = [
         context.Process(target=_answer, args=(rank, count, store.port, question, line))

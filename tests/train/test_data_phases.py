@@ -15,9 +15,9 @@ from launcher.preflight import checks
 from launcher.preflight.resuming.setting_changes import learning_rate
 from launcher.preflight.torchtitan_check import ModelCheckResult
 from tests.conftest import write_tokens
+from tests.support import resumes
+from tests.support.resumes import Submitted, submit
 from tests.train.conftest import CONFIG, STEPS, recorder, result
-from tests.unit import resumes
-from tests.unit.resumes import Submitted, submit
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]

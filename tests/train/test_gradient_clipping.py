@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.train.ranks import answers
+from tests.support.rank_processes import answers
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
 RANKS, MOST = 4, 1.0

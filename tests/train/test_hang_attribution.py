@@ -20,7 +20,7 @@ from launcher.node.launch_spec import SCRIPT_MODULE, LaunchSpec
 from launcher.recovery.hangs import blamed_rank
 from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks, poll_failures, profile_rank
 from tests.conftest import REPOSITORY
-from tests.train.quorum import lighthouse
+from tests.support.quorum import lighthouse
 
 pytestmark = pytest.mark.torch
 RANKS = 4

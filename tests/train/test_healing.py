@@ -30,7 +30,7 @@ from launcher.train.healing import (
     transfer_timeout,
 )
 from launcher.train.quorum import FailFastManager
-from tests.train.quorum import ONLY_RANK, lighthouse
+from tests.support.quorum import ONLY_RANK, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 

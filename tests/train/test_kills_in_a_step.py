@@ -26,7 +26,7 @@ from launcher.node.ranks import Ranks
 from launcher.settings import Settings
 from tests.conftest import REPOSITORY, write_tokens
 from tests.gpu.training import steps, weights
-from tests.train.quorum import lighthouse
+from tests.support.quorum import lighthouse
 
 KILL_POINTS = (
     "before forward_backward",

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.train.quorum import Others, Quorum
+from tests.support.quorum import Others, Quorum
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]

@@ -11,7 +11,7 @@ import pytest
 from launcher.preflight import torchtitan_check
 from launcher.settings import resolve_settings
 from tests.conftest import REPOSITORY
-from tests.unit.test_published import SMALL, write_model
+from tests.unit.checkpoints.test_hf_model import SMALL, write_model
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:DTensor")]
 SMALL_LLAMA = ("--model.flavor=debugmodel", "--training.local_batch_size=4")

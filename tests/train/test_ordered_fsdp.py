@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.train.ranks import answers
+from tests.support.rank_processes import answers
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
 ROWS = 100

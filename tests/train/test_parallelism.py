@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.train.group import Group, group
+from tests.support.replica_group import Group, group
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
 LLAMA = ("--model.sizes.dim=32", "--model.sizes.n_heads=4", "--model.sizes.n_layers=4")

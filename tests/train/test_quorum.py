@@ -27,7 +27,7 @@ from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.healing import HealTransport
 from launcher.train.quorum import FailFastManager, LighthouseWatcher, TrainerManager, commit
 from launcher.train.step_messages import StepMessage, StepRequests
-from tests.train.quorum import ONLY_RANK, lighthouse
+from tests.support.quorum import ONLY_RANK, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.quorum import Quorum
 from tests.train.conftest import recorder
-from tests.train.quorum import Quorum
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 RIGHT = 7

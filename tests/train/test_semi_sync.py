@@ -16,7 +16,7 @@ import pytest
 
 from launcher.common.exit_causes import Cause
 from launcher.common.system import wait_until
-from tests.train.quorum import Others, Quorum, lighthouse
+from tests.support.quorum import Others, Quorum, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]

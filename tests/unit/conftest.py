@@ -29,7 +29,7 @@ def scene(request: pytest.FixtureRequest) -> Path:
 
 @pytest.fixture(autouse=True)
 def _rehearsed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """To load torch takes seconds. tests/train/test_rehearsal.py does it."""
+    """To load torch takes seconds. tests/train/test_model_check.py does it."""
     monkeypatch.setattr(checks, "run_model_check", lambda *details: ModelCheckResult(vocabulary=2048))
 
 

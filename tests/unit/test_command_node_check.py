@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from launcher.node import health_check
-from tests.unit.test_health import nvml  # noqa: F401
+from tests.unit.node.test_health_check import nvml  # noqa: F401
 
 
 @pytest.mark.usefixtures("nvml")

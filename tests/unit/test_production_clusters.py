@@ -19,8 +19,8 @@ from launcher.run import Outputs
 from launcher.settings import Settings
 from launcher.slurm import Node, Slurm
 from tests.conftest import FakeRun
-from tests.unit.story import ended, job, nodes, planned, queue, training
-from tests.unit.test_guardian_rules import actions
+from tests.support.events import ended, job, nodes, planned, queue, training
+from tests.unit.recovery.test_guardian_rules import actions
 
 
 @pytest.mark.parametrize("enforced", ["none", "associations,limits"])

@@ -72,7 +72,7 @@ def processes(count: int, does: Callable[..., None], *details: Any) -> Iterator[
     """Members of a quorum, each a process that runs ``does``. What they say comes over the connections."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.train.preload"])
+    context.set_forkserver_preload(["tests.support.preload"])
     lines = []
     started = []
     for rank in range(count):

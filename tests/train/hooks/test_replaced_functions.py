@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from tests.conftest import REPOSITORY
-from tests.train.test_hooks import ran
+from tests.train.hooks.test_process_hooks import ran
 
 #: Prints the names under which a script finds each replaced function. The kit's own modules are hidden from it.
 LOOKS = """

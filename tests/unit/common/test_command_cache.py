@@ -19,7 +19,7 @@ from launcher.recovery.guardian import Guardian
 from launcher.run import RunDir
 from launcher.slurm import Slurm
 from tests.conftest import FakeRun
-from tests.unit.story import commit, training
+from tests.support.events import commit, training
 
 #: Of `launcher monitor`.
 LOOK_EVERY = 0.3

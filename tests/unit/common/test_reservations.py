@@ -20,7 +20,7 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.replica_group import reservation_end
 from launcher.replica_group.leave_requests import LeaveRequests
 from launcher.slurm import time_limit_minutes
-from tests.unit.story import job, planned, training
+from tests.support.events import job, planned, training
 
 HOUR = 3600.0
 MAINTENANCE = Reservation(name="patch", start=20 * HOUR, end=30 * HOUR, nodes=8, flags=frozenset({"MAINT"}))

@@ -16,7 +16,7 @@ from launcher.jobs.api import Run
 from launcher.run import RunDir
 from launcher.slurm import Slurm
 from tests.conftest import REPOSITORY, FakeRun
-from tests.unit.test_run_commands import answer
+from tests.unit.jobs.test_scale import answer
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.settings import resolve_settings
 from launcher.slurm import Slurm, time_limit_minutes
 from tests.conftest import FakeRun
-from tests.unit.story import job, training
+from tests.support.events import job, training
 
 
 @pytest.fixture

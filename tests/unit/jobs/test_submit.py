@@ -72,7 +72,7 @@ def _here(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_dry_run_prints_the_exact_commands(name: str, profile: str, said: dict[str, Any]) -> None:
     env = {"TFT_CONFIG": "configs/run.toml"}
     lines = dry_run_commands(resolve_settings({"environment": ".env", **said}, env, profile), env)
-    golden(Path("tests/unit/golden") / f"submit-{name}.txt", "\n".join(lines) + "\n")
+    golden(Path("tests/unit/jobs/golden") / f"submit-{name}.txt", "\n".join(lines) + "\n")
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,10 @@ from launcher.monitor.display import screen
 from launcher.monitor.state.run_state import RunState
 from launcher.run import Outputs, RunDir
 from tests.conftest import REPOSITORY, unpacked
-from tests.unit import story, test_findings
-from tests.unit.test_findings import SCENES
-from tests.unit.test_report import words
+from tests.support import events as story
+from tests.unit.monitor.diagnosis import test_findings
+from tests.unit.monitor.diagnosis.test_findings import SCENES
+from tests.unit.monitor.report.test_page import words
 
 UNKNOWN = re.compile(r"lighthouse|quorum|others paused|of \d+ replica groups", re.IGNORECASE)
 MANIFEST = {"group_size": 1, "lighthouse": "", "python": "/mine/bin/python", "script": "train.py", "extra_args": []}

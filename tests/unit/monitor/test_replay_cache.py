@@ -17,7 +17,7 @@ from launcher.monitor.replay_cache import load_replay, save_replay
 from launcher.monitor.watcher import SETTLE_SECONDS, Watcher, update_replay_cache
 from launcher.run import RunDir
 from tests.unit.conftest import MANIFEST
-from tests.unit.test_scenes import timed
+from tests.unit.monitor.test_recorded_failures import timed
 
 
 def read(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:

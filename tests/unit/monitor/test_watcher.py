@@ -23,8 +23,8 @@ from launcher.monitor.watcher import (
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
 from tests.conftest import FakeRun
+from tests.support.events import queue
 from tests.unit.conftest import MANIFEST
-from tests.unit.story import queue
 
 
 def screen(watcher: Watcher) -> str:

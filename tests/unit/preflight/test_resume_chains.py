@@ -18,8 +18,8 @@ from launcher.data.mix import parse_mix
 from launcher.data.phases import Phase
 from launcher.data.samples import MixedDataset, TokenDataset
 from launcher.preflight.resuming import saved_run
-from tests.unit import resumes
-from tests.unit.resumes import Submitted, submit, write_dataset
+from tests.support import resumes
+from tests.support.resumes import Submitted, submit, write_dataset
 
 ANNOUNCEMENT = re.compile(r"(?m)^dataset (\S+) .*at sample ([\d,]+) of ([\d,]+)(?: in epoch (\d+))?$")
 

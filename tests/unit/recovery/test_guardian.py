@@ -23,7 +23,7 @@ from launcher.recovery.new_tasks import SUBMISSION_VARIABLE
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Job, Slurm
 from tests.conftest import FakeRun, unpacked
-from tests.unit.story import DELAYED, ended, job, nodes, quorum, training
+from tests.support.events import DELAYED, ended, job, nodes, quorum, training
 
 
 @pytest.fixture

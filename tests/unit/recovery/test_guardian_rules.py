@@ -22,7 +22,7 @@ from launcher.recovery.guardian_rules import (
     required_actions,
 )
 from launcher.slurm import LAUNCH_FAILED_REASONS, Job
-from tests.unit.story import DELAYED, commit, ended, happen, job, nodes, others_wait, planned, quorum, training
+from tests.support.events import DELAYED, commit, ended, happen, job, nodes, others_wait, planned, quorum, training
 
 RUNS = job(0, "RUNNING"), job(1, "RUNNING")
 

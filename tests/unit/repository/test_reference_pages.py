@@ -17,9 +17,9 @@ from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS
 from launcher.options import COMMAND_SECTIONS, SettingsCommand
 from launcher.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
 from tests.conftest import REPOSITORY, golden
-from tests.unit.test_findings import SCENES
+from tests.unit.monitor.diagnosis.test_findings import SCENES
 
-MARKER = "<!-- Generated below this line: REWRITE_GOLDEN=1 pytest tests/unit/test_reference.py -->\n"
+MARKER = "<!-- Generated below this line: REWRITE_GOLDEN=1 pytest tests/unit/repository/test_reference_pages.py -->\n"
 
 
 def check_page(name: str, lines: list[str]) -> None:

@@ -34,7 +34,7 @@ from launcher.train.injected_faults import (
     end_slowdowns,
 )
 from tests.conftest import REPOSITORY, FakeRun, apply_all, unpacked
-from tests.unit.story import commit, happen, planned, quorum, training
+from tests.support.events import commit, happen, planned, quorum, training
 
 
 @pytest.mark.parametrize(

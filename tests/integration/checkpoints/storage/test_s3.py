@@ -24,7 +24,7 @@ from launcher.checkpoints.storage import access, remote_folder
 from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.checkpoints.storage.s3 import make_client
 from launcher.common.errors import UsageError
-from tests.bucket import NAME, Bucket, bucket
+from tests.support.s3_server import NAME, Bucket, bucket
 
 __all__ = ["bucket"]
 

@@ -28,7 +28,7 @@ from launcher.data.assets import command, convert, debug, publish, text_folder
 from launcher.data.assets.documents import ReadOptions
 from launcher.data.assets.hub import parse_model_name, translate_hub_errors
 from launcher.data.tokens import INCOMPLETE_MARKER, boundary_tokens
-from tests.parts.fake_hub import FakeHub, serving
+from tests.support.fake_hub import FakeHub, serving
 
 C4 = "datasets/allenai/c4/resolve/main/en"
 

@@ -14,7 +14,7 @@ import pytest
 from launcher.run import Outputs
 from tests.conftest import REPOSITORY
 from tests.e2e.conftest import eventually
-from tests.wandb_server import ENTITY, WandbServer
+from tests.support.wandb_server import ENTITY, WandbServer
 
 #: Start of every script. `train` crashes after step 6 of the first attempt, and resumes after step 4.
 PRELUDE = """

@@ -19,7 +19,7 @@ from launcher.monitor.diagnosis.bad_nodes import (
 from launcher.monitor.state.run_state import NodeFailure, RunState
 from launcher.run import Outputs
 from launcher.settings import resolve_settings
-from tests.unit.story import commit, happen, nodes, planned, quorum, training
+from tests.support.events import commit, happen, nodes, planned, quorum, training
 
 NOW = 1_800_000_000.0
 

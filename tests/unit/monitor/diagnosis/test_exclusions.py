@@ -11,7 +11,7 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.recovery.guardian_rules import required_actions
 from launcher.slurm import Node
-from tests.unit.story import commit, ended, happen, job, nodes, planned, quorum, training
+from tests.support.events import commit, ended, happen, job, nodes, planned, quorum, training
 
 
 def avoided(state: RunState, now: float, known: dict[str, Node], replica: int = 1) -> list[str]:

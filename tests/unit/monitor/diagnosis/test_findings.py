@@ -16,7 +16,7 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.slurm import Node
 from tests.conftest import REPOSITORY
-from tests.unit.story import commit, happen, job, others_wait, planned, quorum, training
+from tests.support.events import commit, happen, job, others_wait, planned, quorum, training
 
 NOW = 120.0
 

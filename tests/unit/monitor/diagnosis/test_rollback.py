@@ -20,7 +20,7 @@ from launcher.recovery.guardian import Guardian
 from launcher.run import RunDir
 from launcher.slurm import Slurm
 from tests.conftest import FakeRun, write_checkpoint
-from tests.unit.story import happen, planned, training
+from tests.support.events import happen, planned, training
 
 RESUMED = ("--checkpoint.initial_load_path=old/checkpoint/step-7", "--checkpoint.no_initial_load_model_only")
 

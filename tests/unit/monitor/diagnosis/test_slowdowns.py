@@ -16,7 +16,7 @@ from launcher.monitor.state.snapshot import Snapshot
 from launcher.tools import drills
 from launcher.tools.drills import DrillProgress
 from launcher.tools.faults import FAULTS
-from tests.unit.story import happen, quorum
+from tests.support.events import happen, quorum
 
 #: What a healthy rank needs for a step, in seconds.
 USUAL = {"read": 0.01, "compute": 1.0, "exchange": 0.2, "save": 0.0, "other": 0.1}

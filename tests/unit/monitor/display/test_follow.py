@@ -19,7 +19,7 @@ from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
 from tests.conftest import FakeRun
-from tests.unit.story import queue
+from tests.support.events import queue
 
 
 def follow(run: RunDir, fake_run: FakeRun) -> tuple[int, str]:

@@ -16,7 +16,7 @@ from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.state.progress import TrainingProgress, detect_loss_spike
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
-from tests.unit.story import commit, happen, planned, training
+from tests.support.events import commit, happen, planned, training
 
 DATASETS = ({"name": "c4", "share": 0.7, "tokens": 10**9}, {"name": "mine", "share": 0.3, "tokens": 6000})
 

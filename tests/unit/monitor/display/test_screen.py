@@ -22,7 +22,7 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run import RunDir
 from launcher.slurm import Job
 from tests.conftest import golden
-from tests.unit.story import commit, happen, job, others_wait, planned
+from tests.support.events import commit, happen, job, others_wait, planned
 
 #: 03:00:00 UTC.
 START = 1_800_068_400.0

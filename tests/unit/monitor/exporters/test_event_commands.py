@@ -27,8 +27,8 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
 from launcher.run import Outputs, RunDir
 from tests.conftest import REPOSITORY
+from tests.support.events import happen, training
 from tests.unit.conftest import MANIFEST
-from tests.unit.story import happen, training
 
 
 def made(folder: Path, command: str) -> RunDir:

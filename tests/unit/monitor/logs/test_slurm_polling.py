@@ -24,7 +24,7 @@ from launcher.monitor.watcher import Watcher
 from launcher.run import RunDir
 from launcher.slurm import Slurm
 from tests.conftest import FakeRun
-from tests.unit.story import job, nodes, queue, quorum, training
+from tests.support.events import job, nodes, queue, quorum, training
 
 
 @contextmanager

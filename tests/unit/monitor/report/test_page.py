@@ -16,7 +16,7 @@ from launcher.monitor.report import page
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight
 from launcher.run import RunDir
 from tests.conftest import unpacked
-from tests.unit.story import planned
+from tests.support.events import planned
 
 HOSTILE = "<script>alert(1)</script>\" onload='x' </svg>\x1b[31m\u202e"
 

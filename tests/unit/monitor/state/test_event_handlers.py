@@ -15,7 +15,7 @@ from launcher.monitor.display.screen import render_log_line, render_plain_text
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
-from tests.unit.story import commit, happen, planned, quorum, training
+from tests.support.events import commit, happen, planned, quorum, training
 
 
 def lost(reason: str = "rank 0 was killed by SIGKILL", **more: object) -> RunState:

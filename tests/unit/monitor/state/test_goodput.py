@@ -13,7 +13,7 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
 from launcher.run import RunDir
 from tests.conftest import unpacked
-from tests.unit.story import commit, happen, planned, quorum, training
+from tests.support.events import commit, happen, planned, quorum, training
 
 
 def seconds(state: RunState, now: float | None = None) -> dict[str, float]:

@@ -15,7 +15,7 @@ from launcher.monitor.state.late_groups import (
     update_stalled_groups,
 )
 from launcher.monitor.state.run_state import RunState
-from tests.unit.story import commit, happen, planned, quorum, training
+from tests.support.events import commit, happen, planned, quorum, training
 
 
 def stalled(state: RunState, now: float, *asked: int) -> list[int]:
