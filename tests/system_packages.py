@@ -4,7 +4,7 @@ import fcntl
 import os
 
 from launcher.tools import sandbox
-from tests.conftest import network_of_machine
+from tests.support.network import network_of_machine
 
 #: The strict cluster adds accounting to the sandbox's Slurm. bindfs simulates a file system that shows files late.
 PACKAGES = (*sandbox.PACKAGES, "slurmdbd", "mariadb-server-core", "mariadb-client-core", "bindfs")

@@ -12,11 +12,11 @@ import pytest
 
 from launcher.recovery.failures import IMAGE_ERROR_PATTERN
 from launcher.tools.sandbox import Sandbox
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import Terminal, Workspace
-from tests.e2e.test_command import SCRIPT, hit, steps
 from tests.support import container_image as image
+from tests.support.paths import REPOSITORY
 from tests.support.slurm_training import training
+from tests.support.user_command import SCRIPT, hit, steps
+from tests.support.workspace import Terminal, Workspace
 
 #: Where `make test` installs it.
 APPTAINER = REPOSITORY / ".env" / "apptainer" / "bin"

@@ -11,8 +11,9 @@ import pytest
 
 from launcher.monitor.watcher import Watcher
 from launcher.tools.sandbox import Sandbox
-from tests.conftest import rank_of
-from tests.e2e.conftest import Workspace, eventually
+from tests.support.processes import rank_of
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.slurm
 SCRIPT = "llama3.1-8b-pretraining-torchft.sh"

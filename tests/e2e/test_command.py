@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from launcher.run import RunDir
 from launcher.train import injected_faults
-from tests.conftest import REPOSITORY, rank_of
-from tests.e2e.conftest import Terminal, Workspace, eventually
+from tests.support.paths import REPOSITORY
+from tests.support.processes import rank_of
+from tests.support.user_command import TRAINERS, hit, steps
 from tests.support.user_environment import with_torch
+from tests.support.waiting import eventually
 from tests.support.wandb_server import ENTITY, WandbServer
+from tests.support.workspace import Terminal, Workspace
 
-TRAINERS = REPOSITORY / "tests" / "trainers"
-SCRIPT = TRAINERS / "like_nanogpt.py"
 #: Variables that differ between two starts of torchrun, or by which the hooks come into each process.
 DIFFER = {
     *("MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"),
@@ -42,22 +42,6 @@ def submitted(workspace: Workspace, tmp_path: Path) -> Iterator[Callable[..., Te
     yield submit
     for terminal in terminals:
         terminal.process.kill()
-
-
-def steps(run: RunDir) -> dict[int, list[int]]:
-    """Steps of each start. Rank 0 may be on any of two nodes."""
-    found: dict[int, list[int]] = {}
-    files = [run.events(0, node) for node in (0, 1)]
-    for event in (json.loads(line) for file in files if file.exists() for line in file.read_text().splitlines()):
-        if event["kind"] == "commit":
-            found.setdefault(event["attempt"], []).append(event["step"])
-    return dict(sorted(found.items()))
-
-
-def hit(folder: Path, step: int, rank: int, number: int) -> None:
-    """Have a rank send itself this signal at this step, once. (A signal from outside comes at another step each
-    time.)"""
-    (folder / f"hit.{step}.{rank}.{int(number)}").touch()
 
 
 @pytest.mark.timeout(400)

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Workspace, eventually, processes_mentioning
+from tests.support.processes import processes_mentioning
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = [
     pytest.mark.release,

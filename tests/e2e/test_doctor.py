@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace, eventually
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.slurm
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from launcher.run import RunDir
-from tests.e2e.conftest import Terminal, Workspace
+from tests.support.workspace import Terminal, Workspace
 
 pytestmark = pytest.mark.release
 

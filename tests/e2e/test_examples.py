@@ -17,9 +17,11 @@ from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
 from launcher.run import RunDir
 from launcher.tools.sandbox import Sandbox
-from tests.conftest import REPOSITORY, rank_of
-from tests.e2e.conftest import Terminal, Workspace, eventually
+from tests.support.paths import REPOSITORY
+from tests.support.processes import rank_of
 from tests.support.slurm_training import submitted
+from tests.support.waiting import eventually
+from tests.support.workspace import Terminal, Workspace
 
 JOB = "slurm/replica-group.sbatch"
 PORT = "29651"

@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from launcher.own_command.saved_checkpoints import latest_save
-from tests.conftest import REPOSITORY, unpack
-from tests.e2e.conftest import Terminal, Workspace
+from tests.support.paths import REPOSITORY
+from tests.support.recorded_logs import unpack
+from tests.support.workspace import Terminal, Workspace
 
 #: Losses of the next two steps, as the version that has stored the run goes on. They depend on everything that it has
 #: stored: weights, optimizer, learning rate, and the place in the data.

@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from launcher.run import RunDir
-from tests.conftest import rank_of
-from tests.e2e.conftest import Terminal, Workspace, eventually
+from tests.support.processes import rank_of
+from tests.support.waiting import eventually
+from tests.support.workspace import Terminal, Workspace
 
 STEP_SECONDS = 1.0
 TOLERANCE = 0.03

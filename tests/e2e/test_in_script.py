@@ -9,7 +9,8 @@ import pytest
 
 from launcher.run import Outputs
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace, eventually
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.slurm
 #: Its command crashes at the first start. At the second one, it waits for the end of its node, or ends.

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import Workspace
+from tests.support.paths import REPOSITORY
+from tests.support.workspace import Workspace
 
 JOB_SCRIPT = """
 export MASTER_ADDR=127.0.0.1 MASTER_PORT=29517 WORLD_SIZE=2 GLOO_SOCKET_IFNAME=lo

@@ -9,10 +9,11 @@ import pytest
 
 from launcher.common.files import exists_in_listing
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace, eventually
-from tests.e2e.test_command import SCRIPT, hit, steps
 from tests.support.slurm_training import submitted
+from tests.support.user_command import SCRIPT, hit, steps
 from tests.support.user_environment import with_torch
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.slurm
 #: It starts the ranks on both nodes itself, and resumes only if Slurm has started it before.

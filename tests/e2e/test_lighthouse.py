@@ -27,7 +27,8 @@ from launcher.lighthouse.registry import is_supervisor_alive
 from launcher.lighthouse.relay import Relay
 from launcher.lighthouse.server import load_native_module
 from launcher.run import Manifest, Outputs
-from tests.e2e.conftest import Workspace, eventually
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 UP = [sys.executable, "-m", "launcher", "lighthouse", "up", "--host", "127.0.0.1"]
 SECONDS = datetime.timedelta(seconds=60)

@@ -12,8 +12,9 @@ import pytest
 
 from launcher.lighthouse import LighthouseDir
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace, eventually
 from tests.support.slurm_training import training
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = [pytest.mark.release, pytest.mark.slurm]
 PORT = "29663"

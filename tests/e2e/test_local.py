@@ -14,8 +14,10 @@ from pathlib import Path
 import pytest
 
 from launcher.run import RunDir
-from tests.e2e.conftest import Terminal, Workspace, eventually, processes_mentioning
+from tests.support.processes import processes_mentioning
 from tests.support.s3_server import NAME, Bucket, bucket
+from tests.support.waiting import eventually
+from tests.support.workspace import Terminal, Workspace
 
 __all__ = ["bucket"]
 

@@ -9,8 +9,9 @@ import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace, eventually
 from tests.support.slurm_training import submitted, training
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = [pytest.mark.release, pytest.mark.slurm]
 PORT = "29651"

@@ -9,8 +9,8 @@ import signal
 import pytest
 
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace
 from tests.support.slurm_training import shell, training
+from tests.support.workspace import Workspace
 
 __all__ = ["shell"]
 pytestmark = pytest.mark.slurm

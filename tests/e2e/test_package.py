@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from launcher.tools.sandbox import Sandbox
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import Workspace, eventually
+from tests.support.paths import REPOSITORY
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.release
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")

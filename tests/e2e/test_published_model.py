@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Workspace
+from tests.support.workspace import Workspace
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 

@@ -19,11 +19,12 @@ from pathlib import Path
 import pytest
 
 from launcher.tools.sandbox import Sandbox
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import Workspace, eventually
-from tests.e2e.test_command import SCRIPT, hit, steps
 from tests.support import container_image as image
+from tests.support.paths import REPOSITORY
 from tests.support.slurm_training import submitted, training
+from tests.support.user_command import SCRIPT, hit, steps
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 # A node may need minutes to unpack an image.
 pytestmark = [pytest.mark.release, pytest.mark.slurm, pytest.mark.timeout(900)]

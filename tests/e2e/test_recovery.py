@@ -26,9 +26,11 @@ from launcher.monitor.state.group_state import GroupState
 from launcher.run import Outputs
 from launcher.tools.sandbox import Sandbox
 from launcher.train.injected_faults import HANG, WRONG_GRADIENTS
-from tests.conftest import HOSTILE, copy_of
-from tests.e2e.conftest import Terminal, Workspace, eventually, processes_mentioning
+from tests.support.paths import HOSTILE
+from tests.support.processes import copy_of, processes_mentioning
 from tests.support.slurm_training import Training, check_equal
+from tests.support.waiting import eventually
+from tests.support.workspace import Terminal, Workspace
 
 pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
 NASTY = "a 'b' \"c\" $(touch oops) `touch oops` é 漢"

@@ -13,8 +13,9 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.monitor.watcher import load_run_state
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace, eventually
 from tests.support.slurm_training import SCRIPT, shell, training
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 __all__ = ["shell"]
 pytestmark = [pytest.mark.release, pytest.mark.slurm]

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from launcher.train.hooks.saved_files import SAVED_SUFFIX, TEMP_LIST_SUFFIX, read_record
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import Terminal, Workspace, eventually
+from tests.support.paths import REPOSITORY
+from tests.support.waiting import eventually
+from tests.support.workspace import Terminal, Workspace
 
 SCRIPT = f"{sys.executable} {REPOSITORY}/tests/trainers/saves.py"
 

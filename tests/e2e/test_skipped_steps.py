@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Terminal, Workspace
+from tests.support.workspace import Terminal, Workspace
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(400)]
 

@@ -8,7 +8,9 @@ import pytest
 
 from launcher.common.project_paths import SCRIPT_JOB
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace, eventually, processes_mentioning
+from tests.support.processes import processes_mentioning
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.slurm
 

@@ -9,8 +9,9 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
 from launcher.train.injected_faults import HANG
-from tests.e2e.conftest import Workspace, eventually
 from tests.support.slurm_training import Training, results, shell, training
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 __all__ = ["shell"]
 pytestmark = [pytest.mark.slurm, pytest.mark.release, pytest.mark.timeout(400)]

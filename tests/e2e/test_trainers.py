@@ -9,11 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import REPOSITORY, network_of_machine, rank_of
-from tests.e2e.conftest import Terminal, Workspace, eventually
-from tests.e2e.test_command import hit, steps
+from tests.support.network import network_of_machine
+from tests.support.paths import REPOSITORY
+from tests.support.processes import rank_of
+from tests.support.user_command import hit, steps
 from tests.support.user_environment import with_torch
+from tests.support.waiting import eventually
 from tests.support.weight_hashes import assert_same_weights, shared_steps, weight_hashes
+from tests.support.workspace import Terminal, Workspace
 
 TRAINERS = REPOSITORY / "tests" / "trainers"
 TITAN = TRAINERS / "titan_with_hashes.py"

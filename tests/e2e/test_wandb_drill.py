@@ -8,9 +8,10 @@ import sys
 import pytest
 
 from launcher.tools.sandbox import Sandbox
-from tests.e2e.conftest import Workspace, eventually
 from tests.support.slurm_training import PORT, training
+from tests.support.waiting import eventually
 from tests.support.wandb_server import ENTITY, WandbServer
+from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.slurm
 FLAGS = (

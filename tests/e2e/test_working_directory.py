@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from launcher.preflight.user_modules import allow_user_modules
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import Workspace
+from tests.support.paths import REPOSITORY
+from tests.support.workspace import Workspace
 
 LAUNCHER = str(Path(sys.executable).with_name("launcher"))
 STANDARD_MODULES = ("secrets", "random", "queue", "json", "socket", "signal", "pickle", "typing")

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import REPOSITORY
 from tests.gpu import nvml
 from tests.gpu.training import STEPS, WAYS
+from tests.support.paths import REPOSITORY
 
 
 def test_nvidias_library_has_all_that_the_kit_asks() -> None:

@@ -24,8 +24,8 @@ from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
 from launcher.wandb_run import WandbRun
-from tests.conftest import unpacked
-from tests.e2e.conftest import eventually
+from tests.support.recorded_logs import unpacked
+from tests.support.waiting import eventually
 from tests.support.wandb_file import records
 
 

@@ -29,8 +29,9 @@ from launcher.settings import Settings
 from launcher.slurm import Slurm
 from launcher.train.hooks.wandb_init import WandbInit
 from launcher.wandb_run import WandbRun
-from tests.conftest import REPOSITORY, unpacked
-from tests.e2e.conftest import eventually
+from tests.support.paths import REPOSITORY
+from tests.support.recorded_logs import unpacked
+from tests.support.waiting import eventually
 from tests.support.wandb_server import API_KEY, ENTITY, WandbServer
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.nfs.conftest import NfsCluster
+from tests.nfs.cluster import NfsCluster
 from tests.production_cluster.cluster import wait_until
 
 pytestmark = pytest.mark.timeout(1800)

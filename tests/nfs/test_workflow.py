@@ -8,10 +8,10 @@ from collections import defaultdict
 
 import pytest
 
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import TINY
-from tests.nfs.conftest import NfsCluster
+from tests.nfs.cluster import NfsCluster
 from tests.production_cluster.cluster import wait_until
+from tests.support.paths import REPOSITORY
+from tests.support.workspace import TINY
 
 pytestmark = pytest.mark.timeout(2400)
 WORKERS = 4

@@ -26,10 +26,11 @@ from pathlib import Path
 from typing import TypeVar
 
 import psutil
+import pytest
 
 from launcher.run import Outputs
-from tests.conftest import REPOSITORY
-from tests.production_cluster.machines import CONTROLLER, HERE, Machines
+from tests.production_cluster.machines import CONTROLLER, HERE, Machines, own_cgroups
+from tests.support.paths import REPOSITORY
 
 T = TypeVar("T")
 
@@ -63,6 +64,11 @@ options="--no-defaults --user=root --datadir=/run/mysqld/data --innodb-log-file-
 mariadb-install-db $options --skip-test-db --auth-root-authentication-method=socket
 exec mariadbd $options --skip-networking --socket=/run/mysqld/mysqld.sock
 """
+CGROUPS_OMITTED = (
+    "This host has no writable cgroup v1 hierarchy, so the strict cluster ran without proctrack/cgroup, task/cgroup, "
+    "jobacct_gather/cgroup and PrologFlags=Contain. Jobs had no memory or device limits."
+)
+needs_cgroups = pytest.mark.skipif(os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1")
 
 
 def wait_until(condition: Callable[[], T], seconds: float, what: str, interval: float = 0.5) -> T:
@@ -309,3 +315,6 @@ class Cluster:
             return self.machines.run(CONTROLLER, ["sh", "-c", script], START_SECONDS)[0] == 0
 
         wait_until(succeeds, START_SECONDS, f"`{script}` succeeds", interval=0.2)
+
+
+StartCluster = Callable[..., Cluster]

@@ -6,26 +6,19 @@ import compileall
 import contextlib
 import os
 import shutil
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import workspace  # noqa: F401
-from tests.production_cluster.cluster import Cluster
-from tests.production_cluster.machines import HERE, own_cgroups
+from tests.production_cluster.cluster import CGROUPS_OMITTED, Cluster, StartCluster
+from tests.production_cluster.machines import HERE
+from tests.support.paths import REPOSITORY
+from tests.support.workspace import workspace  # noqa: F401
 from tests.system_packages import install_system_packages
 
-StartCluster = Callable[..., Cluster]
 CLUSTERS = pytest.StashKey[list[Cluster]]()
 TIMEOUT_SECONDS = 600
-CGROUPS_OMITTED = (
-    "This host has no writable cgroup v1 hierarchy, so the strict cluster ran without proctrack/cgroup, task/cgroup, "
-    "jobacct_gather/cgroup and PrologFlags=Contain. Jobs had no memory or device limits."
-)
-
-needs_cgroups = pytest.mark.skipif(os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 HERE = Path(__file__).parent
 #: The machine that runs slurmctld. It is also the network switch.

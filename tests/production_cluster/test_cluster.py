@@ -7,9 +7,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.conftest import REPOSITORY
-from tests.production_cluster.cluster import wait_until
-from tests.production_cluster.conftest import CGROUPS_OMITTED, StartCluster, needs_cgroups
+from tests.production_cluster.cluster import CGROUPS_OMITTED, StartCluster, needs_cgroups, wait_until
+from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.release
 

@@ -5,8 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.production_cluster.cluster import ROOT
-from tests.production_cluster.conftest import StartCluster
+from tests.production_cluster.cluster import ROOT, StartCluster
 
 pytestmark = pytest.mark.release
 

@@ -6,8 +6,7 @@ import time
 
 import pytest
 
-from tests.production_cluster.cluster import count_lines, wait_until
-from tests.production_cluster.conftest import StartCluster, needs_cgroups
+from tests.production_cluster.cluster import StartCluster, count_lines, needs_cgroups, wait_until
 
 pytestmark = pytest.mark.release
 HEADER = "#!/bin/bash\n#SBATCH --exclusive --mem=0 --open-mode=append --output=job.log\n"

@@ -10,8 +10,7 @@ import pytest
 
 from launcher.recovery.restarts import FailureRecord, load_failures
 from launcher.run import Outputs
-from tests.production_cluster.cluster import Cluster, wait_until
-from tests.production_cluster.conftest import StartCluster
+from tests.production_cluster.cluster import Cluster, StartCluster, wait_until
 
 HERE = Path(__file__).parent
 QUICK = ("head_address", "one_task_per_rank")

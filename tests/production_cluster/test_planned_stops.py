@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.production_cluster.cluster import count_lines, wait_until
-from tests.production_cluster.conftest import StartCluster
+from tests.production_cluster.cluster import StartCluster, count_lines, wait_until
 
 pytestmark = pytest.mark.release
 HEADER = "#!/bin/bash\n#SBATCH --exclusive --mem=0 --open-mode=append --output=job.log\n"

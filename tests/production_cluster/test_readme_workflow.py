@@ -2,8 +2,7 @@
 
 import re
 
-from tests.production_cluster.cluster import count_lines, wait_until
-from tests.production_cluster.conftest import StartCluster
+from tests.production_cluster.cluster import StartCluster, count_lines, wait_until
 from tests.support.slurm_training import results
 
 COMMIT = r'"committed": ?true'

@@ -6,8 +6,7 @@ import pytest
 
 from launcher.recovery.restarts import load_failures
 from launcher.run import Outputs
-from tests.production_cluster.cluster import Cluster, count_lines, wait_until
-from tests.production_cluster.conftest import StartCluster
+from tests.production_cluster.cluster import Cluster, StartCluster, count_lines, wait_until
 
 pytestmark = pytest.mark.release
 

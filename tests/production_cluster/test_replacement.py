@@ -16,8 +16,7 @@ import pytest
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
-from tests.production_cluster.cluster import Cluster, count_lines, wait_until
-from tests.production_cluster.conftest import StartCluster
+from tests.production_cluster.cluster import Cluster, StartCluster, count_lines, wait_until
 from tests.support.slurm_training import SCRIPT, results
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]

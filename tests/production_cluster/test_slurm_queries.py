@@ -4,8 +4,7 @@ import shlex
 
 import pytest
 
-from tests.production_cluster.cluster import Cluster
-from tests.production_cluster.conftest import StartCluster
+from tests.production_cluster.cluster import Cluster, StartCluster
 
 pytestmark = pytest.mark.release
 

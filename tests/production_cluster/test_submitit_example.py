@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.production_cluster.conftest import StartCluster
+from tests.production_cluster.cluster import StartCluster
 
 
 @pytest.mark.release

@@ -7,8 +7,8 @@ import pytest
 
 from launcher.preflight.torchtitan_check import run_model_check
 from launcher.settings import resolve_settings
-from tests.conftest import write_tokens
-from tests.recipes.test_recipes import LLAMA, RECIPES, flags
+from tests.support.data_files import write_tokens
+from tests.support.recipes import LLAMA, RECIPES, flags
 
 
 def test_submit_checks_the_model_of_a_recipe():

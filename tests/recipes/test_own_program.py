@@ -13,9 +13,11 @@ from packaging.requirements import Requirement
 
 from launcher.data.assets import debug
 from launcher.preflight import recipes
-from tests.conftest import REPOSITORY, rank_of
-from tests.e2e.conftest import Terminal, Workspace, eventually, workspace
+from tests.support.paths import REPOSITORY
+from tests.support.processes import rank_of
+from tests.support.waiting import eventually
 from tests.support.weight_hashes import assert_same_weights, shared_steps, weight_hashes
+from tests.support.workspace import Terminal, Workspace, workspace
 
 __all__ = ["workspace"]
 

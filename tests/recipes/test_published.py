@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import write_tokens
-from tests.recipes.test_recipes import RECIPES, flags
+from tests.support.data_files import write_tokens
+from tests.support.recipes import RECIPES, flags
 
 #: Tokens: more than the sliding window of gpt-oss has.
 LENGTH = 256

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from launcher.common.events import Event
-from launcher.monitor.state.event_handlers import apply_event
+from launcher.monitor.state.event_handlers import MonitorNotice, apply_event
 from launcher.monitor.state.run_state import RunState
 from launcher.slurm import Job, Node
 
@@ -84,3 +84,26 @@ def nodes(count: int, **states: str) -> dict[str, Node]:
     """Nodes w0, w1, … that are idle, but for those named."""
     names = [f"w{number}" for number in range(count)]
     return {n: Node(name=n, state=states.get(n, "idle"), gpus=8, partitions=("main",)) for n in names}
+
+
+def apply_all(state: RunState, events: Iterable[Event]) -> list[MonitorNotice]:
+    """Fold events in; returns what is told of them."""
+    return [notice for event in events for notice in apply_event(state, event)]
+
+
+def lost(reason: str = "rank 0 was killed by SIGKILL", **more: object) -> RunState:
+    """Group 1 ends at t=112, and is missed at t=113."""
+    state = training()
+    happen(state, 112.0, "exit", 1, attempt=1, code=1, reason=reason, **more)
+    quorum(state, 113.0, 0, step=20)
+    return state
+
+
+def all_started_again() -> RunState:
+    """Both groups were lost, and are in a quorum again."""
+    state = lost()
+    happen(state, 114.0, "exit", 0, attempt=1, code=1, reason="x")
+    for replica in (0, 1):
+        happen(state, 120.0, "launch", replica, attempt=2, host="w")
+    quorum(state, 130.0, "0b", "1b")
+    return state

@@ -17,7 +17,8 @@ from typing import Any
 
 from launcher.common.network import free_port
 from launcher.settings import Settings
-from tests.conftest import REPOSITORY, write_tokens
+from tests.support.data_files import write_tokens
+from tests.support.paths import REPOSITORY
 
 #: Of every training.
 SHORT = ("--fault_tolerance.no_enable", "--lr_scheduler.warmup_steps=2", "--training.seq_len=16")

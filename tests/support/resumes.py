@@ -28,7 +28,7 @@ from launcher.preflight.torchtitan_check import ModelCheckResult
 from launcher.replica_group.join import write_manifest
 from launcher.run import Outputs, RunDir
 from launcher.train.checkpoint_files import copy_run_files
-from tests.conftest import write_tokens
+from tests.support.data_files import write_tokens
 
 CONFIG = """
 [model]

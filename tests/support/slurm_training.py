@@ -16,8 +16,9 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
 from launcher.run import RunDir
 from launcher.tools.sandbox import Sandbox
-from tests.conftest import rank_of
-from tests.e2e.conftest import Workspace, eventually
+from tests.support.processes import rank_of
+from tests.support.waiting import eventually
+from tests.support.workspace import Workspace
 
 SCRIPT = "llama3.1-8b-pretraining-torchft.sh"
 PORT = "29631"

@@ -14,10 +14,10 @@ from launcher.checkpoints import on_disk
 from launcher.preflight import checks
 from launcher.preflight.resuming.setting_changes import learning_rate
 from launcher.preflight.torchtitan_check import ModelCheckResult
-from tests.conftest import write_tokens
 from tests.support import resumes
+from tests.support.data_files import write_tokens
 from tests.support.resumes import Submitted, submit
-from tests.train.conftest import CONFIG, STEPS, recorder, result
+from tests.support.short_training import CONFIG, STEPS, recorder, result
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]

@@ -13,7 +13,7 @@ import pytest
 
 from launcher.settings import Settings
 from tests.support.rank_processes import answers
-from tests.train.conftest import CONFIG
+from tests.support.short_training import CONFIG
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.timeout(200)]
 #: torchtitan's fast recipe for H100. `emulate` is for machines without such a GPU, and forbids to compile.

@@ -19,7 +19,7 @@ from launcher.common.system import wait_until
 from launcher.node.launch_spec import SCRIPT_MODULE, LaunchSpec
 from launcher.recovery.hangs import blamed_rank
 from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks, poll_failures, profile_rank
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
 
 pytestmark = pytest.mark.torch

@@ -10,9 +10,9 @@ import torch
 
 from launcher.common.exit_causes import RankExit
 from launcher.train.healing import HealTransport
+from tests.support.membership import member
 from tests.support.quorum import Others, Quorum
 from tests.train.test_healing import NOW, receive
-from tests.train.test_membership import member
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 

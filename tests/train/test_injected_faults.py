@@ -19,7 +19,8 @@ from launcher.recovery.hangs import blamed_rank
 from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks, poll_failures
 from launcher.settings import Settings
 from launcher.train import injected_faults
-from tests.conftest import REPOSITORY, write_tokens
+from tests.support.data_files import write_tokens
+from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.torch
 #: Seconds for what a drill does to be seen.

@@ -24,8 +24,9 @@ from launcher.node.launch_spec import (
 )
 from launcher.node.ranks import Ranks
 from launcher.settings import Settings
-from tests.conftest import REPOSITORY, write_tokens
 from tests.gpu.training import steps, weights
+from tests.support.data_files import write_tokens
+from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
 
 KILL_POINTS = (

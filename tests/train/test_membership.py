@@ -8,18 +8,11 @@ from typing import Any
 
 import pytest
 
+from tests.support.membership import member
 from tests.support.quorum import Others, Quorum
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
-
-
-def member(trainer: Any, others: Others, manager: Quorum) -> Any:
-    """The membership of a trainer, in a quorum."""
-    membership = trainer._membership
-    membership.manager = manager
-    membership._process_group = membership._network.gloo_group = others
-    return membership
 
 
 def test_a_group_with_other_settings_ends_and_the_others_train_on(trainer: Make) -> None:

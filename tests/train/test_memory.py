@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from launcher.common.exit_causes import Cause
-from tests.conftest import REPOSITORY
-from tests.train.conftest import CONFIG
+from tests.support.paths import REPOSITORY
+from tests.support.short_training import CONFIG
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
 LLAMA_8B = 8_030_261_248

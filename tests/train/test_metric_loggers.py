@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from launcher.train.recorder import Recorder
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank")]
 FIGURES = {"loss": 5.0}

@@ -10,8 +10,8 @@ import pytest
 
 from launcher.preflight import torchtitan_check
 from launcher.settings import resolve_settings
-from tests.conftest import REPOSITORY
-from tests.unit.checkpoints.test_hf_model import SMALL, write_model
+from tests.support.hf_models import SMALL, write_model
+from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:DTensor")]
 SMALL_LLAMA = ("--model.flavor=debugmodel", "--training.local_batch_size=4")

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.train.test_loop import two_groups
+from tests.support.two_groups import two_groups
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]

@@ -13,7 +13,7 @@ import pytest
 from launcher.checkpoints import hf_model
 from launcher.checkpoints.export_defaults import ExportDefaults
 from launcher.jobs.resume import resolve_run_settings
-from tests.train.conftest import CONFIG, STEPS, result
+from tests.support.short_training import CONFIG, STEPS, result
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]

@@ -35,7 +35,7 @@ from launcher.train.trainer import (
     stub_modules,
 )
 from launcher.train.weight_hash import weight_hash
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 #: GPUs for which torch is built.

@@ -24,7 +24,7 @@ from launcher.common.system import process_identity, wait_until
 from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import RunState
 from launcher.train import injected_faults, rank
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default"), pytest.mark.timeout(240)]

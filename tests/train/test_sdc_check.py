@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.support.quorum import Quorum
-from tests.train.conftest import recorder
+from tests.support.short_training import recorder
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 RIGHT = 7

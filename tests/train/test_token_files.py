@@ -10,7 +10,7 @@ import pytest
 from launcher.data.assets import debug
 from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
 from launcher.data.samples import TokenDataset
-from tests.conftest import write_tokens
+from tests.support.data_files import write_tokens
 from tests.support.rank_processes import answers
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]

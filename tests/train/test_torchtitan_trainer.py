@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from launcher.checkpoints.on_disk import is_torchtitan_checkpoint
-from tests.train.conftest import STEPS, result
+from tests.support.short_training import STEPS, result
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.conftest import write_tokens
+from tests.support.data_files import write_tokens
 from tests.support.quorum import Quorum
-from tests.train.conftest import recorder
+from tests.support.short_training import recorder
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]

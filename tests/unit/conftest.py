@@ -12,13 +12,12 @@ from launcher.lighthouse.client import parse_url
 from launcher.lighthouse.server import load_native_module
 from launcher.preflight import checks
 from launcher.preflight.torchtitan_check import ModelCheckResult
-from launcher.run import Manifest, Outputs, RunDir
-from tests.conftest import FIXTURES, unpacked
+from launcher.run import Outputs, RunDir
+from tests.support.paths import FIXTURES
+from tests.support.recorded_logs import unpacked
+from tests.support.runs import run
 
-MANIFEST = Manifest(
-    run="tft-50", array_job_id=50, group_size=2, ranks_per_group=1, config="c.toml",
-    lighthouse="http://127.0.0.1:1",
-)  # fmt: skip
+__all__ = ["run"]
 
 
 @pytest.fixture(params=sorted(path.name.partition(".")[0] for path in FIXTURES.glob("*.tar.xz")))
@@ -39,14 +38,6 @@ def lighthouse_url() -> Iterator[str]:
     server = load_native_module().LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
     yield f"http://127.0.0.1:{parse_url(server.address())[1]}"
     server.shutdown()
-
-
-@pytest.fixture
-def run(tmp_path: Path) -> RunDir:
-    """As those find it that keep a run going."""
-    run = Outputs(tmp_path).run_for_array(50)
-    run.create(MANIFEST)
-    return run
 
 
 @pytest.fixture

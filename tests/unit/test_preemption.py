@@ -14,7 +14,7 @@ import pytest
 from launcher.common.system import wait_until
 from launcher.replica_group.leave_requests import LeaveRequests, listen_for_preemption, prevent_requeue
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 #: A srun that starts what stands after its flags, and says who that is.
 SRUN = """#!/bin/sh

@@ -18,9 +18,9 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run import Outputs
 from launcher.settings import Settings
 from launcher.slurm import Node, Slurm
-from tests.conftest import FakeRun
 from tests.support.events import ended, job, nodes, planned, queue, training
-from tests.unit.recovery.test_guardian_rules import actions
+from tests.support.fake_commands import FakeRun
+from tests.support.guardian_decisions import actions
 
 
 @pytest.mark.parametrize("enforced", ["none", "associations,limits"])

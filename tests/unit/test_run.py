@@ -8,7 +8,7 @@ from launcher.common.errors import KitError, UsageError
 from launcher.common.files import create_once, read_json
 from launcher.common.project_paths import default_outputs
 from launcher.run import Manifest, Outputs
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 MANIFEST = Manifest(run="tft-7", array_job_id=7, group_size=4, ranks_per_group=8, config="c.toml")
 

@@ -14,8 +14,8 @@ from launcher.common.errors import BlindError, KitError
 from launcher.run import RunDir
 from launcher.run_jobs import JobTag, forget_purged_jobs
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
-from tests.unit.conftest import MANIFEST
+from tests.support.fake_commands import FakeRun
+from tests.support.runs import MANIFEST
 
 
 def line(array: int, tag: JobTag | None = None, fields: str = "1|RUNNING|w1", arguments: str = "") -> str:

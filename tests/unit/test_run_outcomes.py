@@ -14,7 +14,8 @@ import pytest
 from launcher.common.errors import BlindError
 from launcher.own_command.shell_words import executable_argv
 from launcher.slurm import Slurm
-from tests.conftest import REPOSITORY, FakeRun
+from tests.support.fake_commands import FakeRun
+from tests.support.paths import REPOSITORY
 
 
 def launcher_run(directory: Path, *command: str, program: str = "", **variables: str) -> CompletedProcess[str]:

@@ -10,7 +10,7 @@ from launcher.common.errors import UsageError
 from launcher.common.run_kind import RunKind
 from launcher.preflight.unused_settings import inapplicable_setting_warnings
 from launcher.settings import PROFILES_DIR, Settings, resolve_settings
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 
 @pytest.fixture(autouse=True)

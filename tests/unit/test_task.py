@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from launcher import task
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize(

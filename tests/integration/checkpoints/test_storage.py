@@ -24,8 +24,8 @@ from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.common.errors import UsageError
 from launcher.run import Outputs, RunDir
 from launcher.settings import resolve_settings
+from tests.support.runs import MANIFEST
 from tests.support.s3_server import NAME, Bucket, bucket
-from tests.unit.conftest import MANIFEST
 
 __all__ = ["bucket"]
 

@@ -25,8 +25,9 @@ from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.run import Outputs, RunDir
 from launcher.settings import resolve_settings
 from launcher.slurm import Slurm
-from tests.conftest import REPOSITORY, FakeRun
-from tests.unit.conftest import MANIFEST
+from tests.support.fake_commands import FakeRun
+from tests.support.paths import REPOSITORY
+from tests.support.runs import MANIFEST
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from launcher.common.events import read_events
 from launcher.own_command import interrupted_save
 from launcher.train.hooks import copies, file_systems
 from launcher.train.hooks.file_systems import FileSystem, file_system_of
-from tests.train.hooks.test_interrupted_saves import Script
+from tests.support.hooked_scripts import Script
 
 #: Makes the hooks in the script's process detect NFS, and defines a training loop that calls ``save`` every two steps.
 PRELUDE = """

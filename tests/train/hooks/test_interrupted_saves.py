@@ -4,148 +4,18 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 import threading
 from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from launcher.common.events import read_events
 from launcher.own_command import interrupted_save, saved_checkpoints
-from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
 from launcher.run import RunDir
 from launcher.train.hooks.saved_files import SAVED_SUFFIX, SaveRecord, is_truncated, read_record
-from launcher.train.hooks.script_saves import SaveTracker
-
-#: What the hooks use of torch. The import of torch itself takes seconds.
-TORCH = """
-import os, pickle, sys, types, zipfile
-# The environment of a user has nothing of this kit.
-sys.path[:] = [path for path in sys.path if not os.path.isdir(f"{path}/launcher")]
-
-class Weight:
-    def __init__(self, value): self.value = value
-    def numel(self): return 1000
-    def element_size(self): return 4
-
-class Optimizer:
-    def __init__(self, weight): self.param_groups, self.state = [{"params": [weight]}], {}
-    def step(self): [hook(self) for hook in (*before, *after)]
-
-def save(what, to):
-    if isinstance(to, str):
-        with open(to, "wb") as file:
-            return save(what, file)
-    with zipfile.ZipFile(to, "w") as archive:
-        names = {name: "a weight" if name == "weight" else part for name, part in what.items()}
-        archive.writestr("archive/data.pkl", pickle.dumps(names, 2))
-        archive.writestr("archive/data/0", pickle.dumps((what["weight"].value, bytes(4000))))
-
-def load(path):
-    with open(path, "rb") as file, zipfile.ZipFile(file) as archive:
-        return {"weight": Weight(pickle.loads(archive.read("archive/data/0"))[0])}
-
-before, after = [], []
-cuda = types.SimpleNamespace(is_initialized=lambda: False)
-optim = types.SimpleNamespace(Optimizer=Optimizer)
-autograd = types.SimpleNamespace(backward=lambda *args: None)
-serialization = types.SimpleNamespace()
-sys.modules["torch.optim"] = types.ModuleType("torch.optim")
-sys.modules["torch.optim.optimizer"] = types.SimpleNamespace(
-    register_optimizer_step_pre_hook=before.append, register_optimizer_step_post_hook=after.append
-)
-"""
-
-#: Saves the steps 2 and 4 in some way, and is killed in the middle of the second one.
-TRAINS = """
-import io, os, shutil, subprocess, sys, torch
-weight = torch.Weight(0)
-optimizer = torch.Optimizer(weight)
-
-def dies(step):
-    if step == 4:
-        os.kill(os.getpid(), 9)
-
-class Half(dict):  # it takes long to be saved
-    def __init__(self, step): super().__init__(weight=torch.Weight(step)); self.step = step
-    def __getitem__(self, name): dies(self.step); return super().__getitem__(name)
-
-for step in range(1, 6):
-    optimizer.step()
-    if step in (2, 4):
-        save(step)
-"""
-
-
-class Script:
-    """A script in a run of its own, which the launcher starts again and again."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.run = RunDir(folder / "run" / "tft-1")
-        self.attempt = 0
-        self.output = ""
-        self.hooks = "on"
-        (folder / "torch.py").write_text(TORCH)
-
-    def start(self, text: str) -> int:
-        """Returns its exit code."""
-        self.attempt += 1
-        interrupted_save.prepare_attempt(self.run, 0, self.attempt)
-        ranks = self.run.rank_log_dir(0, self.attempt)
-        ranks.mkdir(parents=True, exist_ok=True)
-        env_of_hooks = {
-            "TFT_REPLICA": "0",
-            "TFT_ATTEMPT": str(self.attempt),
-            "TFT_HOST": "vm",
-            "TFT_JOB": "",
-            "TFT_USE_HOOKS": self.hooks,
-            "TFT_RUN_BEGAN": "1.0",
-            "TFT_RANKS": str(ranks),
-            "TFT_SOCKETS": str(ranks),
-            "TFT_EVENTS": str(self.folder / "events.jsonl"),
-            "TFT_LOG": str(ranks / "0.log"),
-        }
-        env = {"PATH": os.environ["PATH"], "PYTHONPATH": str(HOOKS_SITE_DIR), HOOKS_VARIABLE: json.dumps(env_of_hooks)}
-        (self.folder / "train.py").write_text(text)
-        done = subprocess.run(
-            [sys.executable, "train.py"],
-            cwd=self.folder,
-            env=env,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-        self.output = done.stdout + done.stderr
-        assert "launcher: cannot" not in self.output, self.output
-        return done.returncode
-
-    def mend(self) -> None:
-        interrupted_save.resolve_open_saves(self.run, 0, self.attempt + 1, self.attempt)
-
-    def tidy(self, *, has_finished: bool = False) -> None:
-        if has_finished:
-            interrupted_save.commit_open_saves(self.run, 0, self.attempt)
-        interrupted_save.finalize_saves(self.run, 0, self.attempt + 1, is_sole_writer=True, has_finished=has_finished)
-
-    def newest(self) -> SaveRecord:
-        return saved_checkpoints.latest_save(self.run, 0, self.attempt + 1)
-
-    def step_of(self, name: str) -> int:
-        """Of a checkpoint, as the script would read it."""
-        code = f"import torch; print(torch.load({name!r})['weight'].value)"
-        read = subprocess.run([sys.executable, "-c", code], cwd=self.folder, capture_output=True, text=True, check=True)
-        return int(read.stdout)
-
-    def bytes_on_disk(self) -> int:
-        """What the files take that are larger than a note. Two names of one file count once."""
-        files = {path.stat().st_ino: path.stat().st_size for path in self.folder.rglob("*.pt") if path.is_file()}
-        return sum(size for size in files.values() if size >= 4000)
+from tests.support.hooked_scripts import ALL, TORCH, TRAINS, Script, hooks_of
 
 
 @pytest.fixture
@@ -251,8 +121,6 @@ def save(step):
     script.mend()
     assert [path.name for path in script.folder.glob("?")] == ["2"]
 
-
-ALL = '{"weight": torch.Weight(step), "model": {}, "optimizer": {"param_groups": []}}'
 
 MIXTURES = {
     # Each has its files at step 2. At step 4, it is killed in the last line. What must be there then:
@@ -588,16 +456,6 @@ def save(step):
 
 #: An archive without a file in it.
 WHOLE = b"PK\5\6" + bytes(18)
-
-
-def hooks_of(folder: Path) -> SaveTracker:
-    """Those of a process that has made a step."""
-    env = {"TFT_RANKS": f"{folder}/ranks/0.1", "RANK": "0", "TFT_REPLICA": "0", "TFT_ATTEMPT": "1"}
-    os.makedirs(env["TFT_RANKS"])
-    steps: Any = SimpleNamespace(after_step=[], local_step=1, backward_passes=0, global_step=1, weight_bytes=0)
-    saves = SaveTracker(lambda *_, **__: None, env, steps, lambda: True)
-    saves._on_step()
-    return saves
 
 
 @pytest.mark.parametrize("error", [None, OSError("the disk is full")])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 #: Deletes the old checkpoints, saves in some way, and then updates the pointer file `latest`.
 DELETES_FIRST = """

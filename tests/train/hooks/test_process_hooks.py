@@ -4,37 +4,18 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from launcher.common import parent
 from launcher.common.events import read_events
-from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
 from launcher.own_command.saved_checkpoints import read_saves, was_finished_by_ranks
 from launcher.recovery.failures import unwrap_exit_code
 from launcher.train import failure
 from launcher.train.hooks.saved_files import RESUME_RECORD, SaveRecord
-from tests.conftest import REPOSITORY
-
-#: What the launcher tells the hooks.
-VARIABLES = {"TFT_REPLICA": "0", "TFT_ATTEMPT": "1", "TFT_HOST": "vm", "TFT_JOB": "", "TFT_RUN_BEGAN": "1.0"}
-
-
-def ran(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
-    """A script that has run with the hooks."""
-    (folder / "train.py").write_text(text)
-    places = {
-        "TFT_RANKS": folder,
-        "TFT_SOCKETS": folder,
-        "TFT_EVENTS": folder / "events.jsonl",
-        "TFT_LOG": folder / "0.log",
-    }
-    env_of_hooks = VARIABLES | {name: str(place) for name, place in places.items()}
-    env = {"PYTHONPATH": f"{HOOKS_SITE_DIR}:{REPOSITORY}/tests/trainers", HOOKS_VARIABLE: json.dumps(env_of_hooks)}
-    words = [sys.executable, "train.py"]
-    return subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
+from tests.support.hooked_scripts import VARIABLES, ran
+from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize("end", ["raise ValueError('no data')", "import torch; raise ValueError('no data')"])

@@ -6,8 +6,8 @@ import json
 import re
 from pathlib import Path
 
-from tests.conftest import REPOSITORY
-from tests.train.hooks.test_process_hooks import ran
+from tests.support.hooked_scripts import ran
+from tests.support.paths import REPOSITORY
 
 #: Prints the names under which a script finds each replaced function. The kit's own modules are hidden from it.
 LOOKS = """

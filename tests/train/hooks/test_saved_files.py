@@ -16,7 +16,7 @@ from launcher.own_command import stale_files
 from launcher.own_command.missing_files import lacks_files
 from launcher.train.hooks import backups
 from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS, classify_files, file_identity
-from tests.train.hooks.test_interrupted_saves import ALL, TRAINS, Script, hooks_of
+from tests.support.hooked_scripts import ALL, TRAINS, Script, hooks_of
 
 MODEL = '{"weight": torch.Weight(step)}'
 MOMENTS = '{"weight": torch.Weight(step), "param_groups": []}'

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from launcher.checkpoints import on_disk
-from tests.conftest import write_checkpoint
+from tests.support.data_files import write_checkpoint
 
 
 def prune(folder: Path, keep: int, keep_every: int = 0) -> set[int]:

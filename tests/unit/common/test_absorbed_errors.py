@@ -11,7 +11,7 @@ from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
 from launcher.run import RunDir
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 
 @pytest.fixture(autouse=True)

@@ -18,8 +18,8 @@ from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
 from launcher.run import RunDir
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
 from tests.support.events import commit, training
+from tests.support.fake_commands import FakeRun
 
 #: Of `launcher monitor`.
 LOOK_EVERY = 0.3

@@ -14,7 +14,7 @@ import pytest
 from launcher.common import network
 from launcher.common.errors import KitError, UsageError
 from launcher.common.network import free_port, free_ports
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 MACHINE = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "10.0.0.5", "eth1": "10.0.1.5", "ib0": "10.1.0.5"}
 

@@ -17,7 +17,7 @@ from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.preflight import packages
 from launcher.preflight.packages import check_packages, check_user_python
 from launcher.settings import Settings, resolve_settings
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 
 @pytest.fixture(autouse=True)

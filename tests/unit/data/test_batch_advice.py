@@ -15,8 +15,8 @@ from launcher.data.batch_advice import (
 )
 from launcher.data.step_layout import plan_layout
 from launcher.monitor.diagnosis.idle_gpus import describe_batch_problem
-from tests.conftest import REPOSITORY
 from tests.support.events import planned, training
+from tests.support.paths import REPOSITORY
 
 LLAMA_BUFFERS = host_buffer_bytes(8_030_261_248, "exact", nodes=1, ranks_per_node=8, on_gpu=True)
 DEFAULT = Batch(micro_batches=8, micro_batch_samples=8, buffer_bytes=LLAMA_BUFFERS)

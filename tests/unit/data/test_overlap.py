@@ -11,7 +11,7 @@ import pytest
 
 from launcher.data import document_index, overlap
 from launcher.data.document_index import DocumentIndex
-from tests.conftest import write_tokens
+from tests.support.data_files import write_tokens
 
 DRAWN = random.Random(1)
 #: Texts as tokens. Some are equally long.

@@ -21,8 +21,9 @@ from launcher.data.phases import DataPosition, DatasetPosition, Phase
 from launcher.data.samples import MixedDataset, TokenDataset
 from launcher.jobs.step_samples import print_step_samples
 from launcher.run import Outputs
-from tests.conftest import REPOSITORY, write_tokens
-from tests.unit.conftest import MANIFEST
+from tests.support.data_files import write_tokens
+from tests.support.paths import REPOSITORY
+from tests.support.runs import MANIFEST
 
 
 @pytest.fixture

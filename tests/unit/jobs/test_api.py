@@ -15,8 +15,9 @@ from launcher.jobs import api
 from launcher.jobs.api import Run
 from launcher.run import RunDir
 from launcher.slurm import Slurm
-from tests.conftest import REPOSITORY, FakeRun
-from tests.unit.jobs.test_scale import answer
+from tests.support.fake_commands import FakeRun
+from tests.support.paths import REPOSITORY
+from tests.support.slurm_queue import answer
 
 
 @pytest.fixture

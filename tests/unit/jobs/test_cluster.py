@@ -15,8 +15,8 @@ from launcher.monitor.diagnosis.pending_tasks import find_blocker, is_aggregate_
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.settings import resolve_settings
 from launcher.slurm import Slurm, time_limit_minutes
-from tests.conftest import FakeRun
 from tests.support.events import job, training
+from tests.support.fake_commands import FakeRun
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from launcher.node import transport_choice
 from launcher.preflight.checks import PreflightResult
 from launcher.run import Outputs
 from launcher.settings import resolve_settings
-from tests.conftest import REPOSITORY
-from tests.unit.conftest import MANIFEST
+from tests.support.paths import REPOSITORY
+from tests.support.runs import MANIFEST
 
 LLAMA = {"model": {"name": "llama3", "flavor": "8B"}}
 TRAINING = PreflightResult(

@@ -10,7 +10,7 @@ from launcher.common.errors import UsageError
 from launcher.jobs import idle_nodes
 from launcher.settings import resolve_settings
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 USUAL = {"replicas": 2, "up_to": 5}
 

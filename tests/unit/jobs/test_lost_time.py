@@ -10,7 +10,7 @@ import pytest
 
 from launcher.jobs import lost_time, step_time
 from launcher.jobs.lost_time import Assumptions, Scenario
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 SCRIPT = REPOSITORY / "docs" / "getting-started" / "need.py"
 PAGE = SCRIPT.with_name("when-to-use.md")

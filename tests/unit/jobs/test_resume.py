@@ -12,8 +12,8 @@ from launcher.jobs import local
 from launcher.jobs.resume import resolve_run_settings
 from launcher.jobs.run_checkpoints import find_checkpoint, find_or_download_run
 from launcher.run import Manifest, Outputs, RunDir
-from tests.conftest import write_checkpoint
-from tests.unit.conftest import MANIFEST
+from tests.support.data_files import write_checkpoint
+from tests.support.runs import MANIFEST
 
 
 def with_checkpoints(folder: Path, manifest: Manifest, config: Path | None = None) -> RunDir:

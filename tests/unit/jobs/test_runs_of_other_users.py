@@ -22,8 +22,9 @@ from launcher.monitor.display.follow import wait_for_run_start
 from launcher.monitor.exporters import alerts
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun, write_checkpoint
-from tests.unit.conftest import MANIFEST
+from tests.support.data_files import write_checkpoint
+from tests.support.fake_commands import FakeRun
+from tests.support.runs import MANIFEST
 
 TASK = "50|50|0|RUNNING|worker-0|N/A|(null)|main|None\n"
 

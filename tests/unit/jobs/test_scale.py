@@ -22,30 +22,21 @@ from launcher.common.launcher_log import record_event
 from launcher.common.locks import acquire_lock
 from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.jobs import cancel, runs, scale
-from launcher.monitor.state.requeues import FAILED_STATES
 from launcher.monitor.watcher import Watcher, load_run_state
 from launcher.recovery import new_tasks
 from launcher.run import Outputs, RunDir
 from launcher.run_jobs import JobTag
 from launcher.slurm import Node, Slurm
-from tests.conftest import REPOSITORY, FakeRun
-from tests.unit.conftest import MANIFEST
+from tests.support.fake_commands import FakeRun
+from tests.support.paths import REPOSITORY
+from tests.support.runs import MANIFEST
+from tests.support.slurm_queue import JUST_FAILED, QUEUED, answer
 
-QUEUED = ("squeue", "--all", "--noheader", "--format=%F|%o")
-JUST_FAILED = ("squeue", "--all", "--noheader", f"--states={','.join(FAILED_STATES)}")
 RECORD = {
     "flags": ["--array=0-1", "--partition=p", "--dependency=x"],
     "job": ["slurm/replica-group.sbatch", "mine.py", "--its flag"],
     "environment": {"TFT_DEVICE": "cpu", "TORCHFT_LIGHTHOUSE": "http://old:1"},
 }
-
-
-def answer(fake_run: FakeRun, *states: str) -> None:
-    """Have Slurm say how the tasks are."""
-    lines = (f"{50 + n}|50|{n}|{state}|worker-{n}|N/A|(null)|main|None\n" for n, state in enumerate(states))
-    fake_run.on("squeue", out="".join(lines))
-    fake_run.on(*JUST_FAILED)
-    fake_run.on(*QUEUED, out="50\n")
 
 
 def events(run: RunDir) -> list[tuple[str, object]]:

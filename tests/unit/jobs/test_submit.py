@@ -37,7 +37,9 @@ from launcher.run import Outputs, RunDir
 from launcher.run_jobs import JobTag
 from launcher.settings import Settings, resolve_settings
 from launcher.slurm import Slurm
-from tests.conftest import REPOSITORY, FakeRun, golden
+from tests.support.fake_commands import FakeRun
+from tests.support.golden import golden
+from tests.support.paths import REPOSITORY
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from launcher.lighthouse.relay import Relay
 from launcher.lighthouse.server import load_native_module
 from launcher.run import Outputs
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 
 @pytest.fixture

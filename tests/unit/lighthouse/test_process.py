@@ -14,7 +14,7 @@ from launcher.common.errors import UsageError
 from launcher.lighthouse import Address, LighthouseDir, process
 from launcher.lighthouse.process import KILL_USER_PROCESSES_QUERY, check_name_ownership, early_exit_risk
 from launcher.lighthouse.relay import Relay
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 
 @pytest.fixture(autouse=True)

@@ -21,7 +21,7 @@ from launcher.lighthouse.relay import Relay
 from launcher.lighthouse.server import load_native_module
 from launcher.run import Outputs
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 PLACE = Address(url="http://a:1", host="a", pid=1, identity="", user="")
 

@@ -6,7 +6,7 @@ import re
 import subprocess
 import sys
 
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 #: Stands in for torchft's module, whose threads print each line in several parts, some time after the server has
 #: started.

@@ -8,7 +8,7 @@ import pytest
 
 from launcher.common.system import wait_until
 from launcher.lighthouse.server_output import ServerOutputReader
-from tests.conftest import unpacked
+from tests.support.recorded_logs import unpacked
 
 LISTENING = b"\n2026-11-20T15:00:00.000 [INFO] [torchft::lighthouse] - Lighthouse listening on: http://h:9\n"
 ERROR = b"2026-11-20T15:00:01.000 [ERROR] [torchft::lighthouse] - failed to send quorum\n"

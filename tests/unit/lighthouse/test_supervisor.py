@@ -22,7 +22,8 @@ from launcher.lighthouse.guardian_process import GuardianProcess
 from launcher.lighthouse.supervisor import Supervisor
 from launcher.run import Manifest, Outputs
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun, unpacked
+from tests.support.fake_commands import FakeRun
+from tests.support.recorded_logs import unpacked
 
 
 @pytest.fixture

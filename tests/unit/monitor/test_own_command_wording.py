@@ -16,11 +16,12 @@ from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display import screen
 from launcher.monitor.state.run_state import RunState
 from launcher.run import Outputs, RunDir
-from tests.conftest import REPOSITORY, unpacked
 from tests.support import events as story
-from tests.unit.monitor.diagnosis import test_findings
-from tests.unit.monitor.diagnosis.test_findings import SCENES
-from tests.unit.monitor.report.test_page import words
+from tests.support import finding_scenes
+from tests.support.finding_scenes import SCENES
+from tests.support.html import words
+from tests.support.paths import REPOSITORY
+from tests.support.recorded_logs import unpacked
 
 UNKNOWN = re.compile(r"lighthouse|quorum|others paused|of \d+ replica groups", re.IGNORECASE)
 MANIFEST = {"group_size": 1, "lighthouse": "", "python": "/mine/bin/python", "script": "train.py", "extra_args": []}
@@ -81,10 +82,10 @@ def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
     def commit(state: RunState, t: float, step: int, *replicas: int, committed: bool = True) -> str:
         return story.commit(state, t, step, 0, committed=committed)
 
-    monkeypatch.setattr(test_findings, "training", training)
-    monkeypatch.setattr(test_findings, "happen", happen)
-    monkeypatch.setattr(test_findings, "commit", commit)
-    monkeypatch.setattr(test_findings, "quorum", lambda *details, **more: "")
+    monkeypatch.setattr(finding_scenes, "training", training)
+    monkeypatch.setattr(finding_scenes, "happen", happen)
+    monkeypatch.setattr(finding_scenes, "commit", commit)
+    monkeypatch.setattr(finding_scenes, "quorum", lambda *details, **more: "")
 
 
 @pytest.mark.usefixtures("_alone")

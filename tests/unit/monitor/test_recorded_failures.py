@@ -16,7 +16,9 @@ from launcher.common.timestamps import time_in
 from launcher.monitor.display.run_metrics import failure_metrics, run_to_json
 from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.watcher import Watcher
-from tests.conftest import FIXTURES, golden
+from tests.support.golden import golden
+from tests.support.paths import FIXTURES
+from tests.support.recorded_logs import timed
 
 Told = dict[str, Any]
 
@@ -143,17 +145,6 @@ def test_what_is_left_out_of_the_past_changes_nothing(scene: Path, tmp_path: Pat
             state = watcher.state
             told.append((run_to_json(watcher.snapshot(), [])["incidents"], failure_metrics(state)))
     assert told[0] == told[1]
-
-
-def timed(path: Path) -> list[tuple[float, str]]:
-    """The lines of a log, each with the time at which it was written."""
-    now = 0.0
-    lines = []
-    for line in path.read_text().splitlines(keepends=True):
-        event = json.loads(line) if path.suffix == ".jsonl" else {}
-        now = max(now, event.get("t") or time_in(line[:150]) or 0.0)
-        lines.append((now, line))
-    return lines
 
 
 def test_a_failure_is_told_the_same_while_it_happens_and_logs_come_late(

@@ -16,8 +16,8 @@ from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.replay_cache import load_replay, save_replay
 from launcher.monitor.watcher import SETTLE_SECONDS, Watcher, update_replay_cache
 from launcher.run import RunDir
-from tests.unit.conftest import MANIFEST
-from tests.unit.monitor.test_recorded_failures import timed
+from tests.support.recorded_logs import timed
+from tests.support.runs import MANIFEST
 
 
 def read(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:

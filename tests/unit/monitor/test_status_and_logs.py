@@ -17,7 +17,7 @@ from launcher.monitor.logs.rank_logs import read_tail
 from launcher.monitor.report import read_history, render_html
 from launcher.run import RunDir
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 Command = Callable[..., tuple[int, str, str]]
 

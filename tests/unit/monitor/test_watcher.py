@@ -22,9 +22,9 @@ from launcher.monitor.watcher import (
 )
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
 from tests.support.events import queue
-from tests.unit.conftest import MANIFEST
+from tests.support.fake_commands import FakeRun
+from tests.support.runs import MANIFEST
 
 
 def screen(watcher: Watcher) -> str:

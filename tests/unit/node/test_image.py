@@ -14,7 +14,7 @@ from launcher.common.errors import UsageError
 from launcher.node import image, image_setup
 from launcher.own_command import argv_and_env
 from launcher.settings import Settings
-from tests.unit.repository.test_common_sh import bash
+from tests.support.job_shell import bash
 
 PYTORCH = "nvcr.io#nvidia/pytorch:26.07-py3"
 

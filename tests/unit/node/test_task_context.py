@@ -24,7 +24,8 @@ from launcher.replica_group.join import join_run
 from launcher.run import Outputs
 from launcher.slurm import Slurm
 from launcher.train.hooks.saved_files import SaveRecord
-from tests.conftest import FakeRun, write_tokens
+from tests.support.data_files import write_tokens
+from tests.support.fake_commands import FakeRun
 
 TASK = {
     "SLURM_ARRAY_JOB_ID": "50",

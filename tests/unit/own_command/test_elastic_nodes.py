@@ -21,8 +21,8 @@ from launcher.run import RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
 from launcher.train.hooks.saved_files import SaveRecord
-from tests.conftest import FakeRun
-from tests.unit.conftest import MANIFEST
+from tests.support.fake_commands import FakeRun
+from tests.support.runs import MANIFEST
 
 NODES = "\n".join(
     [

@@ -12,8 +12,8 @@ from launcher.own_command.job_requeue import JobRequeue
 from launcher.run import RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
-from tests.unit.conftest import MANIFEST
+from tests.support.fake_commands import FakeRun
+from tests.support.runs import MANIFEST
 
 
 def job_requeue(run: RunDir, slurm: Slurm) -> JobRequeue:

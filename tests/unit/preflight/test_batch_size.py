@@ -11,7 +11,7 @@ from launcher.common.errors import UsageError
 from launcher.preflight.batch_size import SHIPPED_BATCH_SIZES, DerivedBatchSize, derive_batch_size
 from launcher.preflight.checks import check_training
 from launcher.settings import resolve_settings
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 LLAMA = str(REPOSITORY / "configs" / "llama3.1-8b.toml")
 

@@ -22,7 +22,7 @@ from launcher.preflight import checks, data_rules, titan_config
 from launcher.preflight.checks import PreflightResult, check_training
 from launcher.preflight.torchtitan_check import ModelCheckResult
 from launcher.settings import resolve_settings
-from tests.conftest import write_checkpoint, write_tokens
+from tests.support.data_files import write_checkpoint, write_tokens
 
 
 @pytest.fixture(scope="module")

@@ -21,8 +21,8 @@ from launcher.preflight import flag_lists
 from launcher.preflight.resuming import saved_run
 from launcher.preflight.resuming.data_summary import format_epochs
 from launcher.run import Outputs
-from tests.conftest import write_tokens
 from tests.support import resumes
+from tests.support.data_files import write_tokens
 from tests.support.resumes import CONFIG, Submitted, submit, write_dataset, write_tokenizer
 
 FULL_STATE = "--checkpoint.no_initial_load_model_only"

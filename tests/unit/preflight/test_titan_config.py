@@ -11,7 +11,7 @@ import pytest
 from launcher.common.errors import UsageError
 from launcher.preflight.config_warnings import find_suspicious_values
 from launcher.preflight.titan_config import load_toml, parse_job_config
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 CONFIG = REPOSITORY / "configs" / "llama3.1-8b.toml"
 

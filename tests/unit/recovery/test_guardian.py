@@ -22,8 +22,9 @@ from launcher.recovery.guardian import Guardian
 from launcher.recovery.new_tasks import SUBMISSION_VARIABLE
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Job, Slurm
-from tests.conftest import FakeRun, unpacked
 from tests.support.events import DELAYED, ended, job, nodes, quorum, training
+from tests.support.fake_commands import FakeRun
+from tests.support.recorded_logs import unpacked
 
 
 @pytest.fixture

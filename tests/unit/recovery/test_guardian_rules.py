@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -21,29 +19,11 @@ from launcher.recovery.guardian_rules import (
     STALE_TASK_TIMEOUT_SECONDS,
     required_actions,
 )
-from launcher.slurm import LAUNCH_FAILED_REASONS, Job
+from launcher.slurm import LAUNCH_FAILED_REASONS
 from tests.support.events import DELAYED, commit, ended, happen, job, nodes, others_wait, planned, quorum, training
+from tests.support.guardian_decisions import actions, local, silent
 
 RUNS = job(0, "RUNNING"), job(1, "RUNNING")
-
-
-def actions(state: RunState, now: float, *jobs: Job, **more: Any) -> list[tuple[str, int]]:
-    slurm = ClusterStatus(queried_at=now, jobs=jobs, nodes=more.pop("nodes", nodes(3)))
-    state.waiting = more.pop("waiting", QuorumWait())
-    seen = Snapshot(state=state, now=now, slurm=slurm, **more)
-    return [(action.kind, action.replica) for action in required_actions(seen)]
-
-
-def silent() -> RunState:
-    """Group 1 is missed at t=112, and has said nothing."""
-    state = training()
-    quorum(state, 112.0, 0, step=20)
-    return state
-
-
-def local(t: float) -> str:
-    """A time as Slurm writes it."""
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(t))
 
 
 def test_a_healthy_run_needs_nothing() -> None:

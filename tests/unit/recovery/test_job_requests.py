@@ -6,7 +6,7 @@ import pytest
 
 from launcher.recovery.job_requests import sbatch_flags, with_current_requests
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 
 @pytest.mark.parametrize("gpus", ["gres:gpu:h100:4", "gres/gpu:h100:4", "gres/gpu:h100=4"])

@@ -19,9 +19,9 @@ from launcher.recovery.guardian import Guardian
 from launcher.recovery.guardian_rules import required_actions
 from launcher.run import RunDir
 from launcher.slurm import Job, Slurm
-from tests.conftest import FakeRun
 from tests.support.events import commit, ended, happen, job, nodes, planned, quorum, training
-from tests.unit.recovery.test_guardian_rules import local, silent
+from tests.support.fake_commands import FakeRun
+from tests.support.guardian_decisions import local, silent
 
 PEER = replace(job(0, "RUNNING", start=local(85)), node="w0")
 OLD = replace(job(1, "RUNNING", start=local(85)), node="w1")

@@ -30,7 +30,7 @@ from launcher.own_command.script_copy import save_script_copy, with_script_copy
 from launcher.run import Outputs, RunDir
 from launcher.settings import resolve_settings
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 
 def test_each_line_of_a_script_has_its_run_also_after_a_requeue(tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ from launcher.replica_group.all_ranks import poll_failures
 from launcher.replica_group.remote_ranks import RemoteRanks
 from launcher.tools.doctor import extract_error
 from launcher.train import rank
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 CALL = CollectiveCall(group="0", number=7, name="all_reduce")
 #: What a node says when the ranks of its first start have ended. It then waits for the next one.

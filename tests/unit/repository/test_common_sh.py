@@ -9,19 +9,8 @@ from pathlib import Path
 import pytest
 
 from launcher.monitor.logs.event_stream import RunDirSource
-from tests.conftest import REPOSITORY
-
-
-def bash(text: str, folder: Path, **env: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        ["bash", "-c", f"source {REPOSITORY}/slurm/common.sh\n{text}"],
-        cwd=folder,
-        env={"PATH": f"{folder}/bin:{os.environ['PATH']}", "SLURM_SUBMIT_DIR": str(folder), **env},
-        capture_output=True,
-        text=True,
-        timeout=20,
-        check=False,
-    )
+from tests.support.job_shell import bash
+from tests.support.paths import REPOSITORY
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 
 from launcher import __version__
 from launcher.cli import main
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 
 def test_the_small_package_is_a_part_of_the_whole_one():

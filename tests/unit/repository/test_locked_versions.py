@@ -7,7 +7,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from launcher.lighthouse.server import TORCHFT_REQUIREMENT
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 #: What no lock file can pin: the installer and this project. (torch itself pins CUDA's packages, and each
 #: of its builds needs others.)

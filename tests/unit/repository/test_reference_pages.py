@@ -16,8 +16,9 @@ from launcher.common.run_kind import describe_kinds
 from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS
 from launcher.options import COMMAND_SECTIONS, SettingsCommand
 from launcher.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
-from tests.conftest import REPOSITORY, golden
-from tests.unit.monitor.diagnosis.test_findings import SCENES
+from tests.support.finding_scenes import SCENES
+from tests.support.golden import golden
+from tests.support.paths import REPOSITORY
 
 MARKER = "<!-- Generated below this line: REWRITE_GOLDEN=1 pytest tests/unit/repository/test_reference_pages.py -->\n"
 

@@ -19,7 +19,7 @@ from typer import Context
 import launcher
 from launcher import cli, model
 from launcher.settings import OTHER_VARIABLES, VARIABLES
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 RELEASED = [json.loads(path.read_text()) for path in sorted((REPOSITORY / "tests" / "formats").glob("api-*.json"))]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from launcher.settings import resolve_settings
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 SCRIPTS = sorted([*REPOSITORY.glob("*.sh"), *REPOSITORY.glob("slurm/*.s*")])
 #: Those whose tasks train.

@@ -22,7 +22,8 @@ from launcher.settings import Settings, resolve_settings
 from launcher.slurm import Node, Slurm
 from launcher.tools import doctor, probe
 from launcher.tools.doctor import FAILED, OK, UNKNOWN, WARNING, CheckResult
-from tests.conftest import REPOSITORY, FakeRun
+from tests.support.fake_commands import FakeRun
+from tests.support.paths import REPOSITORY
 
 ENDED = "77|77|N/A|COMPLETED|worker-0|2026-11-20T15:00:00|(null)|main|None\n"
 PENDING = "77|77|N/A|PENDING||N/A|(null)|main|{}\n"

@@ -33,8 +33,10 @@ from launcher.train.injected_faults import (
     InjectedDelay,
     end_slowdowns,
 )
-from tests.conftest import REPOSITORY, FakeRun, apply_all, unpacked
-from tests.support.events import commit, happen, planned, quorum, training
+from tests.support.events import apply_all, commit, happen, planned, quorum, training
+from tests.support.fake_commands import FakeRun
+from tests.support.paths import REPOSITORY
+from tests.support.recorded_logs import unpacked
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize("is_quoted", [True, False], ids=["Python 3.11", "Python 3.12"])

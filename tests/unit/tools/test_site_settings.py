@@ -4,7 +4,7 @@ import pytest
 
 from launcher.slurm import Slurm
 from launcher.tools import doctor
-from tests.conftest import FakeRun
+from tests.support.fake_commands import FakeRun
 
 #: Slurm's defaults, in the format of `scontrol show config`.
 DEFAULTS = {

@@ -16,8 +16,7 @@ from launcher.own_command.command_parser import settings_from_command
 from launcher.settings import merge_layers
 from launcher.train.torchft_records import StepOffset
 from launcher.train.torchtitan_program import TRAINER_FILES, find_running_trainer
-from tests.support.events import happen, quorum
-from tests.unit.monitor.state.test_event_handlers import all_started_again
+from tests.support.events import all_started_again, happen, quorum
 
 TRAINER = (
     "-m torchtitan.experiments.ft.train --fault_tolerance.enable --fault_tolerance.replica_id={replica} "

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from launcher.run import Outputs
-from tests.conftest import REPOSITORY
-from tests.e2e.conftest import eventually
+from tests.support.paths import REPOSITORY
+from tests.support.waiting import eventually
 from tests.support.wandb_server import ENTITY, WandbServer
 
 #: Start of every script. `train` crashes after step 6 of the first attempt, and resumes after step 4.

@@ -10,7 +10,7 @@ import pytest
 from launcher.checkpoints.storage import transfer
 from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.common.errors import UsageError
-from tests.conftest import write_checkpoint
+from tests.support.data_files import write_checkpoint
 
 
 def put(folder: Path, files: Mapping[str, str]) -> None:

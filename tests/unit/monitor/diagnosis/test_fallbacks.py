@@ -9,7 +9,7 @@ import pytest
 
 from launcher.common.exit_causes import Cause
 from launcher.monitor.diagnosis.fallbacks import suggest_fallback
-from tests.unit.conftest import MANIFEST
+from tests.support.runs import MANIFEST
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,9 @@ from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
 from launcher.run import RunDir
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun, write_checkpoint
+from tests.support.data_files import write_checkpoint
 from tests.support.events import happen, planned, training
+from tests.support.fake_commands import FakeRun
 
 RESUMED = ("--checkpoint.initial_load_path=old/checkpoint/step-7", "--checkpoint.no_initial_load_model_only")
 

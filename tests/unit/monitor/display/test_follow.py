@@ -18,8 +18,8 @@ from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
 from tests.support.events import queue
+from tests.support.fake_commands import FakeRun
 
 
 def follow(run: RunDir, fake_run: FakeRun) -> tuple[int, str]:

@@ -21,8 +21,8 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run import RunDir
 from launcher.slurm import Job
-from tests.conftest import golden
 from tests.support.events import commit, happen, job, others_wait, planned
+from tests.support.golden import golden
 
 #: 03:00:00 UTC.
 START = 1_800_068_400.0

@@ -20,7 +20,7 @@ from launcher.monitor.diagnosis.findings import Finding, warning
 from launcher.monitor.exporters import alert_queue
 from launcher.monitor.exporters.event_commands import AlertHook
 from launcher.run import Outputs
-from tests.unit.conftest import MANIFEST
+from tests.support.runs import MANIFEST
 
 pytestmark = pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
 

@@ -33,7 +33,7 @@ from launcher.wandb_run import (
     sanitize_wandb_env,
     unused_login_warning,
 )
-from tests.conftest import REPOSITORY
+from tests.support.paths import REPOSITORY
 
 
 def lost(*, seconds_ago: float = 5.0, cause: Cause | None = Cause.NODE_DOWN) -> RunState:

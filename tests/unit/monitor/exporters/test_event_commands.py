@@ -26,9 +26,9 @@ from launcher.monitor.exporters.event_commands import AfterCheckpointHook, Alert
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
 from launcher.run import Outputs, RunDir
-from tests.conftest import REPOSITORY
 from tests.support.events import happen, training
-from tests.unit.conftest import MANIFEST
+from tests.support.paths import REPOSITORY
+from tests.support.runs import MANIFEST
 
 
 def made(folder: Path, command: str) -> RunDir:

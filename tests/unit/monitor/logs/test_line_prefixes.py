@@ -22,7 +22,7 @@ from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.logs import line_prefixes, line_reader
 from launcher.monitor.logs.line_prefixes import PrefixStripper
 from launcher.monitor.watcher import Watcher
-from tests.conftest import unpacked
+from tests.support.recorded_logs import unpacked
 
 SCENE = unpacked("kill-replica")
 LIGHTHOUSE, GROUPS = SCENE / "lighthouse.log", sorted(SCENE.glob("tft-*.out"))

@@ -23,8 +23,8 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.monitor.watcher import Watcher
 from launcher.run import RunDir
 from launcher.slurm import Slurm
-from tests.conftest import FakeRun
 from tests.support.events import job, nodes, queue, quorum, training
+from tests.support.fake_commands import FakeRun
 
 
 @contextmanager

@@ -15,16 +15,11 @@ from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.report import page
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight
 from launcher.run import RunDir
-from tests.conftest import unpacked
 from tests.support.events import planned
+from tests.support.html import words
+from tests.support.recorded_logs import unpacked
 
 HOSTILE = "<script>alert(1)</script>\" onload='x' </svg>\x1b[31m\u202e"
-
-
-def words(html: str) -> str:
-    """What a person reads on the page, without the pictures."""
-    text = re.sub(r"<(style|svg).*?</\1>|<[^>]+>", " ", html, flags=re.DOTALL)
-    return re.sub(r"\s+", " ", text)
 
 
 def command(monkeypatch: pytest.MonkeyPatch, recorded: RunDir, *flags: str) -> None:

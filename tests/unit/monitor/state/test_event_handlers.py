@@ -15,15 +15,7 @@ from launcher.monitor.display.screen import render_log_line, render_plain_text
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
-from tests.support.events import commit, happen, planned, quorum, training
-
-
-def lost(reason: str = "rank 0 was killed by SIGKILL", **more: object) -> RunState:
-    """Group 1 ends at t=112, and is missed at t=113."""
-    state = training()
-    happen(state, 112.0, "exit", 1, attempt=1, code=1, reason=reason, **more)
-    quorum(state, 113.0, 0, step=20)
-    return state
+from tests.support.events import all_started_again, commit, happen, lost, planned, quorum, training
 
 
 def test_a_loss_has_a_cause_and_a_cost_and_ends_with_a_commit() -> None:
@@ -231,16 +223,6 @@ def test_an_old_copy_that_has_ended_may_be_in_one_more_quorum() -> None:
     assert "second_copy" in [finding.kind for finding in diagnose(Snapshot(state=state, now=112.0))]
     happen(state, 111.5, "exit", 1, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
     assert diagnose(Snapshot(state=state, now=112.0)) == []
-
-
-def all_started_again() -> RunState:
-    """Both groups were lost, and are in a quorum again."""
-    state = lost()
-    happen(state, 114.0, "exit", 0, attempt=1, code=1, reason="x")
-    for replica in (0, 1):
-        happen(state, 120.0, "launch", replica, attempt=2, host="w")
-    quorum(state, 130.0, "0b", "1b")
-    return state
 
 
 def test_without_a_checkpoint_all_lost_groups_start_over() -> None:

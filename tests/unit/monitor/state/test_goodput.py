@@ -12,8 +12,8 @@ from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
 from launcher.run import RunDir
-from tests.conftest import unpacked
 from tests.support.events import commit, happen, planned, quorum, training
+from tests.support.recorded_logs import unpacked
 
 
 def seconds(state: RunState, now: float | None = None) -> dict[str, float]:
