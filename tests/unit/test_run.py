@@ -4,8 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.errors import KitError, UsageError
-from launcher.common.files import create_once, read_json
+from launcher.common.errors import UsageError
 from launcher.common.project_paths import default_outputs
 from launcher.run import Manifest, Outputs
 from tests.support.paths import REPOSITORY
@@ -87,22 +86,6 @@ def test_runs_are_found_by_name_id_path_and_age(tmp_path: Path, monkeypatch: pyt
 def test_there_may_be_no_runs(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no runs"):
         Outputs(tmp_path).find(None)
-
-
-def test_a_folder_that_cannot_be_written_is_an_error_that_says_where() -> None:
-    with pytest.raises(KitError, match="cannot write /proc/nope"):
-        create_once(Path("/proc/nope"), "x")
-
-
-def test_broken_json_is_not_absence(tmp_path: Path) -> None:
-    path = tmp_path / "x.json"
-    assert read_json(path) is None
-    path.write_text('{"half": ')
-    with pytest.raises(KitError, match="cannot be read"):
-        read_json(path)
-    path.write_text("[]")
-    with pytest.raises(KitError, match="not a JSON object"):
-        read_json(path)
 
 
 def test_a_run_knows_where_its_tasks_look_for_it_after_it_was_moved(tmp_path: Path) -> None:

@@ -301,3 +301,24 @@ def test_negative_restart_limit_gets_a_warning() -> None:
     settings = resolve_settings({}, {"TFT_RESTARTS": "-1"})
     (warning,) = inapplicable_setting_warnings(settings, settings.kind)
     assert "$TFT_RESTARTS allows no restarts" in warning
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "s3://key:hush@bucket/a",
+        "s3://key:hush/more@bucket/a",
+        "s3://key:hush\N{FULLWIDTH COMMERCIAL AT}bucket/a",
+        "s3://key:se[hush]x@bucket/a",
+    ],
+)
+def test_credentials_are_rejected_and_not_printed(url):
+    with pytest.raises(UsageError, match="key or password") as error:
+        resolve_settings({"storage": url}, {})
+
+    assert "hush" not in str(error.value)
+
+
+@pytest.mark.parametrize("url", ["s3://bucket/me@example", "abfs://container@account.dfs.core.windows.net/a"])
+def test_an_at_sign_alone_is_not_a_credential(url):
+    assert resolve_settings({"storage": url}, {}).storage == url

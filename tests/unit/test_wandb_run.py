@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import os
+import subprocess
 import sys
+import threading
+import time
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
 from launcher import wandb_run
+from launcher.wandb_run import (
+    WandbRun,
+    is_enabled,
+    is_offline,
+    run_identity_env,
+    sanitize_wandb_env,
+    unused_login_warning,
+)
 
 
 @pytest.mark.parametrize(
@@ -30,3 +43,104 @@ def test_monitor_does_not_promise_offline_logging_for_a_script(
     lines: list[str] = []
     wandb_run.WandbRun(lines.append, str(tmp_path), job_type=job_type).close()
     assert lines[0].endswith(ending)
+
+
+def test_a_call_that_hangs_or_fails_delays_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("launcher.wandb_run.MAX_QUEUED_CALLS", 2)
+    monkeypatch.setattr("launcher.wandb_run.CLOSE_TIMEOUT_SECONDS", 0.1)
+    stuck = threading.Event()
+    said: list[str] = []
+
+    class Run:
+        def log(self, metrics: dict[str, Any], step: int) -> None:
+            json.loads("a secret") if step == 0 else stuck.wait()
+
+    monkeypatch.setattr(WandbRun, "_init_run", lambda self: setattr(self, "_run", Run()))
+    run = WandbRun(said.append, "/none")
+    for step in (0, 1):
+        run.log({}, step)
+        while step == 0 and not said:
+            time.sleep(0.01)
+    assert said == ["W&B failed (JSONDecodeError)"]
+
+    for step in range(5):
+        run.log({}, step)
+    run.close()
+    assert said[1:] == ["W&B is too slow; dropping some data", "W&B did not finish within 0 s"]
+    stuck.set()
+
+
+def test_a_login_that_no_node_gets_is_told_with_the_command_that_hands_it_on(tmp_path: Path) -> None:
+    login = tmp_path / "netrc"
+    env = {"NETRC": str(login), "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
+    assert not unused_login_warning(env, is_configured=False)
+
+    login.write_text("machine api.wandb.ai\n  login user\n  password secret\n")
+    said = unused_login_warning(env, is_configured=False)
+    assert "secret" not in said
+    command = f"{said.partition('To enable logging, run: ')[2]}; echo $WANDB_API_KEY"
+    assert (
+        subprocess.run(["sh", "-c", command], env=env, capture_output=True, text=True, check=True).stdout == "secret\n"
+    )
+
+    assert not unused_login_warning(env, is_configured=True)
+    for name, text in {"WANDB_API_KEY": "k", "WANDB_MODE": "disabled", "WANDB_BASE_URL": "https://wandb.other"}.items():
+        assert not unused_login_warning({**env, name: text}, is_configured=False)
+
+
+@pytest.mark.parametrize("place", ["wandb/settings", ".wandb/settings", "home/settings"])
+def test_what_the_commands_of_wandb_have_set_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    """`wandb offline` writes a file into the folder in which it is typed, and other versions into the home folder."""
+    monkeypatch.chdir(tmp_path)
+    env = {"WANDB_CONFIG_DIR": str(tmp_path / "home")}
+    key = {**env, "WANDB_API_KEY": "k"}
+    (tmp_path / place).parent.mkdir()
+    assert (is_enabled(env), is_enabled(key), is_offline(key)) == (False, True, False)
+
+    for mode, on, on_with_key, offline in (
+        ("offline", True, True, True),
+        ("online", False, True, False),
+        ("disabled", False, False, False),
+    ):
+        (tmp_path / place).write_text(f"[default]\nmode = {mode}\n")
+        assert (is_enabled(env), is_enabled(key), is_offline(env)) == (on, on_with_key, offline)
+        assert is_offline({**env, "WANDB_MODE": "offline"}), "the variable wins"
+    (tmp_path / place).write_text("this is no such file")
+    assert not is_enabled(env)
+
+
+def test_a_login_at_a_server_of_your_own_is_told(tmp_path: Path) -> None:
+    """`wandb login --host` writes its address into a file."""
+    login = tmp_path / "netrc"
+    login.write_text("machine wandb.example.org:8443\n  login user\n  password secret\n")
+    env = {"NETRC": str(login), "WANDB_CONFIG_DIR": str(tmp_path)}
+    assert not unused_login_warning(env, is_configured=False)
+    (tmp_path / "settings").write_text("[default]\nbase_url = https://wandb.example.org:8443\n")
+    assert "export WANDB_BASE_URL=https://wandb.example.org:8443 WANDB_API_KEY=" in unused_login_warning(
+        env, is_configured=False
+    )
+
+
+def test_the_first_group_keeps_what_a_person_has_called_a_run_of_wandb() -> None:
+    env = {"WANDB_RUN_ID": "boat", "WANDB_NAME": "My boat"}
+    assert run_identity_env(env, "replica", 0) == run_identity_env({}, "replica", 1) == {}
+    assert run_identity_env(env | {"WANDB_RESUME": "must"}, "replica", 1) == {
+        "WANDB_RUN_ID": "boat-replica-1",
+        "WANDB_NAME": "My boat replica 1",
+        "WANDB_RESUME": "allow",
+    }
+
+
+@pytest.mark.parametrize(
+    ("project", "team", "name"),
+    [("harbour/llama", "harbour", "llama"), ("llama", "", "llama"), ("/a/b/", "a", "b"), ("50%: x", "", "50- x")],
+)
+def test_a_project_of_wandb_may_be_given_with_its_team(
+    project: str, team: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WANDB_PROJECT", project)
+    monkeypatch.setenv("WANDB_TEAM", "")
+    sanitize_wandb_env()
+    assert (os.environ["WANDB_TEAM"], os.environ["WANDB_PROJECT"]) == (team, name)

@@ -3,108 +3,37 @@
 from __future__ import annotations
 
 import fcntl
-import json
-import multiprocessing
 import os
 import signal
 import socket
 import sys
 import termios
-import threading
 import time
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
 from datetime import timedelta
 from multiprocessing.connection import Connection
-from queue import Empty, SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
-from torch.distributed import AllreduceOptions, BarrierOptions, HashStore, TCPStore
+from torch.distributed import HashStore
 from torch.distributed.distributed_c10d import AllToAllOptions
-from torchft.futures import context_timeout, stream_timeout
-from torchft.process_group import ProcessGroupGloo, ProcessGroupNCCL, ReconfigureOptions
+from torchft.process_group import ProcessGroupGloo
 
 from launcher.train import reduction_tree
-from launcher.train.exchange import allreduce, gloo, nccl
+from launcher.train.exchange import allreduce
 from launcher.train.exchange.allreduce import TreeAllReduce
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.float8_blocks import pack, unpack
 from launcher.train.weight_hash import weight_hash
+from tests.support.exchange import PATIENCE, exchange_over, heard, joined, processes
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
-#: Seconds that a message may take.
-PATIENCE = 8.0
-CPU = torch.device("cpu")
 #: Elements of the two buckets.
 LENGTHS = 70_001, 5
 #: Whether the gradients of each step are packed in 8 bits.
 STEPS = False, False, True
-
-
-def options(pg: ProcessGroupGloo, rank: int, world: int, store: str) -> ReconfigureOptions:
-    """What the lighthouse gives out for a quorum; the other members' handles are made up."""
-    ids = [f"member-{n}" for n in range(world)]
-    ids[rank] = pg._handle_id()
-    found = ReconfigureOptions()
-    found.uuid = 7
-    found.handles = [json.dumps({"id": i, "store": store, "global_rank": None}) for i in ids]
-    return found
-
-
-def joined(store: str, rank: int, world: int) -> WatchedGlooGroup:
-    # Members have only `CONNECT_TIMEOUT` to meet, so none begins before all processes have started.
-    host, _, port = store.rpartition(":")
-    started = TCPStore(host, int(port), wait_for_workers=False)
-    started.set(f"started/{rank}", "yes")
-    started.wait([f"started/{number}" for number in range(world)], timedelta(seconds=50))
-
-    members = WatchedGlooGroup(timedelta(seconds=PATIENCE))
-    members.reconfigure(options(members, rank, world, store)).wait()
-    return members
-
-
-@contextmanager
-def processes(count: int, does: Callable[..., None], *details: Any) -> Iterator[list[Connection]]:
-    """Members of a quorum, each a process that runs ``does``. What they say comes over the connections."""
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tests.support.preload"])
-    lines = []
-    started = []
-    for rank in range(count):
-        mine, theirs = context.Pipe()
-        process = context.Process(target=does, args=(theirs, f"127.0.0.1:{store.port}", rank, count, *details))
-        process.start()
-        theirs.close()
-        lines.append(mine)
-        started.append(process)
-
-    try:
-        yield lines
-    finally:
-        for process in started:
-            process.kill()
-            process.join()
-
-
-def heard(line: Connection, seconds: float = 60.0) -> Any:
-    assert line.poll(seconds), "it says nothing"
-    return line.recv()
-
-
-# -- sums ---------------------------------------------------------------------------------------
-
-
-def exchange_over(kind: str, members: Any) -> TreeAllReduce:
-    """``tcp``, or as over ``nccl``, also with ``overlap``."""
-    made = TreeAllReduce(members, CPU, over_tcp=kind == "tcp")
-    made.overlaps = kind != "nccl"
-    made.timeout = timedelta(seconds=PATIENCE)
-    return made
 
 
 def values(micro_batch: int, length: int) -> torch.Tensor:
@@ -413,279 +342,3 @@ def test_who_leaves_between_two_steps_is_not_lost() -> None:
         lines[1].send(True)
         assert heard(lines[1]) == "left"
         assert heard(lines[2]) > began, "it has lost the second one, which has left after a failure"
-
-
-# -- how members meet --------------------------------------------------------------------------------
-
-
-def tries_to_join(line: Connection, store: str, rank: int, world: int, expected: int, kind: str) -> None:
-    pg = (
-        WatchedGlooGroup(timedelta(seconds=PATIENCE))
-        if kind == "ours"
-        else ProcessGroupGloo(timedelta(seconds=PATIENCE))
-    )
-    began = time.monotonic()
-    try:
-        pg.reconfigure(options(pg, rank, expected, store)).wait()
-    except Exception:
-        line.send(time.monotonic() - began)
-
-
-@pytest.mark.timeout(120)
-def test_a_member_that_is_missing_is_waited_for_shortly() -> None:
-    def seconds(kind: str) -> float:
-        with processes(1, tries_to_join, 2, kind) as (line,):
-            return float(heard(line))
-
-    with ThreadPoolExecutor() as pool:
-        ours, upstream = pool.map(seconds, ["ours", "upstream"])
-    assert ours < (gloo.CONNECT_TIMEOUT.total_seconds() + PATIENCE) / 2
-    assert upstream >= PATIENCE, "upstream does this by itself now"
-
-
-def test_members_that_need_longer_get_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    given: list[float] = []
-
-    def never_meet(self: Any, store: Any, rank: int, world: int) -> Any:
-        given.append(self._timeout.total_seconds())
-        raise TimeoutError
-
-    monkeypatch.setattr(ProcessGroupGloo, "_create_pg", never_meet)
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    members = WatchedGlooGroup(timedelta(seconds=10))
-
-    # Nobody was lost, three times. Then the third member is gone, and one that waited joins.
-    for world in (3, 3, 3, 2, 3):
-        with pytest.raises(TimeoutError):
-            members.reconfigure(options(members, 0, world, f"127.0.0.1:{store.port}"))
-
-    assert given == [4.06, 8.12, 10, 10, 10]
-
-    # All members ask one store for the addresses of all.
-    many = WatchedGlooGroup(timedelta(seconds=60))
-    with pytest.raises(TimeoutError):
-        many.reconfigure(options(many, 0, 512, f"127.0.0.1:{store.port}"))
-    assert given[-1] > 14
-
-
-def test_a_store_whose_owner_has_died_is_not_waited_for() -> None:
-    with socket.socket() as gone:
-        gone.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{gone.getsockname()[1]}"  # nobody listens there
-        members, began = WatchedGlooGroup(timedelta(seconds=PATIENCE)), time.monotonic()
-        with pytest.raises(OSError, match="refused"):
-            members.reconfigure(options(members, 1, 2, address))
-        assert time.monotonic() - began < PATIENCE / 2
-
-
-def sums_late(line: Connection, store: str, rank: int, world: int, late: float) -> None:
-    members = joined(store, rank, world)
-    time.sleep(late * rank)
-    value = torch.ones(2)
-    began = time.monotonic()
-    members.allreduce([value], AllreduceOptions()).wait()
-    line.send((time.monotonic() - began, value[0].item()))
-    line.recv()
-
-
-@pytest.mark.timeout(120)
-def test_collectives_keep_their_own_time() -> None:
-    late = gloo.CONNECT_TIMEOUT.total_seconds() + 1.0  # less than PATIENCE
-    with processes(2, sums_late, late) as lines:
-        found = [heard(line) for line in lines]
-    assert [value for _, value in found] == [2.0, 2.0]
-    assert max(seconds for seconds, _ in found) > late / 2
-
-
-class OnGpu(torch.Tensor):  # type: ignore[misc]
-    """Says that it is on a GPU."""
-
-    device = torch.device("cuda", 5)
-    __torch_function__ = torch._C._disabled_torch_function_impl
-
-
-def test_gloo_gets_nothing_that_is_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its threads would take some hundred MB of GPU 0, in every rank."""
-    given: list[torch.Tensor] = []
-
-    def double(self: Any, tensors: list[torch.Tensor], opts: Any) -> Any:
-        given.extend(tensors)
-        tensors[0].mul_(2)
-        return gloo.InterruptibleWork(SimpleNamespace(is_completed=lambda: True, wait=lambda: True), threading.Event())
-
-    monkeypatch.setattr(ProcessGroupGloo, "allreduce", double)
-    monkeypatch.setattr(torch, "empty_like", lambda like, **_: torch.zeros(like.shape))  # no memory can be pinned here
-    total = torch.ones(3).as_subclass(OnGpu)
-    work = WatchedGlooGroup(timedelta(seconds=PATIENCE)).allreduce([total], AllreduceOptions())
-    assert [tensor.device.type for tensor in given] == ["cpu"]
-    assert total.tolist() == [1, 1, 1]
-    assert work.wait()
-    assert total.tolist() == [2, 2, 2]
-
-
-def test_lost_groups_take_no_other_with_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If torch handled the errors of NCCL, it would end this process."""
-    monkeypatch.setattr(nccl, "SafeNcclGroup", repr)  # it needs torch's build for CUDA
-    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3")  # as torchtitan sets it
-    monkeypatch.setenv("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "")
-    assert nccl.create_group(timedelta(seconds=1)) == repr(timedelta(seconds=1))
-    assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
-
-
-def test_groups_over_nccl_have_no_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would complete the same operations as the training thread. torch asks the environment when it makes the
-    group."""
-    said = []
-
-    def connect(self: Any, store: Any, rank: int, world: int) -> None:
-        said.append(os.environ[nccl.BLOCKING_WAIT_VARIABLE])
-        if store == "lost":
-            raise RuntimeError("no route to host")
-
-    monkeypatch.setattr(ProcessGroupNCCL, "_create_pg", connect)
-    monkeypatch.setenv(nccl.BLOCKING_WAIT_VARIABLE, "0")
-    group = nccl.SafeNcclGroup.__new__(nccl.SafeNcclGroup)
-    for store in ("there", "lost"):
-        with suppress(RuntimeError):
-            group._create_pg(store, 0, 2)
-        assert os.environ[nccl.BLOCKING_WAIT_VARIABLE] == "0", "FSDP's groups keep theirs"
-    assert said == ["1", "1"]
-
-
-@pytest.mark.parametrize(("opts", "waits"), [(AllreduceOptions(), ["stream"]), (BarrierOptions(), ["stream", "host"])])
-def test_who_waits_for_nccl_holds_up_the_stream_only(
-    opts: Any, waits: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """In a group without a watchdog, torch's own `wait` would hold up the host until the GPU is done."""
-    did = []
-    work = SimpleNamespace(block_current_stream=lambda: did.append("stream"))
-    stream = SimpleNamespace(synchronize=lambda: did.append("host"))
-    monkeypatch.setattr(torch.accelerator, "current_stream", lambda: stream)
-    group = nccl.SafeNcclGroup.__new__(nccl.SafeNcclGroup)
-    group._use_abort, group._timeout = False, timedelta(seconds=30)
-    assert group._wrap_work(work, opts).wait()
-    assert did == waits
-
-
-def test_a_timer_of_an_earlier_quorum_ends_nothing() -> None:
-    """torchft leaves one behind after each failure."""
-    is_left = threading.Event()
-    with suppress(OSError), context_timeout(is_left.set, timedelta(seconds=0.01)):
-        raise OSError
-    assert is_left.wait(10), "torchft ends its timers now"
-
-    ended = []
-    group = nccl.SafeNcclGroup.__new__(nccl.SafeNcclGroup)
-    group._generation = 1
-    group.abort = lambda errored=True: ended.append(group._generation)
-
-    timer = group._abort_handle()
-    timer.abort()
-    group._generation = 2
-    timer.abort()
-    assert ended == [1]
-
-
-def test_nccl_ends_no_connection_while_it_puts_an_operation_into_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both would complete the same job of NCCL, and free it twice. A launch that hangs is ended anyway."""
-    did: SimpleQueue[str] = SimpleQueue()
-    monkeypatch.setattr(torch.cuda.nccl, "version", lambda: (2, 29, 7))
-    monkeypatch.setattr(ProcessGroupNCCL, "abort", lambda group, errored: did.put("ended"))
-    monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", "30")  # or torchft sets it, and warns
-    monkeypatch.setattr(nccl, "LAUNCH_TIMEOUT_SECONDS", 30.0)
-    group = nccl.SafeNcclGroup(timedelta(seconds=30))
-
-    with group._run_context():
-        group.abort_in_background()
-        with pytest.raises(Empty):
-            did.get(timeout=0.1)
-        did.put("launched")
-    assert [did.get(timeout=10) for _ in range(2)] == ["launched", "ended"]
-
-    monkeypatch.setattr(nccl, "LAUNCH_TIMEOUT_SECONDS", 0.1)
-    with group._run_context():
-        group.abort_in_background()
-        assert did.get(timeout=10) == "ended", "it hangs"
-
-
-def test_a_sum_over_nccl_may_take_longer_than_to_connect() -> None:
-    group = nccl.SafeNcclGroup.__new__(nccl.SafeNcclGroup)
-    group._use_abort, group._timeout = True, timedelta(seconds=30)
-    assert group._wrap_work(None, None)._timeout == timedelta(seconds=30)
-    group.collective_timeout = timedelta(seconds=260)
-    assert group._wrap_work(None, None)._timeout == timedelta(seconds=260)
-
-
-def test_nor_do_the_sums_of_all_weights_fill_the_queue_of_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """LocalSGD sums each weight by itself. Llama 3.1 8B has 291."""
-    queued = [0]
-
-    def put(*_: Any) -> Any:
-        queued[-1] += 1
-        return SimpleNamespace(wait=lambda patience: queued.append(0))
-
-    monkeypatch.setattr(ProcessGroupNCCL, "allreduce", put)
-    group = nccl.SafeNcclGroup.__new__(nccl.SafeNcclGroup)
-    group._timeout = timedelta(seconds=30)
-    for _ in range(291):
-        group.allreduce([], None)
-    assert sum(queued) == 291
-    assert max(queued) * 10 < 1000
-
-
-def test_timers_of_torchft_use_the_gpu_of_their_rank(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each rank would take half a GB of GPU 0."""
-    done: SimpleQueue[tuple[str, int]] = SimpleQueue()
-
-    class Event:
-        def record(self) -> None: ...
-
-        def query(self) -> bool:
-            done.put(("asks the GPU", threading.get_ident()))
-            return True
-
-    def use(index: int) -> None:
-        done.put((f"uses GPU {index}", threading.get_ident()))
-
-    monkeypatch.setattr(torch, "Event", Event)
-    monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
-    monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 5)
-    monkeypatch.setattr(torch.accelerator, "set_device_index", use)
-
-    stream_timeout(lambda: None, timedelta(0))
-    what, thread = done.get(timeout=10)
-    assert what == "asks the GPU", "upstream does this by itself now"
-
-    nccl.set_timer_thread_device()
-    assert done.get(timeout=10) == ("uses GPU 5", thread)
-
-
-@pytest.mark.parametrize("works", [True, False])
-def test_a_network_is_used_alone_before_the_others_wait(works: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So they do not wait until libraries and kernels are loaded. If it does not work, the trial with the others
-    tells."""
-    members = WatchedGlooGroup(timedelta(seconds=PATIENCE))
-    exchange = exchange_over("tcp", members)
-    total = torch.arange(8.0)
-    sent: list[int] = []
-    usual = members.alltoall_base
-
-    def send(arriving: torch.Tensor, *details: Any) -> Any:
-        sent.append(arriving.numel())
-        if not works:
-            raise RuntimeError("unhandled system error")
-        return usual(arriving, *details)
-
-    monkeypatch.setattr(members, "alltoall_base", send)
-    exchange.warm_up([total])
-    assert sent == ([8, 8] if works else [8])
-    assert total.equal(torch.arange(8.0))
-    assert members._pg is None, "it is still connected"
-
-
-def test_duplicating_a_descriptor_that_is_not_a_socket_leaks_nothing() -> None:
-    """Another thread can close a socket and reuse its number for a file."""
-    with open(os.devnull) as file:
-        before = set(os.listdir("/proc/self/fd"))
-        assert gloo.dup_inet_socket(file.fileno()) is None
-        assert set(os.listdir("/proc/self/fd")) <= before

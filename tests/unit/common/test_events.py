@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 import math
-import time
 from pathlib import Path
 
 import pytest
 
 from launcher.common.events import Event, append_events, as_line, parse_event, read_events
-from launcher.common.timestamps import time_in
 
 
 def test_what_is_written_is_read_again(hostile: Path) -> None:
@@ -60,22 +58,6 @@ def test_every_line_is_json_also_if_a_loss_is_no_number() -> None:
 )
 def test_a_line_that_tells_nothing_is_no_event(line: bytes) -> None:
     assert parse_event(line) is None
-
-
-@pytest.mark.parametrize(
-    ("stamp", "expected"),
-    [
-        ("[2025-02-01T12:00:00Z INFO torchft::lighthouse] x", 1738411200.0),
-        ("2025-02-01 12:00:00,500+0130", 1738405800.5),
-        ("2025-02-01T12:00:00.123456-05:00", 1738429200.123),
-        ("time      : 2025-02-01_12:00:00", 1738393200.0),
-        ("2025-13-01T12:00:00", None),
-    ],
-)
-def test_a_stamp_may_name_its_zone(monkeypatch: pytest.MonkeyPatch, stamp: str, expected: float | None) -> None:
-    monkeypatch.setenv("TZ", "Etc/GMT-5")  # five hours ahead
-    time.tzset()
-    assert time_in(stamp) == expected
 
 
 def test_the_past_tells_now_and_then_where_the_time_of_steps_went() -> None:

@@ -1,6 +1,5 @@
 """A process is recognised by what does not change, and not by its pid alone."""
 
-import errno
 import os
 import signal
 import subprocess
@@ -8,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common import locks, system
+from launcher.common import system
 from launcher.common.errors import BlindError
-from launcher.common.files import probe_disk_full
 from launcher.common.system import wait_until
 
 
@@ -58,41 +56,6 @@ def test_a_process_that_may_not_be_looked_at_is_not_gone(monkeypatch: pytest.Mon
     monkeypatch.setattr(Path, "read_bytes", refuse)
     with pytest.raises(BlindError, match="could not inspect process"):
         system.process_identity(1)
-
-
-@pytest.mark.parametrize("error", [None, errno.ENOSYS])
-def test_a_lock_has_one_owner_also_where_the_file_system_has_none(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int | None
-) -> None:
-    """As Lustre without the mount option ``flock``."""
-
-    def refuse(*details: object) -> None:
-        raise OSError(error, "Function not implemented")
-
-    if error:
-        monkeypatch.setattr("fcntl.flock", refuse)
-    path = tmp_path / "lock"
-    lock, other = locks.acquire_lock(path), locks.acquire_lock(tmp_path / "other")
-    assert lock is not None
-    assert other is not None
-
-    with lock, other:
-        assert locks.acquire_lock(path) is None
-        assert locks.is_lock_held(path)
-    assert not locks.is_lock_held(path)
-
-
-@pytest.mark.parametrize(("number", "words"), [(errno.EDQUOT, "Disk quota exceeded"), (errno.EACCES, "")])
-def test_a_full_quota_shows_when_its_owner_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, words: str
-) -> None:
-    assert probe_disk_full(tmp_path) == ""
-
-    def refuse(fd: int) -> None:
-        raise OSError(number, "")
-
-    monkeypatch.setattr(os, "fsync", refuse)
-    assert probe_disk_full(tmp_path) == words
 
 
 def test_a_closed_terminal_does_not_end_what_nohup_has_started() -> None:

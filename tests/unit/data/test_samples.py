@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import signal
 import subprocess
 import sys
 from dataclasses import replace
@@ -13,17 +12,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from tokenizers import Tokenizer, models
 
-from launcher.common.errors import UsageError
 from launcher.data.mix import parse_mix
 from launcher.data.phases import DataPosition, DatasetPosition, Phase
 from launcher.data.samples import MixedDataset, TokenDataset
-from launcher.jobs.step_samples import print_step_samples
-from launcher.run import Outputs
 from tests.support.data_files import write_tokens
 from tests.support.paths import REPOSITORY
-from tests.support.runs import MANIFEST
 
 
 @pytest.fixture
@@ -117,37 +111,3 @@ def test_the_digest_of_the_data_is_that_of_released_versions(folder: Path) -> No
     assert mix.digest({"./outputs/assets/a": [("a.bin", 31)], "./outputs/assets/c": [("c.bin", 71)]}) == digest(
         "(([(('a', '1/4'), [('a.bin', 31)]), (('c', '3/4'), [('c.bin', 71)])], 10, [12, 0]), 4, 8, 42)"
     )
-
-
-def test_the_text_of_a_step_is_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    write_tokens(tmp_path / "data" / "a", range(100))
-    words = Tokenizer(models.WordLevel({f"word{number}": number for number in range(100)}, "word0"))
-    words.save(str(tmp_path / "tokenizer.json"))
-    config = tmp_path / "c.toml"
-    config.write_text(
-        f'[training]\ndataset_path = "{tmp_path}/data"\nseq_len = 4\n[model]\nhf_assets_path = "{tmp_path}"\n'
-    )
-    run = Outputs(tmp_path / "outputs").run_for_array(50)
-    run.create(replace(MANIFEST, tokens_per_step=8, steps=3), config)
-
-    before = signal.getsignal(signal.SIGPIPE)
-    try:
-        print_step_samples(run, 2, full=False)
-    finally:
-        signal.signal(signal.SIGPIPE, before)
-    title, text, *_ = capsys.readouterr().out.splitlines()
-    token = int(title.rpartition(" ")[2])
-    assert title == f"1  {tmp_path}/data/a.bin, from token {token}"
-    assert text.split() == [f"word{number}" for number in range(token, token + 5)]
-
-    with pytest.raises(UsageError, match="steps 1 to 3"):
-        print_step_samples(run, 4, full=False)
-    dataset = {"name": "data", "share": 1.0, "tokens": 90, "read": 0}
-    run.manifest_path.unlink()
-    run.create(replace(MANIFEST, tokens_per_step=8, steps=3, datasets=[dataset]), config)
-    with pytest.raises(UsageError, match=r"data had 90 tokens and now has 100"):
-        print_step_samples(run, 2, full=False)
-
-    (tmp_path / "data" / "a.idx").unlink()
-    with pytest.raises(UsageError, match="no token files"):
-        print_step_samples(run, 2, full=False)

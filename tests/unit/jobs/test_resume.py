@@ -10,19 +10,10 @@ import pytest
 from launcher.common.errors import UsageError
 from launcher.jobs import local
 from launcher.jobs.resume import resolve_run_settings
-from launcher.jobs.run_checkpoints import find_checkpoint, find_or_download_run
-from launcher.run import Manifest, Outputs, RunDir
+from launcher.run import Outputs, RunDir
+from tests.support.checkpoint_runs import with_checkpoints
 from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
-
-
-def with_checkpoints(folder: Path, manifest: Manifest, config: Path | None = None) -> RunDir:
-    """A run that has saved its state after steps 20 and 100, and was interrupted at step 200."""
-    run = Outputs(folder).run_for_array(50)
-    run.create(manifest, config or Path("/dev/null"))
-    for name in ("step-100", "step-20", "step-200.part"):
-        write_checkpoint(run.path / "checkpoint" / name)
-    return run
 
 
 def test_a_training_of_torchtitan_itself_goes_on_from_its_newest_checkpoint(tmp_path: Path) -> None:
@@ -82,18 +73,6 @@ def test_a_run_goes_on_from_the_folder_of_a_checkpoint(
         assert f"--checkpoint.initial_load_path={run.checkpoints}/step-{step}" in found.flags
 
 
-def test_the_address_of_a_checkpoint_names_its_run_and_its_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "launcher.checkpoints.storage.download.download_run", lambda outputs, address, echo, step: (address, step)
-    )
-    for address, step in (
-        ("s3://lake/tft-50/checkpoint/step-5", 5),
-        ("s3://lake/tft-50/checkpoint", None),
-        ("s3://lake/tft-50", None),
-    ):
-        assert find_or_download_run(Outputs(Path()), address, None, print) == ("s3://lake/tft-50", step)
-
-
 def test_a_run_without_a_checkpoint_cannot_be_continued(run: RunDir, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"checkpoint\.enable is not set"):
         resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
@@ -118,51 +97,6 @@ def test_steps_keep_their_size_on_another_number_of_gpus(tmp_path: Path) -> None
 def test_a_run_that_goes_on_has_a_rank_for_each_gpu(tmp_path: Path) -> None:
     with_checkpoints(tmp_path, replace(MANIFEST, ranks_per_group=8))
     assert resolve_run_settings({"gpus_per_node": 4}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50").local_world_size == 4
-
-
-def test_a_checkpoint_is_chosen_by_its_step(tmp_path: Path) -> None:
-    run = with_checkpoints(tmp_path, MANIFEST)
-    assert find_checkpoint(run, 20).name == "step-20"
-    with pytest.raises(UsageError, match=r"available steps are 20, 100$"):
-        find_checkpoint(run, 200)
-
-
-@pytest.fixture
-def damaged(run: RunDir) -> RunDir:
-    """A run with two checkpoints, of which the newer one is damaged."""
-    for step in (1, 2):
-        write_checkpoint(run.path / "checkpoint" / f"step-{step}")
-    (run.path / "checkpoint/step-2/__0_0.distcp").write_bytes(bytes(3))
-    return run
-
-
-def test_a_damaged_checkpoint_is_named_and_the_one_before_is_taken(damaged: RunDir) -> None:
-    said: list[str] = []
-    assert find_checkpoint(damaged, echo=said.append).name == "step-1"
-    why = f"{damaged.path}/checkpoint/step-2 is corrupt: shard __0_0.distcp has 3 bytes, expected 5"
-    assert said == [f"{why}. Using step-1 instead"]
-
-
-def test_a_damaged_checkpoint_that_was_chosen_is_refused(damaged: RunDir) -> None:
-    with pytest.raises(UsageError, match="has 3 bytes, expected 5"):
-        find_checkpoint(damaged, 2)
-
-
-def test_if_all_checkpoints_are_damaged_each_is_named(damaged: RunDir) -> None:
-    (damaged.path / "checkpoint/step-1/.metadata").write_bytes(b"x")
-    with pytest.raises(UsageError, match=r"no intact checkpoint: .*step-2.*; .*step-1.*"):
-        find_checkpoint(damaged)
-
-
-def test_a_disk_that_does_not_answer_is_no_damage(damaged: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rank would give the checkpoint another name, and train all steps since the one before it again."""
-
-    def fail(path: Path, mode: str) -> None:
-        raise OSError(5, "Input/output error", str(path))
-
-    monkeypatch.setattr(Path, "open", fail)
-    with pytest.raises(OSError, match=r"Input/output error: .*step-2/\.metadata"):
-        find_checkpoint(damaged)
 
 
 def test_a_new_run_begins_with_published_weights_and_their_tokenizer(tmp_path: Path) -> None:

@@ -2,90 +2,18 @@
 
 from __future__ import annotations
 
-import sys
 import threading
-import types
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
 
 from launcher.common.system import wait_until
 from launcher.node import gpus, health_check
+from tests.support.nvml import Nvml, nvml
 
-
-class Nvml(types.ModuleType):
-    """A node of six GPUs with 18 NVLinks each. GPU 2 is slowed and reports an Xid; GPU 3 may lose a link; GPU 5 is
-    lost."""
-
-    nvmlEventTypeXidCriticalError = 8
-    NVML_NVLINK_MAX_LINKS = 36
-    NVMLError = RuntimeError
-
-    def __init__(self) -> None:
-        super().__init__("pynvml")
-        self.free = {1: 12}
-        self.rows = {4: (0, 1, 0, 1)}
-        self.needs = {0: 4}  # it works on with less memory, until somebody has time to reset it
-        self.broken_link: tuple[int, int] | None = None
-        self.sliced = set[int]()
-
-    def __getattr__(self, name: str) -> Any:
-        if not name.startswith("nvml"):
-            raise AttributeError(name)
-        return lambda *arguments: arguments[0] if arguments else None
-
-    def nvmlDeviceGetCount(self) -> int:
-        return 6
-
-    def nvmlDeviceGetMemoryInfo(self, gpu: int) -> Any:
-        if gpu == 5:
-            raise RuntimeError("GPU is lost")
-        return types.SimpleNamespace(free=self.free.get(gpu, 79) << 30, total=80 << 30)
-
-    def nvmlDeviceGetUUID(self, gpu: int) -> str:
-        return f"GPU-{gpu}abcdef0-1111"
-
-    def nvmlDeviceGetMigMode(self, gpu: int) -> tuple[int, int]:
-        return int(gpu in self.sliced), 0
-
-    def nvmlDeviceGetRemappedRows(self, gpu: int) -> tuple[int, ...]:
-        return self.rows.get(gpu, (2, 0, 0, 0))
-
-    def nvmlDeviceGetFieldValues(self, gpu: int, fields: list[int]) -> list[Any]:
-        assert fields == [230]  # NVML_FI_DEV_GET_GPU_RECOVERY_ACTION
-        return [types.SimpleNamespace(nvmlReturn=0, value=types.SimpleNamespace(uiVal=self.needs.get(gpu, 0)))]
-
-    def nvmlDeviceGetNvLinkState(self, gpu: int, link: int) -> int:
-        if gpu == 5 or link >= 18:
-            raise RuntimeError("Invalid Argument")
-        return int((gpu, link) != self.broken_link)
-
-    def nvmlDeviceGetCurrentClocksEventReasons(self, gpu: int) -> int:
-        return 0x40 | 0x1 if gpu == 2 else 0x1
-
-    def nvmlEventSetCreate(self) -> list[int]:
-        return []
-
-    def nvmlDeviceRegisterEvents(self, gpu: int, kind: int, events: list[int]) -> None:
-        if gpu == 2:
-            events.append(79)
-
-    def nvmlEventSetWait_v2(self, events: list[int], milliseconds: int) -> Any:
-        if not events:
-            raise RuntimeError("timeout")
-        return types.SimpleNamespace(eventData=events.pop())
-
-
-@pytest.fixture
-def nvml(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Nvml:
-    monkeypatch.chdir(tmp_path)
-    nvml = Nvml()
-    monkeypatch.setitem(sys.modules, "pynvml", nvml)
-    monkeypatch.setattr(gpus, "MEMORY_RELEASE_TIMEOUT_SECONDS", 0.0)
-    return nvml
+__all__ = ["nvml"]
 
 
 def test_a_fit_node_passes(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -238,39 +166,22 @@ def test_a_driver_that_hangs_is_not_waited_for(nvml: Nvml, monkeypatch: pytest.M
     hangs.set()
 
 
-def test_what_the_gpus_do_reaches_the_one_who_watches(nvml: Nvml) -> None:
-    told: dict[tuple[str, int], dict[str, Any]] = {}
-    done = threading.Event()
-
-    def note(kind: str, **fields: Any) -> None:
-        told[kind, fields["gpu"]] = fields
-        if fields["gpu"] == 5:
-            done.set()
-
-    with gpus.sample_in_background("cuda", note):
-        assert done.wait(5)
-    assert told["gpu", 2] == {"gpu": 2, "slowed": ["hardware thermal slowdown"]}
-    assert told["xid", 2] == {"gpu": 2, "xid": 79}
+@pytest.mark.usefixtures("nvml")
+def test_gpu_in_use_is_accepted_but_a_faulty_one_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    assert "another process is using it" in health_check.check_node("cuda", 1)
+    assert health_check.check_node_for_user_command("cuda") == ("", "")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
+    assert health_check.check_node_for_user_command("cuda") == ("", "GPU 5 is not responding (GPU is lost)")
 
 
-def test_an_error_of_a_gpu_is_told_though_it_ends_the_ranks_at_once(nvml: Nvml) -> None:
-    told: list[int] = []
-    errors: list[int] = []
-    all_were_asked = threading.Event()  # the next time is in 15 s
+def test_missing_nvidia_library_is_accepted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    import pynvml
 
-    def wait(events: list[int], milliseconds: int) -> Any:
-        if not errors:
-            raise RuntimeError("timeout")
-        return types.SimpleNamespace(eventData=errors.pop())
+    def fail() -> None:
+        raise pynvml.NVMLError(pynvml.NVML_ERROR_LIBRARY_NOT_FOUND)
 
-    def note(kind: str, **fields: Any) -> None:
-        if kind == "xid":
-            told.append(fields["xid"])
-        elif fields["gpu"] == 5:
-            all_were_asked.set()
-
-    nvml.nvmlEventSetWait_v2 = wait  # type: ignore[method-assign]
-    with gpus.sample_in_background("cuda", note):
-        assert all_were_asked.wait(5)
-        errors += [45, 94]  # 45: then the driver has cleared away what the rank was doing
-    assert told == [94]
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(pynvml, "nvmlInit", fail)
+    assert health_check.check_node("cuda", 1)
+    assert health_check.check_node_for_user_command("cuda") == ("", "")

@@ -75,3 +75,16 @@ def test_run_is_found_from_the_submit_directory_and_from_the_working_directory(t
             tmp_path / "outputs/torchft/tft-5"
         ]
         assert launcher(folder, "report", "tft-5").returncode == 0
+
+
+def test_each_line_of_a_script_has_its_run_also_after_a_requeue(tmp_path: Path) -> None:
+    outputs = Outputs(tmp_path)
+    first = [claim_run(outputs, "12_3", words, "0").name for words in (["a"], ["b"], ["a"])]
+    assert first == ["tft-12_3", "tft-12_3-2", "tft-12_3-3"]
+    # In the background, they may begin in another order.
+    assert [claim_run(outputs, "12_3", words, "1").name for words in (["b"], ["a"], ["a"])] == [
+        "tft-12_3-2",
+        "tft-12_3",
+        "tft-12_3-3",
+    ]
+    assert [run.name for run in outputs.runs()] == sorted(first)

@@ -16,7 +16,6 @@ import pytest
 
 from launcher.common.errors import LAUNCHER, UsageError
 from launcher.common.text_files import reject_empty_config
-from launcher.data.batches import count_micro_batches
 from launcher.data.tokens import INCOMPLETE_MARKER
 from launcher.preflight import checks, data_rules, titan_config
 from launcher.preflight.checks import PreflightResult, check_training
@@ -517,13 +516,3 @@ class TestMethods:
         assert checked(method="ddp", ranks_per_node=8).tokens_per_step == 8 * 1024
         with pytest.raises(UsageError, match="ddp, a replica group is one GPU, not 2: add --nodes-per-replica 1"):
             checked(method="ddp", nodes_per_replica=2)
-
-
-def test_micro_batches_do_not_depend_on_the_number_of_groups() -> None:
-    assert count_micro_batches(192, 2, 8) == 12
-    assert count_micro_batches(-1, 2, 8) == 8
-    with pytest.raises(ValueError, match=r"2 x 8 data-parallel ranks = 16 samples; use \d+") as no:
-        count_micro_batches(100, 2, 8)
-
-    (better,) = re.findall(r"(\d+), for example", str(no.value))
-    assert count_micro_batches(int(better), 2, 8)

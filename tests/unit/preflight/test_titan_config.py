@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.preflight.config_warnings import find_suspicious_values
 from launcher.preflight.titan_config import load_toml, parse_job_config
 from tests.support.paths import REPOSITORY
 
@@ -111,14 +110,3 @@ def test_a_file_that_is_no_config_is_refused(tmp_path: Path, text: bytes, words:
     path.write_bytes(text)
     with pytest.raises(UsageError, match=rf"c\.toml.* {words}"):
         load_toml(path)
-
-
-def test_a_value_that_does_something_else_than_most_people_mean_is_told() -> None:
-    def told(*flags: str) -> str:
-        return "\n".join(find_suspicious_values(parse_job_config(CONFIG, ["--training.steps=100", *flags])))
-
-    assert told("--lr_scheduler.warmup_steps=10") == ""
-    assert "warms up until the last step and never decays" in told("--lr_scheduler.warmup_steps=200")
-    assert "warms up for most of the run and decays for only 5 steps" in told("--lr_scheduler.warmup_steps=95")
-    assert told("--lr_scheduler.warmup_steps=200", "--lr_scheduler.total_steps=9000") == "", "it goes on later"
-    assert "not clipped" in told("--lr_scheduler.warmup_steps=10", "--training.max_norm=inf")

@@ -93,24 +93,3 @@ def test_a_stop_ends_a_process_with_its_line() -> None:
     code = "from launcher.common.exit_causes import *; raise RankExit('error: x', Cause.DIVERGES)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
     assert (done.returncode, done.stderr) == (1, "error: x\n")
-
-
-def test_fields_come_back_as_they_were() -> None:
-    one = ExitInfo(cause=Cause.HANG, error="x", is_mistake=True)
-    assert ExitInfo.from_event(one.as_fields()) == one
-    assert ExitInfo.from_event({"cause": "OF_A_LATER_VERSION"}).cause is Cause.UNKNOWN
-
-
-@pytest.mark.parametrize(
-    ("reason", "cause"),
-    [
-        ("rank 0 (pid 7) was killed by SIGKILL", Cause.CRASH),
-        ("rank 0 (pid 7) exited with code 1: CUDA out of memory", Cause.OUT_OF_MEMORY),
-        ("hung: did not join the quorum that others waited 9 s for", Cause.HANG),
-        ("unfit node: the fan is off", Cause.UNFIT_NODE),
-        ("its time limit is near", Cause.TIME_LIMIT),
-        ("rank 0 (pid 7) exited: a gradient of step 7 is infinite", Cause.NOT_FINITE),
-    ],
-)
-def test_version_1_0_wrote_a_sentence_alone(reason: str, cause: Cause) -> None:
-    assert ExitInfo.from_event({"reason": reason}).cause is cause

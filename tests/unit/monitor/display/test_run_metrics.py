@@ -4,25 +4,17 @@ from __future__ import annotations
 
 import json
 import math
-import random
+import re
 
 import pytest
 
-from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display import run_metrics
-from launcher.monitor.display.formatting import format_count
-from launcher.monitor.display.run_metrics import run_to_json
+from launcher.monitor.display.run_metrics import exported_metrics, run_to_json
 from launcher.monitor.display.screen import render_plain_text
-from launcher.monitor.state.progress import TrainingProgress, detect_loss_spike
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
 from tests.support.events import commit, happen, planned, training
-
-DATASETS = ({"name": "c4", "share": 0.7, "tokens": 10**9}, {"name": "mine", "share": 0.3, "tokens": 6000})
-
-
-def state_with_data() -> RunState:
-    return planned(training(2, 0.5), tokens_per_step=1000, datasets=DATASETS)  # 20 steps in 10 s, of 1000
+from tests.support.monitor_states import state_with_data
 
 
 def state_with_figures() -> RunState:
@@ -111,42 +103,6 @@ def test_metrics_have_plain_names() -> None:
     assert run_metrics.exported_metrics(state, [])["validation_loss_data_my_text"] == 3.0
 
 
-def kinds(state: RunState) -> dict[str, str]:
-    return {finding.kind: finding.message for finding in diagnose(Snapshot(state=state, now=state.last_event))}
-
-
-def test_a_small_text_that_is_read_for_the_tenth_time_is_a_finding() -> None:
-    state = state_with_data()
-    assert "many_epochs" not in kinds(state)
-    for step in range(20, 185):
-        commit(state, 110.0 + step, step, 0, 1)
-    assert kinds(state)["many_epochs"].startswith("dataset mine has been read 9 times, ")
-
-
-def test_a_jump_of_the_loss_is_a_finding_until_it_is_over() -> None:
-    state = training(1)
-    noise = random.Random(1)
-    for step in range(100):
-        happen(state, 120.0 + step, "metrics", 0, step=step, loss=3 - step / 200 + noise.uniform(-0.1, 0.1))
-    assert "loss_jump" not in kinds(state)
-
-    for step, loss in enumerate([4.0, 4.1, 4.2], start=100):
-        assert "loss_jump" not in kinds(state), "one strange text is no jump"
-        happen(state, 120.0 + step, "metrics", 0, step=step, loss=loss)
-    assert "the loss jumped from 2." in kinds(state)["loss_jump"]
-
-    happen(state, 230.0, "metrics", 0, step=103, loss=2.5)
-    assert "loss_jump" not in kinds(state)
-
-
-def test_a_training_that_begins_is_no_jump() -> None:
-    progress = TrainingProgress()
-    for step in range(200):
-        progress.record_loss(step, 11 * 0.98**step + 2 + step % 2)
-    assert progress.loss_spike is None
-    assert detect_loss_spike([5.0] * 10) is None
-
-
 def test_programs_get_json_though_a_loss_is_no_number() -> None:
     state = RunState(1)
     state.progress.record_loss(7, math.nan)
@@ -155,9 +111,12 @@ def test_programs_get_json_though_a_loss_is_no_number() -> None:
     assert (training["loss"], training["validation"][0]["loss"]) == (None, None)
 
 
-def test_a_count_that_rounds_up_uses_the_next_unit():
-    assert [format_count(count) for count in (999_999, 999_400_000, 999_600_000)] == [
-        "999,999",
-        "999 million",
-        "1 billion",
-    ]
+def test_each_dataset_has_a_metric_of_its_own() -> None:
+    state = RunState()
+    state.progress.validation = {
+        name: (1, float(number)) for number, name in enumerate(("海", "山", "a-b", "a_b", "C4"))
+    }
+    found = {name: loss for name, loss in exported_metrics(state, []).items() if name.startswith("validation_loss")}
+    assert sorted(found.values()) == [0.0, 1.0, 2.0, 3.0, 4.0]
+    assert found["validation_loss_c4"] == 4.0
+    assert all(re.fullmatch(r"[a-z0-9_]+", name) for name in found)

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from launcher.common.locks import acquire_lock
-from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.diagnosis.findings import Finding, diagnose
 from launcher.monitor.diagnosis.verdict import Health, judge
 from launcher.monitor.display.formatting import shorten
 from launcher.monitor.display.run_metrics import run_to_json
-from launcher.monitor.display.screen import render_plain_text, render_screen
+from launcher.monitor.display.screen import MAX_FINDINGS_SHOWN, render_plain_text, render_screen
 from launcher.monitor.logs.guardian_heartbeat import HEARTBEAT_TIMEOUT_SECONDS, is_guardian_running
 from launcher.monitor.state.late_groups import update_stalled_groups
 from launcher.monitor.state.run_state import RunState
@@ -189,3 +189,10 @@ def test_a_guardian_on_another_host_is_detected_by_its_heartbeat(run: RunDir, mo
     assert is_guardian_running(run) is False
     with acquire_lock(lock) or pytest.fail("the lock is taken"):
         assert is_guardian_running(run) is None
+
+
+def test_omitted_findings_are_counted() -> None:
+    findings = [Finding(kind="test", severity="warning", message="a problem")] * (MAX_FINDINGS_SHOWN + 2)
+    snapshot = Snapshot(state=RunState(1), now=0.0)
+    assert any("and 2 more" in line for line in render_plain_text(snapshot, findings))
+    assert not any(" more;" in line for line in render_plain_text(snapshot, findings[:MAX_FINDINGS_SHOWN]))

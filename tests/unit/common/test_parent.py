@@ -1,0 +1,34 @@
+"""Tests of `launcher/common/parent.py`."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from launcher.common import parent
+
+
+@pytest.mark.parametrize("is_sent_to_all", [False, True])
+def test_a_command_gets_each_signal_once(tmp_path: Path, is_sent_to_all: bool) -> None:
+    """Slurm sends some to all processes of a job, and a shell to the launcher alone."""
+    script = 'trap "echo heard" TERM; echo ready; sleep 1 & wait; wait; exit 3'
+    command = subprocess.Popen(
+        parent.die_with_parent_argv(["bash", "-c", script], parent.SAME_SESSION_FLAG),
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+        text=True,
+    )
+    assert command.stdout
+    assert command.stdout.readline() == "ready\n"
+    if is_sent_to_all:
+        os.killpg(command.pid, signal.SIGTERM)
+    else:
+        time.sleep(0.2)
+    assert parent.has_pending_signal(command.pid, signal.SIGTERM) is is_sent_to_all
+    assert command.communicate(timeout=20)[0] == ("heard\n" if is_sent_to_all else "")
+    assert command.returncode == 3

@@ -1,0 +1,207 @@
+"""Tests of `launcher/jobs/cancel.py`."""
+
+from __future__ import annotations
+
+import getpass
+import json
+import os
+import resource
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from launcher import mailbox
+from launcher.jobs import cancel
+from launcher.monitor.watcher import Watcher, load_run_state
+from launcher.run import Outputs, RunDir
+from launcher.slurm import Slurm
+from tests.support.fake_commands import FakeRun
+from tests.support.runs import MANIFEST
+from tests.support.slurm_queue import answer, failed, of_kind
+
+__all__ = ["failed"]
+
+
+def test_cancel_does_not_wait_for_a_replaced_task(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run.register_array(70)
+    replaced = "50|50|0|COMPLETING|w0|N/A|(null)|main|None\n"
+    fake_run.on("squeue", out=f"{replaced}70|70|0|RUNNING|w1|N/A|(null)|main|None\n")
+    fake_run.on("scancel")
+    sleeps: list[float] = []
+
+    def sleep(seconds: float) -> None:
+        sleeps.append(seconds)
+        assert len(sleeps) == 1, "only the replacement is waited for"
+        fake_run.on("squeue", out=f"{replaced}70|70|0|CANCELLED|w1|N/A|(null)|main|None\n")
+
+    monkeypatch.setattr("time.sleep", sleep)
+    cancel.cancel(run, Slurm(fake_run), print)
+    assert ("scancel", "50", "70") in fake_run.calls
+
+
+def test_cancel_needs_few_commands_after_many_replacements(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
+    for array in range(100, 300):
+        run.register_array(array)
+    answer(fake_run, "RUNNING", "RUNNING")
+    fake_run.on("scancel")
+    cancel.cancel(run, Slurm(fake_run), print, now=True)
+    assert len(fake_run.calls) < 10
+
+
+def test_every_job_of_a_run_is_cancelled(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
+    run.register_array(61)
+    fake_run.on("squeue", out="".join(f"{n}|{n}|0|RUNNING|w|N/A|(null)|main|None\n" for n in (50, 61, 62)))
+    fake_run.on("scancel")
+
+    cancel.cancel(run, Slurm(fake_run), print)
+
+    assert of_kind(fake_run, "scancel") == [("scancel", "50", "61")]
+
+
+def test_the_monitor_knows_who_has_cancelled_a_run(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(getpass, "getuser", lambda: "me")
+    answer(fake_run, "RUNNING", "RUNNING")
+    fake_run.on("scancel")
+
+    cancel.cancel(run, Slurm(fake_run), print)
+
+    (path,) = run.path.glob("command.*.jsonl")
+    event = json.loads(path.read_text())
+    assert (event["kind"], event["by"]) == ("cancel", "me")
+    with Watcher.for_run(run) as watcher:
+        watcher.poll(final=True)
+        assert watcher.state.cancelled
+
+
+@pytest.fixture
+def saving(tmp_path: Path, fake_run: FakeRun) -> RunDir:
+    """A run that saves checkpoints."""
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, saves=True, sums="tree"))
+    fake_run.on("scancel")
+    return run
+
+
+def test_a_run_that_has_just_failed_does_not_come_back_after_its_cancel(
+    failed: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cancel, "GUARDIAN_DELAY_SECONDS", 0.1)
+    fake_run.on("scancel")
+    states = iter(["PENDING", "CANCELLED"])
+
+    def sleep(seconds: float) -> None:
+        assert failed.cancel_marker.exists(), "a task that starts at this moment ends by itself"
+        answer(fake_run, next(states, "CANCELLED"))  # the guardian has not heard of the cancel
+
+    monkeypatch.setattr("time.sleep", sleep)
+    told: list[str] = []
+    cancel.cancel(failed, Slurm(fake_run), told.append)
+
+    assert of_kind(fake_run, "scancel") == [("scancel", "50_0")]
+    assert told == ["tft-50 is cancelled"]
+    assert load_run_state(failed).cancelled
+
+
+def test_a_run_that_trains_saves_its_state_before_it_is_cancelled(
+    saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer(fake_run, "RUNNING", "PENDING", "CONFIGURING", "COMPLETING")
+    told: list[str] = []
+
+    def ends(seconds: float) -> None:
+        assert saving.cancel_marker.exists()
+        cancelled = [task for _, *tasks in of_kind(fake_run, "scancel") for task in tasks]
+        assert cancelled == ["50_1", "50_2", "50_3"], "they would begin to train again"
+        (saving.path / "checkpoint" / "step-7").mkdir(parents=True)
+        answer(fake_run, "COMPLETED", "CANCELLED")
+
+    monkeypatch.setattr("time.sleep", ends)
+    cancel.cancel(saving, Slurm(fake_run), told.append)
+
+    assert told[-1].startswith("tft-50 is cancelled. Its state after step 7 is saved: ")
+
+
+def test_a_script_may_save_before_it_is_cancelled(
+    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, script="train.py", sums="tree"))
+    fake_run.on("scancel")
+    answer(fake_run, "RUNNING")
+
+    def ends(seconds: float) -> None:
+        assert mailbox.LEAVE_FILE in os.listdir(run.lease_dir(0)), "its launcher tells the ranks"
+        assert not of_kind(fake_run, "scancel"), "Slurm would kill them after 30 seconds"
+        answer(fake_run, "COMPLETED")
+
+    monkeypatch.setattr("time.sleep", ends)
+    told: list[str] = []
+    cancel.cancel(run, Slurm(fake_run), told.append)
+    assert told[0].startswith("tft-50 has up to four minutes to save its state. To stop it immediately: ")
+
+
+def test_a_cancel_waits_though_slurm_does_not_always_answer(
+    saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer(fake_run, "RUNNING")
+    answers = iter(["", "COMPLETED"])
+
+    def sleep(seconds: float) -> None:
+        if state := next(answers):
+            answer(fake_run, state)
+        else:
+            fake_run.on("squeue", code=1, err="Socket timed out")
+
+    monkeypatch.setattr("time.sleep", sleep)
+    cancel.cancel(saving, Slurm(fake_run), print)
+    assert of_kind(fake_run, "scancel") == [("scancel", "50")]
+
+
+def test_a_run_is_cancelled_on_a_full_disk(saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer(fake_run, "RUNNING")
+    monkeypatch.setattr("time.sleep", lambda seconds: answer(fake_run, "COMPLETED"))
+    told: list[str] = []
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))  # no file takes a byte
+    try:
+        cancel.cancel(saving, Slurm(fake_run), told.append)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert saving.cancel_marker.exists(), "its groups are told to save: there may be room on another disk"
+    assert told[-1] == "tft-50 is cancelled"
+
+
+def test_a_run_of_version_1_does_not_wait_for_a_last_save_that_it_does_not_know(
+    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = Outputs(tmp_path).run_for_array(50)
+    run.create(replace(MANIFEST, saves=True))
+    fake_run.on("scancel")
+    answer(fake_run, "RUNNING")
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
+
+    cancel.cancel(run, Slurm(fake_run), print)
+
+    assert not run.lease_dir(0).exists()
+    assert of_kind(fake_run, "scancel") == [("scancel", "50")]
+
+
+@pytest.mark.parametrize(("state", "now"), [("RUNNING", True), ("PENDING", False)], ids=["told to", "nothing to save"])
+def test_a_run_can_be_cancelled_at_once(
+    saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, state: str, now: bool
+) -> None:
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
+    answer(fake_run, state)
+    cancel.cancel(saving, Slurm(fake_run), print, now=now)
+    assert not saving.lease_dir(0).exists(), "no group is asked to save"
+    assert saving.cancel_marker.exists(), "a task that starts later exits"

@@ -1,0 +1,116 @@
+"""Tests of `launcher/jobs/runs.py`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from launcher.common.errors import BlindError, UsageError
+from launcher.common.exit_causes import Next
+from launcher.common.launcher_log import record_event
+from launcher.common.locks import acquire_lock
+from launcher.common.project_paths import TORCHTITAN_JOB
+from launcher.jobs import cancel, runs
+from launcher.run import Outputs, RunDir
+from launcher.run_jobs import JobTag
+from launcher.slurm import Slurm
+from tests.support.fake_commands import FakeRun
+from tests.support.paths import REPOSITORY
+from tests.support.runs import MANIFEST
+from tests.support.slurm_queue import QUEUED, answer, failed, of_kind
+
+__all__ = ["failed"]
+
+
+def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
+    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.chdir(REPOSITORY / "slurm")
+    answer(fake_run, "RUNNING")
+    fake_run.on("squeue", "--all", "--me", out=f"50|{REPOSITORY}|{REPOSITORY}/{TORCHTITAN_JOB}\n")
+    fake_run.on("scancel")
+    outputs = Outputs(tmp_path / "outputs")
+    slurm = Slurm(fake_run)
+    told: list[str] = []
+
+    assert [run.name for run in runs.active_runs(outputs, slurm)] == ["tft-50"]
+    assert [row[0] for row in runs.run_table_rows(runs.active_runs(outputs, slurm))] == ["RUN", "tft-50"]
+
+    cancel.cancel(runs.find_run_or_active(outputs, "50", slurm), slurm, told.append)
+    assert of_kind(fake_run, "scancel") == [("scancel", "50")]
+    assert told == ["tft-50 is cancelled"]
+
+
+def test_the_latest_run_is_not_the_one_with_the_latest_replacement(
+    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(REPOSITORY)
+    outputs = Outputs(tmp_path)
+    older, newer = outputs.run_for_array(50), outputs.run_for_array(60)
+    tag = JobTag.create(older.create(replace(MANIFEST, created=1.0)))
+    newer.create(replace(MANIFEST, run=newer.name, created=2.0))
+    replacement = f"70|{REPOSITORY}|/tmp/{tag.directory_prefix}x/{TORCHTITAN_JOB}\n"
+    fake_run.on("squeue", out=f"60|{REPOSITORY}|{TORCHTITAN_JOB}\n{replacement}")
+    assert runs.own_queued_runs(outputs, Slurm(fake_run)) == [newer, older]
+
+
+@pytest.fixture
+def old(run: RunDir, tmp_path: Path) -> RunDir:
+    """An older run beside it, which has ended."""
+    old = Outputs(tmp_path).run_for_array(40)
+    old.create(replace(MANIFEST, run="tft-40", sync_every=10, steps=100))
+    return old
+
+
+def test_without_a_name_the_only_live_run_is_meant(run: RunDir, old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
+    answer(fake_run, "RUNNING", "PENDING")
+    assert runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run)) == run
+    assert runs.find_run_or_active(Outputs(tmp_path), "40", Slurm(fake_run)) == old
+
+
+def test_the_list_has_the_groups_and_the_steps_of_a_run(run: RunDir, old: RunDir) -> None:
+    assert list(runs.run_table_rows([run]))[1][2:] == ("0 of 2", "0", "STARTING")
+    assert list(runs.run_table_rows([old]))[1][3] == "0 of 100", "steps, and not syncs"
+
+
+@pytest.mark.parametrize(
+    ("queued", "words"),
+    [("50\n40\n", r"specify a run.* tft-50, tft-40|specify a run.* tft-40, tft-50"), ("", "no run is active")],
+)
+def test_without_a_name_there_must_be_one_live_run(
+    old: RunDir, fake_run: FakeRun, tmp_path: Path, queued: str, words: str
+) -> None:
+    answer(fake_run, "RUNNING", "PENDING")
+    fake_run.on(*QUEUED, out=queued)
+    with pytest.raises(UsageError, match=words):
+        runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
+
+
+def test_which_run_is_meant_is_not_known_without_slurm(old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
+    fake_run.on(*QUEUED, err="fatal: Could not establish a configuration source", code=1)
+    with pytest.raises(BlindError, match=r"configuration source.* in your sandbox shell"):
+        runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
+
+
+def test_a_run_without_slurm_is_meant_where_slurm_does_not_answer(
+    old: RunDir, fake_run: FakeRun, tmp_path: Path
+) -> None:
+    fake_run.on(*QUEUED, err="fatal: Could not establish a configuration source", code=1)
+    here = Outputs(tmp_path).run_for_array(30)
+    here.path.mkdir()
+    with acquire_lock(here.local_lock):  # type: ignore[union-attr]
+        assert runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run)) == here, (
+            "the others may be old runs of a cluster"
+        )
+
+
+def test_a_run_that_is_about_to_start_again_is_active(failed: RunDir, fake_run: FakeRun) -> None:
+    outputs = Outputs(failed.path.parent.parent)
+    assert runs.find_run_or_active(outputs, "", Slurm(fake_run)) == failed
+
+    record_event(failed.events(0), "exit", replica=0, attempt=1, code=1, may_pass=False, next=Next.NEVER.value)
+    with pytest.raises(UsageError, match="no run is active"):
+        runs.find_run_or_active(outputs, "", Slurm(fake_run))

@@ -1,0 +1,90 @@
+"""Tests of `launcher/jobs/sbatch_script.py`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from launcher.common.errors import UsageError
+from launcher.jobs.sbatch_script import (
+    per_node_settings,
+    read_sbatch_script,
+    runs_on_each_node,
+    sbatch_flags_for,
+    wrap_job_script,
+)
+from launcher.settings import resolve_settings
+
+
+def test_slurm_gets_the_job_script_with_one_line_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its own lines win over those of this kit, and options over its lines. The launcher knows all other options."""
+    monkeypatch.chdir(tmp_path)
+    text = "#!/bin/bash\n#SBATCH -J train.sh\n#SBATCH --time=10\n\nsrun a\n"
+    Path("job.sh").write_text(text)
+    typed = {"partition": "gpu", "gpus_per_node": 2, "on_alert": "mail me"}
+    settings = resolve_settings(typed, {}, "")
+    assert sbatch_flags_for(settings, typed) == ["--partition=gpu", "--gpus-per-node=2"]
+    script = wrap_job_script(["bash", "job.sh", "x"], text, settings, typed)
+    begin, *usual, name, limit, _, added, command = script.splitlines()
+    assert [begin, name, limit, command] == [text.splitlines()[number] for number in (0, 1, 2, 4)]
+    assert "#SBATCH --requeue" in usual
+    assert "'TFT_ON_ALERT=mail me'" in added
+    assert added.partition("; else")[0].endswith('run --requeue --script "$0" -- bash job.sh x')
+
+
+@pytest.mark.parametrize(
+    ("line", "begin", "has_lines"),
+    [
+        ("bash job.sh", "#!/bin/bash\n# a comment\n\n#SBATCH --time=10\n", True),
+        ("bash -x job.sh", "#SBATCH --time=10\n", True),
+        ("./job.sh", "#!/bin/bash\n#SBATCH --time=10\n", True),
+        ("env A=1 bash job.sh", "#!/bin/bash\n#SBATCH --time=10\n", True),
+        ("bash job.sh", "#!/bin/bash\nset -e\n#SBATCH --time=10\n", False),
+        ("bash job.sh", "#!/bin/bash\n##SBATCH --time=10\n", False),
+        ("torchrun --nnodes 2 job.sh", "#SBATCH --time=10\n", False),
+    ],
+)
+def test_a_job_script_has_lines_that_sbatch_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, begin: str, has_lines: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("job.sh").write_text(f"{begin}true\n")
+    assert bool(read_sbatch_script(line.split())) is has_lines
+
+
+@pytest.mark.parametrize(
+    ("lines", "command", "is_on_each"),
+    [
+        ("--nodes=2", "torchrun --nnodes 2 train.py", True),
+        ("-N 2", "accelerate launch \\\n  --num_machines=2 train.py", True),
+        ("--nodes=2", "srun torchrun --nnodes 2 train.py", False),
+        ("--nodes=2", "deepspeed --hostfile hosts train.py", False),
+        ("--nodes=2", "torchrun --nnodes 1 train.py", False),
+        ("--nodes=1", "torchrun --nnodes $SLURM_NNODES train.py", False),
+        ("--nodes=1k", "torchrun --nnodes 1000 train.py", False),
+    ],
+)
+def test_this_kit_starts_a_torchrun_that_nothing_else_starts_on_the_other_nodes(
+    lines: str, command: str, is_on_each: bool
+) -> None:
+    assert runs_on_each_node(f"#!/bin/bash\n#SBATCH {lines}\n{command}\n", ()) is is_on_each
+
+
+def test_an_indented_comment_does_not_end_the_directives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    header = "#SBATCH -N 2\n  # ten minutes\n#SBATCH --time=10\n  #SBATCH --qos=ignored\n"
+    script = f"#!/bin/bash\n{header}true\n"
+    monkeypatch.chdir(tmp_path)
+    Path("job.sh").write_text(script)
+    assert per_node_settings(script, ())["lines"] == ["-N", "2", "--time=10"]
+    assert header in wrap_job_script(["bash", "job.sh"], script, resolve_settings({}, {}), ())
+
+
+def test_an_unmatched_quote_in_a_directive_is_a_usage_error() -> None:
+    with pytest.raises(UsageError, match=r"#SBATCH lines .*No closing quotation"):
+        per_node_settings("#!/bin/bash\n#SBATCH --job-name=bob's\ntrue\n", ())
+
+
+def test_an_array_is_refused_where_this_kit_starts_the_script_on_each_node() -> None:
+    with pytest.raises(UsageError, match="requests a job array"):
+        per_node_settings("#!/bin/bash\n#SBATCH -N 2 -a 0-3\ntorchrun --nnodes 2 a.py\n", ())

@@ -1,0 +1,45 @@
+"""Tests of `launcher/monitor/exporters/prometheus.py`."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import re
+import urllib.request
+
+import pytest
+
+from launcher.monitor.exporters.prometheus import PrometheusExporter
+from launcher.monitor.watcher import Watcher
+from launcher.run import RunDir
+from tests.support.paths import REPOSITORY
+
+
+def test_prometheus_can_ask_for_the_documented_metrics(recorded: RunDir) -> None:
+    with Watcher.for_run(recorded) as watcher:
+        watcher.poll(final=True)
+
+    served = PrometheusExporter("0")
+    served.publish(watcher.state, [])
+    with urllib.request.urlopen(f"http://127.0.0.1:{served.server.server_port}/metrics") as answer:
+        text = answer.read().decode()
+    served.close()
+
+    assert "tft_step 119.0\n" in text
+    assert "tft_recoveries 1.0\n" in text
+
+    page = (REPOSITORY / "docs" / "reference" / "monitor-output.md").read_text().partition("## Prometheus")[2]
+    documented = re.findall(r"^\| `(\w+)` \|", page.partition("\n## ")[0], re.M)
+    served_now = re.findall(r"^tft_(\w+) ", text, re.M)
+    assert [name for name in documented if name in served_now] == served_now
+    unknown = {name for name in documented if name not in served_now and not name.startswith("step_seconds_")}
+    assert unknown == {"mfu", "seconds_left", "current_steps_per_second", "epochs", "validation_loss"}
+
+
+@pytest.mark.parametrize("address", ["[::1]", "::1"])
+def test_prometheus_accepts_ipv6_addresses(address: str) -> None:
+    with contextlib.closing(PrometheusExporter(f"{address}:0")) as served:
+        connection = http.client.HTTPConnection("::1", served.server.server_port, timeout=30)
+        with contextlib.closing(connection):
+            connection.request("GET", "/metrics")
+            assert connection.getresponse().status == 200

@@ -1,0 +1,99 @@
+"""Tests of `launcher/monitor/logs/line_reader.py`."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import json
+import lzma
+import time
+import tracemalloc
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from launcher.monitor.logs import line_reader
+from tests.support.standalone_logs import GROUPS, LIGHTHOUSE, exact, right, seen
+
+__all__ = ["right"]
+
+
+@pytest.mark.parametrize(("packs", "ending"), [(gzip.compress, "gz"), (bz2.compress, "bz2"), (lzma.compress, "xz")])
+def test_packed_logs_tell_the_same(
+    packs: Callable[[bytes], bytes], ending: str, right: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 12)
+    copies = []
+    for path in (LIGHTHOUSE, *GROUPS):
+        copies.append(tmp_path / f"{path.name}.1.{ending}")
+        copies[-1].write_bytes(packs(path.read_bytes()))
+    assert seen(*copies) == right
+
+
+def in_docker(log: str) -> bytes:
+    """As Docker keeps it: it cuts long lines, after 16 KB."""
+    entries = [
+        json.dumps({"log": line[at : at + 500], "stream": "stderr", "time": exact(line)})
+        for line in log.splitlines(keepends=True)
+        for at in range(0, len(line), 500)
+    ]
+    return "\n".join([*entries, ""]).encode()
+
+
+SAVED: dict[str, Callable[[str], bytes]] = {
+    "newest line first": lambda log: "\n".join(reversed(log.splitlines())).encode(),
+    "that, packed": lambda log: gzip.compress("\n".join(reversed(log.splitlines())).encode()),
+    "PowerShell": lambda log: log.replace("\n", "\r\n").encode("utf-16"),
+    "Docker": in_docker,
+}
+
+
+@pytest.mark.parametrize("kind", SAVED)
+def test_a_saved_log_tells_the_same(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    copy = tmp_path / "lighthouse.log"
+    copy.write_bytes(SAVED[kind](LIGHTHOUSE.read_text()))
+    expected = seen(LIGHTHOUSE)
+    assert seen(copy) == expected
+    monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
+    assert seen(copy) == expected
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_a_log_with_its_newest_line_first_is_not_kept_in_memory(
+    tmp_path: Path, pack: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
+    log = [f"{time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(t))} {'x' * (t % 99)}\n" for t in range(30_000)]
+    log[5] = f"{log[5][:-1]}{'y' * 40_000}\n"
+    path = tmp_path / "a.log"
+    path.write_bytes(pack("".join(reversed(log)).encode()))
+
+    tracemalloc.start()
+    number = 0
+    for block, _ in line_reader.LineReader(path, is_static=True).read_blocks():
+        for line in block.decode().splitlines(keepends=True):
+            assert line == log[number]
+            number += 1
+    assert number == len(log)
+    assert tracemalloc.get_traced_memory()[1] < 500_000, f"the file has {path.stat().st_size:,} bytes"
+    tracemalloc.stop()
+
+
+@pytest.mark.parametrize("is_static", [False, True])
+@pytest.mark.parametrize("encode", [lambda text: gzip.compress(text.encode()), lambda text: text.encode("utf-16")])
+@pytest.mark.parametrize("text", ["first\nlast", "first\nlast\n", "only"])
+def test_a_converted_log_keeps_its_last_line(
+    text: str, encode: Callable[[str], bytes], is_static: bool, tmp_path: Path
+) -> None:
+    path = tmp_path / "a.log"
+    path.write_bytes(encode(text))
+    blocks = line_reader.LineReader(path, is_static=is_static).read_blocks()
+    assert b"".join(lines for lines, _ in blocks).decode() == text.removesuffix("\n") + "\n"
+
+
+def test_invalid_utf_16_in_a_log_is_replaced(tmp_path: Path) -> None:
+    path = tmp_path / "a.log"
+    path.write_bytes("a\udc00\nb\n".encode("utf-16", "surrogatepass"))
+    assert b"".join(lines for lines, _ in line_reader.LineReader(path).read_blocks()).decode() == "a\ufffd\nb\n"

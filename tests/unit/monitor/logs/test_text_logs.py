@@ -1,0 +1,115 @@
+"""Tests of `launcher/monitor/logs/text_logs.py`."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+
+from launcher.common.events import Event
+from launcher.common.exit_causes import Cause
+from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TRAINING_PATTERNS, TextLogParser
+from launcher.monitor.state.incidents import evidence_from_event
+
+STAMP = "[titan] 2026-11-20 14:31:46,890 - torchft.manager - INFO - "
+CANCELLED = "*** JOB 7 ON worker-1 CANCELLED AT 2026-11-20T14:31:46"
+#: Lines, with the kind and some fields of the event, and the cause to which they point.
+LINES: list[tuple[str, str, dict[str, Any], Cause | None]] = [
+    (
+        f"slurmstepd-worker-1: error: {CANCELLED} DUE TO NODE FAILURE, SEE SLURMCTLD LOG FOR DETAILS ***",
+        "slurm_cancelled",
+        {"host": "worker-1", "due": "NODE FAILURE"},
+        Cause.NODE_DOWN,
+    ),
+    (  # Slurm 25.05
+        f"[2026-11-20T14:31:46.556] error: {CANCELLED} DUE TO PREEMPTION ***",
+        "slurm_cancelled",
+        {"due": "PREEMPTION"},
+        Cause.PREEMPTED,
+    ),
+    (
+        f"slurmstepd: error: {CANCELLED} DUE TO TIME LIMIT ***",
+        "slurm_cancelled",
+        {"due": "TIME LIMIT"},
+        Cause.TIME_LIMIT,
+    ),
+    (f"slurmstepd: error: {CANCELLED} ***", "slurm_cancelled", {}, Cause.CANCELLED),
+    (f"error: {CANCELLED} DUE to SIGNAL Terminated ***", "slurm_cancelled", {}, Cause.CANCELLED),
+    (
+        "slurmstepd: error: Detected 1 oom_kill event in StepId=7.batch. Some of the step tasks have been OOM Killed.",
+        "out_of_memory",
+        {},
+        Cause.OUT_OF_MEMORY,
+    ),
+    (
+        "2026-11-20T14:31:46.888 [WARN] [torchft::manager] - got kill request: killed from dashboard",
+        "kill_request",
+        {"text": "killed from dashboard"},
+        Cause.KILL_REQUEST,
+    ),
+    (
+        f"{STAMP}[torchtitan_ft_3:99-c/0 - step 10] should_commit=False enough_replicas=True, errored=x",
+        "commit",
+        {"rank": 0, "step": 10, "committed": False},
+        None,
+    ),
+    (
+        "[titan] 2026-11-20 14:31:46,073 - root - INFO - step: 36  loss:  6.04175  memory: 1GiB  tps: 1,609  mfu: 9%",
+        "metrics",
+        {"step": 36, "loss": 6.04175, "tokens_per_second": 1609.0},
+        None,
+    ),
+    ("[titan] 2026-11-20 14:31:46,910 - root - INFO - Training completed", "end", {}, None),
+    ("  exitcode  : -9 (pid: 7144)  (SIGKILL)", "rank_failed", {"exit_code": -9}, Cause.CRASH),
+    ("RuntimeError: Connection reset", "exception", {}, Cause.CRASH),
+    ("torch.OutOfMemoryError: CUDA out of memory.", "exception", {}, Cause.OUT_OF_MEMORY),
+    ("Fatal Python error: Segmentation fault", "exception", {}, Cause.CRASH),
+]
+
+
+def read(text: str) -> list[Event]:
+    return list(TextLogParser(3, EXTERNAL_PATTERNS | TRAINING_PATTERNS).read(text.encode()))
+
+
+def test_the_times_of_slurms_daemons_do_not_follow_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+    found = set()
+    for zone in ("Europe/Berlin", "America/Los_Angeles"):
+        monkeypatch.setenv("TZ", zone)
+        time.tzset()
+        found |= {event.t for event in read(f"slurmstepd: error: {CANCELLED} DUE TO TIME LIMIT ***\n")}
+    assert len(found) == 1
+
+
+@pytest.mark.parametrize("label", ["", "[rank3]:", "3: ", " 3: [default3]:[rank3]: "])
+@pytest.mark.parametrize(("line", "kind", "fields", "cause"), LINES)
+def test_every_kind_of_line_becomes_its_event(
+    line: str, kind: str, fields: dict[str, Any], cause: Cause | None, label: str
+) -> None:
+    (event,) = read(f"2026-11-20 14:31:46 hello\n{label}{line}\n")
+    assert (event.kind, event.replica, int(event.t)) == (kind, 3, 1795185106)
+    assert fields.items() <= event.fields.items()
+    sign = evidence_from_event(event)
+    assert (sign and sign.cause) is cause
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "error: *** STEP 7.3 ON worker-2 CANCELLED AT 2026-11-21T17:07:08 ***",  # by our own launcher
+        "error: *** STEP 7.3 ON worker-2 CANCELLED AT 2026-11-21T17:07:08 DUE TO TASK FAILURE ***",
+        "    raise RuntimeError(text)",
+        f"{STAMP}an Error is spoken of",
+        "x" * 100_000 + " Error",
+        "exitcode  : " + "9" * 5000 + " (pid: 1)",
+    ],
+)
+def test_lines_that_tell_nothing_become_no_event(line: str) -> None:
+    assert read(f"2026-11-20 14:31:46 hello\n{line}\n") == []
+
+
+def test_a_line_without_a_time_happened_with_the_one_before() -> None:
+    """What stands before the first time of all, with that."""
+    text = "MemoryError\n2026-11-20 14:31:46 x\nMemoryError\n2026-11-20 14:31:50 x\nMemoryError\n"
+    assert [event.t % 100 for event in read(text)] == [6.0, 6.0, 10.0]
+    assert read("MemoryError\n" * 20_000) == []

@@ -1,0 +1,34 @@
+"""Tests of `launcher/own_command/script_copy.py`."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from launcher.own_command.script_copy import save_script_copy, with_script_copy
+from launcher.run import RunDir
+
+
+@pytest.mark.parametrize(
+    ("line", "begin", "said"),
+    [
+        ("bash job.sh a b", "#!/bin/bash -u", "job.sh job.sh a b hu"),
+        ("./job.sh a b", "#!/bin/bash -u", "./job.sh ./job.sh a b hu"),
+        ("bash -e job.sh a b", "", "job.sh job.sh a b eh"),
+        ("env A=1 bash job.sh a b", "", "job.sh job.sh a b h"),
+    ],
+)
+def test_a_run_has_a_copy_of_its_script(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, begin: str, said: str
+) -> None:
+    """The script knows no difference: it finds its own folder, and has its arguments and the flags of its shell."""
+    monkeypatch.chdir(tmp_path)
+    Path("job.sh").write_text(f'{begin}\necho "${{BASH_SOURCE[0]}} $0 $* ${{-//[Bc]/}}"\n')
+    run = RunDir(tmp_path / "tft-1")
+    run.path.mkdir()
+    save_script_copy(run, line.split())
+    Path("job.sh").write_text("echo that of the next run\n")
+    done = subprocess.run(with_script_copy(line.split(), run.script), capture_output=True, text=True, check=False)
+    assert (done.stdout, done.stderr) == (f"{said}\n", "")

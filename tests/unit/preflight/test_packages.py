@@ -1,0 +1,65 @@
+"""Tests of `launcher/preflight/packages.py`."""
+
+from __future__ import annotations
+
+import re
+import sys
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from launcher.common.errors import UsageError
+from launcher.preflight import packages
+from launcher.preflight.packages import check_packages, check_user_python
+from launcher.settings import Settings
+from tests.support.clone import project
+
+__all__ = ["project"]
+
+
+def install(environment: Path, name: str, version: str) -> None:
+    """Write what pip writes of a package."""
+    folder = environment / f"lib/python3.11/site-packages/{name}-{version}.dist-info"
+    folder.mkdir(parents=True)
+    (folder / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
+
+
+@pytest.mark.parametrize("version", ["2.13.0", "2.13.0+cu126", "2.13.0a0+1a2b.nv26.7", "2.16.1"])
+def test_an_environment_with_a_torch_that_works_is_taken(project: Path, version: str) -> None:
+    install(project / "other", "torch", version)
+    check_packages(Settings(environment=project / "other"))
+
+
+@pytest.mark.parametrize("version", ["2.12.1", "2.17.0"])
+def test_an_environment_with_another_torch_is_refused(
+    project: Path, version: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(packages, "requirements", lambda: [Requirement("torch>=2.13,<2.17")])
+    environment = project / "other"
+    install(environment, "torch", version)
+    words = (
+        f"{environment} has torch {version}, but the launcher requires other versions: "
+        "run `.*bin/python -m pip install "
+    )
+    with pytest.raises(UsageError, match=words + '"torch<2.17,>=2.13"`'):
+        check_packages(Settings(environment=environment))
+    check_packages(Settings(environment=environment, container="x.sif"))
+
+
+@pytest.mark.parametrize(
+    ("prints", "says"),
+    [
+        ("3.9\n2.5.0", "is Python 3.9, but the ranks need 3.10 or newer"),
+        ("3.12\n", "has no torch"),
+        ("", "does not start: libpython3.12.so.1.0: cannot open"),
+    ],
+)
+def test_an_environment_of_ones_own_in_which_no_rank_starts_is_refused(project: Path, prints: str, says: str) -> None:
+    python = project / "python"
+    python.write_text(f"#!/bin/sh\necho 'libpython3.12.so.1.0: cannot open' >&2; printf '{prints}'\n")
+    python.chmod(0o755)
+    with pytest.raises(UsageError, match=re.escape(says)):
+        check_user_python(str(python))
+    assert check_user_python(sys.executable).endswith(f"with torch {version('torch')}")
