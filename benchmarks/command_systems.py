@@ -14,8 +14,9 @@ from benchmarks.arena import REPOSITORY
 from benchmarks.plain_train import SAVE_EVERY
 from benchmarks.progress import SCRIPT, Progress
 from benchmarks.trials import Failure
-from tests.production_cluster.cluster import Cluster, wait_until
+from tests.production_cluster.cluster import Cluster
 from tests.support.user_environment import with_torch
+from tests.support.waiting import eventually
 
 NVIDIA_ENV = REPOSITORY / ".env-nvidia"
 WITH_HEARTBEATS = SCRIPT.with_name("with_heartbeats.py")
@@ -56,8 +57,8 @@ class CommandJob:
     def wait_until_ready(self) -> None:
         """Wait until the job has saved a new checkpoint and is halfway to the next one."""
         progress, start = self.progress, self.progress.newest
-        wait_until(lambda: progress.newest > start + SAVE_EVERY, 240, "the job trains")
-        wait_until(lambda: progress.newest % SAVE_EVERY == SAVE_EVERY // 2, 60, "halfway to a checkpoint", 0.05)
+        eventually(lambda: progress.newest > start + SAVE_EVERY, 240, "the job trains")
+        eventually(lambda: progress.newest % SAVE_EVERY == SAVE_EVERY // 2, 60, "halfway to a checkpoint", 0.05)
 
     def victim_node(self) -> str:
         return self.cluster.root("scontrol show hostnames $(squeue --noheader --states=RUNNING --format=%N)").split()[1]

@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 from benchmarks.trials import Failure
 from launcher.common.events import Event, read_events
 from launcher.train.injected_faults import HANG as HANG_SIGNAL
-from tests.production_cluster.cluster import Cluster, wait_until
+from tests.production_cluster.cluster import Cluster
+from tests.support.waiting import eventually
 
 #: Ranks per replica group. With one rank, torchtitan 0.2.2 does not exchange gradients between the groups.
 RANKS = 2
@@ -117,7 +118,7 @@ class TorchftRun(ABC):
             latest = [commit.t for commit in commits if commit.attempt == commits[-1].attempt]
             return bool(latest) and latest[-1] > max(now, latest[0] + REST_SECONDS)
 
-        wait_until(lambda: is_ready(0) and is_ready(1), 240, "both groups train")
+        eventually(lambda: is_ready(0) and is_ready(1), 240, "both groups train")
 
     def recovered_at(self, since: float) -> float | None:
         """Return when a new start of group 1 first committed or, after a lighthouse outage, when any start did."""
@@ -130,7 +131,7 @@ class TorchftRun(ABC):
     def details(self, since: float) -> dict[str, Any]:
         """Wait for the survivor's next commit, and return its longest pause and whether it was restarted too."""
         now = time.time()
-        wait_until(lambda: self.commits(0)[-1].t > now, 240, "the survivor commits")
+        eventually(lambda: self.commits(0)[-1].t > now, 240, "the survivor commits")
         pairs = [pair for pair in itertools.pairwise(self.commits(0)) if pair[1].t > since]
         return {
             "survivor_pause": round(max(after.t - before.t for before, after in pairs), 2),

@@ -19,7 +19,7 @@ from launcher.run import RunDir
 from launcher.tools.sandbox import Sandbox
 from tests.support.paths import REPOSITORY
 from tests.support.processes import rank_of
-from tests.support.slurm_training import submitted
+from tests.support.slurm_training import running_lighthouse, submitted
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
 
@@ -30,10 +30,8 @@ ARGUMENTS = ["--n", "", "two words", 'it\'s a "test"\nüñ→', "$(touch oops) $
 
 @pytest.fixture
 def shell(cluster: Workspace) -> Iterator[Workspace]:
-    shell = cluster.having({"TFT_LIGHTHOUSE_PORT": PORT, "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{PORT}"})
-    shell.launcher("lighthouse", "up", "--detach")
-    yield shell
-    shell.launcher("lighthouse", "down")
+    with running_lighthouse(cluster, PORT) as shell:
+        yield shell
 
 
 def submit(shell: Workspace, groups: int, *words: str) -> RunDir:

@@ -9,7 +9,7 @@ import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
-from tests.support.slurm_training import submitted, training
+from tests.support.slurm_training import running_lighthouse, submitted, training
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
@@ -26,12 +26,8 @@ STREAMING = (
 
 @pytest.fixture
 def shell(cluster: Workspace) -> Iterator[Workspace]:
-    shell = cluster.having(
-        {"TFT_LIGHTHOUSE_PORT": PORT, "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{PORT}", "TFT_MIN_STEP_SECONDS": "0.1"}
-    )
-    shell.launcher("lighthouse", "up", "--detach")
-    yield shell
-    shell.launcher("lighthouse", "down")
+    with running_lighthouse(cluster, PORT, TFT_MIN_STEP_SECONDS="0.1") as shell:
+        yield shell
 
 
 @pytest.mark.timeout(300)

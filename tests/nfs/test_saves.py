@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.nfs.cluster import NfsCluster
-from tests.production_cluster.cluster import wait_until
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(1800)
 WORKERS = 2
@@ -43,7 +43,7 @@ def test_both_nodes_resume_from_the_step_before_an_interrupted_save(cluster: Nfs
 
 def test_random_scripts_lose_nothing_and_the_second_node_reads_what_it_would_without_hooks(cluster: NfsCluster) -> None:
     cluster.run("setsid python tests/nfs/read_files.py worker-1 29600 >/tmp/reader.log 2>&1 &", on="worker-1")
-    wait_until(lambda: "29600" in cluster.run("ss -ltn", on="worker-1"), 120, "the reader listens")
+    eventually(lambda: "29600" in cluster.run("ss -ltn", on="worker-1"), 120, "the reader listens")
 
     output = cluster.run(
         "TMPDIR=$(mktemp -d ~/no-harm-XXXX) python tests/train/no_harm.py --scripts 12 --second-node worker-1:29600 "

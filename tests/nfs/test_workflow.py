@@ -9,8 +9,8 @@ from collections import defaultdict
 import pytest
 
 from tests.nfs.cluster import NfsCluster
-from tests.production_cluster.cluster import wait_until
 from tests.support.paths import REPOSITORY
+from tests.support.waiting import eventually
 from tests.support.workspace import TINY
 
 pytestmark = pytest.mark.timeout(2400)
@@ -73,7 +73,7 @@ class Run:
             )
 
         wanted = commits() + 3
-        wait_until(lambda: commits() >= wanted, RECOVERY_TIMEOUT_SECONDS, f"group {group} trains", interval=5)
+        eventually(lambda: commits() >= wanted, RECOVERY_TIMEOUT_SECONDS, f"group {group} trains", interval=5)
 
     def checkpoint_steps(self) -> list[int]:
         return sorted(map(int, re.findall(r"step-(\d+)/\.metadata", self.on_server("ls checkpoint/*/.metadata"))))
@@ -99,14 +99,14 @@ def run(cluster: NfsCluster) -> Run:
 
 def test_power_loss_during_a_save_costs_no_checkpoint_and_the_group_is_replaced(run: Run) -> None:
     cluster, nodes = run.cluster, {group: run.node(group) for group in (0, 1)}
-    saved = wait_until(run.checkpoint_steps, 300, "the first checkpoint is saved", interval=2)
+    saved = eventually(run.checkpoint_steps, 300, "the first checkpoint is saved", interval=2)
 
     def saving_groups() -> list[int]:
         return [group for group in nodes if "save-is-held" in cluster.run("ls /tmp", on=nodes[group])]
 
     for node in nodes.values():
         cluster.run("touch /tmp/hold-save", on=node)
-    (victim,) = wait_until(saving_groups, 300, "a save starts", interval=1)
+    (victim,) = eventually(saving_groups, 300, "a save starts", interval=1)
     cluster.run("rm /tmp/hold-save", on=nodes[1 - victim])
     attempt, survivor_attempt = run.attempt(victim), run.attempt(1 - victim)
     cluster.control("power-off", nodes[victim])
@@ -115,11 +115,11 @@ def test_power_loss_during_a_save_costs_no_checkpoint_and_the_group_is_replaced(
     run.wait_for_steps(victim, attempt)
     assert run.node(victim) != nodes[victim]
     assert run.attempt(1 - victim) == survivor_attempt
-    wait_until(lambda: run.checkpoint_steps()[0] > saved[-1], 300, "newer checkpoints are saved", interval=2)
+    eventually(lambda: run.checkpoint_steps()[0] > saved[-1], 300, "newer checkpoints are saved", interval=2)
 
     cluster.control("power-on", nodes[victim])
     cluster.run(f"scontrol update nodename={nodes[victim]} state=resume", on="root@login", check=False)
-    wait_until(lambda: len(run.tasks()) == 2, RECOVERY_TIMEOUT_SECONDS, "the lost task is gone", interval=5)
+    eventually(lambda: len(run.tasks()) == 2, RECOVERY_TIMEOUT_SECONDS, "the lost task is gone", interval=5)
 
 
 def test_move_restarts_a_group_on_another_node(run: Run) -> None:
@@ -138,7 +138,7 @@ def test_scale_adds_and_removes_a_group(run: Run) -> None:
     run.wait_for_steps(2)
 
     run.cluster.run("launcher scale --replicas 2")
-    wait_until(lambda: len(run.tasks()) == 2, RECOVERY_TIMEOUT_SECONDS, "the third group leaves", interval=5)
+    eventually(lambda: len(run.tasks()) == 2, RECOVERY_TIMEOUT_SECONDS, "the third group leaves", interval=5)
     run.wait_for_steps(0)
 
 
@@ -159,7 +159,7 @@ def test_lighthouse_on_another_machine_takes_over_while_the_first_stays_off(run:
 def test_cancel_saves_the_last_step_and_all_groups_had_the_same_weights(run: Run) -> None:
     run.cluster.run("launcher cancel")
 
-    wait_until(lambda: not run.tasks(), 300, "the queue is empty", interval=5)
+    eventually(lambda: not run.tasks(), 300, "the queue is empty", interval=5)
     assert run.checkpoint_steps()[-1] == max(event["step"] for event in run.events("leave"))
     hashes = defaultdict(set)
     for event in run.events("weights"):

@@ -20,10 +20,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 import pytest
@@ -31,8 +29,7 @@ import pytest
 from launcher.run import Outputs
 from tests.production_cluster.machines import CONTROLLER, HERE, Machines, own_cgroups
 from tests.support.paths import REPOSITORY
-
-T = TypeVar("T")
+from tests.support.waiting import eventually
 
 USERS = {"alice": 51001, "bob": 51002}
 GROUP_ID = 51000
@@ -69,15 +66,6 @@ CGROUPS_OMITTED = (
     "jobacct_gather/cgroup and PrologFlags=Contain. Jobs had no memory or device limits."
 )
 needs_cgroups = pytest.mark.skipif(os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1")
-
-
-def wait_until(condition: Callable[[], T], seconds: float, what: str, interval: float = 0.5) -> T:
-    """Poll ``condition`` and return its first true result. Fail the test after ``seconds``."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for: {what}"
-        time.sleep(interval)
-    return result
 
 
 def count_lines(pattern: str, *paths: Path) -> int:
@@ -157,7 +145,7 @@ class Cluster:
         def matches() -> bool:
             return all(re.fullmatch(states, state) for state in self.job(job).split("\n"))
 
-        wait_until(matches, seconds, f"job {job} is {states}")
+        eventually(matches, seconds, f"job {job} is {states}")
 
     # -- Faults ----------------------------------------------------------------------------------
 
@@ -185,7 +173,7 @@ class Cluster:
 
     def stop_controller(self) -> None:
         self.root("scontrol shutdown slurmctld")
-        wait_until(lambda: not self.root("grep -sx slurmctld /proc/[0-9]*/comm", code=None), 60, "slurmctld exits")
+        eventually(lambda: not self.root("grep -sx slurmctld /proc/[0-9]*/comm", code=None), 60, "slurmctld exits")
 
     def start_controller(self) -> None:
         self._start_daemon(CONTROLLER, "slurmctld", "exec slurmctld -D -i")
@@ -251,7 +239,7 @@ class Cluster:
         self.start_controller()
         for worker in self.workers:
             self._start_daemon(worker, "slurmd", "exec slurmd -D")
-        wait_until(lambda: self.root("sinfo --noheader --format=%t") == "idle", START_SECONDS, "all nodes are idle")
+        eventually(lambda: self.root("sinfo --noheader --format=%t") == "idle", START_SECONDS, "all nodes are idle")
 
     def _create_users(self) -> None:
         etc = self._etc.parent
@@ -314,7 +302,7 @@ class Cluster:
         def succeeds() -> bool:
             return self.machines.run(CONTROLLER, ["sh", "-c", script], START_SECONDS)[0] == 0
 
-        wait_until(succeeds, START_SECONDS, f"`{script}` succeeds", interval=0.2)
+        eventually(succeeds, START_SECONDS, f"`{script}` succeeds", interval=0.2)
 
 
 StartCluster = Callable[..., Cluster]

@@ -7,8 +7,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.production_cluster.cluster import CGROUPS_OMITTED, StartCluster, needs_cgroups, wait_until
+from tests.production_cluster.cluster import CGROUPS_OMITTED, StartCluster, needs_cgroups
 from tests.support.paths import REPOSITORY
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.release
 
@@ -19,7 +20,7 @@ def test_machines_are_isolated_and_faults_take_effect(start_cluster: StartCluste
     cluster.set_prolog("touch /tmp/prolog-ran", "worker-1")
 
     job = cluster.sbatch("#!/bin/bash\nsrun sh -c 'touch /dev/shm/$(hostname) ~/$(hostname)'; sleep 600", "--nodes=2")
-    wait_until(lambda: len(list(cluster.home.glob("worker-*"))) == 2, 120, "the job runs on both nodes")
+    eventually(lambda: len(list(cluster.home.glob("worker-*"))) == 2, 120, "the job runs on both nodes")
     assert cluster.job(job, "%u %a %T") == "alice team RUNNING"
     assert cluster.run("squeue --noheader", user="bob") == ""
     assert cluster.run("ls /dev/shm", on="worker-1") == "worker-1"
@@ -32,7 +33,7 @@ def test_machines_are_isolated_and_faults_take_effect(start_cluster: StartCluste
     cluster.cut_network("worker-1")
     cluster.run(f"! {connect}")
     cluster.restore_network("worker-1")
-    wait_until(lambda: cluster.run(f"{connect} && echo connected", code=None) == "connected", 60, "network is back")
+    eventually(lambda: cluster.run(f"{connect} && echo connected", code=None) == "connected", 60, "network is back")
 
     cluster.stop_controller()
     assert "DOWN" in cluster.run("scontrol ping", code=None)
@@ -42,7 +43,7 @@ def test_machines_are_isolated_and_faults_take_effect(start_cluster: StartCluste
     cluster.power_off("worker-1")
     cluster.run(f"! {connect}")
     cluster.power_on("worker-1")
-    wait_until(lambda: cluster.run(f"{connect} && echo connected", code=None) == "connected", 60, "slurmd is back")
+    eventually(lambda: cluster.run(f"{connect} && echo connected", code=None) == "connected", 60, "slurmd is back")
     assert cluster.run("ls /dev/shm", on="worker-1") == ""
 
     cluster.run("setsid --fork sleep 600")
@@ -89,8 +90,8 @@ input()
         assert "slurmctld" in [each.info["name"] for each in psutil.process_iter(["name"]) if each in processes]
         owner.kill()
 
-    wait_until(lambda: not any(path.exists() for path in paths), 90, "the directory and cgroups are removed")
-    wait_until(lambda: not any(map(is_alive, processes)), 60, "all processes exit")
+    eventually(lambda: not any(path.exists() for path in paths), 90, "the directory and cgroups are removed")
+    eventually(lambda: not any(map(is_alive, processes)), 60, "all processes exit")
 
 
 def is_alive(process: psutil.Process) -> bool:

@@ -6,7 +6,8 @@ import time
 
 import pytest
 
-from tests.production_cluster.cluster import StartCluster, count_lines, needs_cgroups, wait_until
+from tests.production_cluster.cluster import StartCluster, count_lines, needs_cgroups
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.release
 HEADER = "#!/bin/bash\n#SBATCH --exclusive --mem=0 --open-mode=append --output=job.log\n"
@@ -23,9 +24,9 @@ def test_job_moves_off_a_faulty_node_within_a_minute(start_cluster: StartCluster
     cluster.put("slurm/node-check.sh", NODE_CHECK)
     cluster.sbatch(f"{HEADER}{prefix}launcher run {COMMAND}\n")
     log = cluster.home / "job.log"
-    wait_until(lambda: count_lines("is requeued", log), 120, "the decision to requeue")
+    eventually(lambda: count_lines("is requeued", log), 120, "the decision to requeue")
     decided = time.monotonic()
-    wait_until(lambda: count_lines("launching.*worker-1", log), 120, "the start on worker-1")
+    eventually(lambda: count_lines("launching.*worker-1", log), 120, "the start on worker-1")
     seconds = time.monotonic() - decided
     print(f"moved in {seconds:.0f} s")
     assert seconds < 60 + 15 + 3  # Including the Epilog and the Prolog.
@@ -47,9 +48,9 @@ def test_job_never_excludes_the_only_node_that_it_may_use(
         cluster.root(f"scontrol create reservation Reservation=team {times} Users=alice Nodes=worker-{reserved}")
     job = cluster.sbatch(f"{HEADER}launcher run {COMMAND}\n", option)
     log = cluster.home / "job.log"
-    wait_until(lambda: "Restarts=0" not in cluster.root(f"scontrol show job {job}"), 200, "the requeue")
+    eventually(lambda: "Restarts=0" not in cluster.root(f"scontrol show job {job}"), 200, "the requeue")
     launches = count_lines("launching", log)
-    wait_until(lambda: count_lines("launching", log) > launches, 120, "the next start")
+    eventually(lambda: count_lines("launching", log) > launches, 120, "the next start")
     assert cluster.job(job, "%x") == excluded
 
 
@@ -65,7 +66,7 @@ def test_requeue_flag_overrides_the_site_default(start_cluster: StartCluster) ->
         jobs[name] = cluster.sbatch(f"{HEADER}{line} sh -c 'echo started; sleep 1000'\n", f"--output={name}.log")
     for name, job in jobs.items():
         log = cluster.home / f"{name}.log"
-        wait_until(lambda log=log: count_lines("^started", log), 120, "the command")
+        eventually(lambda log=log: count_lines("^started", log), 120, "the command")
         assert ("Requeue=1" in cluster.root(f"scontrol show job {job}")) is (name == "flag")
         assert count_lines("cannot be requeued.*#SBATCH --requeue", log) == (name != "flag")
 
@@ -75,13 +76,13 @@ def test_job_is_requeued_after_the_controller_was_down(start_cluster: StartClust
     cluster.put("slurm/node-check.sh", NODE_CHECK)
     cluster.sbatch(f"{HEADER}echo waiting; until [ -e go ]; do sleep 1; done\nlauncher run {COMMAND}\n")
     log = cluster.home / "job.log"
-    wait_until(lambda: count_lines("waiting", log), 60, "the job script")
+    eventually(lambda: count_lines("waiting", log), 60, "the job script")
     cluster.stop_controller()
     cluster.put("go")
-    wait_until(lambda: count_lines("is requeued", log), 120, "the decision to requeue")
+    eventually(lambda: count_lines("is requeued", log), 120, "the decision to requeue")
     time.sleep(15)  # Longer than one query.
     cluster.start_controller()
-    wait_until(lambda: count_lines("started on worker-1", log), 180, "the start on worker-1")
+    eventually(lambda: count_lines("started on worker-1", log), 180, "the start on worker-1")
 
 
 def test_guardian_releases_a_job_that_a_failed_prolog_held(start_cluster: StartCluster) -> None:
@@ -90,10 +91,10 @@ def test_guardian_releases_a_job_that_a_failed_prolog_held(start_cluster: StartC
     cluster.set_prolog("false", node="worker-1")
     job = cluster.sbatch(f"{HEADER}launcher run {COMMAND}\n")
     log = cluster.home / "job.log"
-    wait_until(lambda: "held" in cluster.job(job, "%r"), 120, "the hold")
+    eventually(lambda: "held" in cluster.job(job, "%r"), 120, "the hold")
     assert count_lines(f"scontrol release {job}.*monitor --act tft-{job}", log) == 1
     cluster.run(f"cd; launcher monitor --act tft-{job} >monitor.log 2>&1 </dev/null &")
-    wait_until(lambda: count_lines("started on worker-2", log), 120, "the start on worker-2")
+    eventually(lambda: count_lines("started on worker-2", log), 120, "the start on worker-2")
 
 
 @needs_cgroups

@@ -10,7 +10,8 @@ import pytest
 
 from launcher.recovery.restarts import FailureRecord, load_failures
 from launcher.run import Outputs
-from tests.production_cluster.cluster import Cluster, StartCluster, wait_until
+from tests.production_cluster.cluster import Cluster, StartCluster
+from tests.support.waiting import eventually
 
 HERE = Path(__file__).parent
 QUICK = ("head_address", "one_task_per_rank")
@@ -72,7 +73,7 @@ def test_launcher_run_is_never_worse_than_the_plain_script(start_cluster: StartC
     # The scenarios overlap to save time. In the first, the first node is lost and Slurm requeues the job.
     interrupted = submit_pair(cluster, script, "wait")
     healthy, killed = submit_pair(cluster, script), submit_pair(cluster, script, "kill")
-    wait_until(lambda: all((job.folder / "waiting").exists() for job in interrupted), 240, "both jobs reach step 3")
+    eventually(lambda: all((job.folder / "waiting").exists() for job in interrupted), 240, "both jobs reach step 3")
     lost = [job.nodes()[0] for job in interrupted]
     for node in lost:
         cluster.power_off(node)

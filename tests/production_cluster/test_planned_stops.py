@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.production_cluster.cluster import StartCluster, count_lines, wait_until
+from tests.production_cluster.cluster import StartCluster, count_lines
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.release
 HEADER = "#!/bin/bash\n#SBATCH --exclusive --mem=0 --open-mode=append --output=job.log\n"
@@ -31,7 +32,7 @@ def test_cancel_sends_sigterm_only_to_the_steps_of_the_command(start_cluster: St
     other_step = "srun --overlap -N1 -n1 sh -c 'trap \"echo other step\" TERM; sleep 1000 & wait' &"
     cluster.sbatch(f"{HEADER}{other_step}\nlauncher run srun --overlap python save.py\necho end\n", "--nodes=2")
     log = cluster.home / "job.log"
-    wait_until(lambda: count_lines("^training", log) == 2, 120, "both tasks")
+    eventually(lambda: count_lines("^training", log) == 2, 120, "both tasks")
     cluster.run("cd; launcher cancel", timeout=200)
     assert count_lines("saved after SIGTERM", log) == 2
     assert "other step" not in log.read_text().partition("saved after")[0]
@@ -42,7 +43,7 @@ def test_job_script_gets_the_exit_code_after_a_signal_for_the_steps(start_cluste
     cluster.put("save.py", TRAINING)
     job = cluster.sbatch(JOB, "--nodes=2")
     log = cluster.home / "job.log"
-    wait_until(lambda: count_lines("^training", log) == 2, 120, "both tasks")
+    eventually(lambda: count_lines("^training", log) == 2, 120, "both tasks")
     cluster.run(f"scancel --signal=USR1 {job}")
     cluster.wait_for_state(job, "COMPLETED", 60)
     assert count_lines("saved after SIGUSR1", log) == 2
@@ -64,12 +65,12 @@ def test_preempted_job_gets_the_exit_code_and_is_requeued(start_cluster: StartCl
     cluster.put("save.py", TRAINING.replace("99", str(code)))
     job = cluster.sbatch(JOB, "--qos=grace")
     log = cluster.home / "job.log"
-    wait_until(lambda: count_lines("^training", log), 120, "the task")
+    eventually(lambda: count_lines("^training", log), 120, "the task")
     urgent = cluster.sbatch("#!/bin/bash\ntrue\n", "--qos=high", "--exclusive", user="bob")
-    wait_until(lambda: count_lines(f"^exit code {code}$", log), 90, "the exit code")
+    eventually(lambda: count_lines(f"^exit code {code}$", log), 90, "the exit code")
     cluster.wait_for_state(urgent, "COMPLETED", 40)
     assert count_lines("^training", log) == 1 or "Restarts=1" in cluster.root(f"scontrol show job {job}")
-    wait_until(lambda: count_lines("^training", log) == 2, 120, "the requeued job")
+    eventually(lambda: count_lines("^training", log) == 2, 120, "the requeued job")
     assert not count_lines("failed:", log)
 
 
@@ -78,7 +79,7 @@ def test_requeue_at_the_time_limit_lets_all_tasks_save(start_cluster: StartClust
     cluster.put("save.py", TRAINING)
     cluster.sbatch(f"{HEADER}launcher run --requeue srun python save.py\n", "--nodes=2", "--time=2")
     log = cluster.home / "job.log"
-    wait_until(lambda: count_lines("^training", log) == 4, 300, "the requeued job")
+    eventually(lambda: count_lines("^training", log) == 4, 300, "the requeued job")
     assert count_lines("saved after SIGTERM", log) == 2
 
 
@@ -88,7 +89,7 @@ def test_command_is_not_restarted_in_a_cancelled_job(start_cluster: StartCluster
     # As on sites where only the job script and the steps receive SIGTERM, the launcher does not notice the signal.
     job = cluster.sbatch(JOB.replace(HEADER, f"{HEADER}trap '' TERM\n"))
     log = cluster.home / "job.log"
-    wait_until(lambda: count_lines("^training", log), 120, "the task")
+    eventually(lambda: count_lines("^training", log), 120, "the task")
     cluster.run(f"scancel {job}")
     cluster.wait_for_state(job, "CANCELLED", 100)
     assert count_lines("launching", log) == count_lines("was stopped by SIGTERM", log) == 1

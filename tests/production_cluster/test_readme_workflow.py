@@ -2,8 +2,9 @@
 
 import re
 
-from tests.production_cluster.cluster import StartCluster, count_lines, wait_until
+from tests.production_cluster.cluster import StartCluster, count_lines
 from tests.support.slurm_training import results
+from tests.support.waiting import eventually
 
 COMMIT = r'"committed": ?true'
 TWO_NODE_JOB = """#!/bin/bash
@@ -23,12 +24,12 @@ def test_replica_group_recovers_after_its_node_is_marked_down(start_cluster: Sta
     cluster.run("launcher monitor >~/monitor.log 2>&1 &", on="login-1")
     monitor = cluster.home / "monitor.log"
     run = cluster.outputs.run_for_array(int(job))
-    wait_until(lambda: all(count_lines(COMMIT, run.events(group)) >= 3 for group in (0, 1)), 240, "both groups train")
+    eventually(lambda: all(count_lines(COMMIT, run.events(group)) >= 3 for group in (0, 1)), 240, "both groups train")
 
     lost_node = cluster.job(f"{job}_1", "%N")
     cluster.root(f"scontrol update nodename={lost_node} state=down reason=drill")
 
-    wait_until(lambda: count_lines(r"replica 1 RECOVERED.*\(node down\)", monitor), 240, "the monitor shows recovery")
+    eventually(lambda: count_lines(r"replica 1 RECOVERED.*\(node down\)", monitor), 240, "the monitor shows recovery")
     assert count_lines("1 of 2 replica groups; replica 1 LOST", monitor)
     assert count_lines("replica 1 healed from replica 0", monitor)
     assert cluster.job(job, "%u %T").splitlines() == ["alice RUNNING"] * 2
@@ -36,9 +37,9 @@ def test_replica_group_recovers_after_its_node_is_marked_down(start_cluster: Sta
     assert not count_lines(r"replica 0 launched \(attempt 2\)", monitor)
 
     commits = count_lines(COMMIT, run.events(1))
-    wait_until(lambda: count_lines(COMMIT, run.events(1)) >= commits + 3, 60, "the replacement keeps training")
+    eventually(lambda: count_lines(COMMIT, run.events(1)) >= commits + 3, 60, "the replacement keeps training")
     cluster.run("launcher cancel")
-    wait_until(lambda: not cluster.queue(), 120, "the queue is empty")
+    eventually(lambda: not cluster.queue(), 120, "the queue is empty")
     assert {len(hashes) for hashes in results(run)["hash"].values()} == {1}, "the groups' weights differ"
 
 
@@ -46,13 +47,13 @@ def test_two_node_command_resumes_after_a_rank_is_killed(start_cluster: StartClu
     cluster = start_cluster(nodes=2)
     job = cluster.sbatch(TWO_NODE_JOB)
     log = cluster.home / "job.log"
-    wait_until(lambda: count_lines("^step 11 ", log), 240, "the first checkpoint is saved", interval=0.1)
+    eventually(lambda: count_lines("^step 11 ", log), 240, "the first checkpoint is saved", interval=0.1)
 
     # The launcher's helper processes inherit the rank's environment, so only the command line identifies the rank.
     (rank,) = [process for process in cluster.processes("worker-1") if process.cmdline()[1:3] == ["-u", "train.py"]]
     rank.kill()
 
-    wait_until(lambda: not cluster.queue(), 240, "the job finishes")
+    eventually(lambda: not cluster.queue(), 240, "the job finishes")
     assert cluster.job(job) == "COMPLETED"
     started_at, resumed_at = map(int, re.findall(r"started on worker-1 at step (\d+)", log.read_text()))
     assert started_at == 0

@@ -6,7 +6,8 @@ import pytest
 
 from launcher.recovery.restarts import load_failures
 from launcher.run import Outputs
-from tests.production_cluster.cluster import Cluster, StartCluster, count_lines, wait_until
+from tests.production_cluster.cluster import Cluster, StartCluster, count_lines
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.release
 
@@ -55,27 +56,27 @@ def test_hang_detection_and_stacks_cover_the_second_node(start_cluster: StartClu
     script = (cluster.home / "train.py").read_text()
     cluster.put("train.py", script.replace("range(150)", "range(35)"))
     job = cluster.sbatch(f"{HEADER}{RANKS}TFT_HANG_AFTER=15 launcher run {SRUN_PYTHON}\n")
-    wait_until(lambda: count_lines("^step", log) >= 5, 240, "the training starts")
+    eventually(lambda: count_lines("^step", log) >= 5, 240, "the training starts")
     cluster.run("cd && launcher profile --rank 1 --seconds 1")
     (profile,) = cluster.home.glob("outputs/**/profiles/replica-0.rank-1.*.json")
     assert "traceEvents" in profile.read_text()
 
     # Rank 1 works alone for longer than the hang timeout, while rank 0 waits for it.
     cluster.put("work-worker-1")
-    wait_until((cluster.home / "prepared.txt").exists, 60, "rank 1 works alone")
+    eventually((cluster.home / "prepared.txt").exists, 60, "rank 1 works alone")
     stacks = cluster.run("cd && launcher stacks").splitlines()
     assert sorted(line.split()[-2:] for line in stacks) == [["rank", "0"], ["rank", "1"]]
     steps = count_lines("^step", log)
-    wait_until(lambda: count_lines("^step", log) > steps, 120, "the training continues")
+    eventually(lambda: count_lines("^step", log) > steps, 120, "the training continues")
     assert not blamed_nodes(cluster)
 
     cluster.put("hang-worker-1")
-    assert wait_until(lambda: blamed_nodes(cluster), 120, "the hang is detected") == ["worker-1"]
-    wait_until(lambda: count_lines(r"hung: rank 1 on worker-1 did not enter .* train\.py:\d+", log), 30, "the report")
+    assert eventually(lambda: blamed_nodes(cluster), 120, "the hang is detected") == ["worker-1"]
+    eventually(lambda: count_lines(r"hung: rank 1 on worker-1 did not enter .* train\.py:\d+", log), 30, "the report")
 
     steps = count_lines("^step", log)
-    wait_until(lambda: count_lines("^step", log) > steps, 240, "the second attempt trains")
+    eventually(lambda: count_lines("^step", log) > steps, 240, "the second attempt trains")
     cluster.root(f"scancel --signal=KILL --full {job}")
     cluster.wait_for_state(job, "CANCELLED|FAILED")
-    wait_until(lambda: not cluster.processes("worker-1"), 30, "no process remains on the second node")
+    eventually(lambda: not cluster.processes("worker-1"), 30, "no process remains on the second node")
     assert not cluster.root("find /dev/shm /tmp -mindepth 1 -name 'tft-*'", on="worker-1")

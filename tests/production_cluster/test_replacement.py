@@ -16,8 +16,9 @@ import pytest
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
-from tests.production_cluster.cluster import Cluster, StartCluster, count_lines, wait_until
+from tests.production_cluster.cluster import Cluster, StartCluster, count_lines
 from tests.support.slurm_training import SCRIPT, results
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
@@ -41,7 +42,7 @@ class Run:
         cluster.run("launcher lighthouse up --detach")
         cluster.run(f"MY_TOKEN={SECRET} TFT_MIN_STEP_SECONDS=2 {command}")
         self.directory = cluster.outputs.run_for_array(1)
-        wait_until(self.directory.manifest_path.exists, 180, "the run starts")
+        eventually(self.directory.manifest_path.exists, 180, "the run starts")
         self._watcher = Watcher.for_run(self.directory)
         self.wait_until_healthy()
 
@@ -70,18 +71,18 @@ class Run:
             groups = self.state.groups.values()
             return all(group.state is GroupState.TRAINING and group.step > step + 2 for group in groups)
 
-        wait_until(is_training, 240, "both groups train")
-        wait_until(lambda: len(self.tasks()) == 1, 60, "group 1 has one task")
+        eventually(is_training, 240, "both groups train")
+        eventually(lambda: len(self.tasks()) == 1, 60, "group 1 has one task")
 
     def wait_for_attempt(self, attempt: int) -> None:
-        wait_until(lambda: self.state.groups[1].attempt >= attempt, 120, f"attempt {attempt} is launched")
+        eventually(lambda: self.state.groups[1].attempt >= attempt, 120, f"attempt {attempt} is launched")
 
     def check_weights(self) -> None:
         """Check that the run's weights equal those of an undisturbed run. The queue must have room for that run."""
         actual = results(self.directory)["hash"]
         job = self.cluster.run(f"SBATCH_ARRAY_INX=0 {SBATCH}").split()[-1]
         reference = self.cluster.outputs.run_for_array(int(job))
-        wait_until(lambda: max(actual) in results(reference)["hash"], 400, "the undisturbed run catches up", 2.0)
+        eventually(lambda: max(actual) in results(reference)["hash"], 400, "the undisturbed run catches up", 2.0)
         expected = results(reference)["hash"]
         assert max(actual) > 10
         assert actual == {step: expected[step] for step in actual}
@@ -145,7 +146,7 @@ def test_dead_node_and_stuck_task_are_replaced(start_cluster: StartCluster) -> N
     cluster.run(f"scontrol requeue {task}")
     time.sleep(10)
     cluster.power_off(old_host)
-    wait_until(lambda: run.state.groups[1].attempt == 3, 240, "a task that is COMPLETING on a dead node is replaced")
+    eventually(lambda: run.state.groups[1].attempt == 3, 240, "a task that is COMPLETING on a dead node is replaced")
     run.wait_until_healthy()
 
     time.sleep(70)  # the guardian polls more often for a minute after each event
@@ -156,7 +157,7 @@ def test_dead_node_and_stuck_task_are_replaced(start_cluster: StartCluster) -> N
     assert requests <= 12
 
     cluster.run("scancel 1")
-    wait_until(lambda: not run.tasks(), 180, "the replacement is cancelled with the array")
+    eventually(lambda: not run.tasks(), 180, "the replacement is cancelled with the array")
 
 
 def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluster: StartCluster) -> None:
@@ -186,7 +187,7 @@ def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluste
     # The user is at the submit limit.
     cluster.root("sacctmgr --immediate modify qos low set MaxSubmitJobsPerUser=2")
     with unreachable(cluster, run.host):
-        wait_until(lambda: run.guardian_lines(r"\(replace\).*QOSMaxSubmitJobPerUser"), 120, "sbatch is rejected")
+        eventually(lambda: run.guardian_lines(r"\(replace\).*QOSMaxSubmitJobPerUser"), 120, "sbatch is rejected")
     run.wait_until_healthy()
     assert run.tasks() == ["1_1"]
     cluster.root("sacctmgr --immediate modify qos low set MaxSubmitJobsPerUser=-1")
@@ -195,7 +196,7 @@ def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluste
     blocker = cluster.sbatch("#!/bin/sh\nsleep 3000\n", "--exclusive", user="bob")
     cluster.wait_for_state(blocker, "RUNNING")
     with unreachable(cluster, run.host):
-        wait_until(lambda: run.tasks("PENDING"), 120, "a replacement is submitted")
+        eventually(lambda: run.tasks("PENDING"), 120, "a replacement is submitted")
     run.wait_until_healthy()
     assert run.tasks() == ["1_1"]
     cluster.run(f"scancel {blocker}", user="bob")
@@ -203,13 +204,13 @@ def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluste
     # The node comes back after the replacement has started. It keeps the file system while it is cut off.
     old_host = run.host
     with disconnected(cluster, old_host):
-        wait_until(lambda: run.host != old_host, 180, "the replacement is launched")
+        eventually(lambda: run.host != old_host, 180, "the replacement is launched")
     run.wait_until_healthy()
-    wait_until(lambda: not cluster.processes(old_host), 240, "the old copy exits")
-    wait_until(lambda: len(cluster.queue()) == 2, 240, "the old task leaves the queue")
+    eventually(lambda: not cluster.processes(old_host), 240, "the old copy exits")
+    eventually(lambda: len(cluster.queue()) == 2, 240, "the old task leaves the queue")
 
     cluster.run("launcher cancel --now tft-1", timeout=240)
-    wait_until(lambda: not cluster.queue(), 120, "no job is left")
+    eventually(lambda: not cluster.queue(), 120, "no job is left")
     run.check_weights()
 
 
@@ -234,12 +235,12 @@ def test_replacement_of_a_submitted_run_has_its_environment_and_never_leaks(star
     assert run.directory.array_job_ids() == [1], "the replacement is found by its tag"
 
     cluster.power_off(run.host)  # No node is free for the second replacement.
-    wait_until(lambda: run.tasks("PENDING"), 120, "a second replacement is submitted")
+    eventually(lambda: run.tasks("PENDING"), 120, "a second replacement is submitted")
     cluster.root(
         f"scontrol update NodeName={','.join({*cluster.workers} - {run.state.groups[0].host})} State=DOWN Reason=x"
     )
     cluster.run("launcher cancel --now tft-1", timeout=240)
-    wait_until(lambda: not cluster.queue(), 60, "no job is left")
+    eventually(lambda: not cluster.queue(), 60, "no job is left")
 
 
 def test_slow_epilog_and_hold_change_no_job_id(start_cluster: StartCluster) -> None:
@@ -259,4 +260,4 @@ def test_slow_epilog_and_hold_change_no_job_id(start_cluster: StartCluster) -> N
     assert cluster.job("1_1", "%Q") == "0"
 
     cluster.run("scancel 1")
-    wait_until(lambda: not cluster.queue(), 120, "no job is left")
+    eventually(lambda: not cluster.queue(), 120, "no job is left")

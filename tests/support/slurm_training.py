@@ -76,20 +76,22 @@ def submitted(cluster: Workspace, *words: str) -> int:
     return int(found[1])
 
 
+@contextlib.contextmanager
+def running_lighthouse(cluster: Workspace, port: str, **variables: str) -> Iterator[Workspace]:
+    """Run a lighthouse on ``port``, and yield a workspace that uses it and has the additional ``variables``."""
+    shell = cluster.having({"TFT_LIGHTHOUSE_PORT": port, "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}", **variables})
+    shell.launcher("lighthouse", "up", "--detach")
+    try:
+        yield shell
+    finally:
+        shell.launcher("lighthouse", "down")
+
+
 @pytest.fixture
 def shell(cluster: Workspace) -> Iterator[Workspace]:
     """A shell with a lighthouse, for runs that the job scripts start."""
-    shell = cluster.having(
-        {
-            "TFT_LIGHTHOUSE_PORT": PORT,
-            "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{PORT}",
-            "TFT_MIN_STEP_SECONDS": "0.3",
-            "TFT_EXTRA_ARGS": "--training.steps 5000",
-        }
-    )
-    shell.launcher("lighthouse", "up", "--detach")
-    yield shell
-    shell.launcher("lighthouse", "down")
+    with running_lighthouse(cluster, PORT, TFT_MIN_STEP_SECONDS="0.3", TFT_EXTRA_ARGS="--training.steps 5000") as shell:
+        yield shell
 
 
 @contextlib.contextmanager
