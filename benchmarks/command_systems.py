@@ -15,7 +15,7 @@ from benchmarks.plain_train import SAVE_EVERY
 from benchmarks.progress import SCRIPT, Progress
 from benchmarks.trials import Failure
 from tests.production_cluster.cluster import Cluster
-from tests.support.user_environment import with_torch
+from tests.support.user_environment import create_torch_env
 from tests.support.waiting import eventually
 
 NVIDIA_ENV = REPOSITORY / ".env-nvidia"
@@ -138,7 +138,7 @@ HANG = Failure(f"hang in user code, {HANG_TIMEOUT_SECONDS // 60} min timeout", l
 def install_ft_launcher() -> str:
     """Install NVIDIA's resiliency extension into its own environment if it is missing, and return its version."""
     if not (NVIDIA_ENV / "bin" / "ft_launcher").exists():
-        with_torch(NVIDIA_ENV)
+        create_torch_env(NVIDIA_ENV)
         pip = [sys.executable, "-m", "pip", f"--python={NVIDIA_ENV}/bin/python", "install", "--quiet"]
         subprocess.run([*pip, "nvidia-resiliency-ext"], check=True, timeout=600)
     (package,) = NVIDIA_ENV.glob("lib/python3*/site-packages/nvidia_resiliency_ext-*.dist-info")

@@ -4,7 +4,7 @@ import fcntl
 import os
 
 from launcher.tools import sandbox
-from tests.support.network import network_of_machine
+from tests.support.network import host_network
 
 #: The strict cluster adds accounting to the sandbox's Slurm. bindfs simulates a file system that shows files late.
 PACKAGES = (*sandbox.PACKAGES, "slurmdbd", "mariadb-server-core", "mariadb-client-core", "bindfs")
@@ -12,7 +12,7 @@ PROGRAMS = (*sandbox.PROGRAMS, "slurmdbd", "mariadbd", "mariadb-install-db", "ma
 
 
 def install_system_packages() -> None:
-    with open(__file__) as lock, network_of_machine():
+    with open(__file__) as lock, host_network():
         fcntl.flock(lock, fcntl.LOCK_EX)  # Several pytest-xdist workers can get here at the same time.
         sandbox.install(PACKAGES, PROGRAMS)
 

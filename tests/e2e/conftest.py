@@ -1,4 +1,4 @@
-"""A workspace of its own and a real Slurm for the end-to-end tests."""
+"""A private workspace and a real Slurm sandbox for the end-to-end tests."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def log_tails(folder: Path, since: float) -> str:
 
 @pytest.fixture(scope="session")
 def sandbox() -> Iterator[Sandbox]:
-    """A Slurm of five nodes. Tests leave no job in it, and no node down."""
+    """A Slurm sandbox with five nodes. Tests must leave no job in its queue and no node down."""
     if os.geteuid() != 0:
         pytest.skip("a Slurm sandbox needs root")
     sandbox = Sandbox(Path(f"/run/tft-test-{os.getpid()}"))
@@ -60,11 +60,10 @@ def sandbox() -> Iterator[Sandbox]:
 
 @pytest.fixture(scope="module")
 def cluster(workspace: Workspace, sandbox: Sandbox) -> Workspace:
-    """The workspace, with a shell environment that points at the sandbox. All its nodes are up, also if a test of
-    another module has failed and left one down."""
+    """The workspace, configured for the sandbox. Resumes any node that a failed test of another module left down."""
     slurm = sandbox.slurm()
-    shutil.rmtree(workspace.outputs.nodes, ignore_errors=True)  # those tests have broken them on purpose
+    shutil.rmtree(workspace.outputs.nodes, ignore_errors=True)  # Forget the node failures that earlier tests injected.
     for node in slurm.nodes():
         if re.match("down|drain", node.state):
             slurm.set_node_state(node.name, "RESUME")
-    return workspace.having(sandbox.environment())
+    return workspace.with_env(sandbox.environment())

@@ -14,8 +14,8 @@ from launcher.recovery.failures import IMAGE_ERROR_PATTERN
 from launcher.tools.sandbox import Sandbox
 from tests.support import container_image as image
 from tests.support.paths import REPOSITORY
-from tests.support.slurm_training import training
-from tests.support.user_command import SCRIPT, hit, steps
+from tests.support.slurm_training import start_run
+from tests.support.user_command import NANOGPT_SCRIPT, committed_steps, schedule_signal
 from tests.support.workspace import Terminal, Workspace
 
 #: Where `make test` installs it.
@@ -25,13 +25,13 @@ APPTAINER = REPOSITORY / ".env" / "apptainer" / "bin"
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An image with torch."""
-    return image.make(tmp_path_factory.mktemp("images") / "torch")
+    return image.build_image(tmp_path_factory.mktemp("images") / "torch")
 
 
 @pytest.fixture(scope="module")
 def shell(workspace: Workspace, folder: Path) -> Workspace:
     """A shell that finds Apptainer."""
-    found = workspace.having(
+    found = workspace.with_env(
         {
             "PATH": f"{workspace.env['PATH']}:{APPTAINER}",
             "APPTAINER_USERNS": "1",  # so it needs no rights that root lacks in many containers
@@ -58,11 +58,11 @@ def test_a_command_comes_back_in_an_image_that_hides_all_it_can(shell: Workspace
     """Processes there have other pids, another /dev/shm, and no variables of this shell."""
     strict = {"CONTAINALL": "1", "CLEANENV": "1", "PWD": str(shell.root), "BIND": f"{shell.root},{REPOSITORY}"}
     of_site = {"SINGULARITY_BINDPATH": str(tmp_path)}  # under the older name
-    shell = shell.having({f"APPTAINER_{name}": text for name, text in strict.items()} | of_site)
+    shell = shell.with_env({f"APPTAINER_{name}": text for name, text in strict.items()} | of_site)
     flags = [f"--out_dir={tmp_path}", "--eval_interval=20", "--max_iters=80", "--pause=0.03"]
     options = ["--device=cpu", "--resume-args=--init_from=resume", f"--container={folder}"]
-    command = ["torchrun", "--nproc-per-node=2", str(SCRIPT), *flags]
-    hit(tmp_path, 25, 1, signal.SIGSTOP)
+    command = ["torchrun", "--nproc-per-node=2", str(NANOGPT_SCRIPT), *flags]
+    schedule_signal(tmp_path, 25, 1, signal.SIGSTOP)
     terminal = Terminal(shell, tmp_path / "terminal", *options, "--", *command)
     run = terminal.run()
     assert "with torch 2." in terminal.text, "submit has looked into the image"
@@ -70,7 +70,7 @@ def test_a_command_comes_back_in_an_image_that_hides_all_it_can(shell: Workspace
     assert terminal.process.wait(200) == 0, terminal.text
     assert "rank 1 on" in terminal.text
     assert "is stopped and did not enter all_reduce" in terminal.text
-    assert [numbers[0] for numbers in steps(run).values()] == [0, 20]
+    assert [numbers[0] for numbers in committed_steps(run).values()] == [0, 20]
 
 
 def test_a_wrong_image_is_known_by_what_apptainer_says(shell: Workspace, tmp_path: Path) -> None:
@@ -91,10 +91,10 @@ def test_replica_groups_train_in_the_image_and_come_back(
         "APPTAINER_BIND": f"{REPOSITORY},{sys.prefix}",
         "TFT_CONTAINER": str(folder),
     }
-    with training(cluster.having(settings), sandbox, submit=["--", "--training.steps=5000"]) as going:
-        going.full()
+    with start_run(cluster.with_env(settings), sandbox, submit=["--", "--training.steps=5000"]) as going:
+        going.wait_for_full_quorum()
         assert Path(f"/proc/{going.rank(1).pid}/root/opt/own/of_image.py").exists()
-        crash = going.after(lambda: going.rank(1).kill())
+        crash = going.recover_from(lambda: going.rank(1).kill())
         assert "was killed by SIGKILL" in crash.why
 
 
@@ -104,7 +104,7 @@ def test_replica_groups_find_the_python_that_has_their_packages(shell: Workspace
     def chosen(environment: Path, code: int = 0) -> str:
         settings = {"TFT_ENV": str(environment), "TFT_CONTAINER": str(folder)}
         places = {"SLURM_SUBMIT_DIR": str(tmp_path), "APPTAINER_BIND": str(REPOSITORY)}
-        said = shell.having({**settings, **places}).sh(
+        said = shell.with_env({**settings, **places}).sh(
             "bash", "-c", f"source {REPOSITORY}/slurm/common.sh; tft_python", code=code
         )
         return said.splitlines()[-1]
@@ -124,7 +124,7 @@ def test_make_setup_installs_what_an_image_lacks(shell: Workspace, folder: Path,
     for name in ("Makefile", "launcher", "requirements.txt"):
         (tmp_path / name).symlink_to(REPOSITORY / name)
     bound = ",".join([str(REPOSITORY), str(tmp_path), *_of_pip()])
-    in_job = shell.having({"APPTAINER_BIND": bound, "SLURM_JOB_ID": "1", "TFT_ENV": ""})
+    in_job = shell.with_env({"APPTAINER_BIND": bound, "SLURM_JOB_ID": "1", "TFT_ENV": ""})
     run = ["apptainer", "exec", "--pwd", str(tmp_path), str(folder)]
 
     said = in_job.sh(*run, "make", "setup", timeout=800)

@@ -48,7 +48,7 @@ def test_one_rank_a_group_stays_identical_and_a_killed_rank_is_never_silent(
     cluster: Workspace, sandbox: Sandbox
 ) -> None:
     """One-GPU groups share a node, as in docs/guides/cluster-setup.md, although the script requests whole nodes."""
-    cluster = cluster.having(
+    cluster = cluster.with_env(
         {
             "TFT_METHOD": "ddp",
             "TFT_RANKS_PER_NODE": "",  # as many as the task has GPUs

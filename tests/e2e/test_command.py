@@ -15,8 +15,8 @@ import pytest
 from launcher.train import injected_faults
 from tests.support.paths import REPOSITORY
 from tests.support.processes import rank_of
-from tests.support.user_command import TRAINERS, hit, steps
-from tests.support.user_environment import with_torch
+from tests.support.user_command import TRAINERS, committed_steps, schedule_signal
+from tests.support.user_environment import create_torch_env
 from tests.support.waiting import eventually
 from tests.support.wandb_server import ENTITY, WandbServer
 from tests.support.workspace import Terminal, Workspace
@@ -31,7 +31,7 @@ DIFFER = {
 @pytest.fixture
 def submitted(workspace: Workspace, tmp_path: Path) -> Iterator[Callable[..., Terminal]]:
     """Submits a command with torchrun, of two ranks."""
-    torchrun = with_torch(tmp_path / "env")
+    torchrun = create_torch_env(tmp_path / "env")
     terminals: list[Terminal] = []
 
     def submit(*words: str, options: tuple[str, ...] = ()) -> Terminal:
@@ -49,12 +49,12 @@ def test_an_unchanged_trainer_comes_back_from_killed_stopped_and_hung_ranks(
     workspace: Workspace, tmp_path: Path, wandb_server: WandbServer
 ) -> None:
     """It is started by a shell script that writes over PYTHONPATH."""
-    programs = with_torch(tmp_path / "env").parent
-    shell = workspace.having({"PATH": f"{programs}:{workspace.env['PATH']}", **wandb_server.environment})
+    programs = create_torch_env(tmp_path / "env").parent
+    shell = workspace.with_env({"PATH": f"{programs}:{workspace.env['PATH']}", **wandb_server.environment})
     command = [str(TRAINERS / "run.sh"), f"--out_dir={tmp_path}", "--eval_interval=20", "--max_iters=120"]
-    hit(tmp_path, 25, 0, signal.SIGKILL)
-    hit(tmp_path, 45, 1, signal.SIGSTOP)
-    hit(tmp_path, 65, 1, injected_faults.HANG)
+    schedule_signal(tmp_path, 25, 0, signal.SIGKILL)
+    schedule_signal(tmp_path, 45, 1, signal.SIGSTOP)
+    schedule_signal(tmp_path, 65, 1, injected_faults.HANG)
     options = ("--device=cpu", "--resume-args=--init_from=resume", "--hang-after=5")
     terminal = Terminal(shell, tmp_path / "terminal", *options, "--", *command, "--pause=0.03")
     run = terminal.run()
@@ -64,8 +64,8 @@ def test_an_unchanged_trainer_comes_back_from_killed_stopped_and_hung_ranks(
     assert "did not enter all_reduce" in terminal.text
     assert "it is in hits.py:" in terminal.text
     assert "  loss " in terminal.text
-    assert [numbers[0] for numbers in steps(run).values()] == [0, 20, 40, 60]
-    assert steps(run)[4][-1] == 119
+    assert [numbers[0] for numbers in committed_steps(run).values()] == [0, 20, 40, 60]
+    assert committed_steps(run)[4][-1] == 119
 
     shell.launcher("dashboard", run.name, f"--entity={ENTITY}")
     (monitor,) = wandb_server.runs_of_type("controller")
@@ -78,11 +78,11 @@ def test_an_unchanged_trainer_comes_back_from_killed_stopped_and_hung_ranks(
 @pytest.mark.timeout(400)
 def test_nothing_that_killed_ranks_have_left_stops_a_later_start(workspace: Workspace, tmp_path: Path) -> None:
     """The ranks have started without torchrun."""
-    hit(tmp_path, 25, 1, signal.SIGKILL)
+    schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
     command = ("--device=cpu", "--", "python", str(TRAINERS / "with_spawn.py"), str(tmp_path), "80")
     terminal = Terminal(workspace, tmp_path / "terminal", *command)
     assert terminal.process.wait(200) == 0, terminal.text
-    trained = steps(terminal.run())
+    trained = committed_steps(terminal.run())
     assert "rank 1 (pid " in terminal.text
     assert ") was killed by SIGKILL" in terminal.text
     assert [*trained] == [1, 2]
@@ -94,7 +94,7 @@ def test_a_script_sees_what_it_sees_under_torchrun(workspace: Workspace, tmp_pat
     (tmp_path / "usual").mkdir()
     (tmp_path / "here").mkdir()
     torchrun = ["torchrun", "--nproc-per-node", "2", str(TRAINERS / "sees.py")]
-    own = workspace.having({"PYTHONPATH": str(tmp_path), "MY_SETTING": "a b", "SLURM_ARRAY_TASK_ID": "3"})
+    own = workspace.with_env({"PYTHONPATH": str(tmp_path), "MY_SETTING": "a b", "SLURM_ARRAY_TASK_ID": "3"})
     own.sh(*torchrun, str(tmp_path / "usual"))
     terminal = Terminal(own, tmp_path / "terminal", "--device=cpu", "--", *torchrun, str(tmp_path / "here"))
     assert terminal.process.wait(200) == 0, terminal.text
@@ -123,7 +123,7 @@ def test_a_training_without_torch_comes_back_from_a_drill(workspace: Workspace, 
     terminal = Terminal(workspace, tmp_path / "terminal", *command)
     run = terminal.run()
     try:
-        terminal.shows("loss ")
+        terminal.wait_for_output("loss ")
         assert "verdict: PASSED" in workspace.launcher("drill", "kill-rank", run.name, "--yes", timeout=150)
     finally:
         workspace.launcher("cancel", run.name)
@@ -157,13 +157,13 @@ def test_all_ranks_save_after_the_same_step_before_they_leave(
     script.write_text(ASKS)
     terminal = submitted(str(script), str(tmp_path))
     run = terminal.run()
-    eventually(lambda: len(steps(run).get(1, ())) > 5, 90, "it trains")
+    eventually(lambda: len(committed_steps(run).get(1, ())) > 5, 90, "it trains")
     subprocess.run([sys.executable, "-m", "launcher", "cancel", str(run.path)], cwd=REPOSITORY, check=True)
 
     terminal.process.wait(60)
     code = f"import torch; print(*(torch.load(f'{tmp_path}/{{rank}}.pt')['step'] for rank in range(2)))"
     saved = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
-    assert {*map(int, saved)} == {steps(run)[1][-1] + 1}, "no step is repeated"
+    assert {*map(int, saved)} == {committed_steps(run)[1][-1] + 1}, "no step is repeated"
 
 
 @pytest.mark.release
@@ -174,10 +174,10 @@ def test_groups_with_a_manager_train_on_when_one_is_lost(workspace: Workspace, t
     command = ("--", str(torchrun), "--nproc-per-node=1", "examples/same_weights.py", "--steps=60")
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--replicas=2", *command)
     run = terminal.run()
-    terminal.shows("2 of 2 replica groups")
-    eventually(lambda: len(steps(run).get(1, ())) > 15, 90, "it trains")
+    terminal.wait_for_output("2 of 2 replica groups")
+    eventually(lambda: len(committed_steps(run).get(1, ())) > 15, 90, "it trains")
     os.kill(rank_of(run, 1).pid, signal.SIGKILL)
 
     assert terminal.process.wait(200) == 0, terminal.text
     assert "replica 1 RECOVERED" in terminal.text
-    assert list(steps(run)) == [1], "the first group has trained all the time"
+    assert list(committed_steps(run)) == [1], "the first group has trained all the time"

@@ -73,16 +73,16 @@ def test_a_torchrun_command_and_a_node_that_is_unfit(shell: Workspace) -> None:
 @pytest.mark.release
 @pytest.mark.timeout(180)
 def test_what_is_broken_is_told_with_advice(shell: Workspace) -> None:
-    there = shell.having({"SBATCH_PARTITION": "mian"})
+    there = shell.with_env({"SBATCH_PARTITION": "mian"})
     told = there.launcher("doctor", "--no-job", code=1)
     assert "failed   Slurm: partition mian is not available" in told
     # Nodes cannot find the lighthouse, and have no such network interface.
     settings = {"TFT_INTERFACE": "ib7", "TFT_LIGHTHOUSE_HOST": "nowhere.invalid"}
-    told = shell.having(settings).launcher("doctor", code=1, timeout=100)
+    told = shell.with_env(settings).launcher("doctor", code=1, timeout=100)
     assert re.search(r"failed   worker-\d: cannot reach http://nowhere.invalid:", told)
     assert re.search(r"failed   worker-\d: has no network interface ib7", told)
     # An environment that a node does not have.
-    told = shell.having({"TFT_ENV": "/nowhere"}).launcher("doctor", code=1)
+    told = shell.with_env({"TFT_ENV": "/nowhere"}).launcher("doctor", code=1)
     assert "error: no virtual environment at /nowhere: run 'make setup'" in told
 
 
@@ -98,7 +98,7 @@ def test_a_broken_node_says_nothing_of_the_other_one(shell: Workspace, tmp_path:
     of_second_node = f'[ "$SLURM_NODEID" = 0 ] || PATH={programs}:$PATH'
     (programs / "activate").write_text(f"source {usual}/bin/activate\n{of_second_node}\n")
 
-    told = shell.having({"TFT_ENV": str(tmp_path)}).launcher("doctor", "--deep", code=1, timeout=230)
+    told = shell.with_env({"TFT_ENV": str(tmp_path)}).launcher("doctor", "--deep", code=1, timeout=230)
     assert re.search(r"ok       worker-\d: torch", told)
     assert "the environment does not start on the other node: RuntimeError: this node is broken" in told
     assert "network:" not in told

@@ -23,7 +23,7 @@ def run(workspace: Workspace, tmp_path_factory: pytest.TempPathFactory) -> Itera
     flags = ("--training.steps=1000000", "--checkpoint.enable", "--checkpoint.interval=100")
     log = tmp_path_factory.mktemp("drills") / "terminal"
     terminal = Terminal(workspace, log, "configs/debug-cpu.toml", *groups, "--", *flags)
-    terminal.shows("2 of 2 replica groups")
+    terminal.wait_for_output("2 of 2 replica groups")
     yield terminal.run()
     terminal.process.terminate()
     terminal.process.wait(60)

@@ -19,7 +19,7 @@ from launcher.run import RunDir
 from launcher.tools.sandbox import Sandbox
 from tests.support.paths import REPOSITORY
 from tests.support.processes import rank_of
-from tests.support.slurm_training import running_lighthouse, submitted
+from tests.support.slurm_training import running_lighthouse, submit_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
 
@@ -47,7 +47,7 @@ def test_a_lost_rank_leaves_no_trace_in_the_weights(workspace: Workspace, tmp_pa
     """Two groups, one of which loses a rank, train to the same weights as one group alone."""
 
     def start(replicas: int, pace: float) -> Terminal:
-        shell = workspace.having({"TFT_DEVICE": "cpu", "TFT_MIN_STEP_SECONDS": str(pace)})
+        shell = workspace.with_env({"TFT_DEVICE": "cpu", "TFT_MIN_STEP_SECONDS": str(pace)})
         script = ("--script=examples/same_weights.py", f"--replicas={replicas}")
         return Terminal(shell, tmp_path / f"{replicas} groups", *script, "--", "--steps=40")
 
@@ -69,7 +69,7 @@ def test_a_lost_rank_leaves_no_trace_in_the_weights(workspace: Workspace, tmp_pa
 @pytest.mark.release
 @pytest.mark.timeout(400)
 def test_the_usual_loop_of_torchft_runs_as_it_is(workspace: Workspace, tmp_path: Path) -> None:
-    shell = workspace.having({"TFT_DEVICE": "cpu", "TFT_MIN_STEP_SECONDS": "0.3"})
+    shell = workspace.with_env({"TFT_DEVICE": "cpu", "TFT_MIN_STEP_SECONDS": "0.3"})
     script = ("--script=examples/train_ddp.py", "--method=ddp", "--replicas=2")
     terminal = Terminal(shell, tmp_path / "run", *script, "--", "100")
     run = terminal.run()
@@ -83,9 +83,9 @@ def test_the_usual_loop_of_torchft_runs_as_it_is(workspace: Workspace, tmp_path:
 @pytest.mark.slurm
 @pytest.mark.timeout(400)
 def test_a_script_survives_the_loss_of_a_rank(shell: Workspace, sandbox: Sandbox) -> None:
-    shell = shell.having({"TFT_MIN_STEP_SECONDS": "0.3"})
+    shell = shell.with_env({"TFT_MIN_STEP_SECONDS": "0.3"})
     script = ("--script=examples/train_local_sgd.py", "--replicas=2")
-    job = submitted(shell, *script, "--", "--syncs", "50", "--every", "5")
+    job = submit_run(shell, *script, "--", "--syncs", "50", "--every", "5")
     run = shell.outputs.run_for_array(job)
     try:
         with Watcher.for_run(run, sandbox.slurm()) as watcher:
@@ -130,8 +130,8 @@ def test_a_script_survives_the_loss_of_a_rank(shell: Workspace, sandbox: Sandbox
 
 @pytest.mark.slurm
 @pytest.mark.timeout(120)
-def test_arguments_reach_a_script_unchanged(shell: Workspace, sandbox: Sandbox, hostile: Path) -> None:
-    script = hostile / "it's mine.py"
+def test_arguments_reach_a_script_unchanged(shell: Workspace, sandbox: Sandbox, hostile_dir: Path) -> None:
+    script = hostile_dir / "it's mine.py"
     script.write_text(
         "import json, os, sys\n"
         "import beside\n"
@@ -139,7 +139,7 @@ def test_arguments_reach_a_script_unchanged(shell: Workspace, sandbox: Sandbox, 
         "with open(os.environ['REPLICA_GROUP_ID'] + '.json', 'w') as file:\n"
         "    json.dump(sys.argv, file)\n"
     )
-    (hostile / "beside.py").write_text("here = True\n")
+    (hostile_dir / "beside.py").write_text("here = True\n")
     run = submit(shell, 1, str(script), *ARGUMENTS)
     # The launcher tells of the end after it has noted that the run has finished.
     eventually(lambda: not any(job.is_active for job in sandbox.slurm().jobs(run.array_job_id)), 90, "it is done")

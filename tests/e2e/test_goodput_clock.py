@@ -63,7 +63,7 @@ class TimedRun:
 
     def __init__(self, shell: Workspace, terminal: Terminal) -> None:
         self.shell, self.run = shell, terminal.run()
-        terminal.shows("launched (attempt 1)")
+        terminal.wait_for_output("launched (attempt 1)")
         self.launched_at = time.time()
 
     def highest_step(self) -> int:
@@ -87,7 +87,7 @@ class TimedRun:
 @pytest.mark.release
 @pytest.mark.timeout(600)
 def test_goodput_of_replica_groups_agrees_with_the_clock(workspace: Workspace, tmp_path: Path) -> None:
-    shell = workspace.having(
+    shell = workspace.with_env(
         {"TFT_DEVICE": "cpu", "TFT_RANKS_PER_NODE": "1", "TFT_MIN_STEP_SECONDS": str(STEP_SECONDS)}
     )
     flags = ("--training.steps=100000", "--checkpoint.enable", "--checkpoint.interval=20")

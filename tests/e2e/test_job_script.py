@@ -9,9 +9,9 @@ import pytest
 
 from launcher.common.files import exists_in_listing
 from launcher.tools.sandbox import Sandbox
-from tests.support.slurm_training import submitted
-from tests.support.user_command import SCRIPT, hit, steps
-from tests.support.user_environment import with_torch
+from tests.support.slurm_training import submit_run
+from tests.support.user_command import NANOGPT_SCRIPT, committed_steps, schedule_signal
+from tests.support.user_environment import create_torch_env
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
@@ -33,11 +33,11 @@ srun {torchrun} --nnodes "$SLURM_NTASKS" --nproc-per-node 1 \\
 @pytest.mark.timeout(300)
 def test_a_job_script_for_two_nodes_comes_back(cluster: Workspace, sandbox: Sandbox, tmp_path: Path) -> None:
     job = tmp_path / "job.sh"
-    job.write_text(JOB.format(torchrun=with_torch(tmp_path / "env"), script=SCRIPT, folder=tmp_path))
-    hit(tmp_path, 25, 1, signal.SIGKILL)
-    run = cluster.outputs.run_for_array(submitted(cluster, "--device=cpu", "--", "bash", str(job)))
+    job.write_text(JOB.format(torchrun=create_torch_env(tmp_path / "env"), script=NANOGPT_SCRIPT, folder=tmp_path))
+    schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
+    run = cluster.outputs.run_for_array(submit_run(cluster, "--device=cpu", "--", "bash", str(job)))
 
     eventually(lambda: exists_in_listing(run.finished), 200, "it trains to its end")
-    assert [(numbers[0], numbers[-1]) for numbers in steps(run).values()] == [(0, 24), (20, 59)]
+    assert [(numbers[0], numbers[-1]) for numbers in committed_steps(run).values()] == [(0, 24), (20, 59)]
     manifest = run.manifest()
     assert manifest.nodes_per_group == 2

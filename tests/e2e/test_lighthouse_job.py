@@ -12,7 +12,7 @@ import pytest
 
 from launcher.lighthouse import LighthouseDir
 from launcher.tools.sandbox import Sandbox
-from tests.support.slurm_training import training
+from tests.support.slurm_training import start_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
@@ -56,7 +56,7 @@ def test_groups_train_on_while_slurm_starts_the_lighthouse_elsewhere(cluster: Wo
         "TFT_MIN_STEP_SECONDS": "0.3",
         "TFT_EXTRA_ARGS": "--training.steps 5000",
     }
-    shell = cluster.having(settings)
+    shell = cluster.with_env(settings)
     job = int(shell.sh("sbatch", "--parsable", "slurm/lighthouse.sbatch"))
     folder = LighthouseDir(shell.outputs.lighthouses / "job")
 
@@ -65,10 +65,10 @@ def test_groups_train_on_while_slurm_starts_the_lighthouse_elsewhere(cluster: Wo
 
     try:
         eventually(folder.address, 60, "it is published")
-        with training(shell, sandbox) as going:
+        with start_run(shell, sandbox) as going:
 
             def moves(happening: Callable[[], object]) -> None:
-                going.full()
+                going.wait_for_full_quorum()
                 before, quorum, step = folder.address(), going.state.quorum_id, going.state.step
                 told = [(g.attempt, g.failed_commits) for g in going.state.groups.values()]
                 assert before is not None
@@ -78,7 +78,7 @@ def test_groups_train_on_while_slurm_starts_the_lighthouse_elsewhere(cluster: Wo
                 )
                 assert going.state.step > step + 8
                 assert [(g.attempt, g.failed_commits) for g in going.state.groups.values()] == told
-                going.after(lambda: going.rank(1).kill())
+                going.recover_from(lambda: going.rank(1).kill())
                 assert going.state.quorum_id > quorum + 50, "past every id that managers have had"
 
             # Its node is lost with everything on it.

@@ -15,7 +15,7 @@ import pytest
 
 from launcher.run import RunDir
 from tests.support.processes import processes_mentioning
-from tests.support.s3_server import NAME, Bucket, bucket
+from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace
 
@@ -41,7 +41,7 @@ def trains(shell: Workspace, tmp_path: Path) -> Iterator[Terminal]:
     """Two replica groups with torchtitan's own trainer, until they are told to stop."""
     steps = ("--", "--training.steps=100000", "--checkpoint.enable", "--checkpoint.interval=100000")
     terminal = Terminal(
-        shell.having({"TFT_MIN_STEP_SECONDS": "0.2"}), tmp_path / "terminal",
+        shell.with_env({"TFT_MIN_STEP_SECONDS": "0.2"}), tmp_path / "terminal",
         "configs/debug-cpu.toml", "--replicas=2", "--trainer=torchtitan", *steps,
     )  # fmt: skip
     yield terminal
@@ -64,7 +64,7 @@ def test_a_run_recovers_from_a_drill_and_ends_with_ctrl_c(shell: Workspace, trai
 
     told = shell.launcher("drill", "kill-rank", run.name, "--yes", timeout=150)
     assert "verdict: PASSED" in told
-    trains.shows("RECOVERED", 20)
+    trains.wait_for_output("RECOVERED", 20)
     healed = max(step for _, step in learnt(run))
     eventually(lambda: (0, healed + 5) in learnt(run), 60, "both go on")
 
@@ -86,8 +86,8 @@ def test_a_new_run_goes_on_from_object_storage_with_the_same_result(
     shell: Workspace, tmp_path: Path, bucket: Bucket
 ) -> None:
     """Though the bucket was away while the old one trained, who copies to it was lost, and so was its folder."""
-    shell = shell.having({**bucket.environment, "TFT_STORAGE": f"s3://{NAME}/llama"})
-    bucket.after = lambda method, path: bucket.end() if method == "DELETE" and path.endswith("trial") else None
+    shell = shell.with_env({**bucket.environment, "TFT_STORAGE": f"s3://{BUCKET_NAME}/llama"})
+    bucket.after_request = lambda method, path: bucket.stop() if method == "DELETE" and path.endswith("trial") else None
     saves = ["--training.steps=6", "--checkpoint.enable", "--checkpoint.interval=3"]
     code = (
         "from launcher import submit\n"
@@ -103,9 +103,9 @@ def test_a_new_run_goes_on_from_object_storage_with_the_same_result(
     for pid in copiers:
         os.kill(pid, signal.SIGKILL)
     assert copiers
-    bucket.after = lambda method, path: None
-    bucket.begin()
-    address = f"s3://{NAME}/llama/{old.name}"
+    bucket.after_request = lambda method, path: None
+    bucket.start()
+    address = f"s3://{BUCKET_NAME}/llama/{old.name}"
     assert f"done: {address}" in shell.launcher("upload", old.name)
     old.path.rename(old.path.with_name("lost"))
     words = ("--resume", f"{address}/checkpoint/step-3", "--replicas=1", "--storage=off")
@@ -153,9 +153,9 @@ def test_a_lost_rank_leaves_no_trace_in_a_model_that_is_in_a_pipeline(shell: Wor
         "--validation.freq=4",
         "--validation.steps=2",
     )
-    shell = shell.having({"TFT_RANKS_PER_NODE": "4"})
+    shell = shell.with_env({"TFT_RANKS_PER_NODE": "4"})
     lost = Terminal(
-        shell.having({"TFT_MIN_STEP_SECONDS": "0.5"}), tmp_path / "lost",
+        shell.with_env({"TFT_MIN_STEP_SECONDS": "0.5"}), tmp_path / "lost",
         "configs/debug-cpu.toml", "--replicas=2", "--", *flags, "--training.steps=100000",
     )  # fmt: skip
     try:

@@ -9,7 +9,7 @@ import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
-from tests.support.slurm_training import running_lighthouse, submitted, training
+from tests.support.slurm_training import running_lighthouse, start_run, submit_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
@@ -34,8 +34,8 @@ def shell(cluster: Workspace) -> Iterator[Workspace]:
 def test_groups_that_train_by_themselves(shell: Workspace, sandbox: Sandbox) -> None:
     saves = ("--checkpoint.enable", "--checkpoint.interval=12")
     submit = ["--method=diloco", "--", "--training.steps=6000", *STREAMING, *saves]
-    with training(shell, sandbox, submit=submit) as going:
-        incident = going.after(lambda: going.rank(1).kill())
+    with start_run(shell, sandbox, submit=submit) as going:
+        incident = going.recover_from(lambda: going.rank(1).kill())
         assert incident.healed_from == 0
         assert going.state.groups[0].failed_commits <= 1
         assert going.state.groups[0].attempt == 1
@@ -45,7 +45,7 @@ def test_groups_that_train_by_themselves(shell: Workspace, sandbox: Sandbox) -> 
         for rank in [going.rank(0), going.rank(1)]:
             rank.kill()
         eventually(lambda: [group.attempt for group in going.state.groups.values()] == [2, 3], 60, "both start again")
-        going.full()
+        going.wait_for_full_quorum()
         logs = [going.run.log(group, "out").read_text() for group in (0, 1)]
         assert [len(re.findall(r" step: +1 ", log)) for log in logs] == [1, 1], "they do not begin again"
         assert not going.state.weights.first_mismatch
@@ -55,7 +55,7 @@ def test_groups_that_train_by_themselves(shell: Workspace, sandbox: Sandbox) -> 
     step = list_checkpoints(going.run.checkpoints)[-1][0]
     last = step - step % 6 + 6
     resume = ("--resume", going.run.name, "--replicas=1", "--", f"--training.steps={last}")
-    new = shell.outputs.run_for_array(submitted(shell, *resume))
+    new = shell.outputs.run_for_array(submit_run(shell, *resume))
     eventually(new.finished.exists, 90, "a new run goes on")
     assert re.findall(r" step: +(\d+) ", new.log(0, "out").read_text()) == [str(n) for n in range(step + 1, last + 1)]
     shell.launcher("export", new.name)

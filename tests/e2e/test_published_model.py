@@ -22,7 +22,7 @@ def test_a_published_chat_model_still_answers_after_some_steps(workspace: Worksp
     from transformers import pipeline
 
     of_hub = {name: value for name, value in os.environ.items() if name.startswith("HF_")}
-    shell = workspace.having({**of_hub, "TFT_DEVICE": "cpu", "TFT_RANKS_PER_NODE": "1"})
+    shell = workspace.with_env({**of_hub, "TFT_DEVICE": "cpu", "TFT_RANKS_PER_NODE": "1"})
     shell.launcher("assets", "--model", MODEL, "--weights", timeout=600)
     model = f"outputs/assets/{Path(MODEL).name}"
     text = tmp_path / "texts.jsonl"

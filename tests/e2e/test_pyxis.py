@@ -21,8 +21,8 @@ import pytest
 from launcher.tools.sandbox import Sandbox
 from tests.support import container_image as image
 from tests.support.paths import REPOSITORY
-from tests.support.slurm_training import submitted, training
-from tests.support.user_command import SCRIPT, hit, steps
+from tests.support.slurm_training import start_run, submit_run
+from tests.support.user_command import NANOGPT_SCRIPT, committed_steps, schedule_signal
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
@@ -57,7 +57,7 @@ def packed(unpacked: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An image with torch."""
     folder = tmp_path_factory.mktemp("images")
     file = folder / "torch.sqsh"
-    pack = ["mksquashfs", str(image.make(folder / "root")), str(file), "-comp", "lz4", "-quiet", "-no-progress"]
+    pack = ["mksquashfs", str(image.build_image(folder / "root")), str(file), "-comp", "lz4", "-quiet", "-no-progress"]
     subprocess.run(pack, check=True)
     return file
 
@@ -65,19 +65,19 @@ def packed(unpacked: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_command_comes_back_on_two_nodes_and_leaves_no_image(
     cluster: Workspace, unpacked: Path, packed: Path, tmp_path: Path
 ) -> None:
-    shell = cluster.having({"PYXIS_CONTAINER_MOUNTS": f"{REPOSITORY}:{REPOSITORY},{tmp_path}:{tmp_path}"})
+    shell = cluster.with_env({"PYXIS_CONTAINER_MOUNTS": f"{REPOSITORY}:{REPOSITORY},{tmp_path}:{tmp_path}"})
     del shell.env["TFT_RANKS_PER_NODE"]
-    hit(tmp_path, 205, 0, signal.SIGKILL)
+    schedule_signal(tmp_path, 205, 0, signal.SIGKILL)
     flags = [f"--out_dir={tmp_path}", "--eval_interval=20", "--max_iters=300", "--pause=0.05"]
-    command = ["torchrun", "--nnodes=2", "--nproc-per-node=1", str(SCRIPT), *flags]
-    array = submitted(shell, f"--container={packed}", "--resume-args=--init_from=resume", "--", *command)
+    command = ["torchrun", "--nnodes=2", "--nproc-per-node=1", str(NANOGPT_SCRIPT), *flags]
+    array = submit_run(shell, f"--container={packed}", "--resume-args=--init_from=resume", "--", *command)
     run = shell.outputs.run_for_array(array)
 
-    eventually(lambda: len(steps(run).get(1, ())) > 25, 200, "it trains")
+    eventually(lambda: len(committed_steps(run).get(1, ())) > 25, 200, "it trains")
     assert len(list(unpacked.iterdir())) == 2
 
     eventually(run.finished.exists, 300, "it trains to the last step")
-    first, second = steps(run).values()
+    first, second = committed_steps(run).values()
     assert (first[0], second[0]) == (0, 200)
     eventually(lambda: not list(unpacked.iterdir()), 60, "no image stays on a node")
 
@@ -88,7 +88,7 @@ def clone(cluster: Workspace, packed: Path) -> Iterator[Workspace]:
     own, inside = cluster.root / ".env", cluster.root / ".env-image"
     own.symlink_to(cluster.env["TFT_ENV"])
     shown = (cluster.root, REPOSITORY / "launcher", PACKAGES)
-    clone = cluster.having(
+    clone = cluster.with_env(
         {
             "TFT_ENV": ".env",
             "TFT_CONTAINER": str(packed),
@@ -105,14 +105,14 @@ def clone(cluster: Workspace, packed: Path) -> Iterator[Workspace]:
 
 
 def test_replica_groups_train_in_the_image_and_come_back(clone: Workspace, sandbox: Sandbox, unpacked: Path) -> None:
-    with training(clone, sandbox, submit=["--", "--training.steps=5000"]) as going:
-        going.full()
+    with start_run(clone, sandbox, submit=["--", "--training.steps=5000"]) as going:
+        going.wait_for_full_quorum()
         rank = going.rank(1)
         assert Path(f"/proc/{rank.pid}/root/opt/own/of_image.py").exists()
         assert not Path(f"/proc/{rank.pid}/root{REPOSITORY}/tests").exists(), "it sees what was asked for"
         assert rank.environ()["OMP_NUM_THREADS"] == "1", "what this kit sets wins"
 
-        crash = going.after(lambda: going.rank(1).kill())
+        crash = going.recover_from(lambda: going.rank(1).kill())
         assert "was killed by SIGKILL" in crash.why
         assert going.state.groups[1].attempt == 2
 
@@ -128,19 +128,19 @@ def test_replica_groups_train_in_the_image_and_come_back(clone: Workspace, sandb
             for copy in copies:  # Slurm may have killed pyxis before it had removed its own
                 copy.mkdir(exist_ok=True)
 
-        going.after(requeue)
+        going.recover_from(requeue)
         assert going.state.groups[0].failed_commits == failed
 
 
 def test_groups_of_several_nodes_train_in_the_image(clone: Workspace, sandbox: Sandbox) -> None:
     words = ("--nodes-per-replica=2", "--", "--training.steps=8")
-    with training(clone, sandbox, tasks=1, submit=words) as going:
+    with start_run(clone, sandbox, tasks=1, submit=words) as going:
         eventually(going.run.finished.exists, 300, "it trains to the last step")
         assert going.run.manifest().ranks_per_group == 2
 
 
 def test_the_doctor_says_what_an_image_lacks(clone: Workspace, packed: Path, tmp_path: Path) -> None:
-    other = clone.having({"TFT_ENV": str(tmp_path / ".env")})
+    other = clone.with_env({"TFT_ENV": str(tmp_path / ".env")})
     (tmp_path / ".env").symlink_to(sys.prefix)
     told = other.launcher("doctor", code=1, timeout=200)
     assert f"failed   the image {packed}: the image lacks torchft-nightly, torchtitan" in told
@@ -148,5 +148,5 @@ def test_the_doctor_says_what_an_image_lacks(clone: Workspace, packed: Path, tmp
 
     broken = tmp_path / "broken.sqsh"
     broken.write_text("no image")
-    told = clone.having({"TFT_CONTAINER": str(broken)}).launcher("doctor", code=1, timeout=200)
+    told = clone.with_env({"TFT_CONTAINER": str(broken)}).launcher("doctor", code=1, timeout=200)
     assert f"{broken}: pyxis: failed to create container filesystem for image: {broken}" in told

@@ -13,7 +13,7 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.monitor.watcher import load_run_state
 from launcher.tools.sandbox import Sandbox
-from tests.support.slurm_training import SCRIPT, shell, training
+from tests.support.slurm_training import JOB_SCRIPT, shell, start_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
@@ -34,7 +34,7 @@ def reservation(shell: Workspace, *fields: str) -> Iterator[None]:
 def test_the_advised_time_limit_starts_a_run_before_maintenance(shell: Workspace, sandbox: Sandbox) -> None:
     with (
         reservation(shell, "starttime=now+20hours", "duration=600", "flags=maint,ignore_jobs"),
-        training(shell, sandbox, submit=["--time-limit=1-00:00:00"]) as going,
+        start_run(shell, sandbox, submit=["--time-limit=1-00:00:00"]) as going,
     ):
         slurm, job = sandbox.slurm(), going.run.array_job_id
         eventually(lambda: any("maintenance" in task.reason for task in slurm.jobs(job)), 60, "it waits")
@@ -49,9 +49,9 @@ def test_a_run_saves_before_its_reservation_ends_and_resumes_from_an_archive(
 ) -> None:
     slurm = sandbox.slurm()
     options = ["--sbatch-flags=--reservation=team", "--time-limit=1-00:00:00", "--", "--checkpoint.enable"]
-    with reservation(shell, "starttime=now", "duration=2"), training(shell, sandbox, submit=options) as going:
+    with reservation(shell, "starttime=now", "duration=2"), start_run(shell, sandbox, submit=options) as going:
         run = going.run
-        going.full()
+        going.wait_for_full_quorum()
         eventually(lambda: not any(task.is_active for task in slurm.jobs(run.array_job_id)), 150, "the tasks exit")
         assert {task.state for task in slurm.jobs(run.array_job_id)} == {"FAILED"}, "Slurm did not have to kill them"
     step, checkpoint = list_checkpoints(run.checkpoints)[-1]
@@ -61,8 +61,8 @@ def test_a_run_saves_before_its_reservation_ends_and_resumes_from_an_archive(
     archived = checkpoint.rename(shell.root / "archived")
     shutil.rmtree(run.path)
     load = f"--checkpoint.initial_load_path={archived} --checkpoint.no_initial_load_model_only"
-    resuming = shell.having({"TFT_EXTRA_ARGS": f"{load} --training.skip_steps=2 --training.steps={step + 2}"})
-    new = shell.outputs.run_for_array(int(resuming.sh("sbatch", "--parsable", "--array=0", SCRIPT)))
+    resuming = shell.with_env({"TFT_EXTRA_ARGS": f"{load} --training.skip_steps=2 --training.steps={step + 2}"})
+    new = shell.outputs.run_for_array(int(resuming.sh("sbatch", "--parsable", "--array=0", JOB_SCRIPT)))
     eventually(new.finished.exists, 120, "the new run finishes")
     log = new.log(0, "out").read_text()
     assert f"resuming from {archived} of {run.name} at step {step + 1}: 2 of {step + 2} steps remain" in log

@@ -20,8 +20,8 @@ def run_of(said: str) -> str:
 
 
 @pytest.fixture
-def shell(cluster: Workspace, hostile: Path) -> Workspace:
-    return cluster.having({"TFT_OUTPUTS": str(hostile / "out"), "TFT_LIGHTHOUSE_HOST": "127.0.0.1"})
+def shell(cluster: Workspace, hostile_dir: Path) -> Workspace:
+    return cluster.with_env({"TFT_OUTPUTS": str(hostile_dir / "out"), "TFT_LIGHTHOUSE_HOST": "127.0.0.1"})
 
 
 @pytest.mark.timeout(240)

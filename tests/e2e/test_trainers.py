@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.network import network_of_machine
+from tests.support.network import host_network
 from tests.support.paths import REPOSITORY
 from tests.support.processes import rank_of
-from tests.support.user_command import hit, steps
-from tests.support.user_environment import with_torch
+from tests.support.user_command import committed_steps, schedule_signal
+from tests.support.user_environment import create_torch_env
 from tests.support.waiting import eventually
 from tests.support.weight_hashes import assert_same_weights, shared_steps, weight_hashes
 from tests.support.workspace import Terminal, Workspace
@@ -25,9 +25,9 @@ TITAN = TRAINERS / "titan_with_hashes.py"
 @pytest.fixture(scope="module")
 def torchrun(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Of an environment with the newest versions."""
-    program = with_torch(tmp_path_factory.mktemp("trainers") / "env")
+    program = create_torch_env(tmp_path_factory.mktemp("trainers") / "env")
     pip = ["pip", f"--python={program.with_name('python')}", "install", "--quiet"]
-    with network_of_machine():
+    with host_network():
         subprocess.run([*pip, "transformers", "accelerate", "lightning"], check=True, timeout=900)
     return program
 
@@ -43,7 +43,7 @@ def titan_command(output: Path, ranks: int, *flags: str) -> list[str]:
 
 @pytest.fixture
 def titan_shell(workspace: Workspace) -> Workspace:
-    return workspace.having({"PYTHONPATH": f"{workspace.root}:{REPOSITORY}"})
+    return workspace.with_env({"PYTHONPATH": f"{workspace.root}:{REPOSITORY}"})
 
 
 @pytest.mark.release
@@ -58,10 +58,10 @@ def test_groups_of_torchtitans_own_program_come_back(titan_shell: Workspace, tmp
         assert_same_weights(tmp_path, shared_steps(tmp_path))
         os.kill(rank_of(run, 1).pid, signal.SIGKILL)
         killed_at = max(weight_hashes(tmp_path, 1)) + 1
-        terminal.shows("replica 1 RECOVERED", 180)
+        terminal.wait_for_output("replica 1 RECOVERED", 180)
         eventually(lambda: len(shared_steps(tmp_path, killed_at)) > 2, 60, "both groups train again")
         assert_same_weights(tmp_path, shared_steps(tmp_path, killed_at))
-        assert list(steps(run)) == [1], "the first group has trained all the time"
+        assert list(committed_steps(run)) == [1], "the first group has trained all the time"
     finally:
         terminal.process.send_signal(signal.SIGINT)
         terminal.process.wait(120)
@@ -71,7 +71,7 @@ def test_groups_of_torchtitans_own_program_come_back(titan_shell: Workspace, tmp
 @pytest.mark.timeout(300)
 def test_the_monitor_follows_torchtitans_step_after_a_resume(titan_shell: Workspace, tmp_path: Path) -> None:
     command = titan_command(tmp_path, 1, "--training.steps=12", "--checkpoint.enable", "--checkpoint.interval=4")
-    shell = titan_shell.having({"CRASH_AT": "7"})
+    shell = titan_shell.with_env({"CRASH_AT": "7"})
     terminal = Terminal(shell, tmp_path / "terminal", "--replicas=1", "--device=cpu", "--", *command)
     assert terminal.process.wait(240) == 0, terminal.text
     assert "RECOVERED: commits again at step 5" in terminal.text
@@ -100,11 +100,11 @@ def test_a_trainer_goes_on_from_its_checkpoint(
     command = [str(torchrun), "--nproc-per-node=2", str(TRAINERS / script), str(tmp_path / "out")]
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--resume-args=--resume", "--", *command)
     run = terminal.run()
-    eventually(lambda: len(steps(run).get(1, ())) > 70, 90, "it trains")
+    eventually(lambda: len(committed_steps(run).get(1, ())) > 70, 90, "it trains")
     os.kill(rank_of(run, 0).pid, number)
 
     assert terminal.process.wait(200) == 0, terminal.text
-    first, second = steps(run).values()
+    first, second = committed_steps(run).values()
     assert first[0] == 0
     assert second[0] % 50 == 0
     assert 50 <= second[0] <= first[-1] + 1
@@ -114,10 +114,10 @@ def test_a_trainer_goes_on_from_its_checkpoint(
 @pytest.mark.release
 @pytest.mark.timeout(400)
 def test_accelerate_may_start_the_ranks(workspace: Workspace, tmp_path: Path) -> None:
-    hit(tmp_path, 25, 1, signal.SIGKILL)
+    schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
     starts = ("accelerate", "launch", "--multi_gpu", "--num_processes=2", "--mixed_precision=bf16")
     command = ("--device=cpu", "--", *starts, str(TRAINERS / "with_accelerate.py"), str(tmp_path), "80")
     terminal = Terminal(workspace, tmp_path / "terminal", *command)
     assert terminal.process.wait(200) == 0, terminal.text
-    first, second = steps(terminal.run()).values()
+    first, second = committed_steps(terminal.run()).values()
     assert (first[0], second[0], second[-1]) == (0, 20, 79)

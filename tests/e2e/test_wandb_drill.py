@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from launcher.tools.sandbox import Sandbox
-from tests.support.slurm_training import PORT, training
+from tests.support.slurm_training import PORT, start_run
 from tests.support.waiting import eventually
 from tests.support.wandb_server import ENTITY, WandbServer
 from tests.support.workspace import Workspace
@@ -23,7 +23,7 @@ FLAGS = (
 @pytest.mark.timeout(400)
 def test_drill_fills_every_dashboard_panel(cluster: Workspace, sandbox: Sandbox) -> None:
     with WandbServer() as server:
-        shell = cluster.having(
+        shell = cluster.with_env(
             {
                 **server.environment,
                 "WANDB_X_FILE_STREAM_TRANSMIT_INTERVAL": "0.5",  # The default is 15 s.
@@ -35,13 +35,13 @@ def test_drill_fills_every_dashboard_panel(cluster: Workspace, sandbox: Sandbox)
         )
         shell.launcher("lighthouse", "up", "--detach")
         try:
-            with training(shell, sandbox) as going:
+            with start_run(shell, sandbox) as going:
                 shell.sh(sys.executable, "-m", "launcher", "dashboard", going.run.name, f"--entity={ENTITY}")
-                going.full()
+                going.wait_for_full_quorum()
                 eventually(lambda: sum(bool(run.rows) for run in server.runs_of_type("replica")) == 2, 60, "both log")
                 node = going.state.groups[1].host
                 try:
-                    going.after(
+                    going.recover_from(
                         lambda: shell.sh("scontrol", "update", f"nodename={node}", "state=down", "reason=drill")
                     )
                 finally:

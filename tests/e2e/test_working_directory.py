@@ -66,7 +66,7 @@ def test_commands_and_their_child_processes_ignore_modules_in_the_directory(shel
 def test_job_script_entry_point_ignores_modules_in_the_directory(shell: Workspace, pythonpath: str) -> None:
     plant_modules(shell.root, *STANDARD_MODULES, *DEPENDENCIES)
 
-    output = shell.having({"PYTHONPATH": pythonpath}).sh(sys.executable, "-m", "launcher.task", "wrong", code=2)
+    output = shell.with_env({"PYTHONPATH": pythonpath}).sh(sys.executable, "-m", "launcher.task", "wrong", code=2)
 
     assert "invalid task mode" in output
     assert imported_modules(shell.root) == []

@@ -1,4 +1,4 @@
-"""Parts of the kit as real processes, servers and files, without Slurm and without root."""
+"""Fixtures for tests that use real processes, servers and files, but neither Slurm nor root."""
 
 from tests.support.runs import run
 from tests.support.simulated_gpus import gpus

@@ -24,7 +24,7 @@ from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
 from launcher.wandb_run import WandbRun
-from tests.support.recorded_logs import unpacked
+from tests.support.recorded_logs import unpack_recording
 from tests.support.waiting import eventually
 from tests.support.wandb_file import records
 
@@ -56,7 +56,7 @@ def away(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
     run = Outputs(tmp_path).run_for_array(5183502)
-    shutil.copytree(unpacked("node-down"), run.path)
+    shutil.copytree(unpack_recording("node-down"), run.path)
     return run
 
 

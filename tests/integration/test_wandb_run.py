@@ -30,7 +30,7 @@ from launcher.slurm import Slurm
 from launcher.train.hooks.wandb_init import WandbInit
 from launcher.wandb_run import WandbRun
 from tests.support.paths import REPOSITORY
-from tests.support.recorded_logs import unpacked
+from tests.support.recorded_logs import unpack_recording
 from tests.support.waiting import eventually
 from tests.support.wandb_server import API_KEY, ENTITY, WandbServer
 
@@ -54,7 +54,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[WandbSer
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
     run = Outputs(tmp_path / "it's outputs").run_for_array(5183502)
-    shutil.copytree(unpacked("node-down"), run.path)
+    shutil.copytree(unpack_recording("node-down"), run.path)
     run.finished.unlink(missing_ok=True)
     return run
 

@@ -11,7 +11,7 @@ import pytest
 from tests.nfs.cluster import NfsCluster
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
-from tests.support.workspace import TINY
+from tests.support.workspace import TINY_LLAMA
 
 pytestmark = pytest.mark.timeout(2400)
 WORKERS = 4
@@ -87,7 +87,7 @@ def run(cluster: NfsCluster) -> Run:
     config = (REPOSITORY / "configs/debug-cpu.toml").read_text()
     config = config.replace('"debugmodel"', '"tiny"').replace("seq_len = 128", "seq_len = 32")
     cluster.write("tiny.toml", f'{config}\n[experimental]\ncustom_import = "tiny_llama"\n')
-    cluster.write("tiny_llama.py", TINY + HOLD_SAVES)
+    cluster.write("tiny_llama.py", TINY_LLAMA + HOLD_SAVES)
     # The lighthouse gets its own machine, so that it can be powered off without slurmctld.
     cluster.run("scontrol update nodename=worker-3 state=drain reason=lighthouse", on="root@login")
     cluster.run(LIGHTHOUSE_UP, on="worker-3")

@@ -3,7 +3,7 @@
 import re
 
 from tests.production_cluster.cluster import StartCluster, count_lines
-from tests.support.slurm_training import results
+from tests.support.slurm_training import recorded_results
 from tests.support.waiting import eventually
 
 COMMIT = r'"committed": ?true'
@@ -40,7 +40,7 @@ def test_replica_group_recovers_after_its_node_is_marked_down(start_cluster: Sta
     eventually(lambda: count_lines(COMMIT, run.events(1)) >= commits + 3, 60, "the replacement keeps training")
     cluster.run("launcher cancel")
     eventually(lambda: not cluster.queue(), 120, "the queue is empty")
-    assert {len(hashes) for hashes in results(run)["hash"].values()} == {1}, "the groups' weights differ"
+    assert {len(hashes) for hashes in recorded_results(run)["hash"].values()} == {1}, "the groups' weights differ"
 
 
 def test_two_node_command_resumes_after_a_rank_is_killed(start_cluster: StartCluster) -> None:

@@ -17,12 +17,14 @@ from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
 from tests.production_cluster.cluster import Cluster, StartCluster, count_lines
-from tests.support.slurm_training import SCRIPT, results
+from tests.support.slurm_training import JOB_SCRIPT, recorded_results
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
-SBATCH = f"TFT_EXTRA_ARGS='--training.steps 5000' sbatch --parsable --qos=low --time=1:30:00 --comment='a b' {SCRIPT}"
+SBATCH = (
+    f"TFT_EXTRA_ARGS='--training.steps 5000' sbatch --parsable --qos=low --time=1:30:00 --comment='a b' {JOB_SCRIPT}"
+)
 SUBMIT = "launcher submit --replicas 2 --sbatch-flags=--comment=mine -- --training.steps=5000"
 SECRET = "not-for-the-disk"
 #: Loses the reply to one submission, as when slurmctld needs longer than MessageTimeout.
@@ -79,11 +81,13 @@ class Run:
 
     def check_weights(self) -> None:
         """Check that the run's weights equal those of an undisturbed run. The queue must have room for that run."""
-        actual = results(self.directory)["hash"]
+        actual = recorded_results(self.directory)["hash"]
         job = self.cluster.run(f"SBATCH_ARRAY_INX=0 {SBATCH}").split()[-1]
         reference = self.cluster.outputs.run_for_array(int(job))
-        eventually(lambda: max(actual) in results(reference)["hash"], 400, "the undisturbed run catches up", 2.0)
-        expected = results(reference)["hash"]
+        eventually(
+            lambda: max(actual) in recorded_results(reference)["hash"], 400, "the undisturbed run catches up", 2.0
+        )
+        expected = recorded_results(reference)["hash"]
         assert max(actual) > 10
         assert actual == {step: expected[step] for step in actual}
 

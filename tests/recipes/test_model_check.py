@@ -8,7 +8,7 @@ import pytest
 from launcher.preflight.torchtitan_check import run_model_check
 from launcher.settings import resolve_settings
 from tests.support.data_files import write_tokens
-from tests.support.recipes import LLAMA, RECIPES, flags
+from tests.support.recipes import LLAMA, RECIPES, recipe_flags
 
 
 def test_submit_checks_the_model_of_a_recipe():
@@ -28,6 +28,6 @@ def test_the_check_reports_the_weights_that_a_checkpoint_has(titan: Any, recipe:
     from launcher.train.titan4.recipe_rules import check_model
 
     write_tokens(tmp_path / "tokens", range(200))
-    arguments = flags(f"{RECIPES}.{recipe}", f"--training.dataset_path={tmp_path}")
+    arguments = recipe_flags(f"{RECIPES}.{recipe}", f"--training.dataset_path={tmp_path}")
     saved = titan.TitanModel(titan.load_config(arguments), 0).weight_shapes()
     assert check_model(arguments, gpu="")["tensors"] == saved

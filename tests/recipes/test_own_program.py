@@ -25,7 +25,7 @@ __all__ = ["workspace"]
 def test_a_killed_group_rejoins_with_the_same_weights(workspace: Workspace, tmp_path: Path) -> None:
     texts = (json.dumps({"text": text}) for text in debug.stdlib_documents()[:50])
     (workspace.root / "texts.json").write_text("\n".join(texts))
-    shell = workspace.having(
+    shell = workspace.with_env(
         {
             "PYTHONPATH": f"{recipes.TITAN4_DIR}:{REPOSITORY}",
             "HF_HOME": str(tmp_path / "cache"),
@@ -41,7 +41,7 @@ def test_a_killed_group_rejoins_with_the_same_weights(workspace: Workspace, tmp_
         eventually(lambda: len(shared_steps(tmp_path)) > 3, 300, "both groups train")
         os.kill(rank_of(run, 1).pid, signal.SIGKILL)
         killed_at = max(weight_hashes(tmp_path, 1)) + 1
-        terminal.shows("replica 1 RECOVERED", 200)
+        terminal.wait_for_output("replica 1 RECOVERED", 200)
         eventually(lambda: len(shared_steps(tmp_path, killed_at)) > 3, 60, "both groups train again")
         assert_same_weights(tmp_path, shared_steps(tmp_path, killed_at))
         assert "replica 0 LOST" not in terminal.text

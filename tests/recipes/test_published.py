@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.support.data_files import write_tokens
-from tests.support.recipes import RECIPES, flags
+from tests.support.recipes import RECIPES, recipe_flags
 
 #: Tokens: more than the sliding window of gpt-oss has.
 LENGTH = 256
@@ -67,7 +67,7 @@ def test_a_model_goes_to_transformers_and_back(titan: Any, recipe: str, tmp_path
 
     write_tokens(tmp_path / "tokens", range(200))
     more = [f"--training.dataset_path={tmp_path / 'tokens'}", f"--training.seq_len={LENGTH}"]
-    config = titan.load_config(flags(f"{RECIPES}.{recipe}", *more))
+    config = titan.load_config(recipe_flags(f"{RECIPES}.{recipe}", *more))
     model = titan.TitanModel(config, 0)
     said = config.recipe.model
     before = {
@@ -93,7 +93,7 @@ def test_a_model_goes_to_transformers_and_back(titan: Any, recipe: str, tmp_path
 
 
 def test_other_families_are_refused_by_name(titan: Any, tmp_path: Path) -> None:
-    config = titan.load_config(flags(f"{RECIPES}.muse_glimmer:muse_glimmer_debugmodel"))
+    config = titan.load_config(recipe_flags(f"{RECIPES}.muse_glimmer:muse_glimmer_debugmodel"))
     with pytest.raises(
         ValueError,
         match=r"MuseGlimmerModel cannot be exported.*: transformers implements it only.* families: Llama3Model, ",

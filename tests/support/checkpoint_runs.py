@@ -8,8 +8,8 @@ from launcher.run import Manifest, Outputs, RunDir
 from tests.support.data_files import write_checkpoint
 
 
-def with_checkpoints(folder: Path, manifest: Manifest, config: Path | None = None) -> RunDir:
-    """A run that has saved its state after steps 20 and 100, and was interrupted at step 200."""
+def run_with_checkpoints(folder: Path, manifest: Manifest, config: Path | None = None) -> RunDir:
+    """Create a run with complete checkpoints of steps 20 and 100, and an interrupted save of step 200."""
     run = Outputs(folder).run_for_array(50)
     run.create(manifest, config or Path("/dev/null"))
     for name in ("step-100", "step-20", "step-200.part"):

@@ -9,7 +9,7 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with programs, and with a script."""
+    """Change to a directory with stub programs and train.py, and make it the only entry of PATH."""
     for name in ("torchrun", "accelerate", "deepspeed", "srun", "sbatch", "uv", "env", "run.sh", "python3", "nsys"):
         program = tmp_path / name
         program.write_text("#!/bin/sh\n")

@@ -1,7 +1,6 @@
-"""An image with Python, torch, and nothing of this kit. It is a folder, which Apptainer runs as it is.
+"""Build a container image with Python and torch, but without the launcher. Apptainer runs the directory directly.
 
-The files are those of the environment of the tests, under a second name where that is possible: so it is made within
-seconds.
+The files are hard links to the tests' environment where possible, so the build takes seconds.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.user_environment import needed_by
+from tests.support.user_environment import dependency_closure
 
-#: What people and containers expect of a system.
+#: The programs that users and container runtimes expect.
 PROGRAMS = ("sh", "bash", "env", "sleep", "cat", "mkdir", "tr", "head", "ls", "ps", "make")
 FOLDERS = ("dev", "proc", "sys", "tmp", "etc", "root", "run", "var/tmp", "usr/bin", "usr/lib", "usr/local/bin")
-#: What images of NVIDIA's set. The last one is of the person who has made the image.
+#: The variables that NVIDIA's images set, plus a PYTHONPATH from the image's author.
 VARIABLES = {
     "PATH": "/usr/local/bin:/usr/bin:/bin",
     "PYTORCH_VERSION": "2.13.0",
@@ -34,8 +33,8 @@ sys.exit(main())
 """
 
 
-def make(root: Path) -> Path:
-    """Make the image."""
+def build_image(root: Path) -> Path:
+    """Build the image in ``root``, and return ``root``."""
     for name in FOLDERS:
         (root / name).mkdir(parents=True)
     for name in ("bin", "lib"):
@@ -43,22 +42,24 @@ def make(root: Path) -> Path:
 
     version = "python{}.{}".format(*sys.version_info)
     modules = root / "usr/lib" / version
-    _link(Path(sys.base_prefix, "lib", version), modules, "site-packages", "test", "config-*", "ensurepip", "*.a")
+    _link_or_copy(
+        Path(sys.base_prefix, "lib", version), modules, "site-packages", "test", "config-*", "ensurepip", "*.a"
+    )
     (modules / "site-packages").mkdir()
-    (modules / "dist-packages").symlink_to("site-packages")  # as Debian's Python calls it
-    for source in _packages("torch", "numpy", "packaging", "pip"):
-        _link(source, modules / "site-packages" / source.name, "include", "test", "tests", "*.a")
+    (modules / "dist-packages").symlink_to("site-packages")  # Debian's Python uses this name.
+    for source in _package_paths("torch", "numpy", "packaging", "pip"):
+        _link_or_copy(source, modules / "site-packages" / source.name, "include", "test", "tests", "*.a")
 
     python = Path(sys.base_prefix, "bin", version)
     programs = [python, *map(_find_program, PROGRAMS)]
     for program in programs:
         shutil.copy(program, root / "usr/bin")
     (root / "usr/bin/python3").symlink_to(version)
-    for library in _libraries([*programs, *modules.rglob("*.so*")], root):
-        is_loader = library.name.startswith("ld-")  # each program names its path
-        place = root / library.relative_to("/") if is_loader else root / "usr/lib" / library.name
-        place.parent.mkdir(exist_ok=True)
-        shutil.copy(library, place)
+    for library in _system_libraries([*programs, *modules.rglob("*.so*")], root):
+        is_loader = library.name.startswith("ld-")  # Programs refer to the loader by its absolute path.
+        destination = root / library.relative_to("/") if is_loader else root / "usr/lib" / library.name
+        destination.parent.mkdir(exist_ok=True)
+        shutil.copy(library, destination)
 
     torchrun = root / "usr/local/bin/torchrun"
     torchrun.write_text(TORCHRUN)
@@ -67,8 +68,9 @@ def make(root: Path) -> Path:
     (root / "opt/own/of_image.py").touch()
     (root / "etc/passwd").write_text("root:x:0:0:root:/root:/bin/sh\n")
     (root / "etc/group").write_text("root:x:0:\n")
-    (root / "etc/environment").write_text("".join(f"{name}={text}\n" for name, text in VARIABLES.items()))  # of enroot
-    scripts = root / ".singularity.d/env"  # of Apptainer
+    # enroot reads this file.
+    (root / "etc/environment").write_text("".join(f"{name}={text}\n" for name, text in VARIABLES.items()))
+    scripts = root / ".singularity.d/env"  # Apptainer reads these scripts.
     scripts.mkdir(parents=True)
     (scripts / "10-docker2singularity.sh").write_text(
         "".join(f'export {name}="${{{name}:-"{text}"}}"\n' for name, text in VARIABLES.items())
@@ -84,31 +86,31 @@ def _find_program(name: str) -> Path:
     return Path(path)
 
 
-def _packages(*names: str) -> Iterator[Path]:
-    """Files and folders of packages, and of all that they need."""
-    for name in set().union(*map(needed_by, names)):
+def _package_paths(*names: str) -> Iterator[Path]:
+    """Yield the top-level files and directories of these packages and their dependencies."""
+    for name in set().union(*map(dependency_closure, names)):
         for top in {file.parts[0] for file in metadata.files(name) or ()} - {"..", "__pycache__"}:
             yield Path(str(metadata.distribution(name).locate_file(top)))
 
 
-def _libraries(programs: list[Path], root: Path) -> set[Path]:
-    """What these load from the system."""
-    told = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
-    found = map(Path, re.findall(r"(?:=> |^\t)(/\S+) \(", told, re.MULTILINE))
-    return {path for path in found if not path.is_relative_to(root)}
+def _system_libraries(programs: list[Path], root: Path) -> set[Path]:
+    """Return the shared libraries outside ``root`` that these programs load."""
+    ldd_output = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
+    libraries = map(Path, re.findall(r"(?:=> |^\t)(/\S+) \(", ldd_output, re.MULTILINE))
+    return {path for path in libraries if not path.is_relative_to(root)}
 
 
-def _link(source: Path, target: Path, *left_out: str) -> None:
-    """Give files a second name, or copy them to another disk."""
+def _link_or_copy(source: Path, target: Path, *ignored_patterns: str) -> None:
+    """Hard-link a file or tree, or copy it if it is on another file system."""
 
-    def link(each: str, other: str) -> None:
+    def link(source_file: str, target_file: str) -> None:
         try:
-            os.link(each, other)
+            os.link(source_file, target_file)
         except OSError:
-            shutil.copy(each, other)
+            shutil.copy(source_file, target_file)
 
     if source.is_dir():
-        ignored = shutil.ignore_patterns(*left_out)
+        ignored = shutil.ignore_patterns(*ignored_patterns)
         shutil.copytree(source, target, symlinks=True, ignore=ignored, copy_function=link)
     else:
         link(str(source), str(target))

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 
 def write_tokens(name: Path, *documents: Sequence[int]) -> None:
-    """Write a token file, name.bin and name.idx, with 2 bytes a token."""
+    """Write the token files ``name.bin`` and ``name.idx``, with two bytes per token."""
     name.parent.mkdir(parents=True, exist_ok=True)
     lengths = [len(document) for document in documents]
     starts = [2 * sum(lengths[:number]) for number in range(len(lengths))]
@@ -27,9 +27,9 @@ def write_tokens(name: Path, *documents: Sequence[int]) -> None:
 
 
 def write_checkpoint(folder: Path, tensor: str = "model.a") -> None:
-    """Write what looks like a whole checkpoint: one part of 5 bytes."""
+    """Write a minimal checkpoint that looks complete, with one shard of five bytes."""
     folder.mkdir(parents=True)
-    part = SimpleNamespace(relative_path="__0_0.distcp", offset=2, length=3)
-    listed = SimpleNamespace(state_dict_metadata={tensor: None}, storage_data={tensor: part})
-    (folder / ".metadata").write_bytes(pickle.dumps(listed))
+    shard = SimpleNamespace(relative_path="__0_0.distcp", offset=2, length=3)
+    metadata = SimpleNamespace(state_dict_metadata={tensor: None}, storage_data={tensor: shard})
+    (folder / ".metadata").write_bytes(pickle.dumps(metadata))
     (folder / "__0_0.distcp").write_bytes(bytes(5))

@@ -17,68 +17,64 @@ from torchft.process_group import ProcessGroupGloo, ReconfigureOptions
 from launcher.train.exchange.allreduce import TreeAllReduce
 from launcher.train.exchange.gloo import WatchedGlooGroup
 
-#: Seconds that a message may take.
-PATIENCE = 8.0
+MESSAGE_TIMEOUT_SECONDS = 8.0
 CPU = torch.device("cpu")
 
 
-def options(pg: ProcessGroupGloo, rank: int, world: int, store: str) -> ReconfigureOptions:
-    """What the lighthouse gives out for a quorum; the other members' handles are made up."""
+def reconfigure_options(pg: ProcessGroupGloo, rank: int, world: int, store: str) -> ReconfigureOptions:
+    """Return the options that the lighthouse provides for a quorum, with invented handles for the other members."""
     ids = [f"member-{n}" for n in range(world)]
     ids[rank] = pg._handle_id()
-    found = ReconfigureOptions()
-    found.uuid = 7
-    found.handles = [json.dumps({"id": i, "store": store, "global_rank": None}) for i in ids]
-    return found
+    quorum_options = ReconfigureOptions()
+    quorum_options.uuid = 7
+    quorum_options.handles = [json.dumps({"id": i, "store": store, "global_rank": None}) for i in ids]
+    return quorum_options
 
 
-def joined(store: str, rank: int, world: int) -> WatchedGlooGroup:
-    # Members have only `CONNECT_TIMEOUT` to meet, so none begins before all processes have started.
+def join_gloo_group(store: str, rank: int, world: int) -> WatchedGlooGroup:
+    # The rendezvous times out after `CONNECT_TIMEOUT`, so first wait until all processes have started.
     host, _, port = store.rpartition(":")
     started = TCPStore(host, int(port), wait_for_workers=False)
     started.set(f"started/{rank}", "yes")
     started.wait([f"started/{number}" for number in range(world)], timedelta(seconds=50))
 
-    members = WatchedGlooGroup(timedelta(seconds=PATIENCE))
-    members.reconfigure(options(members, rank, world, store)).wait()
+    members = WatchedGlooGroup(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
+    members.reconfigure(reconfigure_options(members, rank, world, store)).wait()
     return members
 
 
 @contextmanager
-def processes(count: int, does: Callable[..., None], *details: Any) -> Iterator[list[Connection]]:
-    """Members of a quorum, each a process that runs ``does``. What they say comes over the connections."""
+def member_processes(count: int, target: Callable[..., None], *args: Any) -> Iterator[list[Connection]]:
+    """Run ``target`` in one process per quorum member, and yield a connection to each process."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.support.preload"])
-    lines = []
+    connections = []
     started = []
     for rank in range(count):
-        mine, theirs = context.Pipe()
-        process = context.Process(target=does, args=(theirs, f"127.0.0.1:{store.port}", rank, count, *details))
+        parent_end, child_end = context.Pipe()
+        process = context.Process(target=target, args=(child_end, f"127.0.0.1:{store.port}", rank, count, *args))
         process.start()
-        theirs.close()
-        lines.append(mine)
+        child_end.close()
+        connections.append(parent_end)
         started.append(process)
 
     try:
-        yield lines
+        yield connections
     finally:
         for process in started:
             process.kill()
             process.join()
 
 
-def heard(line: Connection, seconds: float = 60.0) -> Any:
-    assert line.poll(seconds), "it says nothing"
-    return line.recv()
-
-
-# -- sums ---------------------------------------------------------------------------------------
+def receive_result(connection: Connection, seconds: float = 60.0) -> Any:
+    assert connection.poll(seconds), f"the process sent nothing within {seconds} s"
+    return connection.recv()
 
 
 def exchange_over(kind: str, members: Any) -> TreeAllReduce:
-    """``tcp``, or as over ``nccl``, also with ``overlap``."""
-    made = TreeAllReduce(members, CPU, over_tcp=kind == "tcp")
-    made.overlaps = kind != "nccl"
-    made.timeout = timedelta(seconds=PATIENCE)
-    return made
+    """Return an all-reduce that behaves as over ``tcp``, over ``nccl``, or over NCCL with ``overlap``."""
+    exchange = TreeAllReduce(members, CPU, over_tcp=kind == "tcp")
+    exchange.overlaps = kind != "nccl"
+    exchange.timeout = timedelta(seconds=MESSAGE_TIMEOUT_SECONDS)
+    return exchange

@@ -7,20 +7,20 @@ from subprocess import CompletedProcess
 
 
 class FakeRun:
-    """Answers the commands it was told of, and refuses every other."""
+    """Returns the prepared response to each known command, and fails the test on any other command."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[str, ...]] = []
-        self._answers: list[tuple[tuple[str, ...], Callable[[], CompletedProcess[str]]]] = []
+        self._responses: list[tuple[tuple[str, ...], Callable[[], CompletedProcess[str]]]] = []
 
     def on(self, *prefix: str, out: str = "", err: str = "", code: int = 0) -> None:
-        """Answer commands that start with ``prefix``; a later answer wins."""
-        self._answers.insert(0, (prefix, lambda: CompletedProcess(prefix, code, out, err)))
+        """Prepare the response to commands that start with ``prefix``. The latest matching response is used."""
+        self._responses.insert(0, (prefix, lambda: CompletedProcess(prefix, code, out, err)))
 
     def __call__(self, argv: Sequence[str]) -> CompletedProcess[str]:
         call = tuple(argv)
         self.calls.append(call)
-        for prefix, answer in self._answers:
+        for prefix, respond in self._responses:
             if call[: len(prefix)] == prefix:
-                return answer()
+                return respond()
         raise AssertionError(f"unexpected command: {call}")

@@ -1,4 +1,4 @@
-"""A hub on this machine that serves files as the real one does."""
+"""A local server that serves files like the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ class FakeHub(ThreadingHTTPServer):
         self.files = files
         """Content by path, for example ``datasets/allenai/c4/resolve/main/a.json.gz``."""
         self.served: Counter[str] = Counter()
-        """How often each file was downloaded, by its name."""
+        """The number of downloads, by file name."""
         self.hold = ""
-        """End of the name of files whose download stands still."""
+        """Downloads of files whose name ends with this suffix stall."""
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: FakeHub
 
     def do_HEAD(self) -> None:
-        self._answer()
+        self._send_headers()
 
     def do_GET(self) -> None:
-        content = self._answer()
+        content = self._send_headers()
         name = self.path.rpartition("/")[2]
         while self.server.hold and name.endswith(self.server.hold):
             time.sleep(0.02)
@@ -40,7 +40,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.wfile.write(content)
             self.server.served[name] += 1
 
-    def _answer(self) -> bytes:
+    def _send_headers(self) -> bytes:
         content = self.server.files.get(self.path.lstrip("/"))
         self.send_response(404 if content is None else 200)
         if content is None:

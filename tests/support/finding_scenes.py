@@ -10,71 +10,79 @@ from launcher.monitor.diagnosis.findings import FIRST_STEP_WARNING_SECONDS
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.slurm import Node
-from tests.support.events import commit, happen, job, others_wait, planned, quorum, training
+from tests.support.events import (
+    add_commits,
+    add_event,
+    add_quorum,
+    add_quorum_wait,
+    array_task,
+    training_state,
+    with_manifest,
+)
 
 NOW = 120.0
 
 
-def seen(state: RunState, **more: Any) -> Snapshot:
-    return Snapshot(state=planned(state, run="tft-77"), now=NOW, **more)
+def snapshot_of(state: RunState, **fields: Any) -> Snapshot:
+    return Snapshot(state=with_manifest(state, run="tft-77"), now=NOW, **fields)
 
 
-def told(kind: str, replica: int = 1, **fields: Any) -> Snapshot:
-    state = training()
-    happen(state, NOW - 1, kind, replica, **fields)
-    return seen(state)
+def snapshot_after_event(kind: str, replica: int = 1, **fields: Any) -> Snapshot:
+    state = training_state()
+    add_event(state, NOW - 1, kind, replica, **fields)
+    return snapshot_of(state)
 
 
-def differing() -> Snapshot:
-    state = training()
+def different_weights() -> Snapshot:
+    state = training_state()
     for replica in (0, 1):
-        happen(state, NOW - 1, "weights", replica, step=4, rank=0, hash=f"{replica}")
-    return seen(state)
+        add_event(state, NOW - 1, "weights", replica, step=4, rank=0, hash=f"{replica}")
+    return snapshot_of(state)
 
 
-def twice() -> Snapshot:
-    state = training()
-    quorum(state, NOW - 1, 0, 1, "1b", step=20)
-    return seen(state)
+def duplicate_group() -> Snapshot:
+    state = training_state()
+    add_quorum(state, NOW - 1, 0, 1, "1b", step=20)
+    return snapshot_of(state)
 
 
-def slow(ratio: float = 2.0, usual: float = 0.2) -> Snapshot:
-    state = training(step_seconds=usual)
-    for replica, seconds in ((0, usual), (1, usual * ratio)):
+def straggler(ratio: float = 2.0, typical_seconds: float = 0.2) -> Snapshot:
+    state = training_state(step_seconds=typical_seconds)
+    for replica, seconds in ((0, typical_seconds), (1, typical_seconds * ratio)):
         for _ in range(5):
-            happen(state, NOW - 1, "metrics", replica, busy_seconds=seconds)
-    return seen(state)
+            add_event(state, NOW - 1, "metrics", replica, busy_seconds=seconds)
+    return snapshot_of(state)
 
 
-def slower() -> Snapshot:
+def slow_disk() -> Snapshot:
     """A disk became slow two minutes ago."""
-    state = training()
-    usual = {"read": 0.01, "compute": 0.5, "exchange": 0.1, "wait": 0.0, "save": 0.0, "other": 0.0}
+    state = training_state()
+    typical_seconds = {"read": 0.01, "compute": 0.5, "exchange": 0.1, "wait": 0.0, "save": 0.0, "other": 0.0}
     for t in range(-300, 1, 10):
         for replica in (0, 1):
-            seconds = usual | ({"read": 0.9} if replica == 1 and t > -120 else {})
-            happen(state, NOW + t, "weights", replica, step=1, rank=0, hash="a", seconds=seconds, host=f"w{replica}")
-    return seen(state)
+            seconds = typical_seconds | ({"read": 0.9} if replica == 1 and t > -120 else {})
+            add_event(state, NOW + t, "weights", replica, step=1, rank=0, hash="a", seconds=seconds, host=f"w{replica}")
+    return snapshot_of(state)
 
 
 def lost_three_times() -> Snapshot:
-    state = training()
+    state = training_state()
     for number in range(3):
         t = NOW - 10 + 2 * number
-        quorum(state, t, 0, step=20 + number)
-        quorum(state, t + 1, 0, 1, step=20 + number)
-        commit(state, t + 1.5, 20 + number, 0, 1)
-    return seen(state, slurm=ClusterStatus(1.0, nodes={"w1": Node(name="w1", state="mix")}))
+        add_quorum(state, t, 0, step=20 + number)
+        add_quorum(state, t + 1, 0, 1, step=20 + number)
+        add_commits(state, t + 1.5, 20 + number, 0, 1)
+    return snapshot_of(state, slurm=ClusterStatus(1.0, nodes={"w1": Node(name="w1", state="mix")}))
 
 
-def stuck() -> Snapshot:
-    """All groups fail in step 21. They go on from step 18, and come there again."""
-    state = training()
-    happen(state, 109.0, "checkpoint", 0, step=18)
+def failing_step() -> Snapshot:
+    """All groups fail in step 21, resume from step 18, and fail in step 21 again."""
+    state = training_state()
+    add_event(state, 109.0, "checkpoint", 0, step=18)
     for number in range(1, 5):
         t = 110.0 + number
         for replica in (0, 1):
-            happen(
+            add_event(
                 state,
                 t,
                 "exit",
@@ -84,114 +92,138 @@ def stuck() -> Snapshot:
                 reason="ValueError: token 99",
                 next="restarted in place",
             )
-            happen(state, t + 0.1, "launch", replica, attempt=number + 1, host=f"w{replica}")
-        quorum(state, t + 0.2, 0, 1, step=18)
-        commit(state, t + 0.3, 18, 0, 1)
-        commit(state, t + 0.4, 19, 0, 1)
-    return seen(state, slurm=ClusterStatus(1.0, nodes={name: Node(name=name, state="mix") for name in ("w0", "w1")}))
+            add_event(state, t + 0.1, "launch", replica, attempt=number + 1, host=f"w{replica}")
+        add_quorum(state, t + 0.2, 0, 1, step=18)
+        add_commits(state, t + 0.3, 18, 0, 1)
+        add_commits(state, t + 0.4, 19, 0, 1)
+    return snapshot_of(
+        state, slurm=ClusterStatus(1.0, nodes={name: Node(name=name, state="mix") for name in ("w0", "w1")})
+    )
 
 
-def still() -> Snapshot:
-    state = training()
+def stalled_quorum() -> Snapshot:
+    state = training_state()
     state.last_event = 110.0
     return Snapshot(state=state, now=110.0 + 61)
 
 
-def silent() -> Snapshot:
+def command_without_steps() -> Snapshot:
     """A torchrun command without a step for five minutes."""
-    return Snapshot(state=planned(training(1), python="/mine/bin/python", lighthouse=""), now=110.0 + 301)
+    return Snapshot(state=with_manifest(training_state(1), python="/mine/bin/python", lighthouse=""), now=110.0 + 301)
 
 
-def read_often() -> Snapshot:
-    read = [{"name": "mine", "share": 1.0, "tokens": 2000}]
-    return seen(planned(training(), tokens_per_step=1000, datasets=read))  # 20 steps
+def many_epochs() -> Snapshot:
+    datasets = [{"name": "mine", "share": 1.0, "tokens": 2000}]
+    return snapshot_of(with_manifest(training_state(), tokens_per_step=1000, datasets=datasets))  # 20 steps
 
 
-def jumping() -> Snapshot:
-    state = training()
+def loss_jump() -> Snapshot:
+    state = training_state()
     for step in range(60):
-        happen(state, NOW - 1, "metrics", 0, step=step, loss=2.0 + step % 2 / 10 + 2 * (step > 56))
-    return seen(state)
+        add_event(state, NOW - 1, "metrics", 0, step=step, loss=2.0 + step % 2 / 10 + 2 * (step > 56))
+    return snapshot_of(state)
 
 
-def late() -> Snapshot:
-    state = planned(training(), storage="s3://lake/tft-77")
+def late_upload() -> Snapshot:
+    state = with_manifest(training_state(), storage="s3://lake/tft-77")
     for t, step in ((10.0, 5), (50.0, 10)):
-        happen(state, t, "checkpoint", 0, step=step)
-    happen(state, 20.0, "copied", None, step=5, address="s3://lake/tft-77")
-    happen(state, 51.0, "copying", None, step=10, problem="no room is left")
-    return seen(state)
+        add_event(state, t, "checkpoint", 0, step=step)
+    add_event(state, 20.0, "copied", None, step=5, address="s3://lake/tft-77")
+    add_event(state, 51.0, "copying", None, step=10, problem="no room is left")
+    return snapshot_of(state)
 
 
-def apart() -> Snapshot:
-    """A script that was over before its second group had started."""
-    state = planned(RunState(2), script="my_train.py")
+def groups_never_in_same_quorum() -> Snapshot:
+    """A script that finished before its second group started."""
+    state = with_manifest(RunState(2), script="my_train.py")
     for t, replica in enumerate((0, 1), 100):
-        happen(state, t, "launch", replica, attempt=1, host="w0")
-        quorum(state, t, replica)
-        happen(state, t, "exit", replica, attempt=1, code=0, reason="finished")
-    return seen(state)
+        add_event(state, t, "launch", replica, attempt=1, host="w0")
+        add_quorum(state, t, replica)
+        add_event(state, t, "exit", replica, attempt=1, code=0, reason="finished")
+    return snapshot_of(state)
 
 
-def unseen() -> Snapshot:
-    """A command that trains in a way of its own."""
-    state = planned(RunState(1), python="/mine/bin/python", lighthouse="")
-    happen(state, 100.0, "launch", 0, attempt=1, host="w0")
-    happen(state, 200.0, "metrics", 0, step=0, loss=2.5)
+def command_with_unknown_steps() -> Snapshot:
+    """A command that logs a loss, but whose steps the hooks cannot detect."""
+    state = with_manifest(RunState(1), python="/mine/bin/python", lighthouse="")
+    add_event(state, 100.0, "launch", 0, attempt=1, host="w0")
+    add_event(state, 200.0, "metrics", 0, step=0, loss=2.5)
     return Snapshot(state=state, now=100.0 + FIRST_STEP_WARNING_SECONDS + 1)
 
 
-def completing() -> Snapshot:
+def completing_task() -> Snapshot:
     """Group 1 exited at t=111, and its task is still COMPLETING at t=300."""
-    state = training()
-    happen(state, 111.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM", next="requeued")
-    quorum(state, 112.0, 0, step=20)
-    task = replace(job(1, "COMPLETING"), node="w1")
-    return replace(seen(state, slurm=ClusterStatus(300.0, [task])), now=300.0)
+    state = training_state()
+    add_event(state, 111.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM", next="requeued")
+    add_quorum(state, 112.0, 0, step=20)
+    task = replace(array_task(1, "COMPLETING"), node="w1")
+    return replace(snapshot_of(state, slurm=ClusterStatus(300.0, [task])), now=300.0)
 
 
-SCENES: dict[str, Callable[[], Snapshot]] = {
-    "monitor_blind": lambda: seen(training(), read_errors={"Slurm": "timeout"}),
-    "step_fails": stuck,
-    "ended_early": lambda: seen(training(), has_ended=True),
-    "checkpoint_failed": lambda: told("checkpoint", step=500, problem="[Errno 122] Disk quota exceeded"),
-    "checkpoint_missing": lambda: seen(planned(told("checkpoint", step=15, problem="").state, keep_every=10)),
-    "copies_late": late,
-    "folder_moved": lambda: seen(
-        training(), slurm=ClusterStatus(1.0, moved_from="/home/me/old/outputs/torchft/tft-50")
+SNAPSHOT_BY_FINDING: dict[str, Callable[[], Snapshot]] = {
+    "monitor_blind": lambda: snapshot_of(training_state(), read_errors={"Slurm": "timeout"}),
+    "step_fails": failing_step,
+    "ended_early": lambda: snapshot_of(training_state(), has_ended=True),
+    "checkpoint_failed": lambda: snapshot_after_event(
+        "checkpoint", step=500, problem="[Errno 122] Disk quota exceeded"
     ),
-    "disk_full": lambda: seen(training(), slurm=ClusterStatus(1.0, disk_error="Disk quota exceeded")),
-    "lighthouse_lost": lambda: seen(training(), lighthouse_error="Connection refused"),
-    "replica_stalled": lambda: seen(others_wait(training(), 110.0, 0)),
-    "replica_missing": lambda: Snapshot(state=training(), now=300.0, slurm=ClusterStatus(1.0, [job(0, "RUNNING")])),
-    "quorum_stalled": still,
-    "no_steps": silent,
-    "steps_unknown": unseen,
-    "started_over": lambda: told("anew", step=400, checkpoint="/out/model.pt"),
-    "checkpoint_incomplete": lambda: told("incomplete", what="/out/40", place="/run/kept/incomplete/1/out/40"),
-    "weights_differ": differing,
-    "loss_nan": lambda: told("metrics", loss=float("nan")),
-    "step_skipped": lambda: told("skipped", step=7, in_a_row=1, data="samples 37 to 42 of the run, from /data"),
-    "never_met": apart,
-    "second_copy": twice,
-    "gpus_not_compared": lambda: told("comparison", step=0, off="replica groups 0 and 1 differ from themselves"),
-    "hung_rank": lambda: told("held_up", text="rank 5 did not enter all_gather 812", fault="ABSENT"),
-    "slow_rank": lambda: told("held_up", text="rank 5 on w1 is slow", fault="SLOW", rank=5, node="w1", gpu=5),
-    "nccl_given_up": lambda: told("network", transport="gloo", nccl_given_up=True, nccl_problem="no route to host"),
-    "overlap_given_up": lambda: told("network", overlap_given_up=True, overlap_problem="it makes a step 2.0% longer"),
-    "idle_gpus": lambda: seen(planned(training(size=3), micro_batches=8, samples_per_step=64)),
-    "straggler": slow,
-    "slower": slower,
-    "gpu_xid": lambda: told("xid", host="w1", gpu=3, xid=79),
-    "gpu_throttled": lambda: told("gpu", host="w1", gpu=3, slowed=["hardware slowdown"]),
+    "checkpoint_missing": lambda: snapshot_of(
+        with_manifest(snapshot_after_event("checkpoint", step=15, problem="").state, keep_every=10)
+    ),
+    "copies_late": late_upload,
+    "folder_moved": lambda: snapshot_of(
+        training_state(), slurm=ClusterStatus(1.0, moved_from="/home/me/old/outputs/torchft/tft-50")
+    ),
+    "disk_full": lambda: snapshot_of(training_state(), slurm=ClusterStatus(1.0, disk_error="Disk quota exceeded")),
+    "lighthouse_lost": lambda: snapshot_of(training_state(), lighthouse_error="Connection refused"),
+    "replica_stalled": lambda: snapshot_of(add_quorum_wait(training_state(), 110.0, 0)),
+    "replica_missing": lambda: Snapshot(
+        state=training_state(), now=300.0, slurm=ClusterStatus(1.0, [array_task(0, "RUNNING")])
+    ),
+    "quorum_stalled": stalled_quorum,
+    "no_steps": command_without_steps,
+    "steps_unknown": command_with_unknown_steps,
+    "started_over": lambda: snapshot_after_event("anew", step=400, checkpoint="/out/model.pt"),
+    "checkpoint_incomplete": lambda: snapshot_after_event(
+        "incomplete", what="/out/40", place="/run/kept/incomplete/1/out/40"
+    ),
+    "weights_differ": different_weights,
+    "loss_nan": lambda: snapshot_after_event("metrics", loss=float("nan")),
+    "step_skipped": lambda: snapshot_after_event(
+        "skipped", step=7, in_a_row=1, data="samples 37 to 42 of the run, from /data"
+    ),
+    "never_met": groups_never_in_same_quorum,
+    "second_copy": duplicate_group,
+    "gpus_not_compared": lambda: snapshot_after_event(
+        "comparison", step=0, off="replica groups 0 and 1 differ from themselves"
+    ),
+    "hung_rank": lambda: snapshot_after_event("held_up", text="rank 5 did not enter all_gather 812", fault="ABSENT"),
+    "slow_rank": lambda: snapshot_after_event(
+        "held_up", text="rank 5 on w1 is slow", fault="SLOW", rank=5, node="w1", gpu=5
+    ),
+    "nccl_given_up": lambda: snapshot_after_event(
+        "network", transport="gloo", nccl_given_up=True, nccl_problem="no route to host"
+    ),
+    "overlap_given_up": lambda: snapshot_after_event(
+        "network", overlap_given_up=True, overlap_problem="it makes a step 2.0% longer"
+    ),
+    "idle_gpus": lambda: snapshot_of(with_manifest(training_state(size=3), micro_batches=8, samples_per_step=64)),
+    "straggler": straggler,
+    "slower": slow_disk,
+    "gpu_xid": lambda: snapshot_after_event("xid", host="w1", gpu=3, xid=79),
+    "gpu_throttled": lambda: snapshot_after_event("gpu", host="w1", gpu=3, slowed=["hardware slowdown"]),
     "bad_node": lost_three_times,
-    "clock_differs": lambda: seen(training(), clock_offsets={"a.log": 14400.0, "b.log": 14400.3}),
-    "alerts_lost": lambda: told("on_alert", problem="exit code 22: see alerts.log"),
-    "log_silent": lambda: seen(training(), logs_without_events=["a.log"]),
-    "losses_unknown": lambda: seen(RunState(from_standalone_logs=True)),
-    "loss_jump": jumping,
-    "many_epochs": read_often,
-    "never_starts": lambda: seen(training(), slurm=ClusterStatus(1.0, [job(1, "PENDING", "PartitionTimeLimit")])),
-    "task_completing": completing,
-    "held_by_slurm": lambda: seen(training(), slurm=ClusterStatus(1.0, [job(1, "PENDING", "JobHeldUser")])),
+    "clock_differs": lambda: snapshot_of(training_state(), clock_offsets={"a.log": 14400.0, "b.log": 14400.3}),
+    "alerts_lost": lambda: snapshot_after_event("on_alert", problem="exit code 22: see alerts.log"),
+    "log_silent": lambda: snapshot_of(training_state(), logs_without_events=["a.log"]),
+    "losses_unknown": lambda: snapshot_of(RunState(from_standalone_logs=True)),
+    "loss_jump": loss_jump,
+    "many_epochs": many_epochs,
+    "never_starts": lambda: snapshot_of(
+        training_state(), slurm=ClusterStatus(1.0, [array_task(1, "PENDING", "PartitionTimeLimit")])
+    ),
+    "task_completing": completing_task,
+    "held_by_slurm": lambda: snapshot_of(
+        training_state(), slurm=ClusterStatus(1.0, [array_task(1, "PENDING", "JobHeldUser")])
+    ),
 }

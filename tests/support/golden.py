@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 
 
-def golden(path: Path, text: str) -> None:
-    """Compare with what is kept in ``path``; REWRITE_GOLDEN=1 keeps what there is now."""
+def assert_matches_golden(path: Path, text: str) -> None:
+    """Compare ``text`` with the golden file. With REWRITE_GOLDEN=1, overwrite the file first."""
     if os.environ.get("REWRITE_GOLDEN") == "1":
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    assert text == path.read_text(), f"{path} differs; REWRITE_GOLDEN=1 keeps the new one"
+    assert text == path.read_text(), f"{path} differs; set REWRITE_GOLDEN=1 to update it"

@@ -10,23 +10,23 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.recovery.guardian_rules import required_actions
 from launcher.slurm import Job
-from tests.support.events import nodes, quorum, training
+from tests.support.events import add_quorum, slurm_nodes, training_state
 
 
-def actions(state: RunState, now: float, *jobs: Job, **more: Any) -> list[tuple[str, int]]:
-    slurm = ClusterStatus(queried_at=now, jobs=jobs, nodes=more.pop("nodes", nodes(3)))
-    state.waiting = more.pop("waiting", QuorumWait())
-    seen = Snapshot(state=state, now=now, slurm=slurm, **more)
-    return [(action.kind, action.replica) for action in required_actions(seen)]
+def guardian_actions(state: RunState, now: float, *jobs: Job, **fields: Any) -> list[tuple[str, int]]:
+    slurm = ClusterStatus(queried_at=now, jobs=jobs, nodes=fields.pop("nodes", slurm_nodes(3)))
+    state.waiting = fields.pop("waiting", QuorumWait())
+    snapshot = Snapshot(state=state, now=now, slurm=slurm, **fields)
+    return [(action.kind, action.replica) for action in required_actions(snapshot)]
 
 
-def silent() -> RunState:
-    """Group 1 is missed at t=112, and has said nothing."""
-    state = training()
-    quorum(state, 112.0, 0, step=20)
+def state_with_silent_group() -> RunState:
+    """Return a state in which group 1 left the quorum at t=112 without an exit event."""
+    state = training_state()
+    add_quorum(state, 112.0, 0, step=20)
     return state
 
 
-def local(t: float) -> str:
-    """A time as Slurm writes it."""
+def slurm_time(t: float) -> str:
+    """Format a time as Slurm does."""
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(t))

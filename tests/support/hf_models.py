@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-#: As transformers 5 writes them for Llama 3.2 1B, and as the model was published.
+#: The RoPE settings and the published config of Llama 3.2 1B.
 ROPE = {"factor": 32.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
-SMALL = {
+LLAMA_1B_CONFIG = {
     "model_type": "llama",
     "hidden_size": 2048,
     "intermediate_size": 8192,
@@ -26,10 +26,10 @@ SMALL = {
 }
 
 
-def shapes(said: Mapping[str, Any]) -> dict[str, tuple[int, ...]]:
-    """Name and shape of each weight of a Llama."""
-    dim, hidden, vocabulary = said["hidden_size"], said["intermediate_size"], said["vocab_size"]
-    keys = dim // said["num_attention_heads"] * said["num_key_value_heads"]
+def llama_weight_shapes(hf_config: Mapping[str, Any]) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each weight of a Llama, by name."""
+    dim, hidden, vocabulary = hf_config["hidden_size"], hf_config["intermediate_size"], hf_config["vocab_size"]
+    keys = dim // hf_config["num_attention_heads"] * hf_config["num_key_value_heads"]
     layer: Mapping[str, tuple[int, ...]] = {
         "self_attn.q_proj": (dim, dim),
         "self_attn.k_proj": (keys, dim),
@@ -41,34 +41,36 @@ def shapes(said: Mapping[str, Any]) -> dict[str, tuple[int, ...]]:
         "input_layernorm": (dim,),
         "post_attention_layernorm": (dim,),
     }
-    layers = range(said["num_hidden_layers"])
+    layers = range(hf_config["num_hidden_layers"])
     return {
         "model.embed_tokens.weight": (vocabulary, dim),
         **{f"model.layers.{number}.{name}.weight": shape for number in layers for name, shape in layer.items()},
         "model.norm.weight": (dim,),
-        **({} if said["tie_word_embeddings"] else {"lm_head.weight": (vocabulary, dim)}),
+        **({} if hf_config["tie_word_embeddings"] else {"lm_head.weight": (vocabulary, dim)}),
     }
 
 
 def write_model(
-    folder: Path, said: Mapping[str, Any], written: Callable[[str], str] = str, *, tie: bool | None = None
+    folder: Path, hf_config: Mapping[str, Any], stored_name: Callable[[str], str] = str, *, tie: bool | None = None
 ) -> None:
-    """A model whose weights are a hole in a file.
+    """Write a model whose weights file is sparse.
 
     Args:
-        written: how its trainer writes the name of a weight; empty: it leaves that out.
-        tie: what its ``config.json`` says of the last layer, if that is not so.
+        stored_name: Maps a weight's name to its name in the file, or to "" to omit the weight.
+        tie: Overrides ``tie_word_embeddings`` in ``config.json``, so that it can contradict the weights.
     """
     folder.mkdir(exist_ok=True)
-    (folder / "config.json").write_text(json.dumps(said if tie is None else {**said, "tie_word_embeddings": tie}))
+    (folder / "config.json").write_text(
+        json.dumps(hf_config if tie is None else {**hf_config, "tie_word_embeddings": tie})
+    )
 
-    end, head = 0, {}
-    for name, shape in shapes(said).items():
+    end, header = 0, {}
+    for name, shape in llama_weight_shapes(hf_config).items():
         begin, end = end, end + 2 * shape[0] * (shape[1] if len(shape) > 1 else 1)
-        if written(name):
-            head[written(name)] = {"dtype": "BF16", "shape": shape, "data_offsets": [begin, end]}
+        if stored_name(name):
+            header[stored_name(name)] = {"dtype": "BF16", "shape": shape, "data_offsets": [begin, end]}
 
-    text = json.dumps(head).encode()
+    text = json.dumps(header).encode()
     with (folder / "model.safetensors").open("wb") as file:
         file.write(struct.pack("<Q", len(text)) + text)
         file.truncate(8 + len(text) + end)

@@ -17,10 +17,10 @@ from launcher.train.hooks.saved_files import SaveRecord
 from launcher.train.hooks.script_saves import SaveTracker
 from tests.support.paths import REPOSITORY
 
-#: What the hooks use of torch. The import of torch itself takes seconds.
-TORCH = """
+#: The parts of torch that the hooks use. Importing the real torch takes seconds.
+FAKE_TORCH = """
 import os, pickle, sys, types, zipfile
-# The environment of a user has nothing of this kit.
+# The launcher is not installed in a user's environment.
 sys.path[:] = [path for path in sys.path if not os.path.isdir(f"{path}/launcher")]
 
 class Weight:
@@ -55,8 +55,8 @@ sys.modules["torch.optim.optimizer"] = types.SimpleNamespace(
     register_optimizer_step_pre_hook=before.append, register_optimizer_step_post_hook=after.append
 )
 """
-#: Saves the steps 2 and 4 in some way, and is killed in the middle of the second one.
-TRAINS = """
+#: Calls ``save`` at steps 2 and 4. The script can use ``dies`` or ``Half`` to be killed during the second save.
+TRAINING_LOOP = """
 import io, os, shutil, subprocess, sys, torch
 weight = torch.Weight(0)
 optimizer = torch.Optimizer(weight)
@@ -65,7 +65,7 @@ def dies(step):
     if step == 4:
         os.kill(os.getpid(), 9)
 
-class Half(dict):  # it takes long to be saved
+class Half(dict):  # kills the process in the middle of the save at step 4
     def __init__(self, step): super().__init__(weight=torch.Weight(step)); self.step = step
     def __getitem__(self, name): dies(self.step); return super().__getitem__(name)
 
@@ -74,13 +74,13 @@ for step in range(1, 6):
     if step in (2, 4):
         save(step)
 """
-ALL = '{"weight": torch.Weight(step), "model": {}, "optimizer": {"param_groups": []}}'
-#: What the launcher tells the hooks.
-VARIABLES = {"TFT_REPLICA": "0", "TFT_ATTEMPT": "1", "TFT_HOST": "vm", "TFT_JOB": "", "TFT_RUN_BEGAN": "1.0"}
+FULL_STATE = '{"weight": torch.Weight(step), "model": {}, "optimizer": {"param_groups": []}}'
+#: The variables that the launcher passes to the hooks.
+HOOK_VARIABLES = {"TFT_REPLICA": "0", "TFT_ATTEMPT": "1", "TFT_HOST": "vm", "TFT_JOB": "", "TFT_RUN_BEGAN": "1.0"}
 
 
-class Script:
-    """A script in a run of its own, which the launcher starts again and again."""
+class HookedScript:
+    """A script in a separate run directory. Each call of `start` is a new attempt."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -88,15 +88,15 @@ class Script:
         self.attempt = 0
         self.output = ""
         self.hooks = "on"
-        (folder / "torch.py").write_text(TORCH)
+        (folder / "torch.py").write_text(FAKE_TORCH)
 
     def start(self, text: str) -> int:
-        """Returns its exit code."""
+        """Run ``text`` as the next attempt, and return its exit code."""
         self.attempt += 1
         interrupted_save.prepare_attempt(self.run, 0, self.attempt)
         ranks = self.run.rank_log_dir(0, self.attempt)
         ranks.mkdir(parents=True, exist_ok=True)
-        env_of_hooks = {
+        hook_variables = {
             "TFT_REPLICA": "0",
             "TFT_ATTEMPT": str(self.attempt),
             "TFT_HOST": "vm",
@@ -108,9 +108,13 @@ class Script:
             "TFT_EVENTS": str(self.folder / "events.jsonl"),
             "TFT_LOG": str(ranks / "0.log"),
         }
-        env = {"PATH": os.environ["PATH"], "PYTHONPATH": str(HOOKS_SITE_DIR), HOOKS_VARIABLE: json.dumps(env_of_hooks)}
+        env = {
+            "PATH": os.environ["PATH"],
+            "PYTHONPATH": str(HOOKS_SITE_DIR),
+            HOOKS_VARIABLE: json.dumps(hook_variables),
+        }
         (self.folder / "train.py").write_text(text)
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "train.py"],
             cwd=self.folder,
             env=env,
@@ -119,53 +123,55 @@ class Script:
             timeout=60,
             check=False,
         )
-        self.output = done.stdout + done.stderr
+        self.output = result.stdout + result.stderr
         assert "launcher: cannot" not in self.output, self.output
-        return done.returncode
+        return result.returncode
 
-    def mend(self) -> None:
+    def resolve_open_saves(self) -> None:
         interrupted_save.resolve_open_saves(self.run, 0, self.attempt + 1, self.attempt)
 
-    def tidy(self, *, has_finished: bool = False) -> None:
+    def finalize_saves(self, *, has_finished: bool = False) -> None:
         if has_finished:
             interrupted_save.commit_open_saves(self.run, 0, self.attempt)
         interrupted_save.finalize_saves(self.run, 0, self.attempt + 1, is_sole_writer=True, has_finished=has_finished)
 
-    def newest(self) -> SaveRecord:
+    def latest_save(self) -> SaveRecord:
         return saved_checkpoints.latest_save(self.run, 0, self.attempt + 1)
 
     def step_of(self, name: str) -> int:
-        """Of a checkpoint, as the script would read it."""
+        """Return the step of a checkpoint, loaded as the script would load it."""
         code = f"import torch; print(torch.load({name!r})['weight'].value)"
-        read = subprocess.run([sys.executable, "-c", code], cwd=self.folder, capture_output=True, text=True, check=True)
-        return int(read.stdout)
+        result = subprocess.run(
+            [sys.executable, "-c", code], cwd=self.folder, capture_output=True, text=True, check=True
+        )
+        return int(result.stdout)
 
     def bytes_on_disk(self) -> int:
-        """What the files take that are larger than a note. Two names of one file count once."""
+        """Return the total size of the checkpoint files, counting hard links to the same file once."""
         files = {path.stat().st_ino: path.stat().st_size for path in self.folder.rglob("*.pt") if path.is_file()}
         return sum(size for size in files.values() if size >= 4000)
 
 
-def hooks_of(folder: Path) -> SaveTracker:
-    """Those of a process that has made a step."""
+def save_tracker_after_one_step(folder: Path) -> SaveTracker:
+    """Return the save tracker of a process that has completed one step."""
     env = {"TFT_RANKS": f"{folder}/ranks/0.1", "RANK": "0", "TFT_REPLICA": "0", "TFT_ATTEMPT": "1"}
     os.makedirs(env["TFT_RANKS"])
     steps: Any = SimpleNamespace(after_step=[], local_step=1, backward_passes=0, global_step=1, weight_bytes=0)
-    saves = SaveTracker(lambda *_, **__: None, env, steps, lambda: True)
-    saves._on_step()
-    return saves
+    tracker = SaveTracker(lambda *_, **__: None, env, steps, lambda: True)
+    tracker._on_step()
+    return tracker
 
 
-def ran(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
-    """A script that has run with the hooks."""
+def run_with_hooks(folder: Path, text: str) -> subprocess.CompletedProcess[str]:
+    """Run a script with the hooks and the real torch."""
     (folder / "train.py").write_text(text)
-    places = {
+    paths = {
         "TFT_RANKS": folder,
         "TFT_SOCKETS": folder,
         "TFT_EVENTS": folder / "events.jsonl",
         "TFT_LOG": folder / "0.log",
     }
-    env_of_hooks = VARIABLES | {name: str(place) for name, place in places.items()}
-    env = {"PYTHONPATH": f"{HOOKS_SITE_DIR}:{REPOSITORY}/tests/trainers", HOOKS_VARIABLE: json.dumps(env_of_hooks)}
-    words = [sys.executable, "train.py"]
-    return subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
+    hook_variables = HOOK_VARIABLES | {name: str(path) for name, path in paths.items()}
+    env = {"PYTHONPATH": f"{HOOKS_SITE_DIR}:{REPOSITORY}/tests/trainers", HOOKS_VARIABLE: json.dumps(hook_variables)}
+    argv = [sys.executable, "train.py"]
+    return subprocess.run(argv, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)

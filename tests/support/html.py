@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 
-def words(html: str) -> str:
-    """What a person reads on the page, without the pictures."""
+def visible_text(html: str) -> str:
+    """Return the text of a page, without its styles and charts."""
     text = re.sub(r"<(style|svg).*?</\1>|<[^>]+>", " ", html, flags=re.DOTALL)
     return re.sub(r"\s+", " ", text)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.quorum import Others, Quorum
+from tests.support.quorum import FakeManager, FakePeers
 
 
-def member(trainer: Any, others: Others, manager: Quorum) -> Any:
-    """The membership of a trainer, in a quorum."""
+def simulated_membership(trainer: Any, others: FakePeers, manager: FakeManager) -> Any:
+    """Connect a trainer's membership to a fake manager and fake peers, and return it."""
     membership = trainer._membership
     membership.manager = manager
     membership._process_group = membership._network.gloo_group = others

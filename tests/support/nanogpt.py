@@ -7,11 +7,11 @@ import json
 from launcher.run import RunDir
 from tests.support.paths import REPOSITORY
 
-SCRIPT = REPOSITORY / "tests" / "trainers" / "like_nanogpt.py"
+NANOGPT_SCRIPT = REPOSITORY / "tests" / "trainers" / "like_nanogpt.py"
 
 
-class Trained:
-    """What a run has done in each of its starts."""
+class AttemptHistory:
+    """The nodes, steps and exits of each attempt of a run."""
 
     def __init__(self, run: RunDir) -> None:
         events = [json.loads(line) for line in run.events(0).read_text().splitlines()] if run.events(0).exists() else []
@@ -21,6 +21,6 @@ class Trained:
             number: [event["step"] for event in events if event["kind"] == "commit" and event["attempt"] == number]
             for number in self.nodes
         }
-        self.newest_nodes = launches[-1]["nodes"] if launches else []
-        self.next = [event["next"] for event in events if event["kind"] == "exit"]
-        """What followed each of them."""
+        self.latest_nodes = launches[-1]["nodes"] if launches else []
+        self.next_actions = [event["next"] for event in events if event["kind"] == "exit"]
+        """The action that followed each exit."""

@@ -7,20 +7,20 @@ import ctypes
 import os
 from collections.abc import Iterator
 
-#: Of ``<linux/sched.h>``.
+#: From ``<linux/sched.h>``.
 CLONE_NEWNET = 0x40000000
-NETWORK = "/proc/thread-self/ns/net"
-#: The network of this machine, which the workers of pytest-xdist leave.
-MACHINES_NETWORK = os.open(NETWORK, os.O_RDONLY)
+NETWORK_NAMESPACE = "/proc/thread-self/ns/net"
+#: The host's network namespace, which the pytest-xdist workers leave.
+HOST_NAMESPACE = os.open(NETWORK_NAMESPACE, os.O_RDONLY)
 
 
 @contextlib.contextmanager
-def network_of_machine() -> Iterator[None]:
-    """Use the network of this machine, with the internet."""
-    own, libc = os.open(NETWORK, os.O_RDONLY), ctypes.CDLL(None)
-    libc.setns(MACHINES_NETWORK, CLONE_NEWNET)
+def host_network() -> Iterator[None]:
+    """Temporarily enter the host's network namespace, which has internet access."""
+    current, libc = os.open(NETWORK_NAMESPACE, os.O_RDONLY), ctypes.CDLL(None)
+    libc.setns(HOST_NAMESPACE, CLONE_NEWNET)
     try:
         yield
     finally:
-        libc.setns(own, CLONE_NEWNET)
-        os.close(own)
+        libc.setns(current, CLONE_NEWNET)
+        os.close(current)

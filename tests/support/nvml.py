@@ -13,8 +13,10 @@ from launcher.node import gpus
 
 
 class Nvml(types.ModuleType):
-    """A node of six GPUs with 18 NVLinks each. GPU 2 is slowed and reports an Xid; GPU 3 may lose a link; GPU 5 is
-    lost."""
+    """A node with six GPUs of 18 NVLinks each.
+
+    GPU 2 is throttled and reports an Xid, GPU 5 is lost, and a test can break a link.
+    """
 
     nvmlEventTypeXidCriticalError = 8
     NVML_NVLINK_MAX_LINKS = 36
@@ -24,7 +26,7 @@ class Nvml(types.ModuleType):
         super().__init__("pynvml")
         self.free = {1: 12}
         self.rows = {4: (0, 1, 0, 1)}
-        self.needs = {0: 4}  # it works on with less memory, until somebody has time to reset it
+        self.needs = {0: 4}  # GPU 0 keeps working with less memory until it is reset.
         self.broken_link: tuple[int, int] | None = None
         self.sliced = set[int]()
 

@@ -6,5 +6,5 @@ from pathlib import Path
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 REPOSITORY = Path(__file__).parents[2]
-#: The name of a folder that breaks whatever forgets to quote it.
-HOSTILE = 'it\'s a "test" $(touch oops) ü\nwith a newline'
+#: A directory name that breaks any command that does not quote it.
+HOSTILE_NAME = 'it\'s a "test" $(touch oops) ü\nwith a newline'

@@ -1,9 +1,9 @@
-"""Imports for the process from which the ranks of the tests are forked: each of them would need seconds for these."""
+"""Import torch and torchtitan in the fork server, which saves each forked rank several seconds."""
 
 import contextlib
 
 from launcher.train.trainer import prepare_device
 
 prepare_device("cpu")
-with contextlib.suppress(ImportError):  # the ranks try it again, and their error is told
+with contextlib.suppress(ImportError):  # The ranks repeat the import, and report the error.
     import launcher.train.titan  # noqa: F401

@@ -11,17 +11,17 @@ from launcher.run import RunDir
 
 
 def rank_of(run: RunDir, replica: int, node: int = 0) -> psutil.Process:
-    """The process of a rank in the newest start of a replica group.
+    """Return the process of a rank in the latest attempt of a replica group.
 
     Args:
-        node: number of its node in that group.
+        node: The index of the rank's node within the group.
     """
     events = read_events(run.events(replica, node).read_bytes())
     return psutil.Process([event.get("pid") for event in events if event.kind == "start"][-1])
 
 
-def copy_of(rank: psutil.Process) -> list[psutil.Process]:
-    """Every process of the replica group's copy to which a rank belongs."""
+def task_processes(rank: psutil.Process) -> list[psutil.Process]:
+    """Return all processes of the Slurm step to which a rank belongs, starting with the topmost one."""
     process = rank
     while (parent := process.parent()) is not None and parent.name() != "slurmstepd":
         process = parent
@@ -29,13 +29,13 @@ def copy_of(rank: psutil.Process) -> list[psutil.Process]:
 
 
 def processes_mentioning(text: str) -> list[str]:
-    """Command lines of live processes that carry ``text`` in arguments or environment."""
-    found = []
+    """Return the pid and command line of each process whose arguments or environment contain ``text``."""
+    matches = []
     for process in psutil.process_iter():
         try:
-            words = [*process.cmdline(), *process.environ().values()]
-            if process.pid != os.getpid() and any(text in word for word in words):
-                found.append(f"{process.pid} {' '.join(process.cmdline())[:100]}")
+            strings = [*process.cmdline(), *process.environ().values()]
+            if process.pid != os.getpid() and any(text in string for string in strings):
+                matches.append(f"{process.pid} {' '.join(process.cmdline())[:100]}")
         except (psutil.Error, OSError):
             continue
-    return found
+    return matches

@@ -1,4 +1,4 @@
-"""What stands in for the other replica groups, where a test has one rank."""
+"""Fakes of the other replica groups, for tests with one rank."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-#: For a manager of torchft in a replica group with one rank.
+#: The arguments of a torchft manager in a replica group with one rank.
 ONLY_RANK: dict[str, Any] = {
     "rank": 0,
     "world_size": 1,
@@ -17,10 +17,10 @@ ONLY_RANK: dict[str, Any] = {
 }
 
 
-class Quorum:
-    """A manager of torchft whose quorums come at once, and which has no network.
+class FakeManager:
+    """A torchft manager without a network, whose quorums form immediately.
 
-    A test overrides `add_others`, and what else it is about.
+    Tests override `add_others` and any other method that they exercise.
     """
 
     _quorum_id = 1
@@ -28,21 +28,18 @@ class Quorum:
     nccl = None
 
     def __init__(self, groups: int = 1, *, rank: int = 0, step: int = 0) -> None:
-        """
-        Args:
-            rank: place of this group among them.
-        """
+        """Create the manager. ``rank`` is the index of this group among the ``groups`` participants."""
         self.groups = groups
         self.rank = rank
         self.step = step
         self.error: Exception | None = None
         self.calls: list[str] = []
-        """What was asked of it: quorum, commit, or failed."""
+        """One entry per call: "quorum", "commit", or "failed" for a failed commit."""
 
     def add_others(self, total: Any, operation: Any) -> None:
-        """Add what the other groups have to a sum, in place."""
+        """Add the other groups' contributions to ``total``, in place."""
 
-    def allreduce(self, tensor: Any, reduce_op: Any = None, **more: Any) -> Any:
+    def allreduce(self, tensor: Any, reduce_op: Any = None, **kwargs: Any) -> Any:
         from torchft.work import _DummyWork
 
         self.add_others(tensor, reduce_op)
@@ -53,10 +50,10 @@ class Quorum:
         self.error = None
 
     def should_commit(self) -> bool:
-        is_done = self.error is None
-        self.step += is_done
-        self.calls.append("commit" if is_done else "failed")
-        return is_done
+        is_committed = self.error is None
+        self.step += is_committed
+        self.calls.append("commit" if is_committed else "failed")
+        return is_committed
 
     def errored(self) -> Exception | None:
         return self.error
@@ -82,25 +79,25 @@ class Quorum:
     def shutdown(self, wait: bool) -> None: ...
 
 
-class Others:
-    """The same rank of the other groups, which answers with what this one says, or with more."""
+class FakePeers:
+    """A process group with the same rank of the other groups. By default, the peers send the same values."""
 
     num_members = 1
-    """As if there were none, when it comes to the network for gradients."""
+    """The gradient network behaves as if there were no peers."""
 
     def __init__(self) -> None:
-        self.are_under_way = False
+        self.has_trained = False
         self.are_lost = False
         self.settings: list[int] = []
 
-    def allreduce_max(self, said: Any, patience: object) -> None:
+    def allreduce_max(self, values: Any, timeout: object) -> None:
         import torch
 
-        del patience
+        del timeout
         for settings in self.settings:
-            theirs = torch.tensor([0, 0, 0, settings, -settings])  # as version 1.1 says it
-            said.copy_(torch.maximum(said, theirs))
-        said[1] = max(said[1], self.are_under_way)
+            peer_values = torch.tensor([0, 0, 0, settings, -settings])  # The message format of version 1.1.
+            values.copy_(torch.maximum(values, peer_values))
+        values[1] = max(values[1], self.has_trained)
         if self.are_lost:
             raise ConnectionError
 
@@ -109,15 +106,15 @@ class Others:
 
 @contextlib.contextmanager
 def lighthouse(**options: Any) -> Iterator[str]:
-    """A lighthouse of torchft on this machine; yields its address.
+    """Run a torchft lighthouse on loopback, and yield its URL.
 
     Args:
-        options: other than those for groups that never are slow.
+        options: Overrides of the defaults, whose timeouts are long enough that no group is ever dropped.
     """
     from launcher.lighthouse.server import load_native_module
 
-    usual = {"min_replicas": 1, "heartbeat_timeout_ms": 60_000, "join_timeout_ms": 60_000, "quorum_tick_ms": 50}
-    server = load_native_module().LighthouseServer(bind="127.0.0.1:0", **{**usual, **options})
+    defaults = {"min_replicas": 1, "heartbeat_timeout_ms": 60_000, "join_timeout_ms": 60_000, "quorum_tick_ms": 50}
+    server = load_native_module().LighthouseServer(bind="127.0.0.1:0", **{**defaults, **options})
     try:
         yield f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
     finally:

@@ -8,5 +8,5 @@ RECIPES = "torchtitan_recipes.tests.models"
 LLAMA = f"{RECIPES}.llama3:llama3_debugmodel"
 
 
-def flags(recipe: str, *more: str) -> Sequence[str]:
-    return ["--job.config_file=configs/debug-recipe.toml", f"--model.name={recipe}", *more]
+def recipe_flags(recipe: str, *extra_flags: str) -> Sequence[str]:
+    return ["--job.config_file=configs/debug-recipe.toml", f"--model.name={recipe}", *extra_flags]

@@ -11,26 +11,26 @@ from pathlib import Path
 from launcher.common.timestamps import time_in
 from tests.support.paths import FIXTURES
 
-_SCENES = tempfile.TemporaryDirectory(prefix="tft-scenes-")
+_UNPACK_DIR = tempfile.TemporaryDirectory(prefix="tft-scenes-")
 
 
 @functools.cache
-def unpacked(scene: str) -> Path:
-    """The logs of a recorded failure."""
-    folder = Path(_SCENES.name) / scene
-    unpack(FIXTURES / f"{scene}.tar.xz", folder)
+def unpack_recording(name: str) -> Path:
+    """Unpack the logs of a recorded failure once, and return their directory."""
+    folder = Path(_UNPACK_DIR.name) / name
+    unpack(FIXTURES / f"{name}.tar.xz", folder)
     return folder
 
 
 def unpack(archive: Path, folder: Path) -> None:
-    """``extractall(filter="data")``, which Python 3.11.2 of Debian 12 does not have."""
+    """Extract an archive like ``extractall(filter="data")``, which Debian 12's Python 3.11.2 lacks."""
     with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)
         packed.extractall(folder)
 
 
-def timed(path: Path) -> list[tuple[float, str]]:
-    """The lines of a log, each with the time at which it was written."""
+def timestamped_lines(path: Path) -> list[tuple[float, str]]:
+    """Return each line of a log with the time at which it was written."""
     now = 0.0
     lines = []
     for line in path.read_text().splitlines(keepends=True):

@@ -1,4 +1,4 @@
-"""A replica group of several ranks that trains alone. Each rank is a process of its own."""
+"""A single replica group with several ranks, each in its own process."""
 
 from __future__ import annotations
 
@@ -20,35 +20,30 @@ from launcher.settings import Settings
 from tests.support.data_files import write_tokens
 from tests.support.paths import REPOSITORY
 
-#: Of every training.
-SHORT = ("--fault_tolerance.no_enable", "--lr_scheduler.warmup_steps=2", "--training.seq_len=16")
-#: Seconds for all ranks of a training.
-PATIENCE = 200.0
-#: Of ``<linux/prctl.h>``: a process gets a signal when its parent ends.
+COMMON_FLAGS = ("--fault_tolerance.no_enable", "--lr_scheduler.warmup_steps=2", "--training.seq_len=16")
+#: The time that each rank has to finish training.
+TIMEOUT_SECONDS = 200.0
+#: From ``<linux/prctl.h>``: send the process a signal when its parent exits.
 PR_SET_PDEATHSIG = 1
 
 
-class Group:
-    """Trains on request."""
+class ReplicaGroup:
+    """A client of the server process that starts the ranks."""
 
-    def __init__(self, folder: Path, line: Connection) -> None:
+    def __init__(self, folder: Path, connection: Connection) -> None:
         self.folder = folder
-        self._line = line
+        self._connection = connection
 
     def train(self, name: str, ranks: int, *flags: str) -> dict[int, tuple[float, float]]:
-        """Train with torchtitan's flags.
-
-        Returns:
-            The loss and the norm of the gradients at each step.
-        """
-        self._line.send((name, ranks, flags))
-        assert self._line.poll(PATIENCE + 30), "the ranks hang"
-        errors = [error for error in self._line.recv() if error]
+        """Train with these torchtitan flags, and return the loss and the gradient norm of each step."""
+        self._connection.send((name, ranks, flags))
+        assert self._connection.poll(TIMEOUT_SECONDS + 30), "the ranks hang"
+        errors = [error for error in self._connection.recv() if error]
         assert not errors, errors[0]
         return {event["step"]: (event["loss"], event["grad_norm"]) for event in self.events(name, "metrics")}
 
     def events(self, name: str, kind: str) -> list[dict[str, Any]]:
-        """What the first rank has recorded."""
+        """Return rank 0's events of this kind."""
         lines = (self.folder / f"{name}.0.jsonl").read_text().splitlines()
         return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
@@ -57,23 +52,23 @@ class Group:
 
 
 @contextmanager
-def group(folder: Path) -> Iterator[Group]:
-    """Ranks are forked from a process that has made all imports, and that has no threads."""
+def replica_group_server(folder: Path) -> Iterator[ReplicaGroup]:
+    """Start the server from which the ranks are forked. It has completed all imports, and has no threads."""
     write_tokens(folder / "data" / "tokens", [n * n % 2048 for n in range(5000)])
     context = multiprocessing.get_context("spawn")
-    mine, theirs = context.Pipe()
-    process = context.Process(target=serve, args=(theirs, folder))
+    parent_end, child_end = context.Pipe()
+    process = context.Process(target=serve, args=(child_end, folder))
     process.start()
-    theirs.close()
+    child_end.close()
     try:
-        yield Group(folder, mine)
+        yield ReplicaGroup(folder, parent_end)
     finally:
         process.kill()
         process.join()
 
 
-def serve(line: Connection, folder: Path) -> None:
-    """Train as often as the test wants it."""
+def serve(connection: Connection, folder: Path) -> None:
+    """Run one training per request, and respond with each rank's error."""
     os.chdir(REPOSITORY)
     os.environ.update({**Settings(compare_every=0).rank_env(), "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1"})
     from launcher.train import trainer
@@ -82,59 +77,61 @@ def serve(line: Connection, folder: Path) -> None:
     import launcher.train.loop  # noqa: F401
     from launcher.train import titan
 
-    own = [
+    base_flags = [
         f"--job.config_file={REPOSITORY / 'configs' / 'debug-cpu.toml'}",
         f"--training.dataset_path={folder / 'data'}",
     ]
     context = multiprocessing.get_context("fork")
     while True:
-        name, ranks, flags = line.recv()
-        (folder / name).mkdir()  # as submit does: ranks never make the folder of a run
-        config = titan.load_config([*own, f"--job.dump_folder={folder / name}", *SHORT, *flags])
-        port = free_port()  # none that a connection may get before rank 0 listens there
+        name, ranks, flags = connection.recv()
+        (folder / name).mkdir()  # Ranks do not create the run directory; submit does.
+        config = titan.load_config([*base_flags, f"--job.dump_folder={folder / name}", *COMMON_FLAGS, *flags])
+        port = free_port()  # A port that no outgoing connection can take before rank 0 binds it.
 
         pipes = []
         processes = []
         for rank in range(ranks):
-            mine, theirs = context.Pipe(duplex=False)
-            process = context.Process(target=one_rank, args=(theirs, folder / name, rank, ranks, port, config))
+            parent_end, child_end = context.Pipe(duplex=False)
+            process = context.Process(target=run_rank, args=(child_end, folder / name, rank, ranks, port, config))
             process.start()
-            theirs.close()
-            pipes.append(mine)
+            child_end.close()
+            pipes.append(parent_end)
             processes.append(process)
 
-        said = [heard(pipe) for pipe in pipes]
+        errors = [receive_error(pipe) for pipe in pipes]
         for process in processes:
             process.kill()
             process.join()
 
-        line.send(said)
+        connection.send(errors)
 
 
-def heard(pipe: Connection) -> str:
-    """Why a rank has failed, or nothing."""
+def receive_error(pipe: Connection) -> str:
+    """Return the reason why a rank failed, or "" if it succeeded."""
     try:
-        return str(pipe.recv()) if pipe.poll(PATIENCE) else "a rank hangs"
+        return str(pipe.recv()) if pipe.poll(TIMEOUT_SECONDS) else "a rank hangs"
     except EOFError:
         return "a rank was killed"
 
 
-def one_rank(answer: Connection, place: Path, rank: int, ranks: int, port: int, config: Any) -> None:
+def run_rank(connection: Connection, run_dir: Path, rank: int, ranks: int, port: int, config: Any) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-    about = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks}
-    os.environ.update({key: str(value) for key, value in about.items()}, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    rank_env = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks}
+    os.environ.update(
+        {key: str(value) for key, value in rank_env.items()}, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port)
+    )
     from launcher.train.loop import Trainer
     from launcher.train.recorder import Recorder
 
-    with Path(f"{place}.{rank}.log").open("w") as log:
+    with Path(f"{run_dir}.{rank}.log").open("w") as log:
         os.dup2(log.fileno(), sys.stdout.fileno())
         os.dup2(log.fileno(), sys.stderr.fileno())
 
     error = ""
-    recorder = Recorder(f"{place}.{rank}.jsonl", replica=0, rank=rank, attempt=1)
+    recorder = Recorder(f"{run_dir}.{rank}.jsonl", replica=0, rank=rank, attempt=1)
     try:
         Trainer(config, recorder).run()
     except BaseException:
         error = traceback.format_exc()
     recorder.flush()
-    answer.send(error)
+    connection.send(error)

@@ -16,7 +16,7 @@ MANIFEST = Manifest(
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
-    """As those find it that keep a run going."""
+    """A run directory that contains only its manifest."""
     run = Outputs(tmp_path).run_for_array(50)
     run.create(MANIFEST)
     return run

@@ -1,4 +1,4 @@
-"""An object storage on this machine that speaks S3 (moto's), and that may be away, full or slow."""
+"""A local S3 server (moto) that can simulate an outage, a full bucket and slow writes."""
 
 from __future__ import annotations
 
@@ -16,51 +16,51 @@ from werkzeug.serving import make_server
 
 from launcher.common.network import free_port
 
-NAME = "lake"
+BUCKET_NAME = "lake"
 
 
 class Bucket:
-    """One bucket, `NAME`, and the server that has it."""
+    """The bucket `BUCKET_NAME` and its server."""
 
     def __init__(self) -> None:
         get_backend("s3").reset()
-        logging.getLogger("werkzeug").setLevel("ERROR")  # it would log each request
-        self.refuses = ""
-        """Code of the error with which it refuses to write; empty: it does not."""
-        self.seconds = 0.0
-        """For each part that is written."""
-        self.after: Callable[[str, str], object] = lambda method, path: None
-        """Is called after each request."""
+        logging.getLogger("werkzeug").setLevel("ERROR")  # Otherwise every request is logged.
+        self.write_error = ""
+        """The error code with which writes are rejected, or "" to accept them."""
+        self.write_delay = 0.0
+        """The delay of each write request."""
+        self.after_request: Callable[[str, str], object] = lambda method, path: None
+        """Called with the method and the path after each request."""
         self._app = create_backend_app("s3")
-        self._port = free_port()  # while it is away, no outgoing connection can take that one
-        self.begin()
-        self._client.create_bucket(Bucket=NAME)
+        self._port = free_port()  # No outgoing connection can take this port while the server is down.
+        self.start()
+        self._client.create_bucket(Bucket=BUCKET_NAME)
 
-    def _answer(self, environment: dict[str, Any], start: Any) -> Iterable[bytes]:
+    def _respond(self, environment: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         method, path = environment["REQUEST_METHOD"], environment["PATH_INFO"]
         if method in ("PUT", "POST"):
-            time.sleep(self.seconds)
-            if self.refuses:
+            time.sleep(self.write_delay)
+            if self.write_error:
                 environment["wsgi.input"].read(int(environment.get("CONTENT_LENGTH") or 0))
-                start("403 Forbidden", [("Content-Type", "application/xml")])
-                return [f"<Error><Code>{self.refuses}</Code><Message>no room is left</Message></Error>".encode()]
-        answer = list(self._app(environment, start))
-        self.after(method, path)
-        return answer
+                start_response("403 Forbidden", [("Content-Type", "application/xml")])
+                return [f"<Error><Code>{self.write_error}</Code><Message>no room is left</Message></Error>".encode()]
+        response = list(self._app(environment, start_response))
+        self.after_request(method, path)
+        return response
 
-    def begin(self) -> None:
-        """Answer, also after `end`. What was written is still there."""
-        self._server = make_server("127.0.0.1", self._port, self._answer, threaded=True)
+    def start(self) -> None:
+        """Start or restart the server. The bucket keeps its contents."""
+        self._server = make_server("127.0.0.1", self._port, self._respond, threaded=True)
         threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()
 
-    def end(self) -> None:
-        """Be away."""
+    def stop(self) -> None:
+        """Stop the server, to simulate an outage."""
         self._server.shutdown()
         self._server.server_close()
 
     @property
     def environment(self) -> dict[str, str]:
-        """With which programs find it, and look nowhere else for credentials."""
+        """The variables that point clients at this server, and keep them from searching for credentials."""
         return {
             "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self._port}",
             "AWS_ACCESS_KEY_ID": "tester",
@@ -75,16 +75,16 @@ class Bucket:
         return boto3.client("s3", endpoint_url=self.environment["AWS_ENDPOINT_URL"], region_name="us-east-1", **keys)
 
     def files(self) -> dict[str, int]:
-        """Name and size of all that is in it."""
-        found = self._client.list_objects_v2(Bucket=NAME).get("Contents", [])
-        return {each["Key"]: each["Size"] for each in found}
+        """Return the size of each object, by key."""
+        objects = self._client.list_objects_v2(Bucket=BUCKET_NAME).get("Contents", [])
+        return {each["Key"]: each["Size"] for each in objects}
 
 
 @pytest.fixture
 def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterable[Bucket]:
-    there = Bucket()
-    for name, value in there.environment.items():
+    server = Bucket()
+    for name, value in server.environment.items():
         monkeypatch.setenv(name, value)
-    yield there
-    there.refuses = "TestHasEnded"  # a late request would write into the bucket of the next test
-    there.end()
+    yield server
+    server.write_error = "TestHasEnded"  # Otherwise a late request would write to the next test's bucket.
+    server.stop()

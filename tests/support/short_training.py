@@ -9,24 +9,24 @@ from typing import Any
 from tests.support.paths import REPOSITORY
 
 CONFIG = REPOSITORY / "configs" / "debug-cpu.toml"
-#: Steps of the short runs that `trainer` makes.
+#: The length of the runs that the `trainer` fixture creates.
 STEPS = 4
 
 
-def recorder(path: Path, *, replica: int = 0) -> Any:
-    """A recorder whose events a test can read at once. The usual one writes them a moment later."""
+def flushing_recorder(path: Path, *, replica: int = 0) -> Any:
+    """Return a recorder that writes each event immediately, instead of in a background thread."""
     from launcher.train.recorder import Recorder
 
-    class Prompt(Recorder):
+    class FlushingRecorder(Recorder):
         def record(self, kind: str, **fields: Any) -> None:
             super().record(kind, **fields)
             self.flush()
 
-    return Prompt(str(path), replica=replica, rank=0, attempt=1)
+    return FlushingRecorder(str(path), replica=replica, rank=0, attempt=1)
 
 
-def result(folder: Path, name: str = "run") -> dict[int, tuple[str, float]]:
-    """Hash of the weights after each step, and its loss."""
+def hashes_and_losses(folder: Path, name: str = "run") -> dict[int, tuple[str, float]]:
+    """Return the weight hash and the loss of each step."""
     events = [json.loads(line) for line in (folder / f"{name}.jsonl").read_text().splitlines()]
     losses = {event["step"]: event["loss"] for event in events if event["kind"] == "metrics"}
     hashes = {event["step"]: event["hash"] for event in events if event["kind"] == "weights"}

@@ -12,30 +12,30 @@ import pytest
 from tests.gpu import simulated
 from tests.support.paths import REPOSITORY
 
-#: Version of torch for which the device was written. It may know others, too.
-KNOWN = "2.13."
+#: The torch version for which the simulated GPU was written. Other versions may also work.
+SUPPORTED_TORCH = "2.13."
 
 
 @pytest.fixture(scope="session")
 def gpus() -> dict[str, str]:
-    """The environment of a process whose torch has simulated GPUs. They do what they should."""
+    """The environment of a process with simulated GPUs. Builds the device, and runs its own tests first."""
     if missing := simulated.missing():
-        pytest.skip(f"the simulated GPU takes {missing}")
+        pytest.skip(f"the simulated GPU requires {missing}")
     try:
         simulated.build()
     except subprocess.CalledProcessError as error:
-        differ(error.stderr)
+        fail_or_skip(error.stderr)
 
     environment = simulated.environment()
     tests = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests/gpu/device_tests.py"]
-    done = subprocess.run(tests, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode:
-        differ(done.stdout + done.stderr)
+    result = subprocess.run(tests, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
+    if result.returncode:
+        fail_or_skip(result.stdout + result.stderr)
     return environment
 
 
-def differ(why: str) -> NoReturn:
-    """torch and the device do not fit. That must not hold up a new torch."""
-    if version("torch").startswith(KNOWN):
-        pytest.fail(why)
-    pytest.skip(f"the simulated GPU does not know torch {version('torch')}: {why[-300:]}")
+def fail_or_skip(error: str) -> NoReturn:
+    """Fail if the device is broken on the supported torch. Otherwise skip, so that a torch upgrade is not blocked."""
+    if version("torch").startswith(SUPPORTED_TORCH):
+        pytest.fail(error)
+    pytest.skip(f"the simulated GPU does not support torch {version('torch')}: {error[-300:]}")

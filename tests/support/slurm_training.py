@@ -1,4 +1,4 @@
-"""A run on the sandbox's Slurm that goes on while things happen to it."""
+"""Start a run on the Slurm sandbox, and inject faults while it trains."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support.processes import rank_of
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
-SCRIPT = "llama3.1-8b-pretraining-torchft.sh"
+JOB_SCRIPT = "llama3.1-8b-pretraining-torchft.sh"
 PORT = "29631"
 
 
-class Training:
-    """``groups``: how many replica groups it has."""
+class LiveRun:
+    """A running run with ``groups`` replica groups."""
 
     def __init__(self, workspace: Workspace, sandbox: Sandbox, run: RunDir, groups: int) -> None:
         self.workspace, self.sandbox, self.run, self.groups = workspace, sandbox, run, groups
@@ -41,45 +41,55 @@ class Training:
     def failed_commits(self) -> int:
         return sum(group.failed_commits for group in self.state.groups.values())
 
-    def full(self) -> None:
-        """Wait until all groups are in the quorum, and go on a few steps."""
-        eventually(lambda: len(self.state.members) == self.groups, 90, "all are in the quorum")
-        at = self.state.step
-        eventually(lambda: min(self.state.groups[each].step for each in range(self.groups)) > at + 2, 60, "all go on")
+    def wait_for_full_quorum(self) -> None:
+        """Wait until all groups are in the quorum and have trained a few more steps."""
+        eventually(lambda: len(self.state.members) == self.groups, 90, "all groups are in the quorum")
+        step = self.state.step
+        eventually(
+            lambda: min(self.state.groups[each].step for each in range(self.groups)) > step + 2,
+            60,
+            "all groups keep training",
+        )
 
     def rank(self, replica: int, node: int = 0) -> psutil.Process:
         return rank_of(self.run, replica, node)
 
-    def after(self, happening: Callable[[], object], replica: int = 1) -> Incident:
-        """Let something happen to one of the groups, and wait until it is back; its incident."""
-        self.full()
+    def recover_from(self, fault: Callable[[], object], replica: int = 1) -> Incident:
+        """Inject a fault into a group, wait until the group has recovered, and return its incident."""
+        self.wait_for_full_quorum()
         before = len([i for i in self.state.incidents if i.replica == replica])
-        happening()
+        fault()
 
-        def back() -> list[Incident]:
-            found = [i for i in self.state.incidents if i.replica == replica][before:]
-            return [i for i in found if i.recovered_at is not None]
+        def recovered() -> list[Incident]:
+            incidents = [i for i in self.state.incidents if i.replica == replica][before:]
+            return [i for i in incidents if i.recovered_at is not None]
 
-        eventually(back, 120, "the lost group is back")
-        (incident,) = back()
+        eventually(recovered, 120, "the lost group recovers")
+        (incident,) = recovered()
         weights = self.state.weights
-        eventually(lambda: self.state.weights.compared > incident.comparisons_at_recovery + 2, 60, "compared")
+        eventually(
+            lambda: self.state.weights.compared > incident.comparisons_at_recovery + 2,
+            60,
+            "the groups' weights are compared",
+        )
         assert not weights.first_mismatch
         return incident
 
 
-def submitted(cluster: Workspace, *words: str) -> int:
-    """Array job id of what `launcher submit` has submitted."""
-    said = cluster.launcher("submit", *words)
-    found = re.search(r"^run tft-(\d+): ", said, re.M)
-    assert found is not None, said
-    return int(found[1])
+def submit_run(cluster: Workspace, *arguments: str) -> int:
+    """Run `launcher submit`, and return the array job ID."""
+    output = cluster.launcher("submit", *arguments)
+    match = re.search(r"^run tft-(\d+): ", output, re.M)
+    assert match is not None, output
+    return int(match[1])
 
 
 @contextlib.contextmanager
 def running_lighthouse(cluster: Workspace, port: str, **variables: str) -> Iterator[Workspace]:
     """Run a lighthouse on ``port``, and yield a workspace that uses it and has the additional ``variables``."""
-    shell = cluster.having({"TFT_LIGHTHOUSE_PORT": port, "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}", **variables})
+    shell = cluster.with_env(
+        {"TFT_LIGHTHOUSE_PORT": port, "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}", **variables}
+    )
     shell.launcher("lighthouse", "up", "--detach")
     try:
         yield shell
@@ -95,45 +105,45 @@ def shell(cluster: Workspace) -> Iterator[Workspace]:
 
 
 @contextlib.contextmanager
-def training(cluster: Workspace, sandbox: Sandbox, tasks: int = 2, submit: Sequence[str] = ()) -> Iterator[Training]:
-    """``submit``: the run is submitted by `launcher submit`, with those words."""
+def start_run(cluster: Workspace, sandbox: Sandbox, tasks: int = 2, submit: Sequence[str] = ()) -> Iterator[LiveRun]:
+    """Submit a run, and cancel it afterward.
+
+    Args:
+        submit: The arguments for `launcher submit`. Without them, the run is submitted with plain sbatch.
+    """
     if submit:
-        job = submitted(cluster, "configs/debug-cpu.toml", f"--replicas={tasks}", *submit)
+        job = submit_run(cluster, "configs/debug-cpu.toml", f"--replicas={tasks}", *submit)
     else:
-        job = int(cluster.sh("sbatch", "--parsable", f"--array=0-{tasks - 1}", SCRIPT))
-    going = Training(cluster, sandbox, cluster.outputs.run_for_array(job), tasks)
+        job = int(cluster.sh("sbatch", "--parsable", f"--array=0-{tasks - 1}", JOB_SCRIPT))
+    live_run = LiveRun(cluster, sandbox, cluster.outputs.run_for_array(job), tasks)
     try:
-        with going.watcher:
-            yield going
+        with live_run.watcher:
+            yield live_run
     finally:
         sandbox.slurm().cancel(job)
-        eventually(lambda: not any(j.is_active for j in sandbox.slurm().jobs(job)), 60, "it ends")
+        eventually(lambda: not any(j.is_active for j in sandbox.slurm().jobs(job)), 60, "the run's tasks exit")
 
 
-def results(run: RunDir) -> dict[str, dict[int, set[object]]]:
-    """Hashes of the weights and losses by step, as all replica groups have recorded them."""
-    found: dict[str, dict[int, set[object]]] = {"hash": defaultdict(set), "loss": defaultdict(set)}
+def recorded_results(run: RunDir) -> dict[str, dict[int, set[object]]]:
+    """Return the weight hashes and the losses that all replica groups recorded, by step."""
+    values: dict[str, dict[int, set[object]]] = {"hash": defaultdict(set), "loss": defaultdict(set)}
     for path in run.path.glob("*.events.jsonl"):
-        whole_lines = path.read_text().rpartition("\n")[0]
-        for event in map(json.loads, whole_lines.splitlines()):
-            for key, steps in found.items():
+        complete_lines = path.read_text().rpartition("\n")[0]
+        for event in map(json.loads, complete_lines.splitlines()):
+            for key, steps in values.items():
                 if event.get("kind") in ("weights", "metrics") and key in event:
                     steps[event["step"]].add(event[key])
-    return found
+    return values
 
 
-def check_equal(found: RunDir, expected: RunDir) -> int:
-    """Check that all groups of a run had the weights and losses of the other run, at every step.
-
-    Returns:
-        Steps that are done.
-    """
-    last, usual = 0, results(expected)
-    for key, steps in results(found).items():
+def assert_same_results(actual: RunDir, expected: RunDir) -> int:
+    """Assert that all groups had the weights and losses of the expected run at every step, and return the last step."""
+    last, expected_results = 0, recorded_results(expected)
+    for key, steps in recorded_results(actual).items():
         last = max(steps)
         missing = set(range(1, last + 1)) - set(steps)
-        # A hash is written one step later. If all groups are lost before that, nobody says it.
+        # A hash is recorded one step later, so one hash is missing if all groups were lost in between.
         assert len(missing) <= (key == "hash"), missing
-        assert all(len(values) == 1 for values in steps.values()), "all groups say the same"
-        assert steps == {step: usual[key][step] for step in steps}
+        assert all(len(values) == 1 for values in steps.values()), "the groups disagree"
+        assert steps == {step: expected_results[key][step] for step in steps}
     return last

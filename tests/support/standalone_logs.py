@@ -11,31 +11,31 @@ import pytest
 from launcher.common.timestamps import time_in
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.watcher import Watcher
-from tests.support.recorded_logs import unpacked
+from tests.support.recorded_logs import unpack_recording
 
-SCENE = unpacked("kill-replica")
-LIGHTHOUSE, GROUPS = SCENE / "lighthouse.log", sorted(SCENE.glob("tft-*.out"))
+LOG_DIR = unpack_recording("kill-replica")
+LIGHTHOUSE_LOG, GROUP_LOGS = LOG_DIR / "lighthouse.log", sorted(LOG_DIR.glob("tft-*.out"))
 NOW = 1795185106.0  # 2026-11-20 14:31:46
 
 
-def seen(lighthouse: Path | None, *others: Path) -> dict[str, Any]:
+def status_from_logs(lighthouse: Path | None, *others: Path) -> dict[str, Any]:
     with Watcher.for_log_files(lighthouse, others) as watcher:
         watcher.poll(final=True)
         return run_to_json(watcher.snapshot(), watcher.update_findings())
 
 
 @pytest.fixture(scope="module")
-def right() -> dict[str, Any]:
-    return seen(LIGHTHOUSE, *GROUPS)
+def reference_status() -> dict[str, Any]:
+    return status_from_logs(LIGHTHOUSE_LOG, *GROUP_LOGS)
 
 
-def stamped(line: str, zone: str = "") -> str:
-    """The time of a line; of one without a time, any."""
+def iso_timestamp(line: str, zone: str = "") -> str:
+    """Return the time of a log line in ISO format, or `NOW` if the line has no time."""
     t = time_in(line[:80]) or NOW
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(t)) + zone
 
 
-def exact(line: str) -> str:
-    """The same to the nanosecond, as containers have it."""
+def nanosecond_timestamp(line: str) -> str:
+    """Return the time of a log line with nanoseconds, as container runtimes write it."""
     t = time_in(line[:80]) or NOW
-    return f"{stamped(line)}{t % 1:.9f}Z".replace("0.", ".", 1)
+    return f"{iso_timestamp(line)}{t % 1:.9f}Z".replace("0.", ".", 1)

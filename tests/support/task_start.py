@@ -33,9 +33,9 @@ steps = 77
 
 
 @pytest.fixture
-def env(hostile: Path, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """A complete place to start a replica group in, at a hostile path."""
-    monkeypatch.chdir(hostile)
+def env(hostile_dir: Path, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """The environment of a task, with a config, a tokenizer and data in a directory whose name needs quoting."""
+    monkeypatch.chdir(hostile_dir)
     Path("config.toml").write_text(CONFIG)
     Path("tokenizer").mkdir()
     Path("tokenizer/tokenizer.json").write_text("{}")
@@ -44,10 +44,10 @@ def env(hostile: Path, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.fixture
-def joined(fake_run: FakeRun) -> Callable[..., TaskContext]:
+def join_task(fake_run: FakeRun) -> Callable[..., TaskContext]:
     fake_run.on("squeue")
     return lambda env, *script: join_run(env, Slurm(fake_run), script)
 
 
-def start(place: TaskContext, env: dict[str, str]) -> LaunchSpec:
-    return build_launch_spec(place, 2, env, "http://127.0.0.1:1", "worker-1:20000")
+def launch_spec_of(context: TaskContext, env: dict[str, str]) -> LaunchSpec:
+    return build_launch_spec(context, 2, env, "http://127.0.0.1:1", "worker-1:20000")

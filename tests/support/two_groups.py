@@ -6,8 +6,8 @@ from collections import defaultdict
 from typing import Any
 
 
-class BothGroups:
-    """An exchange between two groups, of which this process computes one after the other."""
+class SequentialExchange:
+    """An exchange between two groups whose shares this process computes one after the other."""
 
     def __init__(self) -> None:
         import torch
@@ -31,8 +31,8 @@ class BothGroups:
                 total.copy_(reduction_tree.reduce_rows(self.parts.pop(bucket), reduction_tree.merge_plan(self.layout)))
 
 
-def two_groups(trainer: Any) -> Any:
-    """A manager of two replica groups. This process computes the share of the other one first."""
+def two_group_manager(trainer: Any) -> Any:
+    """Return a manager of two replica groups. This process computes the other group's share first."""
     from torchft.work import _DummyWork
 
     from launcher.train import reduction_tree
@@ -73,5 +73,5 @@ def two_groups(trainer: Any) -> Any:
             return super().should_commit()
 
     trainer._membership.needs_quorum_always = True
-    trainer._gradients._exchange = BothGroups()
+    trainer._gradients._exchange = SequentialExchange()
     return TwoGroups()

@@ -9,20 +9,19 @@ from launcher.run import RunDir
 from tests.support.paths import REPOSITORY
 
 TRAINERS = REPOSITORY / "tests" / "trainers"
-SCRIPT = TRAINERS / "like_nanogpt.py"
+NANOGPT_SCRIPT = TRAINERS / "like_nanogpt.py"
 
 
-def steps(run: RunDir) -> dict[int, list[int]]:
-    """Steps of each start. Rank 0 may be on any of two nodes."""
-    found: dict[int, list[int]] = {}
+def committed_steps(run: RunDir) -> dict[int, list[int]]:
+    """Return the committed steps by attempt. Rank 0 may run on either of the first two nodes."""
+    steps: dict[int, list[int]] = {}
     files = [run.events(0, node) for node in (0, 1)]
     for event in (json.loads(line) for file in files if file.exists() for line in file.read_text().splitlines()):
         if event["kind"] == "commit":
-            found.setdefault(event["attempt"], []).append(event["step"])
-    return dict(sorted(found.items()))
+            steps.setdefault(event["attempt"], []).append(event["step"])
+    return dict(sorted(steps.items()))
 
 
-def hit(folder: Path, step: int, rank: int, number: int) -> None:
-    """Have a rank send itself this signal at this step, once. (A signal from outside comes at another step each
-    time.)"""
-    (folder / f"hit.{step}.{rank}.{int(number)}").touch()
+def schedule_signal(folder: Path, step: int, rank: int, signal_number: int) -> None:
+    """Make a rank send itself a signal at this step, once. A signal from outside would arrive at a varying step."""
+    (folder / f"hit.{step}.{rank}.{int(signal_number)}").touch()

@@ -1,4 +1,4 @@
-"""An environment of the user's own for tests: it has torch, and nothing of this kit."""
+"""Create a user's virtual environment, which has torch but not the launcher."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-#: As pip writes it.
+#: The console script that pip generates.
 TORCHRUN = "#!{python}\nimport sys\nfrom torch.distributed.run import main\nsys.exit(main())\n"
 
 
-def with_torch(folder: Path) -> Path:
-    """Make one in a moment: its packages are links to those of the tests. Returns the path of ``torchrun``."""
+def create_torch_env(folder: Path) -> Path:
+    """Create the environment from symlinks to the tests' packages, and return the path of its ``torchrun``."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(folder)], check=True)
     installed = Path(sysconfig.get_path("purelib"))
     packages = next(folder.glob("lib/python3*/site-packages"))
-    for name in needed_by("torch"):
+    for name in dependency_closure("torch"):
         for file in importlib.metadata.files(name) or ():
             top = file.parts[0]
             if top != ".." and not (packages / top).is_symlink():
@@ -31,15 +31,19 @@ def with_torch(folder: Path) -> Path:
     return program
 
 
-def needed_by(name: str) -> set[str]:
-    """A package, and all that it needs."""
-    found = set[str]()
-    waiting = [name]
-    while waiting:
-        one = waiting.pop()
-        if one in found:
+def dependency_closure(name: str) -> set[str]:
+    """Return the names of a package and of all its transitive dependencies."""
+    names = set[str]()
+    pending = [name]
+    while pending:
+        package = pending.pop()
+        if package in names:
             continue
-        found.add(one)
-        needs = map(Requirement, importlib.metadata.requires(one) or ())
-        waiting += [need.name for need in needs if need.marker is None or need.marker.evaluate({"extra": ""})]
-    return found
+        names.add(package)
+        requirements = map(Requirement, importlib.metadata.requires(package) or ())
+        pending += [
+            requirement.name
+            for requirement in requirements
+            if requirement.marker is None or requirement.marker.evaluate({"extra": ""})
+        ]
+    return names

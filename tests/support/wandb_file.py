@@ -1,4 +1,4 @@
-"""Reads what W&B writes to disk in offline mode."""
+"""Read the files that W&B writes in offline mode."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from typing import Any
 
 
 def records(path: Path) -> Iterator[Any]:
-    """What a ``.wandb`` file holds: records in LevelDB's log format, in blocks of 32 KiB."""
+    """Yield the records of a ``.wandb`` file, which uses LevelDB's log format with blocks of 32 KiB."""
     from wandb.proto import wandb_internal_pb2
 
-    data, place, whole = path.read_bytes(), 7, b""
+    data, offset, payload = path.read_bytes(), 7, b""
     assert data[:4] == b":W&B"
-    while place + 7 <= len(data):
-        left = 32768 - place % 32768
+    while offset + 7 <= len(data):
+        left = 32768 - offset % 32768
         if left < 7:
-            place += left
+            offset += left
             continue
-        length, kind = struct.unpack_from("<HB", data, place + 4)
-        whole += data[place + 7 : place + 7 + length]
-        place += 7 + length
+        length, kind = struct.unpack_from("<HB", data, offset + 4)
+        payload += data[offset + 7 : offset + 7 + length]
+        offset += 7 + length
         if kind in (1, 4):  # a full record, or the last part of one
             record = wandb_internal_pb2.Record()
-            record.ParseFromString(whole)
-            whole = b""
+            record.ParseFromString(payload)
+            payload = b""
             yield record
 
 
-def config_of(found: Iterable[Any]) -> dict[str, Any]:
-    """The run's config after all updates of it."""
-    updates = [(r.run.config if r.HasField("run") else r.config).update for r in found]
+def config_of(run_records: Iterable[Any]) -> dict[str, Any]:
+    """Return the run's config after all updates."""
+    updates = [(r.run.config if r.HasField("run") else r.config).update for r in run_records]
     return {item.key: json.loads(item.value_json) for items in updates for item in items}

@@ -17,7 +17,7 @@ from launcher.preflight.torchtitan_check import ModelCheckResult
 from tests.support import resumes
 from tests.support.data_files import write_tokens
 from tests.support.resumes import Submitted, submit
-from tests.support.short_training import CONFIG, STEPS, recorder, result
+from tests.support.short_training import CONFIG, STEPS, flushing_recorder, hashes_and_losses
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
@@ -29,7 +29,7 @@ def start(run: Submitted) -> Any:
     from launcher.train.loop import Trainer
 
     flags = [f"--job.config_file={run.run.config}", f"--job.dump_folder={run.run.path}", *run.run.manifest().extra_args]
-    return Trainer(titan.load_config(flags), recorder(Path(f"{run.name}.jsonl").absolute()))
+    return Trainer(titan.load_config(flags), flushing_recorder(Path(f"{run.name}.jsonl").absolute()))
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_a_chain_of_resumes_has_the_weights_of_an_uninterrupted_run(tmp_path: Pa
         a, b = (shutil.copytree(f"outputs/assets/{name}", f"copy/{rng.random()}") for name in "ab")
         run = submit(f"--training.steps={stop}", f"--training.dataset={a}=1,{b}=2", resume=archived)
         start(run).run()
-    assert result(tmp_path, run.name)[12] == result(tmp_path, uninterrupted.name)[12]
+    assert hashes_and_losses(tmp_path, run.name)[12] == hashes_and_losses(tmp_path, uninterrupted.name)[12]
 
 
 @pytest.mark.usefixtures("workspace")

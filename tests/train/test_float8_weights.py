@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from launcher.settings import Settings
-from tests.support.rank_processes import answers
+from tests.support.rank_processes import run_on_ranks
 from tests.support.short_training import CONFIG
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.timeout(200)]
@@ -28,7 +28,7 @@ SMALL = ["--model.sizes.dim=32", "--model.sizes.n_heads=4", "--model.sizes.n_lay
 
 
 def test_the_weights_stay_the_same_on_all_ways(tmp_path: Path) -> None:
-    for found in answers(2, partial(ways, tmp_path)):
+    for found in run_on_ranks(2, partial(ways, tmp_path)):
         assert found["wrapped"], "torchao wraps them no more: `local` need not know it"
         assert found["trained"] != found["new"]
         assert found["loaded"] == found["healed"] == found["trained"]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.rank_processes import answers
+from tests.support.rank_processes import run_on_ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
 RANKS, MOST = 4, 1.0
@@ -76,7 +76,7 @@ def norms(rank: int) -> set[float]:
 
 
 def test_the_norm_does_not_depend_on_which_rank_has_which_part() -> None:
-    assert len(set.union(*answers(RANKS, norms))) == 1
+    assert len(set.union(*run_on_ranks(RANKS, norms))) == 1
 
 
 def test_small_gradients_stay_as_they_are(one_rank: None) -> None:

@@ -75,9 +75,9 @@ def test_a_rank_that_hangs_in_c_and_holds_the_gil_is_named(tmp_path: Path) -> No
     assert blamed(tmp_path, script, says) == f"{says}; it is in my_train.py:5"
 
 
-def test_a_profile_is_written_whatever_the_folder_is_called(tmp_path: Path, hostile: Path) -> None:
+def test_a_profile_is_written_whatever_the_folder_is_called(tmp_path: Path, hostile_dir: Path) -> None:
     with training(tmp_path, "import time; time.sleep(600)", ranks=1) as parts:
-        path = hostile / "profile.json"
+        path = hostile_dir / "profile.json"
         assert wait_until(lambda: not profile_rank(parts, 0, 0.1, str(path)), 90)
     assert json.loads(path.read_text())["traceEvents"]
 

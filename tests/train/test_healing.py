@@ -30,8 +30,8 @@ from launcher.train.healing import (
     transfer_timeout,
 )
 from launcher.train.quorum import FailFastManager
-from tests.support.membership import member
-from tests.support.quorum import ONLY_RANK, Others, Quorum, lighthouse
+from tests.support.membership import simulated_membership
+from tests.support.quorum import ONLY_RANK, FakeManager, FakePeers, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
@@ -400,7 +400,7 @@ def test_tensors_with_another_layout_are_not_overwritten(
 @pytest.fixture
 def joiner(one_rank: None, trainer: Callable[..., Any], transfer: Callable[..., HealTransport]) -> Any:
     """Return the membership of a group that has just started."""
-    membership = member(trainer(), Others(), Quorum(2))
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(2))
     membership._heal_transport = transfer(disposable_state=membership._disposable_state)
     return membership
 

@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from tests.support.membership import member
-from tests.support.quorum import Others, Quorum
+from tests.support.membership import simulated_membership
+from tests.support.quorum import FakeManager, FakePeers
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
 
 
 def test_a_group_with_other_settings_ends_and_the_others_train_on(trainer: Make) -> None:
-    others = Others()
-    old = member(trainer(), others, Quorum(2, step=7))
-    new = member(trainer("--optimizer.lr=1e-3", name="new"), others, Quorum(2, step=7))
+    others = FakePeers()
+    old = simulated_membership(trainer(), others, FakeManager(2, step=7))
+    new = simulated_membership(trainer("--optimizer.lr=1e-3", name="new"), others, FakeManager(2, step=7))
     old.quorum_id = 0
     others.settings = [old._settings_digest, new._settings_digest]
 
@@ -33,12 +33,12 @@ def test_a_group_with_other_settings_ends_and_the_others_train_on(trainer: Make)
 
 def test_a_group_with_another_kind_of_gpu_ends(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """It would begin with other random weights, or compute other gradients."""
-    others = Others()
+    others = FakePeers()
     others.settings = [trainer()._membership._settings_digest]
-    assert member(trainer(name="same"), others, Quorum(2))._confirm_quorum()
+    assert simulated_membership(trainer(name="same"), others, FakeManager(2))._confirm_quorum()
 
     monkeypatch.setattr("launcher.train.membership.gpu_signature", lambda device, is_compared: "114 multiprocessors")
-    new = member(trainer(name="new"), others, Quorum(2))
+    new = simulated_membership(trainer(name="new"), others, FakeManager(2))
     with pytest.raises(SystemExit, match=r"different .* GPU types.* \(here: 114 multiprocessors\)"):
         new._confirm_quorum()
 
@@ -46,9 +46,9 @@ def test_a_group_with_another_kind_of_gpu_ends(trainer: Make, monkeypatch: pytes
 def test_if_another_group_is_lost_while_it_heals_nobody_begins_the_step(trainer: Make) -> None:
     from launcher.train.quorum import StepFailedError
 
-    others = Others()
+    others = FakePeers()
     others.are_lost = True
-    membership = member(trainer(), others, Quorum(2))
+    membership = simulated_membership(trainer(), others, FakeManager(2))
     with pytest.raises(StepFailedError):
         membership.try_start_step(lambda: 0)
     assert membership.needs_quorum
@@ -56,7 +56,7 @@ def test_if_another_group_is_lost_while_it_heals_nobody_begins_the_step(trainer:
 
 def test_all_ranks_of_a_group_decide_the_same(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first step waits for groups in Slurm's queue. Rank 0 has waited long enough, and rank 1 not yet."""
-    membership = member(trainer(), Others(), Quorum(1))
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(1))
     membership._expected_groups, membership._start_deadline = 2, 0.0
     assert membership._confirm_quorum()
 
@@ -70,7 +70,7 @@ def test_all_ranks_of_a_group_decide_the_same(trainer: Make, monkeypatch: pytest
 
 
 def test_the_first_step_waits_for_all_groups_or_later_for_some(trainer: Make) -> None:
-    membership = member(trainer(), Others(), Quorum())
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager())
     membership._expected_groups, membership._min_groups = 4, 2
     for groups, has_waited, begins in ((4, False, True), (3, False, False), (2, True, True), (1, True, False)):
         membership.quorum_id = -1
@@ -81,21 +81,21 @@ def test_the_first_step_waits_for_all_groups_or_later_for_some(trainer: Make) ->
 
 def test_no_group_waits_for_others_once_one_trains(trainer: Make) -> None:
     """It has begun from a checkpoint, or joins a run that has lost a group."""
-    others = Others()
-    membership = member(trainer(), others, Quorum(3, step=50))
+    others = FakePeers()
+    membership = simulated_membership(trainer(), others, FakeManager(3, step=50))
     membership._expected_groups = 4
     assert not membership._confirm_quorum()
-    others.are_under_way = True
+    others.has_trained = True
     assert membership._confirm_quorum()
 
 
 def test_the_groups_connect_once_in_a_quorum(trainer: Make) -> None:
     from launcher.train.step_messages import StepRequests
 
-    membership = member(trainer(), Others(), Quorum(2, step=7))
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(2, step=7))
     met = []
 
-    def connect(manager: Quorum) -> bool:
+    def connect(manager: FakeManager) -> bool:
         met.append(manager)
         return True
 
@@ -127,12 +127,12 @@ def test_groups_find_out_whether_all_of_them_leave(
     from launcher.train.membership import Departure
     from launcher.train.step_messages import StepRequests
 
-    class Two(Quorum):
+    class Two(FakeManager):
         def add_others(self, total: Any, operation: Any) -> None:
             total += others
             self.error = error
 
-    membership = member(trainer(), Others(), Two(2))
+    membership = simulated_membership(trainer(), FakePeers(), Two(2))
     membership.on_step_committed(StepRequests(leave=1))
     membership._stop_request.is_set = True
     assert (membership.decide_departure() is Departure.LEAVES_LAST) is all_go
@@ -145,7 +145,7 @@ def test_if_the_run_ends_just_after_a_failure_its_state_is_saved(
     from launcher.train.membership import Departure
     from launcher.train.step_messages import StepRequests
 
-    membership = member(trainer(), Others(), Quorum(3))
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(3))
     membership.quorum_id = 1
     membership.on_step_committed(StepRequests())
     membership.needs_quorum = membership._stop_request.is_set = True  # the next step has failed
@@ -164,12 +164,12 @@ def test_a_group_that_must_leave_and_gets_no_quorum_saves_its_state(trainer: Mak
     from launcher.train.membership import Departure
     from launcher.train.quorum import NoQuorumError
 
-    class Waits(Quorum):
+    class Waits(FakeManager):
         def start_quorum(self) -> None:
             raise NoQuorumError
 
     for has_trained, departure in ((True, Departure.LEAVES_LAST), (False, Departure.LEAVES)):
-        membership = member(trainer(name=str(has_trained)), Others(), Waits(3))
+        membership = simulated_membership(trainer(name=str(has_trained)), FakePeers(), Waits(3))
         membership.has_trained = has_trained
         assert not membership.try_start_step(lambda: 0)
         assert membership.decide_departure() is departure
@@ -179,7 +179,7 @@ def test_a_group_that_comes_after_the_end_leaves(trainer: Make, monkeypatch: pyt
     """It may have read a checkpoint, and would train the last steps once more, alone."""
     from launcher.train.membership import Departure
 
-    membership = member(trainer(), Others(), Quorum(1, step=500))
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(1, step=500))
     assert membership.decide_departure() is Departure.STAYS
     monkeypatch.setattr("launcher.train.membership.run_has_finished", lambda: True)
     assert membership.decide_departure() is Departure.LEAVES

@@ -10,7 +10,7 @@ import pytest
 
 from launcher.preflight import torchtitan_check
 from launcher.settings import resolve_settings
-from tests.support.hf_models import SMALL, write_model
+from tests.support.hf_models import LLAMA_1B_CONFIG, write_model
 from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:DTensor")]
@@ -144,7 +144,7 @@ def test_some_models_need_gpus(found: Callable[..., Any]) -> None:
 def test_the_ready_files_fit_the_published_models(
     found: Callable[..., Any], tmp_path: Path, config: str, change: dict[str, Any]
 ) -> None:
-    write_model(tmp_path, {**SMALL, **change})
+    write_model(tmp_path, {**LLAMA_1B_CONFIG, **change})
     weights = f"--checkpoint.initial_load_path={tmp_path}"
     assert found(weights, config=config)["problems"] == []
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.two_groups import two_groups
+from tests.support.two_groups import two_group_manager
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
@@ -70,7 +70,7 @@ def test_the_weights_do_not_depend_on_groups_or_a_resume(
     expected = recorded(tmp_path, "weights", "hash")
 
     shared = poisoned({2}, name="shared")
-    shared._membership.manager = two_groups(shared)  # also fails step 2 twice for another reason
+    shared._membership.manager = two_group_manager(shared)  # also fails step 2 twice for another reason
     shared.run()
     assert recorded(tmp_path, "weights", "hash", "shared") == expected
 

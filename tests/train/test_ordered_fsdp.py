@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.rank_processes import answers
+from tests.support.rank_processes import run_on_ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
 ROWS = 100
@@ -49,6 +49,6 @@ def has_their_order(rank: int) -> tuple[bool, bool]:
 
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_the_sum_has_the_order_of_the_ranks(ranks: int) -> None:
-    said = answers(ranks, has_their_order)
+    said = run_on_ranks(ranks, has_their_order)
     assert all(ordered for ordered, _ in said)
     assert all(usual for _, usual in said) == (ranks == 2), "gloo adds in this order, too: this test shows nothing"

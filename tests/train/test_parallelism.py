@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.replica_group import Group, group
+from tests.support.replica_group import ReplicaGroup, replica_group_server
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
 LLAMA = ("--model.sizes.dim=32", "--model.sizes.n_heads=4", "--model.sizes.n_layers=4")
@@ -19,18 +19,18 @@ MetricLoggers = dict[int, tuple[float, float]]
 
 
 @pytest.fixture(scope="module")
-def ranks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Group]:
-    with group(tmp_path_factory.mktemp("group")) as made:
+def ranks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplicaGroup]:
+    with replica_group_server(tmp_path_factory.mktemp("group")) as made:
         yield made
 
 
 @pytest.fixture(scope="module")
-def alone(ranks: Group) -> MetricLoggers:
+def alone(ranks: ReplicaGroup) -> MetricLoggers:
     """What one rank learns, which has the whole model."""
     return ranks.train("alone", 1, *SAME, *LLAMA, *SAVES, f"--training.steps={STEPS}", *validation(ranks, 4))
 
 
-def validation(ranks: Group, rows: int) -> tuple[str, ...]:
+def validation(ranks: ReplicaGroup, rows: int) -> tuple[str, ...]:
     """After step 2, with four samples. (``rows``: those of each reader.)"""
     return (
         "--validation.enable",
@@ -43,7 +43,7 @@ def validation(ranks: Group, rows: int) -> tuple[str, ...]:
 
 
 def check_same(
-    ranks: Group, expected: MetricLoggers, name: str, count: int, *flags: str, after: str, steps: int
+    ranks: ReplicaGroup, expected: MetricLoggers, name: str, count: int, *flags: str, after: str, steps: int
 ) -> None:
     """Check that several ranks learn the same.
 
@@ -59,7 +59,7 @@ def check_same(
         assert figures == pytest.approx(expected[step], rel=1e-4), f"{name}: step {step}"
 
 
-def test_a_pipeline_learns_and_validates_as_one_rank(ranks: Group, alone: MetricLoggers) -> None:
+def test_a_pipeline_learns_and_validates_as_one_rank(ranks: ReplicaGroup, alone: MetricLoggers) -> None:
     """In a schedule in which the first and the last stage are on the same rank."""
     pipeline = ("--parallelism.pipeline_parallel_degree=2", "--parallelism.pipeline_parallel_schedule=DualPipeV")
     more = (*validation(ranks, 2), "--checkpoint.enable")
@@ -70,20 +70,20 @@ def test_a_pipeline_learns_and_validates_as_one_rank(ranks: Group, alone: Metric
     check_same(ranks, alone, "goes-on", 1, *LLAMA, after="pipeline", steps=3)
 
 
-def test_ranks_begin_with_the_weights_of_one_rank(ranks: Group, alone: MetricLoggers) -> None:
+def test_ranks_begin_with_the_weights_of_one_rank(ranks: ReplicaGroup, alone: MetricLoggers) -> None:
     """On a CPU, torch would give all of them the same numbers."""
     for step, figures in ranks.train("from-the-seed", 2, *SAME, *LLAMA, "--training.steps=1").items():
         assert figures == pytest.approx(alone[step], rel=1e-4)
 
 
-def test_ranks_that_share_tensors_and_a_text_learn_as_one_rank(ranks: Group, alone: MetricLoggers) -> None:
+def test_ranks_that_share_tensors_and_a_text_learn_as_one_rank(ranks: ReplicaGroup, alone: MetricLoggers) -> None:
     degrees = ("--parallelism.tensor_parallel_degree=2", "--parallelism.context_parallel_degree=2")
     attention = "--experimental.custom_import=tests.train.on_cpu"
     check_same(ranks, alone, "tensor-context", 4, *LLAMA, *degrees, attention, after="alone", steps=STEPS)
 
 
 @pytest.mark.release
-def test_ranks_that_share_experts_learn_as_one_rank(ranks: Group) -> None:
+def test_ranks_that_share_experts_learn_as_one_rank(ranks: ReplicaGroup) -> None:
     alone = ranks.train("experts-alone", 1, *SAME, *EXPERTS, *SAVES, f"--training.steps={STEPS}")
     experts = "--parallelism.expert_parallel_degree=2"
     check_same(ranks, alone, "experts", 2, *EXPERTS, experts, after="experts-alone", steps=STEPS)

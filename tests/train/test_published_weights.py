@@ -13,7 +13,7 @@ import pytest
 from launcher.checkpoints import hf_model
 from launcher.checkpoints.export_defaults import ExportDefaults
 from launcher.jobs.resume import resolve_run_settings
-from tests.support.short_training import CONFIG, STEPS, result
+from tests.support.short_training import CONFIG, STEPS, hashes_and_losses
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
@@ -62,7 +62,7 @@ def test_the_first_loss_is_that_of_transformers(
         loss = theirs(samples, labels=samples).loss.item()
     made.run()
 
-    assert result(tmp_path)[1][1] == pytest.approx(loss, abs=1e-5)
+    assert hashes_and_losses(tmp_path)[1][1] == pytest.approx(loss, abs=1e-5)
     assert loss > 8, "the weights are large, so that it matters"
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from tests.support.quorum import Quorum
-from tests.support.short_training import recorder
+from tests.support.quorum import FakeManager
+from tests.support.short_training import flushing_recorder
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 RIGHT = 7
 
 
-class ThreeGroups(Quorum):
+class ThreeGroups(FakeManager):
     """This group is the second. The others stand for themselves: ``gradients`` are what they compute."""
 
     def __init__(self, *gradients: Callable[[], int]) -> None:
@@ -51,7 +51,7 @@ def comparison(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]
 
     monkeypatch.setenv("TFT_COMPARE_EVERY", "4")
     before = signal.getsignal(WRONG_GRADIENTS)
-    yield SdcCheck(torch.device("cpu"), recorder(tmp_path / "events.jsonl", replica=1), is_deterministic=False)
+    yield SdcCheck(torch.device("cpu"), flushing_recorder(tmp_path / "events.jsonl", replica=1), is_deterministic=False)
     signal.signal(WRONG_GRADIENTS, before)
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from launcher.common.exit_causes import Cause
 from launcher.common.system import wait_until
-from tests.support.quorum import Others, Quorum, lighthouse
+from tests.support.quorum import FakeManager, FakePeers, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
@@ -33,7 +33,7 @@ def told(folder: Path) -> dict[str, list[tuple[int, Any]]]:
     return found
 
 
-class Peers(Quorum):
+class Peers(FakeManager):
     """In a quorum with groups that sync, too. The first ``failures`` syncs fail."""
 
     def __init__(self, *, failures: int = 0) -> None:
@@ -191,11 +191,11 @@ class TestTrainer:
         """Makes the trainer of a replica group."""
         from launcher.train.semi_sync import SemiSyncMembership, SemiSyncTrainer
 
-        def group(*flags: str, name: str = "run", manager: Quorum | None = None) -> Any:
+        def group(*flags: str, name: str = "run", manager: FakeManager | None = None) -> Any:
             monkeypatch.setattr(SemiSyncMembership, "_create_manager", lambda self: manager or Peers())
             enabled = ("--fault_tolerance.enable", "--fault_tolerance.group_size=1")
             made = trainer(*enabled, *flags, name=name, kind=SemiSyncTrainer)
-            made._membership._process_group = Others()
+            made._membership._process_group = FakePeers()
             return made
 
         return group
@@ -366,7 +366,7 @@ class TestTrainer:
         peers.on_quorum = send
         sender.run()
         healed.on_quorum = heal
-        receiver._membership._process_group.are_under_way = True
+        receiver._membership._process_group.has_trained = True
         receiver.run()
         assert healed.calls == ["quorum", "commit", "quorum", "commit"]
         assert all(map(torch.equal, sender._model.state(), receiver._model.state()))

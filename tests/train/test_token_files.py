@@ -11,7 +11,7 @@ from launcher.data.assets import debug
 from launcher.data.assets.token_writer import DocumentEncoder, TokenFileWriter
 from launcher.data.samples import TokenDataset
 from tests.support.data_files import write_tokens
-from tests.support.rank_processes import answers
+from tests.support.rank_processes import run_on_ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
@@ -31,9 +31,9 @@ def first_sample(folder: str, rank: int) -> object:
 @pytest.mark.usefixtures("cpu")
 def test_one_rank_looks_for_the_files_and_tells_the_others(tmp_path: Path) -> None:
     write_tokens(tmp_path / "a", range(10))
-    assert answers(2, partial(first_sample, str(tmp_path))) == [[[0, 1, 2, 3, 4]]] * 2
+    assert run_on_ranks(2, partial(first_sample, str(tmp_path))) == [[[0, 1, 2, 3, 4]]] * 2
 
-    first, second = answers(2, partial(first_sample, str(tmp_path / "gone")))
+    first, second = run_on_ranks(2, partial(first_sample, str(tmp_path / "gone")))
     assert first == second
     assert "no token files" in first
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from launcher.checkpoints.on_disk import is_torchtitan_checkpoint
-from tests.support.short_training import STEPS, result
+from tests.support.short_training import STEPS, hashes_and_losses
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 
@@ -32,7 +32,7 @@ def test_both_trainers_learn_the_same_and_continue_from_each_others_checkpoints(
     saves = ("--checkpoint.enable", "--checkpoint.interval=2", model)
     trainer(*saves).run()
     own(*saves, name="own").run()
-    losses = [[loss for _, loss in result(tmp_path, name).values()] for name in ("run", "own")]
+    losses = [[loss for _, loss in hashes_and_losses(tmp_path, name).values()] for name in ("run", "own")]
     assert losses[1] == pytest.approx(losses[0], abs=1e-5)
 
     for make, saver in (own, "run"), (trainer, "own"):
@@ -40,7 +40,7 @@ def test_both_trainers_learn_the_same_and_continue_from_each_others_checkpoints(
         following = make(load, "--checkpoint.no_initial_load_model_only", model, name=f"after {saver}")
         assert following._manager.current_step() == 2
         following.run()
-        after = [loss for _, loss in result(tmp_path, f"after {saver}").values()]
+        after = [loss for _, loss in hashes_and_losses(tmp_path, f"after {saver}").values()]
         assert after == pytest.approx(losses[0][2:], abs=1e-5)
         assert len(after) == STEPS - 2
 
@@ -62,7 +62,7 @@ def test_a_step_that_fails_is_repeated(own: Callable[..., Any], tmp_path: Path) 
     manager.should_commit = should_commit
     made.run()
     assert not failures
-    assert result(tmp_path) == result(tmp_path, "usual")
+    assert hashes_and_losses(tmp_path) == hashes_and_losses(tmp_path, "usual")
     assert reasons, "torchtitan has switched off Python's own garbage collection"
 
 
@@ -100,5 +100,5 @@ def test_a_training_of_torchtitan_goes_on_with_its_optimizer(
     following = (trainer if kit else own)(load, "--checkpoint.no_initial_load_model_only")
     assert following._manager.current_step() == 2
     following.run()
-    losses = [[loss for _, loss in result(tmp_path, name).values()] for name in ("run", "whole")]
+    losses = [[loss for _, loss in hashes_and_losses(tmp_path, name).values()] for name in ("run", "whole")]
     assert losses[0] == pytest.approx(losses[1][2:], abs=1e-5)

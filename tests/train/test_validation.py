@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from tests.support.data_files import write_tokens
-from tests.support.quorum import Quorum
-from tests.support.short_training import recorder
+from tests.support.quorum import FakeManager
+from tests.support.short_training import flushing_recorder
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
 Make = Callable[..., Any]
 
 
-class Groups(Quorum):
+class Groups(FakeManager):
     """One of several replica groups. The others have computed their shares already."""
 
     def __init__(self, of_others: list[Any], rank: int, count: int, fails: bool = False) -> None:
@@ -47,7 +47,7 @@ def validation(trainer: Make, tmp_path: Path) -> Callable[[], Any]:
     made = trainer("--validation.enable", sets, *sizes)
 
     def make() -> Any:
-        return Validator(made._config, made._model, recorder(tmp_path / "told.jsonl"), made._metrics)
+        return Validator(made._config, made._model, flushing_recorder(tmp_path / "told.jsonl"), made._metrics)
 
     return make
 
@@ -83,7 +83,7 @@ def test_in_a_long_validation_the_groups_meet_now_and_then(
     at_once = told(tmp_path)
 
     sums: list[Any] = []
-    alone = Quorum(1)
+    alone = FakeManager(1)
     monkeypatch.setattr(alone, "add_others", lambda total, operation: sums.append(total))
     monkeypatch.setattr("launcher.train.validation.REDUCE_EVERY_MICRO_BATCHES", 2)
     validation().run_if_due(alone, 2)

@@ -11,8 +11,8 @@ import pytest
 from launcher.mailbox import Mailbox, claim_next_attempt, latest_attempt, request_restart
 
 
-def test_every_start_is_newer_than_those_before(hostile: Path) -> None:
-    folder = hostile / "0.lease"
+def test_every_start_is_newer_than_those_before(hostile_dir: Path) -> None:
+    folder = hostile_dir / "0.lease"
     assert latest_attempt(folder) is None, "it cannot be seen"
     assert [claim_next_attempt(folder, "a"), claim_next_attempt(folder, "b" * 200)] == [1, 2]
     assert latest_attempt(folder) == 2

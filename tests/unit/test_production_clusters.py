@@ -18,14 +18,21 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run import Outputs
 from launcher.settings import Settings
 from launcher.slurm import Node, Slurm
-from tests.support.events import ended, job, nodes, planned, queue, training
+from tests.support.events import (
+    array_task,
+    slurm_nodes,
+    squeue_line,
+    state_after_sigterm,
+    training_state,
+    with_manifest,
+)
 from tests.support.fake_commands import FakeRun
-from tests.support.guardian_decisions import actions
+from tests.support.guardian_decisions import guardian_actions
 
 
 @pytest.mark.parametrize("enforced", ["none", "associations,limits"])
 def test_invalid_account_is_final_only_if_associations_are_enforced(fake_run: FakeRun, enforced: str) -> None:
-    fake_run.on("squeue", out=queue("PENDING", "InvalidAccount"))
+    fake_run.on("squeue", out=squeue_line("PENDING", "InvalidAccount"))
     fake_run.on("scontrol", "show", "config", out=f"AccountingStorageEnforce = {enforced}\n")
     messages: list[str] = []
     if enforced == "none":
@@ -44,7 +51,7 @@ def test_new_run_waits_for_a_slow_epilog(tmp_path: Path, fake_run: FakeRun, monk
 
     def sleep(seconds: float) -> None:
         clock[0] += seconds
-        fake_run.on("squeue", out=queue("COMPLETING" if clock[0] < 600 else "CANCELLED"))
+        fake_run.on("squeue", out=squeue_line("COMPLETING" if clock[0] < 600 else "CANCELLED"))
 
     monkeypatch.setattr(registry.time, "monotonic", lambda: clock[0])
     monkeypatch.setattr(registry.time, "sleep", sleep)
@@ -55,7 +62,7 @@ def test_new_run_waits_for_a_slow_epilog(tmp_path: Path, fake_run: FakeRun, monk
 
 
 def test_with_hidden_nodes_a_task_avoids_its_last_faulty_node(fake_run: FakeRun) -> None:
-    state = ended("unfit node: x")
+    state = state_after_sigterm("unfit node: x")
     state.avoided_nodes["w9"] = 111.0
     assert nodes_to_avoid(Snapshot(state=state, now=116.0), state.groups[1]) == ["w1"]
 
@@ -76,23 +83,25 @@ def test_failing_node_counts_as_drained(state: str) -> None:
 
 
 def test_command_leaves_a_drained_node() -> None:
-    state = planned(training(1), script="torchrun", python="python")
-    task, drained = job(0, "RUNNING"), nodes(2, w0="drng")
-    assert actions(state, 111.0, task, nodes=drained) == [("move", 0)]
-    assert actions(state, 111.0, replace(task, name_override="60"), nodes=drained) == [], (
+    state = with_manifest(training_state(1), script="torchrun", python="python")
+    task, drained = array_task(0, "RUNNING"), slurm_nodes(2, w0="drng")
+    assert guardian_actions(state, 111.0, task, nodes=drained) == [("move", 0)]
+    assert guardian_actions(state, 111.0, replace(task, name_override="60"), nodes=drained) == [], (
         "the job script would be killed"
     )
 
 
 def test_faulty_node_is_excluded_even_without_a_requeue_delay() -> None:
-    assert actions(ended("unfit node: x"), 116.0, job(1, "PENDING", "Priority")) == [("start_now", 1)]
-    assert actions(ended(), 116.0, job(1, "PENDING", "Priority")) == []
+    assert guardian_actions(state_after_sigterm("unfit node: x"), 116.0, array_task(1, "PENDING", "Priority")) == [
+        ("start_now", 1)
+    ]
+    assert guardian_actions(state_after_sigterm(), 116.0, array_task(1, "PENDING", "Priority")) == []
 
 
 def test_failed_command_without_a_guardian_is_explained() -> None:
-    state = planned(training(1), script="torchrun", python="python")
+    state = with_manifest(training_state(1), script="torchrun", python="python")
     seen = Snapshot(
-        state=state, now=110.0, wall_time=200.0, slurm=ClusterStatus(200.0, [job(0, "FAILED")]), has_ended=True
+        state=state, now=110.0, wall_time=200.0, slurm=ClusterStatus(200.0, [array_task(0, "FAILED")]), has_ended=True
     )
     (finding,) = diagnose(seen)
     assert "monitor --act" in finding.message
@@ -108,12 +117,12 @@ def test_lighthouse_up_warns_about_the_login_node_and_a_stranded_run(
     old.withdraw(old.publish(Address(url="http://127.0.0.1:1", host="a", pid=1, identity="", user="")))
     monkeypatch.setattr(lighthouse_defaults, "early_exit_risk", lambda: "logout kills it")
 
-    fake_run.on("squeue", out=queue("RUNNING", array=1))
+    fake_run.on("squeue", out=squeue_line("RUNNING", array=1))
     killed, stranded = lighthouse_defaults.startup_warnings(outputs, new, slurm)
     assert killed.startswith("logout kills it")
     assert stranded.endswith("--name old`")
 
-    fake_run.on("squeue", out=queue("CANCELLED", array=1))
+    fake_run.on("squeue", out=squeue_line("CANCELLED", array=1))
     assert list(lighthouse_defaults.startup_warnings(outputs, new, slurm)) == [killed]
 
 

@@ -22,8 +22,8 @@ def test_commands_in_a_folder_of_the_clone_use_its_outputs(monkeypatch: pytest.M
         assert default_outputs() == Path(outputs)
 
 
-def test_the_manifest_is_written_once_by_whoever_comes_first(hostile: Path) -> None:
-    run = Outputs(hostile).run_for_array(7)
+def test_the_manifest_is_written_once_by_whoever_comes_first(hostile_dir: Path) -> None:
+    run = Outputs(hostile_dir).run_for_array(7)
     others = [dataclasses.replace(MANIFEST, group_size=n) for n in range(1, 9)]
     got: list[Manifest] = []
 

@@ -25,11 +25,11 @@ from launcher.common.errors import UsageError
 from launcher.run import Outputs, RunDir
 from launcher.settings import resolve_settings
 from tests.support.runs import MANIFEST
-from tests.support.s3_server import NAME, Bucket, bucket
+from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
 
 __all__ = ["bucket"]
 
-ADDRESS = f"s3://{NAME}/llama/tft-50"
+ADDRESS = f"s3://{BUCKET_NAME}/llama/tft-50"
 
 
 def save(run: RunDir, step: int, text: bytes = b"one", parts: int = 2) -> Path:
@@ -66,14 +66,14 @@ def on_disk(run: RunDir) -> list[str]:
 def test_old_checkpoints_leave_the_disk_when_the_bucket_has_them(bucket: Bucket, run: RunDir) -> None:
     for step in 5, 10, 15:
         save(run, step)
-    bucket.refuses = "QuotaExceeded"
+    bucket.write_error = "QuotaExceeded"
     assert not CheckpointUploader(run, ADDRESS).run()
     assert on_disk(run) == ["step-10", "step-15", "step-5"], "none has left before its copy is there"
     (event,) = [json.loads(line) for line in next(run.path.glob("copies.*.jsonl")).read_text().splitlines()]
     assert (event["kind"], event["step"]) == ("copying", 5)
     assert event["problem"] == "no room is left (QuotaExceeded)"
 
-    bucket.refuses = ""
+    bucket.write_error = ""
     assert CheckpointUploader(run, ADDRESS).run()
     assert on_disk(run) == ["step-10", "step-15"]
     assert whole(bucket) == ["step-10", "step-15", "step-5"]
@@ -97,7 +97,7 @@ def test_a_copy_that_was_cut_does_not_look_whole_and_goes_on(bucket: Bucket, run
     assert len(parts) == 2
 
     written: list[str] = []
-    bucket.after = lambda method, path: written.append(path) if method == "PUT" else None
+    bucket.after_request = lambda method, path: written.append(path) if method == "PUT" else None
     transfer.upload_checkpoint(checkpoint, storage, "checkpoint/step-5", lambda count: None)
     assert whole(bucket) == ["step-5"]
     assert len(written) == 3, "two parts, and last of all what makes it whole"
@@ -144,14 +144,14 @@ def test_another_save_of_the_same_step_takes_the_place_of_the_first(bucket: Buck
         if method == "DELETE" or (method == "PUT" and path.endswith("distcp")):
             was_whole.append(whole(bucket))
 
-    bucket.after = look
+    bucket.after_request = look
     transfer.upload_checkpoint(other, storage, "checkpoint/step-5", lambda count: None)
     assert was_whole == [[]] * 6, "two parts are written when all four objects are removed"
     assert storage.read("checkpoint/step-5/__0_0.distcp") == b"two" * 1000
 
 
 def test_a_run_is_refused_whose_bucket_does_not_take_its_checkpoints(bucket: Bucket) -> None:
-    access.check_writable(f"s3://{NAME}/llama")
+    access.check_writable(f"s3://{BUCKET_NAME}/llama")
     assert not bucket.files(), "the probe object is deleted"
     with pytest.raises(UsageError, match=r"s3://nobody/llama: .*bucket does not exist"):
         access.check_writable("s3://nobody/llama")
@@ -171,8 +171,8 @@ def test_a_run_is_refused_that_may_not_list_its_bucket(bucket: Bucket, monkeypat
         return [b"<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"]
 
     monkeypatch.setattr(bucket, "_app", refuse)
-    with pytest.raises(UsageError, match=f"s3://{NAME}/llama: Access Denied"):
-        access.check_writable(f"s3://{NAME}/llama")
+    with pytest.raises(UsageError, match=f"s3://{BUCKET_NAME}/llama: Access Denied"):
+        access.check_writable(f"s3://{BUCKET_NAME}/llama")
 
 
 def test_servers_that_are_not_amazons_get_no_checksums(
@@ -216,7 +216,7 @@ def test_a_server_behind_a_proxy_gets_the_bucket_where_it_wants_it(
         f"[profile mine]\nservices = mine\naws_access_key_id = known\naws_secret_access_key = hush-hush\n"
         f"s3 =\n    addressing_style = {style}\n[services mine]\ns3 =\n    endpoint_url = http://localhost\n"
     )
-    assert RemoteFolder(f"s3://{NAME}").read("run.json") == b"{}"
+    assert RemoteFolder(f"s3://{BUCKET_NAME}").read("run.json") == b"{}"
     server.shutdown()
     (said,) = asked
     assert said["PATH_INFO"] == place
@@ -287,15 +287,15 @@ def test_a_file_of_azure_is_the_same_after_it_was_read() -> None:
 
 
 def test_a_slow_bucket_is_waited_for_but_not_for_ever(bucket: Bucket) -> None:
-    bucket.seconds = 4.0  # pyarrow would give up after three
-    access.check_writable(f"s3://{NAME}/llama")
+    bucket.write_delay = 4.0  # pyarrow would give up after three
+    access.check_writable(f"s3://{BUCKET_NAME}/llama")
     with pytest.raises(StorageError, match="no response"):
-        access.run_with_timeout(f"s3://{NAME}/llama", access.probe_access, idle_timeout=1.0)
+        access.run_with_timeout(f"s3://{BUCKET_NAME}/llama", access.probe_access, idle_timeout=1.0)
 
 
 def test_a_copy_that_hangs_is_given_up(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copier, "TRANSFER_IDLE_TIMEOUT_SECONDS", 0.3)
-    bucket.seconds = 1.0
+    bucket.write_delay = 1.0
     save(run, 5)
     told: list[str] = []
     assert not CheckpointUploader(run, ADDRESS, told.append).run()

@@ -31,8 +31,8 @@ from tests.support.runs import MANIFEST
 
 
 @pytest.fixture
-def run(hostile: Path) -> RunDir:
-    run = Outputs(hostile).run_for_array(50)
+def run(hostile_dir: Path) -> RunDir:
+    run = Outputs(hostile_dir).run_for_array(50)
     run.create(MANIFEST)
     return run
 

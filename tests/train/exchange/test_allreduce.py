@@ -27,7 +27,13 @@ from launcher.train.exchange.allreduce import TreeAllReduce
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.float8_blocks import pack, unpack
 from launcher.train.weight_hash import weight_hash
-from tests.support.exchange import PATIENCE, exchange_over, heard, joined, processes
+from tests.support.exchange import (
+    MESSAGE_TIMEOUT_SECONDS,
+    exchange_over,
+    join_gloo_group,
+    member_processes,
+    receive_result,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 #: Elements of the two buckets.
@@ -84,7 +90,7 @@ def test_all_groups_get_the_same_sum(kind: str, groups: int, count: int, monkeyp
     layout = reduction_tree.plan_layout(count, groups)
 
     def take_part(rank: int) -> tuple[list[list[str]], list[int]]:
-        made = ProcessGroupGloo(timedelta(seconds=PATIENCE))
+        made = ProcessGroupGloo(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
         made._pg = made._create_pg(store, rank, groups)
         return sums(made, rank, kind, layout)
 
@@ -102,7 +108,7 @@ def test_one_wrong_bit_is_seen_by_all(message: int) -> None:
     store = HashStore()
 
     def take_part(rank: int) -> int:
-        group = ProcessGroupGloo(timedelta(seconds=PATIENCE))
+        group = ProcessGroupGloo(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
         group._pg = group._create_pg(store, rank, 2)
         exchange = exchange_over("nccl", group)
         swap = exchange._all_to_all
@@ -248,7 +254,7 @@ class Silent:
 
 
 def exchanges_until_it_fails(line: Connection, store: str, rank: int, world: int, kind: str) -> None:
-    members = joined(store, rank, world)
+    members = join_gloo_group(store, rank, world)
     exchange = exchange_over(kind, Silent(members) if kind == "nccl" else members)
     layout = reduction_tree.plan_layout(world, world)
     total = torch.ones(100_000)
@@ -268,19 +274,19 @@ def exchanges_until_it_fails(line: Connection, store: str, rank: int, world: int
 
 @pytest.mark.parametrize("kind", ["tcp", "nccl"])
 def test_a_lost_member_ends_the_exchange_of_all_others_at_once(kind: str) -> None:
-    with processes(4, exchanges_until_it_fails, kind) as lines:
-        pids = [heard(line) for line in lines]
-        assert [heard(line) for line in lines[1:]] == ["has begun"] * 3
+    with member_processes(4, exchanges_until_it_fails, kind) as lines:
+        pids = [receive_result(line) for line in lines]
+        assert [receive_result(line) for line in lines[1:]] == ["has begun"] * 3
         time.sleep(0.3)
         assert not any(line.poll() for line in lines[1:]), "they wait for the first one"
         lost = time.time()
         os.kill(pids[0], signal.SIGKILL)
-        seconds = [heard(line, PATIENCE)[0] - lost for line in lines[1:]]
-        assert max(seconds) < PATIENCE / 3
+        seconds = [receive_result(line, MESSAGE_TIMEOUT_SECONDS)[0] - lost for line in lines[1:]]
+        assert max(seconds) < MESSAGE_TIMEOUT_SECONDS / 3
 
 
 def sends_half_a_message(line: Connection, store: str, rank: int, world: int, kind: str) -> None:
-    members = joined(store, rank, world)
+    members = join_gloo_group(store, rank, world)
     if kind == "upstream":
         members._wrap_work = lambda work, opts: work  # type: ignore[method-assign]
     if rank == 0:  # it reads as good as nothing
@@ -288,7 +294,7 @@ def sends_half_a_message(line: Connection, store: str, rank: int, world: int, ki
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
 
     options = AllToAllOptions()
-    options.timeout = timedelta(seconds=PATIENCE / 2)
+    options.timeout = timedelta(seconds=MESSAGE_TIMEOUT_SECONDS / 2)
     length = 1 << 20
     sizes = [0, length] if rank == 0 else [length, 0]
     work = members.alltoall_base(torch.empty(length), torch.empty(length), sizes, sizes, options)
@@ -309,20 +315,20 @@ def unsent(connection: socket.socket) -> int:
 
 def test_half_a_message_is_not_waited_for() -> None:
     def seconds(kind: str) -> float:
-        with processes(2, sends_half_a_message, kind) as (first, second):
-            heard(second)
+        with member_processes(2, sends_half_a_message, kind) as (first, second):
+            receive_result(second)
             lost = time.time()
-            os.kill(heard(first), signal.SIGKILL)
-            return float(heard(second)) - lost
+            os.kill(receive_result(first), signal.SIGKILL)
+            return float(receive_result(second)) - lost
 
     with ThreadPoolExecutor() as pool:
         ours, upstream = pool.map(seconds, ["ours", "upstream"])
-    assert ours < PATIENCE / 4
-    assert upstream > PATIENCE / 4, "gloo notices this by itself now"
+    assert ours < MESSAGE_TIMEOUT_SECONDS / 4
+    assert upstream > MESSAGE_TIMEOUT_SECONDS / 4, "gloo notices this by itself now"
 
 
 def says_when_it_loses_one(line: Connection, store: str, rank: int, world: int) -> None:
-    members = joined(store, rank, world)
+    members = join_gloo_group(store, rank, world)
     members.on_peer_lost.append(lambda: line.send(time.time()))
     line.send("there")
     members.abort(errored=line.recv())
@@ -331,14 +337,14 @@ def says_when_it_loses_one(line: Connection, store: str, rank: int, world: int) 
 
 
 def test_who_leaves_between_two_steps_is_not_lost() -> None:
-    with processes(3, says_when_it_loses_one) as lines:
-        assert [heard(line) for line in lines] == ["there"] * 3
+    with member_processes(3, says_when_it_loses_one) as lines:
+        assert [receive_result(line) for line in lines] == ["there"] * 3
 
         lines[0].send(False)
-        assert heard(lines[0]) == "left"
+        assert receive_result(lines[0]) == "left"
 
         time.sleep(0.3)
         began = time.time()
         lines[1].send(True)
-        assert heard(lines[1]) == "left"
-        assert heard(lines[2]) > began, "it has lost the second one, which has left after a failure"
+        assert receive_result(lines[1]) == "left"
+        assert receive_result(lines[2]) > began, "it has lost the second one, which has left after a failure"

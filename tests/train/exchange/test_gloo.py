@@ -19,7 +19,14 @@ from torchft.process_group import ProcessGroupGloo
 
 from launcher.train.exchange import gloo
 from launcher.train.exchange.gloo import WatchedGlooGroup
-from tests.support.exchange import PATIENCE, exchange_over, heard, joined, options, processes
+from tests.support.exchange import (
+    MESSAGE_TIMEOUT_SECONDS,
+    exchange_over,
+    join_gloo_group,
+    member_processes,
+    receive_result,
+    reconfigure_options,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
@@ -29,13 +36,13 @@ pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 def tries_to_join(line: Connection, store: str, rank: int, world: int, expected: int, kind: str) -> None:
     pg = (
-        WatchedGlooGroup(timedelta(seconds=PATIENCE))
+        WatchedGlooGroup(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
         if kind == "ours"
-        else ProcessGroupGloo(timedelta(seconds=PATIENCE))
+        else ProcessGroupGloo(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
     )
     began = time.monotonic()
     try:
-        pg.reconfigure(options(pg, rank, expected, store)).wait()
+        pg.reconfigure(reconfigure_options(pg, rank, expected, store)).wait()
     except Exception:
         line.send(time.monotonic() - began)
 
@@ -43,13 +50,13 @@ def tries_to_join(line: Connection, store: str, rank: int, world: int, expected:
 @pytest.mark.timeout(120)
 def test_a_member_that_is_missing_is_waited_for_shortly() -> None:
     def seconds(kind: str) -> float:
-        with processes(1, tries_to_join, 2, kind) as (line,):
-            return float(heard(line))
+        with member_processes(1, tries_to_join, 2, kind) as (line,):
+            return float(receive_result(line))
 
     with ThreadPoolExecutor() as pool:
         ours, upstream = pool.map(seconds, ["ours", "upstream"])
-    assert ours < (gloo.CONNECT_TIMEOUT.total_seconds() + PATIENCE) / 2
-    assert upstream >= PATIENCE, "upstream does this by itself now"
+    assert ours < (gloo.CONNECT_TIMEOUT.total_seconds() + MESSAGE_TIMEOUT_SECONDS) / 2
+    assert upstream >= MESSAGE_TIMEOUT_SECONDS, "upstream does this by itself now"
 
 
 def test_members_that_need_longer_get_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,14 +73,14 @@ def test_members_that_need_longer_get_more_time(monkeypatch: pytest.MonkeyPatch)
     # Nobody was lost, three times. Then the third member is gone, and one that waited joins.
     for world in (3, 3, 3, 2, 3):
         with pytest.raises(TimeoutError):
-            members.reconfigure(options(members, 0, world, f"127.0.0.1:{store.port}"))
+            members.reconfigure(reconfigure_options(members, 0, world, f"127.0.0.1:{store.port}"))
 
     assert given == [4.06, 8.12, 10, 10, 10]
 
     # All members ask one store for the addresses of all.
     many = WatchedGlooGroup(timedelta(seconds=60))
     with pytest.raises(TimeoutError):
-        many.reconfigure(options(many, 0, 512, f"127.0.0.1:{store.port}"))
+        many.reconfigure(reconfigure_options(many, 0, 512, f"127.0.0.1:{store.port}"))
     assert given[-1] > 14
 
 
@@ -81,14 +88,14 @@ def test_a_store_whose_owner_has_died_is_not_waited_for() -> None:
     with socket.socket() as gone:
         gone.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{gone.getsockname()[1]}"  # nobody listens there
-        members, began = WatchedGlooGroup(timedelta(seconds=PATIENCE)), time.monotonic()
+        members, began = WatchedGlooGroup(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS)), time.monotonic()
         with pytest.raises(OSError, match="refused"):
-            members.reconfigure(options(members, 1, 2, address))
-        assert time.monotonic() - began < PATIENCE / 2
+            members.reconfigure(reconfigure_options(members, 1, 2, address))
+        assert time.monotonic() - began < MESSAGE_TIMEOUT_SECONDS / 2
 
 
 def sums_late(line: Connection, store: str, rank: int, world: int, late: float) -> None:
-    members = joined(store, rank, world)
+    members = join_gloo_group(store, rank, world)
     time.sleep(late * rank)
     value = torch.ones(2)
     began = time.monotonic()
@@ -100,8 +107,8 @@ def sums_late(line: Connection, store: str, rank: int, world: int, late: float) 
 @pytest.mark.timeout(120)
 def test_collectives_keep_their_own_time() -> None:
     late = gloo.CONNECT_TIMEOUT.total_seconds() + 1.0  # less than PATIENCE
-    with processes(2, sums_late, late) as lines:
-        found = [heard(line) for line in lines]
+    with member_processes(2, sums_late, late) as lines:
+        found = [receive_result(line) for line in lines]
     assert [value for _, value in found] == [2.0, 2.0]
     assert max(seconds for seconds, _ in found) > late / 2
 
@@ -125,7 +132,7 @@ def test_gloo_gets_nothing_that_is_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(ProcessGroupGloo, "allreduce", double)
     monkeypatch.setattr(torch, "empty_like", lambda like, **_: torch.zeros(like.shape))  # no memory can be pinned here
     total = torch.ones(3).as_subclass(OnGpu)
-    work = WatchedGlooGroup(timedelta(seconds=PATIENCE)).allreduce([total], AllreduceOptions())
+    work = WatchedGlooGroup(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS)).allreduce([total], AllreduceOptions())
     assert [tensor.device.type for tensor in given] == ["cpu"]
     assert total.tolist() == [1, 1, 1]
     assert work.wait()
@@ -136,7 +143,7 @@ def test_gloo_gets_nothing_that_is_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_network_is_used_alone_before_the_others_wait(works: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """So they do not wait until libraries and kernels are loaded. If it does not work, the trial with the others
     tells."""
-    members = WatchedGlooGroup(timedelta(seconds=PATIENCE))
+    members = WatchedGlooGroup(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
     exchange = exchange_over("tcp", members)
     total = torch.arange(8.0)
     sent: list[int] = []

@@ -14,7 +14,7 @@ from launcher.common.events import read_events
 from launcher.own_command import interrupted_save
 from launcher.train.hooks import copies, file_systems
 from launcher.train.hooks.file_systems import FileSystem, file_system_of
-from tests.support.hooked_scripts import Script
+from tests.support.hooked_scripts import HookedScript
 
 #: Makes the hooks in the script's process detect NFS, and defines a training loop that calls ``save`` every two steps.
 PRELUDE = """
@@ -54,9 +54,9 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 @pytest.fixture
-def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: list[float]) -> Script:
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: list[float]) -> HookedScript:
     monkeypatch.setattr(file_systems, "_file_system_of_folder", lambda folder: FileSystem("nfs4", 60))
-    return Script(tmp_path)
+    return HookedScript(tmp_path)
 
 
 def cache_waits(waits: list[float]) -> list[float]:
@@ -66,7 +66,7 @@ def cache_waits(waits: list[float]) -> list[float]:
 @pytest.mark.parametrize(
     "write", ['torch.save(state(step), "last.pt")', 'with open("last.pt", "wb") as file: torch.save(state(step), file)']
 )
-def test_overwritten_checkpoint_keeps_its_inode_and_gets_no_hard_link(script: Script, write: str) -> None:
+def test_overwritten_checkpoint_keeps_its_inode_and_gets_no_hard_link(script: HookedScript, write: str) -> None:
     code = f"""
 def save(step):
     {write}
@@ -88,24 +88,26 @@ train(save)
     ],
     ids=["own atomic rename", "previous file deleted after", "older file deleted before", "directory deleted after"],
 )
-def test_save_that_never_endangers_the_latest_checkpoint_copies_nothing(script: Script, save: str) -> None:
+def test_save_that_never_endangers_the_latest_checkpoint_copies_nothing(script: HookedScript, save: str) -> None:
     assert script.start(f"{PRELUDE}\ndef save(step): {save}\ntrain(save)") == 0, script.output
     assert "copying" not in script.output
 
 
-def test_rollback_restores_the_copy_and_waits_for_the_caches(script: Script, waits: list[float]) -> None:
+def test_rollback_restores_the_copy_and_waits_for_the_caches(script: HookedScript, waits: list[float]) -> None:
     assert script.start(f"{PRELUDE}{TWO_SHARDS}\ntrain(save)") == -9
-    script.mend()
+    script.resolve_open_saves()
 
     assert (script.folder / "shard-0.pt").read_bytes() == (script.folder / "shard-1.pt").read_bytes()
-    assert script.newest().step == 4
+    assert script.latest_save().step == 4
     assert cache_waits(waits) == [60]
 
 
-def test_copy_beyond_the_budget_is_omitted_with_one_warning_and_an_alert(script: Script, waits: list[float]) -> None:
+def test_copy_beyond_the_budget_is_omitted_with_one_warning_and_an_alert(
+    script: HookedScript, waits: list[float]
+) -> None:
     assert script.start(f"{PRELUDE}{TWO_SHARDS}\ncopies['MAX_BUDGET_SECONDS'] = -1\ntrain(save)") == -9
     before = (script.folder / "shard-0.pt").read_bytes()
-    script.mend()
+    script.resolve_open_saves()
 
     assert script.output.count("is not protected") == 1
     assert (script.folder / "shard-0.pt").read_bytes() == before
@@ -114,7 +116,7 @@ def test_copy_beyond_the_budget_is_omitted_with_one_warning_and_an_alert(script:
     assert cache_waits(waits) == []
 
 
-def test_no_shard_is_restored_if_another_one_has_no_backup(script: Script) -> None:
+def test_no_shard_is_restored_if_another_one_has_no_backup(script: HookedScript) -> None:
     code = """
 def save(step):
     for shard in range(3):
@@ -125,7 +127,7 @@ def save(step):
 train(save)
 """
     assert script.start(PRELUDE + code) == -9
-    script.mend()
+    script.resolve_open_saves()
     assert (script.folder / "shard-0.pt").read_bytes() == (script.folder / "shard-1.pt").read_bytes()
 
 

@@ -15,12 +15,18 @@ from launcher.common.events import read_events
 from launcher.own_command import interrupted_save, saved_checkpoints
 from launcher.run import RunDir
 from launcher.train.hooks.saved_files import SAVED_SUFFIX, SaveRecord, is_truncated, read_record
-from tests.support.hooked_scripts import ALL, TORCH, TRAINS, Script, hooks_of
+from tests.support.hooked_scripts import (
+    FAKE_TORCH,
+    FULL_STATE,
+    TRAINING_LOOP,
+    HookedScript,
+    save_tracker_after_one_step,
+)
 
 
 @pytest.fixture
-def script(tmp_path: Path) -> Script:
-    return Script(tmp_path)
+def script(tmp_path: Path) -> HookedScript:
+    return HookedScript(tmp_path)
 
 
 SAVES = {
@@ -56,10 +62,10 @@ SAVES = {
 
 
 @pytest.mark.parametrize("how", SAVES)
-def test_a_rank_that_is_killed_while_it_saves_leaves_the_checkpoint_before(script: Script, how: str) -> None:
-    code = f"def save(step):\n    {SAVES[how].strip()}\n{TRAINS}"
+def test_a_rank_that_is_killed_while_it_saves_leaves_the_checkpoint_before(script: HookedScript, how: str) -> None:
+    code = f"def save(step):\n    {SAVES[how].strip()}\n{TRAINING_LOOP}"
     assert script.start(code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert script.step_of("model.pt") == 2
     if how == "over the only file":
         assert script.start("print('next')") == 0
@@ -79,10 +85,10 @@ def save(step):
 """
 
 
-def test_a_half_written_folder_is_set_aside(script: Script) -> None:
-    assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINS}") == -9, script.output
+def test_a_half_written_folder_is_set_aside(script: HookedScript) -> None:
+    assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     assert sorted(os.listdir(script.folder / "out")) == ["checkpoint-2", "checkpoint-4"]
-    script.mend()
+    script.resolve_open_saves()
     assert os.listdir(script.folder / "out") == ["checkpoint-2"]
     assert sorted(os.listdir(script.folder / "out/checkpoint-2")) == ["model.pt", "optimizer.pt", "state.json"]
     assert script.step_of("out/checkpoint-2/optimizer.pt") == 2
@@ -90,7 +96,7 @@ def test_a_half_written_folder_is_set_aside(script: Script) -> None:
     assert sorted(os.listdir(aside)) == ["model.pt", "state.json"], "nothing that the script has written is deleted"
 
 
-def test_a_checkpoint_lacks_the_part_of_a_rank(script: Script) -> None:
+def test_a_checkpoint_lacks_the_part_of_a_rank(script: HookedScript) -> None:
     """Each rank writes its own file, and one was killed before."""
     code = """
 def save(step):
@@ -99,26 +105,26 @@ def save(step):
         dies(step * rank)
         torch.save({"weight": torch.Weight(step)}, f"out/{step}/rank{rank}.pt")
 """
-    assert script.start(f"{code}{TRAINS}") == -9, script.output
+    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
     assert sorted(os.listdir(script.folder / "out/4")) == ["rank0.pt"]
-    script.mend()
+    script.resolve_open_saves()
     assert os.listdir(script.folder / "out") == ["2"]
 
 
-def test_a_rank_may_be_in_its_next_step_while_another_one_saves(script: Script) -> None:
+def test_a_rank_may_be_in_its_next_step_while_another_one_saves(script: HookedScript) -> None:
     """It has made the folder, and its part is complete."""
     code = """
 def save(step):
     os.makedirs(f"{step}")
     torch.save({"weight": torch.Weight(step)}, f"{step}/rank1.pt")
 """
-    assert script.start(f"{code}{TRAINS}") == 0, script.output
+    assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
     half = script.folder / "4/rank0.pt"
     half.write_bytes((script.folder / "4/rank1.pt").read_bytes()[:100])
     SaveRecord(step=4, at=4, new=[str(half.parent)]).write(script.run.rank_log_dir(0, 1) / "0-7.saving")
 
-    assert (script.newest().step, script.newest().checkpoint) == (2, str(script.folder / "2/rank1.pt"))
-    script.mend()
+    assert (script.latest_save().step, script.latest_save().checkpoint) == (2, str(script.folder / "2/rank1.pt"))
+    script.resolve_open_saves()
     assert [path.name for path in script.folder.glob("?")] == ["2"]
 
 
@@ -147,15 +153,15 @@ MIXTURES = {
     ),
     "in the best one, after a whole checkpoint": (
         f"""
-    torch.save({ALL}, "last.pt")
+    torch.save({FULL_STATE}, "last.pt")
     torch.save(Half(step), "best.pt")""",
         {"last.pt": 4, "best.pt": 2},
     ),
     "in the validation after a whole checkpoint": (
         f"""
-    torch.save({ALL}, "last.pt")
+    torch.save({FULL_STATE}, "last.pt")
     dies(step)
-    torch.save({ALL}, "best.pt")""",
+    torch.save({FULL_STATE}, "best.pt")""",
         {"last.pt": 4, "best.pt": 2},
     ),
     "with the step in the names": (
@@ -168,65 +174,65 @@ MIXTURES = {
 
 
 @pytest.mark.parametrize("how", MIXTURES)
-def test_no_start_finds_a_mixture_of_two_steps(script: Script, how: str) -> None:
+def test_no_start_finds_a_mixture_of_two_steps(script: HookedScript, how: str) -> None:
     """Each part would load without an error."""
     code, steps = MIXTURES[how]
-    assert script.start(f"def save(step):{code}\n{TRAINS}") == -9, script.output
-    script.mend()
+    assert script.start(f"def save(step):{code}\n{TRAINING_LOOP}") == -9, script.output
+    script.resolve_open_saves()
     there = {path.name for path in script.folder.glob("*.pt")}
     assert {name: script.step_of(name) for name in there if name != "new.pt"} == steps
 
 
-def test_the_first_save_of_a_run_may_go_back_to_a_checkpoint_of_an_earlier_run(script: Script) -> None:
+def test_the_first_save_of_a_run_may_go_back_to_a_checkpoint_of_an_earlier_run(script: HookedScript) -> None:
     code, steps = MIXTURES["before the second part"]
-    assert script.start(f"def save(step):{code}\n{TRAINS.replace('== 4', '== 9')}") == 0, script.output
-    script.tidy(has_finished=True)
+    assert script.start(f"def save(step):{code}\n{TRAINING_LOOP.replace('== 4', '== 9')}") == 0, script.output
+    script.finalize_saves(has_finished=True)
     old = {name: (script.folder / name).read_bytes() for name in steps}
 
     script.run, script.attempt = RunDir(script.folder / "run" / "tft-2"), 0
     loads = "import torch\ntorch.load('model.pt')\ntorch.load('optimizer.pt')\n"
-    assert script.start(f"{loads}def save(step):{code}\n{TRAINS.replace('== 4', '== 2')}") == -9, script.output
+    assert script.start(f"{loads}def save(step):{code}\n{TRAINING_LOOP.replace('== 4', '== 2')}") == -9, script.output
     assert (script.folder / "model.pt").read_bytes() != old["model.pt"]
-    script.mend()
+    script.resolve_open_saves()
     assert {name: (script.folder / name).read_bytes() for name in steps} == old
 
 
-def test_a_complete_best_model_stays_if_the_next_file_is_interrupted(script: Script) -> None:
+def test_a_complete_best_model_stays_if_the_next_file_is_interrupted(script: HookedScript) -> None:
     code = f"""
 def save(step):
     if step == 2:
-        torch.save({ALL}, "last.pt")
+        torch.save({FULL_STATE}, "last.pt")
         optimizer.step()
     torch.save({{"weight": torch.Weight(step)}}, "best.pt")
     if step == 4:
         torch.save(Half(step), "last.pt")
 """
-    assert script.start(f"{code}{TRAINS}") == -9, script.output
-    script.mend()
+    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
+    script.resolve_open_saves()
     assert (script.step_of("best.pt"), script.step_of("last.pt")) == (4, 2)
 
 
-def test_a_rank_that_hangs_does_not_keep_a_save_open(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rank_that_hangs_does_not_keep_a_save_open(script: HookedScript, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may hold the lock of Python, so that no thread of it can say that the save is over."""
-    assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINS}") == -9, script.output
+    assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     monkeypatch.setattr(saved_checkpoints, "SAVE_IDLE_SECONDS", -1.0)
     saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 1)
-    script.mend()
+    script.resolve_open_saves()
     assert os.listdir(script.folder / "out") == ["checkpoint-4"]
-    assert script.newest().step == 4
+    assert script.latest_save().step == 4
 
 
 @pytest.mark.parametrize("line", ["tempfile.TemporaryFile(dir='.').close()", "open('model.pt', 'xb')"])
-def test_a_start_that_only_reads_a_checkpoint_leaves_it(script: Script, line: str) -> None:
+def test_a_start_that_only_reads_a_checkpoint_leaves_it(script: HookedScript, line: str) -> None:
     """A temporary file without a name is opened by the path of its folder."""
-    code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINS}"
+    code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0, script.output
     reads = f"import contextlib, tempfile, torch\nwith contextlib.suppress(FileExistsError):\n    {line}\n"
     assert script.start(f"{reads}print(torch.load('model.pt'))") == 0, script.output
     assert script.step_of("model.pt") == 4
 
 
-def test_the_only_checkpoint_that_is_left_stays(script: Script) -> None:
+def test_the_only_checkpoint_that_is_left_stays(script: HookedScript) -> None:
     """A shell command has deleted the one before, and nobody has it any more."""
     code = """
 def save(step):
@@ -235,12 +241,12 @@ def save(step):
         subprocess.run(["rm", "2.pt"], check=True)
     dies(step)
 """
-    assert script.start(f"{code}{TRAINS}") == -9, script.output
-    script.mend()
+    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
+    script.resolve_open_saves()
     assert script.step_of("4.pt") == 4
 
 
-def test_the_very_first_checkpoint_stays(script: Script) -> None:
+def test_the_very_first_checkpoint_stays(script: HookedScript) -> None:
     """A file may name it already, and the next start would look for it in vain."""
     code = """
 def save(step):
@@ -248,22 +254,22 @@ def save(step):
     open("latest", "w").write(f"{step}.pt")
     dies(step * 2)
 """
-    assert script.start(f"{code}{TRAINS}") == -9, script.output
-    script.mend()
+    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
+    script.resolve_open_saves()
     assert script.step_of((script.folder / "latest").read_text()) == 2
 
 
-def test_after_the_last_start_only_what_is_half_written_moves(script: Script) -> None:
+def test_after_the_last_start_only_what_is_half_written_moves(script: HookedScript) -> None:
     """Somebody has cancelled the run right after a save."""
-    assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINS}") == -9, script.output
-    script.tidy()
+    assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
+    script.finalize_saves()
     assert "checkpoint-4" in os.listdir(script.folder / "out")
     assert script.step_of("out/checkpoint-4/optimizer.pt") == 4
     assert not (script.run.path / "kept" / "incomplete").exists()
 
 
 @pytest.mark.parametrize("how", ["torch.save(Half(step), 'last.pt')", "open('last.pt', 'wb').write(b'PK')"])
-def test_after_the_last_start_a_half_written_file_is_the_one_before(script: Script, how: str) -> None:
+def test_after_the_last_start_a_half_written_file_is_the_one_before(script: HookedScript, how: str) -> None:
     code = f"""
 def save(step):
     if step == 2:
@@ -271,13 +277,13 @@ def save(step):
     {how}
     dies(step)
 """
-    assert script.start(f"{code}{TRAINS}") == -9, script.output
-    script.tidy()
+    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
+    script.finalize_saves()
     assert script.step_of("last.pt") == 2
 
 
-def test_what_is_moved_away_has_an_alert(script: Script) -> None:
-    assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINS}") == -9, script.output
+def test_what_is_moved_away_has_an_alert(script: HookedScript) -> None:
+    assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     interrupted_save.prepare_attempt(script.run, 0, 2)
     (event,) = [event for event in read_events(script.run.events(0).read_bytes()) if event.kind == "incomplete"]
     assert event.get("what") == str(script.folder / "out/checkpoint-4")
@@ -285,23 +291,23 @@ def test_what_is_moved_away_has_an_alert(script: Script) -> None:
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_run_that_ends_well_keeps_all_that_it_has_written(script: Script, is_killed: bool) -> None:
+def test_a_run_that_ends_well_keeps_all_that_it_has_written(script: HookedScript, is_killed: bool) -> None:
     """Behind a pipe, it may also end well if a rank was killed."""
     code = """
 def save(step):
     torch.save({"weight": torch.Weight(step)}, "state.pt")
 """
     last = "open('state.pt', 'wb').write(b'PK')" if is_killed else "os.remove('state.pt')"
-    code = f"{code}{TRAINS}\n{last}\ntorch.save({{'weight': torch.Weight(6)}}, 'model.pt')\n"
+    code = f"{code}{TRAINING_LOOP}\n{last}\ntorch.save({{'weight': torch.Weight(6)}}, 'model.pt')\n"
     assert script.start(code) == 0, script.output
-    script.tidy(has_finished=True)
+    script.finalize_saves(has_finished=True)
     assert script.step_of("model.pt") == 6
-    assert (script.newest().step, script.newest().checkpoint) == (5, str(script.folder / "model.pt"))
+    assert (script.latest_save().step, script.latest_save().checkpoint) == (5, str(script.folder / "model.pt"))
     assert (script.folder / "state.pt").exists() is is_killed, "what the script has deleted stays so"
     assert not (script.run.path / "kept").exists()
 
 
-def test_a_link_to_the_newest_checkpoint_goes_back_with_it(script: Script) -> None:
+def test_a_link_to_the_newest_checkpoint_goes_back_with_it(script: HookedScript) -> None:
     code = """
 def save(step):
     os.mkdir(f"{step}")
@@ -311,24 +317,24 @@ def save(step):
         shutil.rmtree("2")
     torch.save(Half(step), f"{step}/model.pt")
 """
-    assert script.start(f"{code}{TRAINS}") == -9, script.output
-    script.mend()
+    assert script.start(f"{code}{TRAINING_LOOP}") == -9, script.output
+    script.resolve_open_saves()
     assert script.step_of("latest/model.pt") == 2
 
 
-def test_second_names_go_when_a_save_is_over(script: Script) -> None:
-    code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINS}"
+def test_second_names_go_when_a_save_is_over(script: HookedScript) -> None:
+    code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0, script.output
     assert script.bytes_on_disk() > 2 * 4000
     saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 1)
     assert script.bytes_on_disk() < 2 * 4000, "that of step 2 is gone"
     (script.folder / "model.pt").unlink()
-    script.mend()
+    script.resolve_open_saves()
     assert not (script.folder / "model.pt").exists(), "what somebody deletes stays so"
 
 
 @pytest.mark.parametrize("tries", [1, 2])
-def test_a_save_that_fails_is_never_taken_for_a_checkpoint(script: Script, tries: int) -> None:
+def test_a_save_that_fails_is_never_taken_for_a_checkpoint(script: HookedScript, tries: int) -> None:
     """Unless the script tries again, and that works."""
     code = f"""
 def save(step):
@@ -338,27 +344,31 @@ def save(step):
         except AttributeError:
             pass
 """
-    assert script.start(f"{code}{TRAINS}") == 0, script.output
+    assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
     assert script.step_of("model.pt") == 2 * tries, "at once"
-    assert script.newest().step == 2 * tries
+    assert script.latest_save().step == 2 * tries
 
 
-def test_without_hard_links_the_old_file_stays_until_the_new_one_is_whole(script: Script) -> None:
+def test_without_hard_links_the_old_file_stays_until_the_new_one_is_whole(script: HookedScript) -> None:
     none = "import os\ndef refuse(*args, **more): raise PermissionError\nos.link = refuse\n"
-    assert script.start(f"{none}def save(step): torch.save(Half(step), 'model.pt')\n{TRAINS}") == -9, script.output
-    script.mend()
+    assert script.start(f"{none}def save(step): torch.save(Half(step), 'model.pt')\n{TRAINING_LOOP}") == -9, (
+        script.output
+    )
+    script.resolve_open_saves()
     assert script.step_of("model.pt") == 2
-    assert script.newest().step == 2
+    assert script.latest_save().step == 2
 
 
-def test_a_quota_with_room_for_one_checkpoint(script: Script) -> None:
+def test_a_quota_with_room_for_one_checkpoint(script: HookedScript) -> None:
     """Nobody can ask for the rest of it: the save fails."""
     full = "if '.launcher-' in str(to) and os.path.exists('model.pt'): raise OSError(122, 'Disk quota exceeded')"
-    (script.folder / "torch.py").write_text(TORCH.replace("def save(what, to):", f"def save(what, to):\n    {full}"))
+    (script.folder / "torch.py").write_text(
+        FAKE_TORCH.replace("def save(what, to):", f"def save(what, to):\n    {full}")
+    )
     code = f"""
 def save(step):
     torch.save({{"weight": torch.Weight(step)}}, "model.pt")
-{TRAINS}"""
+{TRAINING_LOOP}"""
     assert script.start(code) == 0, script.output
     assert script.output.count("only enough disk space for one checkpoint") == 1
     assert script.step_of("model.pt") == 4
@@ -366,10 +376,10 @@ def save(step):
 
 # -- a start that does not resume ------------------------------------------------------------------
 
-ANEW = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINS}"
+ANEW = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
 
 
-def test_a_start_from_scratch_destroys_nothing(script: Script) -> None:
+def test_a_start_from_scratch_destroys_nothing(script: HookedScript) -> None:
     """It may train another model, so it goes on. The old checkpoint stays until it has trained as far."""
     assert script.start(ANEW) == 0
     assert script.start(ANEW.replace("(2, 4)", "(1, 2)")) == 0, script.output
@@ -379,14 +389,14 @@ def test_a_start_from_scratch_destroys_nothing(script: Script) -> None:
     assert script.step_of(anew.get("kept")) == 4
 
     saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 2)
-    assert script.newest().step == 4
-    assert script.step_of(script.newest().checkpoint) == 4
-    script.tidy(has_finished=True)
-    assert script.step_of(script.newest().checkpoint) == 4
+    assert script.latest_save().step == 4
+    assert script.step_of(script.latest_save().checkpoint) == 4
+    script.finalize_saves(has_finished=True)
+    assert script.step_of(script.latest_save().checkpoint) == 4
 
     assert script.start(ANEW) == 0, script.output
-    assert script.newest().checkpoint == str(script.folder / "model.pt"), "it has trained as far"
-    script.tidy(has_finished=True)
+    assert script.latest_save().checkpoint == str(script.folder / "model.pt"), "it has trained as far"
+    script.finalize_saves(has_finished=True)
     assert not (script.run.path / "kept").exists()
 
 
@@ -398,7 +408,7 @@ LOADS = {
 
 
 @pytest.mark.parametrize("how", LOADS)
-def test_a_script_that_resumes_goes_on_counting(script: Script, how: str) -> None:
+def test_a_script_that_resumes_goes_on_counting(script: HookedScript, how: str) -> None:
     """Its optimizer does not count its steps."""
     assert script.start(ANEW) == 0
     assert script.start(f"import torch\n{LOADS[how]}\n{ANEW}") == 0, script.output
@@ -407,9 +417,9 @@ def test_a_script_that_resumes_goes_on_counting(script: Script, how: str) -> Non
     assert [event.get("step") for event in events if event.kind == "commit"] == [*range(5), *range(4, 9)]
 
 
-def test_a_checkpoint_of_another_run_has_an_alert(script: Script) -> None:
+def test_a_checkpoint_of_another_run_has_an_alert(script: HookedScript) -> None:
     """Its number may be higher, so that the script takes it for the newest one."""
-    code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, f'step-{{step:03}}.pt')\n{TRAINS}"
+    code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, f'step-{{step:03}}.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0
     foreign = script.folder / "step-030.pt"
     foreign.write_bytes((script.folder / "step-004.pt").read_bytes())
@@ -425,20 +435,20 @@ def test_a_checkpoint_of_another_run_has_an_alert(script: Script) -> None:
 # -- what a checkpoint is ----------------------------------------------------------------------------
 
 
-def test_an_export_is_no_checkpoint(script: Script) -> None:
+def test_an_export_is_no_checkpoint(script: HookedScript) -> None:
     """Nothing can resume from weights alone, if there is the state of an optimizer."""
     code = f"""
 def save(step):
     if step == 2:
-        torch.save({ALL}, "last.pt")
+        torch.save({FULL_STATE}, "last.pt")
     else:
         torch.save({{"weight": torch.Weight(step)}}, "export.pt")
 """
-    assert script.start(f"{code}{TRAINS}") == 0, script.output
-    assert (script.newest().step, script.newest().checkpoint) == (2, str(script.folder / "last.pt"))
+    assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
+    assert (script.latest_save().step, script.latest_save().checkpoint) == (2, str(script.folder / "last.pt"))
 
 
-def test_figures_and_wrong_calls_are_no_checkpoint(script: Script) -> None:
+def test_figures_and_wrong_calls_are_no_checkpoint(script: HookedScript) -> None:
     code = """
 def save(step):
     torch.save({"loss": [7.5]}, "figures.pt")
@@ -447,11 +457,11 @@ def save(step):
     except TypeError as error:
         print(error)
 """
-    figures = TORCH.replace('(what["weight"].value, bytes(4000))', "0")
+    figures = FAKE_TORCH.replace('(what["weight"].value, bytes(4000))', "0")
     (script.folder / "torch.py").write_text(figures)
-    assert script.start(f"{code}{TRAINS}") == 0, script.output
+    assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
     assert "missing 1 required positional argument: 'to'" in script.output
-    assert script.newest() == SaveRecord()
+    assert script.latest_save() == SaveRecord()
 
 
 #: An archive without a file in it.
@@ -462,7 +472,7 @@ WHOLE = b"PK\5\6" + bytes(18)
 def test_a_checkpoint_counts_when_it_is_written(tmp_path: Path, error: OSError | None) -> None:
     """Another thread may write it. `save_state_dict` is that of older versions of accelerate."""
     written = Future[None]()
-    saves = hooks_of(tmp_path)
+    saves = save_tracker_after_one_step(tmp_path)
     module = SimpleNamespace(save_state_dict=lambda state: written)
     saves.on_dcp_import(module)
     module.save_state_dict({})
@@ -480,7 +490,7 @@ def test_a_checkpoint_counts_when_it_is_written(tmp_path: Path, error: OSError |
 
 def test_a_process_that_writes_for_a_rank_notes_no_tensor(tmp_path: Path) -> None:
     """Megatron forks some, and each calls `torch.save` for each tensor. The rank notes the folder."""
-    saves = hooks_of(tmp_path)
+    saves = save_tracker_after_one_step(tmp_path)
     (folder := tmp_path / "out/iter_5").mkdir(parents=True)
     saves._roots = {str(tmp_path / "out")}
     folder.rmdir()
@@ -516,7 +526,7 @@ def test_the_end_of_a_file_says_whether_it_is_whole(tmp_path: Path) -> None:
         assert is_truncated(str(file))
 
 
-def test_checkpoints_of_earlier_versions_are_known(script: Script) -> None:
+def test_checkpoints_of_earlier_versions_are_known(script: HookedScript) -> None:
     """They have noted the step of each place, and version 1.4 also folders with second names."""
     ranks = script.run.rank_log_dir(0, 1)
     ranks.mkdir(parents=True)
@@ -524,7 +534,7 @@ def test_checkpoints_of_earlier_versions_are_known(script: Script) -> None:
     place.write_bytes(b"weights")
     (ranks / "0.saved").write_text(json.dumps({"step": 3, "places": {"/gone": 2, str(place): 3}}))
     script.attempt = 1
-    assert (script.newest().step, script.newest().checkpoint) == (3, str(place))
+    assert (script.latest_save().step, script.latest_save().checkpoint) == (3, str(place))
 
     kept = script.run.path / "kept/0.00001-000000003"
     kept.mkdir(parents=True)
@@ -532,7 +542,7 @@ def test_checkpoints_of_earlier_versions_are_known(script: Script) -> None:
     place.rename(f"{kept}{place}")
     record = {"step": 3, "places": {str(place): 3}, "checkpoint": str(place), "kept": [str(kept)], "at": 3, "nodes": 1}
     (ranks / "0.saved").write_text(json.dumps(record))
-    assert script.newest().checkpoint == f"{kept}{place}"
+    assert script.latest_save().checkpoint == f"{kept}{place}"
 
 
 @pytest.mark.parametrize(
@@ -551,14 +561,14 @@ def test_flags_of_later_starts_name_the_newest_checkpoint(checkpoint: str, step:
 
 
 @pytest.mark.parametrize("write", ['torch.save(state, "last.pt")', 'torch.save(state, open("last.pt", "wb"))'])
-def test_hard_link_of_the_user_shows_each_new_checkpoint(script: Script, write: str) -> None:
+def test_hard_link_of_the_user_shows_each_new_checkpoint(script: HookedScript, write: str) -> None:
     code = f"""
 def save(step):
-    state = {ALL}
+    state = {FULL_STATE}
     {write}
     os.path.exists("served.pt") or os.link("last.pt", "served.pt")
 """
-    assert script.start(f"{code}{TRAINS}") == 0, script.output
+    assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
     assert (script.folder / "served.pt").samefile(script.folder / "last.pt")
 
 
@@ -574,35 +584,35 @@ def save(step):
     ids=["orderly exit", "failing exit", "exception", "handler exits during the save", "another rank has not exited"],
 )
 def test_partial_save_counts_as_complete_only_after_all_ranks_exit_in_order(
-    script: Script, ending: str, step: int
+    script: HookedScript, ending: str, step: int
 ) -> None:
     code = f"""
 import os, signal, sys
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
 os.environ["WORLD_SIZE"] = "{2 if "WORLD_SIZE" in ending else 1}"
 def save(step):
-    torch.save({ALL}, "shard-0.pt")
+    torch.save({FULL_STATE}, "shard-0.pt")
     if step == 4:
         {ending}
-    torch.save({ALL}, "shard-1.pt")
+    torch.save({FULL_STATE}, "shard-1.pt")
 """
-    script.start(f"{code}{TRAINS}")
-    script.mend()
-    assert script.newest().step == step
+    script.start(f"{code}{TRAINING_LOOP}")
+    script.resolve_open_saves()
+    assert script.latest_save().step == step
 
 
-def test_final_save_of_one_program_survives_a_kill_of_the_commands_next_program(script: Script) -> None:
+def test_final_save_of_one_program_survives_a_kill_of_the_commands_next_program(script: HookedScript) -> None:
     first = f"""
 def save(step):
-    torch.save({ALL}, "shard-0.pt")
+    torch.save({FULL_STATE}, "shard-0.pt")
     if step == 4:
         sys.exit(0)
-    torch.save({ALL}, "shard-1.pt")
-{TRAINS}"""
+    torch.save({FULL_STATE}, "shard-1.pt")
+{TRAINING_LOOP}"""
     (script.folder / "first.py").write_text(first)
-    (script.folder / "second.py").write_text(f"def save(step): dies(4)\n{TRAINS}")
+    (script.folder / "second.py").write_text(f"def save(step): dies(4)\n{TRAINING_LOOP}")
 
     script.start("import os, sys\nos.system(f'{sys.executable} first.py; {sys.executable} second.py')")
-    script.mend()
+    script.resolve_open_saves()
 
-    assert script.newest().step == 4
+    assert script.latest_save().step == 4

@@ -14,13 +14,13 @@ from launcher.own_command.saved_checkpoints import read_saves, was_finished_by_r
 from launcher.recovery.failures import unwrap_exit_code
 from launcher.train import failure
 from launcher.train.hooks.saved_files import RESUME_RECORD, SaveRecord
-from tests.support.hooked_scripts import VARIABLES, ran
+from tests.support.hooked_scripts import HOOK_VARIABLES, run_with_hooks
 from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize("end", ["raise ValueError('no data')", "import torch; raise ValueError('no data')"])
 def test_an_error_is_shown_as_always_and_noted(tmp_path: Path, end: str) -> None:
-    done = ran(tmp_path, end)
+    done = run_with_hooks(tmp_path, end)
 
     assert done.returncode == 1
     assert done.stderr.endswith("ValueError: no data\n")
@@ -44,8 +44,8 @@ def test_the_hooks_need_python_3_10_only() -> None:
 
 
 def test_replica_groups_need_a_manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(VARIABLES, "NUM_REPLICA_GROUPS", "2")
-    done = ran(tmp_path, TRAINS)
+    monkeypatch.setitem(HOOK_VARIABLES, "NUM_REPLICA_GROUPS", "2")
+    done = run_with_hooks(tmp_path, TRAINS)
 
     assert done.returncode == 1
     assert "each of the 2 replica groups would train a separate model" in done.stderr
@@ -75,8 +75,8 @@ assert [each() for each in kept] == [None] * 4, "a GPU would have no room for th
 
 
 def test_steps_and_checkpoints_are_known_and_no_tensor_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(VARIABLES, "NUM_REPLICA_GROUPS", "1")
-    done = ran(tmp_path, TRAINS + FREES)
+    monkeypatch.setitem(HOOK_VARIABLES, "NUM_REPLICA_GROUPS", "1")
+    done = run_with_hooks(tmp_path, TRAINS + FREES)
 
     assert done.returncode == 0, done.stderr
     assert not [*tmp_path.glob("*.error")]
@@ -107,7 +107,7 @@ def test_steps_and_checkpoints_are_known_and_no_tensor_is_kept(tmp_path: Path, m
 def test_it_is_known_whether_a_script_has_run_to_its_end(tmp_path: Path, last: str, has_ended: bool) -> None:
     """A process may crash or hang after that, and has finished nevertheless."""
     crashes = "import atexit, os, sys\natexit.register(os._exit, 7)\n"
-    done = ran(tmp_path, f"{crashes}{TRAINS}{last}\n")
+    done = run_with_hooks(tmp_path, f"{crashes}{TRAINS}{last}\n")
 
     assert done.returncode in (7, -11), done.stderr
     events = [*read_events((tmp_path / "events.jsonl").read_bytes())]
@@ -128,7 +128,7 @@ def test_an_exception_that_a_script_has_caught_is_why_it_ends(
 ) -> None:
     """Hydra does that, and ends with a hint. It is a mistake if each start would meet it again."""
     hides = f"import os, sys, torch\ntry:\n    {line}\nexcept Exception:\n    print('Set FULL=1')\n    sys.exit(1)\n"
-    assert ran(tmp_path, hides).returncode == 1
+    assert run_with_hooks(tmp_path, hides).returncode == 1
     why = json.loads((tmp_path / "0.error").read_text())
     assert (why["message"], why["is_mistake"]) == (message, is_mistake)
 
@@ -141,7 +141,7 @@ HAS_ACTORS = "e = Exception('x'); e.worker_failures = {0: ValueError(), 1: type(
 @pytest.mark.parametrize(("starts", "status"), [(SPAWNS, -9), (HAS_ACTORS, -failure.UNKNOWN_SIGNAL)])
 def test_it_is_known_which_rank_was_killed(tmp_path: Path, starts: str, status: int) -> None:
     (tmp_path / "1.rank").write_text('{"own_pid": 7, "local": 1}')
-    ran(tmp_path, f"from torch.multiprocessing.spawn import ProcessExitedException\n{starts}\nraise e")
+    run_with_hooks(tmp_path, f"from torch.multiprocessing.spawn import ProcessExitedException\n{starts}\nraise e")
     assert unwrap_exit_code(tmp_path / "1.error", 7, 1) == status
     assert not [*tmp_path.glob("*.error")]
 
@@ -160,12 +160,12 @@ HANDLER = "import signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit
 )
 def test_a_training_that_is_cut_short_leaves_a_sign(tmp_path: Path, begin: str, last: str, why: str | None) -> None:
     """Behind a pipe, the exit code does not say it."""
-    ran(tmp_path, f"import sys\n{begin}{TRAINS}{last}\n")
+    run_with_hooks(tmp_path, f"import sys\n{begin}{TRAINS}{last}\n")
     errors = [json.loads(path.read_text()) for path in tmp_path.glob("*.error")]
     assert [error["message"] for error in errors] == ([] if why is None else [why])
     assert all((tmp_path / f"{error['pid']}{parent.TRAINING_MARKER_SUFFIX}").exists() for error in errors)
     if last == "raise ValueError":
-        assert ran(tmp_path, TRAINS).returncode == 0
+        assert run_with_hooks(tmp_path, TRAINS).returncode == 0
         assert not [*tmp_path.glob("*.error")], "the command has gone on"
 
 
@@ -173,13 +173,13 @@ def test_the_checkpoint_of_an_earlier_start_stays(tmp_path: Path) -> None:
     """With torch itself. The script begins anew each time."""
     folder = tmp_path / "ranks" / "0.1"
     folder.mkdir(parents=True)
-    assert ran(folder, TRAINS).returncode == 0
+    assert run_with_hooks(folder, TRAINS).returncode == 0
     place = folder / "ckpt.pt"
     saved = place.read_bytes()
     SaveRecord(step=9, files={str(place): place.stat().st_ino}, checkpoint=str(place)).write(
         str(folder / RESUME_RECORD)
     )
 
-    assert ran(folder, TRAINS).returncode == 0
+    assert run_with_hooks(folder, TRAINS).returncode == 0
     (second,) = (tmp_path / "kept" / "0-1-before").rglob("ckpt.pt")
     assert second.read_bytes() == saved

@@ -6,7 +6,7 @@ import json
 import re
 from pathlib import Path
 
-from tests.support.hooked_scripts import ran
+from tests.support.hooked_scripts import run_with_hooks
 from tests.support.paths import REPOSITORY
 
 #: Prints the names under which a script finds each replaced function. The kit's own modules are hidden from it.
@@ -41,7 +41,7 @@ def test_the_manual_lists_each_function_that_is_replaced(tmp_path: Path) -> None
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).write_text(text)
 
-    done = ran(tmp_path, LOOKS)
+    done = run_with_hooks(tmp_path, LOOKS)
     assert done.returncode == 0, done.stderr
     replaced = [set(names) for names in json.loads(done.stdout)]
 

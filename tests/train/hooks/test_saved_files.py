@@ -16,23 +16,23 @@ from launcher.own_command import stale_files
 from launcher.own_command.missing_files import lacks_files
 from launcher.train.hooks import backups
 from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS, classify_files, file_identity
-from tests.support.hooked_scripts import ALL, TRAINS, Script, hooks_of
+from tests.support.hooked_scripts import FULL_STATE, TRAINING_LOOP, HookedScript, save_tracker_after_one_step
 
 MODEL = '{"weight": torch.Weight(step)}'
 MOMENTS = '{"weight": torch.Weight(step), "param_groups": []}'
 
 
 @pytest.fixture
-def script(tmp_path: Path) -> Script:
-    return Script(tmp_path)
+def script(tmp_path: Path) -> HookedScript:
+    return HookedScript(tmp_path)
 
 
 def saving(*lines: str) -> str:
     """Return a script that runs ``lines`` after steps 2 and 4. ``dies(step)`` kills it at step 4."""
-    return "def save(step):\n" + "".join(f"    {line}\n" for line in lines) + TRAINS
+    return "def save(step):\n" + "".join(f"    {line}\n" for line in lines) + TRAINING_LOOP
 
 
-def user_files(script: Script) -> dict[str, tuple[str, int]]:
+def user_files(script: HookedScript) -> dict[str, tuple[str, int]]:
     """Return the identity and link count of everything outside the run directory."""
     paths = [path for path in script.folder.rglob("*") if path.relative_to(script.folder).parts[0] != "run"]
     return {str(path): (file_identity(str(path)), path.lstat().st_nlink) for path in paths}
@@ -41,19 +41,19 @@ def user_files(script: Script) -> dict[str, tuple[str, int]]:
 @pytest.mark.parametrize(
     "lines",
     [
-        [f"torch.save({ALL}, 'last.tmp')", "os.replace('last.tmp', 'last.pt')", "dies(step)"],
+        [f"torch.save({FULL_STATE}, 'last.tmp')", "os.replace('last.tmp', 'last.pt')", "dies(step)"],
         [f"torch.save({MODEL}, 'last.pt')", f"torch.save({MOMENTS}, 'optimizer.pt')", "dies(step)"],
         [f"torch.save({MODEL}, 'last.pt')", "dies(step)", f"torch.save({MODEL}, 'best.pt')"],
-        [f"torch.save({ALL}, 'last.pt')", "dies(step)", "open('metrics.json', 'w').write('{}')"],
+        [f"torch.save({FULL_STATE}, 'last.pt')", "dies(step)", "open('metrics.json', 'w').write('{}')"],
     ],
     ids=["atomic", "two files", "before the best model", "before the metrics"],
 )
-def test_a_complete_save_survives_a_kill_before_the_next_step(script: Script, lines: list[str]) -> None:
+def test_a_complete_save_survives_a_kill_before_the_next_step(script: HookedScript, lines: list[str]) -> None:
     assert script.start(saving(*lines)) == -9, script.output
     before = user_files(script)
-    script.mend()
+    script.resolve_open_saves()
     assert user_files(script) == before
-    assert script.step_of("last.pt") == script.newest().step == 4
+    assert script.step_of("last.pt") == script.latest_save().step == 4
 
 
 #: A worker thread that saves one file per queue item. ``Half(4)`` kills the process while it is being saved.
@@ -68,21 +68,23 @@ threading.Thread(target=work, daemon=True).start()
 """
 
 
-def test_files_that_are_queued_after_the_same_step_are_one_save(script: Script) -> None:
+def test_files_that_are_queued_after_the_same_step_are_one_save(script: HookedScript) -> None:
     moments = "(half := Half(step)).update(param_groups=[]); files.put((half, 'optimizer.pt'))"
     code = saving(f"files.put(({MODEL}, 'model.pt'))", "files.join()", moments, "files.join()")
     assert script.start(QUEUE_WORKER + code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
 
 
-def test_a_save_is_complete_once_its_worker_waits_for_the_next_item(script: Script) -> None:
-    code = saving(f"files.put(({ALL}, 'last.pt'))", "files.join()", "time.sleep(0.5)", "optimizer.step()", "dies(step)")
+def test_a_save_is_complete_once_its_worker_waits_for_the_next_item(script: HookedScript) -> None:
+    code = saving(
+        f"files.put(({FULL_STATE}, 'last.pt'))", "files.join()", "time.sleep(0.5)", "optimizer.step()", "dies(step)"
+    )
     assert script.start(f"import time{QUEUE_WORKER}{code}") == -9, script.output
-    assert script.newest().step == 5  # The extra optimizer step after the first save counts, too.
+    assert script.latest_save().step == 5  # The extra optimizer step after the first save counts, too.
 
 
-def test_a_step_between_two_files_of_a_thread_does_not_end_its_save(script: Script) -> None:
+def test_a_step_between_two_files_of_a_thread_does_not_end_its_save(script: HookedScript) -> None:
     code = saving(
         "import threading; turn = threading.Barrier(2)",
         "def write():",
@@ -92,37 +94,37 @@ def test_a_step_between_two_files_of_a_thread_does_not_end_its_save(script: Scri
         "turn.wait(); optimizer.step(); turn.wait(); thread.join()",
     )
     assert script.start(code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
 
 
-def test_a_checkpoint_that_is_indexed_just_before_the_next_one_starts_is_kept(script: Script) -> None:
+def test_a_checkpoint_that_is_indexed_just_before_the_next_one_starts_is_kept(script: HookedScript) -> None:
     """Megatron writes the index of a checkpoint that other processes saved when it starts the next save."""
     code = saving(
         "if step == 4: open('out/2/.metadata', 'w').write('param_groups')",
         "os.makedirs(f'out/{step}')",
-        f"torch.save({ALL}, f'out/{{step}}/__0_0.distcp')",
+        f"torch.save({FULL_STATE}, f'out/{{step}}/__0_0.distcp')",
         "dies(step)",
     )
     assert script.start(code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert [path.parent.name for path in script.folder.glob("out/*/*.distcp")] == ["2"]
-    assert script.newest().step == 2
+    assert script.latest_save().step == 2
 
 
-def test_the_directory_of_an_interrupted_first_save_is_rolled_back(script: Script) -> None:
+def test_the_directory_of_an_interrupted_first_save_is_rolled_back(script: HookedScript) -> None:
     code = saving(
         "os.mkdir('checkpoint-2'); open('checkpoint-2/config.json', 'w').write('{}')",
         f"torch.save({MODEL}, 'checkpoint-2/model.pt')",
         "torch.save(Half(4), 'checkpoint-2/optimizer.pt')",
     )
     assert script.start(code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert not (script.folder / "checkpoint-2").exists()
 
 
 def test_a_save_that_follows_an_idle_commit_gets_a_new_record(tmp_path: Path) -> None:
-    saves = hooks_of(tmp_path)
+    saves = save_tracker_after_one_step(tmp_path)
     saves._on_change([str(tmp_path / "model.pt")], truncates=True)
     (record,) = tmp_path.glob("ranks/*/*.saving")
     record.unlink()  # The launcher does this when it commits an idle save.
@@ -130,66 +132,68 @@ def test_a_save_that_follows_an_idle_commit_gets_a_new_record(tmp_path: Path) ->
     assert record.exists()
 
 
-def test_a_checkpoint_under_a_new_name_survives_a_requeue(script: Script) -> None:
+def test_a_checkpoint_under_a_new_name_survives_a_requeue(script: HookedScript) -> None:
     """Lightning saves to a separate file on SIGUSR1."""
-    code = saving(f"torch.save({ALL}, 'last.ckpt' if step == 2 else 'hpc_ckpt_1.ckpt')", "dies(step)")
+    code = saving(f"torch.save({FULL_STATE}, 'last.ckpt' if step == 2 else 'hpc_ckpt_1.ckpt')", "dies(step)")
     assert script.start(code) == -9, script.output
-    script.mend()
-    assert (script.newest().step, script.newest().checkpoint) == (4, str(script.folder / "hpc_ckpt_1.ckpt"))
+    script.resolve_open_saves()
+    assert (script.latest_save().step, script.latest_save().checkpoint) == (4, str(script.folder / "hpc_ckpt_1.ckpt"))
 
 
-def test_a_new_directory_with_only_a_small_part_is_rolled_back(script: Script) -> None:
+def test_a_new_directory_with_only_a_small_part_is_rolled_back(script: HookedScript) -> None:
     small = "with zipfile.ZipFile(f'{step}/rng.pth', 'w') as file: file.writestr('archive/data.pkl', '')"
     code = saving(
-        "import zipfile; os.mkdir(f'{step}')", small, "dies(step)", f"torch.save({ALL}, f'{{step}}/state.pt')"
+        "import zipfile; os.mkdir(f'{step}')", small, "dies(step)", f"torch.save({FULL_STATE}, f'{{step}}/state.pt')"
     )
     assert script.start(code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert [path.name for path in script.folder.glob("?")] == ["2"]
 
 
-@pytest.mark.parametrize("first", ["pass", f"torch.save({ALL}, 'best.pt')"])
-def test_a_new_directory_with_only_an_unfinished_file_is_removed(script: Script, first: str) -> None:
+@pytest.mark.parametrize("first", ["pass", f"torch.save({FULL_STATE}, 'best.pt')"])
+def test_a_new_directory_with_only_an_unfinished_file_is_removed(script: HookedScript, first: str) -> None:
     code = saving(first, "os.mkdir(f'{step}')", "torch.save(Half(step), f'{step}/state.tmp')")
     assert script.start(code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert [path.name for path in script.folder.glob("?")] == ["2"]
 
 
 @pytest.mark.parametrize("first", ["if step == 4: os.remove('model.pt')", f"torch.save({MODEL}, 'model.pt')"])
-def test_an_extra_copy_does_not_hide_an_incomplete_checkpoint(script: Script, first: str) -> None:
+def test_an_extra_copy_does_not_hide_an_incomplete_checkpoint(script: HookedScript, first: str) -> None:
     """The most recent save, between the two checkpoints, wrote only the best model."""
     best = f"torch.save({MODEL}, 'best.pt')"
     parts = f"torch.save({MODEL}, 'model.pt'); torch.save({MOMENTS}, 'optimizer.pt')"
     assert script.start(saving(best, first, "dies(step)", parts, "optimizer.step()", best)) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert (script.step_of("model.pt"), script.step_of("optimizer.pt")) == (2, 2)
 
 
-def test_only_the_truncated_copy_is_rolled_back(script: Script) -> None:
+def test_only_the_truncated_copy_is_rolled_back(script: HookedScript) -> None:
     cut = "os.truncate('copy.pt', 100 if step == 4 else os.path.getsize('last.pt'))"
-    code = saving(f"torch.save({ALL}, 'last.pt')", "shutil.copy('last.pt', 'copy.pt')", cut, "dies(step)")
+    code = saving(f"torch.save({FULL_STATE}, 'last.pt')", "shutil.copy('last.pt', 'copy.pt')", cut, "dies(step)")
     assert script.start(code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert (script.step_of("last.pt"), script.step_of("copy.pt")) == (4, 2)
 
 
-def test_a_second_save_after_the_same_step_falls_back_on_the_first(script: Script) -> None:
+def test_a_second_save_after_the_same_step_falls_back_on_the_first(script: HookedScript) -> None:
     again = "with open('last.pt', 'wb') as file: torch.save(Half(step), file)"
-    assert script.start(saving(f"torch.save({ALL}, 'last.pt')", f"if step == 4:\n        {again}")) == -9, script.output
-    script.mend()
+    assert script.start(saving(f"torch.save({FULL_STATE}, 'last.pt')", f"if step == 4:\n        {again}")) == -9, (
+        script.output
+    )
+    script.resolve_open_saves()
     assert script.step_of("last.pt") == 4
 
 
-def test_an_open_save_of_the_previous_version_is_compared_with_its_records(script: Script) -> None:
+def test_an_open_save_of_the_previous_version_is_compared_with_its_records(script: HookedScript) -> None:
     code = saving(f"torch.save({MODEL}, 'model.pt')", "dies(step)", f"torch.save({MOMENTS}, 'optimizer.pt')")
     assert script.start(code) == -9, script.output
     for record in script.run.rank_log_dir(0, 1).glob("*.sav*"):
         values = json.loads(record.read_text())
         released = {name: values[name] for name in values.keys() - {"roles", "loaded", "read_only", "rolls_back"}}
         record.write_text(json.dumps(released | {"pause": 0.1}))
-    script.mend()
-    assert (script.step_of("model.pt"), script.step_of("optimizer.pt"), script.newest().step) == (2, 2, 2)
+    script.resolve_open_saves()
+    assert (script.step_of("model.pt"), script.step_of("optimizer.pt"), script.latest_save().step) == (2, 2, 2)
 
 
 @pytest.mark.parametrize(
@@ -234,8 +238,8 @@ def test_roles_of_files_that_torch_writes(tmp_path: Path) -> None:
 #: A POSIX ACL as Linux stores it: owner rw, user 4243 r, group r, mask r, others nothing.
 ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 6, -1, 2, 4, 4243, 4, 4, -1, 16, 4, -1, 32, 0, -1)
 OVERWRITES = {
-    "by path": f"torch.save({ALL}, 'team/last.pt')",
-    "by handle": f"with open('team/last.pt', 'wb') as file: torch.save({ALL}, file)",
+    "by path": f"torch.save({FULL_STATE}, 'team/last.pt')",
+    "by handle": f"with open('team/last.pt', 'wb') as file: torch.save({FULL_STATE}, file)",
 }
 
 
@@ -254,7 +258,7 @@ def set_xattr(path: Path, name: str, value: bytes) -> None:
 
 
 @pytest.fixture
-def checkpoint(script: Script) -> Path:
+def checkpoint(script: HookedScript) -> Path:
     """An existing checkpoint with an extended attribute, in a setgid directory."""
     groups = [4242] if os.geteuid() == 0 else os.getgroups()
     (team := script.folder / "team").mkdir()
@@ -268,7 +272,9 @@ def checkpoint(script: Script) -> Path:
 
 @pytest.mark.parametrize("acl", ["access", "default"])
 @pytest.mark.parametrize("how", OVERWRITES)
-def test_an_overwritten_checkpoint_keeps_its_metadata(script: Script, checkpoint: Path, how: str, acl: str) -> None:
+def test_an_overwritten_checkpoint_keeps_its_metadata(
+    script: HookedScript, checkpoint: Path, how: str, acl: str
+) -> None:
     """A default ACL that was added to the directory later must not spread to the file."""
     set_xattr(checkpoint if acl == "access" else checkpoint.parent, f"system.posix_acl_{acl}", ACL)
     before, inode = metadata_of(checkpoint), checkpoint.stat().st_ino
@@ -280,7 +286,7 @@ def test_an_overwritten_checkpoint_keeps_its_metadata(script: Script, checkpoint
 
 @pytest.mark.parametrize("how", OVERWRITES)
 def test_a_file_is_written_in_place_if_its_metadata_cannot_be_copied(
-    script: Script, checkpoint: Path, how: str
+    script: HookedScript, checkpoint: Path, how: str
 ) -> None:
     before, inode = metadata_of(checkpoint), checkpoint.stat().st_ino
     denied = "import os\ndef deny(*args): raise PermissionError\nos.setxattr = deny\n"
@@ -294,34 +300,36 @@ def test_a_file_is_written_in_place_if_its_metadata_cannot_be_copied(
 # -- Observe mode ------------------------------------------------------------------------------------
 
 
-def test_observing_hooks_detect_checkpoints_but_modify_nothing(script: Script) -> None:
+def test_observing_hooks_detect_checkpoints_but_modify_nothing(script: HookedScript) -> None:
     script.hooks = "observe"
     lock = "if step == 2: open('out.lock', 'x').close()"
     code = saving(lock, f"torch.save({MODEL}, f'model-{{step}}.pt')", "torch.save(Half(step), f'rest-{step}.pt')")
     assert script.start(code) == -9, script.output
     before = user_files(script)
     assert {"out.lock", "model-4.pt", "rest-4.pt"} <= {*map(os.path.basename, before)}
-    script.mend()
+    script.resolve_open_saves()
     stale_files.remove_from_earlier_attempts(script.run.rank_log_dir(0, 2))
     assert user_files(script) == before
-    assert script.newest().step == 2
+    assert script.latest_save().step == 2
     events = read_events((script.folder / "events.jsonl").read_bytes())
     assert "commit" in {event.kind for event in events}
 
 
-def test_observing_hooks_detect_a_complete_open_save(script: Script) -> None:
+def test_observing_hooks_detect_a_complete_open_save(script: HookedScript) -> None:
     script.hooks = "observe"
-    assert script.start(saving(f"torch.save({ALL}, 'last.pt')", "dies(step)")) == -9, script.output
+    assert script.start(saving(f"torch.save({FULL_STATE}, 'last.pt')", "dies(step)")) == -9, script.output
     assert (script.folder / "last.pt").stat().st_nlink == 1
-    script.mend()
-    assert (script.newest().step, script.newest().checkpoint) == (4, str(script.folder / "last.pt"))
+    script.resolve_open_saves()
+    assert (script.latest_save().step, script.latest_save().checkpoint) == (4, str(script.folder / "last.pt"))
 
 
 # -- Side effects ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("earlier", ["os.makedirs('out/4')", f"os.makedirs('out/2'); torch.save({ALL}, 'out/2/a.pt')"])
-def test_a_rollback_keeps_an_empty_directory_that_the_save_recreated(script: Script, earlier: str) -> None:
+@pytest.mark.parametrize(
+    "earlier", ["os.makedirs('out/4')", f"os.makedirs('out/2'); torch.save({FULL_STATE}, 'out/2/a.pt')"]
+)
+def test_a_rollback_keeps_an_empty_directory_that_the_save_recreated(script: HookedScript, earlier: str) -> None:
     """With an earlier checkpoint next to it, deleting the directory looks like the start of a save."""
     code = saving(
         f"if step == 2: {earlier}; os.makedirs('out/4', exist_ok=True); return",
@@ -330,11 +338,11 @@ def test_a_rollback_keeps_an_empty_directory_that_the_save_recreated(script: Scr
         "torch.save(Half(step), 'out/4/optimizer.pt')",
     )
     assert script.start(code) == -9, script.output
-    script.mend()
+    script.resolve_open_saves()
     assert os.listdir(script.folder / "out/4") == []
 
 
-def test_an_idle_pool_thread_does_not_keep_its_last_result_alive(script: Script) -> None:
+def test_an_idle_pool_thread_does_not_keep_its_last_result_alive(script: HookedScript) -> None:
     code = """
 import concurrent.futures, threading, torch, weakref
 pool, freed = concurrent.futures.ThreadPoolExecutor(1), threading.Event()
@@ -344,7 +352,7 @@ assert freed.wait(5)
     assert script.start(code) == 0, script.output
 
 
-def test_queue_items_that_are_never_taken_do_not_leak_memory(script: Script) -> None:
+def test_queue_items_that_are_never_taken_do_not_leak_memory(script: HookedScript) -> None:
     code = """
 import queue, sys, torch
 items, sink = [object() for _ in range(50_000)], queue.Queue()

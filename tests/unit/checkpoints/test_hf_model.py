@@ -14,28 +14,28 @@ from launcher.checkpoints import hf_model
 from launcher.checkpoints.hf_model import weights_path_hint
 from launcher.common.errors import UsageError
 from launcher.preflight import titan_config
-from tests.support.hf_models import ROPE, SMALL, shapes, write_model
+from tests.support.hf_models import LLAMA_1B_CONFIG, ROPE, llama_weight_shapes, write_model
 
 PARAMETERS = {"rope_type": "llama3", "rope_theta": 500000.0, **ROPE}
-NEWER = {**SMALL, "rope_theta": None, "rope_scaling": None, "rope_parameters": PARAMETERS}
+NEWER = {**LLAMA_1B_CONFIG, "rope_theta": None, "rope_scaling": None, "rope_parameters": PARAMETERS}
 
 
 def problem_of(folder: Path, said: Mapping[str, Any]) -> str:
     """What keeps a model of these sizes from beginning with the weights in a folder."""
-    return hf_model.compatibility_problem(folder, hf_model.sizes_from_hf_config(said), shapes(said))
+    return hf_model.compatibility_problem(folder, hf_model.sizes_from_hf_config(said), llama_weight_shapes(said))
 
 
-@pytest.mark.parametrize("said", [SMALL, NEWER], ids=["published", "newer"])
+@pytest.mark.parametrize("said", [LLAMA_1B_CONFIG, NEWER], ids=["published", "newer"])
 def test_weights_fit_a_model_of_the_same_sizes(tmp_path: Path, said: Mapping[str, Any]) -> None:
     write_model(tmp_path, said)
-    sizes = hf_model.sizes_from_hf_config(SMALL)
-    assert problem_of(tmp_path, SMALL) == ""
+    sizes = hf_model.sizes_from_hf_config(LLAMA_1B_CONFIG)
+    assert problem_of(tmp_path, LLAMA_1B_CONFIG) == ""
     assert hf_model.sizes_from_hf_config(hf_model.hf_config_from_sizes(sizes)) == sizes
 
 
 def test_another_model_is_refused_with_what_differs(tmp_path: Path) -> None:
-    write_model(tmp_path, SMALL)
-    problem = problem_of(tmp_path, {**SMALL, "num_hidden_layers": 32, "tie_word_embeddings": False})
+    write_model(tmp_path, LLAMA_1B_CONFIG)
+    problem = problem_of(tmp_path, {**LLAMA_1B_CONFIG, "num_hidden_layers": 32, "tie_word_embeddings": False})
     assert "does not match the configured sizes: n_layers 16 instead of 32" in problem
     assert "set these values under [model.sizes]: n_layers = 16, tied_embeddings = true" in problem
 
@@ -59,30 +59,34 @@ def test_another_model_is_refused_with_what_differs(tmp_path: Path) -> None:
 )
 def test_what_torchtitan_cannot_compute_is_refused(change: dict[str, Any], words: str) -> None:
     with pytest.raises(ValueError, match=words):
-        hf_model.sizes_from_hf_config({**SMALL, **change})
+        hf_model.sizes_from_hf_config({**LLAMA_1B_CONFIG, **change})
 
 
 def test_weights_that_are_not_whole_are_refused(tmp_path: Path) -> None:
-    assert f"cannot read {tmp_path / 'config.json'}" in problem_of(tmp_path, SMALL)
+    assert f"cannot read {tmp_path / 'config.json'}" in problem_of(tmp_path, LLAMA_1B_CONFIG)
 
-    write_model(tmp_path, SMALL)
+    write_model(tmp_path, LLAMA_1B_CONFIG)
     file = tmp_path / "model.safetensors"
     with file.open("r+b") as opened:
         opened.truncate(file.stat().st_size - 1)
-    assert "model.safetensors is incomplete or corrupt (found" in problem_of(tmp_path, SMALL)
+    assert "model.safetensors is incomplete or corrupt (found" in problem_of(tmp_path, LLAMA_1B_CONFIG)
     file.write_text("version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 5\n")
-    assert "a Git LFS pointer" in problem_of(tmp_path, SMALL)
+    assert "a Git LFS pointer" in problem_of(tmp_path, LLAMA_1B_CONFIG)
 
     file.unlink()
     (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": ["a"]}')
-    assert f"{hf_model.WEIGHTS_INDEX_FILE} has no weight_map; download it again" in problem_of(tmp_path, SMALL)
+    assert f"{hf_model.WEIGHTS_INDEX_FILE} has no weight_map; download it again" in problem_of(
+        tmp_path, LLAMA_1B_CONFIG
+    )
 
     (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
-    assert "model-00001-of-00002.safetensors is missing; download the model again" in problem_of(tmp_path, SMALL)
+    assert "model-00001-of-00002.safetensors is missing; download the model again" in problem_of(
+        tmp_path, LLAMA_1B_CONFIG
+    )
 
 
 #: With few tokens, because the last layer is read to its end.
-TIED = {**SMALL, "vocab_size": 1000}
+TIED = {**LLAMA_1B_CONFIG, "vocab_size": 1000}
 UNTIED = {**TIED, "tie_word_embeddings": False}
 
 
@@ -99,7 +103,7 @@ UNTIED = {**TIED, "tie_word_embeddings": False}
 )
 def test_names_of_other_trainers_are_understood(tmp_path: Path, written: Callable[[str], str]) -> None:
     write_model(tmp_path, UNTIED, written)
-    assert hf_model.read_tensor_entries(tmp_path).keys() == shapes(UNTIED).keys()
+    assert hf_model.read_tensor_entries(tmp_path).keys() == llama_weight_shapes(UNTIED).keys()
     assert problem_of(tmp_path, UNTIED) == ""
 
 
@@ -125,8 +129,8 @@ def test_weights_with_an_adapter_beside_them_are_refused(tmp_path: Path) -> None
 
 
 def test_weights_must_have_the_shapes_that_their_description_says(tmp_path: Path) -> None:
-    write_model(tmp_path, SMALL)
-    larger, shorter = {**SMALL, "vocab_size": 5}, {**SMALL, "num_hidden_layers": 15}
+    write_model(tmp_path, LLAMA_1B_CONFIG)
+    larger, shorter = {**LLAMA_1B_CONFIG, "vocab_size": 5}, {**LLAMA_1B_CONFIG, "num_hidden_layers": 15}
     (tmp_path / "config.json").write_text(json.dumps(larger))
     assert "embed_tokens.weight has shape (128256, 2048), expected (5, 2048)" in problem_of(tmp_path, larger)
     (tmp_path / "config.json").write_text(json.dumps(shorter))
@@ -150,9 +154,9 @@ def test_the_last_layer_is_that_of_the_file_whatever_its_description_says(tmp_pa
 
 def test_the_index_of_an_earlier_save_does_not_matter(tmp_path: Path) -> None:
     """transformers removes the files that it names, but not the index."""
-    write_model(tmp_path, SMALL)
+    write_model(tmp_path, LLAMA_1B_CONFIG)
     (tmp_path / hf_model.WEIGHTS_INDEX_FILE).write_text('{"weight_map": {"a": "model-00001-of-00002.safetensors"}}')
-    assert problem_of(tmp_path, SMALL) == ""
+    assert problem_of(tmp_path, LLAMA_1B_CONFIG) == ""
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from launcher.monitor.watcher import Watcher
 from launcher.recovery.guardian import Guardian
 from launcher.run import RunDir
 from launcher.slurm import Slurm
-from tests.support.events import commit, training
+from tests.support.events import add_commits, training_state
 from tests.support.fake_commands import FakeRun
 
 #: Of `launcher monitor`.
@@ -57,7 +57,7 @@ class Programs:
     def __init__(self, run: RunDir, slurm: Slurm, clock: Clock) -> None:
         self.clock = clock
         self.watchers = [
-            Watcher(EventSource(), training(), partial(slurm_polling.query_cluster_status, run, slurm))
+            Watcher(EventSource(), training_state(), partial(slurm_polling.query_cluster_status, run, slurm))
             for _ in range(3)
         ]
         self.watchers[0].event_log_path = run.guardian_events
@@ -79,7 +79,7 @@ class Programs:
             self.clock.now += LOOK_EVERY
             self.step += 1
             for watcher in self.watchers:
-                commit(watcher.state, self.clock.now, self.step, *groups)
+                add_commits(watcher.state, self.clock.now, self.step, *groups)
                 watcher.poll()
                 if watcher._pending_query:
                     watcher._pending_query.exception(10)

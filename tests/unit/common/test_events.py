@@ -11,16 +11,16 @@ import pytest
 from launcher.common.events import Event, append_events, as_line, parse_event, read_events
 
 
-def test_what_is_written_is_read_again(hostile: Path) -> None:
+def test_what_is_written_is_read_again(hostile_dir: Path) -> None:
     events = [
         Event(t=1.5, kind="queued", replica=3, fields={"reason": 'ü "x"\n'}),
         Event(t=2.5, kind="resize", fields={"replicas": 4}),
     ]
 
-    append_events(hostile / "events.jsonl", events[0])
-    append_events(hostile / "events.jsonl", events[1])
+    append_events(hostile_dir / "events.jsonl", events[0])
+    append_events(hostile_dir / "events.jsonl", events[1])
 
-    found = list(read_events((hostile / "events.jsonl").read_bytes()))
+    found = list(read_events((hostile_dir / "events.jsonl").read_bytes()))
     assert [(e.t, e.kind, e.replica, e.fields) for e in found] == [(e.t, e.kind, e.replica, e.fields) for e in events]
 
 

@@ -20,7 +20,7 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.replica_group import reservation_end
 from launcher.replica_group.leave_requests import LeaveRequests
 from launcher.slurm import time_limit_minutes
-from tests.support.events import job, planned, training
+from tests.support.events import array_task, training_state, with_manifest
 
 HOUR = 3600.0
 MAINTENANCE = Reservation(name="patch", start=20 * HOUR, end=30 * HOUR, nodes=8, flags=frozenset({"MAINT"}))
@@ -131,17 +131,19 @@ def test_groups_leave_a_reservation_in_the_same_order_as_before_a_time_limit(mon
     [([], "its reservation team ended. Continue with `.* submit --resume tft-77`"), ([TEAM], "longer `--time-limit`")],
 )
 def test_a_timeout_names_the_reservation_only_if_it_ended(reservations: list[Reservation], expected: str) -> None:
-    jobs = [replace(job(task, "TIMEOUT"), reservation="team") for task in (0, 1)]
+    jobs = [replace(array_task(task, "TIMEOUT"), reservation="team") for task in (0, 1)]
     status = ClusterStatus(1.0, jobs, reservations=reservations)
-    snapshot = Snapshot(state=planned(training(), run="tft-77"), now=120, wall_time=200, slurm=status, has_ended=True)
+    snapshot = Snapshot(
+        state=with_manifest(training_state(), run="tft-77"), now=120, wall_time=200, slurm=status, has_ended=True
+    )
     (finding,) = diagnose(snapshot)
     assert re.search(expected, finding.message)
 
 
 def test_a_task_that_waits_for_maintenance_gets_a_limit_that_ends_before_it() -> None:
-    pending = job(1, "PENDING", "ReqNodeNotAvail, Reserved for maintenance")
+    pending = array_task(1, "PENDING", "ReqNodeNotAvail, Reserved for maintenance")
     status = ClusterStatus(1.0, [pending], reservations=[TEAM, MAINTENANCE])
-    (finding,) = diagnose(Snapshot(state=planned(training()), now=120, slurm=status))
+    (finding,) = diagnose(Snapshot(state=with_manifest(training_state()), now=120, slurm=status))
     (limit,) = re.findall(r"`scontrol update JobId=60 TimeLimit=(\S+)`", finding.message)
     assert 19.5 * 60 < (time_limit_minutes(limit) or math.inf) < 20 * 60 - 2
 

@@ -15,7 +15,7 @@ from launcher.data.batch_advice import (
 )
 from launcher.data.step_layout import plan_layout
 from launcher.monitor.diagnosis.idle_gpus import describe_batch_problem
-from tests.support.events import planned, training
+from tests.support.events import training_state, with_manifest
 from tests.support.paths import REPOSITORY
 
 LLAMA_BUFFERS = host_buffer_bytes(8_030_261_248, "exact", nodes=1, ranks_per_node=8, on_gpu=True)
@@ -73,7 +73,7 @@ def test_the_manual_lists_the_calculated_batch_sizes() -> None:
 
 
 def test_the_monitor_reports_idle_gpus_for_the_target_size_but_not_for_a_lost_group() -> None:
-    state = planned(training(size=4), micro_batches=8, samples_per_step=64)
+    state = with_manifest(training_state(size=4), micro_batches=8, samples_per_step=64)
     assert describe_batch_problem(state) == ""
     state.target_group_count = 6
     assert "`-- --training.global_batch_size=96`" in describe_batch_problem(state)
@@ -82,5 +82,5 @@ def test_the_monitor_reports_idle_gpus_for_the_target_size_but_not_for_a_lost_gr
 
 
 def test_the_monitor_advises_in_micro_batches_if_an_older_manifest_lacks_the_samples() -> None:
-    state = planned(training(size=6), micro_batches=8)
+    state = with_manifest(training_state(size=6), micro_batches=8)
     assert describe_batch_problem(state).count("a training.global_batch_size of 12 micro-batches") == 1

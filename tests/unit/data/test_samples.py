@@ -21,12 +21,12 @@ from tests.support.paths import REPOSITORY
 
 
 @pytest.fixture
-def folder(hostile: Path) -> Path:
+def folder(hostile_dir: Path) -> Path:
     """The numbers from 0 to 102 in three files: 25 samples of 4 + 1 tokens, and 2 tokens left."""
-    write_tokens(hostile / "a", range(10), range(10, 31))
-    write_tokens(hostile / "b", [31])
-    write_tokens(hostile / "c", range(32, 103))
-    return hostile
+    write_tokens(hostile_dir / "a", range(10), range(10, 31))
+    write_tokens(hostile_dir / "b", [31])
+    write_tokens(hostile_dir / "c", range(32, 103))
+    return hostile_dir
 
 
 def test_samples_run_through_all_files(folder: Path) -> None:

@@ -17,7 +17,7 @@ from launcher.run import RunDir
 from launcher.slurm import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
-from tests.support.slurm_queue import answer
+from tests.support.slurm_queue import set_task_states
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def two(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setattr(api, "REQUEUE_GRACE_SECONDS", 0.003)
     monkeypatch.setattr(api, "Slurm", lambda: Slurm(fake_run))
     monkeypatch.setattr(time, "sleep", lambda seconds: None)
-    answer(fake_run, "RUNNING", "PENDING")
+    set_task_states(fake_run, "RUNNING", "PENDING")
     return Run(run)
 
 
@@ -41,7 +41,7 @@ def test_each_group_is_a_submitit_job(two: Run, fake_run: FakeRun) -> None:
     assert (first.job_id, first.state, first.done()) == ("50_0", "RUNNING", False)
     assert (second.job_id, second.state, second.done()) == ("50_1", "PENDING", False)
 
-    answer(fake_run, "CONFIGURING", "PENDING")
+    set_task_states(fake_run, "CONFIGURING", "PENDING")
     assert not first.done(force_check=True)
 
 
@@ -69,7 +69,7 @@ def test_the_result_of_a_job_is_how_its_group_ended(two: Run, run: RunDir, fake_
     second_start = [{"kind": "launch", "attempt": 2}, {"kind": "exit", "attempt": 2, "code": 0, "reason": "finished"}]
     write(run, 0, *first_start, *second_start)
     write(run, 1, {"kind": "launch", "attempt": 1}, {"kind": "exit", "code": 143, "reason": "TERM"})
-    answer(fake_run, "COMPLETED", "CANCELLED")
+    set_task_states(fake_run, "COMPLETED", "CANCELLED")
 
     assert first.result() == 2
     with pytest.raises(submitit.core.utils.FailedJobError, match="TERM"):
@@ -78,7 +78,7 @@ def test_the_result_of_a_job_is_how_its_group_ended(two: Run, run: RunDir, fake_
 
 def test_a_job_of_a_cancelled_run_has_no_result(two: Run, run: RunDir, fake_run: FakeRun) -> None:
     write(run, 0, {"kind": "exit", "attempt": 1, "code": 0, "reason": "the run is cancelled", "cause": "CANCELLED"})
-    answer(fake_run, "COMPLETED", "COMPLETED")
+    set_task_states(fake_run, "COMPLETED", "COMPLETED")
     with pytest.raises(submitit.core.utils.FailedJobError, match="cancelled"):
         two.jobs[0].result()
 
@@ -87,7 +87,7 @@ def test_the_result_of_an_earlier_start_does_not_count(two: Run, run: RunDir, fa
     """A full disk may lose the event of a launch, and an old copy may end late."""
     write(run, 0, {"kind": "exit", "attempt": 1, "code": 75, "reason": "x"}, {"kind": "commit", "attempt": 2},
           {"kind": "exit", "attempt": 1, "code": 143, "reason": "y"})  # fmt: skip
-    answer(fake_run, "FAILED", "RUNNING")
+    set_task_states(fake_run, "FAILED", "RUNNING")
     with pytest.raises(submitit.core.utils.UncompletedJobError, match="exited without recording a result"):
         two.jobs[0].result()
 
@@ -103,15 +103,15 @@ def test_a_run_that_the_guardian_requeues_is_not_over(
     """It asks Slurm every five seconds."""
     monkeypatch.setattr(api, "SLURM_POLL_INTERVAL_SECONDS", 5)
     monkeypatch.setattr(api, "REQUEUE_GRACE_SECONDS", 10)
-    answer(fake_run, "FAILED", "FAILED")
+    set_task_states(fake_run, "FAILED", "FAILED")
     slept: list[float] = []
 
     def sleep(seconds: float) -> None:
         slept.append(seconds)
         if sum(slept) == 10:
-            answer(fake_run, "RUNNING", "PENDING")
+            set_task_states(fake_run, "RUNNING", "PENDING")
         if sum(slept) == 15:
-            answer(fake_run, "COMPLETED", "COMPLETED")
+            set_task_states(fake_run, "COMPLETED", "COMPLETED")
             run.finished.touch()
 
     monkeypatch.setattr(time, "sleep", sleep)

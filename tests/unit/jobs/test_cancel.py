@@ -18,9 +18,9 @@ from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
-from tests.support.slurm_queue import answer, failed, of_kind
+from tests.support.slurm_queue import calls_of, failed_run, set_task_states
 
-__all__ = ["failed"]
+__all__ = ["failed_run"]
 
 
 def test_cancel_does_not_wait_for_a_replaced_task(
@@ -48,7 +48,7 @@ def test_cancel_needs_few_commands_after_many_replacements(
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     for array in range(100, 300):
         run.register_array(array)
-    answer(fake_run, "RUNNING", "RUNNING")
+    set_task_states(fake_run, "RUNNING", "RUNNING")
     fake_run.on("scancel")
     cancel.cancel(run, Slurm(fake_run), print, now=True)
     assert len(fake_run.calls) < 10
@@ -62,7 +62,7 @@ def test_every_job_of_a_run_is_cancelled(run: RunDir, fake_run: FakeRun, monkeyp
 
     cancel.cancel(run, Slurm(fake_run), print)
 
-    assert of_kind(fake_run, "scancel") == [("scancel", "50", "61")]
+    assert calls_of(fake_run, "scancel") == [("scancel", "50", "61")]
 
 
 def test_the_monitor_knows_who_has_cancelled_a_run(
@@ -70,7 +70,7 @@ def test_the_monitor_knows_who_has_cancelled_a_run(
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(getpass, "getuser", lambda: "me")
-    answer(fake_run, "RUNNING", "RUNNING")
+    set_task_states(fake_run, "RUNNING", "RUNNING")
     fake_run.on("scancel")
 
     cancel.cancel(run, Slurm(fake_run), print)
@@ -93,37 +93,37 @@ def saving(tmp_path: Path, fake_run: FakeRun) -> RunDir:
 
 
 def test_a_run_that_has_just_failed_does_not_come_back_after_its_cancel(
-    failed: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+    failed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "GUARDIAN_DELAY_SECONDS", 0.1)
     fake_run.on("scancel")
     states = iter(["PENDING", "CANCELLED"])
 
     def sleep(seconds: float) -> None:
-        assert failed.cancel_marker.exists(), "a task that starts at this moment ends by itself"
-        answer(fake_run, next(states, "CANCELLED"))  # the guardian has not heard of the cancel
+        assert failed_run.cancel_marker.exists(), "a task that starts at this moment ends by itself"
+        set_task_states(fake_run, next(states, "CANCELLED"))  # the guardian has not heard of the cancel
 
     monkeypatch.setattr("time.sleep", sleep)
     told: list[str] = []
-    cancel.cancel(failed, Slurm(fake_run), told.append)
+    cancel.cancel(failed_run, Slurm(fake_run), told.append)
 
-    assert of_kind(fake_run, "scancel") == [("scancel", "50_0")]
+    assert calls_of(fake_run, "scancel") == [("scancel", "50_0")]
     assert told == ["tft-50 is cancelled"]
-    assert load_run_state(failed).cancelled
+    assert load_run_state(failed_run).cancelled
 
 
 def test_a_run_that_trains_saves_its_state_before_it_is_cancelled(
     saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer(fake_run, "RUNNING", "PENDING", "CONFIGURING", "COMPLETING")
+    set_task_states(fake_run, "RUNNING", "PENDING", "CONFIGURING", "COMPLETING")
     told: list[str] = []
 
     def ends(seconds: float) -> None:
         assert saving.cancel_marker.exists()
-        cancelled = [task for _, *tasks in of_kind(fake_run, "scancel") for task in tasks]
+        cancelled = [task for _, *tasks in calls_of(fake_run, "scancel") for task in tasks]
         assert cancelled == ["50_1", "50_2", "50_3"], "they would begin to train again"
         (saving.path / "checkpoint" / "step-7").mkdir(parents=True)
-        answer(fake_run, "COMPLETED", "CANCELLED")
+        set_task_states(fake_run, "COMPLETED", "CANCELLED")
 
     monkeypatch.setattr("time.sleep", ends)
     cancel.cancel(saving, Slurm(fake_run), told.append)
@@ -137,12 +137,12 @@ def test_a_script_may_save_before_it_is_cancelled(
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="train.py", sums="tree"))
     fake_run.on("scancel")
-    answer(fake_run, "RUNNING")
+    set_task_states(fake_run, "RUNNING")
 
     def ends(seconds: float) -> None:
         assert mailbox.LEAVE_FILE in os.listdir(run.lease_dir(0)), "its launcher tells the ranks"
-        assert not of_kind(fake_run, "scancel"), "Slurm would kill them after 30 seconds"
-        answer(fake_run, "COMPLETED")
+        assert not calls_of(fake_run, "scancel"), "Slurm would kill them after 30 seconds"
+        set_task_states(fake_run, "COMPLETED")
 
     monkeypatch.setattr("time.sleep", ends)
     told: list[str] = []
@@ -153,23 +153,23 @@ def test_a_script_may_save_before_it_is_cancelled(
 def test_a_cancel_waits_though_slurm_does_not_always_answer(
     saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer(fake_run, "RUNNING")
+    set_task_states(fake_run, "RUNNING")
     answers = iter(["", "COMPLETED"])
 
     def sleep(seconds: float) -> None:
         if state := next(answers):
-            answer(fake_run, state)
+            set_task_states(fake_run, state)
         else:
             fake_run.on("squeue", code=1, err="Socket timed out")
 
     monkeypatch.setattr("time.sleep", sleep)
     cancel.cancel(saving, Slurm(fake_run), print)
-    assert of_kind(fake_run, "scancel") == [("scancel", "50")]
+    assert calls_of(fake_run, "scancel") == [("scancel", "50")]
 
 
 def test_a_run_is_cancelled_on_a_full_disk(saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer(fake_run, "RUNNING")
-    monkeypatch.setattr("time.sleep", lambda seconds: answer(fake_run, "COMPLETED"))
+    set_task_states(fake_run, "RUNNING")
+    monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "COMPLETED"))
     told: list[str] = []
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))  # no file takes a byte
@@ -187,13 +187,13 @@ def test_a_run_of_version_1_does_not_wait_for_a_last_save_that_it_does_not_know(
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, saves=True))
     fake_run.on("scancel")
-    answer(fake_run, "RUNNING")
+    set_task_states(fake_run, "RUNNING")
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
 
     cancel.cancel(run, Slurm(fake_run), print)
 
     assert not run.lease_dir(0).exists()
-    assert of_kind(fake_run, "scancel") == [("scancel", "50")]
+    assert calls_of(fake_run, "scancel") == [("scancel", "50")]
 
 
 @pytest.mark.parametrize(("state", "now"), [("RUNNING", True), ("PENDING", False)], ids=["told to", "nothing to save"])
@@ -201,7 +201,7 @@ def test_a_run_can_be_cancelled_at_once(
     saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, state: str, now: bool
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
-    answer(fake_run, state)
+    set_task_states(fake_run, state)
     cancel.cancel(saving, Slurm(fake_run), print, now=now)
     assert not saving.lease_dir(0).exists(), "no group is asked to save"
     assert saving.cancel_marker.exists(), "a task that starts later exits"

@@ -15,7 +15,7 @@ from launcher.monitor.diagnosis.pending_tasks import find_blocker, is_aggregate_
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.settings import resolve_settings
 from launcher.slurm import Slurm, time_limit_minutes
-from tests.support.events import job, training
+from tests.support.events import array_task, training_state
 from tests.support.fake_commands import FakeRun
 
 
@@ -172,14 +172,14 @@ def test_other_reasons_pass(reason: str) -> None:
     ["QOSMaxGRESPerUser", "QOSMaxJobsPerUserLimit", "AssocMaxJobsLimit", "AssocGrpGRES", "AssocGrpCPURunMinutesLimit"],
 )
 def test_a_group_may_wait_for_the_end_of_its_own_run(reason: str) -> None:
-    jobs = [job(0, "RUNNING"), job(1, "PENDING", reason)]
-    (finding,) = diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, jobs)))
+    jobs = [array_task(0, "RUNNING"), array_task(1, "PENDING", reason)]
+    (finding,) = diagnose(Snapshot(state=training_state(), now=111.0, slurm=ClusterStatus(1.0, jobs)))
     assert "until this run finishes" in finding.message
-    assert diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, jobs[1:]))) == []
+    assert diagnose(Snapshot(state=training_state(), now=111.0, slurm=ClusterStatus(1.0, jobs[1:]))) == []
 
 
 def test_a_reason_of_one_partition_says_nothing_of_the_others(fake_run: FakeRun) -> None:
     fake_run.on("squeue", out="60|60|0|PENDING||N/A|(null)|h100,short|PartitionTimeLimit\n")
     slurm = Slurm(fake_run)
     cluster.wait_and_check_pending_reasons(slurm, 60, print)
-    assert diagnose(Snapshot(state=training(), now=111.0, slurm=ClusterStatus(1.0, slurm.jobs(60)))) == []
+    assert diagnose(Snapshot(state=training_state(), now=111.0, slurm=ClusterStatus(1.0, slurm.jobs(60)))) == []

@@ -11,7 +11,7 @@ from launcher.common.errors import UsageError
 from launcher.jobs import local
 from launcher.jobs.resume import resolve_run_settings
 from launcher.run import Outputs, RunDir
-from tests.support.checkpoint_runs import with_checkpoints
+from tests.support.checkpoint_runs import run_with_checkpoints
 from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
 
@@ -34,7 +34,7 @@ def test_a_training_of_torchtitan_itself_goes_on_from_its_newest_checkpoint(tmp_
 
 def test_a_new_run_goes_on_from_the_newest_checkpoint_of_an_old_one(tmp_path: Path) -> None:
     flags = ("--training.steps=500", "--checkpoint.enable")
-    run = with_checkpoints(
+    run = run_with_checkpoints(
         tmp_path,
         replace(MANIFEST, group_size=4, ranks_per_group=16, nodes_per_group=2, extra_args=flags,
                 hardware={"device": "cpu", "partition": "old"}),
@@ -65,7 +65,7 @@ def test_a_new_run_goes_on_from_the_newest_checkpoint_of_an_old_one(tmp_path: Pa
 def test_a_run_goes_on_from_the_folder_of_a_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str, step: int
 ) -> None:
-    run = with_checkpoints(tmp_path, MANIFEST)
+    run = run_with_checkpoints(tmp_path, MANIFEST)
     write_checkpoint(run.checkpoints / "step-50")
     monkeypatch.chdir(run.path)
     for name in (f"{run.path}/{named}", named or "."):
@@ -87,7 +87,7 @@ def test_a_script_goes_on_from_its_own_checkpoints(tmp_path: Path) -> None:
 def test_steps_keep_their_size_on_another_number_of_gpus(tmp_path: Path) -> None:
     config = tmp_path / "c.toml"
     config.write_text("[training]\nseq_len = 128\n")
-    with_checkpoints(tmp_path, replace(MANIFEST, micro_batches=8, tokens_per_step=2048), config)
+    run_with_checkpoints(tmp_path, replace(MANIFEST, micro_batches=8, tokens_per_step=2048), config)
 
     found = resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
@@ -95,7 +95,7 @@ def test_steps_keep_their_size_on_another_number_of_gpus(tmp_path: Path) -> None
 
 
 def test_a_run_that_goes_on_has_a_rank_for_each_gpu(tmp_path: Path) -> None:
-    with_checkpoints(tmp_path, replace(MANIFEST, ranks_per_group=8))
+    run_with_checkpoints(tmp_path, replace(MANIFEST, ranks_per_group=8))
     assert resolve_run_settings({"gpus_per_node": 4}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50").local_world_size == 4
 
 

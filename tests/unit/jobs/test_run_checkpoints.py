@@ -9,7 +9,7 @@ import pytest
 from launcher.common.errors import UsageError
 from launcher.jobs.run_checkpoints import find_checkpoint, find_or_download_run
 from launcher.run import Outputs, RunDir
-from tests.support.checkpoint_runs import with_checkpoints
+from tests.support.checkpoint_runs import run_with_checkpoints
 from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
 
@@ -27,7 +27,7 @@ def test_the_address_of_a_checkpoint_names_its_run_and_its_step(monkeypatch: pyt
 
 
 def test_a_checkpoint_is_chosen_by_its_step(tmp_path: Path) -> None:
-    run = with_checkpoints(tmp_path, MANIFEST)
+    run = run_with_checkpoints(tmp_path, MANIFEST)
     assert find_checkpoint(run, 20).name == "step-20"
     with pytest.raises(UsageError, match=r"available steps are 20, 100$"):
         find_checkpoint(run, 200)

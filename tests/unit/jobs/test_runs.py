@@ -19,9 +19,9 @@ from launcher.slurm import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
 from tests.support.runs import MANIFEST
-from tests.support.slurm_queue import QUEUED, answer, failed, of_kind
+from tests.support.slurm_queue import QUEUED_ARRAYS_QUERY, calls_of, failed_run, set_task_states
 
-__all__ = ["failed"]
+__all__ = ["failed_run"]
 
 
 def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
@@ -29,7 +29,7 @@ def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     monkeypatch.chdir(REPOSITORY / "slurm")
-    answer(fake_run, "RUNNING")
+    set_task_states(fake_run, "RUNNING")
     fake_run.on("squeue", "--all", "--me", out=f"50|{REPOSITORY}|{REPOSITORY}/{TORCHTITAN_JOB}\n")
     fake_run.on("scancel")
     outputs = Outputs(tmp_path / "outputs")
@@ -40,7 +40,7 @@ def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
     assert [row[0] for row in runs.run_table_rows(runs.active_runs(outputs, slurm))] == ["RUN", "tft-50"]
 
     cancel.cancel(runs.find_run_or_active(outputs, "50", slurm), slurm, told.append)
-    assert of_kind(fake_run, "scancel") == [("scancel", "50")]
+    assert calls_of(fake_run, "scancel") == [("scancel", "50")]
     assert told == ["tft-50 is cancelled"]
 
 
@@ -66,7 +66,7 @@ def old(run: RunDir, tmp_path: Path) -> RunDir:
 
 
 def test_without_a_name_the_only_live_run_is_meant(run: RunDir, old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
-    answer(fake_run, "RUNNING", "PENDING")
+    set_task_states(fake_run, "RUNNING", "PENDING")
     assert runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run)) == run
     assert runs.find_run_or_active(Outputs(tmp_path), "40", Slurm(fake_run)) == old
 
@@ -83,14 +83,14 @@ def test_the_list_has_the_groups_and_the_steps_of_a_run(run: RunDir, old: RunDir
 def test_without_a_name_there_must_be_one_live_run(
     old: RunDir, fake_run: FakeRun, tmp_path: Path, queued: str, words: str
 ) -> None:
-    answer(fake_run, "RUNNING", "PENDING")
-    fake_run.on(*QUEUED, out=queued)
+    set_task_states(fake_run, "RUNNING", "PENDING")
+    fake_run.on(*QUEUED_ARRAYS_QUERY, out=queued)
     with pytest.raises(UsageError, match=words):
         runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
 
 def test_which_run_is_meant_is_not_known_without_slurm(old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
-    fake_run.on(*QUEUED, err="fatal: Could not establish a configuration source", code=1)
+    fake_run.on(*QUEUED_ARRAYS_QUERY, err="fatal: Could not establish a configuration source", code=1)
     with pytest.raises(BlindError, match=r"configuration source.* in your sandbox shell"):
         runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
@@ -98,7 +98,7 @@ def test_which_run_is_meant_is_not_known_without_slurm(old: RunDir, fake_run: Fa
 def test_a_run_without_slurm_is_meant_where_slurm_does_not_answer(
     old: RunDir, fake_run: FakeRun, tmp_path: Path
 ) -> None:
-    fake_run.on(*QUEUED, err="fatal: Could not establish a configuration source", code=1)
+    fake_run.on(*QUEUED_ARRAYS_QUERY, err="fatal: Could not establish a configuration source", code=1)
     here = Outputs(tmp_path).run_for_array(30)
     here.path.mkdir()
     with acquire_lock(here.local_lock):  # type: ignore[union-attr]
@@ -107,10 +107,10 @@ def test_a_run_without_slurm_is_meant_where_slurm_does_not_answer(
         )
 
 
-def test_a_run_that_is_about_to_start_again_is_active(failed: RunDir, fake_run: FakeRun) -> None:
-    outputs = Outputs(failed.path.parent.parent)
-    assert runs.find_run_or_active(outputs, "", Slurm(fake_run)) == failed
+def test_a_run_that_is_about_to_start_again_is_active(failed_run: RunDir, fake_run: FakeRun) -> None:
+    outputs = Outputs(failed_run.path.parent.parent)
+    assert runs.find_run_or_active(outputs, "", Slurm(fake_run)) == failed_run
 
-    record_event(failed.events(0), "exit", replica=0, attempt=1, code=1, may_pass=False, next=Next.NEVER.value)
+    record_event(failed_run.events(0), "exit", replica=0, attempt=1, code=1, may_pass=False, next=Next.NEVER.value)
     with pytest.raises(UsageError, match="no run is active"):
         runs.find_run_or_active(outputs, "", Slurm(fake_run))

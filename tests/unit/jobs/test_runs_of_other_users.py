@@ -137,11 +137,11 @@ def test_a_refusal_names_who_can_help(run: RunDir, monkeypatch: pytest.MonkeyPat
 
 
 def test_the_report_of_a_run_in_which_nobody_else_writes_is_here(
-    recorded: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    recorded_run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(os, "access", lambda path, mode: path != recorded.path)
-    assert report.write_report(recorded) == Path("tft-5183502.html")
+    monkeypatch.setattr(os, "access", lambda path, mode: path != recorded_run.path)
+    assert report.write_report(recorded_run) == Path("tft-5183502.html")
     assert Path("tft-5183502.html").is_file()
 
 

@@ -21,9 +21,9 @@ from launcher.run import Outputs, RunDir
 from launcher.slurm import Node, Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
-from tests.support.slurm_queue import answer, failed, of_kind
+from tests.support.slurm_queue import calls_of, failed_run, set_task_states
 
-__all__ = ["failed"]
+__all__ = ["failed_run"]
 
 
 RECORD = {
@@ -40,7 +40,7 @@ def events(run: RunDir) -> list[tuple[str, object]]:
 
 def submissions(fake_run: FakeRun) -> list[tuple[str, ...]]:
     """Return the sbatch calls, without the tag in the path of the job script."""
-    return [tuple(re.sub(r".*/tft-tag-[^/]+/", "", word) for word in call) for call in of_kind(fake_run, "sbatch")]
+    return [tuple(re.sub(r".*/tft-tag-[^/]+/", "", word) for word in call) for call in calls_of(fake_run, "sbatch")]
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def environment(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> dict[str,
 
 def test_a_run_grows_by_a_job_with_the_same_flags(run: RunDir, fake_run: FakeRun, environment: dict[str, str]) -> None:
     run.submission.write_text(json.dumps(RECORD))
-    answer(fake_run, "RUNNING", "RUNNING")
+    set_task_states(fake_run, "RUNNING", "RUNNING")
     told: list[str] = []
 
     scale.scale(run, 4, Slurm(fake_run), {"HOME": "/h", "SLURM_JOB_ID": "1"}, told.append)
@@ -74,11 +74,11 @@ def test_a_new_group_does_not_wait_for_the_hour_at_which_the_run_has_begun(
     run: RunDir, fake_run: FakeRun, environment: dict[str, str]
 ) -> None:
     run.submission.write_text(json.dumps({**RECORD, "flags": ["--begin=22:00"]}))
-    answer(fake_run, "PENDING", "PENDING")
+    set_task_states(fake_run, "PENDING", "PENDING")
     scale.scale(run, 3, Slurm(fake_run), {}, print)
     record_event(run.events(1), "launch", replica=1, attempt=1)
     scale.scale(run, 3, Slurm(fake_run), {}, print)
-    assert ["--begin=22:00" in call for call in of_kind(fake_run, "sbatch")] == [True, False]
+    assert ["--begin=22:00" in call for call in calls_of(fake_run, "sbatch")] == [True, False]
 
 
 def test_new_groups_run_the_code_of_the_run_and_not_that_of_this_folder(
@@ -91,7 +91,7 @@ def test_new_groups_run_the_code_of_the_run_and_not_that_of_this_folder(
     (programs / "sbatch").write_text('#!/bin/sh\npwd > place\necho "$TFT_ENV" >> place\necho 61\n')
     (programs / "sbatch").chmod(0o755)
     run.submission.write_text(json.dumps({**RECORD, "folder": str(own)}))
-    answer(fake_run, "RUNNING")
+    set_task_states(fake_run, "RUNNING")
     env = {"PATH": f"{programs}:/usr/bin:/bin", "TFT_ENV": "/other/packages"}
 
     scale.scale(run, 2, Slurm(fake_run), env, print)
@@ -106,7 +106,7 @@ def test_a_new_group_does_not_start_on_a_node_that_another_one_has_left(
     run: RunDir, fake_run: FakeRun, environment: dict[str, str]
 ) -> None:
     run.submission.write_text(json.dumps({**RECORD, "flags": ["--exclude", "w7", "--partition=p"]}))
-    answer(fake_run, "RUNNING", "RUNNING")
+    set_task_states(fake_run, "RUNNING", "RUNNING")
     nodes = "".join(f"main*|worker-{number}|idle|gpu:8\n" for number in range(4))
     fake_run.on("sinfo", out=nodes)
     fake_run.on("scontrol", "show", "job", out="JobId=50 Reservation=(null)")
@@ -126,7 +126,7 @@ def test_groups_on_idle_nodes_make_room_until_the_run_is_scaled(
     run: RunDir, fake_run: FakeRun, environment: dict[str, str]
 ) -> None:
     run.submission.write_text(json.dumps({**RECORD, "idle_flags": ["--nice=1000000"]}))
-    answer(fake_run, "RUNNING", "RUNNING", "RUNNING", "RUNNING", "PENDING")
+    set_task_states(fake_run, "RUNNING", "RUNNING", "RUNNING", "RUNNING", "PENDING")
     fake_run.on("scancel")
     told: list[str] = []
 
@@ -140,13 +140,13 @@ def test_groups_that_still_leave_are_started_anew(
     run: RunDir, fake_run: FakeRun, environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run.submission.write_text(json.dumps(RECORD))
-    answer(fake_run, "RUNNING", "COMPLETING")
-    monkeypatch.setattr("time.sleep", lambda seconds: answer(fake_run, "RUNNING", "CANCELLED"))
+    set_task_states(fake_run, "RUNNING", "COMPLETING")
+    monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "RUNNING", "CANCELLED"))
 
     scale.scale(run, 2, Slurm(fake_run), {}, print)
-    assert "--array=1" in of_kind(fake_run, "sbatch")[0]
+    assert "--array=1" in calls_of(fake_run, "sbatch")[0]
 
-    answer(fake_run, "RUNNING", "COMPLETING")
+    set_task_states(fake_run, "RUNNING", "COMPLETING")
     monkeypatch.setattr(scale, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     told: list[str] = []
     scale.scale(run, 2, Slurm(fake_run), {}, told.append)
@@ -161,15 +161,15 @@ def test_a_run_that_cannot_shrink_gets_no_new_tasks_first(run: RunDir, fake_run:
     (run.path / "lighthouse.1.jsonl").write_text("".join(json.dumps(event) + "\n" for event in (told, commit)))
     with pytest.raises(UsageError, match="would remove all replica groups that are training"):
         scale.scale(run, 1, Slurm(fake_run), {}, print)
-    assert of_kind(fake_run, "sbatch") == []
+    assert calls_of(fake_run, "sbatch") == []
 
 
 def test_a_run_shrinks_by_ending_the_highest_groups(run: RunDir, fake_run: FakeRun) -> None:
-    answer(fake_run, "RUNNING", "RUNNING", "PENDING")
+    set_task_states(fake_run, "RUNNING", "RUNNING", "PENDING")
     fake_run.on("scancel")
 
     scale.scale(run, 1, Slurm(fake_run), {}, print)
-    assert of_kind(fake_run, "scancel") == [("scancel", "50_1", "50_2")]
+    assert calls_of(fake_run, "scancel") == [("scancel", "50_1", "50_2")]
     assert events(run) == [("resize", 1)]
 
 
@@ -183,7 +183,7 @@ def test_a_run_shrinks_by_ending_the_highest_groups(run: RunDir, fake_run: FakeR
 def test_a_size_that_cannot_be_is_refused(
     run: RunDir, fake_run: FakeRun, replicas: int, states: tuple[str, ...], words: str
 ) -> None:
-    answer(fake_run, *states)
+    set_task_states(fake_run, *states)
     with pytest.raises(UsageError, match=words):
         scale.scale(run, replicas, Slurm(fake_run), {}, print)
     assert events(run) == []
@@ -192,7 +192,7 @@ def test_a_size_that_cannot_be_is_refused(
 def test_groups_without_work_are_refused(tmp_path: Path, fake_run: FakeRun) -> None:
     small = Outputs(tmp_path).run_for_array(50)
     small.create(replace(MANIFEST, micro_batches=3))
-    answer(fake_run, "RUNNING")
+    set_task_states(fake_run, "RUNNING")
     with pytest.raises(UsageError, match=r"cannot scale tft-50 to .* micro-batches"):
         scale.scale(small, 4, Slurm(fake_run), {}, print)
 
@@ -200,7 +200,7 @@ def test_groups_without_work_are_refused(tmp_path: Path, fake_run: FakeRun) -> N
 def test_groups_that_share_the_data_do_not_become_more(tmp_path: Path, fake_run: FakeRun) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="mine.py"))
-    answer(fake_run, "RUNNING")
+    set_task_states(fake_run, "RUNNING")
     with pytest.raises(UsageError, match="at most 2 replica groups"):
         scale.scale(run, 3, Slurm(fake_run), {}, print)
 
@@ -232,9 +232,9 @@ def test_a_group_in_a_reservation_moves_to_its_idle_nodes() -> None:
 
 
 def test_no_second_task_is_made_for_a_group_that_is_about_to_start_again(
-    failed: RunDir, fake_run: FakeRun, environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    failed_run: RunDir, fake_run: FakeRun, environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    failed.submission.write_text(json.dumps(RECORD))
-    monkeypatch.setattr("time.sleep", lambda seconds: answer(fake_run, "PENDING"))
-    scale.scale(failed, 2, Slurm(fake_run), {}, print)
-    assert ["--array=1" in call for call in of_kind(fake_run, "sbatch")] == [True]
+    failed_run.submission.write_text(json.dumps(RECORD))
+    monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "PENDING"))
+    scale.scale(failed_run, 2, Slurm(fake_run), {}, print)
+    assert ["--array=1" in call for call in calls_of(fake_run, "sbatch")] == [True]

@@ -38,7 +38,7 @@ from launcher.run_jobs import JobTag
 from launcher.settings import Settings, resolve_settings
 from launcher.slurm import Slurm
 from tests.support.fake_commands import FakeRun
-from tests.support.golden import golden
+from tests.support.golden import assert_matches_golden
 from tests.support.paths import REPOSITORY
 
 
@@ -74,7 +74,7 @@ def _here(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_dry_run_prints_the_exact_commands(name: str, profile: str, said: dict[str, Any]) -> None:
     env = {"TFT_CONFIG": "configs/run.toml"}
     lines = dry_run_commands(resolve_settings({"environment": ".env", **said}, env, profile), env)
-    golden(Path("tests/unit/jobs/golden") / f"submit-{name}.txt", "\n".join(lines) + "\n")
+    assert_matches_golden(Path("tests/unit/jobs/golden") / f"submit-{name}.txt", "\n".join(lines) + "\n")
 
 
 @pytest.mark.parametrize(

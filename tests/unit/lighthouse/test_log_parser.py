@@ -78,8 +78,8 @@ def in_blocks(data: bytes, chance: float) -> list[Event]:
     return [*found, *reader.read(block)]
 
 
-def test_however_it_is_cut_and_as_events_too_it_says_the_same(scene: Path, tmp_path: Path) -> None:
-    log = scene / "lighthouse.log"
+def test_however_it_is_cut_and_as_events_too_it_says_the_same(recorded_logs: Path, tmp_path: Path) -> None:
+    log = recorded_logs / "lighthouse.log"
     whole = in_blocks(log.read_bytes(), 0.0)
     assert [event for event in whole if event.kind == "membership"]
     for chance in (0.01, 0.1, 1.0):
@@ -88,7 +88,7 @@ def test_however_it_is_cut_and_as_events_too_it_says_the_same(scene: Path, tmp_p
     append_events(events, *whole)
 
     def told(lighthouse: Path) -> dict[str, Any]:
-        with Watcher.for_log_files(lighthouse, sorted(scene.glob("tft-*"))) as watcher:
+        with Watcher.for_log_files(lighthouse, sorted(recorded_logs.glob("tft-*"))) as watcher:
             watcher.poll(final=True)
             return run_to_json(watcher.snapshot(), watcher.update_findings())
 

@@ -8,7 +8,7 @@ import pytest
 
 from launcher.common.system import wait_until
 from launcher.lighthouse.server_output import ServerOutputReader
-from tests.support.recorded_logs import unpacked
+from tests.support.recorded_logs import unpack_recording
 
 LISTENING = b"\n2026-11-20T15:00:00.000 [INFO] [torchft::lighthouse] - Lighthouse listening on: http://h:9\n"
 ERROR = b"2026-11-20T15:00:01.000 [ERROR] [torchft::lighthouse] - failed to send quorum\n"
@@ -27,7 +27,7 @@ def hear(*parts: bytes) -> tuple[ServerOutputReader, list[str]]:
 @pytest.fixture(scope="module")
 def heard() -> ServerOutputReader:
     """A whole run."""
-    return hear(LISTENING, (unpacked("kill-replica") / "lighthouse.log").read_bytes())[0]
+    return hear(LISTENING, (unpack_recording("kill-replica") / "lighthouse.log").read_bytes())[0]
 
 
 def test_changes_of_the_quorum_become_events(heard: ServerOutputReader) -> None:

@@ -23,7 +23,7 @@ from launcher.lighthouse.supervisor import Supervisor
 from launcher.run import Manifest, Outputs
 from launcher.slurm import Slurm
 from tests.support.fake_commands import FakeRun
-from tests.support.recorded_logs import unpacked
+from tests.support.recorded_logs import unpack_recording
 
 
 @pytest.fixture
@@ -158,7 +158,7 @@ def test_a_run_is_told_nothing_of_the_groups_of_the_run_before(folder: Lighthous
 
     folder.claim(7, "hsdp", Slurm(fake_run))
     served.poll()
-    log = (unpacked("kill-replica") / "lighthouse.log").read_bytes()
+    log = (unpack_recording("kill-replica") / "lighthouse.log").read_bytes()
     os.write(served.server_output.write_fd, log + b"the end\n")
     assert wait_until(lambda: "the end" in said, 10.0)
 

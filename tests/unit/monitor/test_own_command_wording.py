@@ -18,10 +18,10 @@ from launcher.monitor.state.run_state import RunState
 from launcher.run import Outputs, RunDir
 from tests.support import events as story
 from tests.support import finding_scenes
-from tests.support.finding_scenes import SCENES
-from tests.support.html import words
+from tests.support.finding_scenes import SNAPSHOT_BY_FINDING
+from tests.support.html import visible_text
 from tests.support.paths import REPOSITORY
-from tests.support.recorded_logs import unpacked
+from tests.support.recorded_logs import unpack_recording
 
 UNKNOWN = re.compile(r"lighthouse|quorum|others paused|of \d+ replica groups", re.IGNORECASE)
 MANIFEST = {"group_size": 1, "lighthouse": "", "python": "/mine/bin/python", "script": "train.py", "extra_args": []}
@@ -36,7 +36,7 @@ def recorded(request: pytest.FixtureRequest, tmp_path: Path) -> RunDir:
     """A recorded failure of one group, as if it had trained alone."""
     run = Outputs(tmp_path).run_for_array(50)
     run.path.mkdir(parents=True)
-    scene = unpacked(request.param)
+    scene = unpack_recording(request.param)
     manifest = json.loads((scene / "run.json").read_text()) if (scene / "run.json").exists() else {}
     run.manifest_path.write_text(json.dumps({**manifest, **MANIFEST, "run": run.name, "array_job_id": 50}))
     (events,) = scene.glob("*_1.events.jsonl")
@@ -52,7 +52,7 @@ def test_a_recorded_run(recorded: RunDir, monkeypatch: pytest.MonkeyPatch, capsy
         monkeypatch.setattr("sys.argv", ["launcher", *command])
         with pytest.raises(SystemExit):
             main()
-    shown = [*capsys.readouterr(), words(recorded.report.read_text())]
+    shown = [*capsys.readouterr(), visible_text(recorded.report.read_text())]
     assert "the command RECOVERED" in shown[0]
     assert not [text for text in shown if UNKNOWN.search(text)]
     assert describe_run_size(recorded) == "train.py"
@@ -70,28 +70,28 @@ def _alone(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def training(size: int = 1, step_seconds: float = 0.5, nodes: Any = ()) -> RunState:
         state = RunState(1, 1000)
-        story.planned(state, **MANIFEST)
+        story.with_manifest(state, **MANIFEST)
         happen(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0", "w1"])
         for number in range(int(10 / step_seconds)):
             commit(state, 100.0 + (number + 1) * step_seconds, number, 0)
         return state
 
     def happen(state: RunState, t: float, kind: str, replica: int | None = None, **fields: Any) -> str:
-        return story.happen(state, t, kind, None if replica is None else 0, **fields)
+        return story.add_event(state, t, kind, None if replica is None else 0, **fields)
 
     def commit(state: RunState, t: float, step: int, *replicas: int, committed: bool = True) -> str:
-        return story.commit(state, t, step, 0, committed=committed)
+        return story.add_commits(state, t, step, 0, committed=committed)
 
-    monkeypatch.setattr(finding_scenes, "training", training)
-    monkeypatch.setattr(finding_scenes, "happen", happen)
-    monkeypatch.setattr(finding_scenes, "commit", commit)
-    monkeypatch.setattr(finding_scenes, "quorum", lambda *details, **more: "")
+    monkeypatch.setattr(finding_scenes, "training_state", training)
+    monkeypatch.setattr(finding_scenes, "add_event", happen)
+    monkeypatch.setattr(finding_scenes, "add_commits", commit)
+    monkeypatch.setattr(finding_scenes, "add_quorum", lambda *details, **more: "")
 
 
 @pytest.mark.usefixtures("_alone")
-@pytest.mark.parametrize("kind", sorted(set(SCENES) - set(OF_GROUPS)))
+@pytest.mark.parametrize("kind", sorted(set(SNAPSHOT_BY_FINDING) - set(OF_GROUPS)))
 def test_every_finding(kind: str) -> None:
     """As the screen and an alert say it."""
-    snapshot = SCENES[kind]()
+    snapshot = SNAPSHOT_BY_FINDING[kind]()
     shown = "\n".join(screen.render_plain_text(snapshot, diagnose(snapshot)))
     assert not UNKNOWN.search(shown), shown

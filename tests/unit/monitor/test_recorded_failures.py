@@ -16,9 +16,9 @@ from launcher.common.timestamps import time_in
 from launcher.monitor.display.run_metrics import failure_metrics, run_to_json
 from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.watcher import Watcher
-from tests.support.golden import golden
+from tests.support.golden import assert_matches_golden
 from tests.support.paths import FIXTURES
-from tests.support.recorded_logs import timed
+from tests.support.recorded_logs import timestamped_lines
 
 Told = dict[str, Any]
 
@@ -49,8 +49,10 @@ def check_alike(some: Told, expected: Told, close: float) -> None:
             assert abs(seconds(mine[moment]) - seconds(theirs[moment])) < close, moment
 
 
-def test_the_monitor_tells_what_has_happened(scene: Path) -> None:
-    golden(FIXTURES / f"{scene.name}.json", json.dumps(told(scene, "tft-*"), indent=2) + "\n")
+def test_the_monitor_tells_what_has_happened(recorded_logs: Path) -> None:
+    assert_matches_golden(
+        FIXTURES / f"{recorded_logs.name}.json", json.dumps(told(recorded_logs, "tft-*"), indent=2) + "\n"
+    )
 
 
 #: Seconds by which the moments of a loss may differ if other logs tell them, and the same of pauses.
@@ -76,50 +78,50 @@ def as_number(value: float | str | None) -> float:
     return seconds(value) if isinstance(value, str) else value or 0.0
 
 
-def test_each_set_of_logs_tells_the_same_or_that_it_does_not_know(scene: Path) -> None:
-    expected = json.loads((FIXTURES / f"{scene.name}.json").read_text())
+def test_each_set_of_logs_tells_the_same_or_that_it_does_not_know(recorded_logs: Path) -> None:
+    expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
     groups = [replica["id"] for replica in expected["replicas"]]
     sorts = ["lighthouse.log", *(f"*_{group}{end}" for group in groups for end in (".events.jsonl", ".[oe][ur][tr]"))]
-    logs = [files for sort in sorts if (files := [*scene.glob(sort)])]
+    logs = [files for sort in sorts if (files := [*recorded_logs.glob(sort)])]
     for count in range(1, len(logs) + 1):
         for some in itertools.combinations(logs, count):
             check_known(told_by([*itertools.chain(*some)]), expected)
 
 
-def test_the_log_of_the_lighthouse_tells_all_losses(scene: Path) -> None:
-    expected = json.loads((FIXTURES / f"{scene.name}.json").read_text())
-    alone = told(scene, "none")
+def test_the_log_of_the_lighthouse_tells_all_losses(recorded_logs: Path) -> None:
+    expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
+    alone = told(recorded_logs, "none")
     attempts = [[replica["attempts"] for replica in each["replicas"]] for each in (alone, expected)]
     assert attempts[0] == attempts[1]
     # The groups of this kit ask for a quorum only when the members change, and others at each step.
-    unknown = {"steps_lost", "recovered_at", "survivor_stall_s"} if scene.name == "by-hand" else {"steps_lost"}
+    unknown = {"steps_lost", "recovered_at", "survivor_stall_s"} if recorded_logs.name == "by-hand" else {"steps_lost"}
     # Only where the others wait for a group does the lighthouse tell when that was lost.
-    knows_loss = scene.name in ("hang", "stop", "lighthouse-killed")
+    knows_loss = recorded_logs.name in ("hang", "stop", "lighthouse-killed")
     unknown |= set() if knows_loss else {"first_sign"}
     assert all(set(incident["unknown"]) == unknown for incident in alone["incidents"])
-    assert (alone["failures"]["time_to_detect_s"] is None) == (scene.name not in ("hang", "stop"))
+    assert (alone["failures"]["time_to_detect_s"] is None) == (recorded_logs.name not in ("hang", "stop"))
 
 
 @pytest.mark.parametrize(("begin", "end"), [(0.0, 0.03), (0.0, 0.3), (0.0, 0.6), (0.45, 1.0)])
 def test_a_part_of_a_log_hides_nothing_that_came_before_or_later(
-    scene: Path, begin: float, end: float, tmp_path: Path
+    recorded_logs: Path, begin: float, end: float, tmp_path: Path
 ) -> None:
     """As when it was copied during the run, or each start of a group has a log of its own, and only one is at hand."""
-    expected = json.loads((FIXTURES / f"{scene.name}.json").read_text())
-    for log in scene.glob("tft-*"):
+    expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
+    for log in recorded_logs.glob("tft-*"):
         copy = tmp_path / log.name
         lines = log.read_bytes().splitlines(keepends=True)
         copy.write_bytes(b"".join(lines[int(begin * len(lines)) : int(end * len(lines))]))
-        some = told_by([scene / "lighthouse.log", copy])
+        some = told_by([recorded_logs / "lighthouse.log", copy])
         check_known(some, expected)
-        assert some["step"] >= expected["step"] - 1 or scene.name == "by-hand"
+        assert some["step"] >= expected["step"] - 1 or recorded_logs.name == "by-hand"
 
 
-def test_the_text_logs_of_a_run_without_events_tell_almost_the_same(scene: Path) -> None:
-    if not list(scene.glob("*.out")):
+def test_the_text_logs_of_a_run_without_events_tell_almost_the_same(recorded_logs: Path) -> None:
+    if not list(recorded_logs.glob("*.out")):
         pytest.skip("they were not kept")
-    expected = json.loads((FIXTURES / f"{scene.name}.json").read_text())
-    text = told(scene, "tft-*.[oe][ur][tr]")
+    expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
+    text = told(recorded_logs, "tft-*.[oe][ur][tr]")
     check_alike(text, expected, 3.0)
 
     for mine, theirs in zip(text["incidents"], expected["incidents"], strict=True):
@@ -128,19 +130,19 @@ def test_the_text_logs_of_a_run_without_events_tell_almost_the_same(scene: Path)
     assert {replica["state"] for replica in text["replicas"]} == {"DONE"}
 
 
-def test_what_is_left_out_of_the_past_changes_nothing(scene: Path, tmp_path: Path) -> None:
+def test_what_is_left_out_of_the_past_changes_nothing(recorded_logs: Path, tmp_path: Path) -> None:
     """A packed log is past."""
-    if scene.name == "lighthouse-killed":
+    if recorded_logs.name == "lighthouse-killed":
         pytest.skip("the replica groups did not notice: only since version 1.0, a new lighthouse makes a new quorum")
 
-    logs = sorted(scene.glob("*.events.jsonl"))
+    logs = sorted(recorded_logs.glob("*.events.jsonl"))
     packed = [tmp_path / f"{log.name}.gz" for log in logs]
     for log, path in zip(logs, packed, strict=True):
         path.write_bytes(gzip.compress(log.read_bytes()))
 
     told = []
     for files in (logs, packed):
-        with Watcher.for_log_files(scene / "lighthouse.log", files) as watcher:
+        with Watcher.for_log_files(recorded_logs / "lighthouse.log", files) as watcher:
             watcher.poll(final=True)
             state = watcher.state
             told.append((run_to_json(watcher.snapshot(), [])["incidents"], failure_metrics(state)))
@@ -148,15 +150,15 @@ def test_what_is_left_out_of_the_past_changes_nothing(scene: Path, tmp_path: Pat
 
 
 def test_a_failure_is_told_the_same_while_it_happens_and_logs_come_late(
-    scene: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    recorded_logs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on NFS: events about a second, what Slurm writes up to a minute."""
     now = [0.0]
     late = {".log": 0.2, ".jsonl": 0.9, ".out": 20.0, ".err": 20.0}
     monkeypatch.setattr("time.time", lambda: now[0])
 
-    files = [scene / "lighthouse.log", *sorted(scene.glob("tft-*"))]
-    left = {tmp_path / path.name: timed(path) for path in files}
+    files = [recorded_logs / "lighthouse.log", *sorted(recorded_logs.glob("tft-*"))]
+    left = {tmp_path / path.name: timestamped_lines(path) for path in files}
     for path in left:
         path.touch()
     now[0] = min(lines[0][0] or 9e9 for lines in left.values() if lines)
@@ -175,7 +177,7 @@ def test_a_failure_is_told_the_same_while_it_happens_and_logs_come_late(
         watcher.poll(final=True)
         followed = run_to_json(watcher.snapshot(), [])
 
-    expected = json.loads((FIXTURES / f"{scene.name}.json").read_text())
+    expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
     check_alike(followed, expected, 0.2)
     assert followed["replicas"] == expected["replicas"]
     assert followed["fingerprint"] == expected["fingerprint"]

@@ -16,7 +16,7 @@ from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.replay_cache import load_replay, save_replay
 from launcher.monitor.watcher import SETTLE_SECONDS, Watcher, update_replay_cache
 from launcher.run import RunDir
-from tests.support.recorded_logs import timed
+from tests.support.recorded_logs import timestamped_lines
 from tests.support.runs import MANIFEST
 
 
@@ -29,11 +29,14 @@ def read(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_a_cache_that_was_updated_during_the_run_gives_the_same_result(
-    scene: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+    recorded_logs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     run = RunDir(tmp_path / "tft-50")
     run.create(MANIFEST)
-    logs = {run.path / path.name: timed(path) for path in [scene / "lighthouse.log", *scene.glob("*.jsonl")]}
+    logs = {
+        run.path / path.name: timestamped_lines(path)
+        for path in [recorded_logs / "lighthouse.log", *recorded_logs.glob("*.jsonl")]
+    }
     times = [t for lines in logs.values() for t, _ in lines if t]
     rng = random.Random(seed)
 
@@ -49,10 +52,10 @@ def test_a_cache_that_was_updated_during_the_run_gives_the_same_result(
     assert read(run) == read(run, use_cache=False)
 
 
-def test_cached_events_are_not_replayed(recorded: RunDir) -> None:
-    update_replay_cache(recorded)
+def test_cached_events_are_not_replayed(recorded_run: RunDir) -> None:
+    update_replay_cache(recorded_run)
     applied: list[str] = []
-    with Watcher.for_run(recorded) as watcher:
+    with Watcher.for_run(recorded_run) as watcher:
         watcher.on_event = lambda state, event: applied.append(event.kind)
         watcher.poll(final=True)
     assert watcher.state.step == 119
@@ -79,30 +82,30 @@ DAMAGE: dict[str, Callable[[RunDir], object]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_an_unusable_cache_is_ignored(recorded: RunDir, damage: str) -> None:
-    update_replay_cache(recorded)
-    DAMAGE[damage](recorded)
-    assert load_replay(recorded) is None
-    assert read(recorded) == read(recorded, use_cache=False)
+def test_an_unusable_cache_is_ignored(recorded_run: RunDir, damage: str) -> None:
+    update_replay_cache(recorded_run)
+    DAMAGE[damage](recorded_run)
+    assert load_replay(recorded_run) is None
+    assert read(recorded_run) == read(recorded_run, use_cache=False)
 
 
-def test_a_cache_of_other_code_is_ignored(recorded: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    update_replay_cache(recorded)
+def test_a_cache_of_other_code_is_ignored(recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    update_replay_cache(recorded_run)
     monkeypatch.setattr(replay_cache, "code_fingerprint", lambda: "another version")
-    assert load_replay(recorded) is None
+    assert load_replay(recorded_run) is None
 
 
-def test_a_cache_with_an_unexpected_class_is_ignored(recorded: RunDir) -> None:
-    update_replay_cache(recorded)
-    replay = load_replay(recorded)
+def test_a_cache_with_an_unexpected_class_is_ignored(recorded_run: RunDir) -> None:
+    update_replay_cache(recorded_run)
+    replay = load_replay(recorded_run)
     assert replay is not None
-    save_replay(recorded, replay._replace(notices=[random.Random(0)]))  # type: ignore[list-item]
-    assert load_replay(recorded) is None
+    save_replay(recorded_run, replay._replace(notices=[random.Random(0)]))  # type: ignore[list-item]
+    assert load_replay(recorded_run) is None
 
 
-def test_a_cache_survives_a_move_of_the_run_directory(recorded: RunDir, tmp_path: Path) -> None:
-    expected = read(recorded)
-    update_replay_cache(recorded)
-    moved = RunDir(recorded.path.rename(tmp_path / "moved"))
+def test_a_cache_survives_a_move_of_the_run_directory(recorded_run: RunDir, tmp_path: Path) -> None:
+    expected = read(recorded_run)
+    update_replay_cache(recorded_run)
+    moved = RunDir(recorded_run.path.rename(tmp_path / "moved"))
     assert load_replay(moved) is not None
     assert read(moved) == expected

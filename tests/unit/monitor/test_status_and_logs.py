@@ -50,11 +50,11 @@ def crashed(run: RunDir) -> RunDir:
     return run
 
 
-def test_status_prints_the_verdict_first_and_no_event_log(recorded: RunDir, launcher: Command) -> None:
-    code, out, _ = launcher("status", recorded.name)
-    assert (code, out.splitlines()[0]) == (0, f"{recorded.name}  FINISHED")
+def test_status_prints_the_verdict_first_and_no_event_log(recorded_run: RunDir, launcher: Command) -> None:
+    code, out, _ = launcher("status", recorded_run.name)
+    assert (code, out.splitlines()[0]) == (0, f"{recorded_run.name}  FINISHED")
     assert "joined" not in out
-    assert json.loads(launcher("status", recorded.name, "--json")[1])["verdict"] == "finished"
+    assert json.loads(launcher("status", recorded_run.name, "--json")[1])["verdict"] == "finished"
 
 
 def test_status_of_a_queued_run_gives_the_reason(tmp_path: Path, fake_run: FakeRun) -> None:

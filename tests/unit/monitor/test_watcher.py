@@ -22,7 +22,7 @@ from launcher.monitor.watcher import (
 )
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
-from tests.support.events import queue
+from tests.support.events import squeue_line
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 
@@ -34,19 +34,19 @@ def screen(watcher: Watcher) -> str:
         return "\n".join(render_plain_text(watcher.snapshot(), []))
 
 
-def test_a_run_of_which_nothing_is_known_yet_says_so(recorded: RunDir) -> None:
-    for path in (*recorded.path.glob("tft-*"), recorded.path / "lighthouse.log"):
+def test_a_run_of_which_nothing_is_known_yet_says_so(recorded_run: RunDir) -> None:
+    for path in (*recorded_run.path.glob("tft-*"), recorded_run.path / "lighthouse.log"):
         path.unlink()
-    assert "step 0 of 120  no events yet\n" in screen(Watcher.for_run(recorded))
+    assert "step 0 of 120  no events yet\n" in screen(Watcher.for_run(recorded_run))
 
 
-def test_a_lighthouse_that_was_started_by_hand_writes_no_events(recorded: RunDir) -> None:
-    (recorded.path / "lighthouse.log").unlink()
+def test_a_lighthouse_that_was_started_by_hand_writes_no_events(recorded_run: RunDir) -> None:
+    (recorded_run.path / "lighthouse.log").unlink()
     for replica in (0, 1):  # both still train
-        lines = recorded.events(replica).read_text().splitlines(keepends=True)
+        lines = recorded_run.events(replica).read_text().splitlines(keepends=True)
         still_trains = [line for line in lines if not re.search('"(exit|end|leave)"', line)]
-        recorded.events(replica).write_text("".join(still_trains))
-    assert "2 of 2 replica groups  step 119 of 120" in screen(Watcher.for_run(recorded))
+        recorded_run.events(replica).write_text("".join(still_trains))
+    assert "2 of 2 replica groups  step 119 of 120" in screen(Watcher.for_run(recorded_run))
 
 
 def pack(run: RunDir) -> None:
@@ -56,19 +56,19 @@ def pack(run: RunDir) -> None:
         path.unlink()
 
 
-def test_packed_logs_are_read(recorded: RunDir) -> None:
-    before = screen(Watcher.for_run(recorded))
-    pack(recorded)
-    assert screen(Watcher.for_run(recorded)) == before
+def test_packed_logs_are_read(recorded_run: RunDir) -> None:
+    before = screen(Watcher.for_run(recorded_run))
+    pack(recorded_run)
+    assert screen(Watcher.for_run(recorded_run)) == before
 
 
-def test_a_run_whose_logs_were_removed_has_finished_all_the_same(recorded: RunDir, fake_run: FakeRun) -> None:
-    recorded.finished.write_text("{}")
-    for path in (recorded.events(0), recorded.events(1), recorded.path / "lighthouse.log"):
+def test_a_run_whose_logs_were_removed_has_finished_all_the_same(recorded_run: RunDir, fake_run: FakeRun) -> None:
+    recorded_run.finished.write_text("{}")
+    for path in (recorded_run.events(0), recorded_run.events(1), recorded_run.path / "lighthouse.log"):
         path.unlink()
     fake_run.on("squeue", out="")
 
-    with Watcher.for_run(recorded, Slurm(fake_run)) as watcher:
+    with Watcher.for_run(recorded_run, Slurm(fake_run)) as watcher:
         notices = watcher.poll(final=True)
         assert "the run has finished" in notices[-1].text
         assert (watcher.state.step, watcher.state.finished) == (120, True)
@@ -76,29 +76,29 @@ def test_a_run_whose_logs_were_removed_has_finished_all_the_same(recorded: RunDi
 
 @pytest.mark.parametrize(("seconds", "expected"), [(5.0, False), (60.0, True)])
 def test_a_run_that_the_guardian_is_about_to_restart_has_not_ended_early(
-    lost: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, seconds: float, expected: bool
+    run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, seconds: float, expected: bool
 ) -> None:
-    lines = lost.events(0).read_text().splitlines(keepends=True)
-    lost.events(0).write_text("".join(line for line in lines if not re.search('"(exit|end)"', line)))
-    fake_run.on("squeue", out=queue("FAILED"))
-    end = load_run_state(lost).groups[1].since
+    lines = run_with_lost_group.events(0).read_text().splitlines(keepends=True)
+    run_with_lost_group.events(0).write_text("".join(line for line in lines if not re.search('"(exit|end)"', line)))
+    fake_run.on("squeue", out=squeue_line("FAILED"))
+    end = load_run_state(run_with_lost_group).groups[1].since
     monkeypatch.setattr("time.time", lambda: end + seconds)
-    with Watcher.for_run(lost, Slurm(fake_run)) as watcher:
+    with Watcher.for_run(run_with_lost_group, Slurm(fake_run)) as watcher:
         watcher.poll(final=True)
         assert any(finding.kind == "ended_early" for finding in watcher.update_findings()) == expected
 
 
 @pytest.mark.parametrize("way", ["rename", "copy"])
-def test_files_that_logrotate_replaces_are_read_on(recorded: RunDir, way: str) -> None:
+def test_files_that_logrotate_replaces_are_read_on(recorded_run: RunDir, way: str) -> None:
     """It renames a file and creates another one, or copies it and makes it empty."""
     seen: list[str] = []
-    with Watcher.for_run(recorded) as watcher:
+    with Watcher.for_run(recorded_run) as watcher:
         watcher.poll(final=True)
         watcher.on_event = lambda state, event: seen.append(event.kind)
 
         if way == "rename":
-            recorded.events(0).rename(recorded.path / f"{recorded.events(0).name}.1")
-        recorded.events(0).write_text('{"t":1,"kind":"new","replica":0}\n' * 2)
+            recorded_run.events(0).rename(recorded_run.path / f"{recorded_run.events(0).name}.1")
+        recorded_run.events(0).write_text('{"t":1,"kind":"new","replica":0}\n' * 2)
         watcher.poll(final=True)
     assert [kind for kind in seen if kind not in ("steps", "waiting")] == ["new", "new"]
 

@@ -16,9 +16,9 @@ from launcher.node.launch_spec import SCRIPT_MODULE, TRAINER_MODULE, LaunchSpec,
 from launcher.node.task_context import TaskContext
 from launcher.own_command import argv_and_env, saved_checkpoints
 from launcher.train.hooks.saved_files import SaveRecord
-from tests.support.task_start import env, joined, start
+from tests.support.task_start import env, join_task, launch_spec_of
 
-__all__ = ["env", "joined"]
+__all__ = ["env", "join_task"]
 
 
 #: What torchrun 2.13 sets for each process.
@@ -44,11 +44,11 @@ DILOCO = {"TFT_METHOD": "diloco", "TFT_EXTRA_ARGS": "--fault_tolerance.sync_step
 
 
 def test_the_trainer_is_told_its_run_and_its_place_in_it(
-    env: dict[str, str], joined: Callable[..., TaskContext]
+    env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
-    place = joined(env)
+    place = join_task(env)
 
-    got = start(place, env)
+    got = launch_spec_of(place, env)
 
     assert got.entry == TRAINER_MODULE
     assert got.flags == [
@@ -64,12 +64,12 @@ def test_the_trainer_is_told_its_run_and_its_place_in_it(
 
 
 def test_a_rank_is_told_its_place_and_keeps_the_settings_of_the_user(
-    env: dict[str, str], joined: Callable[..., TaskContext]
+    env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     env |= {"TORCHFT_TIMEOUT_SEC": "7", "TFT_INTERFACE": "lo", "TFT_INTERFACES": "ib1,ib2", "NCCL_SOCKET_IFNAME": "ib0"}
-    place = joined(env)
+    place = join_task(env)
 
-    rank = start(place, env).rank_environment(3)
+    rank = launch_spec_of(place, env).rank_environment(3)
 
     assert set(TORCHRUN) <= set(rank)
     expected = {
@@ -116,41 +116,43 @@ def test_a_rank_is_told_its_place_and_keeps_the_settings_of_the_user(
 )
 def test_gpus_have_the_settings_that_they_need_and_the_users_own_win(
     env: dict[str, str],
-    joined: Callable[..., TaskContext],
+    join_task: Callable[..., TaskContext],
     flags: str,
     users: dict[str, str],
     expected: dict[str, str | None],
 ) -> None:
     env |= {"TFT_EXTRA_ARGS": flags, **users}
-    rank = start(joined(env), env).rank_environment(0)
+    rank = launch_spec_of(join_task(env), env).rank_environment(0)
     assert {name: rank.get(name) for name in expected} == expected
 
 
-def test_wandb_is_on_where_there_is_a_key(env: dict[str, str], joined: Callable[..., TaskContext]) -> None:
-    place = joined(env)
+def test_wandb_is_on_where_there_is_a_key(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+    place = join_task(env)
     with_key = env | {"WANDB_API_KEY": "k"}
-    assert "--metrics.enable_wandb" in start(place, with_key).flags
+    assert "--metrics.enable_wandb" in launch_spec_of(place, with_key).flags
 
     manifest = replace(place.manifest, settings={"metrics": {"enable_wandb": False}})
-    assert "--metrics.enable_wandb" not in start(replace(place, manifest=manifest), with_key).flags
+    assert "--metrics.enable_wandb" not in launch_spec_of(replace(place, manifest=manifest), with_key).flags
 
 
 def test_each_start_of_a_script_has_a_run_of_its_own_on_the_disk(
-    env: dict[str, str], joined: Callable[..., TaskContext]
+    env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     """`wandb sync` may keep the last of several with one id only."""
-    place = joined(env)
+    place = join_task(env)
     for mode, count in ("online", 1), ("offline", 2):
         base = env | {"WANDB_MODE": mode}
         ids = {build_launch_spec(place, attempt, base, "", "h:1").env["WANDB_RUN_ID"] for attempt in (1, 2)}
         assert len(ids) == count
 
 
-def test_a_method_has_its_own_flags_and_the_users_win(env: dict[str, str], joined: Callable[..., TaskContext]) -> None:
+def test_a_method_has_its_own_flags_and_the_users_win(
+    env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
     env |= DILOCO
-    place = joined(env)
+    place = join_task(env)
 
-    got = start(place, env)
+    got = launch_spec_of(place, env)
 
     assert (place.manifest.method, place.manifest.sync_every) == ("diloco", 11)
     steps = [flag for flag in got.flags if flag.startswith("--fault_tolerance.sync_steps")]
@@ -159,30 +161,32 @@ def test_a_method_has_its_own_flags_and_the_users_win(env: dict[str, str], joine
 
 
 def test_a_script_of_the_users_own_gets_its_arguments_unchanged(
-    env: dict[str, str], joined: Callable[..., TaskContext]
+    env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     script = ["my train.py", "--n", "", 'it\'s a "test"', "new\nline", "$(touch oops) $$", "ünï→", "--", "-h"]
     Path(script[0]).write_text("print('ü')\n")
 
-    place = joined(env, *script)
+    place = join_task(env, *script)
 
     assert json.loads(place.run.manifest_path.read_text())["script_args"] == script[1:]
-    got = start(place, env)
+    got = launch_spec_of(place, env)
     assert (got.entry, got.flags) == (SCRIPT_MODULE, script)
 
 
-def test_a_rank_has_every_variable_that_torchrun_gives(env: dict[str, str], joined: Callable[..., TaskContext]) -> None:
+def test_a_rank_has_every_variable_that_torchrun_gives(
+    env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
     torch = importlib.util.find_spec("torch")  # its import takes seconds
     agent = Path(str(torch and torch.origin)).parent / "distributed/elastic/agent/server/local_elastic_agent.py"
     theirs = set(re.findall(r'"([A-Z_]+)": (?:str\(|spec)', agent.read_text()))
     assert len(theirs) > 12
 
-    assert theirs <= start(joined(env), env).rank_environment(0).keys()
+    assert theirs <= launch_spec_of(join_task(env), env).rank_environment(0).keys()
 
 
-def test_flags_for_later_starts_follow_a_checkpoint(env: dict[str, str], joined: Callable[..., TaskContext]) -> None:
+def test_flags_for_later_starts_follow_a_checkpoint(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
     Path("train.py").touch()
-    place = joined(
+    place = join_task(
         {**env, "TFT_PYTHON": sys.executable, "TFT_COMMAND": "1", "TFT_RESUME_ARGS": "--init_from=resume"}, "train.py"
     )
     first, second = (place.run.rank_log_dir(1, number) for number in (1, 2))
@@ -190,7 +194,7 @@ def test_flags_for_later_starts_follow_a_checkpoint(env: dict[str, str], joined:
     second.mkdir()
 
     def begun(number: int) -> LaunchSpec:
-        return argv_and_env.prepare_command_launch(start(place, env), place, number, env)
+        return argv_and_env.prepare_command_launch(launch_spec_of(place, env), place, number, env)
 
     assert (begun(3).flags, begun(3).resume_flags) == (["train.py"], [])
 

@@ -17,17 +17,17 @@ from launcher.lighthouse.relay import Relay
 from launcher.node.task_context import TaskContext
 from launcher.run import Outputs
 from tests.support.fake_commands import FakeRun
-from tests.support.task_start import env, joined, start
+from tests.support.task_start import env, join_task, launch_spec_of
 
-__all__ = ["env", "joined"]
+__all__ = ["env", "join_task"]
 
 DILOCO = {"TFT_METHOD": "diloco", "TFT_EXTRA_ARGS": "--fault_tolerance.sync_steps=11"}
 
 
 def test_the_first_task_of_an_array_begins_a_run(
-    env: dict[str, str], joined: Callable[..., TaskContext], fake_run: FakeRun
+    env: dict[str, str], join_task: Callable[..., TaskContext], fake_run: FakeRun
 ) -> None:
-    place = joined(env)
+    place = join_task(env)
 
     manifest = place.run.manifest()
     assert (place.run.name, place.replica, place.nodes, place.task_id) == ("tft-50", 1, ("worker-1",), "50_1")
@@ -37,39 +37,39 @@ def test_the_first_task_of_an_array_begins_a_run(
 
 
 def test_the_other_tasks_of_an_array_join_the_run_of_the_first(
-    env: dict[str, str], joined: Callable[..., TaskContext]
+    env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
-    first = joined(env)
+    first = join_task(env)
     os.remove("config.toml")
 
-    second = joined(env | {"SLURM_ARRAY_TASK_ID": "2"})
+    second = join_task(env | {"SLURM_ARRAY_TASK_ID": "2"})
 
     assert second.manifest == first.run.manifest(), "nothing is asked again"
 
 
 def test_slices_of_gpus_cannot_share_a_model(
-    env: dict[str, str], joined: Callable[..., TaskContext], monkeypatch: pytest.MonkeyPatch
+    env: dict[str, str], join_task: Callable[..., TaskContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "MIG-1,MIG-2")
     with pytest.raises(UsageError, match="MIG"):
-        joined(env)
-    assert joined(env | {"TFT_RANKS_PER_NODE": "1"}).replica == 1
+        join_task(env)
+    assert join_task(env | {"TFT_RANKS_PER_NODE": "1"}).replica == 1
 
 
 def test_a_group_that_does_not_reach_its_lighthouse_says_so_and_waits(
-    env: dict[str, str], joined: Callable[..., TaskContext], capsys: pytest.CaptureFixture[str]
+    env: dict[str, str], join_task: Callable[..., TaskContext], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    place = joined(env)
+    place = join_task(env)
     manifest = place.run.manifest()
     place.run.manifest_path.write_text(json.dumps({**asdict(manifest), "lighthouse": "http://127.0.0.1:1"}))
 
-    assert joined(env).replica == 1
+    assert join_task(env).replica == 1
     assert "http://127.0.0.1:1" in capsys.readouterr().err
 
 
 def test_a_task_may_start_before_its_lighthouse(
     env: dict[str, str],
-    joined: Callable[..., TaskContext],
+    join_task: Callable[..., TaskContext],
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -82,12 +82,14 @@ def test_a_task_may_start_before_its_lighthouse(
 
     monkeypatch.setattr("time.sleep", publish)
 
-    assert joined(env).manifest.lighthouse == url
+    assert join_task(env).manifest.lighthouse == url
     assert "no lighthouse is published" in capsys.readouterr().err
 
 
-def test_the_lighthouse_learns_the_method_of_its_run(env: dict[str, str], joined: Callable[..., TaskContext]) -> None:
-    place = joined(env | DILOCO)
+def test_the_lighthouse_learns_the_method_of_its_run(
+    env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
+    place = join_task(env | DILOCO)
 
     assert LighthouseDir.for_run(place.run, place.manifest).current_claim() == Claim(50, "diloco")
 
@@ -103,10 +105,10 @@ def test_the_lighthouse_learns_the_method_of_its_run(env: dict[str, str], joined
     ],
 )
 def test_what_is_missing_is_said_and_no_run_begins(
-    env: dict[str, str], joined: Callable[..., TaskContext], change: dict[str, str], says: str
+    env: dict[str, str], join_task: Callable[..., TaskContext], change: dict[str, str], says: str
 ) -> None:
     with pytest.raises(UsageError, match=says):
-        joined(env | change | {"TFT_START_WAIT": "0"})
+        join_task(env | change | {"TFT_START_WAIT": "0"})
     assert not list(Path().glob("outputs/torchft/tft-*"))
 
 
@@ -117,50 +119,50 @@ def two_nodes(env: dict[str, str], fake_run: FakeRun) -> dict[str, str]:
     return env | {"SLURM_JOB_NUM_NODES": "2", "SLURM_JOB_NODELIST": "worker-[1-2]"}
 
 
-def test_a_group_may_have_several_nodes(two_nodes: dict[str, str], joined: Callable[..., TaskContext]) -> None:
-    place = joined(two_nodes)
-    other = start(place, two_nodes).for_node(1)
+def test_a_group_may_have_several_nodes(two_nodes: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+    place = join_task(two_nodes)
+    other = launch_spec_of(place, two_nodes).for_node(1)
     assert (other.node_label, other.rank_environment(0)["RANK"]) == ("worker-2", "8")
     assert other.env["TFT_EVENTS"].endswith("/tft-50_1.node-1.events.jsonl")
 
 
 def test_a_group_of_another_shape_is_refused_for_good(
-    two_nodes: dict[str, str], joined: Callable[..., TaskContext]
+    two_nodes: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
-    place = joined(two_nodes)
+    place = join_task(two_nodes)
 
     with pytest.raises(UsageError, match=r"export TFT_RANKS_PER_NODE=8.*--nodes=2"):
-        joined(two_nodes | {"SLURM_JOB_NUM_NODES": "1"})
+        join_task(two_nodes | {"SLURM_JOB_NUM_NODES": "1"})
 
     assert read_recent_events(place.run.events(1))[-1].get("next") == "given up", "the guardian leaves it so"
 
 
 @pytest.mark.parametrize("marker", ["ending.json", "finished.json"])
 def test_a_late_task_of_an_ended_run_does_not_claim_the_lighthouse(
-    env: dict[str, str], joined: Callable[..., TaskContext], monkeypatch: pytest.MonkeyPatch, marker: str
+    env: dict[str, str], join_task: Callable[..., TaskContext], monkeypatch: pytest.MonkeyPatch, marker: str
 ) -> None:
-    (joined(env).run.path / marker).touch()
+    (join_task(env).run.path / marker).touch()
     monkeypatch.setattr(LighthouseDir, "claim", lambda *_: pytest.fail("the next run may need the lighthouse"))
-    assert joined(env).run.has_ended()
+    assert join_task(env).run.has_ended()
 
 
 def test_a_task_that_was_submitted_by_mistake_leaves_its_group_alone(
-    two_nodes: dict[str, str], joined: Callable[..., TaskContext]
+    two_nodes: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
-    place = joined(two_nodes)
+    place = join_task(two_nodes)
 
     with pytest.raises(UsageError, match="has 1 nodes"):
-        joined(two_nodes | {"SLURM_JOB_NUM_NODES": "1", "TFT_RUN": "tft-50", "SLURM_ARRAY_JOB_ID": "61"})
+        join_task(two_nodes | {"SLURM_JOB_NUM_NODES": "1", "TFT_RUN": "tft-50", "SLURM_ARRAY_JOB_ID": "61"})
 
     assert read_recent_events(place.run.events(1)) == []
 
 
-def test_a_run_may_grow(two_nodes: dict[str, str], joined: Callable[..., TaskContext]) -> None:
-    joined(two_nodes)
+def test_a_run_may_grow(two_nodes: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+    join_task(two_nodes)
 
-    assert joined(two_nodes | {"SLURM_ARRAY_TASK_ID": "7"}).replica == 7
+    assert join_task(two_nodes | {"SLURM_ARRAY_TASK_ID": "7"}).replica == 7
 
 
-def test_a_script_that_is_not_there_is_named(env: dict[str, str], joined: Callable[..., TaskContext]) -> None:
+def test_a_script_that_is_not_there_is_named(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
     with pytest.raises(UsageError, match=r"script not found: 'my train\.py'"):
-        joined(env, "my train.py")
+        join_task(env, "my train.py")

@@ -15,13 +15,13 @@ from launcher.node.launch_spec import LaunchSpec, build_launch_spec
 from launcher.node.task_context import TaskContext
 from launcher.own_command import argv_and_env
 from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
-from tests.support.task_start import env, joined
+from tests.support.task_start import env, join_task
 
-__all__ = ["env", "joined"]
+__all__ = ["env", "join_task"]
 
 
 def test_a_command_gets_what_it_would_have_without_this_kit(
-    env: dict[str, str], joined: Callable[..., TaskContext]
+    env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     Path("train.py").touch()
     users = {"http_proxy": "http://proxy", "WANDB_RUN_ID": "mine", "TFT_PYTHON": sys.executable, "TFT_COMMAND": "1"}
@@ -35,7 +35,7 @@ def test_a_command_gets_what_it_would_have_without_this_kit(
     array = {"SLURM_ARRAY_TASK_ID": "0", "SLURM_ARRAY_TASK_COUNT": "1", "SLURM_ARRAY_TASK_MAX": "0"}
     alone = {**env, **users, **of_job, **array, "TFT_SHELL": json.dumps(shell)}
     del alone["TORCHFT_LIGHTHOUSE"]
-    place = joined(alone, "train.py", "--name", "{replica}/{replicas}")
+    place = join_task(alone, "train.py", "--name", "{replica}/{replicas}")
     got = argv_and_env.prepare_command_launch(build_launch_spec(place, 2, alone, "", "worker-1:20000"), place, 2, alone)
 
     found = {name: text for name, text in got.env.items() if not name.startswith("TFT_")}

@@ -22,15 +22,15 @@ from launcher.recovery.guardian import Guardian
 from launcher.recovery.new_tasks import SUBMISSION_VARIABLE
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Job, Slurm
-from tests.support.events import DELAYED, ended, job, nodes, quorum, training
+from tests.support.events import REQUEUED_TASK, add_quorum, array_task, slurm_nodes, state_after_sigterm, training_state
 from tests.support.fake_commands import FakeRun
-from tests.support.recorded_logs import unpacked
+from tests.support.recorded_logs import unpack_recording
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDir:
     run = Outputs(tmp_path).run_for_array(5188040)
-    shutil.copytree(unpacked("hang"), run.path)
+    shutil.copytree(unpack_recording("hang"), run.path)
     return run
 
 
@@ -38,7 +38,7 @@ def run(tmp_path: Path) -> RunDir:
 def watching(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
     """A watcher of a run that has this state, and of which Slurm has this task."""
     with Watcher(
-        EventSource(), state, query_status=lambda seconds: ClusterStatus(time.time(), [task], nodes(4))
+        EventSource(), state, query_status=lambda seconds: ClusterStatus(time.time(), [task], slurm_nodes(4))
     ) as watcher:
         watcher.event_log_path = run.guardian_events
         watcher.poll(final=True)
@@ -48,7 +48,7 @@ def watching(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
 
 def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now+1")
-    with watching(run, ended(), DELAYED) as watcher:
+    with watching(run, state_after_sigterm(), REQUEUED_TASK) as watcher:
         with Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
             (notice,) = guardian.run_once(watcher)
             assert notice.text == "guardian: replica 1 starts now (skipping Slurm's requeue delay)"
@@ -66,9 +66,9 @@ def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run
 def test_a_task_is_resized_for_its_checkpoint_before_it_starts(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", "JobId=60_1", "NumNodes=3-3")
     fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now+1")
-    state = ended()
+    state = state_after_sigterm()
     state.groups[1].required_nodes = 3
-    with watching(run, state, DELAYED) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
+    with watching(run, state, REQUEUED_TASK) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
         guardian.run_once(watcher)
     assert [call[3] for call in fake_run.calls] == ["NumNodes=3-3", "StartTime=now+1"]
 
@@ -78,7 +78,7 @@ def test_everybody_hears_of_a_command_that_has_failed(
 ) -> None:
     problem = "the after-checkpoint command for step 5 failed (exit code 1)"
     with (
-        watching(run, training(), job(1, "RUNNING")) as watcher,
+        watching(run, training_state(), array_task(1, "RUNNING")) as watcher,
         Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
     ):
         monkeypatch.setattr(guardian._after_checkpoint, "run_once", lambda saved: iter([problem]))
@@ -103,9 +103,9 @@ def test_the_guardian_submits_a_task_itself_only_with_the_runs_environment(
     env = {SUBMISSION_VARIABLE: submission_id}
     submitted = []
     monkeypatch.setattr("launcher.recovery.guardian.submit_replacements", lambda *words, **_: submitted.append(words))
-    state = ended()
+    state = state_after_sigterm()
     state.members = {}
-    with watching(run, state, replace(job(1, "PENDING", "JobHoldMaxRequeue"), excluded="w3")) as watcher:
+    with watching(run, state, replace(array_task(1, "PENDING", "JobHoldMaxRequeue"), excluded="w3")) as watcher:
         guardian = Guardian(run, Slurm(fake_run), env)
         (notice,) = guardian.run_once(watcher)
         assert guardian.run_once(watcher) == []
@@ -119,9 +119,12 @@ def test_the_guardian_submits_a_task_itself_only_with_the_runs_environment(
 
 
 def test_the_launcher_of_a_hung_group_is_told(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    state = training()
-    quorum(state, 112.0, 0, step=20)
-    with watching(run, state, job(1, "RUNNING")) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
+    state = training_state()
+    add_quorum(state, 112.0, 0, step=20)
+    with (
+        watching(run, state, array_task(1, "RUNNING")) as watcher,
+        Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
+    ):
         (notice,) = guardian.run_once(watcher)
     assert "stopped: silent for " in notice.text
 
@@ -140,9 +143,12 @@ def test_a_guardian_that_was_held_up_first_reads_what_is_new(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was stopped, a disk hung, or it got no CPU. The groups went on meanwhile."""
-    state = training()
-    quorum(state, 112.0, 0, step=20)
-    with watching(run, state, job(1, "RUNNING")) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
+    state = training_state()
+    add_quorum(state, 112.0, 0, step=20)
+    with (
+        watching(run, state, array_task(1, "RUNNING")) as watcher,
+        Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
+    ):
         began = time.time()
         monkeypatch.setattr(time, "time", lambda: began + 60)
         assert guardian.run_once(watcher) == []
@@ -163,16 +169,19 @@ def test_a_bad_node_is_added_to_the_users_exclusions_if_the_task_can_still_start
     fake_run.on("scontrol", "show", "hostnames", out="bad-1\nbad-2\n")
     fake_run.on("sbatch", "--test-only", code=test_only_code)
     fake_run.on("scontrol", "update")
-    state = ended("unfit node: x")
+    state = state_after_sigterm("unfit node: x")
     state.avoided_nodes["w1"] = time.time()
-    with watching(run, state, replace(DELAYED, excluded="bad-[1-2]")) as watcher:
+    with watching(run, state, replace(REQUEUED_TASK, excluded="bad-[1-2]")) as watcher:
         Guardian(run, Slurm(fake_run)).run_once(watcher)
     assert fake_run.calls[-1][-1] == f"ExcNodeList={expected}"
 
 
 def test_a_slurm_that_refuses_is_told_of_once(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", err="Access/permission denied", code=1)
-    with watching(run, ended(), DELAYED) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
+    with (
+        watching(run, state_after_sigterm(), REQUEUED_TASK) as watcher,
+        Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
+    ):
         (notice,) = guardian.run_once(watcher)
         assert "the action for replica 1 failed (start_now)" in notice.text
         watcher.state.groups[1].latest_attempt.action_times.clear()

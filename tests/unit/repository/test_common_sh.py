@@ -14,15 +14,15 @@ from tests.support.paths import REPOSITORY
 
 
 @pytest.fixture
-def node(hostile: Path) -> Path:
+def node(hostile_dir: Path) -> Path:
     """A folder with a virtual environment and an `apptainer` that says what it was told."""
-    (hostile / ".env" / "bin").mkdir(parents=True)
-    (hostile / ".env" / "bin" / "activate").write_text("echo activated\n")
-    (hostile / "bin").mkdir()
-    program = hostile / "bin" / "apptainer"
+    (hostile_dir / ".env" / "bin").mkdir(parents=True)
+    (hostile_dir / ".env" / "bin" / "activate").write_text("echo activated\n")
+    (hostile_dir / "bin").mkdir()
+    program = hostile_dir / "bin" / "apptainer"
     program.write_text('#!/bin/sh\nfor word in "$@"; do echo "<$word>"; done\n')
     program.chmod(0o755)
-    return hostile
+    return hostile_dir
 
 
 def test_without_a_container_a_command_runs_on_the_node(node: Path) -> None:
@@ -169,30 +169,30 @@ def logs(folder: Path, words: str, target: Path) -> subprocess.CompletedProcess[
         )  # fmt: skip
 
 
-def test_a_task_has_one_log_over_requeues_under_two_names(hostile: Path) -> None:
+def test_a_task_has_one_log_over_requeues_under_two_names(hostile_dir: Path) -> None:
     for word in ("first", "second"):
-        logs(hostile, f"echo {word}; echo {word} >&2", hostile / ".slurm" / "tft-5_0.out")
+        logs(hostile_dir, f"echo {word}; echo {word} >&2", hostile_dir / ".slurm" / "tft-5_0.out")
     for name in ("run/tft-5_0.out", "run/tft-5_0.err", ".slurm/tft-5_0.out"):
-        assert (hostile / name).read_text() == "first\nsecond\n"
+        assert (hostile_dir / name).read_text() == "first\nsecond\n"
 
 
-def test_the_monitor_reads_what_slurm_writes_to_the_log_of_a_replacement_task(hostile: Path) -> None:
-    logs(hostile, "true", hostile / ".slurm" / "tft-5_0.out")
+def test_the_monitor_reads_what_slurm_writes_to_the_log_of_a_replacement_task(hostile_dir: Path) -> None:
+    logs(hostile_dir, "true", hostile_dir / ".slurm" / "tft-5_0.out")
     for _start in range(2):
-        logs(hostile, "true", hostile / ".slurm" / "tft-9_0.out")
+        logs(hostile_dir, "true", hostile_dir / ".slurm" / "tft-9_0.out")
     message = "slurmstepd: error: *** JOB 9 ON w1 CANCELLED AT 2026-01-01T00:00:00 DUE TO PREEMPTION ***\n"
-    (hostile / ".slurm" / "tft-9_0.err").write_text(message)
+    (hostile_dir / ".slurm" / "tft-9_0.err").write_text(message)
 
-    (event,) = RunDirSource(hostile / "run").read_new_events(final=True)
+    (event,) = RunDirSource(hostile_dir / "run").read_new_events(final=True)
     assert (event.kind, event.replica, event.get("due")) == ("slurm_cancelled", 0, "PREEMPTION")
 
 
-def test_a_task_that_joins_appends_to_the_log_that_is_there(hostile: Path) -> None:
-    logs(hostile, "echo first", hostile / ".slurm" / "tft-5_0.out")
-    logs(hostile, "echo joined; echo wrong >&2", hostile / ".slurm" / "tft-9_0.out")
-    assert (hostile / "run" / "tft-5_0.out").read_text() == "first\njoined\n"
-    assert (hostile / "run" / "tft-5_0.err").read_text() == "wrong\n"
-    assert (hostile / ".slurm" / "tft-9_0.out").read_text() == ""
+def test_a_task_that_joins_appends_to_the_log_that_is_there(hostile_dir: Path) -> None:
+    logs(hostile_dir, "echo first", hostile_dir / ".slurm" / "tft-5_0.out")
+    logs(hostile_dir, "echo joined; echo wrong >&2", hostile_dir / ".slurm" / "tft-9_0.out")
+    assert (hostile_dir / "run" / "tft-5_0.out").read_text() == "first\njoined\n"
+    assert (hostile_dir / "run" / "tft-5_0.err").read_text() == "wrong\n"
+    assert (hostile_dir / ".slurm" / "tft-9_0.out").read_text() == ""
 
 
 def test_the_lighthouse_ends_in_order_with_its_job(node: Path) -> None:

@@ -16,8 +16,8 @@ from launcher.common.run_kind import describe_kinds
 from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS
 from launcher.options import COMMAND_SECTIONS, SettingsCommand
 from launcher.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
-from tests.support.finding_scenes import SCENES
-from tests.support.golden import golden
+from tests.support.finding_scenes import SNAPSHOT_BY_FINDING
+from tests.support.golden import assert_matches_golden
 from tests.support.paths import REPOSITORY
 
 MARKER = "<!-- Generated below this line: REWRITE_GOLDEN=1 pytest tests/unit/repository/test_reference_pages.py -->\n"
@@ -28,7 +28,7 @@ def check_page(name: str, lines: list[str]) -> None:
     path = REPOSITORY / "docs" / "reference" / name
     introduction, marker, _ = path.read_text().partition(MARKER)
     assert marker, f"{path} lacks the line {MARKER}"
-    golden(path, f"{introduction}{MARKER}\n" + "\n".join(lines).strip() + "\n")
+    assert_matches_golden(path, f"{introduction}{MARKER}\n" + "\n".join(lines).strip() + "\n")
 
 
 def format_help(text: str) -> str:
@@ -101,7 +101,7 @@ def test_the_settings_reference_matches_the_code() -> None:
 
 
 def test_the_findings_reference_matches_the_code() -> None:
-    assert set(FINDING_KINDS) == set(SCENES)
+    assert set(FINDING_KINDS) == set(SNAPSHOT_BY_FINDING)
     lines = [format_row("Finding", "Meaning", "Training continues", "Response", "What to do"), "|---|---|---|---|---|"]
     for name, kind in FINDING_KINDS.items():
         lines.append(format_row(f"`{name}`", kind.meaning, kind.training, kind.response.value, kind.action))

@@ -24,10 +24,10 @@ from launcher.tools import drills
 from launcher.tools.drills import DrillProgress
 from launcher.tools.faults import FAULTS, DrillTarget, adapt_to_plain_command
 from launcher.train.injected_faults import END_SLOWDOWNS
-from tests.support.events import apply_all, commit, happen, planned, quorum, training
+from tests.support.events import add_commits, add_event, add_quorum, apply_all, training_state, with_manifest
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
-from tests.support.recorded_logs import unpacked
+from tests.support.recorded_logs import unpack_recording
 
 
 @pytest.mark.parametrize(
@@ -43,9 +43,9 @@ from tests.support.recorded_logs import unpacked
 def test_a_recorded_recovery_passes(scene: str, kind: str, times: list[float]) -> None:
     replica = None if kind == "lighthouse" else 1
     story = DrillProgress(fault=FAULTS[kind], replica=replica, t=0.0)
-    logs = sorted(unpacked(scene).glob("tft-*"))
+    logs = sorted(unpack_recording(scene).glob("tft-*"))
 
-    with Watcher.for_log_files(unpacked(scene) / "lighthouse.log", logs) as watcher:
+    with Watcher.for_log_files(unpack_recording(scene) / "lighthouse.log", logs) as watcher:
         watcher.on_event = lambda state, event: drills.record_stages(story, state)
         watcher.poll(final=True)
         (incident,) = watcher.state.incidents
@@ -57,14 +57,14 @@ def test_a_recorded_recovery_passes(scene: str, kind: str, times: list[float]) -
 
 
 def test_what_does_not_follow_fails_the_drill() -> None:
-    state = training(3)
+    state = training_state(3)
     story = DrillProgress(fault=FAULTS["hang"], replica=1, t=110.0)
-    happen(state, 110.5, "exit", 1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_event(state, 110.5, "exit", 1, code=1, reason="rank 0 was killed by SIGKILL")
     drills.record_stages(story, state)
     assert not story.stage_seconds, "the others do not know of it yet"
 
-    quorum(state, 112.0, 0, step=20)
-    commit(state, 112.5, 20, 0)
+    add_quorum(state, 112.0, 0, step=20)
+    add_commits(state, 112.5, 20, 0)
     drills.record_stages(story, state)
     assert story.stage_seconds == {"failure noticed": 2.0, "training goes on": 2.5}
 
@@ -82,16 +82,16 @@ def test_weights_of_which_a_script_does_not_tell_are_not_waited_for() -> None:
 @pytest.mark.parametrize(("step", "problems"), [(15, 0), (0, 1)])
 def test_a_torchrun_command_trains_again_though_no_other_group_goes_on(step: int, problems: int) -> None:
     kind = adapt_to_plain_command(FAULTS["kill-rank"])
-    state = planned(RunState(1), python="/mine/bin/python", script="train.py")
-    happen(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
-    commit(state, 100.0, 20, 0)
+    state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
+    add_event(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
+    add_commits(state, 100.0, 20, 0)
     story = DrillProgress(fault=kind, replica=0, t=110.0)
 
-    happen(state, 110.5, "exit", 0, attempt=1, code=1, reason="rank 0 was killed by SIGKILL", cause="CRASH")
-    happen(state, 111.0, "launch", 0, attempt=2, host="w0", nodes=["w0"])
+    add_event(state, 110.5, "exit", 0, attempt=1, code=1, reason="rank 0 was killed by SIGKILL", cause="CRASH")
+    add_event(state, 111.0, "launch", 0, attempt=2, host="w0", nodes=["w0"])
     drills.record_stages(story, state)
     assert list(story.pending_stages()) == ["trains again"]
-    commit(state, 120.0, step, 0)
+    add_commits(state, 120.0, step, 0)
     drills.record_stages(story, state)
     assert story.stage_seconds == {"failure noticed": 0.5, "trains again": 10.0}
     found = drills.find_problems(story, state, 121.0)
@@ -100,12 +100,14 @@ def test_a_torchrun_command_trains_again_though_no_other_group_goes_on(step: int
 
 
 def test_a_hang_is_noticed_when_somebody_tells_of_it_and_not_after_the_last_step() -> None:
-    state = planned(RunState(1), python="/mine/bin/python", script="train.py")
-    happen(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
-    commit(state, 109.9, 20, 0)
+    state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
+    add_event(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
+    add_commits(state, 109.9, 20, 0)
     story = DrillProgress(fault=adapt_to_plain_command(FAULTS["hang"]), replica=0, t=110.0)
 
-    happen(state, 138.0, "exit", 0, attempt=1, code=1, reason="hung: rank 0 did not enter all_gather 7", cause="HANG")
+    add_event(
+        state, 138.0, "exit", 0, attempt=1, code=1, reason="hung: rank 0 did not enter all_gather 7", cause="HANG"
+    )
     drills.record_stages(story, state)
     assert story.stage_seconds == {"failure noticed": 28.0}
 
@@ -119,7 +121,7 @@ def test_a_torchrun_command_has_drills_of_its_own() -> None:
 
 
 def test_a_slow_rank_that_nobody_would_name_is_no_drill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    manifest = planned(RunState(1), script="train.py", hardware={"device": "cuda"}).manifest
+    manifest = with_manifest(RunState(1), script="train.py", hardware={"device": "cuda"}).manifest
     monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
     with pytest.raises(UsageError, match="cannot identify slow ranks"):
         drills.drill_command("slow", RunDir(tmp_path), None, print, yes=True, timeout_factor=1.0)
@@ -153,7 +155,7 @@ def commands(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def aimed(run: RunDir, commands: FakeRun, replica: int | None = None) -> DrillTarget:
-    return drills.select_target(run, training(), Slurm(commands), replica)
+    return drills.select_target(run, training_state(), Slurm(commands), replica)
 
 
 def test_commands_are_those_that_a_person_would_type(run: RunDir, commands: FakeRun) -> None:
@@ -188,26 +190,26 @@ def test_what_is_not_there_cannot_be_broken(run: RunDir, commands: FakeRun) -> N
     with pytest.raises(UsageError, match="groups 0 to 1"):
         aimed(run, commands, 2)
     with pytest.raises(UsageError, match="no second replica group"):
-        drills.select_target(run, training(1), Slurm(commands), None)
+        drills.select_target(run, training_state(1), Slurm(commands), None)
     with pytest.raises(UsageError, match="the lighthouse of tft-50 is not running"):
         drills.describe_drill(FAULTS["lighthouse"], aimed(run, commands), 1.0)
 
 
 def test_a_drill_begins_when_all_groups_train() -> None:
-    watcher: Any = Watched(training())
+    watcher: Any = Watched(training_state())
     drills.await_training(watcher, pytest.fail)
 
     watcher.state.get_or_add_group(0).latest_attempt.has_trained = False
     with pytest.raises(UsageError, match="replica 0 has not finished a step yet"):
         drills.await_training(watcher, print, seconds=0)
 
-    happen(watcher.state, 110.5, "exit", 1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_event(watcher.state, 110.5, "exit", 1, code=1, reason="rank 0 was killed by SIGKILL")
     with pytest.raises(UsageError, match="replica 1 is lost"):
         drills.await_training(watcher, print, seconds=0)
 
 
 def test_a_run_that_is_over_cannot_be_broken() -> None:
-    watcher: Any = Watched(training())
+    watcher: Any = Watched(training_state())
     watcher.live_tasks = 0
     with pytest.raises(UsageError, match="the run has ended"):
         drills.await_training(watcher, pytest.fail)
@@ -217,7 +219,7 @@ def test_a_run_that_is_over_cannot_be_broken() -> None:
 def take_node_down(run: RunDir, commands: FakeRun) -> Callable[..., DrillProgress]:
     """The drill, for node w1 of a run that does not change."""
     commands.on("scontrol")
-    watcher: Any = Watched(training())
+    watcher: Any = Watched(training_state())
     return partial(drills.run_drill, FAULTS["node-down"], aimed(run, commands), watcher, Slurm(commands), print)
 
 
@@ -245,10 +247,10 @@ def test_only_a_loss_that_a_drill_has_made_is_no_fault_of_the_node(
     with contextlib.suppress(UsageError):
         drills.inject_fault(story, aimed(run, commands), print)
 
-    state = training()
+    state = training_state()
     for path in sorted(run.path.glob("command.*.jsonl")):
         apply_all(state, read_events(path.read_bytes()))
-    happen(state, time.time(), "exit", 1, attempt=1, code=1, reason="CUDA error")
+    add_event(state, time.time(), "exit", 1, attempt=1, code=1, reason="CUDA error")
     assert state.incidents[0].is_drill is is_lost
 
 
@@ -314,7 +316,7 @@ def test_a_rank_is_never_left_slow_in_silence(run: RunDir, commands: FakeRun, na
     commands.on("srun", code=1, err="srun: error: Socket timed out")
     target = aimed(run, commands)
     (begins,), (ends,) = FAULTS[name].inject_commands(target), FAULTS[name].revert_commands(target)
-    watcher: Any = Watched(training())
+    watcher: Any = Watched(training_state())
 
     # The signal that begins it may have arrived nevertheless. Another one of the same kind must not follow.
     with pytest.raises(UsageError, match="Socket timed out"):
@@ -331,7 +333,7 @@ def test_a_wrong_gradient_is_rejected_if_gradients_are_not_compared(
     run: RunDir, commands: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = aimed(run, commands)
-    manifest = planned(RunState(3), compare_every=0).manifest
+    manifest = with_manifest(RunState(3), compare_every=0).manifest
     monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
     with pytest.raises(UsageError, match="`compare_every` above 0"):
         FAULTS["wrong-gradient"].inject_commands(target)

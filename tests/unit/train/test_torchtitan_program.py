@@ -16,7 +16,7 @@ from launcher.own_command.command_parser import settings_from_command
 from launcher.settings import merge_layers
 from launcher.train.torchft_records import StepOffset
 from launcher.train.torchtitan_program import TRAINER_FILES, find_running_trainer
-from tests.support.events import all_started_again, happen, quorum
+from tests.support.events import add_event, add_quorum, state_after_full_restart
 
 TRAINER = (
     "-m torchtitan.experiments.ft.train --fault_tolerance.enable --fault_tolerance.replica_id={replica} "
@@ -137,7 +137,7 @@ def test_a_running_trainer_without_fsdp_is_detected() -> None:
 
 
 def test_the_monitor_shows_the_trainers_step_after_a_resume() -> None:
-    state = all_started_again()
-    notice = happen(state, 131.0, "commit", 0, rank=0, step=15, step_offset=15, committed=True)
+    state = state_after_full_restart()
+    notice = add_event(state, 131.0, "commit", 0, rank=0, step=15, step_offset=15, committed=True)
     assert "RECOVERED: commits again at step 16" in notice
-    assert "at step 16" in quorum(state, 132.0, 0, step=1)
+    assert "at step 16" in add_quorum(state, 132.0, 0, step=1)

@@ -24,11 +24,11 @@ from launcher.checkpoints.storage import access, remote_folder
 from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.checkpoints.storage.s3 import make_client
 from launcher.common.errors import UsageError
-from tests.support.s3_server import NAME, Bucket, bucket
+from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
 
 __all__ = ["bucket"]
 
-ADDRESS = f"s3://{NAME}/team/llama"
+ADDRESS = f"s3://{BUCKET_NAME}/team/llama"
 Request = dict[str, Any]
 
 
@@ -59,13 +59,13 @@ def reject(bucket: Bucket, rule: Callable[[Request], object], message: str = "de
 
 def assert_both_clients_work() -> None:
     client = boto3.Session().client("s3")
-    client.put_object(Bucket=NAME, Key="team/llama/from-boto3", Body=b"one")
+    client.put_object(Bucket=BUCKET_NAME, Key="team/llama/from-boto3", Body=b"one")
     access.check_writable(ADDRESS)
     storage = RemoteFolder(ADDRESS)
     storage.write("from-launcher", b"two")
     assert storage.read("from-boto3") == b"one"
     assert storage.list()["from-boto3"] == 3
-    assert client.get_object(Bucket=NAME, Key="team/llama/from-launcher")["Body"].read() == b"two"
+    assert client.get_object(Bucket=BUCKET_NAME, Key="team/llama/from-launcher")["Body"].read() == b"two"
 
 
 def test_virtual_addressing_with_the_s3_endpoint_variable(
@@ -73,9 +73,9 @@ def test_virtual_addressing_with_the_s3_endpoint_variable(
 ) -> None:
     def lacks_bucket_in_host(request: Request) -> bool:
         host, request["HTTP_HOST"] = request["HTTP_HOST"], "127.0.0.1"
-        request["PATH_INFO"] = f"/{NAME}{request['PATH_INFO']}"
+        request["PATH_INFO"] = f"/{BUCKET_NAME}{request['PATH_INFO']}"
         request["RAW_URI"] = request["REQUEST_URI"] = f"{request['PATH_INFO']}?{request['QUERY_STRING']}"
-        return bool(host != f"{NAME}.s3.localhost")
+        return bool(host != f"{BUCKET_NAME}.s3.localhost")
 
     reject(bucket, lacks_bucket_in_host)
     config.write_text("[default]\ns3 =\n  addressing_style = virtual\n")
@@ -116,7 +116,7 @@ def test_bucket_in_another_region(bucket: Bucket, monkeypatch: pytest.MonkeyPatc
 def test_credentials_limited_to_one_prefix(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     def is_outside_prefix(request: Request) -> bool:
         prefix = parse_qs(request["QUERY_STRING"]).get("prefix", [""])[0]
-        return not (request["PATH_INFO"].startswith(f"/{NAME}/team/") or prefix.startswith("team/"))
+        return not (request["PATH_INFO"].startswith(f"/{BUCKET_NAME}/team/") or prefix.startswith("team/"))
 
     reject(bucket, is_outside_prefix)
     monkeypatch.delenv("AWS_DEFAULT_REGION")
@@ -202,7 +202,7 @@ def test_failed_upload_leaves_no_object_or_parts(bucket: Bucket, large_file: Pat
     with pytest.raises(access.StorageError, match=r"denied \(Rejected\)"):
         access.run_with_timeout(ADDRESS, lambda storage, on_progress: storage.upload(large_file, "file", on_progress))
     assert bucket.files() == {}
-    assert "Uploads" not in bucket._client.list_multipart_uploads(Bucket=NAME)
+    assert "Uploads" not in bucket._client.list_multipart_uploads(Bucket=BUCKET_NAME)
 
 
 def test_truncated_download_is_retried(bucket: Bucket) -> None:

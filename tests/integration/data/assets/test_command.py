@@ -299,7 +299,7 @@ def test_a_damaged_shard_is_downloaded_again(
 
 
 @pytest.fixture
-def imported(hostile: Path, built: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, list[str]]]:
+def imported(hostile_dir: Path, built: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, list[str]]]:
     """Imports texts, as `launcher assets --text` does; returns the documents of each token file."""
     decoder = Tokenizer.from_file(str(built / "tokenizer" / "tokenizer.json"))
     monkeypatch.setattr(convert, "worker_pool", ThreadPoolExecutor)  # processes take a second each time
@@ -309,7 +309,7 @@ def imported(hostile: Path, built: Path, monkeypatch: pytest.MonkeyPatch) -> Cal
     ) -> dict[str, list[str]]:
         said.clear()
         place = command.import_text(
-            hostile, "mine", files, tokenizer, said.append, ReadOptions(**how), remove_others=alone
+            hostile_dir, "mine", files, tokenizer, said.append, ReadOptions(**how), remove_others=alone
         )
         assert not (place / ".unfinished").exists()
         names = sorted(index.stem for index in place.glob("*.idx"))
@@ -328,8 +328,8 @@ def as_one(text: str) -> str:
     return f"<|begin|>{text}<|end|>"
 
 
-def test_a_text_of_ones_own_is_imported_once(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
-    lines, plain = hostile / "a [1].jsonl.gz", hostile / "b.txt"
+def test_a_text_of_ones_own_is_imported_once(hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
+    lines, plain = hostile_dir / "a [1].jsonl.gz", hostile_dir / "b.txt"
     lines.write_bytes(gzip.compress(b'{"text": "one"}\n\n{"text": null}\n{"text": "two"}\n'))
     plain.write_text("first line\nsecond line\n")
     both = {"a [1]": [as_one("one"), as_one("two")], "b": [as_one("first line\nsecond line\n")]}
@@ -344,9 +344,9 @@ def test_a_text_of_ones_own_is_imported_once(hostile: Path, imported: Callable[.
 
 
 def test_a_dataset_is_incomplete_until_it_has_all_its_files(
-    hostile: Path, imported: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    texts = [hostile / "a.txt", hostile / "b.txt"]
+    texts = [hostile_dir / "a.txt", hostile_dir / "b.txt"]
     for text in texts:
         text.write_text("one")
     move = publish.move_token_file
@@ -359,7 +359,7 @@ def test_a_dataset_is_incomplete_until_it_has_all_its_files(
     monkeypatch.setattr(publish, "move_token_file", only_the_first)
     with pytest.raises(KeyboardInterrupt):
         imported(*texts)
-    mark = hostile / "assets" / "mine" / INCOMPLETE_MARKER
+    mark = hostile_dir / "assets" / "mine" / INCOMPLETE_MARKER
     assert mark.exists()
 
     monkeypatch.setattr(publish, "move_token_file", move)
@@ -367,8 +367,10 @@ def test_a_dataset_is_incomplete_until_it_has_all_its_files(
     assert not mark.exists()
 
 
-def test_a_text_that_has_changed_is_read_again(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
-    text = hostile / "a.txt"
+def test_a_text_that_has_changed_is_read_again(
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
+) -> None:
+    text = hostile_dir / "a.txt"
     text.write_text("one")
     imported(text)
 
@@ -376,8 +378,8 @@ def test_a_text_that_has_changed_is_read_again(hostile: Path, imported: Callable
     os.utime(text, (1, 1))
     assert imported(text) == {"a": [as_one("two")]}, "it came from an archive, with its old date"
 
-    (hostile / "new").mkdir()
-    moved = text.rename(hostile / "new" / "a.txt")
+    (hostile_dir / "new").mkdir()
+    moved = text.rename(hostile_dir / "new" / "a.txt")
     with pytest.raises(UsageError, match="add --replace"):
         imported(moved)
     assert imported(moved, alone=True) == {"a": [as_one("two")]}
@@ -385,12 +387,12 @@ def test_a_text_that_has_changed_is_read_again(hostile: Path, imported: Callable
     assert imported(moved) == {"a": [as_one("two")]}, "its new place is known"
 
 
-def test_token_files_of_version_1_are_kept(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
+def test_token_files_of_version_1_are_kept(hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
     """They have the path of their text only."""
-    text = hostile / "a.txt"
+    text = hostile_dir / "a.txt"
     text.write_text("one")
     imported(text)
-    (hostile / "assets" / "mine" / "a.source").write_text(str(text))
+    (hostile_dir / "assets" / "mine" / "a.source").write_text(str(text))
     assert imported(text) == {"a": [as_one("one")]}
     assert said == []
 
@@ -399,24 +401,27 @@ def test_token_files_of_version_1_are_kept(hostile: Path, imported: Callable[...
     assert imported(text) == {"a": [as_one("two")]}
 
 
-def test_two_texts_of_one_name_are_both_kept(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
-    first, second = hostile / "p.txt", hostile / "de" / "p.txt"
+def test_two_texts_of_one_name_are_both_kept(hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
+    first, second = hostile_dir / "p.txt", hostile_dir / "de" / "p.txt"
     second.parent.mkdir()
     first.write_text("one")
     second.write_text("zwei")
 
     imported(first)
-    with publish.dataset_lock(hostile / "assets" / "mine"), pytest.raises(UsageError, match="wait for it to finish"):
+    with (
+        publish.dataset_lock(hostile_dir / "assets" / "mine"),
+        pytest.raises(UsageError, match="wait for it to finish"),
+    ):
         imported(second)
     assert imported(second) == {"p": [as_one("one")], "de-p": [as_one("zwei")]}, "the refusal has left no trace"
 
 
 def test_special_tokens_in_a_text_are_text_unless_told_otherwise(
-    hostile: Path, imported: Callable[..., dict[str, list[str]]]
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
 ) -> None:
-    text = hostile / "a.jsonl"
+    text = hostile_dir / "a.jsonl"
     text.write_text('{"text": "<|begin|>The tag <|end|>"}\n')
-    tokens = hostile / "assets" / "mine" / "a"
+    tokens = hostile_dir / "assets" / "mine" / "a"
     imported(text)
     assert [each in documents(tokens)[0][1:-1] for each in (0, 1)] == [False, False], "they are text"
 
@@ -426,9 +431,9 @@ def test_special_tokens_in_a_text_are_text_unless_told_otherwise(
 
 
 def test_a_folder_is_read_with_all_that_is_in_it(
-    hostile: Path, imported: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shared = hostile / "data"
+    shared = hostile_dir / "data"
     texts = {"en/1.txt": "one", "en/old/1.txt": "two", "README.md": "about", "map.png": "3", ".cache/4.txt": "four"}
     for name, text in texts.items():
         (shared / name).parent.mkdir(parents=True, exist_ok=True)
@@ -493,9 +498,9 @@ def test_a_folder_without_some_of_its_files_is_refused(tmp_path: Path) -> None:
 
 
 def test_what_cannot_be_used_in_a_folder_is_left_out(
-    hostile: Path, imported: Callable[..., dict[str, list[str]]]
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
 ) -> None:
-    shared = hostile / "data"
+    shared = hostile_dir / "data"
     shared.mkdir()
     for number in range(9):
         (shared / f"{number}.jsonl").write_text('{"text": "good"}\n')
@@ -511,11 +516,13 @@ def test_what_cannot_be_used_in_a_folder_is_left_out(
         imported(shared)
 
 
-def test_a_dataset_that_was_saved_to_disk_is_read(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
+def test_a_dataset_that_was_saved_to_disk_is_read(
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
+) -> None:
     from datasets import Dataset, DatasetDict
 
     rows = Dataset.from_dict({"text": ["one", "two"]})
-    saved = hostile / "saved"
+    saved = hostile_dir / "saved"
     DatasetDict({"train": rows, "test": rows}).save_to_disk(saved)
     with pytest.raises(UsageError, match=r"with splits; specify one of them, such as (?s:.*)/saved/train"):
         imported(saved)
@@ -530,25 +537,25 @@ def test_a_dataset_that_was_saved_to_disk_is_read(hostile: Path, imported: Calla
 
 
 def test_what_map_has_made_of_a_dataset_is_not_read_beside_it(
-    hostile: Path, imported: Callable[..., dict[str, list[str]]]
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
 ) -> None:
     """The library datasets keeps both in its cache."""
     from datasets import load_dataset
 
-    rows = hostile / "rows.jsonl"
+    rows = hostile_dir / "rows.jsonl"
     rows.write_text('{"text": "ONE"}\n{"text": "TWO"}\n')
-    loaded = load_dataset("json", data_files=str(rows), split="train", cache_dir=str(hostile / "cache"))
+    loaded = load_dataset("json", data_files=str(rows), split="train", cache_dir=str(hostile_dir / "cache"))
     loaded.map(lambda row: {"text": row["text"].lower()})
-    (mapped,) = (hostile / "cache").rglob("cache-*.arrow")
-    assert [*imported(hostile / "cache").values()] == [[as_one("ONE"), as_one("TWO")]]
+    (mapped,) = (hostile_dir / "cache").rglob("cache-*.arrow")
+    assert [*imported(hostile_dir / "cache").values()] == [[as_one("ONE"), as_one("TWO")]]
     assert f"skipping {mapped}: it is a `map` result" in said[1]
     assert [*imported(mapped, alone=True).values()] == [[as_one("one"), as_one("two")]]
 
 
 def test_code_is_read_whatever_lies_beside_it(
-    hostile: Path, imported: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop = hostile / "shop"
+    shop = hostile_dir / "shop"
     shop.mkdir()
     for name in ("a.ts", "b.ts"):
         (shop / name).write_text("export")
@@ -572,14 +579,14 @@ def test_a_pattern_in_quotes_is_that_of_a_shell(tmp_path: Path) -> None:
 
 
 def test_a_pointer_among_many_texts_is_found_before_the_work(
-    hostile: Path, imported: Callable[..., dict[str, list[str]]]
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
 ) -> None:
-    text, pointer = hostile / "a.txt", hostile / "z.txt"
+    text, pointer = hostile_dir / "a.txt", hostile_dir / "z.txt"
     text.write_text("one")
     pointer.write_text("version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 5\n")
     with pytest.raises(UsageError, match=r"z\.txt is a Git LFS pointer"):
         imported(text, pointer)
-    assert not list(hostile.rglob("a.bin"))
+    assert not list(hostile_dir.rglob("a.bin"))
 
     pointer.unlink()
     pointer.symlink_to(".git/annex/objects/4d7a")
@@ -587,8 +594,8 @@ def test_a_pointer_among_many_texts_is_found_before_the_work(
         imported(pointer)
 
 
-def test_bad_files_do_not_end_an_import(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
-    texts = [hostile / f"{number}.txt" for number in range(9)]
+def test_bad_files_do_not_end_an_import(hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
+    texts = [hostile_dir / f"{number}.txt" for number in range(9)]
     for number, text in enumerate(texts):
         text.write_bytes(b"caf\xe9" if number < 7 else b"one")
     with pytest.raises(UsageError, match="7 of 9 files cannot be used") as caught:
@@ -603,11 +610,13 @@ def test_bad_files_do_not_end_an_import(hostile: Path, imported: Callable[..., d
     assert said == [], "what was finished is kept"
 
     with pytest.raises(UsageError, match="6 of 9 files"):
-        command.import_text(hostile, "new", texts, Path("gone"), said.append, new_tokenizer=270)
+        command.import_text(hostile_dir, "new", texts, Path("gone"), said.append, new_tokenizer=270)
 
 
-def test_another_separator_makes_other_documents(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
-    text = hostile / "a.txt"
+def test_another_separator_makes_other_documents(
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
+) -> None:
+    text = hostile_dir / "a.txt"
     text.write_text("one\n<|end|>\ntwo\n")
     assert len(imported(text)["a"]) == 1
     assert "add --separator '<|end|>'" in said[-1]
@@ -615,30 +624,34 @@ def test_another_separator_makes_other_documents(hostile: Path, imported: Callab
     assert len(imported(text)["a"]) == 1
 
 
-def test_paragraphs_of_a_json_file_are_documents(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
+def test_paragraphs_of_a_json_file_are_documents(
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
+) -> None:
     article = json.dumps({"id": 1, "body_text": [{"text": "One."}, {"text": "Two."}]})
-    files = [hostile / "a.json", hostile / "b.json"]
+    files = [hostile_dir / "a.json", hostile_dir / "b.json"]
     for file in files:
         file.write_text(article)
     apart = [as_one("One."), as_one("Two.")]
     assert imported(*files, field="body_text.text") == {"a": apart, "b": apart}
 
-    lines = hostile / "all.jsonl"
+    lines = hostile_dir / "all.jsonl"
     lines.write_text(f"{article}\n{article}\n")
     assert imported(lines, field="body_text.text", alone=True) == {"all": [as_one("One.\nTwo.")] * 2}
 
 
-def test_a_file_name_in_an_old_encoding_is_taken(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
-    text = Path(os.fsdecode(os.fsencode(hostile) + b"/K\xf6ln.txt"))
+def test_a_file_name_in_an_old_encoding_is_taken(
+    hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]
+) -> None:
+    text = Path(os.fsdecode(os.fsencode(hostile_dir) + b"/K\xf6ln.txt"))
     text.write_text("one")
     assert imported(text) == {"K_ln": [as_one("one")]}
     assert imported(text) == {"K_ln": [as_one("one")]}
     assert said == []
 
 
-def test_an_empty_part_of_a_text_is_left_out(hostile: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
+def test_an_empty_part_of_a_text_is_left_out(hostile_dir: Path, imported: Callable[..., dict[str, list[str]]]) -> None:
     """Spark writes such files."""
-    empty, text = hostile / "part-0.jsonl", hostile / "part-1.jsonl"
+    empty, text = hostile_dir / "part-0.jsonl", hostile_dir / "part-1.jsonl"
     empty.write_bytes(b"")
     with pytest.raises(KitError, match="no text found in part-0"):
         imported(empty)

@@ -19,19 +19,19 @@ from launcher.monitor.diagnosis.bad_nodes import (
 from launcher.monitor.state.run_state import NodeFailure, RunState
 from launcher.run import Outputs
 from launcher.settings import resolve_settings
-from tests.support.events import commit, happen, nodes, planned, quorum, training
+from tests.support.events import add_commits, add_event, add_quorum, slurm_nodes, training_state, with_manifest
 
 NOW = 1_800_000_000.0
 
 
 def alone(*endings: str) -> RunState:
     """A command that has failed in these ways, each time on the next node."""
-    state = planned(RunState(1), python="/mine/bin/python", script="train.py")
+    state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     for number, reason in enumerate(endings):
         t = 100.0 + 20 * number
-        happen(state, t, "launch", 0, attempt=number + 1, host=f"w{number}", nodes=[f"w{number}"])
+        add_event(state, t, "launch", 0, attempt=number + 1, host=f"w{number}", nodes=[f"w{number}"])
         more = {"cause": "UNFIT_NODE"} if "unfit" in reason else {}
-        happen(
+        add_event(
             state,
             t + 10,
             "exit",
@@ -57,8 +57,8 @@ def blamed(state: RunState) -> list[tuple[str, str]]:
 def test_a_node_is_to_blame_if_the_run_trains_without_it(reason: str, told: str) -> None:
     state = alone(reason)
     assert blamed(state) == [], "perhaps it fails everywhere"
-    happen(state, 200.0, "launch", 0, attempt=2, host="w1", nodes=["w1"])
-    commit(state, 210.0, 5, 0)
+    add_event(state, 200.0, "launch", 0, attempt=2, host="w1", nodes=["w1"])
+    add_commits(state, 210.0, 5, 0)
     assert blamed(state) == [("w0", told)]
 
 
@@ -67,20 +67,20 @@ def test_a_script_that_fails_everywhere_blackens_nobody() -> None:
 
 
 def test_slurm_and_the_driver_are_believed_at_once() -> None:
-    state = training()
+    state = training_state()
     for _ in range(3):
-        happen(state, 111.0, "xid", 0, host="w0", gpu=3, xid=79)
-    happen(state, 111.0, "xid", 0, host="w0", gpu=3, xid=13)
+        add_event(state, 111.0, "xid", 0, host="w0", gpu=3, xid=79)
+    add_event(state, 111.0, "xid", 0, host="w0", gpu=3, xid=13)
     assert blamed(state) == [("w0", "Xid 79 on GPU 3")], "a program causes 13"
 
-    state = training()
-    happen(state, 111.0, "slurm_cancelled", 1, due="NODE FAILURE")
-    quorum(state, 112.0, 0, step=20)
+    state = training_state()
+    add_event(state, 111.0, "slurm_cancelled", 1, due="NODE FAILURE")
+    add_quorum(state, 112.0, 0, step=20)
     assert blamed(state) == [("w1", Cause.NODE_DOWN.value)]
-    state = training()
-    happen(state, 110.5, "drill", 1, does="set its node down")
-    happen(state, 111.0, "slurm_cancelled", 1, due="NODE FAILURE")
-    quorum(state, 112.0, 0, step=20)
+    state = training_state()
+    add_event(state, 110.5, "drill", 1, does="set its node down")
+    add_event(state, 111.0, "slurm_cancelled", 1, due="NODE FAILURE")
+    add_quorum(state, 112.0, 0, step=20)
     assert blamed(state) == []
 
 
@@ -121,11 +121,11 @@ def test_what_was_proven_stays(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(7)
     run.path.mkdir(parents=True)
     state = alone("unfit node: GPU 3")
-    happen(state, 200.0, "launch", 0, attempt=2, host="w1", nodes=["w1"])
-    commit(state, 210.0, 5, 0)
+    add_event(state, 200.0, "launch", 0, attempt=2, host="w1", nodes=["w1"])
+    add_commits(state, 210.0, 5, 0)
     NodeFailureLog(run).run_once(state)
     told = run.node_failures.read_text()
-    happen(state, 300.0, "launch", 0, attempt=3, host="w0", nodes=["w0"])
+    add_event(state, 300.0, "launch", 0, attempt=3, host="w0", nodes=["w0"])
     NodeFailureLog(run).run_once(state)
     assert '"w0"' in told
     assert run.node_failures.read_text() == told
@@ -144,7 +144,7 @@ def test_a_run_leaves_out_the_worst_node_if_it_can(remembered: Outputs, monkeypa
         settings = resolve_settings(
             {"replicas": replicas, "outputs": str(remembered.root), "sbatch_flags": [*flags]}, {}
         )
-        return names(cluster.nodes_to_exclude(settings, [*nodes(3).values()]))
+        return names(cluster.nodes_to_exclude(settings, [*slurm_nodes(3).values()]))
 
     assert left_out(2) == ["w1"]
     assert left_out(3) == [], "it would wait"

@@ -11,7 +11,16 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.recovery.guardian_rules import required_actions
 from launcher.slurm import Node
-from tests.support.events import commit, ended, happen, job, nodes, planned, quorum, training
+from tests.support.events import (
+    add_commits,
+    add_event,
+    add_quorum,
+    array_task,
+    slurm_nodes,
+    state_after_sigterm,
+    training_state,
+    with_manifest,
+)
 
 
 def avoided(state: RunState, now: float, known: dict[str, Node], replica: int = 1) -> list[str]:
@@ -20,14 +29,14 @@ def avoided(state: RunState, now: float, known: dict[str, Node], replica: int = 
 
 
 def test_unfit_nodes_are_avoided() -> None:
-    assert avoided(ended("unfit node: the fan is off"), 116.0, nodes(3)) == ["w1"]
+    assert avoided(state_after_sigterm("unfit node: the fan is off"), 116.0, slurm_nodes(3)) == ["w1"]
 
 
 def test_the_run_always_keeps_enough_nodes() -> None:
     """The last node of the group is left out first."""
-    state = ended("unfit node: the fan is off")
+    state = state_after_sigterm("unfit node: the fan is off")
     state.avoided_nodes["w9"] = 111.0
-    assert [avoided(state, 116.0, nodes(count)) for count in (4, 3, 2)] == [["w1", "w9"], ["w1"], []]
+    assert [avoided(state, 116.0, slurm_nodes(count)) for count in (4, 3, 2)] == [["w1", "w9"], ["w1"], []]
 
 
 def test_only_nodes_count_on_which_the_run_could_be() -> None:
@@ -37,63 +46,67 @@ def test_only_nodes_count_on_which_the_run_could_be() -> None:
         "small": Node(name="small", state="idle", gpus=4, partitions=("main",)),
         "old": Node(name="old", state="idle", gpus=8, gpu_types=("a100",), partitions=("main",)),
     }
-    assert avoided(ended("unfit node: the fan is off"), 116.0, nodes(2) | others) == []
+    assert avoided(state_after_sigterm("unfit node: the fan is off"), 116.0, slurm_nodes(2) | others) == []
 
 
 @pytest.mark.parametrize(
     ("is_reserved", "free", "expected"), [(True, "idle", []), (True, "resv", ["w1"]), (False, "resv", [])]
 )
 def test_a_reservation_has_nodes_of_its_own(is_reserved: bool, free: str, expected: list[str]) -> None:
-    state = ended("unfit node: the fan is off")
-    task = replace(job(0, "RUNNING"), uses_reservation=is_reserved)
-    seen = Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [task], nodes(3, w2=free)))
+    state = state_after_sigterm("unfit node: the fan is off")
+    task = replace(array_task(0, "RUNNING"), uses_reservation=is_reserved)
+    seen = Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [task], slurm_nodes(3, w2=free)))
     assert nodes_to_avoid(seen, state.groups[1]) == expected
 
 
 def test_a_group_on_an_idle_node_of_another_partition_changes_nothing() -> None:
-    state = ended("unfit node: the fan is off")
-    happen(state, 113.0, "launch", 2, attempt=1, host="idle")
+    state = state_after_sigterm("unfit node: the fan is off")
+    add_event(state, 113.0, "launch", 2, attempt=1, host="idle")
     others = {"idle": Node(name="idle", state="alloc", gpus=8, partitions=("preemptible",))}
-    assert avoided(state, 116.0, nodes(3) | others) == ["w1"]
+    assert avoided(state, 116.0, slurm_nodes(3) | others) == ["w1"]
 
 
 def test_groups_that_share_a_node_need_fewer_nodes() -> None:
-    state = training(4, nodes=["w0"])
-    planned(state, method="ddp")
-    happen(state, 111.0, "exit", 3, attempt=1, code=1, reason="unfit node: GPU 3", next="requeued")
-    assert avoided(state, 116.0, nodes(2), replica=3) == ["w0"]
+    state = training_state(4, nodes=["w0"])
+    with_manifest(state, method="ddp")
+    add_event(state, 111.0, "exit", 3, attempt=1, code=1, reason="unfit node: GPU 3", next="requeued")
+    assert avoided(state, 116.0, slurm_nodes(2), replica=3) == ["w0"]
 
 
 def test_a_task_may_use_an_avoided_node_again_if_it_is_all_there_is() -> None:
-    state = ended("unfit node: the fan is off")
-    happen(state, 113.0, "action", 1, attempt=1, action="start_now", why="x", exclude=["w1"])
-    waits = job(1, "PENDING", "Resources")
-    (action,) = required_actions(Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [waits], nodes(2))))
+    state = state_after_sigterm("unfit node: the fan is off")
+    add_event(state, 113.0, "action", 1, attempt=1, action="start_now", why="x", exclude=["w1"])
+    waits = array_task(1, "PENDING", "Resources")
+    (action,) = required_actions(Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [waits], slurm_nodes(2))))
     assert (action.kind, action.exclude) == ("start_now", [])
 
 
 @pytest.mark.parametrize(("drill", "expected"), [("", ["w1"]), ("kill a rank", [])])
 def test_a_group_that_failed_too_often_on_a_node_does_not_start_there_again(drill: str, expected: list[str]) -> None:
     """Also if none of its starts came to a step, so that they are one loss. But not because of a drill."""
-    state = training()
+    state = training_state()
     if drill:
-        happen(state, 110.5, "drill", 1, does=drill)
-    happen(state, 111.0, "exit", 1, attempt=1, code=1, reason="rank 0 exited with code 1: CUDA error", next="requeued")
-    quorum(state, 112.0, 0, step=20)
-    assert avoided(state, 116.0, nodes(4)) == expected
+        add_event(state, 110.5, "drill", 1, does=drill)
+    add_event(
+        state, 111.0, "exit", 1, attempt=1, code=1, reason="rank 0 exited with code 1: CUDA error", next="requeued"
+    )
+    add_quorum(state, 112.0, 0, step=20)
+    assert avoided(state, 116.0, slurm_nodes(4)) == expected
 
 
 def test_a_command_that_trains_alone_moves_to_another_node() -> None:
-    state = planned(RunState(1), python="/mine/bin/python", script="train.py")
-    happen(state, 100.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
-    happen(state, 111.0, "exit", 0, attempt=1, code=1, reason="rank 0 exited with code 1: CUDA error", next="requeued")
-    assert avoided(state, 116.0, nodes(2), replica=0) == ["w0"]
+    state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
+    add_event(state, 100.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
+    add_event(
+        state, 111.0, "exit", 0, attempt=1, code=1, reason="rank 0 exited with code 1: CUDA error", next="requeued"
+    )
+    assert avoided(state, 116.0, slurm_nodes(2), replica=0) == ["w0"]
 
 
 def test_nodes_are_not_to_blame_if_no_group_trains() -> None:
-    state = training()
+    state = training_state()
     for replica in (0, 1):
-        happen(state, 111.0, "exit", replica, attempt=1, code=1, reason="CUDA out of memory", next="requeued")
+        add_event(state, 111.0, "exit", replica, attempt=1, code=1, reason="CUDA out of memory", next="requeued")
     assert [list(group.vacated_nodes) for group in state.groups.values()] == [["w0"], []], (
         "group 1 still trained at first"
     )
@@ -103,45 +116,45 @@ def test_a_node_on_which_no_launcher_starts_is_avoided() -> None:
     """Nothing tells of it but Slurm. A group may have come there at its first start."""
     state = RunState(3)
     for replica in (0, 1):
-        happen(state, 100.0, "launch", replica, attempt=1, host=f"w{replica}")
-    quorum(state, 110.0, 0, 1)
-    failed = replace(job(2, "FAILED"), node="w[2-3]")
-    (action,) = required_actions(Snapshot(state=state, now=111.0, slurm=ClusterStatus(111.0, [failed], nodes(5))))
+        add_event(state, 100.0, "launch", replica, attempt=1, host=f"w{replica}")
+    add_quorum(state, 110.0, 0, 1)
+    failed = replace(array_task(2, "FAILED"), node="w[2-3]")
+    (action,) = required_actions(Snapshot(state=state, now=111.0, slurm=ClusterStatus(111.0, [failed], slurm_nodes(5))))
     assert (action.kind, action.exclude) == ("requeue", ["w2"])
 
-    happen(state, 111.5, "action", 2, attempt=0, action="requeue", why="x", exclude=["w2"])
-    assert avoided(state, 113.0, nodes(5), replica=2) == ["w2"]
+    add_event(state, 111.5, "action", 2, attempt=0, action="requeue", why="x", exclude=["w2"])
+    assert avoided(state, 113.0, slurm_nodes(5), replica=2) == ["w2"]
 
 
 def test_a_group_that_has_moved_late_does_not_come_back() -> None:
-    state = training()
-    happen(state, 111.0, "move", nodes=["w1"])
-    happen(state, 2011.0, "exit", 1, attempt=1, code=75, reason="it moves to another node", next="requeued")
-    quorum(state, 2012.0, 0, step=20)
-    assert avoided(state, 2013.0, nodes(4)) == ["w1"]
+    state = training_state()
+    add_event(state, 111.0, "move", nodes=["w1"])
+    add_event(state, 2011.0, "exit", 1, attempt=1, code=75, reason="it moves to another node", next="requeued")
+    add_quorum(state, 2012.0, 0, step=20)
+    assert avoided(state, 2013.0, slurm_nodes(4)) == ["w1"]
 
 
 # -- losses by node --------------------------------------------------------------------------
 
 
 def test_losses_of_drills_do_not_count_against_a_node() -> None:
-    state = training()
-    happen(state, 111.0, "drill", 1, does="kill a rank")
+    state = training_state()
+    add_event(state, 111.0, "drill", 1, does="kill a rank")
 
     for number, copy in enumerate("bcd"):
         t = 112.0 + 10 * number
-        happen(state, t, "exit", 1, attempt=number + 1, code=1, reason="rank 0 was killed by SIGKILL")
-        happen(state, t + 1, "launch", 1, attempt=number + 2, host="w1")
-        quorum(state, t + 2, 0, f"1{copy}", step=20 + number)
-        commit(state, t + 3, 20 + number, 0, 1)
+        add_event(state, t, "exit", 1, attempt=number + 1, code=1, reason="rank 0 was killed by SIGKILL")
+        add_event(state, t + 1, "launch", 1, attempt=number + 2, host="w1")
+        add_quorum(state, t + 2, 0, f"1{copy}", step=20 + number)
+        add_commits(state, t + 3, 20 + number, 0, 1)
 
     assert [incident.is_drill for incident in state.incidents] == [True, False, False]
     assert losses_by_node(state, 150.0) == {"w1": 2}
 
 
 def test_a_node_with_several_groups_is_lost_once() -> None:
-    state = training(4, nodes=["w0"])
+    state = training_state(4, nodes=["w0"])
     for replica in range(4):
-        happen(state, 111.0 + replica, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+        add_event(state, 111.0 + replica, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
     assert len(state.incidents) == 4
     assert losses_by_node(state, 120.0) == {"w0": 1}

@@ -20,7 +20,7 @@ from launcher.recovery.guardian import Guardian
 from launcher.run import RunDir
 from launcher.slurm import Slurm
 from tests.support.data_files import write_checkpoint
-from tests.support.events import happen, planned, training
+from tests.support.events import add_event, training_state, with_manifest
 from tests.support.fake_commands import FakeRun
 
 RESUMED = ("--checkpoint.initial_load_path=old/checkpoint/step-7", "--checkpoint.no_initial_load_model_only")
@@ -28,12 +28,12 @@ RESUMED = ("--checkpoint.initial_load_path=old/checkpoint/step-7", "--checkpoint
 
 def spiking(ramp: Sequence[float] = (), **manifest: Any) -> RunState:
     """A run that logs every 10 steps and saves every 100, and whose loss is high from step 450 on."""
-    state = planned(training(), run="tft-77", **manifest)
+    state = with_manifest(training_state(), run="tft-77", **manifest)
     losses = [3.0 + 0.01 * (number % 2) for number in range(44 - len(ramp))] + [*ramp] + [9.0] * 16
     for number, loss in enumerate(losses, 1):
-        happen(state, 111, "metrics", 0, step=10 * number, loss=loss)
+        add_event(state, 111, "metrics", 0, step=10 * number, loss=loss)
         if number % 10 == 0:
-            happen(state, 111, "checkpoint", 0, step=10 * number, problem="")
+            add_event(state, 111, "checkpoint", 0, step=10 * number, problem="")
     return state
 
 
@@ -66,20 +66,20 @@ def test_a_gradual_rise_is_rolled_back_to_its_start() -> None:
 
 
 def test_repeated_failures_before_the_first_save_advise_a_resume() -> None:
-    state = planned(training(), run="tft-77", extra_args=RESUMED)
+    state = with_manifest(training_state(), run="tft-77", extra_args=RESUMED)
     for _ in range(3):
-        happen(state, 111, "exit", 1, attempt=1, code=1, reason="ValueError")
+        add_event(state, 111, "exit", 1, attempt=1, code=1, reason="ValueError")
     assert "submit --resume tft-77`. If that step's data is the cause, add `--skip-steps 14`" in message(
         state, "step_fails"
     )
 
 
 def test_a_missing_permanent_checkpoint_is_reported() -> None:
-    state = planned(training(), keep_every=5, extra_args=RESUMED)
+    state = with_manifest(training_state(), keep_every=5, extra_args=RESUMED)
     for step in 10, 12:
-        happen(state, 111, "checkpoint", 0, step=step, problem="")
+        add_event(state, 111, "checkpoint", 0, step=step, problem="")
     assert not message(state, "checkpoint_missing")
-    happen(state, 111, "checkpoint", 0, step=16, problem="")
+    add_event(state, 111, "checkpoint", 0, step=16, problem="")
     assert "of step 15 was never saved, because" in message(state, "checkpoint_missing")
     assert not message(state, "checkpoint_missing", [15]), "the event may have been lost"
 

@@ -16,7 +16,7 @@ from launcher.monitor.state.snapshot import Snapshot
 from launcher.tools import drills
 from launcher.tools.drills import DrillProgress
 from launcher.tools.faults import FAULTS
-from tests.support.events import happen, quorum
+from tests.support.events import add_event, add_quorum
 
 #: What a healthy rank needs for a step, in seconds.
 USUAL = {"read": 0.01, "compute": 1.0, "exchange": 0.2, "save": 0.0, "other": 0.1}
@@ -33,12 +33,12 @@ class Training:
         self.t = 1_800_000_000.0
         self.members: list[int] = []
         for replica in range(groups):
-            happen(self.state, self.t, "launch", replica, attempt=1, host=f"w{replica}", nodes=[f"w{replica}"])
+            add_event(self.state, self.t, "launch", replica, attempt=1, host=f"w{replica}", nodes=[f"w{replica}"])
         self.meet(*range(groups))
 
     def meet(self, *members: int) -> None:
         self.members = [*members]
-        quorum(self.state, self.t, *members)
+        add_quorum(self.state, self.t, *members)
 
     def go_on(self, minutes: float, change: Change = lambda *_: None) -> Iterator[list[Finding]]:
         """Train. After each ten seconds, what the monitor finds.
@@ -71,7 +71,7 @@ class Training:
             needs["compute"] += of_group - own(needs)
             seconds = {part: needs[part] for part in USUAL} | {"exchange": exchange, "wait": slowest - of_group}
             more = {"delayed": needs["delayed"], "sends": needs["sends"], "host": f"w{replica}"}
-            happen(self.state, self.t, "weights", replica, step=1, rank=rank, hash="a", seconds=seconds, **more)
+            add_event(self.state, self.t, "weights", replica, step=1, rank=rank, hash="a", seconds=seconds, **more)
 
 
 def first(looks: Iterator[list[Finding]]) -> tuple[int, Finding]:
@@ -175,10 +175,10 @@ def save(training: Training, saves: int, *files: float) -> list[Finding]:
     for _ in range(saves):
         *_, found = training.go_on(0.5)
         t = training.t
-        happen(training.state, t, "commit", 0, rank=0, step=training.state.step, committed=True)
+        add_event(training.state, t, "commit", 0, rank=0, step=training.state.step, committed=True)
         for seconds in files:
-            happen(training.state, t, "busy", 0, rank=0, what="checkpoint", host="w0")
-            happen(training.state, t := t + seconds, "busy", 0, rank=0, what="", host="w0")
+            add_event(training.state, t, "busy", 0, rank=0, what="checkpoint", host="w0")
+            add_event(training.state, t := t + seconds, "busy", 0, rank=0, what="", host="w0")
     *_, found = training.go_on(0.5)
     return found
 

@@ -18,7 +18,7 @@ from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs, RunDir
 from launcher.slurm import Slurm
-from tests.support.events import queue
+from tests.support.events import squeue_line
 from tests.support.fake_commands import FakeRun
 
 
@@ -31,8 +31,8 @@ def follow(run: RunDir, fake_run: FakeRun) -> tuple[int, str]:
 # -- until the end of a run ------------------------------------------------------------------
 
 
-def test_a_run_is_followed_to_its_end(recorded: RunDir, fake_run: FakeRun) -> None:
-    code, text = follow(recorded, fake_run)
+def test_a_run_is_followed_to_its_end(recorded_run: RunDir, fake_run: FakeRun) -> None:
+    code, text = follow(recorded_run, fake_run)
     assert code == 0
 
     for part in (
@@ -49,14 +49,14 @@ def test_a_run_is_followed_to_its_end(recorded: RunDir, fake_run: FakeRun) -> No
 
 
 @pytest.fixture
-def over(lost: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> RunDir:
+def over(run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     """Slurm has no task of this run any more, which has not finished."""
     monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(monitor, "POLL_INTERVAL_SECONDS", 0.01)
-    fake_run.on("squeue", out=queue("CANCELLED"))
-    lines = lost.events(0).read_text().splitlines(keepends=True)
-    lost.events(0).write_text("".join(line for line in lines if '"exit"' not in line))
-    return lost
+    fake_run.on("squeue", out=squeue_line("CANCELLED"))
+    lines = run_with_lost_group.events(0).read_text().splitlines(keepends=True)
+    run_with_lost_group.events(0).write_text("".join(line for line in lines if '"exit"' not in line))
+    return run_with_lost_group
 
 
 def test_a_run_that_ends_early_is_a_critical_problem(over: RunDir, fake_run: FakeRun) -> None:
@@ -81,10 +81,10 @@ def test_a_run_that_ends_early_is_told_also_if_nothing_was_heard_of_it_for_long(
 
     def sleep(seconds: float) -> None:
         if any(call[0] == "squeue" for call in fake_run.calls):  # another thread asks Slurm
-            fake_run.on("squeue", out=queue("CANCELLED"))
+            fake_run.on("squeue", out=squeue_line("CANCELLED"))
 
     monkeypatch.setattr("time.sleep", sleep)
-    fake_run.on("squeue", out=queue("PENDING"))
+    fake_run.on("squeue", out=squeue_line("PENDING"))
     monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", 0.5)
     monitor.follow_run(
         over,
@@ -107,12 +107,12 @@ def test_a_run_that_was_cancelled_has_an_exit_code_of_its_own(over: RunDir, fake
 
 
 @pytest.fixture
-def queued(recorded: RunDir, fake_run: FakeRun) -> RunDir:
+def queued(recorded_run: RunDir, fake_run: FakeRun) -> RunDir:
     """Run 77 waits in Slurm's queue, and has no files yet. There are others, of this user and of older runs."""
     mine = f"76|{Path.cwd()}|/a/{TORCHTITAN_JOB}\n77|{Path.cwd()}|slurm/replica-group.sbatch a/b.py\n"
     fake_run.on("squeue", "--noheader", out="77|77|0|PENDING||2026-11-20T15:00:00|(null)|main|Resources\n")
     fake_run.on("squeue", "--all", "--me", out=f"{mine}78|/x|/spool/y\n")
-    return Outputs(recorded.path.parent.parent).run_for_array(77)
+    return Outputs(recorded_run.path.parent.parent).run_for_array(77)
 
 
 def outputs(run: RunDir) -> Outputs:
@@ -127,9 +127,11 @@ def test_a_run_in_the_queue_is_found_by_its_number(queued: RunDir, fake_run: Fak
     assert runs.find_run_or_latest(outputs(queued), "77", Slurm(fake_run)) == queued
 
 
-def test_without_slurm_the_newest_run_with_files_is_chosen(queued: RunDir, recorded: RunDir, fake_run: FakeRun) -> None:
+def test_without_slurm_the_newest_run_with_files_is_chosen(
+    queued: RunDir, recorded_run: RunDir, fake_run: FakeRun
+) -> None:
     fake_run.on("squeue", "--all", "--me", code=1, err="Unable to contact slurm controller")
-    assert runs.find_run_or_latest(outputs(queued), "", Slurm(fake_run)) == recorded
+    assert runs.find_run_or_latest(outputs(queued), "", Slurm(fake_run)) == recorded_run
 
 
 def test_a_run_that_does_not_start_says_why(queued: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,9 +183,9 @@ def test_a_run_whose_tasks_have_just_begun_is_starting(
 
 
 @pytest.mark.parametrize(("width", "height"), [(120, 24), (200, 50)])
-def test_the_screen_fits_the_terminal(recorded: RunDir, width: int, height: int) -> None:
+def test_the_screen_fits_the_terminal(recorded_run: RunDir, width: int, height: int) -> None:
     """The groups that are training share one row."""
-    with Watcher.for_run(recorded) as watcher:
+    with Watcher.for_run(recorded_run) as watcher:
         watcher.poll(final=True)
         for replica in range(2, 64):
             watcher.state.get_or_add_group(replica).state = GroupState.TRAINING

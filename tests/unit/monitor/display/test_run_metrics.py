@@ -13,15 +13,15 @@ from launcher.monitor.display.run_metrics import exported_metrics, run_to_json
 from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
-from tests.support.events import commit, happen, planned, training
+from tests.support.events import add_commits, add_event, training_state, with_manifest
 from tests.support.monitor_states import state_with_data
 
 
 def state_with_figures() -> RunState:
     state = state_with_data()
     for replica in 0, 1:
-        happen(state, 110.0, "metrics", replica, step=20, loss=2.5, tokens_per_second=100.0, mfu=40.0 + replica)
-        happen(state, 110.0, "validation", replica, step=20, dataset="web", loss=2.25)
+        add_event(state, 110.0, "metrics", replica, step=20, loss=2.5, tokens_per_second=100.0, mfu=40.0 + replica)
+        add_event(state, 110.0, "validation", replica, step=20, dataset="web", loss=2.25)
     return state
 
 
@@ -48,7 +48,7 @@ def test_a_run_that_stands_still_has_no_speed_for_programs() -> None:
 
 
 def test_the_first_sync_comes_before_the_first_step() -> None:
-    state = planned(state_with_data(), sync_every=10)
+    state = with_manifest(state_with_data(), sync_every=10)
     assert run_metrics.training_metrics(state)["tokens"] == 190_000
 
 
@@ -63,14 +63,14 @@ def test_the_screen_says_the_same_in_words() -> None:
 def test_the_speed_of_a_script_is_in_steps() -> None:
     """Nobody knows how many tokens a step of it has."""
     for seconds, shown in (0.25, "4 steps/s"), (2.0, "2 s/step"):
-        state = planned(training(1, seconds), tokens_per_step=0)
+        state = with_manifest(training_state(1, seconds), tokens_per_step=0)
         assert shown in render_plain_text(Snapshot(state=state, now=state.last_event), [])[2]
 
 
 def test_the_speed_is_that_of_the_newest_minutes() -> None:
-    state = training(1, 0.5)
+    state = training_state(1, 0.5)
     for number in range(100):
-        commit(state, 2000.0 + 20 * number, 20 + number, 0)
+        add_commits(state, 2000.0 + 20 * number, 20 + number, 0)
     assert run_metrics.training_metrics(state)["seconds_left"] == pytest.approx(20 * (1000 - 120))
 
 
@@ -79,7 +79,7 @@ def test_where_the_time_of_a_step_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     state = state_with_data()
     for replica, rank, read in (0, 0, 0.0), (0, 1, 0.5), (1, 0, 0.0), (1, 1, 0.0):
         seconds = {"read": read, "compute": 1.5 - read, "exchange": 0.25, "wait": 0.25, "save": 0.0, "other": 0.0}
-        happen(state, 110.0, "weights", replica, step=20, rank=rank, hash="a", seconds=seconds)
+        add_event(state, 110.0, "weights", replica, step=20, rank=rank, hash="a", seconds=seconds)
 
     monkeypatch.setattr("time.time", lambda: 111.0)
     expected = {"read": 0.25, "compute": 1.25, "exchange": 0.25, "wait": 0.25, "save": 0.0, "other": 0.0}
@@ -96,10 +96,10 @@ def test_metrics_have_plain_names() -> None:
     assert run_metrics.exported_metrics(state, [])["epochs"] == 1.0
     assert "validation_loss" not in run_metrics.exported_metrics(state, [])
 
-    happen(state, 110.0, "validation", 0, step=20, dataset="web", loss=2.25)
+    add_event(state, 110.0, "validation", 0, step=20, dataset="web", loss=2.25)
     assert run_metrics.exported_metrics(state, [])["validation_loss"] == 2.25
 
-    happen(state, 110.0, "validation", 0, step=20, dataset="data/My-text", loss=3.0)
+    add_event(state, 110.0, "validation", 0, step=20, dataset="data/My-text", loss=3.0)
     assert run_metrics.exported_metrics(state, [])["validation_loss_data_my_text"] == 3.0
 
 

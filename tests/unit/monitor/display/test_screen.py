@@ -21,8 +21,8 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run import RunDir
 from launcher.slurm import Job
-from tests.support.events import commit, happen, job, others_wait, planned
-from tests.support.golden import golden
+from tests.support.events import add_commits, add_event, add_quorum_wait, array_task, with_manifest
+from tests.support.golden import assert_matches_golden
 
 #: 03:00:00 UTC.
 START = 1_800_068_400.0
@@ -37,13 +37,13 @@ LONG_ERROR = (
 
 def form_quorum(state: RunState, t: float, replicas: range | list[int]) -> None:
     members = [(replica, f"u{replica}", state.step) for replica in replicas]
-    happen(state, t, "membership", quorum_id=state.quorum_id + 1, members=members)
+    add_event(state, t, "membership", quorum_id=state.quorum_id + 1, members=members)
 
 
 def launched(size: int, node: str = "gpu-{:03}") -> RunState:
-    state = planned(RunState(size, 20000), run="tft-60", lighthouse="http://login:29510", tokens_per_step=2**21)
+    state = with_manifest(RunState(size, 20000), run="tft-60", lighthouse="http://login:29510", tokens_per_step=2**21)
     for replica in range(size):
-        happen(state, START, "launch", replica, attempt=1, nodes=[node.format(replica)])
+        add_event(state, START, "launch", replica, attempt=1, nodes=[node.format(replica)])
     return state
 
 
@@ -52,15 +52,17 @@ def trained(size: int = 2, node: str = "gpu-{:03}") -> RunState:
     state = launched(size, node)
     form_quorum(state, START + 20, range(size))
     for step in range(40):
-        commit(state, START + 24 + 4 * step, step, *range(size))
-    happen(state, START + 104, "checkpoint", 0, step=20)
-    happen(state, START + 180, "metrics", 0, step=40, loss=2.914)
+        add_commits(state, START + 24 + 4 * step, step, *range(size))
+    add_event(state, START + 104, "checkpoint", 0, step=20)
+    add_event(state, START + 180, "metrics", 0, step=40, loss=2.914)
     return state
 
 
 def observe(state: RunState, seconds: float, *jobs: Job, has_guardian: bool = True) -> Snapshot:
     """Return a snapshot ``seconds`` after the launch, in which the tasks other than ``jobs`` are running."""
-    tasks = {replica: job(replica, "RUNNING") for replica in state.groups} | {each.task or 0: each for each in jobs}
+    tasks = {replica: array_task(replica, "RUNNING") for replica in state.groups} | {
+        each.task or 0: each for each in jobs
+    }
     now = START + seconds
     update_stalled_groups(state, now)
     status = ClusterStatus(now, list(tasks.values()), has_guardian=has_guardian)
@@ -71,31 +73,33 @@ def degraded(state: RunState, lost: list[int], reason: str) -> Snapshot:
     survivors = [replica for replica in state.groups if replica not in lost]
     for replica in lost:
         log = f"outputs/torchft/tft-60/ranks/{replica}.1/3.log"
-        happen(state, START + 181, "exit", replica, code=1, cause="CRASH", reason=LONG_ERROR, output=log)
-        happen(state, START + 182, "queued", replica, reason=reason)
+        add_event(state, START + 181, "exit", replica, code=1, cause="CRASH", reason=LONG_ERROR, output=log)
+        add_event(state, START + 182, "queued", replica, reason=reason)
     form_quorum(state, START + 183, survivors)
     for step in range(40, 45):
-        commit(state, START + 191 + 8 * (step - 40), step, *survivors)
+        add_commits(state, START + 191 + 8 * (step - 40), step, *survivors)
     expected = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(START + 1200))
-    return observe(state, 225, *(job(replica, "PENDING", reason, expected) for replica in lost))
+    return observe(state, 225, *(array_task(replica, "PENDING", reason, expected) for replica in lost))
 
 
 def hung(*, has_guardian: bool) -> Snapshot:
-    return observe(others_wait(trained(), START + 181, 0), 220, has_guardian=has_guardian)
+    return observe(add_quorum_wait(trained(), START + 181, 0), 220, has_guardian=has_guardian)
 
 
 def failed() -> Snapshot:
     state = trained()
-    happen(state, START + 181, "exit", 1, code=1, cause="CRASH", reason="rank 0 was killed by SIGSEGV", next="given up")
-    return replace(observe(state, 181, job(0, "CANCELLED"), job(1, "FAILED")), has_ended=True)
+    add_event(
+        state, START + 181, "exit", 1, code=1, cause="CRASH", reason="rank 0 was killed by SIGSEGV", next="given up"
+    )
+    return replace(observe(state, 181, array_task(0, "CANCELLED"), array_task(1, "FAILED")), has_ended=True)
 
 
 def finished() -> Snapshot:
     state = trained()
     state.last_step = 40
     for replica in state.groups:
-        happen(state, START + 182, "exit", replica, code=0, finished=True)
-    return observe(state, 182, job(0, "COMPLETED"), job(1, "COMPLETED"))
+        add_event(state, START + 182, "exit", replica, code=0, finished=True)
+    return observe(state, 182, array_task(0, "COMPLETED"), array_task(1, "COMPLETED"))
 
 
 SITUATIONS: dict[str, tuple[Health, Callable[[], Snapshot]]] = {
@@ -124,7 +128,7 @@ def test_the_screen_fits_80_columns_and_24_lines(name: str) -> None:
     assert run_to_json(snapshot, findings)["verdict"] == health.value
     assert max(map(len, lines)) <= 80
     assert len(lines) <= 24
-    golden(Path(__file__).with_name("golden") / f"screen-{name}.txt", "\n".join(lines) + "\n")
+    assert_matches_golden(Path(__file__).with_name("golden") / f"screen-{name}.txt", "\n".join(lines) + "\n")
 
 
 @pytest.mark.parametrize("name", ["stalled", "hung", "failed"])
@@ -146,7 +150,7 @@ def test_a_stall_is_reported_even_if_slurm_is_unreachable() -> None:
 
 def test_a_long_checkpoint_is_not_a_stall() -> None:
     state = trained()
-    happen(state, START + 180, "busy", 0, what="checkpoint", seconds=600)
+    add_event(state, START + 180, "busy", 0, what="checkpoint", seconds=600)
     assert judge(observe(state, 500), []).health is Health.HEALTHY
 
 
@@ -164,7 +168,7 @@ def test_a_silently_lost_group_recovers_only_with_a_guardian(has_guardian: bool,
 
 
 def test_a_hang_that_the_guardian_has_not_ended_needs_attention() -> None:
-    snapshot = observe(others_wait(trained(), START + 181, 0), 900)
+    snapshot = observe(add_quorum_wait(trained(), START + 181, 0), 900)
     assert judge(snapshot, diagnose(snapshot)).health is Health.NEEDS_ATTENTION
 
 

@@ -53,7 +53,7 @@ def test_a_group_that_moves_has_not_failed() -> None:
 
 
 def test_losses_and_critical_findings_are_sent_when_they_are_new(
-    recorded: RunDir, monkeypatch: pytest.MonkeyPatch
+    recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[str] = []
     monkeypatch.setenv("WANDB_MODE", "offline")
@@ -62,7 +62,7 @@ def test_losses_and_critical_findings_are_sent_when_they_are_new(
     nan = Finding(kind="loss_nan", severity="critical", message="the loss is NaN")
     hot = Finding(kind="gpu_throttled", severity="warning", message="a GPU is hot")
 
-    with open_exporters(recorded, "", lambda problem: None) as tell:
+    with open_exporters(recorded_run, "", lambda problem: None) as tell:
         for findings in ([nan], [nan, hot], [], [nan]):
             tell(RunState(2), findings)
         tell(lost(), [])

@@ -26,7 +26,7 @@ from launcher.monitor.exporters.event_commands import AfterCheckpointHook, Alert
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
 from launcher.run import Outputs, RunDir
-from tests.support.events import happen, training
+from tests.support.events import add_event, training_state
 from tests.support.paths import REPOSITORY
 from tests.support.runs import MANIFEST
 
@@ -40,11 +40,11 @@ def made(folder: Path, command: str) -> RunDir:
     return run
 
 
-def test_the_command_runs_once_for_each_checkpoint(hostile: Path) -> None:
-    run = made(hostile, 'echo "$STEP $(basename "$CHECKPOINT")" >> "$CHECKPOINT/../../done"; test "$STEP" = 5')
-    state = training()
+def test_the_command_runs_once_for_each_checkpoint(hostile_dir: Path) -> None:
+    run = made(hostile_dir, 'echo "$STEP $(basename "$CHECKPOINT")" >> "$CHECKPOINT/../../done"; test "$STEP" = 5')
+    state = training_state()
     for step, problem in (5, ""), (7, "the disk is full"), (10, ""):
-        happen(state, 120.0, "checkpoint", 0, step=step, problem=problem)
+        add_event(state, 120.0, "checkpoint", 0, step=step, problem=problem)
 
     after = AfterCheckpointHook(run)
     told = list(after.run_once(state.checkpoint_steps))
@@ -141,8 +141,8 @@ def test_everybody_hears_that_alerts_do_not_arrive(tmp_path: Path) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")  # the commands go on without the monitor
-def test_each_problem_is_told_once_as_json(hostile: Path) -> None:
-    run = Outputs(hostile).run_for_array(50)
+def test_each_problem_is_told_once_as_json(hostile_dir: Path) -> None:
+    run = Outputs(hostile_dir).run_for_array(50)
     told = run.path / "told"
     run.create(replace(MANIFEST, on_alert=f'echo "$ALERT" >> {shlex.quote(str(told))}; exit 1'))
     full = Finding(kind="disk_full", severity="critical", message='make "room"')

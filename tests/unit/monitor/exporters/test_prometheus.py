@@ -15,8 +15,8 @@ from launcher.run import RunDir
 from tests.support.paths import REPOSITORY
 
 
-def test_prometheus_can_ask_for_the_documented_metrics(recorded: RunDir) -> None:
-    with Watcher.for_run(recorded) as watcher:
+def test_prometheus_can_ask_for_the_documented_metrics(recorded_run: RunDir) -> None:
+    with Watcher.for_run(recorded_run) as watcher:
         watcher.poll(final=True)
 
     served = PrometheusExporter("0")

@@ -13,22 +13,30 @@ import pytest
 from launcher.common.timestamps import time_in
 from launcher.monitor.logs import line_prefixes
 from launcher.monitor.logs.line_prefixes import PrefixStripper
-from tests.support.standalone_logs import GROUPS, LIGHTHOUSE, NOW, exact, right, seen, stamped
+from tests.support.standalone_logs import (
+    GROUP_LOGS,
+    LIGHTHOUSE_LOG,
+    NOW,
+    iso_timestamp,
+    nanosecond_timestamp,
+    reference_status,
+    status_from_logs,
+)
 
-__all__ = ["right"]
+__all__ = ["reference_status"]
 
 
 PREFIXES: dict[str, Callable[[str], str]] = {
     "journalctl": lambda line: f"Nov 20 15:20:41 login-0 lighthouse[5878]: {line}",
-    "journalctl -o short-iso": lambda line: f"{stamped(line, '+0000')} login-0 lighthouse[5878]: {line}",
-    "journalctl -o short-full": lambda line: f"Fri {stamped(line).replace('T', ' ')} UTC login-0 app[1]: {line}",
+    "journalctl -o short-iso": lambda line: f"{iso_timestamp(line, '+0000')} login-0 lighthouse[5878]: {line}",
+    "journalctl -o short-full": lambda line: f"Fri {iso_timestamp(line).replace('T', ' ')} UTC login-0 app[1]: {line}",
     "kubectl --prefix": lambda line: f"[pod/torchft-7d9f8c6b5-abcde/lighthouse] {line}",
-    "kubectl --timestamps": lambda line: f"{exact(line)} {line}",
-    "kubectl with both": lambda line: f"[pod/a-0/b] {exact(line)} {line}",
-    "container runtime": lambda line: f"{exact(line)} stderr F {line}",
+    "kubectl --timestamps": lambda line: f"{nanosecond_timestamp(line)} {line}",
+    "kubectl with both": lambda line: f"[pod/a-0/b] {nanosecond_timestamp(line)} {line}",
+    "container runtime": lambda line: f"{nanosecond_timestamp(line)} stderr F {line}",
     "docker compose": lambda line: f"trainer-1  | {line}",
-    "docker": lambda line: json.dumps({"log": f"{line}\n", "stream": "stderr", "time": exact(line)}),
-    "Grafana": lambda line: f"{int((time_in(line[:80]) or NOW) * 1000)}\t{exact(line)}\t{line}",
+    "docker": lambda line: json.dumps({"log": f"{line}\n", "stream": "stderr", "time": nanosecond_timestamp(line)}),
+    "Grafana": lambda line: f"{int((time_in(line[:80]) or NOW) * 1000)}\t{nanosecond_timestamp(line)}\t{line}",
     "SkyPilot": lambda line: f"\x1b[36m(worker1, rank=1, pid=2345, ip=10.0.0.1)\x1b[0m {line}",
     "mpirun": lambda line: f"[1,1]<stderr>: {line}",
     "colour": lambda line: f"\x1b[31m{line}\x1b[39m",
@@ -36,12 +44,14 @@ PREFIXES: dict[str, Callable[[str], str]] = {
 
 
 @pytest.mark.parametrize("kind", PREFIXES)
-def test_what_others_put_before_a_line_changes_nothing(kind: str, right: dict[str, Any], tmp_path: Path) -> None:
+def test_what_others_put_before_a_line_changes_nothing(
+    kind: str, reference_status: dict[str, Any], tmp_path: Path
+) -> None:
     copies = []
-    for path in (LIGHTHOUSE, *GROUPS):
+    for path in (LIGHTHOUSE_LOG, *GROUP_LOGS):
         copies.append(tmp_path / path.name)
         copies[-1].write_text("".join(f"{PREFIXES[kind](line)}\n" for line in path.read_text().splitlines()))
-    assert seen(*copies) == right
+    assert status_from_logs(*copies) == reference_status
 
 
 def test_a_line_without_a_time_gets_that_of_its_container() -> None:
@@ -96,11 +106,11 @@ def test_an_hour_that_comes_twice_is_no_loss(tmp_path: Path, monkeypatch: pytest
         begin = 1792889940.0  # 2026-10-25 02:59, in summer time
         copy = tmp_path / "lighthouse.log"
         with copy.open("w") as file:
-            for line in LIGHTHOUSE.read_text().splitlines():
-                t = begin + (time_in(line[:80], utc=True) or 0) - (time_in(LIGHTHOUSE.read_text(), utc=True) or 0)
+            for line in LIGHTHOUSE_LOG.read_text().splitlines():
+                t = begin + (time_in(line[:80], utc=True) or 0) - (time_in(LIGHTHOUSE_LOG.read_text(), utc=True) or 0)
                 stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(t))
                 file.write(f"{stamp}.{int(t % 1 * 1000):03d}{line[23:]}\n")
-        [found], [right] = seen(copy)["incidents"], seen(LIGHTHOUSE)["incidents"]
+        [found], [right] = status_from_logs(copy)["incidents"], status_from_logs(LIGHTHOUSE_LOG)["incidents"]
         for name in ("survivor_stall_s", "unknown", "replica"):
             assert found[name] == pytest.approx(right[name], abs=0.01) if name[0] == "s" else found[name] == right[name]
         assert found["first_sign"] < found["recovered_at"]

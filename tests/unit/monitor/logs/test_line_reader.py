@@ -15,27 +15,37 @@ from typing import Any
 import pytest
 
 from launcher.monitor.logs import line_reader
-from tests.support.standalone_logs import GROUPS, LIGHTHOUSE, exact, right, seen
+from tests.support.standalone_logs import (
+    GROUP_LOGS,
+    LIGHTHOUSE_LOG,
+    nanosecond_timestamp,
+    reference_status,
+    status_from_logs,
+)
 
-__all__ = ["right"]
+__all__ = ["reference_status"]
 
 
 @pytest.mark.parametrize(("packs", "ending"), [(gzip.compress, "gz"), (bz2.compress, "bz2"), (lzma.compress, "xz")])
 def test_packed_logs_tell_the_same(
-    packs: Callable[[bytes], bytes], ending: str, right: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    packs: Callable[[bytes], bytes],
+    ending: str,
+    reference_status: dict[str, Any],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 12)
     copies = []
-    for path in (LIGHTHOUSE, *GROUPS):
+    for path in (LIGHTHOUSE_LOG, *GROUP_LOGS):
         copies.append(tmp_path / f"{path.name}.1.{ending}")
         copies[-1].write_bytes(packs(path.read_bytes()))
-    assert seen(*copies) == right
+    assert status_from_logs(*copies) == reference_status
 
 
 def in_docker(log: str) -> bytes:
     """As Docker keeps it: it cuts long lines, after 16 KB."""
     entries = [
-        json.dumps({"log": line[at : at + 500], "stream": "stderr", "time": exact(line)})
+        json.dumps({"log": line[at : at + 500], "stream": "stderr", "time": nanosecond_timestamp(line)})
         for line in log.splitlines(keepends=True)
         for at in range(0, len(line), 500)
     ]
@@ -53,11 +63,11 @@ SAVED: dict[str, Callable[[str], bytes]] = {
 @pytest.mark.parametrize("kind", SAVED)
 def test_a_saved_log_tells_the_same(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copy = tmp_path / "lighthouse.log"
-    copy.write_bytes(SAVED[kind](LIGHTHOUSE.read_text()))
-    expected = seen(LIGHTHOUSE)
-    assert seen(copy) == expected
+    copy.write_bytes(SAVED[kind](LIGHTHOUSE_LOG.read_text()))
+    expected = status_from_logs(LIGHTHOUSE_LOG)
+    assert status_from_logs(copy) == expected
     monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
-    assert seen(copy) == expected
+    assert status_from_logs(copy) == expected
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])

@@ -15,9 +15,9 @@ from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.report import page
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight
 from launcher.run import RunDir
-from tests.support.events import planned
-from tests.support.html import words
-from tests.support.recorded_logs import unpacked
+from tests.support.events import with_manifest
+from tests.support.html import visible_text
+from tests.support.recorded_logs import unpack_recording
 
 HOSTILE = "<script>alert(1)</script>\" onload='x' </svg>\x1b[31m\u202e"
 
@@ -31,12 +31,12 @@ def command(monkeypatch: pytest.MonkeyPatch, recorded: RunDir, *flags: str) -> N
 
 
 def test_the_page_says_what_has_happened(
-    recorded: RunDir, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command(monkeypatch, recorded)
-    assert capsys.readouterr().out == f"{recorded.report}\n"
+    command(monkeypatch, recorded_run)
+    assert capsys.readouterr().out == f"{recorded_run.report}\n"
 
-    html = recorded.report.read_text()
+    html = recorded_run.report.read_text()
     for part in (
         "Run tft-5183502 1 min 57 s from 2026-11-20 14:05:02 to 14:06:59 (UTC) FINISHED",
         "Steps 119 committed, of 120",
@@ -47,37 +47,37 @@ def test_the_page_says_what_has_happened(
         "waiting for the restart 5.9 s imports 10.1 s",
         "configs/debug-cpu.toml --training.steps 120",
     ):
-        assert part in words(html)
+        assert part in visible_text(html)
 
     assert html.count("<svg") == 6, "the loss, the gradient norm and the timeline, in two widths"
-    assert "wrong" not in words(html)
+    assert "wrong" not in visible_text(html)
     assert not re.search(r"(src|href)=\"[^#]|url\((?!#)|#0a0b", html), "it loads nothing"
 
 
-def test_an_event_without_a_time_does_not_move_the_begin_of_the_run(recorded: RunDir) -> None:
+def test_an_event_without_a_time_does_not_move_the_begin_of_the_run(recorded_run: RunDir) -> None:
     """Version 1.2 wrote such events now and then, when a lighthouse started."""
-    start = report.read_history(recorded).start
-    (recorded.path / "lighthouse.1.jsonl").write_text(
+    start = report.read_history(recorded_run).start
+    (recorded_run.path / "lighthouse.1.jsonl").write_text(
         f'{{"t":{start + 0.5},"kind":"listening","replica":null,"url":"http://127.0.0.1:1","last":null}}\n'
         '{"t":0.0,"kind":"listening","replica":null,"url":"http://vm:1","last":null}\n'
     )
-    story = report.read_history(recorded)
+    story = report.read_history(recorded_run)
     assert story.start == start
     assert min(span.start for lane in story.lanes.values() for span in lane) == start
 
 
-def test_it_says_where_the_checkpoints_are(recorded: RunDir) -> None:
+def test_it_says_where_the_checkpoints_are(recorded_run: RunDir) -> None:
     for step in 1000, 2000:
-        (recorded.path / "checkpoint" / f"step-{step}").mkdir(parents=True)
-    recorded.uploads.mkdir()
+        (recorded_run.path / "checkpoint" / f"step-{step}").mkdir(parents=True)
+    recorded_run.uploads.mkdir()
     for step in range(100, 2100, 100):
-        recorded.upload_record(step).write_text('{"address": "s3://lake/tft-12"}')
-    text = words(page.render_html(report.read_history(recorded)))
-    assert f"{recorded.path}/checkpoint: steps 1,000, 2,000 s3://lake/tft-12: 20 from step 100 to 2,000" in text
+        recorded_run.upload_record(step).write_text('{"address": "s3://lake/tft-12"}')
+    text = visible_text(page.render_html(report.read_history(recorded_run)))
+    assert f"{recorded_run.path}/checkpoint: steps 1,000, 2,000 s3://lake/tft-12: 20 from step 100 to 2,000" in text
 
 
-def test_the_page_shows_what_each_group_did(recorded: RunDir) -> None:
-    story = report.read_history(recorded)
+def test_the_page_shows_what_each_group_did(recorded_run: RunDir) -> None:
+    story = report.read_history(recorded_run)
     assert [span.activity for span in story.lanes[0]] == ["waiting", "training"]
     assert [span.activity for span in story.lanes[1]] == [
         *("waiting", "training"),
@@ -92,28 +92,28 @@ def test_the_page_shows_what_each_group_did(recorded: RunDir) -> None:
 
 
 def test_a_hang_is_drawn_as_a_hang() -> None:
-    history = report.read_history(RunDir(unpacked("hang")))
+    history = report.read_history(RunDir(unpack_recording("hang")))
     for lane in history.lanes.values():
         assert sum(span.end - span.start for span in lane if span.activity == "stalled") == pytest.approx(32, abs=1)
     assert sum(page.median_startup_phases(history.state).values()) < 15, "detecting the hang is not startup time"
 
 
-def test_a_script_may_tell_numbers_of_numpy(recorded: RunDir) -> None:
+def test_a_script_may_tell_numbers_of_numpy(recorded_run: RunDir) -> None:
     """The recorder writes what is not JSON as text."""
-    with recorded.events(0).open("a") as file:
+    with recorded_run.events(0).open("a") as file:
         file.write('{"t":1795183502,"kind":"metrics","replica":0,"step":"7000","loss":"3.5"}\n')
         file.write('{"t":1795183502,"kind":"metrics","replica":0,"step":7001}\n')
-    losses = report.read_history(recorded).losses
+    losses = report.read_history(recorded_run).losses
     assert (losses[7000], max(losses)) == (3.5, 7000)
 
 
-def test_text_from_logs_stays_text(recorded: RunDir) -> None:
-    story = report.read_history(recorded)
+def test_text_from_logs_stays_text(recorded_run: RunDir) -> None:
+    story = report.read_history(recorded_run)
     incident = story.state.incidents[0]
     incident.add_evidence(Evidence(t=0.0, weight=EvidenceWeight.SLURM, cause=Cause.CRASH, text=HOSTILE))
     incident.host = HOSTILE
     finding = Finding(kind="x", severity="critical", message=HOSTILE)
-    planned(story.state, run=HOSTILE)
+    with_manifest(story.state, run=HOSTILE)
     html = report.render_html(replace(story, findings=[finding]))
 
     elements: set[str] = set()
@@ -125,37 +125,37 @@ def test_text_from_logs_stays_text(recorded: RunDir) -> None:
     assert not {"\x1b", "\u202e"} & set(html)
 
 
-def test_of_many_failures_the_newest_are_shown(recorded: RunDir) -> None:
-    story = report.read_history(recorded)
+def test_of_many_failures_the_newest_are_shown(recorded_run: RunDir) -> None:
+    story = report.read_history(recorded_run)
     story.state.incidents *= 300
-    assert "Showing the latest 50 of 300." in words(report.render_html(story))
+    assert "Showing the latest 50 of 300." in visible_text(report.render_html(story))
 
 
-def test_a_run_that_has_not_begun_has_a_page(recorded: RunDir) -> None:
-    for path in recorded.path.iterdir():
-        if path != recorded.manifest_path:
+def test_a_run_that_has_not_begun_has_a_page(recorded_run: RunDir) -> None:
+    for path in recorded_run.path.iterdir():
+        if path != recorded_run.manifest_path:
             path.unlink()
-    text = words(report.write_report(recorded).read_text())
+    text = visible_text(report.write_report(recorded_run).read_text())
     assert "NEEDS ATTENTION" in text
     assert "critical cannot query Slurm" in text, "blind is not healthy"
 
 
-def test_the_page_says_what_the_model_has_read_and_learnt(recorded: RunDir) -> None:
-    story = report.read_history(recorded)
-    planned(story.state, tokens_per_step=1000, datasets=[{"name": HOSTILE, "share": 1.0, "tokens": 10_000}])
+def test_the_page_says_what_the_model_has_read_and_learnt(recorded_run: RunDir) -> None:
+    story = report.read_history(recorded_run)
+    with_manifest(story.state, tokens_per_step=1000, datasets=[{"name": HOSTILE, "share": 1.0, "tokens": 10_000}])
     story.state.progress.validation = {HOSTILE: (100, 5.5)}
 
     html = report.render_html(replace(story, validation={HOSTILE: {50: 6.0, 100: 5.5}}))
-    assert "Tokens 119,000" in words(html)
-    assert "11.90 epochs of" in words(html)
-    assert "Validation loss 5.5000" in words(html)
+    assert "Tokens 119,000" in visible_text(html)
+    assert "11.90 epochs of" in visible_text(html)
+    assert "Validation loss 5.5000" in visible_text(html)
     assert "<script>" not in html
 
 
-def test_groups_beyond_the_usual_number_are_told_apart(recorded: RunDir) -> None:
-    story = report.read_history(recorded)
+def test_groups_beyond_the_usual_number_are_told_apart(recorded_run: RunDir) -> None:
+    story = report.read_history(recorded_run)
     story.state.target_group_count = 1
     story.state.incidents.clear()
-    text = words(report.render_html(story))
+    text = visible_text(report.render_html(story))
     assert "beyond the regular 1" in text
     assert "1 more temporarily" in text

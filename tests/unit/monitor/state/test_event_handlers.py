@@ -15,20 +15,28 @@ from launcher.monitor.display.screen import render_log_line, render_plain_text
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
-from tests.support.events import all_started_again, commit, happen, lost, planned, quorum, training
+from tests.support.events import (
+    add_commits,
+    add_event,
+    add_quorum,
+    state_after_crash,
+    state_after_full_restart,
+    training_state,
+    with_manifest,
+)
 
 
 def test_a_loss_has_a_cause_and_a_cost_and_ends_with_a_commit() -> None:
-    state = lost()
-    commit(state, 113.5, 20, 0, committed=False)
-    commit(state, 114.0, 20, 0)
-    happen(state, 120.0, "launch", 1, attempt=2, host="w3")
-    assert "behind: will heal" in quorum(state, 125.0, 0, "1b", step=30)
+    state = state_after_crash()
+    add_commits(state, 113.5, 20, 0, committed=False)
+    add_commits(state, 114.0, 20, 0)
+    add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
+    assert "behind: will heal" in add_quorum(state, 125.0, 0, "1b", step=30)
     assert state.groups[1].state is GroupState.HEALING
 
-    happen(state, 126.0, "heal", 1, rank=0, step=30, source=0)
-    happen(state, 126.5, "gathered", 0, seconds=1.5)
-    told = commit(state, 127.0, 30, 0, 1)
+    add_event(state, 126.0, "heal", 1, rank=0, step=30, source=0)
+    add_event(state, 126.5, "gathered", 0, seconds=1.5)
+    told = add_commits(state, 127.0, 30, 0, 1)
     assert "replica 1 RECOVERED: commits again at step 31, 15.0 s after its loss" in told
 
     (incident,) = state.incidents
@@ -40,24 +48,26 @@ def test_a_loss_has_a_cause_and_a_cost_and_ends_with_a_commit() -> None:
 
 def test_what_a_torchrun_command_trains_again_is_told() -> None:
     """No quorum tells that it was lost."""
-    state = planned(RunState(1), python="/mine/bin/python", lighthouse="")
-    happen(state, 90.0, "launch", 0, attempt=1, host="w0")
+    state = with_manifest(RunState(1), python="/mine/bin/python", lighthouse="")
+    add_event(state, 90.0, "launch", 0, attempt=1, host="w0")
     for t, step in ((100.0, 23), (101.0, 24)):
-        commit(state, t, step, 0)
-    happen(state, 102.0, "exit", 0, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
-    happen(state, 103.0, "launch", 0, attempt=2, host="w0")
+        add_commits(state, t, step, 0)
+    add_event(state, 102.0, "exit", 0, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_event(state, 103.0, "launch", 0, attempt=2, host="w0")
     for t, step in ((110.0, 20), (111.0, 21)):  # from the checkpoint of step 20
-        commit(state, t, step, 0)
+        add_commits(state, t, step, 0)
     assert run_metrics.failure_metrics(state)["steps_lost"] == state.incidents[0].steps_lost == 5
 
 
 def test_steps_that_a_torchrun_command_trains_again_are_no_progress() -> None:
-    state = planned(RunState(1), python="/mine/bin/python", lighthouse="")
+    state = with_manifest(RunState(1), python="/mine/bin/python", lighthouse="")
     for attempt, steps in ((1, range(10)), (2, range(5, 10))):
-        happen(state, 100.0 * attempt, "launch", 0, attempt=attempt, host="w0")
+        add_event(state, 100.0 * attempt, "launch", 0, attempt=attempt, host="w0")
         for step in steps:
-            commit(state, 100.0 * attempt + step + 1, step, 0)
-        happen(state, 100.0 * attempt + 20, "exit", 0, attempt=attempt, code=1, reason="rank 0 was killed by SIGKILL")
+            add_commits(state, 100.0 * attempt + step + 1, step, 0)
+        add_event(
+            state, 100.0 * attempt + 20, "exit", 0, attempt=attempt, code=1, reason="rank 0 was killed by SIGKILL"
+        )
     assert run_metrics.failure_metrics(state)["step_efficiency"] == pytest.approx(10 / 15)
 
 
@@ -67,14 +77,14 @@ def test_without_a_lighthouse_the_others_tell_when_they_have_noticed_a_loss(
 ) -> None:
     """Unless their log begins after it: then there may have been another quorum before."""
     state = RunState(2)
-    happen(state, 90.0, "launch", 1, attempt=1, host="w1")
-    commit(state, 100.0, 0, 1)
+    add_event(state, 90.0, "launch", 1, attempt=1, host="w1")
+    add_commits(state, 100.0, 0, 1)
     if heard_since < 111.0:
-        commit(state, heard_since, 0, 0)
-    happen(state, 111.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")
+        add_commits(state, heard_since, 0, 0)
+    add_event(state, 111.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")
     if heard_since > 111.0:
-        commit(state, heard_since, 20, 0)
-    happen(state, 112.0, "quorum", 0, quorum_id=2, step=20)
+        add_commits(state, heard_since, 20, 0)
+    add_event(state, 112.0, "quorum", 0, quorum_id=2, step=20)
     assert state.incidents[0].detected_at == detected_at
 
 
@@ -87,51 +97,51 @@ def test_without_a_lighthouse_the_others_tell_when_they_have_noticed_a_loss(
     ],
 )
 def test_an_error_of_a_gpu_explains_a_loss_and_one_of_a_program_does_not(xid: int, why: str) -> None:
-    state = training()
-    happen(state, 111.9, "xid", 1, attempt=1, host="w1", gpu=3, xid=xid)
-    happen(state, 112.0, "exit", 1, attempt=1, code=1, reason="CUDA error: an illegal memory access", cause="CRASH")
+    state = training_state()
+    add_event(state, 111.9, "xid", 1, attempt=1, host="w1", gpu=3, xid=xid)
+    add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="CUDA error: an illegal memory access", cause="CRASH")
     assert state.incidents[0].why == f"process crash: {why}"
 
 
 @pytest.mark.parametrize(("sync_every", "differ"), [(1, True), (100, False)])
 def test_after_a_loss_of_all_only_some_methods_train_to_the_same_weights(sync_every: int, differ: bool) -> None:
-    state = planned(training(), sync_every=sync_every)
-    happen(state, 111.0, "weights", 1, step=20, rank=0, hash="a")
+    state = with_manifest(training_state(), sync_every=sync_every)
+    add_event(state, 111.0, "weights", 1, step=20, rank=0, hash="a")
     for replica in 0, 1:
-        happen(state, 112.0, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
-    quorum(state, 120.0, "0b", "1b")
+        add_event(state, 112.0, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_quorum(state, 120.0, "0b", "1b")
 
-    told = happen(state, 125.0, "weights", 0, step=20, rank=0, hash="b")
+    told = add_event(state, 125.0, "weights", 0, step=20, rank=0, hash="b")
     assert ("WEIGHTS DIFFER" in told) is differ
 
 
 def test_a_run_of_others_has_as_many_groups_as_come() -> None:
     state = RunState()
-    quorum(state, 100.0, 0, 1)
+    add_quorum(state, 100.0, 0, 1)
     assert (state.size, len(state.members)) == (2, 2)
 
 
 def test_a_repeated_step_counts_once() -> None:
     """However many groups were lost in it, and however many tell of it."""
-    state = training(4)
-    happen(state, 112.0, "exit", 2, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
-    happen(state, 112.0, "exit", 3, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
-    commit(state, 112.5, 20, 0, 1, committed=False)
-    quorum(state, 113.0, 0, 1, step=20)
-    commit(state, 114.0, 20, 0, 1)
+    state = training_state(4)
+    add_event(state, 112.0, "exit", 2, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_event(state, 112.0, "exit", 3, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_commits(state, 112.5, 20, 0, 1, committed=False)
+    add_quorum(state, 113.0, 0, 1, step=20)
+    add_commits(state, 114.0, 20, 0, 1)
 
     assert [incident.steps_lost for incident in state.incidents] == [1, 1]
     assert run_metrics.failure_metrics(state)["steps_lost"] == 1
 
 
 def test_the_steps_since_the_checkpoint_are_repeated_too() -> None:
-    state = training()
+    state = training_state()
     for replica in (0, 1):
-        happen(state, 112.0, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
-        happen(state, 115.0, "launch", replica, attempt=2, host=f"w{replica}")
-    quorum(state, 120.0, "0b", "1b")  # they join at step 0, and read the checkpoint of step 12 then
-    commit(state, 121.0, 12, 0, 1)
-    commit(state, 122.0, 13, 0, 1)
+        add_event(state, 112.0, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+        add_event(state, 115.0, "launch", replica, attempt=2, host=f"w{replica}")
+    add_quorum(state, 120.0, "0b", "1b")  # they join at step 0, and read the checkpoint of step 12 then
+    add_commits(state, 121.0, 12, 0, 1)
+    add_commits(state, 122.0, 13, 0, 1)
 
     assert sum(incident.steps_lost for incident in state.incidents) == 8
     assert run_metrics.failure_metrics(state)["steps_lost"] == 8
@@ -148,25 +158,25 @@ def test_the_steps_since_the_checkpoint_are_repeated_too() -> None:
     ],
 )
 def test_the_launcher_tells_the_cause(reason: str, cause: str) -> None:
-    assert lost(reason).incidents[0].why.startswith(cause)
+    assert state_after_crash(reason).incidents[0].why.startswith(cause)
 
 
 @pytest.mark.parametrize(("due", "cause"), [("PREEMPTION", "preempted"), ("NODE FAILURE", "node down")])
 def test_slurms_word_counts_more_and_may_come_late(due: str, cause: str) -> None:
-    state = lost("was stopped by SIGTERM")
-    happen(state, 120.0, "launch", 1, attempt=2, host="w3")
-    happen(state, 111.0, "slurm_cancelled", 1, host="w1", due=due)
+    state = state_after_crash("was stopped by SIGTERM")
+    add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
+    add_event(state, 111.0, "slurm_cancelled", 1, host="w1", due=due)
     assert state.incidents[0].why == cause
 
 
 def test_a_node_that_was_cut_off_tells_the_end_of_its_group_later() -> None:
     """It prints what Slurm has told it when it can be reached again."""
-    state = training()
-    quorum(state, 113.0, 0, step=20)
-    happen(state, 114.0, "node", 1, host="w1", silent=True)
-    happen(state, 120.0, "launch", 1, attempt=2, host="w3")
-    happen(state, 150.0, "slurm_cancelled", 1, host="w1", due="NODE FAILURE")
-    happen(state, 151.0, "exit", 1, attempt=1, host="w1", code=143, reason="was stopped by SIGTERM")
+    state = training_state()
+    add_quorum(state, 113.0, 0, step=20)
+    add_event(state, 114.0, "node", 1, host="w1", silent=True)
+    add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
+    add_event(state, 150.0, "slurm_cancelled", 1, host="w1", due="NODE FAILURE")
+    add_event(state, 151.0, "exit", 1, attempt=1, host="w1", code=143, reason="was stopped by SIGTERM")
 
     assert state.incidents[0].why == "node unreachable"
     assert state.groups[1].state is GroupState.STARTING, "an old copy does not speak for the new one"
@@ -175,83 +185,83 @@ def test_a_node_that_was_cut_off_tells_the_end_of_its_group_later() -> None:
 
 def test_a_start_is_known_also_if_a_full_disk_has_lost_its_first_event() -> None:
     """Otherwise the guardian would restart the start before it, or requeue a group that trains."""
-    state = lost()
-    happen(state, 120.0, "start", 1, attempt=2, host="w3", rank=0)
+    state = state_after_crash()
+    add_event(state, 120.0, "start", 1, attempt=2, host="w3", rank=0)
     assert (state.groups[1].attempt, state.groups[1].nodes) == (2, ("w3",))
     assert not state.groups[1].latest_attempt.has_ended
     assert state.incidents[0].started_at == 120.0
 
 
 def test_a_requeue_that_the_launcher_asked_for_is_no_persons() -> None:
-    state = lost("rank 0 exited with code 1: x", next="requeued")
-    happen(state, 113.5, "slurm_cancelled", 1, host="w1", due="JOB REQUEUE")
+    state = state_after_crash("rank 0 exited with code 1: x", next="requeued")
+    add_event(state, 113.5, "slurm_cancelled", 1, host="w1", due="JOB REQUEUE")
     assert state.incidents[0].why == "process crash: rank 0 exited with code 1: x"
 
 
 def test_soon_after_a_person_may_requeue_the_next_start() -> None:
-    state = lost("rank 0 exited with code 1: x", next="requeued")
-    happen(state, 120.0, "launch", 1, attempt=2, host="w3")
-    quorum(state, 125.0, 0, "1b", step=30)
-    commit(state, 126.0, 30, 0, 1)
-    happen(state, 130.0, "slurm_cancelled", 1, host="w3", due="JOB REQUEUE")
-    happen(state, 131.0, "exit", 1, attempt=2, code=143, reason="was stopped by SIGTERM")
+    state = state_after_crash("rank 0 exited with code 1: x", next="requeued")
+    add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
+    add_quorum(state, 125.0, 0, "1b", step=30)
+    add_commits(state, 126.0, 30, 0, 1)
+    add_event(state, 130.0, "slurm_cancelled", 1, host="w3", due="JOB REQUEUE")
+    add_event(state, 131.0, "exit", 1, attempt=2, code=143, reason="was stopped by SIGTERM")
     assert state.incidents[-1].why == "requeued by a person"
 
 
 def test_an_error_that_a_group_got_over_is_no_cause() -> None:
-    state = training()
-    happen(state, 111.0, "exception", 1, text="RuntimeError: connection reset")
-    commit(state, 125.0, 20, 0, 1)
-    quorum(state, 130.0, 0, step=21)
+    state = training_state()
+    add_event(state, 111.0, "exception", 1, text="RuntimeError: connection reset")
+    add_commits(state, 125.0, 20, 0, 1)
+    add_quorum(state, 130.0, 0, step=21)
     assert state.incidents[0].why == "unknown"
 
 
 def test_a_new_copy_that_comes_before_the_old_one_is_missed() -> None:
-    state = training()
-    happen(state, 112.0, "exit", 1, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
-    happen(state, 112.1, "launch", 1, attempt=2, host="w1")
-    quorum(state, 113.5, 0, "1b", step=20)
-    commit(state, 115.0, 20, 0, 1)
+    state = training_state()
+    add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_event(state, 112.1, "launch", 1, attempt=2, host="w1")
+    add_quorum(state, 113.5, 0, "1b", step=20)
+    add_commits(state, 115.0, 20, 0, 1)
     (incident,) = state.incidents
     assert (incident.first_symptom_at, incident.detected_at, incident.recovered_at) == (112.0, 113.5, 115.0)
 
 
 def test_an_old_copy_that_has_ended_may_be_in_one_more_quorum() -> None:
-    state = training()
-    quorum(state, 111.0, 0, "1b", 1, step=20)
+    state = training_state()
+    add_quorum(state, 111.0, 0, "1b", 1, step=20)
     assert state.duplicate_members == {1}
     assert "second_copy" in [finding.kind for finding in diagnose(Snapshot(state=state, now=112.0))]
-    happen(state, 111.5, "exit", 1, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_event(state, 111.5, "exit", 1, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
     assert diagnose(Snapshot(state=state, now=112.0)) == []
 
 
 def test_without_a_checkpoint_all_lost_groups_start_over() -> None:
-    assert "STARTED OVER" in commit(all_started_again(), 131.0, 0, 0, 1)
+    assert "STARTED OVER" in add_commits(state_after_full_restart(), 131.0, 0, 0, 1)
 
 
 def test_to_read_a_checkpoint_is_no_recovery() -> None:
-    state = all_started_again()
-    assert happen(state, 131.0, "steps", steps=[(0, 500), (1, 500)]) == ""
-    assert "RECOVERED" in commit(state, 132.0, 500, 0, 1)
+    state = state_after_full_restart()
+    assert add_event(state, 131.0, "steps", steps=[(0, 500), (1, 500)]) == ""
+    assert "RECOVERED" in add_commits(state, 132.0, 500, 0, 1)
 
 
 def test_the_first_step_waits_for_all_groups() -> None:
     state = RunState(2, 1000)
-    quorum(state, 100.0, 0)
+    add_quorum(state, 100.0, 0)
     assert state.groups[0].state is GroupState.WAITING
     assert "waiting for the other replica groups" in "".join(render_plain_text(Snapshot(state=state, now=110.0), []))
-    quorum(state, 120.0, 0, 1)
+    add_quorum(state, 120.0, 0, 1)
     assert [group.state for group in state.groups.values()] == [GroupState.TRAINING] * 2
 
 
 def smaller() -> RunState:
     """Of four groups, the last two were told to leave."""
-    state = training(4)
-    happen(state, 110.0, "resize", replicas=2)
+    state = training_state(4)
+    add_event(state, 110.0, "resize", replicas=2)
     for replica in (2, 3):
-        happen(state, 111.0, "leave", replica, step=20)
-    quorum(state, 112.0, 0, 1, step=20)
-    happen(state, 113.0, "exit", 2, attempt=1, code=0, reason="left")
+        add_event(state, 111.0, "leave", replica, step=20)
+    add_quorum(state, 112.0, 0, 1, step=20)
+    add_event(state, 113.0, "exit", 2, attempt=1, code=0, reason="left")
     return state
 
 
@@ -262,150 +272,150 @@ def test_groups_that_leave_a_smaller_run_are_not_lost() -> None:
 
 def test_a_group_that_had_left_may_come_back() -> None:
     state = smaller()
-    happen(state, 113.5, "slurm_cancelled", 2, host="w2")
-    happen(state, 114.0, "resize", replicas=3)
-    happen(state, 115.0, "launch", 2, attempt=2, host="w2")
-    quorum(state, 116.0, 0, 1, "2b", step=25)
-    commit(state, 117.0, 25, 0, 1, 2)
+    add_event(state, 113.5, "slurm_cancelled", 2, host="w2")
+    add_event(state, 114.0, "resize", replicas=3)
+    add_event(state, 115.0, "launch", 2, attempt=2, host="w2")
+    add_quorum(state, 116.0, 0, 1, "2b", step=25)
+    add_commits(state, 117.0, 25, 0, 1, 2)
     assert (state.incidents, state.groups[2].state) == ([], GroupState.TRAINING)
 
 
 def test_the_groups_of_a_cancelled_run_are_not_lost() -> None:
-    state = training()
-    happen(state, 120.0, "cancel")
+    state = training_state()
+    add_event(state, 120.0, "cancel")
     for replica in (0, 1):
-        happen(state, 121.0, "exit", replica, attempt=1, code=143, reason="was stopped by SIGTERM")
-    quorum(state, 122.0, 0, step=20)
+        add_event(state, 121.0, "exit", replica, attempt=1, code=143, reason="was stopped by SIGTERM")
+    add_quorum(state, 122.0, 0, step=20)
     assert (state.incidents, state.finished) == ([], False)
 
 
 def test_a_cancelled_run_has_not_trained_to_its_end() -> None:
     """Not all trainers say themselves that they leave."""
-    state = training()
-    happen(state, 120.0, "cancel")
+    state = training_state()
+    add_event(state, 120.0, "cancel")
     ended = {"attempt": 1, "code": 0, "reason": "left: the run is cancelled", "cause": "CANCELLED"}
-    assert happen(state, 121.0, "exit", 0, **ended).endswith("left at step 20")
+    assert add_event(state, 121.0, "exit", 0, **ended).endswith("left at step 20")
     assert not state.reached_last_step
 
 
 def test_a_training_without_torch_is_back_when_it_has_a_new_loss() -> None:
-    state = planned(RunState(1), python="/mine/bin/python", script="train.py")
+    state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     for attempt in (1, 2):
-        happen(state, 100.0 * attempt, "launch", 0, attempt=attempt, host="w0", nodes=["w0"])
-        told = happen(state, 100.0 * attempt + 9, "metrics", 0, attempt=attempt, step=0, loss=2.5, pid=7)
+        add_event(state, 100.0 * attempt, "launch", 0, attempt=attempt, host="w0", nodes=["w0"])
+        told = add_event(state, 100.0 * attempt + 9, "metrics", 0, attempt=attempt, step=0, loss=2.5, pid=7)
         assert state.groups[0].state is GroupState.TRAINING
-        happen(state, 100.0 * attempt + 50, "exit", 0, attempt=attempt, code=1, reason="x")
+        add_event(state, 100.0 * attempt + 50, "exit", 0, attempt=attempt, code=1, reason="x")
     assert told == "replica 0 RECOVERED: trains again, 59.0 s after its loss (process crash: x)"
 
 
 def test_a_group_that_leaves_for_another_node_is_lost() -> None:
-    state = training()
-    happen(state, 111.0, "leave", 1, step=20)
-    quorum(state, 112.0, 0, step=20)
-    happen(state, 113.0, "exit", 1, attempt=1, code=75, reason="its time limit is near", next="requeued")
+    state = training_state()
+    add_event(state, 111.0, "leave", 1, step=20)
+    add_quorum(state, 112.0, 0, step=20)
+    add_event(state, 113.0, "exit", 1, attempt=1, code=75, reason="its time limit is near", next="requeued")
     assert [incident.why for incident in state.incidents] == ["time limit"]
 
 
 def test_a_hang_begins_with_the_last_commit() -> None:
-    state = training()
-    quorum(state, 140.0, 0, step=20, waited=QuorumWait(since=120.0, requested=[0]))
+    state = training_state()
+    add_quorum(state, 140.0, 0, step=20, waited=QuorumWait(since=120.0, requested=[0]))
     (incident,) = state.incidents
     assert (incident.cause, incident.first_symptom_at) == (Cause.HANG, 110.0)
 
 
 def test_the_loss_of_the_lighthouse_begins_with_its_last_word() -> None:
-    state = training()
-    happen(state, 150.0, "listening", url="http://l:1", last=149.0)
-    assert "the lighthouse recovered 1.5 s after its loss" in commit(state, 150.5, 21, 0)
+    state = training_state()
+    add_event(state, 150.0, "listening", url="http://l:1", last=149.0)
+    assert "the lighthouse recovered 1.5 s after its loss" in add_commits(state, 150.5, 21, 0)
 
 
 def test_groups_that_are_lost_without_a_word_are_missed() -> None:
     """Their nodes have lost power. Slurm is the first to say something."""
-    state = training()
+    state = training_state()
     for replica in (0, 1):
-        happen(state, 120.0, "queued", replica, reason="BeginTime")
+        add_event(state, 120.0, "queued", replica, reason="BeginTime")
     assert state.members == {}
     assert [incident.where for incident in state.incidents] == ["w0", "w1"]
     assert run_metrics.failure_metrics(state, 140.0)["participation"] == 0.5, "of 20 s whole, and 20 s without anybody"
 
     for replica in (0, 1):
-        happen(state, 141.0, "launch", replica, attempt=2, host="w2")
-    quorum(state, 150.0, "0b", "1b")
-    assert "RECOVERED" in commit(state, 151.0, 500, 0, 1)
+        add_event(state, 141.0, "launch", replica, attempt=2, host="w2")
+    add_quorum(state, 150.0, "0b", "1b")
+    assert "RECOVERED" in add_commits(state, 151.0, 500, 0, 1)
 
 
 def test_a_lost_group_that_was_removed_does_not_come_back() -> None:
-    state = lost()
-    happen(state, 120.0, "resize", replicas=1)
+    state = state_after_crash()
+    add_event(state, 120.0, "resize", replicas=1)
     assert state.unresolved_incident(1) is None
     assert run_metrics.failure_metrics(state, 130.0)["time_to_recover_s"] is None
     assert "removed after 8.0 s" in "".join(render_plain_text(Snapshot(state=state, now=130.0), []))
 
 
 def test_a_group_that_is_missing_after_a_run_has_grown_counts() -> None:
-    state = training()
-    happen(state, 110.0, "resize", replicas=4)
+    state = training_state()
+    add_event(state, 110.0, "resize", replicas=4)
     assert run_metrics.failure_metrics(state, 130.0)["participation"] == 0.6, "of 10 s whole, and 20 s half"
 
 
 def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_is_no_loss() -> None:
-    state = training(1)
-    happen(state, 111.0, "launch", 1, attempt=1, host="w1")
-    happen(state, 112.0, "slurm_cancelled", 1, host="w1", due="PREEMPTION")
-    happen(state, 130.0, "launch", 1, attempt=2, host="w1")
+    state = training_state(1)
+    add_event(state, 111.0, "launch", 1, attempt=1, host="w1")
+    add_event(state, 112.0, "slurm_cancelled", 1, host="w1", due="PREEMPTION")
+    add_event(state, 130.0, "launch", 1, attempt=2, host="w1")
     assert state.incidents == []
 
 
 def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_has_not_trained_to_the_end() -> None:
-    state = training(1)
-    happen(state, 111.0, "launch", 1, attempt=1, host="w1")
-    assert "left" in happen(state, 112.0, "exit", 1, attempt=1, code=143, reason="was stopped by SIGTERM")
-    happen(state, 120.0, "exit", 0, attempt=1, code=1, reason="x", next="given up")
+    state = training_state(1)
+    add_event(state, 111.0, "launch", 1, attempt=1, host="w1")
+    assert "left" in add_event(state, 112.0, "exit", 1, attempt=1, code=143, reason="was stopped by SIGTERM")
+    add_event(state, 120.0, "exit", 0, attempt=1, code=1, reason="x", next="given up")
     assert not state.reached_last_step
 
-    happen(state, 130.0, "resize", replicas=2)
+    add_event(state, 130.0, "resize", replicas=2)
     assert state.get_or_add_group(1).state is GroupState.PENDING, "now the run needs it"
 
 
 def test_a_group_beyond_the_usual_number_is_counted_apart() -> None:
-    state = training(2)
-    quorum(state, 111.0, 0, 1, 2)
+    state = training_state(2)
+    add_quorum(state, 111.0, 0, 1, 2)
     head = render_plain_text(Snapshot(state=state, now=112.0), [])[1]
     assert "2 of 2 replica groups, and 1 more" in head
 
 
 def test_a_commit_counts_when_the_group_tells_it_and_not_when_the_others_begin_to_wait() -> None:
     """The lighthouse knows only for which step a group wants the next quorum."""
-    state = training(2)
-    happen(state, 112.0, "steps", steps=[[0, 25]])
+    state = training_state(2)
+    add_event(state, 112.0, "steps", steps=[[0, 25]])
     assert state.get_or_add_group(0).latest_attempt.last_commit == 110.0
-    commit(state, 123.0, 20, 0, 1)
+    add_commits(state, 123.0, 20, 0, 1)
     assert state.get_or_add_group(0).latest_attempt.commit_intervals[-1] == (110.0, 123.0, 0)
 
 
 def test_between_two_syncs_a_group_does_not_pause() -> None:
-    state = planned(training(2), sync_every=100)
-    happen(state, 400.0, "progress", 0, titan_step=2099)
-    commit(state, 403.0, 20, 0, 1)
+    state = with_manifest(training_state(2), sync_every=100)
+    add_event(state, 400.0, "progress", 0, titan_step=2099)
+    add_commits(state, 403.0, 20, 0, 1)
     assert state.get_or_add_group(0).latest_attempt.commit_intervals[-1] == (400.0, 403.0, 0)
 
 
 def test_a_hot_gpu_is_slow_until_it_is_cool_for_long() -> None:
-    state = training()
+    state = training_state()
     for t, slowed in (111.0, ["heat"]), (126.0, []), (141.0, ["heat"]), (700.0, []):
-        happen(state, t, "gpu", 1, host="w1", gpu=3, slowed=slowed)
+        add_event(state, t, "gpu", 1, host="w1", gpu=3, slowed=slowed)
         assert state.get_or_add_group(1).latest_attempt.throttle_reasons == {("w1", 3): ["heat"]}
-    happen(state, 742.0, "gpu", 1, host="w1", gpu=3, slowed=[])
+    add_event(state, 742.0, "gpu", 1, host="w1", gpu=3, slowed=[])
     assert state.get_or_add_group(1).latest_attempt.throttle_reasons == {}
 
 
 def test_a_validation_does_not_look_like_a_hang() -> None:
-    state = training(2)
-    happen(state, 111.0, "busy", 0, what="validation")
+    state = training_state(2)
+    add_event(state, 111.0, "busy", 0, what="validation")
     snapshot = Snapshot(state=state, now=130.0)
     assert "busy: validation" in render_plain_text(snapshot, [])[1]
 
-    commit(state, 131.0, 20, 0)
+    add_commits(state, 131.0, 20, 0)
     assert "busy" not in render_plain_text(snapshot, [])[1]
 
 
@@ -420,24 +430,24 @@ def test_the_story_has_colours_and_goes_on_below_the_text() -> None:
 
 
 def test_a_rollback_is_reported_with_its_checkpoint_and_repeated_steps() -> None:
-    state = training()
+    state = training_state()
     for replica in 0, 1:
-        happen(state, 111.0, "exit", replica, attempt=1, code=1, reason="crashed")
-    happen(state, 120.0, "launch", 0, attempt=2, host="w0")
-    quorum(state, 130.0, "0b")
-    assert happen(state, 131.0, "loaded", 0, step=15) == "replica 0 resumed from the checkpoint of step 15"
-    assert "ROLLED BACK to the checkpoint of step 15: 5 steps are repeated" in commit(state, 132.0, 15, 0)
+        add_event(state, 111.0, "exit", replica, attempt=1, code=1, reason="crashed")
+    add_event(state, 120.0, "launch", 0, attempt=2, host="w0")
+    add_quorum(state, 130.0, "0b")
+    assert add_event(state, 131.0, "loaded", 0, step=15) == "replica 0 resumed from the checkpoint of step 15"
+    assert "ROLLED BACK to the checkpoint of step 15: 5 steps are repeated" in add_commits(state, 132.0, 15, 0)
 
 
 def test_a_lighthouse_outage_with_an_unknown_start_has_no_duration() -> None:
-    state = training()
-    happen(state, 350.0, "listening", last=350.0)
-    assert commit(state, 350.3, 20, 0) == "the lighthouse recovered after an unknown time"
+    state = training_state()
+    add_event(state, 350.0, "listening", last=350.0)
+    assert add_commits(state, 350.3, 20, 0) == "the lighthouse recovered after an unknown time"
     assert state.unknown_fields(state.incidents[0]) == {"first_sign"}
 
 
 def test_a_requeue_is_reported_once_even_if_the_exit_follows_it() -> None:
-    state = training()
-    assert "requeued by Slurm" in happen(state, 111.0, "queued", 1, reason="BeginTime")
-    happen(state, 112.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")
-    assert not happen(state, 113.0, "queued", 1, reason="BeginTime")
+    state = training_state()
+    assert "requeued by Slurm" in add_event(state, 111.0, "queued", 1, reason="BeginTime")
+    add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")
+    assert not add_event(state, 113.0, "queued", 1, reason="BeginTime")

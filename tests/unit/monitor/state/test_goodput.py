@@ -12,8 +12,8 @@ from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
 from launcher.run import RunDir
-from tests.support.events import commit, happen, planned, quorum, training
-from tests.support.recorded_logs import unpacked
+from tests.support.events import add_commits, add_event, add_quorum, training_state, with_manifest
+from tests.support.recorded_logs import unpack_recording
 
 
 def seconds(state: RunState, now: float | None = None) -> dict[str, float]:
@@ -28,12 +28,12 @@ def seconds(state: RunState, now: float | None = None) -> dict[str, float]:
 
 def train(state: RunState, start: float, steps: range, step_seconds: float, *replicas: int) -> None:
     for count, step in enumerate(steps, 1):
-        commit(state, start + count * step_seconds, step, *replicas)
+        add_commits(state, start + count * step_seconds, step, *replicas)
 
 
 def test_a_healthy_run_loses_only_its_startup() -> None:
-    assert seconds(training()) == {"useful": 10, "startup": 10}
-    assert failure_metrics(training())["goodput"] == pytest.approx(0.5)
+    assert seconds(training_state()) == {"useful": 10, "startup": 10}
+    assert failure_metrics(training_state())["goodput"] == pytest.approx(0.5)
 
 
 def test_goodput_is_unknown_before_a_step_time_is_measured() -> None:
@@ -41,62 +41,62 @@ def test_goodput_is_unknown_before_a_step_time_is_measured() -> None:
 
 
 def test_an_ongoing_stall_is_lost_time() -> None:
-    state = training()
+    state = training_state()
     assert seconds(state, 2510.5) == {"useful": 10, "startup": 10, "detection": 2400, "reduced_speed": 0.5}
     assert exported_metrics(state, [])["goodput"] < 0.001
 
 
 def test_a_past_stall_does_not_change_the_healthy_step_time() -> None:
-    state = training()
+    state = training_state()
     train(state, 170.0, range(20, 40), 0.5, 0, 1)
     assert seconds(state) == {"useful": 20, "startup": 10, "detection": 60}
 
 
 def test_an_announced_pause_is_not_a_hang() -> None:
-    state = training()
-    happen(state, 110.0, "busy", 0, what="checkpoint")
-    happen(state, 140.0, "busy", 0, what="")
+    state = training_state()
+    add_event(state, 110.0, "busy", 0, what="checkpoint")
+    add_event(state, 140.0, "busy", 0, what="")
     train(state, 140.0, range(20, 22), 0.5, 0, 1)
     assert seconds(state) == {"useful": 11, "startup": 10, "reduced_speed": 30}
 
 
 def test_a_lost_group_costs_detection_speed_and_a_heal() -> None:
-    state = training()
-    quorum(state, 114.0, 0, step=20)
+    state = training_state()
+    add_quorum(state, 114.0, 0, step=20)
     train(state, 114.0, range(20, 50), 1.0, 0)
-    happen(state, 130.0, "launch", 1, attempt=2, host="w1")
-    quorum(state, 144.1, 0, "1b", step=50)
+    add_event(state, 130.0, "launch", 1, attempt=2, host="w1")
+    add_quorum(state, 144.1, 0, "1b", step=50)
     train(state, 147.0, range(50, 60), 0.5, 0, 1)
     assert seconds(state) == {"useful": 30, "startup": 10, "detection": 4, "heal": 3, "reduced_speed": 15}
 
 
 def test_a_rollback_of_a_command_costs_a_restart_and_repeated_work() -> None:
-    state = planned(RunState(1), lighthouse="", python="/bin/python", script="train.py")
-    happen(state, 90.0, "launch", 0, attempt=1, host="w0")
+    state = with_manifest(RunState(1), lighthouse="", python="/bin/python", script="train.py")
+    add_event(state, 90.0, "launch", 0, attempt=1, host="w0")
     train(state, 100.0, range(20), 0.5, 0)
-    happen(state, 112.0, "exit", 0, attempt=1, code=1, reason="crashed")
-    happen(state, 115.0, "launch", 0, attempt=2, host="w0")
+    add_event(state, 112.0, "exit", 0, attempt=1, code=1, reason="crashed")
+    add_event(state, 115.0, "launch", 0, attempt=2, host="w0")
     train(state, 130.0, range(10, 30), 0.5, 0)
     assert seconds(state) == {"useful": 15, "startup": 10, "detection": 2, "restart": 18, "repeated_work": 5}
 
 
 def test_steps_from_before_a_resume_are_not_useful_time() -> None:
     state = RunState(1)
-    happen(state, 90.0, "launch", 0, attempt=1, host="w0")
+    add_event(state, 90.0, "launch", 0, attempt=1, host="w0")
     train(state, 100.0, range(5000, 5010), 1.0, 0)
     assert seconds(state) == {"useful": 10, "startup": 10}
 
 
 def test_a_run_that_was_scaled_down_is_healthy_at_its_new_speed() -> None:
-    state = training()
-    happen(state, 110.0, "resize", replicas=1)
-    quorum(state, 110.0, 0, step=20)
+    state = training_state()
+    add_event(state, 110.0, "resize", replicas=1)
+    add_quorum(state, 110.0, 0, step=20)
     train(state, 110.0, range(20, 30), 1.0, 0)
     assert seconds(state) == {"useful": 20, "startup": 10}
 
 
 def test_the_recorded_hang_is_not_useful_time() -> None:
-    metrics = failure_metrics(load_run_state(RunDir(unpacked("hang"))))
+    metrics = failure_metrics(load_run_state(RunDir(unpack_recording("hang"))))
     assert 0.3 < (metrics["goodput"] or 0.0) < 0.6
     assert metrics["lost_to_detection_s"] == pytest.approx(32, abs=1)
     assert metrics["training_efficiency"] == pytest.approx(0.927, abs=0.001)
@@ -109,7 +109,7 @@ def test_skipping_old_commits_does_not_hide_a_pause() -> None:
         for step, t in enumerate(times)
     )
     state = RunState(1)
-    happen(state, 90.0, "launch", 0, attempt=1)
+    add_event(state, 90.0, "launch", 0, attempt=1)
     events = list(read_events(lines.encode(), is_past=True))
     for event in events:
         apply_event(state, event)
@@ -120,21 +120,21 @@ def test_skipping_old_commits_does_not_hide_a_pause() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_the_parts_add_up_to_the_wall_time(seed: int) -> None:
     rng = random.Random(seed)
-    state, t, step = training(), 110.0, 20
+    state, t, step = training_state(), 110.0, 20
     for attempt in range(2, 40):
         t += rng.expovariate(0.2)
         match rng.choice(["commit", "commit", "lose", "rejoin", "rollback"]):
             case "commit":
-                commit(state, t, step, *state.members)
+                add_commits(state, t, step, *state.members)
                 step += 1
             case "lose":
-                quorum(state, t, 0, step=step)
+                add_quorum(state, t, 0, step=step)
             case "rejoin":
-                quorum(state, t, 0, f"1-{attempt}", step=step)
+                add_quorum(state, t, 0, f"1-{attempt}", step=step)
             case "rollback":
                 for replica in 0, 1:
-                    happen(state, t, "exit", replica, code=1, reason="crashed")
-                quorum(state, t, f"0-{attempt}", f"1-{attempt}")
+                    add_event(state, t, "exit", replica, code=1, reason="crashed")
+                add_quorum(state, t, f"0-{attempt}", f"1-{attempt}")
                 step = max(0, step - 5)
         parts = seconds(state, t)
         assert sum(parts.values()) == pytest.approx(t - 90.0, abs=0.01)
