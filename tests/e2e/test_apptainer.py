@@ -1,4 +1,4 @@
-"""Training in an image, with Apptainer itself."""
+"""Train in a container image with the real Apptainer."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ from tests.support.slurm_training import start_run
 from tests.support.user_command import NANOGPT_SCRIPT, committed_steps, schedule_signal
 from tests.support.workspace import Terminal, Workspace
 
-#: Where `make test` installs it.
+#: The directory in which `make test` installs Apptainer.
 APPTAINER = REPOSITORY / ".env" / "apptainer" / "bin"
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An image with torch."""
+def image_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An image that contains torch."""
     return image.build_image(tmp_path_factory.mktemp("images") / "torch")
 
 
 @pytest.fixture(scope="module")
-def shell(workspace: Workspace, folder: Path) -> Workspace:
-    """A shell that finds Apptainer."""
-    found = workspace.with_env(
+def shell(workspace: Workspace, image_dir: Path) -> Workspace:
+    """A shell with Apptainer in PATH. Skips the test if this host cannot run an image."""
+    shell = workspace.with_env(
         {
             "PATH": f"{workspace.env['PATH']}:{APPTAINER}",
-            "APPTAINER_USERNS": "1",  # so it needs no rights that root lacks in many containers
+            "APPTAINER_USERNS": "1",  # Root lacks the required privileges in many containers.
         }
     )
     try:
-        tried = subprocess.run(
-            ["apptainer", "exec", folder, "sh", "-c", ":"],
-            env=found.env,
+        probe = subprocess.run(
+            ["apptainer", "exec", image_dir, "sh", "-c", ":"],
+            env=shell.env,
             capture_output=True,
             text=True,
             timeout=60,
@@ -48,24 +48,24 @@ def shell(workspace: Workspace, folder: Path) -> Workspace:
         )
     except FileNotFoundError:
         pytest.skip("Apptainer is not installed")
-    if tried.returncode:
-        pytest.skip(f"this machine lets nobody run an image: {tried.stderr.strip().splitlines()[-1]}")
-    return found
+    if probe.returncode:
+        pytest.skip(f"this host cannot run an image: {probe.stderr.strip().splitlines()[-1]}")
+    return shell
 
 
 @pytest.mark.timeout(400)
-def test_a_command_comes_back_in_an_image_that_hides_all_it_can(shell: Workspace, folder: Path, tmp_path: Path) -> None:
-    """Processes there have other pids, another /dev/shm, and no variables of this shell."""
-    strict = {"CONTAINALL": "1", "CLEANENV": "1", "PWD": str(shell.root), "BIND": f"{shell.root},{REPOSITORY}"}
-    of_site = {"SINGULARITY_BINDPATH": str(tmp_path)}  # under the older name
-    shell = shell.with_env({f"APPTAINER_{name}": text for name, text in strict.items()} | of_site)
+def test_command_recovers_in_fully_contained_image(shell: Workspace, image_dir: Path, tmp_path: Path) -> None:
+    """With CONTAINALL and CLEANENV, the ranks have separate pids and /dev/shm, and inherit no variables."""
+    containment = {"CONTAINALL": "1", "CLEANENV": "1", "PWD": str(shell.root), "BIND": f"{shell.root},{REPOSITORY}"}
+    site_settings = {"SINGULARITY_BINDPATH": str(tmp_path)}  # The legacy name of APPTAINER_BIND.
+    shell = shell.with_env({f"APPTAINER_{name}": text for name, text in containment.items()} | site_settings)
     flags = [f"--out_dir={tmp_path}", "--eval_interval=20", "--max_iters=80", "--pause=0.03"]
-    options = ["--device=cpu", "--resume-args=--init_from=resume", f"--container={folder}"]
+    options = ["--device=cpu", "--resume-args=--init_from=resume", f"--container={image_dir}"]
     command = ["torchrun", "--nproc-per-node=2", str(NANOGPT_SCRIPT), *flags]
     schedule_signal(tmp_path, 25, 1, signal.SIGSTOP)
     terminal = Terminal(shell, tmp_path / "terminal", *options, "--", *command)
     run = terminal.run()
-    assert "with torch 2." in terminal.text, "submit has looked into the image"
+    assert "with torch 2." in terminal.text, "submit must inspect the image"
 
     assert terminal.process.wait(200) == 0, terminal.text
     assert "rank 1 on" in terminal.text
@@ -73,72 +73,73 @@ def test_a_command_comes_back_in_an_image_that_hides_all_it_can(shell: Workspace
     assert [numbers[0] for numbers in committed_steps(run).values()] == [0, 20]
 
 
-def test_a_wrong_image_is_known_by_what_apptainer_says(shell: Workspace, tmp_path: Path) -> None:
-    said = shell.sh("apptainer", "exec", str(tmp_path / "away.sif"), "torchrun", code=255)
-    assert IMAGE_ERROR_PATTERN.search(said)
+def test_image_error_pattern_matches_apptainer_error_for_missing_image(shell: Workspace, tmp_path: Path) -> None:
+    output = shell.sh("apptainer", "exec", str(tmp_path / "away.sif"), "torchrun", code=255)
+    assert IMAGE_ERROR_PATTERN.search(output)
 
 
 @pytest.mark.release
 @pytest.mark.slurm
 @pytest.mark.timeout(400)
-def test_replica_groups_train_in_the_image_and_come_back(
-    shell: Workspace, cluster: Workspace, sandbox: Sandbox, folder: Path
+def test_replica_groups_train_and_recover_in_image(
+    shell: Workspace, cluster: Workspace, sandbox: Sandbox, image_dir: Path
 ) -> None:
-    """With the packages of the environment beside the image."""
+    """The Python packages come from a virtual environment outside the image."""
     settings = {
         "PATH": shell.env["PATH"],
         "APPTAINER_USERNS": shell.env["APPTAINER_USERNS"],
         "APPTAINER_BIND": f"{REPOSITORY},{sys.prefix}",
-        "TFT_CONTAINER": str(folder),
+        "TFT_CONTAINER": str(image_dir),
     }
-    with start_run(cluster.with_env(settings), sandbox, submit=["--", "--training.steps=5000"]) as going:
-        going.wait_for_full_quorum()
-        assert Path(f"/proc/{going.rank(1).pid}/root/opt/own/of_image.py").exists()
-        crash = going.recover_from(lambda: going.rank(1).kill())
+    with start_run(cluster.with_env(settings), sandbox, submit=["--", "--training.steps=5000"]) as live_run:
+        live_run.wait_for_full_quorum()
+        assert Path(f"/proc/{live_run.rank(1).pid}/root/opt/own/of_image.py").exists()
+        crash = live_run.recover_from(lambda: live_run.rank(1).kill())
         assert "was killed by SIGKILL" in crash.why
 
 
-def test_replica_groups_find_the_python_that_has_their_packages(shell: Workspace, folder: Path, tmp_path: Path) -> None:
-    """In the image, or beside it."""
+def test_tft_python_selects_the_python_that_has_torchft(shell: Workspace, image_dir: Path, tmp_path: Path) -> None:
+    """That Python is either in the image or in the virtual environment outside it."""
 
-    def chosen(environment: Path, code: int = 0) -> str:
-        settings = {"TFT_ENV": str(environment), "TFT_CONTAINER": str(folder)}
-        places = {"SLURM_SUBMIT_DIR": str(tmp_path), "APPTAINER_BIND": str(REPOSITORY)}
-        said = shell.with_env({**settings, **places}).sh(
+    def selected_python(environment: Path, code: int = 0) -> str:
+        settings = {"TFT_ENV": str(environment), "TFT_CONTAINER": str(image_dir)}
+        job_settings = {"SLURM_SUBMIT_DIR": str(tmp_path), "APPTAINER_BIND": str(REPOSITORY)}
+        output = shell.with_env({**settings, **job_settings}).sh(
             "bash", "-c", f"source {REPOSITORY}/slurm/common.sh; tft_python", code=code
         )
-        return said.splitlines()[-1]
+        return output.splitlines()[-1]
 
-    assert "has torchft, and the Python in nowhere does not run there" in chosen(Path("nowhere"), code=2)
-    beside = Path(sys.prefix)
-    assert chosen(beside) == f"{beside}/bin/python"
-    (package,) = folder.glob("usr/lib/python*/site-packages")
+    assert "has torchft, and the Python in nowhere does not run there" in selected_python(Path("nowhere"), code=2)
+    host_environment = Path(sys.prefix)
+    assert selected_python(host_environment) == f"{host_environment}/bin/python"
+    (package,) = image_dir.glob("usr/lib/python*/site-packages")
     (package / "torchft").mkdir()
-    assert chosen(beside) == "python3"
+    assert selected_python(host_environment) == "python3"
 
 
 @pytest.mark.release
 @pytest.mark.timeout(900)  # the network may be slow
 @pytest.mark.usefixtures("internet")
-def test_make_setup_installs_what_an_image_lacks(shell: Workspace, folder: Path, tmp_path: Path) -> None:
+def test_make_setup_installs_packages_missing_from_image(shell: Workspace, image_dir: Path, tmp_path: Path) -> None:
     for name in ("Makefile", "launcher", "requirements.txt"):
         (tmp_path / name).symlink_to(REPOSITORY / name)
-    bound = ",".join([str(REPOSITORY), str(tmp_path), *_of_pip()])
-    in_job = shell.with_env({"APPTAINER_BIND": bound, "SLURM_JOB_ID": "1", "TFT_ENV": ""})
-    run = ["apptainer", "exec", "--pwd", str(tmp_path), str(folder)]
+    bind_paths = ",".join([str(REPOSITORY), str(tmp_path), *_pip_paths()])
+    in_job = shell.with_env({"APPTAINER_BIND": bind_paths, "SLURM_JOB_ID": "1", "TFT_ENV": ""})
+    apptainer_exec = ["apptainer", "exec", "--pwd", str(tmp_path), str(image_dir)]
 
-    said = in_job.sh(*run, "make", "setup", timeout=800)
-    assert "Everything is installed in .env-image" in said
-    ask = "import torch; from launcher.node.image_setup import missing_packages; "
-    ask += "print(torch.__file__, missing_packages())"
+    output = in_job.sh(*apptainer_exec, "make", "setup", timeout=800)
+    assert "Everything is installed in .env-image" in output
+    program = "import torch; from launcher.node.image_setup import missing_packages; "
+    program += "print(torch.__file__, missing_packages())"
     python = tmp_path / ".env-image/bin/python"
-    told = in_job.sh(*run, str(python), "-s", "-c", ask).splitlines()[-1]
-    assert re.fullmatch(r"/usr/lib/\S+ \[\]", told), "the image keeps its torch"
+    last_line = in_job.sh(*apptainer_exec, str(python), "-s", "-c", program).splitlines()[-1]
+    assert re.fullmatch(r"/usr/lib/\S+ \[\]", last_line), "the image's own torch must be used"
 
 
-def _of_pip() -> set[str]:
-    """Files that the pip of this machine reads, and folders in which it finds packages. In an image, it needs the
-    same."""
-    said = subprocess.run([sys.executable, "-m", "pip", "config", "debug"], capture_output=True, text=True, check=True)
-    found = {Path(name) for name in re.findall(r"(?:file://|[\s'])(/[^\s',]+)", said.stdout)}
-    return {str(path.parent if path.is_dir() else path) for path in found if path.exists()}
+def _pip_paths() -> set[str]:
+    """Return the configuration files and package directories of this host's pip, which pip also needs in an image."""
+    result = subprocess.run(
+        [sys.executable, "-m", "pip", "config", "debug"], capture_output=True, text=True, check=True
+    )
+    paths = {Path(name) for name in re.findall(r"(?:file://|[\s'])(/[^\s',]+)", result.stdout)}
+    return {str(path.parent if path.is_dir() else path) for path in paths if path.exists()}

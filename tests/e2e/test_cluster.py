@@ -1,4 +1,4 @@
-"""Job scripts on a real Slurm: a killed rank, and what is refused."""
+"""The job scripts on a real Slurm: a killed rank, and submissions that are rejected."""
 
 from __future__ import annotations
 
@@ -44,9 +44,7 @@ def test_the_sandbox_starts_without_a_cgroup_file_system(cluster: Workspace) -> 
 @pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("lighthouse")
-def test_one_rank_a_group_stays_identical_and_a_killed_rank_is_never_silent(
-    cluster: Workspace, sandbox: Sandbox
-) -> None:
+def test_single_rank_groups_keep_same_weights_and_killed_rank_is_reported(cluster: Workspace, sandbox: Sandbox) -> None:
     """One-GPU groups share a node, as in docs/guides/cluster-setup.md, although the script requests whole nodes."""
     cluster = cluster.with_env(
         {
@@ -71,17 +69,17 @@ def test_one_rank_a_group_stays_identical_and_a_killed_rank_is_never_silent(
                 return watcher.state.groups[replica].step
 
             eventually(lambda: min(steps(0), steps(1)) >= 8, 90, "both groups train")
-            # A second run on the same lighthouse is refused while the first lives.
-            other = int(cluster.sh("sbatch", "--parsable", "--array=0-0", SCRIPT))
-            eventually(lambda: final_state(sandbox, other), 90, "the second run is refused")
-            refused = cluster.outputs.run_for_array(other).log(0, "err").read_text()
-            assert final_state(sandbox, other) == "FAILED"
-            assert f"already serves run tft-{job}" in refused
+            # The lighthouse rejects a second run while the first is active.
+            second_job = int(cluster.sh("sbatch", "--parsable", "--array=0-0", SCRIPT))
+            eventually(lambda: final_state(sandbox, second_job), 90, "the second run is rejected")
+            error_log = cluster.outputs.run_for_array(second_job).log(0, "err").read_text()
+            assert final_state(sandbox, second_job) == "FAILED"
+            assert f"already serves run tft-{job}" in error_log
             rank = rank_of(run, 1)
             rank.kill()
             eventually(lambda: final_state(sandbox, job, task=1), 60, "the killed task ends")
-            alone = steps(0)
-            eventually(lambda: steps(0) > alone + 3, 60, "the survivor trains on")
+            survivor_step = steps(0)
+            eventually(lambda: steps(0) > survivor_step + 3, 60, "the surviving group keeps training")
             assert watcher.state.groups[0].failed_commits <= 1
             (incident,) = watcher.state.incidents
             assert incident.why == f"process crash: rank 0 (pid {rank.pid}) was killed by SIGKILL"
@@ -89,14 +87,14 @@ def test_one_rank_a_group_stays_identical_and_a_killed_rank_is_never_silent(
     finally:
         sandbox.slurm().cancel(job)
     assert final_state(sandbox, job, task=1) == "FAILED"
-    why = run.log(1, "err").read_text().splitlines()[-2]
-    assert f"replica 1 (attempt 1) on worker-1 failed: rank 0 (pid {rank.pid}) was killed by SIGKILL" in why
+    reason = run.log(1, "err").read_text().splitlines()[-2]
+    assert f"replica 1 (attempt 1) on worker-1 failed: rank 0 (pid {rank.pid}) was killed by SIGKILL" in reason
     assert weights.compared >= 8
     assert not weights.first_mismatch
     eventually(lambda: final_state(sandbox, job, task=0), 60, "the cancelled task ends")
 
 
-def test_outside_an_array_the_script_says_how_to_submit(cluster: Workspace, sandbox: Sandbox) -> None:
+def test_job_script_without_array_fails_with_submit_instructions(cluster: Workspace, sandbox: Sandbox) -> None:
     job = int(cluster.sh("sbatch", "--parsable", SCRIPT))
     eventually(lambda: final_state(sandbox, job), 90, "the task ends")
     assert final_state(sandbox, job) == "FAILED"

@@ -1,4 +1,4 @@
-"""Commands of a person who knows nothing of this kit, in an environment that has nothing of it."""
+"""Run unmodified user commands in an environment in which the launcher is not installed."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from tests.support.waiting import eventually
 from tests.support.wandb_server import ENTITY, WandbServer
 from tests.support.workspace import Terminal, Workspace
 
-#: Variables that differ between two starts of torchrun, or by which the hooks come into each process.
-DIFFER = {
+#: Variables that change with every torchrun invocation, or that load the hooks into each process.
+VARIABLES_THAT_MAY_DIFFER = {
     *("MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_RUN_ID"),
     *("PYTHONPATH", "PYTHONUNBUFFERED", "TFT_HOOKS", "TFT_ENV", "TFT_PROGRAM", "TFT_STARTED_BY", "TFT_SAVE_NOW"),
 }
 
 
 @pytest.fixture
-def submitted(workspace: Workspace, tmp_path: Path) -> Iterator[Callable[..., Terminal]]:
-    """Submits a command with torchrun, of two ranks."""
+def submit_torchrun(workspace: Workspace, tmp_path: Path) -> Iterator[Callable[..., Terminal]]:
+    """Provide a function that submits a torchrun command with two ranks."""
     torchrun = create_torch_env(tmp_path / "env")
     terminals: list[Terminal] = []
 
-    def submit(*words: str, options: tuple[str, ...] = ()) -> Terminal:
-        command = ("--", str(torchrun), "--nproc_per_node=2", *words)
+    def submit(*arguments: str, options: tuple[str, ...] = ()) -> Terminal:
+        command = ("--", str(torchrun), "--nproc_per_node=2", *arguments)
         terminals.append(Terminal(workspace, tmp_path / "terminal", "--device=cpu", *options, *command))
         return terminals[-1]
 
@@ -45,10 +45,10 @@ def submitted(workspace: Workspace, tmp_path: Path) -> Iterator[Callable[..., Te
 
 
 @pytest.mark.timeout(400)
-def test_an_unchanged_trainer_comes_back_from_killed_stopped_and_hung_ranks(
+def test_unmodified_trainer_recovers_from_killed_stopped_and_hung_ranks(
     workspace: Workspace, tmp_path: Path, wandb_server: WandbServer
 ) -> None:
-    """It is started by a shell script that writes over PYTHONPATH."""
+    """The trainer is started by a shell script that overwrites PYTHONPATH."""
     programs = create_torch_env(tmp_path / "env").parent
     shell = workspace.with_env({"PATH": f"{programs}:{workspace.env['PATH']}", **wandb_server.environment})
     command = [str(TRAINERS / "run.sh"), f"--out_dir={tmp_path}", "--eval_interval=20", "--max_iters=120"]
@@ -76,50 +76,50 @@ def test_an_unchanged_trainer_comes_back_from_killed_stopped_and_hung_ranks(
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_nothing_that_killed_ranks_have_left_stops_a_later_start(workspace: Workspace, tmp_path: Path) -> None:
-    """The ranks have started without torchrun."""
+def test_leftovers_of_killed_ranks_do_not_block_next_attempt(workspace: Workspace, tmp_path: Path) -> None:
+    """The script spawns its ranks without torchrun."""
     schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
     command = ("--device=cpu", "--", "python", str(TRAINERS / "with_spawn.py"), str(tmp_path), "80")
     terminal = Terminal(workspace, tmp_path / "terminal", *command)
     assert terminal.process.wait(200) == 0, terminal.text
-    trained = committed_steps(terminal.run())
+    steps_by_attempt = committed_steps(terminal.run())
     assert "rank 1 (pid " in terminal.text
     assert ") was killed by SIGKILL" in terminal.text
-    assert [*trained] == [1, 2]
-    assert (trained[2][0], trained[2][-1]) == (20, 79)
+    assert [*steps_by_attempt] == [1, 2]
+    assert (steps_by_attempt[2][0], steps_by_attempt[2][-1]) == (20, 79)
     assert not Path("/dev/shm", f"of-{tmp_path.name}").exists()
 
 
-def test_a_script_sees_what_it_sees_under_torchrun(workspace: Workspace, tmp_path: Path) -> None:
+def test_script_has_same_process_environment_as_under_plain_torchrun(workspace: Workspace, tmp_path: Path) -> None:
     (tmp_path / "usual").mkdir()
     (tmp_path / "here").mkdir()
     torchrun = ["torchrun", "--nproc-per-node", "2", str(TRAINERS / "sees.py")]
-    own = workspace.with_env({"PYTHONPATH": str(tmp_path), "MY_SETTING": "a b", "SLURM_ARRAY_TASK_ID": "3"})
-    own.sh(*torchrun, str(tmp_path / "usual"))
-    terminal = Terminal(own, tmp_path / "terminal", "--device=cpu", "--", *torchrun, str(tmp_path / "here"))
+    shell = workspace.with_env({"PYTHONPATH": str(tmp_path), "MY_SETTING": "a b", "SLURM_ARRAY_TASK_ID": "3"})
+    shell.sh(*torchrun, str(tmp_path / "usual"))
+    terminal = Terminal(shell, tmp_path / "terminal", "--device=cpu", "--", *torchrun, str(tmp_path / "here"))
     assert terminal.process.wait(200) == 0, terminal.text
 
     for rank in range(2):
-        usual, here = (json.loads((tmp_path / name / f"{rank}.json").read_text()) for name in ("usual", "here"))
-        variables, usual_variables = here.pop("variables"), usual.pop("variables")
+        plain, launched = (json.loads((tmp_path / name / f"{rank}.json").read_text()) for name in ("usual", "here"))
+        variables, plain_variables = launched.pop("variables"), plain.pop("variables")
         changed = {
             name
-            for name in variables.keys() | usual_variables.keys()
-            if variables.get(name) != usual_variables.get(name)
+            for name in variables.keys() | plain_variables.keys()
+            if variables.get(name) != plain_variables.get(name)
         }
-        assert changed <= DIFFER
+        assert changed <= VARIABLES_THAT_MAY_DIFFER
         assert variables["PYTHONPATH"].endswith(f":{tmp_path}")
-        added_modules = {*here.pop("modules")} - {*usual.pop("modules")}
+        added_modules = {*launched.pop("modules")} - {*plain.pop("modules")}
         assert added_modules <= {"__future__", "atexit", "sitecustomize", "tft_signal_hook"}
-        assert here.pop("arguments")[0] == usual.pop("arguments")[0]
-        assert here == usual
+        assert launched.pop("arguments")[0] == plain.pop("arguments")[0]
+        assert launched == plain
 
 
 @pytest.mark.timeout(300)
-def test_a_training_without_torch_comes_back_from_a_drill(workspace: Workspace, tmp_path: Path) -> None:
-    """As one with JAX. Only its log tells that it trains."""
-    trains = "import time\nfor step in range(10**6): print('loss:', 1 / (step + 1), flush=True); time.sleep(0.1)"
-    command = ("--device=cpu", "--", "sh", "-c", f'{sys.executable} -c "{trains}"; exit $?')
+def test_command_without_torch_recovers_from_kill_rank_drill(workspace: Workspace, tmp_path: Path) -> None:
+    """As with JAX, only the log shows that the command is training."""
+    program = "import time\nfor step in range(10**6): print('loss:', 1 / (step + 1), flush=True); time.sleep(0.1)"
+    command = ("--device=cpu", "--", "sh", "-c", f'{sys.executable} -c "{program}"; exit $?')
     terminal = Terminal(workspace, tmp_path / "terminal", *command)
     run = terminal.run()
     try:
@@ -130,8 +130,8 @@ def test_a_training_without_torch_comes_back_from_a_drill(workspace: Workspace, 
         terminal.process.wait(60)
 
 
-#: Saves each 1000 steps, and when it is asked: docs/guides/own-command.md has these lines.
-ASKS = """
+#: Saves every 1000 steps and on request, with the lines from docs/guides/own-command.md.
+SAVE_ON_REQUEST_SCRIPT = """
 import os, sys, time, torch, torch.distributed as dist
 def save_now():
     return os.path.exists(os.environ.get("TFT_SAVE_NOW", ""))
@@ -150,34 +150,32 @@ for step in range(1, 5000):
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_all_ranks_save_after_the_same_step_before_they_leave(
-    submitted: Callable[..., Terminal], tmp_path: Path
-) -> None:
+def test_cancel_makes_all_ranks_save_after_same_step(submit_torchrun: Callable[..., Terminal], tmp_path: Path) -> None:
     script = tmp_path / "train.py"
-    script.write_text(ASKS)
-    terminal = submitted(str(script), str(tmp_path))
+    script.write_text(SAVE_ON_REQUEST_SCRIPT)
+    terminal = submit_torchrun(str(script), str(tmp_path))
     run = terminal.run()
-    eventually(lambda: len(committed_steps(run).get(1, ())) > 5, 90, "it trains")
+    eventually(lambda: len(committed_steps(run).get(1, ())) > 5, 90, "the command trains")
     subprocess.run([sys.executable, "-m", "launcher", "cancel", str(run.path)], cwd=REPOSITORY, check=True)
 
     terminal.process.wait(60)
     code = f"import torch; print(*(torch.load(f'{tmp_path}/{{rank}}.pt')['step'] for rank in range(2)))"
     saved = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
-    assert {*map(int, saved)} == {committed_steps(run)[1][-1] + 1}, "no step is repeated"
+    assert {*map(int, saved)} == {committed_steps(run)[1][-1] + 1}, "the checkpoint must include the last step"
 
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_groups_with_a_manager_train_on_when_one_is_lost(workspace: Workspace, tmp_path: Path) -> None:
-    """In an environment that has torchft, as that of the tests."""
+def test_torchft_command_keeps_training_when_one_group_is_lost(workspace: Workspace, tmp_path: Path) -> None:
+    """The command uses the tests' own environment, which has torchft."""
     torchrun = Path(sys.executable).with_name("torchrun")
     command = ("--", str(torchrun), "--nproc-per-node=1", "examples/same_weights.py", "--steps=60")
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--replicas=2", *command)
     run = terminal.run()
     terminal.wait_for_output("2 of 2 replica groups")
-    eventually(lambda: len(committed_steps(run).get(1, ())) > 15, 90, "it trains")
+    eventually(lambda: len(committed_steps(run).get(1, ())) > 15, 90, "the command trains")
     os.kill(rank_of(run, 1).pid, signal.SIGKILL)
 
     assert terminal.process.wait(200) == 0, terminal.text
     assert "replica 1 RECOVERED" in terminal.text
-    assert list(committed_steps(run)) == [1], "the first group has trained all the time"
+    assert list(committed_steps(run)) == [1], "group 0 must not restart"

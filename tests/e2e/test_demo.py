@@ -1,4 +1,4 @@
-"""The demo with real training, on a Slurm of its own and without Slurm."""
+"""Run `launcher demo` with real training, on its own Slurm sandbox and without Slurm."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ pytestmark = [
 ]
 
 
-def start(workspace: Workspace, *words: str) -> subprocess.Popen[str]:
+def start_demo(workspace: Workspace, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "launcher", "demo", *words],
+        [sys.executable, "-m", "launcher", "demo", *arguments],
         cwd=workspace.root,
         env=workspace.env,
         stdin=subprocess.DEVNULL,
@@ -35,48 +35,48 @@ def start(workspace: Workspace, *words: str) -> subprocess.Popen[str]:
     )
 
 
-def is_gone(demo: subprocess.Popen[str]) -> bool:
+def is_cleaned_up(demo: subprocess.Popen[str]) -> bool:
     folder = f"/run/tft-demo-{demo.pid}"
     return not Path(folder).exists() and not processes_mentioning(folder)
 
 
 @pytest.mark.timeout(600)
-def test_a_lost_node_leaves_no_trace_in_the_weights(workspace: Workspace) -> None:
-    with start(workspace, "--cluster=slurm") as demo:
-        said, _ = demo.communicate(timeout=570)
-    assert demo.returncode == 0, said
-    assert "Replica 1 is back" in said
-    assert "They are the same, bit for bit" in said
-    losses = re.findall(r"(step \d0: loss [\d.]+)", said)
-    assert losses[:5] == losses[5:], "also on the way"
-    report = re.search(r"outputs/torchft/(tft-\d+)/report\.html$", said, re.M)
-    assert report, said
-    eventually(lambda: is_gone(demo), 20, "nothing is left")
+def test_demo_weights_are_identical_after_node_loss(workspace: Workspace) -> None:
+    with start_demo(workspace, "--cluster=slurm") as demo:
+        output, _ = demo.communicate(timeout=570)
+    assert demo.returncode == 0, output
+    assert "Replica 1 is back" in output
+    assert "They are the same, bit for bit" in output
+    losses = re.findall(r"(step \d0: loss [\d.]+)", output)
+    assert losses[:5] == losses[5:], "the intermediate losses must also match"
+    report = re.search(r"outputs/torchft/(tft-\d+)/report\.html$", output, re.M)
+    assert report, output
+    eventually(lambda: is_cleaned_up(demo), 20, "the demo's processes and files are removed")
 
     run = workspace.outputs.find(report[1])
     survivor, lost = run.log(0, "out").read_text(), run.log(1, "out").read_text()
     assert survivor.count("should_commit=False") <= 1
-    # Nothing was truncated over the requeue.
-    starts = re.findall(r"^\[[-0-9]+ [:0-9]+\] launching replica 1 \(attempt (\d)\)", lost, re.M)
-    assert starts == ["1", "2"]
+    # The requeue did not truncate the log.
+    attempts = re.findall(r"^\[[-0-9]+ [:0-9]+\] launching replica 1 \(attempt (\d)\)", lost, re.M)
+    assert attempts == ["1", "2"]
     assert "node down" not in "".join(path.read_text() for path in workspace.outputs.nodes.glob("*.json"))
 
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("cluster", ["slurm", "local"])
-def test_ctrl_c_leaves_nothing_behind(workspace: Workspace, cluster: str) -> None:
-    before = [run.name for run in workspace.outputs.runs()]
+def test_ctrl_c_removes_all_demo_processes_and_files(workspace: Workspace, cluster: str) -> None:
+    earlier_runs = [run.name for run in workspace.outputs.runs()]
 
     def has_tasks() -> bool:
-        new = [run for run in workspace.outputs.runs() if run.name not in before]
+        new = [run for run in workspace.outputs.runs() if run.name not in earlier_runs]
         return any(run.events(0).exists() for run in new)
 
-    with start(workspace, f"--cluster={cluster}") as demo:
+    with start_demo(workspace, f"--cluster={cluster}") as demo:
         assert demo.stdout is not None
         while "Starting two replica groups" not in demo.stdout.readline():
             assert demo.poll() is None
         eventually(has_tasks, 60, "the run is submitted, and its tasks start")
         os.killpg(demo.pid, signal.SIGINT)
-        said, _ = demo.communicate(timeout=90)
-    assert demo.returncode == 130, said
-    eventually(lambda: is_gone(demo), 20, "nothing is left")
+        output, _ = demo.communicate(timeout=90)
+    assert demo.returncode == 130, output
+    eventually(lambda: is_cleaned_up(demo), 20, "the demo's processes and files are removed")

@@ -1,7 +1,6 @@
-"""Whole drills, on a run without Slurm: what is broken, and what the monitor says of it.
+"""Run complete drills on a local run, and check their verdicts.
 
-`test_recovery.py` and `test_network.py` have those that need a Slurm of their own.
-`tests/train/test_injected_faults.py` is quick.
+The recovery and network tests cover the drills that require Slurm.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ pytestmark = pytest.mark.release
 
 @pytest.fixture(scope="module")
 def run(workspace: Workspace, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunDir]:
-    """Two replica groups of two ranks."""
+    """A local run with two replica groups of two ranks each."""
     groups = ("--device=cpu", "--replicas=2", "--ranks-per-node=2")
     flags = ("--training.steps=1000000", "--checkpoint.enable", "--checkpoint.interval=100")
     log = tmp_path_factory.mktemp("drills") / "terminal"
@@ -33,11 +32,11 @@ def run(workspace: Workspace, tmp_path_factory: pytest.TempPathFactory) -> Itera
 @pytest.mark.parametrize(
     "name", ["kill-rank", "hang", "hang-in-data", "leave-out", "stop", "slow", "out-of-memory", "lighthouse"]
 )
-def test_a_run_recovers(workspace: Workspace, run: RunDir, name: str) -> None:
+def test_run_recovers_from_drill(workspace: Workspace, run: RunDir, name: str) -> None:
     assert "verdict: PASSED" in workspace.launcher("drill", name, run.name, "--yes", timeout=380)
 
 
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("name", ["slow-disk", "busy-processor", "slow-save"])
-def test_the_monitor_says_why_a_run_is_slower(workspace: Workspace, run: RunDir, name: str) -> None:
+def test_monitor_reports_cause_of_slowdown_drill(workspace: Workspace, run: RunDir, name: str) -> None:
     assert "verdict: PASSED" in workspace.launcher("drill", name, run.name, "--yes", timeout=1400)

@@ -1,9 +1,9 @@
-"""What released versions have stored opens in this one, whole.
+"""This version opens the runs that released versions stored.
 
-``tests/formats/N.tar.xz`` is a small run in format N: its folder, its checkpoint, and the token files that it has
-read. Format 1 is that of version 1.0. Format 2 is that of version 1.1: the run is the second phase of a training, with
-a mix of two datasets. ``2-command.tar.xz`` is a run of a torchrun command, which has lost a rank, as version 1.3 stores
-it. In ``2-command-kept.tar.xz``, of version 1.4, the script has begun anew, and the run has kept its checkpoint.
+``tests/formats/N.tar.xz`` contains a small run in format N: its run directory, its checkpoint and its token files.
+Version 1.0 wrote format 1. Version 1.1 wrote format 2; that run is the second phase of a training, and mixes two
+datasets. ``2-command.tar.xz`` is from version 1.3, and contains a torchrun command that lost a rank. In
+``2-command-kept.tar.xz``, from version 1.4, the script restarted from scratch and the run kept its checkpoint.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from tests.support.paths import REPOSITORY
 from tests.support.recorded_logs import unpack
 from tests.support.workspace import Terminal, Workspace
 
-#: Losses of the next two steps, as the version that has stored the run goes on. They depend on everything that it has
-#: stored: weights, optimizer, learning rate, and the place in the data.
-NEXT = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724]}
+#: The losses of the next two steps when the version that stored the run resumes it. They depend on all stored state:
+#: weights, optimizer, learning rate and data position.
+NEXT_LOSSES = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724]}
 
 
 @pytest.fixture
-def old(number: str, workspace: Workspace, tmp_path: Path) -> Workspace:
-    """A clone of this version in which an earlier one has trained."""
+def old_workspace(number: str, workspace: Workspace, tmp_path: Path) -> Workspace:
+    """A clone of this version that contains the outputs of a released version."""
     root = tmp_path / "clone"
     root.mkdir()
     for name in ("launcher", "configs", "slurm", *(script.name for script in REPOSITORY.glob("*.sh"))):
@@ -35,43 +35,47 @@ def old(number: str, workspace: Workspace, tmp_path: Path) -> Workspace:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("number", NEXT)
-def test_a_run_of_an_earlier_version_goes_on(number: str, old: Workspace, tmp_path: Path) -> None:
-    (run,) = [path.name for path in old.outputs.torchft.glob("tft-*")]
-    assert json.loads(old.launcher("monitor", run, "--once", "--json"))["step"] == 20
-    assert old.launcher("report", run).strip().endswith("report.html")
+@pytest.mark.parametrize("format_name", NEXT_LOSSES)
+def test_run_of_released_version_resumes_with_expected_losses(
+    format_name: str, old_workspace: Workspace, tmp_path: Path
+) -> None:
+    (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]
+    assert json.loads(old_workspace.launcher("monitor", run, "--once", "--json"))["step"] == 20
+    assert old_workspace.launcher("report", run).strip().endswith("report.html")
 
-    terminal = Terminal(old, tmp_path / "terminal", "--resume", run, "--replicas=1", "--", "--training.steps=22")
+    terminal = Terminal(
+        old_workspace, tmp_path / "terminal", "--resume", run, "--replicas=1", "--", "--training.steps=22"
+    )
     assert terminal.process.wait(200) == 0, terminal.text
     events = map(json.loads, terminal.run().events(0).read_text().splitlines())
     losses = {event["step"]: event["loss"] for event in events if event["kind"] == "metrics"}
-    assert list(losses) == [21, 22], "it goes on where the earlier version has stopped"
-    assert list(losses.values()) == pytest.approx(NEXT[number], rel=1e-4)
+    assert list(losses) == [21, 22], "the run must resume after the stored step"
+    assert list(losses.values()) == pytest.approx(NEXT_LOSSES[format_name], rel=1e-4)
 
 
 @pytest.mark.parametrize("number", ["2-command"])
-def test_a_command_of_an_earlier_version_is_read(old: Workspace) -> None:
-    (run,) = [path.name for path in old.outputs.torchft.glob("tft-*")]
-    found = json.loads(old.launcher("monitor", run, "--once", "--json"))
-    assert (found["step"], found["replicas"][0]["state"], len(found["incidents"])) == (60, "DONE", 1)
-    assert old.launcher("report", run).strip().endswith("report.html")
+def test_monitor_and_report_read_command_run_of_released_version(old_workspace: Workspace) -> None:
+    (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]
+    status = json.loads(old_workspace.launcher("monitor", run, "--once", "--json"))
+    assert (status["step"], status["replicas"][0]["state"], len(status["incidents"])) == (60, "DONE", 1)
+    assert old_workspace.launcher("report", run).strip().endswith("report.html")
 
 
 @pytest.mark.parametrize("number", ["2-command-kept"])
-def test_a_checkpoint_that_an_earlier_version_has_kept_is_found(old: Workspace) -> None:
-    (run,) = [old.outputs.find(path.name) for path in old.outputs.torchft.glob("tft-*")]
-    assert old.launcher("report", run.name).strip().endswith("report.html")
+def test_latest_save_finds_checkpoint_kept_by_released_version(old_workspace: Workspace) -> None:
+    (run,) = [old_workspace.outputs.find(path.name) for path in old_workspace.outputs.torchft.glob("tft-*")]
+    assert old_workspace.launcher("report", run.name).strip().endswith("report.html")
 
     record = run.rank_log_dir(0, 1) / "0.saved"
-    record.write_text(record.read_text().replace("/home/me/project/outputs", str(old.root / "outputs")))
-    newest = latest_save(run, 0, 3)
-    assert (newest.step, Path(newest.checkpoint).name) == (60, "ckpt.pt")
-    assert run.path / "kept" in Path(newest.checkpoint).parents
+    record.write_text(record.read_text().replace("/home/me/project/outputs", str(old_workspace.root / "outputs")))
+    latest = latest_save(run, 0, 3)
+    assert (latest.step, Path(latest.checkpoint).name) == (60, "ckpt.pt")
+    assert run.path / "kept" in Path(latest.checkpoint).parents
 
 
-@pytest.mark.release  # a test above reads the same checkpoint, and tests/train/test_published_weights.py exports one
-@pytest.mark.parametrize("number", NEXT)
-def test_a_model_of_an_earlier_version_is_exported(number: str, old: Workspace) -> None:
-    (run,) = [path.name for path in old.outputs.torchft.glob("tft-*")]
-    old.launcher("export", run)
-    assert (old.outputs.torchft / run / "export" / "step-20" / "config.json").is_file()
+@pytest.mark.release  # The resume test already reads this checkpoint, and the trainer's tests cover the export.
+@pytest.mark.parametrize("format_name", NEXT_LOSSES)
+def test_checkpoint_of_released_version_is_exported(format_name: str, old_workspace: Workspace) -> None:
+    (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]
+    old_workspace.launcher("export", run)
+    assert (old_workspace.outputs.torchft / run / "export" / "step-20" / "config.json").is_file()

@@ -19,7 +19,9 @@ RANK=1 LOCAL_RANK=1 python "$@" && wait
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("survivor", ["raises", pytest.param("exits", marks=pytest.mark.release)])
-def test_both_ranks_resume_from_the_previous_step(workspace: Workspace, tmp_path: Path, survivor: str) -> None:
+def test_interrupted_sharded_save_resumes_both_ranks_from_previous_step(
+    workspace: Workspace, tmp_path: Path, survivor: str
+) -> None:
     (tmp_path / "job.sh").write_text(JOB_SCRIPT)
     script = str(REPOSITORY / "tests/trainers/overwrites_shards.py")
 

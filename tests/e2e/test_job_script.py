@@ -1,4 +1,4 @@
-"""A job script as people have it for sbatch, on a real Slurm."""
+"""Submit a typical sbatch job script as a command, on a real Slurm."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
 pytestmark = pytest.mark.slurm
-#: It starts the ranks on both nodes itself, and resumes only if Slurm has started it before.
+#: The script starts the ranks on both nodes itself, and resumes only if SLURM_RESTART_COUNT is set.
 JOB = """#!/bin/bash
 #SBATCH --nodes=2 --ntasks-per-node=1 # and no further tasks
 #SBATCH --output=%j.out
@@ -31,13 +31,13 @@ srun {torchrun} --nnodes "$SLURM_NTASKS" --nproc-per-node 1 \\
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_a_job_script_for_two_nodes_comes_back(cluster: Workspace, sandbox: Sandbox, tmp_path: Path) -> None:
+def test_two_node_job_script_resumes_after_rank_is_killed(cluster: Workspace, sandbox: Sandbox, tmp_path: Path) -> None:
     job = tmp_path / "job.sh"
     job.write_text(JOB.format(torchrun=create_torch_env(tmp_path / "env"), script=NANOGPT_SCRIPT, folder=tmp_path))
     schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
     run = cluster.outputs.run_for_array(submit_run(cluster, "--device=cpu", "--", "bash", str(job)))
 
-    eventually(lambda: exists_in_listing(run.finished), 200, "it trains to its end")
+    eventually(lambda: exists_in_listing(run.finished), 200, "the run finishes")
     assert [(numbers[0], numbers[-1]) for numbers in committed_steps(run).values()] == [(0, 24), (20, 59)]
     manifest = run.manifest()
     assert manifest.nodes_per_group == 2

@@ -1,4 +1,4 @@
-"""The real lighthouse under its supervisor, on loopback, with real managers of torchft."""
+"""Run the real lighthouse under its supervisor on loopback, with real torchft managers as clients."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from launcher.run import Manifest, Outputs
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 
-UP = [sys.executable, "-m", "launcher", "lighthouse", "up", "--host", "127.0.0.1"]
-SECONDS = datetime.timedelta(seconds=60)
+LIGHTHOUSE_UP = [sys.executable, "-m", "launcher", "lighthouse", "up", "--host", "127.0.0.1"]
+TIMEOUT = datetime.timedelta(seconds=60)
 
 
 @pytest.fixture
@@ -40,23 +40,26 @@ def port() -> str:
 
 
 @pytest.fixture
-def folder(workspace: Workspace, port: str) -> LighthouseDir:
-    shutil.rmtree(workspace.outputs.lighthouses, ignore_errors=True)  # other tests kill theirs
+def lighthouse_dir(workspace: Workspace, port: str) -> LighthouseDir:
+    # Other tests leave the records of killed lighthouses.
+    shutil.rmtree(workspace.outputs.lighthouses, ignore_errors=True)
     return LighthouseDir.for_url(workspace.outputs, f"http://127.0.0.1:{port}")
 
 
-def test_up_status_down(workspace: Workspace, port: str, folder: LighthouseDir) -> None:
-    where = ["--host", "127.0.0.1", "--port", port]
+def test_lighthouse_up_status_and_down_manage_a_detached_server(
+    workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
+) -> None:
+    address_options = ["--host", "127.0.0.1", "--port", port]
     assert "no lighthouse is up" in workspace.launcher("lighthouse", "status", code=1)
-    up = workspace.launcher("lighthouse", "up", *where, "--detach")
+    up = workspace.launcher("lighthouse", "up", *address_options, "--detach")
     assert f"lighthouse up at http://127.0.0.1:{port} (pid " in up
-    address = folder.address()
+    address = lighthouse_dir.address()
     assert address is not None
     try:
         assert ": responding; serves no run yet" in workspace.launcher("lighthouse", "status")
-        second = workspace.launcher("lighthouse", "up", *where, code=2)
+        second = workspace.launcher("lighthouse", "up", *address_options, code=2)
         assert f"port {port} is taken by pid {address.pid} " in second
-        # It listens where it was told to, and nowhere else.
+        # The supervisor and the server listen only on the requested address.
         listening = [
             connection.laddr.ip
             for process in (psutil.Process(address.pid), *psutil.Process(address.pid).children())
@@ -65,87 +68,89 @@ def test_up_status_down(workspace: Workspace, port: str, folder: LighthouseDir) 
         ]
         assert listening == ["127.0.0.1"] * 2
     finally:
-        assert "lighthouse down" in workspace.launcher("lighthouse", "down", *where)
+        assert "lighthouse down" in workspace.launcher("lighthouse", "down", *address_options)
     assert connection_problem(address.url)
     assert not is_supervisor_alive(address)
-    assert "no lighthouse is up" in workspace.launcher("lighthouse", "down", *where)
+    assert "no lighthouse is up" in workspace.launcher("lighthouse", "down", *address_options)
 
 
-def test_of_two_at_once_one_is_left(workspace: Workspace, port: str, folder: LighthouseDir) -> None:
-    both = [subprocess.Popen([*UP, "--port", port], cwd=workspace.root, env=workspace.env) for _ in range(2)]
-    eventually(lambda: any(p.poll() is not None for p in both), 30, "one of the two gives up")
+def test_only_one_of_two_concurrent_lighthouses_survives(
+    workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
+) -> None:
+    both = [subprocess.Popen([*LIGHTHOUSE_UP, "--port", port], cwd=workspace.root, env=workspace.env) for _ in range(2)]
+    eventually(lambda: any(p.poll() is not None for p in both), 30, "one lighthouse exits")
     (loser,) = [process for process in both if process.poll() is not None]
     (winner,) = [process for process in both if process is not loser]
     assert loser.returncode == 2
-    # It has the port first, and is published then.
-    eventually(folder.address, 20, "the other one is published")
-    address = folder.address()
+    # The winner binds the port before it publishes its address.
+    eventually(lighthouse_dir.address, 20, "the other lighthouse publishes its address")
+    address = lighthouse_dir.address()
     assert address is not None
     assert address.pid == winner.pid
-    # One of the same name that was started elsewhere takes its place.
-    folder.withdraw(folder.publish(address))
+    # The winner exits when a lighthouse with the same name is started elsewhere.
+    lighthouse_dir.withdraw(lighthouse_dir.publish(address))
     assert winner.wait(15) == 0
 
 
-def test_it_ends_with_a_killed_supervisor_and_down_cleans_up(
-    workspace: Workspace, port: str, folder: LighthouseDir
+def test_server_exits_with_killed_supervisor_and_down_cleans_up(
+    workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
 ) -> None:
-    where = ["--host", "127.0.0.1", "--port", port]
-    workspace.launcher("lighthouse", "up", *where, "--detach")
-    address = folder.address()
+    address_options = ["--host", "127.0.0.1", "--port", port]
+    workspace.launcher("lighthouse", "up", *address_options, "--detach")
+    address = lighthouse_dir.address()
     assert address is not None
     (server,) = psutil.Process(address.pid).children()
     os.kill(address.pid, signal.SIGKILL)
-    eventually(lambda: not server.is_running(), 20, "the server ends, too")
-    assert "cleaned up" in workspace.launcher("lighthouse", "down", *where)
-    assert folder.address() is None
+    eventually(lambda: not server.is_running(), 20, "the server exits")
+    assert "cleaned up" in workspace.launcher("lighthouse", "down", *address_options)
+    assert lighthouse_dir.address() is None
 
 
-class Group:
-    """A replica group as the lighthouse knows it: torchft's manager, which asks for a quorum now and then."""
+class QuorumClient:
+    """A replica group without a trainer: a torchft manager that requests a quorum five times a second."""
 
     def __init__(
         self, number: int, folder: LighthouseDir, connect: Callable[[], socket.socket | None] | None = None
     ) -> None:
-        """``connect``: how it reaches the lighthouse. Default: as the replica groups of this kit."""
+        """Start the manager. ``connect`` opens a lighthouse connection, by default as the launcher does."""
         native = load_native_module()
         self.quorums: list[tuple[int, int]] = []
-        """Id and size of each."""
-        self.late = 0.0
-        """Seconds that it needs to find a lighthouse."""
-        self._folder, self._ended = folder, False
+        """The ID and size of each quorum."""
+        self.connect_delay = 0.0
+        """Seconds to wait before each connection to the lighthouse."""
+        self._folder, self._is_stopped = folder, False
         relay = Relay(connect or self._connect)
         self._manager = native.ManagerServer(
             replica_id=f"t_{number}:u{number}", lighthouse_addr=f"http://127.0.0.1:{relay.port}",
             hostname="127.0.0.1", bind="127.0.0.1:0", store_addr="", world_size=1,
-            heartbeat_interval=datetime.timedelta(seconds=0.1), connect_timeout=SECONDS, quorum_retries=600,
+            heartbeat_interval=datetime.timedelta(seconds=0.1), connect_timeout=TIMEOUT, quorum_retries=600,
         )  # fmt: skip
-        self._client = native.ManagerClient(self._manager.address(), connect_timeout=SECONDS)
+        self._client = native.ManagerClient(self._manager.address(), connect_timeout=TIMEOUT)
         threading.Thread(target=self._train, daemon=True).start()
 
     def _connect(self) -> socket.socket | None:
-        time.sleep(self.late)
+        time.sleep(self.connect_delay)
         return self._folder.connect("http://127.0.0.1:1")
 
     @property
-    def size(self) -> int:
-        """Groups in its newest quorum."""
+    def quorum_size(self) -> int:
+        """The number of groups in the latest quorum."""
         return self.quorums[-1][1] if self.quorums else 0
 
-    def end(self) -> None:
-        self._ended = True
+    def stop(self) -> None:
+        self._is_stopped = True
         self._manager.shutdown()
 
     def _train(self) -> None:
         step = 0
-        while not self._ended:
+        while not self._is_stopped:
             try:
                 quorum: Any = self._client._quorum(
                     group_rank=0, step=step, checkpoint_metadata="", shrink_only=False,
-                    timeout=SECONDS, commit_failures=0, reconfigure_handle="", init_sync=False,
+                    timeout=TIMEOUT, commit_failures=0, reconfigure_handle="", init_sync=False,
                 )  # fmt: skip
             except (TimeoutError, RuntimeError):
-                if self._ended:
+                if self._is_stopped:
                     return
                 raise
             self.quorums.append((quorum.quorum_id, quorum.replica_world_size))
@@ -153,8 +158,8 @@ class Group:
             time.sleep(0.2)
 
 
-def told(folder: LighthouseDir) -> list[tuple[str, int]]:
-    """Starts of the server and changes of the quorum, with the number of its groups."""
+def lighthouse_events(folder: LighthouseDir) -> list[tuple[str, int]]:
+    """Return the kind and member count of each server start and quorum change."""
     return [
         (event.kind, len(event.get("members", ())))
         for path in sorted(folder.path.glob("lighthouse.*"))
@@ -163,92 +168,112 @@ def told(folder: LighthouseDir) -> list[tuple[str, int]]:
     ]
 
 
-def test_after_a_restart_all_groups_go_on_together(workspace: Workspace, port: str, folder: LighthouseDir) -> None:
-    """Past the quorum ids that they know, and without one that trains ahead of the others."""
-    where = ["--host", "127.0.0.1", "--port", port]
-    workspace.launcher("lighthouse", "up", *where, "--detach")
-    groups: list[Group] = []
+def test_all_groups_rejoin_one_quorum_after_server_restart(
+    workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
+) -> None:
+    """The new quorum IDs must exceed the old ones, and no group may train ahead of the others."""
+    address_options = ["--host", "127.0.0.1", "--port", port]
+    workspace.launcher("lighthouse", "up", *address_options, "--detach")
+    groups: list[QuorumClient] = []
     try:
-        groups += [Group(number, folder) for number in range(3)]
-        eventually(lambda: all(g.quorums and g.quorums[-1][1] == 3 for g in groups), 20, "all meet")
-        eventually(lambda: (folder.load_quorum().members or [""])[-1] == "t_2:u2", 20, "it is kept")
-        newest = groups[0].quorums[-1][0]
-        # One is late, as when it still looks for the lighthouse on a lost node.
-        groups[2].late = 2.0
-        address = folder.address()
+        groups += [QuorumClient(number, lighthouse_dir) for number in range(3)]
+        eventually(lambda: all(g.quorums and g.quorums[-1][1] == 3 for g in groups), 20, "all groups join the quorum")
+        eventually(lambda: (lighthouse_dir.load_quorum().members or [""])[-1] == "t_2:u2", 20, "the quorum is stored")
+        last_quorum_id = groups[0].quorums[-1][0]
+        # One group reconnects late, as if it were still trying to reach a lighthouse on a lost node.
+        groups[2].connect_delay = 2.0
+        address = lighthouse_dir.address()
         assert address is not None
         (server,) = psutil.Process(address.pid).children()
-        before = [len(group.quorums) for group in groups]
+        quorum_counts = [len(group.quorums) for group in groups]
         server.kill()
-        eventually(lambda: all(len(g.quorums) > b + 3 for g, b in zip(groups, before, strict=True)), 20, "all go on")
+        eventually(
+            lambda: all(len(g.quorums) > b + 3 for g, b in zip(groups, quorum_counts, strict=True)),
+            20,
+            "all groups get new quorums",
+        )
         for group in groups:
-            after = [quorum for quorum in group.quorums if quorum[0] > newest]
-            assert after
-            assert {size for _, size in after} == {3}
-            assert after[0][0] > newest + 50, "a manager that gets an id again stalls"
-        assert "restarting it" in folder.supervisor_log.read_text()
-        # The supervisor writes what the server says a little later.
-        newest_events = [("membership", 3), ("listening", 0), ("membership", 3)]
-        eventually(lambda: told(folder)[-3:] == newest_events, 20, "the story is written")
-        assert told(folder)[0] == ("listening", 0)
+            new_quorums = [quorum for quorum in group.quorums if quorum[0] > last_quorum_id]
+            assert new_quorums
+            assert {size for _, size in new_quorums} == {3}
+            assert new_quorums[0][0] > last_quorum_id + 50, "a manager stalls if a quorum ID is reused"
+        assert "restarting it" in lighthouse_dir.supervisor_log.read_text()
+        # The supervisor records the server's output with a delay.
+        expected_events = [("membership", 3), ("listening", 0), ("membership", 3)]
+        eventually(lambda: lighthouse_events(lighthouse_dir)[-3:] == expected_events, 20, "the events are recorded")
+        assert lighthouse_events(lighthouse_dir)[0] == ("listening", 0)
     finally:
         for group in groups:
-            group.end()
-        workspace.launcher("lighthouse", "down", *where)
+            group.stop()
+        workspace.launcher("lighthouse", "down", *address_options)
 
 
-def serve(folder: LighthouseDir, number: int, **more: Any) -> None:
-    """Have a lighthouse serve a run that has just begun."""
-    run = Outputs(folder.path.parent.parent.parent).run_for_array(number)
-    run.create(Manifest(run=run.name, array_job_id=number, group_size=2, ranks_per_group=1, config="", **more))
-    folder._create_record("claim", number, {"run": number, "method": "hsdp"})
+def claim_lighthouse(folder: LighthouseDir, array_job_id: int, **manifest_fields: Any) -> None:
+    """Create a run, and claim the lighthouse for it."""
+    run = Outputs(folder.path.parent.parent.parent).run_for_array(array_job_id)
+    run.create(
+        Manifest(run=run.name, array_job_id=array_job_id, group_size=2, ranks_per_group=1, config="", **manifest_fields)
+    )
+    folder._create_record("claim", array_job_id, {"run": array_job_id, "method": "hsdp"})
 
 
-def test_who_does_not_know_the_secret_is_kept_out_of_a_run(
-    workspace: Workspace, port: str, folder: LighthouseDir
+def test_client_without_secret_is_rejected_while_run_has_secret(
+    workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
 ) -> None:
-    """Also on this machine. But torchft's own clients, and runs of version 1.4, may use a lighthouse that serves no
-    newer run."""
-    where = ["--host", "127.0.0.1", "--port", port]
-    workspace.launcher("lighthouse", "up", *where, "--detach")
-    place = ("127.0.0.1", int(port))
-    groups: list[Group] = []
+    """This also applies to clients on the same host. A lighthouse that serves no run with a secret accepts torchft's
+    own clients and runs of version 1.4.
+    """
+    address_options = ["--host", "127.0.0.1", "--port", port]
+    workspace.launcher("lighthouse", "up", *address_options, "--detach")
+    endpoint = ("127.0.0.1", int(port))
+    groups: list[QuorumClient] = []
     try:
-        groups += [Group(0, folder), Group(1, folder, lambda: socket.create_connection(place))]
-        ours, stranger = groups
-        eventually(lambda: ours.size == stranger.size == 2, 20, "without a run, all meet")
+        groups += [
+            QuorumClient(0, lighthouse_dir),
+            QuorumClient(1, lighthouse_dir, lambda: socket.create_connection(endpoint)),
+        ]
+        authenticated, unauthenticated = groups
+        eventually(
+            lambda: authenticated.quorum_size == unauthenticated.quorum_size == 2,
+            20,
+            "both clients join while no run is served",
+        )
 
-        serve(folder, 1, has_secret=True)
-        eventually(lambda: ours.size == 1, 20, "the stranger is sent away")
-        before = len(stranger.quorums)
+        claim_lighthouse(lighthouse_dir, 1, has_secret=True)
+        eventually(lambda: authenticated.quorum_size == 1, 20, "the client without the secret is disconnected")
+        before = len(unauthenticated.quorums)
         request = urllib.request.Request(f"http://127.0.0.1:{port}/replica/t_0:u0/kill", method="POST")
         with pytest.raises((http.client.RemoteDisconnected, ConnectionError)):
             urllib.request.urlopen(request, timeout=10)
-        count = len(ours.quorums)
-        eventually(lambda: len(ours.quorums) > count + 3, 20, "its group goes on")
-        assert (ours.size, len(stranger.quorums)) == (1, before)
-        assert "127.0.0.1 was rejected" in folder.supervisor_log.read_text()
+        count = len(authenticated.quorums)
+        eventually(lambda: len(authenticated.quorums) > count + 3, 20, "the authenticated client gets new quorums")
+        assert (authenticated.quorum_size, len(unauthenticated.quorums)) == (1, before)
+        assert "127.0.0.1 was rejected" in lighthouse_dir.supervisor_log.read_text()
 
-        address = folder.address()
+        address = lighthouse_dir.address()
         assert address is not None
         children = psutil.Process(address.pid).children()
         (server,) = [child for child in children if child.cmdline()[1].endswith("server.py")]
-        (own,) = [each.laddr for each in server.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
+        (server_endpoint,) = [each.laddr for each in server.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
         if new_tcp_md5_key():
             with pytest.raises(TimeoutError):
-                socket.create_connection(own, 0.5)
+                socket.create_connection(server_endpoint, 0.5)
 
-        serve(folder, 2)
-        eventually(lambda: ours.size == stranger.size == 2, 20, "a run of version 1.4 meets there")
+        claim_lighthouse(lighthouse_dir, 2)
+        eventually(
+            lambda: authenticated.quorum_size == unauthenticated.quorum_size == 2,
+            20,
+            "both clients join for a run without a secret",
+        )
     finally:
         for group in groups:
-            group.end()
-        workspace.launcher("lighthouse", "down", *where)
+            group.stop()
+        workspace.launcher("lighthouse", "down", *address_options)
 
 
-def test_ctrl_c_in_the_foreground(workspace: Workspace, port: str) -> None:
+def test_ctrl_c_stops_foreground_lighthouse(workspace: Workspace, port: str) -> None:
     process = subprocess.Popen(
-        [*UP, "--port", port], cwd=workspace.root, env=workspace.env, stdout=subprocess.PIPE, text=True
+        [*LIGHTHOUSE_UP, "--port", port], cwd=workspace.root, env=workspace.env, stdout=subprocess.PIPE, text=True
     )
     assert process.stdout is not None
     assert "lighthouse up at" in process.stdout.readline()

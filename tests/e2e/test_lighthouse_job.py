@@ -1,4 +1,4 @@
-"""The lighthouse as a Slurm job: Slurm starts it elsewhere, and the replica groups train on meanwhile."""
+"""The lighthouse runs as a Slurm job. The replica groups keep training while Slurm restarts it on another node."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.support.workspace import Workspace
 
 pytestmark = [pytest.mark.release, pytest.mark.slurm]
 PORT = "29663"
-#: Seconds for Slurm to notice the lost node and to start the job again, also with a cluster's delay.
+#: Time for Slurm to detect the lost node and restart the job, including the requeue delay.
 REQUEUE_SECONDS = 300
 
 
 @pytest.fixture(scope="module")
 def sandbox() -> Iterator[Sandbox]:
-    """One node more than usual: two replica groups, the lighthouse, and where it moves to."""
+    """A sandbox with four nodes: two for the replica groups, one for the lighthouse, and one spare."""
     if os.geteuid() != 0:
         pytest.skip("a Slurm sandbox needs root")
     sandbox = Sandbox(Path(f"/run/tft-test-l{os.getpid()}"))
@@ -34,22 +34,22 @@ def sandbox() -> Iterator[Sandbox]:
 
 
 def crash(sandbox: Sandbox, node: str) -> None:
-    """Kill every process of a node at once, as if its power were cut."""
+    """Kill every process of a node at once, as in a power loss."""
     daemons, jobs = list[psutil.Process](), list[psutil.Process]()
     for process in sandbox.processes():
-        with contextlib.suppress(psutil.Error):  # it has just ended
+        with contextlib.suppress(psutil.Error):  # The process has just exited.
             if process.cmdline() == ["slurmd", "-D", "-N", node]:
                 daemons.append(process)
             elif process.environ().get("SLURMD_NODENAME") == node:
-                daemons += [one for one in process.parents() if one.name() == "slurmstepd"]
+                daemons += [parent for parent in process.parents() if parent.name() == "slurmstepd"]
                 jobs.append(process)
-    for process in (*daemons, *jobs):  # the daemons would tell of the end of the jobs
+    for process in (*daemons, *jobs):  # Kill the daemons first, or they would report the jobs' exits.
         with contextlib.suppress(psutil.Error):
             process.kill()
 
 
 @pytest.mark.timeout(900)
-def test_groups_train_on_while_slurm_starts_the_lighthouse_elsewhere(cluster: Workspace, sandbox: Sandbox) -> None:
+def test_groups_keep_training_while_slurm_restarts_lighthouse_job(cluster: Workspace, sandbox: Sandbox) -> None:
     settings = {
         "TFT_LIGHTHOUSE_PORT": PORT,
         "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{PORT}",
@@ -58,36 +58,38 @@ def test_groups_train_on_while_slurm_starts_the_lighthouse_elsewhere(cluster: Wo
     }
     shell = cluster.with_env(settings)
     job = int(shell.sh("sbatch", "--parsable", "slurm/lighthouse.sbatch"))
-    folder = LighthouseDir(shell.outputs.lighthouses / "job")
+    lighthouse_dir = LighthouseDir(shell.outputs.lighthouses / "job")
 
     def node() -> str:
         return shell.sh("squeue", "--noheader", f"--jobs={job}", "--format=%N").strip()
 
     try:
-        eventually(folder.address, 60, "it is published")
-        with start_run(shell, sandbox) as going:
+        eventually(lighthouse_dir.address, 60, "the lighthouse publishes its address")
+        with start_run(shell, sandbox) as live_run:
 
-            def moves(happening: Callable[[], object]) -> None:
-                going.wait_for_full_quorum()
-                before, quorum, step = folder.address(), going.state.quorum_id, going.state.step
-                told = [(g.attempt, g.failed_commits) for g in going.state.groups.values()]
-                assert before is not None
-                happening()
+            def check_lighthouse_restart(fault: Callable[[], object]) -> None:
+                live_run.wait_for_full_quorum()
+                old_address, quorum, step = lighthouse_dir.address(), live_run.state.quorum_id, live_run.state.step
+                attempts_and_failures = [(g.attempt, g.failed_commits) for g in live_run.state.groups.values()]
+                assert old_address is not None
+                fault()
                 eventually(
-                    lambda: (now := folder.address()) and now.pid != before.pid, REQUEUE_SECONDS, "it is published anew"
+                    lambda: (address := lighthouse_dir.address()) and address.pid != old_address.pid,
+                    REQUEUE_SECONDS,
+                    "the new lighthouse publishes its address",
                 )
-                assert going.state.step > step + 8
-                assert [(g.attempt, g.failed_commits) for g in going.state.groups.values()] == told
-                going.recover_from(lambda: going.rank(1).kill())
-                assert going.state.quorum_id > quorum + 50, "past every id that managers have had"
+                assert live_run.state.step > step + 8
+                assert [(g.attempt, g.failed_commits) for g in live_run.state.groups.values()] == attempts_and_failures
+                live_run.recover_from(lambda: live_run.rank(1).kill())
+                assert live_run.state.quorum_id > quorum + 50, "new quorum IDs must exceed all earlier ones"
 
-            # Its node is lost with everything on it.
+            # The lighthouse's node loses power.
             lost = node()
-            moves(lambda: crash(sandbox, lost))
+            check_lighthouse_restart(lambda: crash(sandbox, lost))
             assert node() != lost
-            # Its time limit is near, Slurm says: it has itself requeued.
-            moves(lambda: shell.sh("scancel", "--batch", "--signal=USR2", str(job)))
+            # Slurm signals the approaching time limit, and the job requeues itself.
+            check_lighthouse_restart(lambda: shell.sh("scancel", "--batch", "--signal=USR2", str(job)))
     finally:
         sandbox.slurm().cancel(job)
-        eventually(lambda: not any(j.is_active for j in sandbox.slurm().jobs(job)), 60, "it ends")
-    assert folder.address() is None, "it has ended in order"
+        eventually(lambda: not any(j.is_active for j in sandbox.slurm().jobs(job)), 60, "the lighthouse job ends")
+    assert lighthouse_dir.address() is None, "a cancelled lighthouse must withdraw its address"

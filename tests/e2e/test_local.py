@@ -1,4 +1,4 @@
-"""Runs without Slurm and without root."""
+"""Local runs, which need neither Slurm nor root."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def shell(workspace: Workspace, tmp_path: Path) -> Workspace:
 
 
 @pytest.fixture
-def trains(shell: Workspace, tmp_path: Path) -> Iterator[Terminal]:
-    """Two replica groups with torchtitan's own trainer, until they are told to stop."""
+def training_terminal(shell: Workspace, tmp_path: Path) -> Iterator[Terminal]:
+    """A local run of two replica groups with torchtitan's trainer, which trains until it is stopped."""
     steps = ("--", "--training.steps=100000", "--checkpoint.enable", "--checkpoint.interval=100000")
     terminal = Terminal(
         shell.with_env({"TFT_MIN_STEP_SECONDS": "0.2"}), tmp_path / "terminal",
@@ -49,53 +49,55 @@ def trains(shell: Workspace, tmp_path: Path) -> Iterator[Terminal]:
 
 
 def last_step(run: RunDir) -> int:
-    """After which the last replica group has left a run."""
+    """Return the step after which the last replica group left the run."""
     lines = [line for replica in (0, 1) for line in run.events(replica).read_text().splitlines()]
     return max(int(json.loads(line)["step"]) for line in lines if '"kind":"leave"' in line)
 
 
 @pytest.mark.timeout(400)
-def test_a_run_recovers_from_a_drill_and_ends_with_ctrl_c(shell: Workspace, trains: Terminal) -> None:
-    run = trains.run()
+def test_local_run_recovers_from_drill_and_saves_on_ctrl_c(shell: Workspace, training_terminal: Terminal) -> None:
+    run = training_terminal.run()
     assert "is a local run" in shell.launcher("scale", "--replicas=3", run.name, code=2)
-    eventually(lambda: len(both := learnt(run)) > 2 and len(both[0, 2]) == 1, 90, "both groups train")
+    eventually(
+        lambda: len(recorded := hashes_and_validation_losses(run)) > 2 and len(recorded[0, 2]) == 1,
+        90,
+        "both groups train",
+    )
     profile = shell.launcher("profile", run.name, "--replica=1", "--seconds=1").removeprefix("done: ").strip()
     assert json.loads(Path(profile).read_text())["traceEvents"]
 
-    told = shell.launcher("drill", "kill-rank", run.name, "--yes", timeout=150)
-    assert "verdict: PASSED" in told
-    trains.wait_for_output("RECOVERED", 20)
-    healed = max(step for _, step in learnt(run))
-    eventually(lambda: (0, healed + 5) in learnt(run), 60, "both go on")
+    output = shell.launcher("drill", "kill-rank", run.name, "--yes", timeout=150)
+    assert "verdict: PASSED" in output
+    training_terminal.wait_for_output("RECOVERED", 20)
+    healed_step = max(step for _, step in hashes_and_validation_losses(run))
+    eventually(lambda: (0, healed_step + 5) in hashes_and_validation_losses(run), 60, "both groups keep training")
 
-    os.killpg(trains.process.pid, signal.SIGINT)
-    assert trains.process.wait(90) == 130, trains.text
+    os.killpg(training_terminal.process.pid, signal.SIGINT)
+    assert training_terminal.process.wait(90) == 130, training_terminal.text
     eventually(lambda: not processes_mentioning(run.name), 20, "no process is left")
     assert "cancelled by" in shell.launcher("monitor", run.name, "--once", code=3)
     assert [path.name for path in run.checkpoints.iterdir()] == [f"step-{last_step(run)}"]
 
-    found = learnt(run)
-    assert all(len(hashes) == 1 for hashes in found.values()), "the replica groups have the same weights"
-    told_hashes = [run.events(replica).read_text().count('"kind":"weights"') for replica in (0, 1)]
-    assert sum(told_hashes) > len(found), "there were hashes to compare"
+    hashes_by_step = hashes_and_validation_losses(run)
+    assert all(len(hashes) == 1 for hashes in hashes_by_step.values()), "the replica groups' weights differ"
+    hash_counts = [run.events(replica).read_text().count('"kind":"weights"') for replica in (0, 1)]
+    assert sum(hash_counts) > len(hashes_by_step), "no step has hashes from both groups"
 
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_a_new_run_goes_on_from_object_storage_with_the_same_result(
-    shell: Workspace, tmp_path: Path, bucket: Bucket
-) -> None:
-    """Though the bucket was away while the old one trained, who copies to it was lost, and so was its folder."""
+def test_run_resumes_from_object_storage_with_same_weights(shell: Workspace, tmp_path: Path, bucket: Bucket) -> None:
+    """The first run suffers a storage outage, a killed upload process and the loss of its run directory."""
     shell = shell.with_env({**bucket.environment, "TFT_STORAGE": f"s3://{BUCKET_NAME}/llama"})
     bucket.after_request = lambda method, path: bucket.stop() if method == "DELETE" and path.endswith("trial") else None
-    saves = ["--training.steps=6", "--checkpoint.enable", "--checkpoint.interval=3"]
+    flags = ["--training.steps=6", "--checkpoint.enable", "--checkpoint.interval=3"]
     code = (
         "from launcher import submit\n"
-        f"run = submit('configs/debug-cpu.toml', replicas=2, cluster='local', flags={saves})\n"
+        f"run = submit('configs/debug-cpu.toml', replicas=2, cluster='local', flags={flags})\n"
         "print(run.name, run.wait(100), [job.result() for job in run.jobs])"
     )
-    name, *said = shell.sh(sys.executable, "-c", code, timeout=120).split(maxsplit=1)
-    assert said == ["True [1, 1]\n"]
+    name, *output = shell.sh(sys.executable, "-c", code, timeout=120).split(maxsplit=1)
+    assert output == ["True [1, 1]\n"]
     old = shell.outputs.find(name)
     copiers = [
         int(line.split()[0]) for line in processes_mentioning(old.name) if "launcher.checkpoints.storage.copier" in line
@@ -108,38 +110,38 @@ def test_a_new_run_goes_on_from_object_storage_with_the_same_result(
     address = f"s3://{BUCKET_NAME}/llama/{old.name}"
     assert f"done: {address}" in shell.launcher("upload", old.name)
     old.path.rename(old.path.with_name("lost"))
-    words = ("--resume", f"{address}/checkpoint/step-3", "--replicas=1", "--storage=off")
-    terminal = Terminal(shell, tmp_path / "terminal", *words)
+    arguments = ("--resume", f"{address}/checkpoint/step-3", "--replicas=1", "--storage=off")
+    terminal = Terminal(shell, tmp_path / "terminal", *arguments)
     assert terminal.process.wait(200) == 0, terminal.text
     new = terminal.run()
     logs = [log.read_text() for log in (old.path.with_name("lost") / f"{old.name}_0.out", new.log(0, "out"))]
-    steps, prints = (
-        [re.findall(found, log) for log in logs]
-        for found in (r" step: +(\d+) ", r"fingerprint of the weights after step 6: (\w+)")
+    steps, fingerprints = (
+        [re.findall(pattern, log) for log in logs]
+        for pattern in (r" step: +(\d+) ", r"fingerprint of the weights after step 6: (\w+)")
     )
     assert steps == [list("123456"), list("456")]
-    assert prints[0] == prints[1] != []
+    assert fingerprints[0] == fingerprints[1] != []
     eventually(lambda: not processes_mentioning(new.name), 20, "no process is left")
     shell.launcher("export", address, f"--out={tmp_path}/model")
     assert (tmp_path / "model" / "config.json").is_file()
 
 
-def learnt(run: RunDir) -> dict[tuple[int, int], set[object]]:
-    """Hashes of the weights of each rank after each step, and validation losses, of all replica groups."""
-    found = defaultdict[tuple[int, int], set[object]](set)
+def hashes_and_validation_losses(run: RunDir) -> dict[tuple[int, int], set[object]]:
+    """Return all groups' weight hashes by rank and step. Validation losses are stored under rank -1."""
+    values = defaultdict[tuple[int, int], set[object]](set)
     for log in run.path.glob("*.events.jsonl"):
         for event in map(json.loads, log.read_text().splitlines()):
             if event["kind"] == "weights":
-                found[event["rank"], event["step"]].add(event["hash"])
+                values[event["rank"], event["step"]].add(event["hash"])
             if event["kind"] == "validation":
-                found[-1, event["step"]].add(event["loss"])
-    return found
+                values[-1, event["step"]].add(event["loss"])
+    return values
 
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_a_lost_rank_leaves_no_trace_in_a_model_that_is_in_a_pipeline(shell: Workspace, tmp_path: Path) -> None:
-    """Each replica group has two stages, and two ranks in each of them."""
+def test_pipeline_parallel_weights_are_unaffected_by_killed_rank(shell: Workspace, tmp_path: Path) -> None:
+    """Each replica group has two pipeline stages with two ranks each."""
     flags = (
         "--parallelism.pipeline_parallel_degree=2",
         "--model.sizes.n_layers=2",
@@ -154,34 +156,34 @@ def test_a_lost_rank_leaves_no_trace_in_a_model_that_is_in_a_pipeline(shell: Wor
         "--validation.steps=2",
     )
     shell = shell.with_env({"TFT_RANKS_PER_NODE": "4"})
-    lost = Terminal(
+    disturbed = Terminal(
         shell.with_env({"TFT_MIN_STEP_SECONDS": "0.5"}), tmp_path / "lost",
         "configs/debug-cpu.toml", "--replicas=2", "--", *flags, "--training.steps=100000",
     )  # fmt: skip
     try:
-        logs = [lost.run().events(replica) for replica in (0, 1)]
+        logs = [disturbed.run().events(replica) for replica in (0, 1)]
         eventually(
-            lambda: all(log.exists() and '"committed":true' in log.read_text() for log in logs), 90, "both train"
+            lambda: all(log.exists() and '"committed":true' in log.read_text() for log in logs), 90, "both groups train"
         )
-        assert "verdict: PASSED" in shell.launcher("drill", "kill-rank", lost.run().name, "--yes", timeout=150)
+        assert "verdict: PASSED" in shell.launcher("drill", "kill-rank", disturbed.run().name, "--yes", timeout=150)
     finally:
-        os.killpg(lost.process.pid, signal.SIGINT)
-        lost.process.wait(90)
-    found = learnt(lost.run())
-    last = max(step for rank, step in found if rank >= 0)
+        os.killpg(disturbed.process.pid, signal.SIGINT)
+        disturbed.process.wait(90)
+    actual = hashes_and_validation_losses(disturbed.run())
+    last = max(step for rank, step in actual if rank >= 0)
 
-    alone = Terminal(
+    reference = Terminal(
         shell, tmp_path / "alone", "configs/debug-cpu.toml", "--replicas=1", "--", *flags, f"--training.steps={last}"
     )
-    assert alone.process.wait(200) == 0, alone.text
-    expected = learnt(alone.run())
-    expected.pop((-1, last), None)  # if it is due, only a run that ends there validates after its last step
-    assert found == expected
-    assert len(found) == 4 * last + (last - 1) // 4
+    assert reference.process.wait(200) == 0, reference.text
+    expected = hashes_and_validation_losses(reference.run())
+    expected.pop((-1, last), None)  # Only a run that finishes at this step validates after it.
+    assert actual == expected
+    assert len(actual) == 4 * last + (last - 1) // 4
 
 
-#: A Llama whose output differs a little each time, as with an operation that adds in any order.
-NOISY = """
+#: A Llama whose output varies slightly between calls, as with a nondeterministic reduction.
+NONDETERMINISTIC_MODEL = """
 import random
 
 import tiny_llama
@@ -194,15 +196,15 @@ Transformer.forward = lambda *inputs, **more: usual(*inputs, **more) * (1 + 1e-4
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_no_node_is_to_blame_if_all_groups_compute_other_gradients_each_time(shell: Workspace, tmp_path: Path) -> None:
-    (shell.root / "noisy_llama.py").write_text(NOISY)
+def test_nondeterministic_model_disables_sdc_check_without_blaming_a_node(shell: Workspace, tmp_path: Path) -> None:
+    (shell.root / "noisy_llama.py").write_text(NONDETERMINISTIC_MODEL)
     flags = ("--", "--experimental.custom_import=noisy_llama", "--training.steps=8")
     terminal = Terminal(
         shell, tmp_path / "terminal", "configs/debug-cpu.toml", "--replicas=2", "--compare-every=2", *flags
     )
     assert terminal.process.wait(200) == 0, terminal.text
     run = terminal.run()
-    told = [run.events(replica).read_text() for replica in (0, 1)]
-    assert all(events.count('"committed":true') == 8 for events in told)
-    assert all(events.count('"kind":"launch"') == 1 for events in told), "no group has started again"
+    event_logs = [run.events(replica).read_text() for replica in (0, 1)]
+    assert all(events.count('"committed":true') == 8 for events in event_logs)
+    assert all(events.count('"kind":"launch"') == 1 for events in event_logs), "no group may restart"
     assert "the replica groups no longer check for silent data corruption" in terminal.text

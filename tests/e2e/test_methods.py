@@ -1,4 +1,4 @@
-"""Methods beside the usual one, on a real Slurm: groups learn together, one is killed, and comes back."""
+"""Semi-synchronous training methods on a real Slurm, with killed and healed groups."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.workspace import Workspace
 
 pytestmark = [pytest.mark.release, pytest.mark.slurm]
 PORT = "29651"
-#: Streaming DiLoCo. LocalSGD and plain DiLoCo use a part of the same code.
+#: Streaming DiLoCo. LocalSGD and plain DiLoCo use a subset of the same code.
 STREAMING = (
     "--fault_tolerance.sync_steps=6",
     "--fault_tolerance.num_fragments=2",
@@ -31,32 +31,36 @@ def shell(cluster: Workspace) -> Iterator[Workspace]:
 
 
 @pytest.mark.timeout(300)
-def test_groups_that_train_by_themselves(shell: Workspace, sandbox: Sandbox) -> None:
-    saves = ("--checkpoint.enable", "--checkpoint.interval=12")
-    submit = ["--method=diloco", "--", "--training.steps=6000", *STREAMING, *saves]
-    with start_run(shell, sandbox, submit=submit) as going:
-        incident = going.recover_from(lambda: going.rank(1).kill())
+def test_streaming_diloco_recovers_saves_on_cancel_and_resumes(shell: Workspace, sandbox: Sandbox) -> None:
+    checkpoint_flags = ("--checkpoint.enable", "--checkpoint.interval=12")
+    submit = ["--method=diloco", "--", "--training.steps=6000", *STREAMING, *checkpoint_flags]
+    with start_run(shell, sandbox, submit=submit) as live_run:
+        incident = live_run.recover_from(lambda: live_run.rank(1).kill())
         assert incident.healed_from == 0
-        assert going.state.groups[0].failed_commits <= 1
-        assert going.state.groups[0].attempt == 1
+        assert live_run.state.groups[0].failed_commits <= 1
+        assert live_run.state.groups[0].attempt == 1
 
-        # All groups are lost at once: they go on from the newest checkpoint.
-        eventually(lambda: list_checkpoints(going.run.checkpoints), 60, "one is saved")
-        for rank in [going.rank(0), going.rank(1)]:
+        # When all groups are lost at once, they resume from the latest checkpoint.
+        eventually(lambda: list_checkpoints(live_run.run.checkpoints), 60, "a checkpoint is saved")
+        for rank in [live_run.rank(0), live_run.rank(1)]:
             rank.kill()
-        eventually(lambda: [group.attempt for group in going.state.groups.values()] == [2, 3], 60, "both start again")
-        going.wait_for_full_quorum()
-        logs = [going.run.log(group, "out").read_text() for group in (0, 1)]
-        assert [len(re.findall(r" step: +1 ", log)) for log in logs] == [1, 1], "they do not begin again"
-        assert not going.state.weights.first_mismatch
+        eventually(
+            lambda: [group.attempt for group in live_run.state.groups.values()] == [2, 3], 60, "both groups restart"
+        )
+        live_run.wait_for_full_quorum()
+        logs = [live_run.run.log(group, "out").read_text() for group in (0, 1)]
+        assert [len(re.findall(r" step: +1 ", log)) for log in logs] == [1, 1], (
+            "the groups must not restart from step 1"
+        )
+        assert not live_run.state.weights.first_mismatch
 
-        # What they have learnt since then is saved, too, when the run is cancelled.
-        shell.launcher("cancel", going.run.name, timeout=120)
-    step = list_checkpoints(going.run.checkpoints)[-1][0]
+        # Cancelling the run saves the progress since that checkpoint.
+        shell.launcher("cancel", live_run.run.name, timeout=120)
+    step = list_checkpoints(live_run.run.checkpoints)[-1][0]
     last = step - step % 6 + 6
-    resume = ("--resume", going.run.name, "--replicas=1", "--", f"--training.steps={last}")
+    resume = ("--resume", live_run.run.name, "--replicas=1", "--", f"--training.steps={last}")
     new = shell.outputs.run_for_array(submit_run(shell, *resume))
-    eventually(new.finished.exists, 90, "a new run goes on")
+    eventually(new.finished.exists, 90, "the resumed run finishes")
     assert re.findall(r" step: +(\d+) ", new.log(0, "out").read_text()) == [str(n) for n in range(step + 1, last + 1)]
     shell.launcher("export", new.name)
     assert (new.exports / f"step-{last}" / "config.json").is_file()

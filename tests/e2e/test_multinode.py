@@ -1,4 +1,4 @@
-"""Replica groups of two nodes each, on a real Slurm: a lost part costs that group only."""
+"""Replica groups of two nodes each on a real Slurm. A failure on one node affects only its own group."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ pytestmark = pytest.mark.slurm
 
 
 @pytest.fixture
-def signals(shell: Workspace) -> Workspace:
-    """Slurm signals processes as with ``proctrack/cgroup``: only the first one of each step, and never srun.
+def cgroup_like_shell(shell: Workspace) -> Workspace:
+    """Make Slurm signal processes as with ``proctrack/cgroup``: only the first process of each step, and never srun.
 
-    The sandbox's ``proctrack/linuxproc`` signals all but those that are named like its own process.
+    The sandbox's ``proctrack/linuxproc`` signals every process that is not named slurmstepd.
     """
     folder = shell.root / "bin"
     folder.mkdir(exist_ok=True)
@@ -31,36 +31,38 @@ def signals(shell: Workspace) -> Workspace:
 
 
 @pytest.mark.timeout(400)
-def test_groups_of_two_nodes_survive_a_stopped_rank_and_make_room(signals: Workspace, sandbox: Sandbox) -> None:
-    with start_run(signals, sandbox, submit=["--nodes-per-replica=2"]) as going:
-        going.wait_for_full_quorum()
-        manifest = going.run.manifest()
+def test_two_node_group_recovers_from_stopped_rank_and_leaves_cleanly_on_requeue(
+    cgroup_like_shell: Workspace, sandbox: Sandbox
+) -> None:
+    with start_run(cgroup_like_shell, sandbox, submit=["--nodes-per-replica=2"]) as live_run:
+        live_run.wait_for_full_quorum()
+        manifest = live_run.run.manifest()
         assert (manifest.nodes_per_group, manifest.ranks_per_group) == (2, 2)
-        first, second = going.state.groups[1].nodes
+        first, second = live_run.state.groups[1].nodes
 
-        # A rank on the second node is stopped, and so cannot say anything. It is named all the same, and both nodes'
-        # ranks start again, in place.
-        hang = going.recover_from(lambda: going.rank(1, node=1).send_signal(signal.SIGSTOP))
+        # A stopped rank on the second node cannot respond. It is still identified, and the ranks of both nodes restart
+        # in place.
+        hang = live_run.recover_from(lambda: live_run.rank(1, node=1).send_signal(signal.SIGSTOP))
         assert re.fullmatch(rf"hang: rank 1 on {second} is stopped.*; it is in \w+\.py:\d+", hang.why)
         assert hang.host == second
-        assert (going.state.groups[1].attempt, going.state.groups[1].nodes) == (2, (first, second))
+        assert (live_run.state.groups[1].attempt, live_run.state.groups[1].nodes) == (2, (first, second))
 
-        # Slurm wants the nodes for another job: both nodes finish the step, and group 0 repeats none.
-        failed = going.state.groups[0].failed_commits
-        going.recover_from(lambda: signals.sh("scontrol", "requeue", f"{going.run.array_job_id}_1"))
-        assert going.state.groups[0].failed_commits == failed
-        assert going.state.groups[0].attempt == 1, "the survivor is the same all along"
+        # On a requeue, both nodes finish the step, and group 0 repeats no step.
+        failed = live_run.state.groups[0].failed_commits
+        live_run.recover_from(lambda: cgroup_like_shell.sh("scontrol", "requeue", f"{live_run.run.array_job_id}_1"))
+        assert live_run.state.groups[0].failed_commits == failed
+        assert live_run.state.groups[0].attempt == 1, "group 0 must not restart"
 
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_a_group_that_loses_one_of_its_nodes_comes_back_on_two_good_ones(shell: Workspace, sandbox: Sandbox) -> None:
-    with start_run(shell, sandbox, submit=["--nodes-per-replica=2"]) as going:
-        going.wait_for_full_quorum()
-        second = going.state.groups[1].nodes[1]
-        lost = going.recover_from(lambda: sandbox.slurm().set_node_state(second, "DOWN", "test"))
+def test_two_node_group_restarts_on_healthy_nodes_after_node_loss(shell: Workspace, sandbox: Sandbox) -> None:
+    with start_run(shell, sandbox, submit=["--nodes-per-replica=2"]) as live_run:
+        live_run.wait_for_full_quorum()
+        second = live_run.state.groups[1].nodes[1]
+        lost = live_run.recover_from(lambda: sandbox.slurm().set_node_state(second, "DOWN", "test"))
         sandbox.slurm().set_node_state(second, "RESUME")
         assert (lost.why, lost.host) == ("node down", second)
-        assert second not in going.state.groups[1].nodes
-        assert len(going.state.groups[1].nodes) == 2
-        assert going.state.groups[0].attempt == 1
+        assert second not in live_run.state.groups[1].nodes
+        assert len(live_run.state.groups[1].nodes) == 2
+        assert live_run.state.groups[0].attempt == 1

@@ -1,6 +1,6 @@
-"""Images that pyxis runs, with pyxis and enroot themselves.
+"""Train in container images with the real pyxis and enroot.
 
-No registry of packages has them. Build both from their sources, and have enroot in PATH, and in ``PYXIS`` the path of
+No package registry provides them. Build both from source, put enroot in PATH, and set ``PYXIS`` to the path of
 ``spank_pyxis.so``.
 """
 
@@ -34,8 +34,8 @@ PACKAGES = sysconfig.get_path("purelib")
 
 
 @pytest.fixture(scope="module")
-def unpacked(sandbox: Sandbox) -> Iterator[Path]:
-    """The folder in which the images are unpacked: in memory, which is faster. The Slurm has pyxis meanwhile."""
+def enroot_data_dir(sandbox: Sandbox) -> Iterator[Path]:
+    """Enable pyxis in the sandbox, and provide the directory for unpacked images, which is in memory for speed."""
     enroot = shutil.which("enroot")
     if not enroot or "PYXIS" not in os.environ:
         pytest.skip("there is no enroot in PATH, or no spank_pyxis.so in PYXIS")
@@ -53,8 +53,8 @@ def unpacked(sandbox: Sandbox) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="module")
-def packed(unpacked: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An image with torch."""
+def image_file(enroot_data_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A squashfs image that contains torch."""
     folder = tmp_path_factory.mktemp("images")
     file = folder / "torch.sqsh"
     pack = ["mksquashfs", str(image.build_image(folder / "root")), str(file), "-comp", "lz4", "-quiet", "-no-progress"]
@@ -62,91 +62,95 @@ def packed(unpacked: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return file
 
 
-def test_a_command_comes_back_on_two_nodes_and_leaves_no_image(
-    cluster: Workspace, unpacked: Path, packed: Path, tmp_path: Path
+def test_two_node_command_recovers_and_removes_unpacked_images(
+    cluster: Workspace, enroot_data_dir: Path, image_file: Path, tmp_path: Path
 ) -> None:
     shell = cluster.with_env({"PYXIS_CONTAINER_MOUNTS": f"{REPOSITORY}:{REPOSITORY},{tmp_path}:{tmp_path}"})
     del shell.env["TFT_RANKS_PER_NODE"]
     schedule_signal(tmp_path, 205, 0, signal.SIGKILL)
     flags = [f"--out_dir={tmp_path}", "--eval_interval=20", "--max_iters=300", "--pause=0.05"]
     command = ["torchrun", "--nnodes=2", "--nproc-per-node=1", str(NANOGPT_SCRIPT), *flags]
-    array = submit_run(shell, f"--container={packed}", "--resume-args=--init_from=resume", "--", *command)
+    array = submit_run(shell, f"--container={image_file}", "--resume-args=--init_from=resume", "--", *command)
     run = shell.outputs.run_for_array(array)
 
-    eventually(lambda: len(committed_steps(run).get(1, ())) > 25, 200, "it trains")
-    assert len(list(unpacked.iterdir())) == 2
+    eventually(lambda: len(committed_steps(run).get(1, ())) > 25, 200, "the command trains")
+    assert len(list(enroot_data_dir.iterdir())) == 2
 
-    eventually(run.finished.exists, 300, "it trains to the last step")
+    eventually(run.finished.exists, 300, "the run finishes")
     first, second = committed_steps(run).values()
     assert (first[0], second[0]) == (0, 200)
-    eventually(lambda: not list(unpacked.iterdir()), 60, "no image stays on a node")
+    eventually(lambda: not list(enroot_data_dir.iterdir()), 60, "the unpacked images are removed")
 
 
 @pytest.fixture(scope="module")
-def clone(cluster: Workspace, packed: Path) -> Iterator[Workspace]:
-    """A clone with an environment for the image, as `make setup` makes it there."""
-    own, inside = cluster.root / ".env", cluster.root / ".env-image"
-    own.symlink_to(cluster.env["TFT_ENV"])
-    shown = (cluster.root, REPOSITORY / "launcher", PACKAGES)
+def clone(cluster: Workspace, image_file: Path) -> Iterator[Workspace]:
+    """A clone with a virtual environment for the image, like the one that `make setup` creates."""
+    host_environment, image_environment = cluster.root / ".env", cluster.root / ".env-image"
+    host_environment.symlink_to(cluster.env["TFT_ENV"])
+    mounts = (cluster.root, REPOSITORY / "launcher", PACKAGES)
     clone = cluster.with_env(
         {
             "TFT_ENV": ".env",
-            "TFT_CONTAINER": str(packed),
-            "PYXIS_CONTAINER_MOUNTS": ",".join(f"{folder}:{folder}" for folder in shown),
+            "TFT_CONTAINER": str(image_file),
+            "PYXIS_CONTAINER_MOUNTS": ",".join(f"{folder}:{folder}" for folder in mounts),
         }
     )
-    make = ["python3", "-m", "venv", "--without-pip", "--system-site-packages", str(inside)]
-    clone.sh("srun", "--quiet", f"--container-image={packed}", *make, timeout=200)
-    (packages,) = inside.glob("lib/python*/site-packages")
+    create_venv = ["python3", "-m", "venv", "--without-pip", "--system-site-packages", str(image_environment)]
+    clone.sh("srun", "--quiet", f"--container-image={image_file}", *create_venv, timeout=200)
+    (packages,) = image_environment.glob("lib/python*/site-packages")
     (packages / "more.pth").write_text(PACKAGES)
     yield clone
-    own.unlink()
-    shutil.rmtree(inside)
+    host_environment.unlink()
+    shutil.rmtree(image_environment)
 
 
-def test_replica_groups_train_in_the_image_and_come_back(clone: Workspace, sandbox: Sandbox, unpacked: Path) -> None:
-    with start_run(clone, sandbox, submit=["--", "--training.steps=5000"]) as going:
-        going.wait_for_full_quorum()
-        rank = going.rank(1)
+def test_replica_groups_train_and_recover_in_image(clone: Workspace, sandbox: Sandbox, enroot_data_dir: Path) -> None:
+    with start_run(clone, sandbox, submit=["--", "--training.steps=5000"]) as live_run:
+        live_run.wait_for_full_quorum()
+        rank = live_run.rank(1)
         assert Path(f"/proc/{rank.pid}/root/opt/own/of_image.py").exists()
-        assert not Path(f"/proc/{rank.pid}/root{REPOSITORY}/tests").exists(), "it sees what was asked for"
-        assert rank.environ()["OMP_NUM_THREADS"] == "1", "what this kit sets wins"
+        assert not Path(f"/proc/{rank.pid}/root{REPOSITORY}/tests").exists(), (
+            "only the requested directories may be mounted"
+        )
+        assert rank.environ()["OMP_NUM_THREADS"] == "1", "the launcher's variables must override the image's"
 
-        crash = going.recover_from(lambda: going.rank(1).kill())
+        crash = live_run.recover_from(lambda: live_run.rank(1).kill())
         assert "was killed by SIGKILL" in crash.why
-        assert going.state.groups[1].attempt == 2
+        assert live_run.state.groups[1].attempt == 2
 
-        # Slurm wants the node: the group finishes its step, and the other one repeats none.
-        failed = going.state.groups[0].failed_commits
-        copies = [*unpacked.iterdir()]
+        # On a requeue, the group finishes its step, and the other group repeats no step.
+        failed = live_run.state.groups[0].failed_commits
+        copies = [*enroot_data_dir.iterdir()]
 
         def requeue() -> None:
-            clone.sh("scontrol", "requeue", f"{going.run.array_job_id}_1")
+            clone.sh("scontrol", "requeue", f"{live_run.run.array_job_id}_1")
             eventually(
-                lambda: "PENDING" in [job.state for job in sandbox.slurm().jobs(going.run.array_job_id)], 60, "it waits"
+                lambda: "PENDING" in [job.state for job in sandbox.slurm().jobs(live_run.run.array_job_id)],
+                60,
+                "the task is pending",
             )
-            for copy in copies:  # Slurm may have killed pyxis before it had removed its own
+            for copy in copies:  # Slurm may kill pyxis before it removes its unpacked image.
                 copy.mkdir(exist_ok=True)
 
-        going.recover_from(requeue)
-        assert going.state.groups[0].failed_commits == failed
+        live_run.recover_from(requeue)
+        assert live_run.state.groups[0].failed_commits == failed
 
 
-def test_groups_of_several_nodes_train_in_the_image(clone: Workspace, sandbox: Sandbox) -> None:
-    words = ("--nodes-per-replica=2", "--", "--training.steps=8")
-    with start_run(clone, sandbox, tasks=1, submit=words) as going:
-        eventually(going.run.finished.exists, 300, "it trains to the last step")
-        assert going.run.manifest().ranks_per_group == 2
+def test_two_node_group_trains_in_image(clone: Workspace, sandbox: Sandbox) -> None:
+    arguments = ("--nodes-per-replica=2", "--", "--training.steps=8")
+    with start_run(clone, sandbox, tasks=1, submit=arguments) as live_run:
+        eventually(live_run.run.finished.exists, 300, "the run finishes")
+        assert live_run.run.manifest().ranks_per_group == 2
 
 
-def test_the_doctor_says_what_an_image_lacks(clone: Workspace, packed: Path, tmp_path: Path) -> None:
+def test_doctor_reports_missing_packages_and_corrupt_image(clone: Workspace, image_file: Path, tmp_path: Path) -> None:
     other = clone.with_env({"TFT_ENV": str(tmp_path / ".env")})
     (tmp_path / ".env").symlink_to(sys.prefix)
-    told = other.launcher("doctor", code=1, timeout=200)
-    assert f"failed   the image {packed}: the image lacks torchft-nightly, torchtitan" in told
-    assert re.search(r"-> run `srun --nodes=1 .*--container-image=.* make setup", told)
+    output = other.launcher("doctor", code=1, timeout=200)
+    assert f"failed   the image {image_file}: the image lacks torchft-nightly, torchtitan" in output
+    assert re.search(r"-> run `srun --nodes=1 .*--container-image=.* make setup", output)
 
     broken = tmp_path / "broken.sqsh"
     broken.write_text("no image")
-    told = clone.with_env({"TFT_CONTAINER": str(broken)}).launcher("doctor", code=1, timeout=200)
-    assert f"{broken}: pyxis: failed to create container filesystem for image: {broken}" in told
+    output = clone.with_env({"TFT_CONTAINER": str(broken)}).launcher("doctor", code=1, timeout=200)
+    assert f"{broken}: pyxis: failed to create container filesystem for image: {broken}" in output

@@ -34,13 +34,17 @@ def reservation(shell: Workspace, *fields: str) -> Iterator[None]:
 def test_the_advised_time_limit_starts_a_run_before_maintenance(shell: Workspace, sandbox: Sandbox) -> None:
     with (
         reservation(shell, "starttime=now+20hours", "duration=600", "flags=maint,ignore_jobs"),
-        start_run(shell, sandbox, submit=["--time-limit=1-00:00:00"]) as going,
+        start_run(shell, sandbox, submit=["--time-limit=1-00:00:00"]) as live_run,
     ):
-        slurm, job = sandbox.slurm(), going.run.array_job_id
-        eventually(lambda: any("maintenance" in task.reason for task in slurm.jobs(job)), 60, "it waits")
-        status = shell.launcher("monitor", going.run.name, "--once", "--json")
+        slurm, job = sandbox.slurm(), live_run.run.array_job_id
+        eventually(
+            lambda: any("maintenance" in task.reason for task in slurm.jobs(job)),
+            60,
+            "the run waits for the maintenance",
+        )
+        status = shell.launcher("monitor", live_run.run.name, "--once", "--json")
         shell.sh(*shlex.split(re.findall(r"`(scontrol update [^`]+)`", status)[0]))
-        eventually(lambda: [task.state for task in slurm.jobs(job)] == ["RUNNING"] * 2, 60, "it starts")
+        eventually(lambda: [task.state for task in slurm.jobs(job)] == ["RUNNING"] * 2, 60, "both tasks start")
 
 
 @pytest.mark.timeout(400)
@@ -49,11 +53,13 @@ def test_a_run_saves_before_its_reservation_ends_and_resumes_from_an_archive(
 ) -> None:
     slurm = sandbox.slurm()
     options = ["--sbatch-flags=--reservation=team", "--time-limit=1-00:00:00", "--", "--checkpoint.enable"]
-    with reservation(shell, "starttime=now", "duration=2"), start_run(shell, sandbox, submit=options) as going:
-        run = going.run
-        going.wait_for_full_quorum()
+    with reservation(shell, "starttime=now", "duration=2"), start_run(shell, sandbox, submit=options) as live_run:
+        run = live_run.run
+        live_run.wait_for_full_quorum()
         eventually(lambda: not any(task.is_active for task in slurm.jobs(run.array_job_id)), 150, "the tasks exit")
-        assert {task.state for task in slurm.jobs(run.array_job_id)} == {"FAILED"}, "Slurm did not have to kill them"
+        assert {task.state for task in slurm.jobs(run.array_job_id)} == {"FAILED"}, (
+            "the tasks must exit before Slurm kills them"
+        )
     step, checkpoint = list_checkpoints(run.checkpoints)[-1]
     assert step == load_run_state(run).step
     assert "the end of reservation team" in shell.launcher("monitor", run.name, "--once", "--json", code=3)

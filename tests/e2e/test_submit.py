@@ -1,4 +1,4 @@
-"""What `submit` starts and refuses."""
+"""`submit` starts one lighthouse per run, and stops it if Slurm rejects the job."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.workspace import Workspace
 pytestmark = pytest.mark.slurm
 
 
-def run_of(said: str) -> str:
-    return next(line for line in said.splitlines() if line.startswith("run tft-"))[4:].split(":")[0]
+def run_name(output: str) -> str:
+    return next(line for line in output.splitlines() if line.startswith("run tft-"))[4:].split(":")[0]
 
 
 @pytest.fixture
@@ -25,17 +25,17 @@ def shell(cluster: Workspace, hostile_dir: Path) -> Workspace:
 
 
 @pytest.mark.timeout(240)
-def test_two_runs_have_two_lighthouses_and_a_refused_one_leaves_none(shell: Workspace, sandbox: Sandbox) -> None:
-    # A script, because there is no model to check, which takes seconds.
-    words = ["submit", "--script=examples/same_weights.py", "--replicas=1", "--sbatch-flags=--hold"]
-    first, second = (shell.launcher(*words) for _ in range(2))
-    urls = {line.split(" (")[0] for said in (first, second) for line in said.splitlines()
+def test_each_run_gets_own_lighthouse_and_rejected_submission_leaves_none(shell: Workspace, sandbox: Sandbox) -> None:
+    # A script needs no model check, which would take seconds.
+    arguments = ["submit", "--script=examples/same_weights.py", "--replicas=1", "--sbatch-flags=--hold"]
+    first, second = (shell.launcher(*arguments) for _ in range(2))
+    urls = {line.split(" (")[0] for output in (first, second) for line in output.splitlines()
             if line.startswith("lighthouse up")}  # fmt: skip
     assert len(urls) == 2
-    refused = shell.launcher(*words[:-1], "--sbatch-flags=--constraint=nowhere", code=1)
-    assert "Slurm refuses the job" in refused
-    assert "its lighthouse was stopped" in refused
-    for said in (first, second):
-        shell.launcher("cancel", run_of(said), timeout=120)
+    rejection = shell.launcher(*arguments[:-1], "--sbatch-flags=--constraint=nowhere", code=1)
+    assert "Slurm refuses the job" in rejection
+    assert "its lighthouse was stopped" in rejection
+    for output in (first, second):
+        shell.launcher("cancel", run_name(output), timeout=120)
     eventually(lambda: not processes_mentioning(shell.env["TFT_OUTPUTS"]), 60, "no lighthouse is left")
     assert sandbox.slurm().submitted_arrays(str(shell.root), SCRIPT_JOB) == {}

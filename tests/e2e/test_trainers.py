@@ -1,4 +1,4 @@
-"""Trainers that others have written, unchanged, in an environment of their own."""
+"""Run unmodified third-party trainers in a separate environment."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TITAN = TRAINERS / "titan_with_hashes.py"
 
 @pytest.fixture(scope="module")
 def torchrun(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Of an environment with the newest versions."""
+    """The torchrun of an environment with the latest transformers, accelerate and lightning."""
     program = create_torch_env(tmp_path_factory.mktemp("trainers") / "env")
     pip = ["pip", f"--python={program.with_name('python')}", "install", "--quiet"]
     with host_network():
@@ -48,7 +48,7 @@ def titan_shell(workspace: Workspace) -> Workspace:
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_groups_of_torchtitans_own_program_come_back(titan_shell: Workspace, tmp_path: Path) -> None:
+def test_torchtitan_train_command_heals_killed_group_with_same_weights(titan_shell: Workspace, tmp_path: Path) -> None:
     """The learning rate is constant, because torchtitan 0.2.2 uses a wrong one in the step in which a group heals."""
     command = titan_command(tmp_path, 2, "--training.steps=100000", "--lr_scheduler.warmup_steps=0")
     terminal = Terminal(titan_shell, tmp_path / "terminal", "--replicas=2", "--device=cpu", "--", *command)
@@ -61,7 +61,7 @@ def test_groups_of_torchtitans_own_program_come_back(titan_shell: Workspace, tmp
         terminal.wait_for_output("replica 1 RECOVERED", 180)
         eventually(lambda: len(shared_steps(tmp_path, killed_at)) > 2, 60, "both groups train again")
         assert_same_weights(tmp_path, shared_steps(tmp_path, killed_at))
-        assert list(committed_steps(run)) == [1], "the first group has trained all the time"
+        assert list(committed_steps(run)) == [1], "group 0 must not restart"
     finally:
         terminal.process.send_signal(signal.SIGINT)
         terminal.process.wait(120)
@@ -83,8 +83,8 @@ def test_the_monitor_follows_torchtitans_step_after_a_resume(titan_shell: Worksp
 def test_torchtitan_without_fsdp_is_stopped_inside_a_shell_script(titan_shell: Workspace, tmp_path: Path) -> None:
     command = " ".join(titan_command(tmp_path, 1, "--training.steps=50"))
     (tmp_path / "train.sh").write_text(command.format(replica="$REPLICA_GROUP_ID", replicas=2))
-    words = ("--replicas=2", "--device=cpu", "--", "bash", str(tmp_path / "train.sh"))
-    terminal = Terminal(titan_shell, tmp_path / "terminal", *words)
+    arguments = ("--replicas=2", "--device=cpu", "--", "bash", str(tmp_path / "train.sh"))
+    terminal = Terminal(titan_shell, tmp_path / "terminal", *arguments)
     assert terminal.process.wait(240) != 0, terminal.text
     assert "each group would train a separate model" in terminal.text
 
@@ -92,16 +92,16 @@ def test_torchtitan_without_fsdp_is_stopped_inside_a_shell_script(titan_shell: W
 @pytest.mark.release
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("script", ["with_transformers.py", "with_lightning.py"])
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_trainer_goes_on_from_its_checkpoint(
-    workspace: Workspace, tmp_path: Path, torchrun: Path, script: str, number: int
+@pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
+def test_transformers_and_lightning_resume_from_checkpoint(
+    workspace: Workspace, tmp_path: Path, torchrun: Path, script: str, signal_number: int
 ) -> None:
-    """Each saves every 50 steps."""
+    """Both scripts save every 50 steps."""
     command = [str(torchrun), "--nproc-per-node=2", str(TRAINERS / script), str(tmp_path / "out")]
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--resume-args=--resume", "--", *command)
     run = terminal.run()
-    eventually(lambda: len(committed_steps(run).get(1, ())) > 70, 90, "it trains")
-    os.kill(rank_of(run, 0).pid, number)
+    eventually(lambda: len(committed_steps(run).get(1, ())) > 70, 90, "the command trains")
+    os.kill(rank_of(run, 0).pid, signal_number)
 
     assert terminal.process.wait(200) == 0, terminal.text
     first, second = committed_steps(run).values()
@@ -113,10 +113,10 @@ def test_a_trainer_goes_on_from_its_checkpoint(
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_accelerate_may_start_the_ranks(workspace: Workspace, tmp_path: Path) -> None:
+def test_accelerate_launch_resumes_after_rank_is_killed(workspace: Workspace, tmp_path: Path) -> None:
     schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
-    starts = ("accelerate", "launch", "--multi_gpu", "--num_processes=2", "--mixed_precision=bf16")
-    command = ("--device=cpu", "--", *starts, str(TRAINERS / "with_accelerate.py"), str(tmp_path), "80")
+    launch = ("accelerate", "launch", "--multi_gpu", "--num_processes=2", "--mixed_precision=bf16")
+    command = ("--device=cpu", "--", *launch, str(TRAINERS / "with_accelerate.py"), str(tmp_path), "80")
     terminal = Terminal(workspace, tmp_path / "terminal", *command)
     assert terminal.process.wait(200) == 0, terminal.text
     first, second = committed_steps(terminal.run()).values()

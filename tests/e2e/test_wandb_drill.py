@@ -35,24 +35,28 @@ def test_drill_fills_every_dashboard_panel(cluster: Workspace, sandbox: Sandbox)
         )
         shell.launcher("lighthouse", "up", "--detach")
         try:
-            with start_run(shell, sandbox) as going:
-                shell.sh(sys.executable, "-m", "launcher", "dashboard", going.run.name, f"--entity={ENTITY}")
-                going.wait_for_full_quorum()
-                eventually(lambda: sum(bool(run.rows) for run in server.runs_of_type("replica")) == 2, 60, "both log")
-                node = going.state.groups[1].host
+            with start_run(shell, sandbox) as live_run:
+                shell.sh(sys.executable, "-m", "launcher", "dashboard", live_run.run.name, f"--entity={ENTITY}")
+                live_run.wait_for_full_quorum()
+                eventually(
+                    lambda: sum(bool(run.rows) for run in server.runs_of_type("replica")) == 2,
+                    60,
+                    "both groups log to W&B",
+                )
+                node = live_run.state.groups[1].host
                 try:
-                    going.recover_from(
+                    live_run.recover_from(
                         lambda: shell.sh("scontrol", "update", f"nodename={node}", "state=down", "reason=drill")
                     )
                 finally:
                     sandbox.slurm().set_node_state(node, "RESUME")
-                step = going.state.step
+                step = live_run.state.step
                 eventually(
                     lambda: all(run.rows[-1]["_step"] >= step for run in server.runs_of_type("replica")),
                     60,
                     "both groups log again",
                 )
-                shell.launcher("cancel", "--now", going.run.name)
+                shell.launcher("cancel", "--now", live_run.run.name)
             (monitor,) = server.runs_of_type("controller")
             eventually(lambda: monitor.exit_codes, 60, "the monitor uploads its last row")
         finally:
@@ -61,7 +65,7 @@ def test_drill_fills_every_dashboard_panel(cluster: Workspace, sandbox: Sandbox)
     assert [title for title, has_data in server.panels().items() if not has_data] == []
     members = [count for count, _ in itertools.groupby(monitor.values("tft/quorum_members"))]
     assert members[members.index(2) :][:3] == [2, 1, 2]
-    assert server.alerts == [f"{going.run.name}: replica 1 is lost"]
+    assert server.alerts == [f"{live_run.run.name}: replica 1 is lost"]
     assert monitor.exit_codes == [0]
 
     survivor, restarted = (

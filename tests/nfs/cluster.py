@@ -19,10 +19,10 @@ class NfsCluster:
     def __init__(self, state_dir: Path) -> None:
         self._env = {**os.environ, "NFS_CLUSTER_DIR": str(state_dir)}
 
-    def control(self, *words: str, check: bool = True) -> str:
+    def control(self, *arguments: str, check: bool = True) -> str:
         """Run `cluster.sh` and return its output."""
         result = subprocess.run(
-            [HERE / "cluster.sh", *words],
+            [HERE / "cluster.sh", *arguments],
             cwd=REPOSITORY,
             env=self._env,
             stdout=subprocess.PIPE,
@@ -31,7 +31,7 @@ class NfsCluster:
             timeout=COMMAND_TIMEOUT_SECONDS,
             check=False,
         )
-        assert not (check and result.returncode), f"{words} exited with {result.returncode}:\n{result.stdout}"
+        assert not (check and result.returncode), f"{arguments} exited with {result.returncode}:\n{result.stdout}"
         return result.stdout.strip()
 
     def run(self, script: str, on: str = "login", *, check: bool = True) -> str:

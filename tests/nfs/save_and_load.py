@@ -25,13 +25,13 @@ for step in range(1, 16):
         with open("step.txt", "w") as file:
             file.write(str(step))
     dist.barrier()
-    found = {
+    loaded_steps = {
         "torch": torch.load("last.pt")["step"],
         "torch with the previous file still open": torch.load("held.pt")["step"],
         "safetensors": int(load_file("model.safetensors")["step"]),
         "a program without hooks": int(subprocess.check_output(["cat", "step.txt"])),
     }
     open_files.append(open("held.pt", "rb"))  # noqa: SIM115 - as a memory map would keep it open
-    for reader, loaded in found.items():
+    for reader, loaded in loaded_steps.items():
         print(f"rank {dist.get_rank()}, {reader}: saved {step}, loaded {loaded}\n", end="", flush=True)
     dist.barrier()

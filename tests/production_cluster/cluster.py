@@ -181,12 +181,12 @@ class Cluster:
 
     def processes(self, machine: str, user: str = "alice") -> list[psutil.Process]:
         """Return a user's live processes on a machine, with their host pids."""
-        found = []
+        processes = []
         for process in self.machines.processes(machine):
             with contextlib.suppress(psutil.NoSuchProcess):
                 if process.uids().real == USERS[user] and process.status() != psutil.STATUS_ZOMBIE:
-                    found.append(process)
-        return found
+                    processes.append(process)
+        return processes
 
     def log_out(self, machine: str = "login-0", user: str = "alice") -> None:
         """Do what systemd-logind does at the last logout with KillUserProcesses=yes and RemoveIPC=yes."""

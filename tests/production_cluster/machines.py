@@ -37,13 +37,13 @@ JOIN_CGROUPS = 'while [ "$1" != -- ]; do echo $$ >"$1/cgroup.procs"; shift; done
 
 def own_cgroups() -> dict[str, Path]:
     """Return this process's cgroup v1 directories by hierarchy, or nothing if a required controller is unavailable."""
-    found = {}
+    cgroups = {}
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, hierarchy, path = line.split(":", 2)
         if CGROUP_CONTROLLERS.intersection(hierarchy.split(",")):
-            found[hierarchy] = CGROUP_ROOT / hierarchy / path.lstrip("/")
-    is_complete = CGROUP_CONTROLLERS.issubset(",".join(found).split(","))
-    return found if is_complete and all(os.access(path / "tasks", os.W_OK) for path in found.values()) else {}
+            cgroups[hierarchy] = CGROUP_ROOT / hierarchy / path.lstrip("/")
+    is_complete = CGROUP_CONTROLLERS.issubset(",".join(cgroups).split(","))
+    return cgroups if is_complete and all(os.access(path / "tasks", os.W_OK) for path in cgroups.values()) else {}
 
 
 def python_paths() -> list[str]:
@@ -123,12 +123,12 @@ class Machines:
     def processes(self, name: str) -> list[psutil.Process]:
         """Return the processes on a machine, with their host pids."""
         namespace = os.readlink(f"/proc/{self._pid(name)}/ns/pid")
-        found = []
+        processes = []
         for process in psutil.process_iter():
             with contextlib.suppress(OSError):
                 if os.readlink(f"/proc/{process.pid}/ns/pid") == namespace:
-                    found.append(process)
-        return found
+                    processes.append(process)
+        return processes
 
     def command(self, name: str, argv: Sequence[str]) -> list[str]:
         """Return the host command that runs ``argv`` as root on a machine."""

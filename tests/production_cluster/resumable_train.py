@@ -23,7 +23,7 @@ args = parser.parse_args()
 rank = int(os.environ.get("RANK") or os.environ["SLURM_PROCID"])
 address = (args.master, int(os.environ.get("MASTER_PORT", "29500")))
 checkpoint = args.dir / "checkpoint.json"
-done, weight = json.loads(checkpoint.read_text()) if checkpoint.exists() else (0, 1.0)
+last_step, weight = json.loads(checkpoint.read_text()) if checkpoint.exists() else (0, 1.0)
 
 
 def connect() -> Connection:
@@ -63,7 +63,7 @@ def consume(trigger: str) -> bool:
     return (args.dir / trigger).exists() and not (args.dir / trigger).unlink()
 
 
-for step in range(done + 1, STEPS + 1):
+for step in range(last_step + 1, STEPS + 1):
     weight = update(weight * step + rank)
     if rank == 0:
         (args.dir / "checkpoint.part").write_text(json.dumps([step, weight]))

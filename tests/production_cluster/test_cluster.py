@@ -58,10 +58,10 @@ def test_cluster_runs_on_a_host_with_only_cgroup_v2() -> None:
     test = f"{__file__}::{test_machines_are_isolated_and_faults_take_effect.__name__}"
 
     argv = ["unshare", "--mount", "sh", "-ec", only_v2, "sh", sys.executable, "-m", "pytest", "--numprocesses=1", test]
-    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, timeout=500, check=False)
+    result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, timeout=500, check=False)
 
-    assert "1 passed" in done.stdout, done.stdout + done.stderr
-    assert CGROUPS_OMITTED in done.stdout
+    assert "1 passed" in result.stdout, result.stdout + result.stderr
+    assert CGROUPS_OMITTED in result.stdout
 
 
 @needs_cgroups

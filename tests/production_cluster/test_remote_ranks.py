@@ -16,7 +16,7 @@ RANKS = "export MASTER_ADDR=$SLURMD_NODENAME MASTER_PORT=29500 WORLD_SIZE=2\n"
 SRUN_PYTHON = "srun bash -c 'RANK=$SLURM_PROCID exec python train.py'"
 
 #: Rank 1 dies in the first attempt. Rank 0 does not notice, as in an NCCL collective.
-DIES = """
+DYING_RANK_SCRIPT = """
 import os, time
 if os.path.exists("died"):
     open("restarted", "w").close()
@@ -40,7 +40,7 @@ def blamed_nodes(cluster: Cluster) -> list[str]:
 )
 def test_dead_rank_is_detected_while_srun_waits(start_cluster: StartCluster, death: str, reason: str) -> None:
     cluster = start_cluster(accounting=False)
-    cluster.put("train.py", DIES.format(death=death))
+    cluster.put("train.py", DYING_RANK_SCRIPT.format(death=death))
     job = cluster.sbatch(f"{HEADER}launcher run srun python train.py\n")
     cluster.wait_for_state(job, "COMPLETED", 120)
     delay = (cluster.home / "restarted").stat().st_mtime - (cluster.home / "died").stat().st_mtime

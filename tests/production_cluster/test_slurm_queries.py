@@ -15,7 +15,7 @@ def evaluate(cluster: Cluster, expression: str) -> str:
     return cluster.run(f"python -c {shlex.quote(f'{IMPORTS}; print({expression})')}")
 
 
-def test_copied_flags_and_the_fate_of_completing_tasks(start_cluster: StartCluster) -> None:
+def test_copied_sbatch_flags_match_and_will_run_classifies_completing_tasks(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=4)
     cluster.set_epilog("sleep 300")
     script = "#!/bin/sh\nsleep 600\n"
@@ -35,18 +35,18 @@ def test_copied_flags_and_the_fate_of_completing_tasks(start_cluster: StartClust
     cluster.wait_for_state(failed, "COMPLETING")
     cluster.run(f"scontrol requeue {original} && scontrol requeuehold {held} && scancel {copy}")
 
-    def fates() -> str:
+    def predictions() -> str:
         jobs = f"(Slurm().jobs(job)[0] for job in ({original}, {held}, {copy}, {failed}))"
         return evaluate(cluster, f"*((job.state, job.will_run(time.time()), job.has_hold) for job in {jobs})")
 
     requeued, ended = "('COMPLETING', True, False)", "('COMPLETING', False, False)"
-    assert fates() == f"{requeued} ('COMPLETING', True, True) {ended} {ended}"
+    assert predictions() == f"{requeued} ('COMPLETING', True, True) {ended} {ended}"
     assert (cluster.job(copy, "%r"), cluster.job(failed, "%r")) == ("None", "NonZeroExitCode")
     cluster.run(f"scontrol requeue {failed}")
-    assert fates().endswith(requeued), "a failed task can be requeued before its Epilog ends"
+    assert predictions().endswith(requeued), "a failed task can be requeued before its Epilog ends"
 
 
-def test_hidden_partitions_may_have_a_grace_time(start_cluster: StartCluster) -> None:
+def test_private_partitions_are_assumed_to_have_a_grace_time(start_cluster: StartCluster) -> None:
     preemption = {"PreemptType": "preempt/partition_prio", "PreemptMode": "REQUEUE"}
     cluster = start_cluster(nodes=1, accounting=False, PrivateData="partitions", **preemption)
     assert evaluate(cluster, "Slurm().may_give_grace_time(), Slurm().nodes()") == "True []"

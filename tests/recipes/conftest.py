@@ -1,4 +1,4 @@
-"""torchtitan 0.4 takes the place of 0.2.2 in the whole process, so these tests run by themselves."""
+"""torchtitan 0.4 replaces 0.2.2 in the whole process, so these tests run in a separate environment."""
 
 from __future__ import annotations
 

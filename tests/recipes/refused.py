@@ -1,4 +1,4 @@
-"""Recipes that this kit refuses."""
+"""Recipes that the launcher rejects."""
 
 from dataclasses import dataclass
 from typing import Any

@@ -1,4 +1,4 @@
-"""No field of a recipe is ignored in silence."""
+"""No recipe field is silently ignored."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
-#: Fields that torchtitan's engine reads as they are.
-FOLLOWED = {
+#: Fields that torchtitan's engine reads unchanged, by section.
+ENGINE_FIELDS = {
     "": "model loss activation_remat dist_moe_runtime override",
     "optim": "optimizer lr_scheduler max_norm",
     "training": "dtype mixed_precision_param mixed_precision_reduce",
@@ -22,8 +22,8 @@ FOLLOWED = {
     "debug": "distinct_seed_mesh_axes spmd_typechecking detect_anomaly batch_invariant",
 }
 
-#: Fields that only make torchtitan's own trainer faster, or write what it does.
-OF_ITS_TRAINER = (
+#: Fields that affect only the speed or the logging of torchtitan's own trainer.
+TORCHTITAN_TRAINER_FIELDS = (
     "garbage_collector",
     "optim.enable_cuda_graph",
     "training.disable_cuda_graphs",
@@ -34,21 +34,25 @@ OF_ITS_TRAINER = (
 )
 
 
-def names(kind: Any, sections: Any, before: str = "") -> Iterator[str]:
-    """All fields of a recipe, with those of its sections."""
-    for field in dataclasses.fields(kind):
+def field_names(config_class: Any, sections: Any, prefix: str = "") -> Iterator[str]:
+    """Yield the dotted name of every field of a config class, including the fields of its sections."""
+    for field in dataclasses.fields(config_class):
         if field.name in sections:
-            yield from names(type(field.default_factory()), (), f"{field.name}.")
+            yield from field_names(type(field.default_factory()), (), f"{field.name}.")
         else:
-            yield before + field.name
+            yield prefix + field.name
 
 
-def test_every_field_of_a_recipe_is_followed_refused_or_named(titan: Any) -> None:
-    """If this fails after a new version of torchtitan: see whether `launcher/train/titan4/` follows the new field."""
+def test_every_recipe_field_is_classified_exactly_once(titan: Any) -> None:
+    """If this fails after a torchtitan upgrade, check whether `launcher/train/titan4/` supports the new field."""
     from torchtitan.trainer import Trainer
 
     from launcher.train.titan4.fields import IGNORED_FIELDS, MIRRORED_FIELDS, UNSUPPORTED_FIELDS
 
-    followed = [f"{section}.{name}".lstrip(".") for section, text in FOLLOWED.items() for name in text.split()]
-    known = names(Trainer.Config, FOLLOWED.keys())
-    assert sorted([*followed, *MIRRORED_FIELDS, *UNSUPPORTED_FIELDS, *IGNORED_FIELDS, *OF_ITS_TRAINER]) == sorted(known)
+    engine_fields = [
+        f"{section}.{name}".lstrip(".") for section, text in ENGINE_FIELDS.items() for name in text.split()
+    ]
+    all_fields = field_names(Trainer.Config, ENGINE_FIELDS.keys())
+    assert sorted(
+        [*engine_fields, *MIRRORED_FIELDS, *UNSUPPORTED_FIELDS, *IGNORED_FIELDS, *TORCHTITAN_TRAINER_FIELDS]
+    ) == sorted(all_fields)

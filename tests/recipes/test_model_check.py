@@ -20,7 +20,7 @@ def test_submit_checks_the_model_of_a_recipe():
     assert not result.problems
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # Those of torch about DTensors on a CPU.
+@pytest.mark.filterwarnings("ignore::UserWarning")  # torch warns about DTensors on a CPU.
 @pytest.mark.parametrize(
     "recipe", ["llama3:llama3_debugmodel", "qwen3:qwen3_debugmodel", "deepseek_v3:deepseek_v3_debugmodel"]
 )

@@ -1,4 +1,4 @@
-"""Models go to the format of Hugging Face, and back."""
+"""Convert recipe models to the Hugging Face format and back."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import pytest
 from tests.support.data_files import write_tokens
 from tests.support.recipes import RECIPES, recipe_flags
 
-#: Tokens: more than the sliding window of gpt-oss has.
+#: The sequence length, which exceeds the sliding window of gpt-oss.
 LENGTH = 256
 
 
 @pytest.fixture
-def exact(titan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where torchtitan rounds to bfloat16, some tokens would go to other experts than with transformers."""
+def float32_only(titan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable rounding to bfloat16, which would route some tokens to other experts than in transformers."""
     import torch
     from torchtitan.models.common.attention import attention
 
@@ -29,12 +29,12 @@ def exact(titan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def logits(model: Any, samples: Any) -> Any:
-    """What a model of torchtitan computes for each token."""
+    """Return the logits of a torchtitan model for each token."""
     module = model.module.eval()
     with model.dims.activate_spmd():
-        given = model._pack_micro_batch(samples).to_input_dict("cpu")
+        batch = model._pack_micro_batch(samples).to_input_dict("cpu")
         inputs, _, extra, _ = module.preprocess_inputs(
-            given,
+            batch,
             parallelism_context=model.dims,
             parallelism=model.engine.config.parallelism,
             max_context_length=LENGTH,
@@ -43,8 +43,8 @@ def logits(model: Any, samples: Any) -> Any:
         return module.lm_head(hidden)
 
 
-@pytest.mark.usefixtures("exact")
-@pytest.mark.filterwarnings("ignore")  # of the library transformers
+@pytest.mark.usefixtures("float32_only")
+@pytest.mark.filterwarnings("ignore")  # transformers emits warnings.
 @pytest.mark.parametrize(
     "recipe",
     [
@@ -56,8 +56,7 @@ def logits(model: Any, samples: Any) -> Any:
     ],
     ids=["llama", "qwen3", "qwen3-experts", "deepseek-v3", "gpt-oss"],
 )
-def test_a_model_goes_to_transformers_and_back(titan: Any, recipe: str, tmp_path: Path) -> None:
-    """With the same bits, and the library transformers computes what torchtitan computes."""
+def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp_path: Path) -> None:
     import torch
     from huggingface_hub import save_torch_state_dict
     from transformers import AutoModelForCausalLM
@@ -66,24 +65,24 @@ def test_a_model_goes_to_transformers_and_back(titan: Any, recipe: str, tmp_path
     from launcher.train.titan4 import hf_weights
 
     write_tokens(tmp_path / "tokens", range(200))
-    more = [f"--training.dataset_path={tmp_path / 'tokens'}", f"--training.seq_len={LENGTH}"]
-    config = titan.load_config(recipe_flags(f"{RECIPES}.{recipe}", *more))
+    extra_flags = [f"--training.dataset_path={tmp_path / 'tokens'}", f"--training.seq_len={LENGTH}"]
+    config = titan.load_config(recipe_flags(f"{RECIPES}.{recipe}", *extra_flags))
     model = titan.TitanModel(config, 0)
-    said = config.recipe.model
+    model_config = config.recipe.model
     before = {
         name: local_shard(tensor).detach().clone() for name, tensor in hf_weights.unique_weights(model.module).items()
     }
 
     folder = tmp_path / "published"
     folder.mkdir()
-    save_torch_state_dict(hf_weights.move_to_hf_names(said, model.module, dict(before)), folder)
-    (folder / "config.json").write_text(json.dumps(hf_weights.build_hf_config(said)))
-    assert hf_weights.find_mismatch(folder, said) == ""
+    save_torch_state_dict(hf_weights.move_to_hf_names(model_config, model.module, dict(before)), folder)
+    (folder / "config.json").write_text(json.dumps(hf_weights.build_hf_config(model_config)))
+    assert hf_weights.find_mismatch(folder, model_config) == ""
 
     samples = torch.randint(0, 2000, (1, LENGTH + 1))
     with torch.no_grad():
-        other = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-        expected = other(samples[:, :-1]).logits[0]
+        hf_model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+        expected = hf_model(samples[:, :-1]).logits[0]
         assert (logits(model, samples) - expected).norm() < 1e-4 * expected.norm()
         for tensor in hf_weights.unique_weights(model.module).values():
             local_shard(tensor).zero_()
@@ -92,7 +91,7 @@ def test_a_model_goes_to_transformers_and_back(titan: Any, recipe: str, tmp_path
     assert all(torch.equal(local_shard(after[name]), tensor) for name, tensor in before.items())
 
 
-def test_other_families_are_refused_by_name(titan: Any, tmp_path: Path) -> None:
+def test_export_rejects_unsupported_family_by_name(titan: Any, tmp_path: Path) -> None:
     config = titan.load_config(recipe_flags(f"{RECIPES}.muse_glimmer:muse_glimmer_debugmodel"))
     with pytest.raises(
         ValueError,
@@ -101,23 +100,23 @@ def test_other_families_are_refused_by_name(titan: Any, tmp_path: Path) -> None:
         titan.convert_to_hf(config, tmp_path)
 
 
-def test_each_converter_of_torchtitan_is_known(titan: Any) -> None:
-    """A new one may be of use."""
+def test_every_torchtitan_state_dict_adapter_has_a_family(titan: Any) -> None:
+    """If torchtitan adds an adapter, its model may become exportable."""
     from torchtitan import models
 
     from launcher.train.titan4.hf_configs import FAMILIES
 
-    found = {
+    adapted_models = {
         name
         for file in Path(models.__path__[0]).glob("*/model.py")
         for name, value in vars(import_module(f"torchtitan.models.{file.parent.name}.model")).items()
         if getattr(value, "state_dict_adapter_cls", None)
     }
-    assert found == set(FAMILIES)
+    assert adapted_models == set(FAMILIES)
 
 
-def test_transformers_has_no_language_model_of_some_families(titan: Any) -> None:
-    """When it has, they can be described."""
+def test_transformers_still_lacks_causal_lm_for_unsupported_families(titan: Any) -> None:
+    """Once transformers supports one of these families, add its config to `hf_configs`."""
     from transformers.models.auto import modeling_auto
 
     assert not {"kimi_k3", "muse_glimmer", "muse_spark"} & modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.keys()

@@ -1,24 +1,24 @@
-"""Lets torch start faster: import this first.
+"""Import this module before torch to make torch start faster.
 
-It keeps torch from loading its compiler, which each optimizer would do when it is made, and its functions for tensors
-without data. They take longer than the rest of torch.
+It stubs out torch's compiler, which every optimizer would import, and the meta-tensor registrations. They take longer
+to import than the rest of torch.
 """
 
 import sys
 import types
 
 
-class Absent(types.ModuleType):
-    """Has whatever torch asks of it. As a decorator, it changes nothing."""
+class StubModule(types.ModuleType):
+    """A module that has every attribute. Used as a decorator, it returns the function unchanged."""
 
     __path__ = ()
 
-    def __getattr__(self, name: str) -> "Absent":
+    def __getattr__(self, name: str) -> "StubModule":
         if name.startswith("__"):
             raise AttributeError(name)
-        return Absent(name)
+        return StubModule(name)
 
-    def __call__(self, function: object = None, *rest: object, **more: object) -> object:
+    def __call__(self, function: object = None, *args: object, **kwargs: object) -> object:
         return function
 
     def __bool__(self) -> bool:
@@ -26,4 +26,4 @@ class Absent(types.ModuleType):
 
 
 for name in ("torch._dynamo", "torch._dynamo.utils", "torch._meta_registrations"):
-    sys.modules[name] = Absent(name)
+    sys.modules[name] = StubModule(name)

@@ -1,11 +1,12 @@
-"""Signals that the ranks of a test send themselves, each once: ``hit.25.1.9`` in the folder of the checkpoints kills
-rank 1 at step 25."""
+"""Signals that a test schedules for its ranks. The file ``hit.25.1.9`` in the checkpoint directory makes rank 1 send
+itself signal 9 at step 25, once.
+"""
 
 import glob
 import os
 
 
-def take(folder: str, step: int, rank: int) -> None:
-    for hit in glob.glob(f"{folder}/hit.{step}.{rank}.*"):
-        os.remove(hit)
-        os.kill(os.getpid(), int(hit.rsplit(".", 1)[1]))
+def send_scheduled_signals(folder: str, step: int, rank: int) -> None:
+    for trigger in glob.glob(f"{folder}/hit.{step}.{rank}.*"):
+        os.remove(trigger)
+        os.kill(os.getpid(), int(trigger.rsplit(".", 1)[1]))

@@ -1,4 +1,4 @@
-"""Writes all that a rank sees to a file: ``sees.py FOLDER``."""
+"""Write a rank's process environment to a JSON file: ``sees.py FOLDER``."""
 
 import json
 import os
@@ -6,7 +6,7 @@ import signal
 import sys
 
 folder = sys.argv[1]
-found = {
+process_state = {
     "variables": dict(os.environ),
     "arguments": sys.argv,
     "path": sys.path,
@@ -22,5 +22,5 @@ found = {
     "processors": len(os.sched_getaffinity(0)),
 }
 with open(f"{folder}/{os.environ.get('RANK', 'alone')}.json", "w") as file:
-    json.dump(found, file)
+    json.dump(process_state, file)
 print("seen", os.environ.get("RANK"))

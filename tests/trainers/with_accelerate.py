@@ -1,4 +1,4 @@
-"""A small trainer with accelerate. It goes on from its checkpoint by itself."""
+"""A small accelerate trainer that resumes from its latest checkpoint automatically."""
 
 import os
 import sys
@@ -11,19 +11,19 @@ from accelerate import Accelerator
 folder, steps = sys.argv[1], int(sys.argv[2])
 accelerator = Accelerator(cpu=True)
 assert accelerator.num_processes == 2
-assert accelerator.mixed_precision == "bf16", "`accelerate launch` has said so"
+assert accelerator.mixed_precision == "bf16", "the option of `accelerate launch` must reach the rank"
 
 torch.manual_seed(0)
 model = torch.nn.Linear(64, 64)
 model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
-begin = 0
+first_step = 0
 if os.path.exists(f"{folder}/newest"):
     with open(f"{folder}/newest") as file:
-        begin = int(file.read())
-    accelerator.load_state(f"{folder}/{begin}")
+        first_step = int(file.read())
+    accelerator.load_state(f"{folder}/{first_step}")
 
-for step in range(begin, steps):
-    if step % 20 == 0 and step > begin:
+for step in range(first_step, steps):
+    if step % 20 == 0 and step > first_step:
         accelerator.save_state(f"{folder}/{step}")
         if accelerator.is_main_process:
             with open(f"{folder}/part", "w") as file:

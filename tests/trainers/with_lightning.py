@@ -1,4 +1,4 @@
-"""Trains a small model with Lightning, as its users write it."""
+"""Train a small model with typical Lightning code."""
 
 import sys
 
@@ -21,14 +21,14 @@ class Model(lightning.LightningModule):
 
 
 folder = sys.argv[1]
-saves = lightning.pytorch.callbacks.ModelCheckpoint(folder, every_n_train_steps=50, save_last=True)
+checkpoint_callback = lightning.pytorch.callbacks.ModelCheckpoint(folder, every_n_train_steps=50, save_last=True)
 data = torch.utils.data.DataLoader(torch.randn(4000, 16), batch_size=4)
 trainer = lightning.Trainer(
     accelerator="cpu",
     devices=2,
     strategy="ddp",
     max_steps=400,
-    callbacks=[saves],
+    callbacks=[checkpoint_callback],
     default_root_dir=folder,
     logger=False,
 )

@@ -1,7 +1,6 @@
-"""A trainer that starts its ranks itself, as the ImageNet example of PyTorch: ``python with_spawn.py FOLDER STEPS``.
+"""A trainer that spawns its own ranks, like PyTorch's ImageNet example: ``python with_spawn.py FOLDER STEPS``.
 
-If a rank is killed, all that would stop a later start stays on its node: the file by which the ranks have met, shared
-memory, and locks.
+A killed rank leaves behind a rendezvous file, shared memory and locks, each of which would block the next attempt.
 """
 
 import os
@@ -31,14 +30,14 @@ def train(rank: int) -> None:
     torch.manual_seed(0)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    begin = 0
+    first_step = 0
     if os.path.exists(f"{folder}/ckpt.pt"):
         saved = torch.load(f"{folder}/ckpt.pt")
         model.load_state_dict(saved["model"])
-        begin = saved["step"]
+        first_step = saved["step"]
 
-    for step in range(begin, steps):
-        if step % 20 == 0 and step > begin and rank == 0:
+    for step in range(first_step, steps):
+        if step % 20 == 0 and step > first_step and rank == 0:
             torch.save({"model": model.state_dict(), "step": step}, f"{folder}/ckpt.pt")
         hits.take(folder, step, rank)
         loss = model(torch.randn(8, 64)).square().mean()

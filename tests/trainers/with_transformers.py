@@ -1,4 +1,4 @@
-"""Trains a small GPT-2 with the Trainer of transformers, as its users write it."""
+"""Train a small GPT-2 with typical code for the transformers Trainer."""
 
 import sys
 
