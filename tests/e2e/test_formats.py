@@ -24,13 +24,13 @@ NEXT_LOSSES = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724]}
 
 
 @pytest.fixture
-def old_workspace(number: str, workspace: Workspace, tmp_path: Path) -> Workspace:
+def old_workspace(format_name: str, workspace: Workspace, tmp_path: Path) -> Workspace:
     """A clone of this version that contains the outputs of a released version."""
     root = tmp_path / "clone"
     root.mkdir()
     for name in ("launcher", "configs", "slurm", *(script.name for script in REPOSITORY.glob("*.sh"))):
         (root / name).symlink_to(REPOSITORY / name)
-    unpack(REPOSITORY / "tests" / "formats" / f"{number}.tar.xz", root)
+    unpack(REPOSITORY / "tests" / "formats" / f"{format_name}.tar.xz", root)
     return Workspace(root, {**workspace.env, "TFT_DEVICE": "cpu"})
 
 
@@ -53,7 +53,7 @@ def test_run_of_released_version_resumes_with_expected_losses(
     assert list(losses.values()) == pytest.approx(NEXT_LOSSES[format_name], rel=1e-4)
 
 
-@pytest.mark.parametrize("number", ["2-command"])
+@pytest.mark.parametrize("format_name", ["2-command"])
 def test_monitor_and_report_read_command_run_of_released_version(old_workspace: Workspace) -> None:
     (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]
     status = json.loads(old_workspace.launcher("monitor", run, "--once", "--json"))
@@ -61,7 +61,7 @@ def test_monitor_and_report_read_command_run_of_released_version(old_workspace: 
     assert old_workspace.launcher("report", run).strip().endswith("report.html")
 
 
-@pytest.mark.parametrize("number", ["2-command-kept"])
+@pytest.mark.parametrize("format_name", ["2-command-kept"])
 def test_latest_save_finds_checkpoint_kept_by_released_version(old_workspace: Workspace) -> None:
     (run,) = [old_workspace.outputs.find(path.name) for path in old_workspace.outputs.torchft.glob("tft-*")]
     assert old_workspace.launcher("report", run.name).strip().endswith("report.html")
