@@ -30,6 +30,9 @@ Training:
 
 - quorum (quorum_id, step): the group joined a new quorum
 - heal (step, source): the group copied the training state from the group `source`
+- healing (tries, stalled, retry_at, part, ended): a heal is running, or has `ended`. Every 30 s, `part` is the
+  fraction that rank 0 has received. The other fields describe the group's heals since its latest successful one
+  (`launcher/train/heal_backoff.py`)
 - gathered (seconds): the group waited this long until all groups in the quorum had the state
 - network (groups, transport, exchange, nccl_given_up, nccl_problem, overlap, overlap_given_up, overlap_problem,
   fallbacks): the groups agreed on a `transport` for gradients, `gloo` or `nccl`. `groups` is the number of groups.
@@ -50,7 +53,7 @@ Training:
 - progress (titan_step or joining): with `local-sgd` and `diloco`, a local step between two syncs
 - busy (what, seconds): the group started a slow operation, and the others may have to wait up to `seconds`. The
   operation is a heal, a sync, a validation, a checkpoint, loading an image, the first micro-batch (which compiles the
-  model), or one that a script names. An empty `what` means that it is complete
+  model), the `backoff` after failed heals, or one that a script names. An empty `what` means that it is complete
 - error (error, unreached): why a step failed, and whether another group was unreachable. `process_group_abort` means
   that torchft aborted the connections between the groups
 - gpu (gpu, slowed): why a GPU is throttled; sampled every 15 s

@@ -1,4 +1,4 @@
-"""Estimate a run's duration from an earlier run's measurements, or from typical GPU and network speeds."""
+"""Predict a run's gradient transport, and estimate its duration from an earlier run or from typical hardware."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from types import MappingProxyType
 from launcher.common.errors import LAUNCHER, KitError
 from launcher.common.events import Event
 from launcher.common.launcher_log import read_recent_events
+from launcher.common.plan import SEMI_SYNC
 from launcher.common.transport import Transport
 from launcher.data.batch_advice import STEPS_REMINDER, Batch, BytesPerParameter, best_large_batch, nearest_fitting
 from launcher.jobs import step_time
@@ -23,6 +24,11 @@ from launcher.settings import Settings
 MAX_RUNS_SEARCHED = 20
 #: Display names of the torch backends that transfer gradients.
 BACKEND_LABELS = {"nccl": "NCCL", "gloo": "TCP"}
+TRANSPORT_LABELS = {
+    Transport.OVERLAP: "NCCL, during the backward pass",
+    Transport.NCCL: "NCCL, without overlap",
+    Transport.TCP: "TCP",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,12 +47,34 @@ class ThroughputEstimate:
     """
 
 
+def starting_transport(settings: Settings, training: PreflightResult) -> Transport:
+    """Return the transport with which the groups will start, if the nodes have this machine's library versions."""
+    is_semi_sync = training.method in SEMI_SYNC
+    if training.transport == "gloo" or (training.transport == "auto" and (settings.device == "cpu" or is_semi_sync)):
+        return Transport.TCP
+    verified = transport_choice.verified_transport(transport_choice.library_versions())
+    initial = transport_choice.initial_transport(settings, training, verified)
+    if training.transport == "nccl":  # This setting rules out TCP.
+        return Transport.NCCL if is_semi_sync else min(initial, Transport.NCCL)
+    return initial
+
+
+def describe_transport(settings: Settings, training: PreflightResult) -> str:
+    """Return a message that names the starting transport, or "" if the run has one group or trains user code."""
+    if settings.kind.is_user_code or settings.replicas < 2:
+        return ""
+    exchanged = "weights" if training.method in SEMI_SYNC else "gradients"
+    return (
+        f"the replica groups will exchange {exchanged} over {TRANSPORT_LABELS[starting_transport(settings, training)]}"
+    )
+
+
 def describe_duration(
     settings: Settings, training: PreflightResult, measured_bandwidth: Mapping[str, float] = MappingProxyType({})
 ) -> Iterator[str]:
     """Yield a message with the estimated training time and then speedup hints, or nothing if it is unknown.
 
-    The estimate requires the number of steps and a measured or typical throughput.
+    The estimate is for the `starting_transport`, and requires the number of steps and a measured or typical throughput.
 
     Args:
         measured_bandwidth: Bytes per second that each rank sends over each backend in `BACKEND_LABELS`, if that was
@@ -77,6 +105,16 @@ def describe_duration(
     )
     for network in speed.networks:
         yield from _speedup_hints(settings, training, step, network)
+
+
+def _backend(transport: Transport) -> str:
+    """Return the name of the torch backend that ``transport`` uses."""
+    return "gloo" if transport is Transport.TCP else "nccl"
+
+
+def _overlap_fraction(transport: Transport) -> float:
+    """Return the fraction of a micro-batch during which ``transport`` can already send gradients."""
+    return 0.0 if transport is Transport.NCCL else step_time.BACKWARD_FRACTION
 
 
 def _gpus_per_group(settings: Settings) -> int:
@@ -149,31 +187,22 @@ def _estimated_throughput(
             networks=[NetworkModel(name="", bandwidth=INFINIBAND_GPU_BANDWIDTH)],
         )
 
-    overlaps = (
-        transport_choice.initial_transport(
-            settings, training, transport_choice.verified_transport(transport_choice.library_versions())
-        )
-        is Transport.OVERLAP
+    transport = starting_transport(settings, training)
+    ethernet = NetworkModel(
+        name="100 Gbit/s Ethernet", bandwidth=ETHERNET_NODE_BANDWIDTH, overlap_fraction=_overlap_fraction(transport)
     )
-    infiniband = NetworkModel(
+    infiniband = replace(
+        ethernet,
         name="InfiniBand",
         bandwidth=INFINIBAND_GPU_BANDWIDTH * settings.local_world_size,
-        overlap_fraction=step_time.BACKWARD_FRACTION if overlaps else 0.0,
         allows_multi_node_groups=True,
     )
-    ethernet = NetworkModel(
-        name="100 Gbit/s Ethernet", bandwidth=ETHERNET_NODE_BANDWIDTH, overlap_fraction=step_time.BACKWARD_FRACTION
-    )
-    known = {"nccl": infiniband, "gloo": ethernet}
-    if rank_bandwidth:
-        measured = {name: speed * settings.local_world_size for name, speed in rank_bandwidth.items()}
-        networks = [
-            replace(known[name], name=BACKEND_LABELS[name], bandwidth=speed) for name, speed in measured.items()
-        ]
+    networks = [ethernet] if transport is Transport.TCP else [infiniband, ethernet]
+    if speed := rank_bandwidth.get(backend := _backend(transport)):
+        measured = replace(networks[0], name=BACKEND_LABELS[backend], bandwidth=speed * settings.local_world_size)
         return ThroughputEstimate(
-            tokens_per_second=training.typical_tokens_per_second, source=source, networks=networks
+            tokens_per_second=training.typical_tokens_per_second, source=source, networks=[measured]
         )
-    networks = [known[training.transport]] if training.transport in known else [*known.values()]
     return ThroughputEstimate(
         tokens_per_second=training.typical_tokens_per_second,
         source=f"calculated; `{LAUNCHER} doctor --deep` measures yours",
@@ -222,9 +251,9 @@ def _throughput_from_events(
 ) -> ThroughputEstimate | None:
     """Estimate the new run's throughput from an earlier run's last measurement, or return None if there is none.
 
-    The network is modeled only if the events record its timing. In that case, if the two runs differ in layout, the
-    result is the compute-only throughput. The layout is the number of groups, the tokens per step and the ranks per
-    group.
+    The network is modeled only if the events record its timing. In that case, if the two runs differ in layout or
+    overlap, the result is the compute-only throughput. The layout is the number of groups, the tokens per step and the
+    ranks per group. A run that used the other backend yields None.
     """
     latest = {event.kind: event for event in events}
     metrics, network = latest.get("metrics"), latest.get("network")
@@ -233,6 +262,12 @@ def _throughput_from_events(
 
     source = f"measured in {manifest.run}"
     busy = metrics.get("busy_seconds")
+    transport = starting_transport(settings, training)
+    is_same_transport = True
+    if network and settings.replicas > 1:
+        if network.get("transport") != _backend(transport):
+            return None
+        is_same_transport = (network.get("overlap") == "taken") == (transport is Transport.OVERLAP)
     old_layout = (metrics.get("participants"), manifest.tokens_per_step, manifest.ranks_per_group)
     new_layout = (settings.replicas, training.tokens_per_step, _gpus_per_group(settings))
     overall = float(metrics.get("tokens_per_second"))
@@ -247,10 +282,10 @@ def _throughput_from_events(
     measured_network = NetworkModel(
         name="",
         bandwidth=sent / (2 * network.get("exchange") * busy),
-        overlap_fraction=step_time.BACKWARD_FRACTION if network.get("transport") == "gloo" else 0.0,
+        overlap_fraction=_overlap_fraction(transport),
         allows_multi_node_groups=network.get("transport") == "nccl",
     )
-    if old_layout == new_layout:
+    if old_layout == new_layout and is_same_transport:
         return ThroughputEstimate(
             tokens_per_second=overall,
             source=source,

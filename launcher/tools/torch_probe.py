@@ -2,14 +2,16 @@
 
 Usage::
 
-    python torch_probe.py BACKENDS RANKS NODES NODE
+    python torch_probe.py BACKENDS RANKS NODES NODE [--heal]
 
 ``BACKENDS`` is a torch backend string: ``gloo``, ``nccl``, or ``cpu:gloo,cuda:nccl`` for both. The script only
-measures; it prints JSON lines or torch's error, which `launcher/tools/probe.py` forwards.
+measures; it prints JSON lines or torch's error, which `launcher/tools/probe.py` forwards. ``--heal`` also times a
+heal between two nodes, which requires the launcher.
 """
 
 import json
 import os
+import secrets
 import sys
 import time
 from datetime import timedelta
@@ -20,9 +22,12 @@ PROCESS_GROUP_TIMEOUT = timedelta(minutes=3)
 #: All-reduce size in bytes for each backend, and the number of timed repetitions.
 ALLREDUCE_BYTES = {"nccl": 1 << 30, "gloo": 16 << 20}
 REPETITIONS = 5
+#: Sizes of the test heals in bytes per rank. The next size is tried only if a heal took less than `MIN_HEAL_SECONDS`.
+HEAL_BYTES = (32 << 20, 256 << 20)
+MIN_HEAL_SECONDS = 0.5
 
 
-def main(backends: str, ranks: int, nodes: int, node: int) -> None:
+def main(backends: str, ranks: int, nodes: int, node: int, *, with_heal: bool) -> None:
     """Print torch's version and GPU count as JSON, and run an all-reduce benchmark if there are several ranks.
 
     This node spawns ``ranks`` processes and waits for them. With NCCL, torch raises an error if CUDA cannot start.
@@ -35,7 +40,7 @@ def main(backends: str, ranks: int, nodes: int, node: int) -> None:
     if nodes * ranks > 1:
         from torch.multiprocessing import spawn
 
-        spawn(measure_bandwidth, (backends, ranks, nodes, node), ranks)
+        spawn(measure_bandwidth, (backends, ranks, nodes, node, with_heal), ranks)
 
 
 def emit(**facts: Any) -> None:
@@ -43,7 +48,7 @@ def emit(**facts: Any) -> None:
     print(json.dumps(facts), flush=True)
 
 
-def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, node: int) -> None:
+def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, node: int, with_heal: bool) -> None:
     """Run one rank of the all-reduce benchmark in a new process group, and print the bandwidth on rank 0.
 
     All ranks reduce at the same time. With several nodes, each rank reduces with the same local rank on the other
@@ -75,8 +80,49 @@ def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, no
         speeds[backend] = ALLREDUCE_BYTES[backend] * 2 * (1 - 1 / dist.get_world_size(peers)) / min(seconds)
     if dist.get_rank() == 0:
         emit(ranks=world_size, bytes_per_second=speeds)
+    if with_heal:
+        measure_heal(ranks, "cuda" if "nccl" in backends else "cpu")
     dist.barrier()  # No rank may exit before the others have finished.
     dist.destroy_process_group()
+
+
+def measure_heal(ranks: int, device: str) -> None:
+    """Heal all ranks of the second node from the first node at once, and print the slowest rank's speed and address.
+
+    All ranks of both nodes must call this. It uses the trainer's transport, and therefore its choice of network.
+    """
+    import torch
+    import torch.distributed as dist
+
+    from launcher.common.network import advertised_host
+    from launcher.train.healing import HealTransport
+    from launcher.train.rank import select_network_interface
+
+    select_network_interface()
+    host = os.environ.get("TFT_NODE_ADDRESS") or advertised_host(os.environ.get("TFT_INTERFACE", ""))
+    transport = HealTransport(os.environ.get("TFT_RANK_ADDRESS") or host)
+    rank, group = dist.get_rank(), dist.new_group(backend="gloo")
+
+    def gather(value: Any) -> list[Any]:
+        """Return the values of all ranks."""
+        values = [None] * dist.get_world_size()
+        dist.all_gather_object(values, value, group)
+        return values
+
+    transport.secret = gather(secrets.token_bytes())[0]
+    for step, size in enumerate(HEAL_BYTES):
+        if rank < ranks:
+            state = torch.ones(size, dtype=torch.uint8, device=device)
+            transport.send_checkpoint([], step, state, PROCESS_GROUP_TIMEOUT)
+        senders = gather(transport.metadata())
+        if rank >= ranks:
+            transport.recv_checkpoint(0, senders[rank % ranks], step, PROCESS_GROUP_TIMEOUT)
+        seconds, address = max(gather((transport.latest_download.seconds, transport.latest_download.address)))
+        if seconds >= MIN_HEAL_SECONDS:
+            break
+    if rank == 0:
+        emit(heal_bytes_per_second=size / seconds, heal_address=address)
+    transport.shutdown()
 
 
 def time_allreduce(tensor: Any, peers: Any) -> float:
@@ -90,4 +136,4 @@ def time_allreduce(tensor: Any, peers: Any) -> float:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], *map(int, sys.argv[2:]))
+    main(sys.argv[1], *map(int, sys.argv[2:5]), with_heal="--heal" in sys.argv[5:])

@@ -47,7 +47,7 @@ def test_deep_check_passes_on_healthy_cluster(shell: Workspace) -> None:
     assert re.search(
         r"ok       network: 2 ranks reach each other, and each sends [\d.]+ GB/s over TCP during an all-reduce", output
     )
-    assert re.search(r"heals in about \d+ s, and all groups wait for it", output)
+    assert re.search(r"ok       heal: a group heals in about [\d.]+ s, and all groups wait for it", output)
 
 
 @pytest.mark.release

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from launcher.common.events import Event, append_events
-from launcher.jobs.duration import describe_duration
+from launcher.jobs.duration import describe_duration, describe_transport
 from launcher.node import transport_choice
 from launcher.preflight.checks import PreflightResult
 from launcher.run import Outputs
@@ -108,10 +108,10 @@ def run_of(outputs: Path, number: int, *, settings: Any = LLAMA, groups: int = 8
 def test_an_earlier_run_of_the_same_model_tells_its_speed(tmp_path: Path) -> None:
     run_of(tmp_path, 5)
     run_of(tmp_path, 6, settings={"model": {"flavor": "70B"}}, tokens_per_second=500.0)
-    line, advice = said(tmp_path)
+    line, advice = said(tmp_path, overlap="off")
     assert "take about 15 h 10 min, with 3,000 tokens/s on each of 64 GPUs (measured in tft-5)" in line
     assert advice.startswith("the gradient exchange takes 26% of each step: ")
-    without_size = said(tmp_path, replace(TRAINING, parameters=0))
+    without_size = said(tmp_path, replace(TRAINING, parameters=0), overlap="off")
     assert without_size[0] == line
     assert without_size[1].startswith("the gradient exchange takes 26% of each step: ")
 
@@ -119,10 +119,42 @@ def test_an_earlier_run_of_the_same_model_tells_its_speed(tmp_path: Path) -> Non
 def test_a_run_with_fewer_groups_tells_the_speed_of_its_gpus_and_of_its_network(tmp_path: Path) -> None:
     """Two groups have needed 0.4 s to sum their gradients, and eight need 1.75 times as long."""
     run_of(tmp_path, 5, groups=2)
-    line, advice = said(tmp_path)
+    line, advice = said(tmp_path, overlap="off")
     assert "4,096 tokens/s on each of 64 GPUs (measured in tft-5)" in line
     assert hours(line) == [pytest.approx(20_000 * (2.0 + 0.7 + 0.018) / 3600, abs=0.02)]
     assert advice.startswith("the gradient exchange takes 26% of each step: ")
+
+
+def test_earlier_run_with_another_transport_is_not_copied(tmp_path: Path) -> None:
+    run_of(tmp_path, 5)  # It used NCCL without overlap.
+    assert "(calculated" in said(tmp_path, replace(TRAINING, transport="gloo"))[0]
+    assert hours(said(tmp_path)[0]) == [pytest.approx(20_000 * (2.0 + 0.018) / 3600, abs=0.1)]
+
+
+@pytest.mark.parametrize(
+    ("options", "plan", "ending", "backend"),
+    [
+        ({}, {}, "gradients over NCCL, during the backward pass", "NCCL"),
+        ({"overlap": "off"}, {}, "gradients over NCCL, without overlap", "NCCL"),
+        ({}, {"transport": "gloo"}, "gradients over TCP", "TCP"),
+        ({"device": "cpu"}, {}, "gradients over TCP", "TCP"),
+        ({}, {"method": "diloco"}, "weights over TCP", "TCP"),
+        ({}, {"method": "diloco", "transport": "nccl"}, "weights over NCCL, without overlap", "NCCL"),
+    ],
+)
+def test_starting_transport_is_named_and_used_for_the_estimate(
+    tmp_path: Path, options: dict[str, str], plan: dict[str, Any], ending: str, backend: str
+) -> None:
+    settings = resolve_settings({"outputs": str(tmp_path), "replicas": 8, **options}, {})
+    training = replace(TRAINING, **plan)
+    assert describe_transport(settings, training).endswith(ending)
+    assert ("InfiniBand" in next(describe_duration(settings, training))) == (backend == "NCCL")
+    measured = next(describe_duration(settings, training, {"nccl": 4e10, "gloo": 1e8}))
+    assert re.findall(r"over (NCCL|TCP)", measured) == [backend]
+
+
+def test_single_group_has_no_transport() -> None:
+    assert describe_transport(resolve_settings({"replicas": 1}, {}), TRAINING) == ""
 
 
 @pytest.mark.parametrize("micro_batches", [8, 128])

@@ -33,7 +33,12 @@ NODE: dict[str, Any] = {
     "torch": "2.13.0+cu130", "gpus": 8, "parameters": 8_030_261_248,
     "checkpoints": 4, "free_bytes": 10**12,
 }  # fmt: skip
-MEASURED: dict[str, Any] = {"ranks": 16, "bytes_per_second": {"nccl": 3.2e10, "gloo": 9e8}}
+MEASURED: dict[str, Any] = {
+    "ranks": 16,
+    "bytes_per_second": {"nccl": 3.2e10, "gloo": 9e8},
+    "heal_bytes_per_second": 2e9,
+    "heal_address": "10.1.0.5",
+}
 #: What the run trains.
 TRAINING = PreflightResult(
     steps=20_000,
@@ -95,10 +100,12 @@ def test_all_is_well_on_two_nodes(settings: Settings, monkeypatch: pytest.Monkey
     assert "60 s" in str(waits)
     assert {finding.status for finding in findings.values()} == {OK}
 
-    assert [*findings] == ["nodes", "submission", "worker-0", "worker-1", "network", "speed"]
+    assert [*findings] == ["nodes", "submission", "worker-0", "worker-1", "network", "heal", "speed"]
     assert findings["network"].message == (
-        "16 ranks reach each other, and each sends 32 GB/s over NCCL, and 0.9 GB/s over TCP during an all-reduce; "
-        "a group heals in about 1 s, and all groups wait for it"
+        "16 ranks reach each other, and each sends 32 GB/s over NCCL, and 0.9 GB/s over TCP during an all-reduce"
+    )
+    assert findings["heal"].message == (
+        "a group heals in about 6.0 s, and all groups wait for it; each rank receives 2 GB/s over TCP from 10.1.0.5"
     )
     assert findings["speed"].message.startswith("the gradient exchange takes ")
 
@@ -236,7 +243,7 @@ def test_a_broken_node_says_nothing_of_the_other_one(settings: Settings) -> None
 
     findings = found(settings, Cluster(output(NODE, {**seen, "node": "worker-1"}) + error + late), count=2)
     grades = {name: finding.status for name, finding in findings.items() if name.startswith(("worker", "network"))}
-    assert grades == {"worker-0": OK, "worker-1": FAILED}
+    assert grades == {"worker-0": OK, "worker-1": FAILED, "network": UNKNOWN}
 
     error = "[2026-12-17 12:00:00] error: no virtual environment at .env: run 'make setup'\n"
     findings = found(settings, Cluster(error + output(NODE)), count=2)
@@ -343,12 +350,48 @@ def has_ipv6() -> bool:
     return False
 
 
-@pytest.mark.parametrize(("parameters", "warnings"), [(0, ["model"]), (NODE["parameters"], [])])
-def test_a_skipped_model_check_is_a_warning(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, warnings: list[str]
+@pytest.mark.parametrize(("parameters", "skipped"), [(0, ["model"]), (NODE["parameters"], [])])
+def test_skipped_model_check_is_unknown(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, skipped: list[str]
 ) -> None:
     monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))
-    assert [result.check for result in doctor.check_training_config(settings) if result.status == WARNING] == warnings
+    assert [result.check for result in doctor.check_training_config(settings) if result.status == UNKNOWN] == skipped
+
+
+@pytest.mark.parametrize(("parameters", "code"), [(NODE["parameters"], 0), (0, 4)])
+def test_only_requested_checks_affect_the_exit_code(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, code: int
+) -> None:
+    monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))
+    monkeypatch.setattr(doctor, "Slurm", lambda env: Slurm(Cluster("")))
+    lines: list[str] = []
+    assert doctor.run_doctor(settings, {}, lines.append, count=0, wait=1) == code
+    text = "\n".join(lines)
+    assert "unknown  a node: not checked" in text
+    assert "unknown  network between nodes: not checked" in text
+    assert "ok       transport: the replica groups will exchange gradients over NCCL" in text
+
+
+@pytest.mark.parametrize(
+    ("gigabits", "status", "duration"),
+    [(100, OK, "8.2 s"), (25, WARNING, "32.8 s"), (10, WARNING, "1 min 22 s"), (1, WARNING, "13 min 40 s")],
+)
+def test_heal_estimate_uses_the_test_heal_instead_of_nccl(
+    settings: Settings, gigabits: int, status: str, duration: str
+) -> None:
+    facts = {**NODE, **MEASURED, "heal_bytes_per_second": 0.94 * gigabits * 1e9 / 8 / NODE["gpus"]}
+    result = doctor.check_heal_time(settings, facts, "")
+    assert result.status == status
+    assert f"heals in about {duration}," in result.message
+    assert "IPoIB" in result.advice
+    assert (
+        "unset `interface`" in doctor.check_heal_time(settings.model_copy(update={"interface": "e"}), facts, "").advice
+    )
+
+
+def test_failed_test_heal_is_reported_with_its_error(settings: Settings) -> None:
+    result = doctor.check_heal_time(settings, NODE, "TimeoutError: timed out")
+    assert (result.status, result.message) == (FAILED, "the test heal failed: TimeoutError: timed out")
 
 
 @pytest.mark.parametrize(

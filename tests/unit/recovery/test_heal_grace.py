@@ -1,0 +1,36 @@
+"""The guardian leaves a slow heal and a backoff alone, and acts once their events stop."""
+
+from __future__ import annotations
+
+from launcher.lighthouse.log_parser import QuorumWait
+from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS
+from launcher.monitor.state.stalls import is_stalled
+from launcher.recovery.guardian_rules import GROUP_START_TIMEOUT_SECONDS
+from tests.support.events import add_event, add_quorum, array_task, state_after_crash
+from tests.support.guardian_decisions import guardian_actions
+
+TASKS = array_task(0, "RUNNING"), array_task(1, "RUNNING")
+
+
+def test_heal_may_last_for_hours_while_it_reports_progress() -> None:
+    state = state_after_crash()
+    add_event(state, 120.0, "launch", 1, attempt=2, host="w1")
+    add_quorum(state, 130.0, 0, "1b", step=20)
+    for now in range(130, 7200, 10):
+        for replica in (0, 1):
+            add_event(state, now, "busy", replica, rank=0, what="heal", seconds=60.0)
+        assert guardian_actions(state, now + 10, *TASKS) == []
+        assert not is_stalled(state, now + 10)
+    notice = add_event(state, 7200.0, "healing", 1, rank=0, part=0.5)
+    assert notice == "all groups are waiting for replica 1 to heal, which is 50% complete"
+
+    waiting = QuorumWait(since=7250.0, requested=frozenset({0}))
+    assert guardian_actions(state, 7250.0 + 3 * FIRST_STEP_TIMEOUT_SECONDS, *TASKS, waiting=waiting) == [("restart", 1)]
+
+
+def test_backoff_extends_the_start_timeout() -> None:
+    state = state_after_crash()
+    add_event(state, 120.0, "launch", 1, attempt=2, host="w1")
+    add_event(state, 130.0, "busy", 1, rank=0, attempt=2, what="backoff", seconds=5000)
+    assert guardian_actions(state, 5130.0, *TASKS) == []
+    assert guardian_actions(state, 5131.0 + GROUP_START_TIMEOUT_SECONDS, *TASKS) == [("restart", 1)]
