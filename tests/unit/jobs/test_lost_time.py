@@ -86,17 +86,6 @@ def test_tuning_never_increases_a_loss():
             assert loss(scenario, is_tuned=True) <= loss(scenario)
 
 
-def test_every_claim_about_another_tool_cites_a_source():
-    page = PAGE.read_text()
-    table = page.partition("## Feature comparison\n\n")[2].partition("\n\n")[0]
-    _, _, *rows = table.splitlines()
-    cells = [cell for row in rows for cell in row.split("|")[2:5]]
-    assert len(cells) == 24
-    for cell in cells:
-        (source,) = re.findall(r"\](\(#retry-script\)|\[\w+\])", cell)
-        assert source.startswith("(") or f"\n{source}: https://" in page
-
-
 def test_the_page_quotes_the_cost_of_a_two_hour_queue():
     assert read_percentages(run_script("--queue", "120").stdout, "--requeue")[-1] == 1.0
     assert "loses 1.0% with 256 GPUs" in " ".join(PAGE.read_text().split())

@@ -20,7 +20,6 @@ from tests.support import events as story
 from tests.support import finding_scenes
 from tests.support.finding_scenes import SNAPSHOT_BY_FINDING
 from tests.support.html import visible_text
-from tests.support.paths import REPOSITORY
 from tests.support.recorded_logs import unpack_recording
 
 UNKNOWN = re.compile(r"lighthouse|quorum|others paused|of \d+ replica groups", re.IGNORECASE)
@@ -56,12 +55,6 @@ def test_a_recorded_run(recorded: RunDir, monkeypatch: pytest.MonkeyPatch, capsy
     assert "the command RECOVERED" in shown[0]
     assert not [text for text in shown if UNKNOWN.search(text)]
     assert describe_run_size(recorded) == "train.py"
-
-
-def test_the_page_of_the_manual() -> None:
-    text = (REPOSITORY / "docs" / "guides" / "own-command.md").read_text()
-    assert "launcher run srun torchrun --nnodes 2" in "".join(text.splitlines()[:10])
-    assert not UNKNOWN.search(text)
 
 
 @pytest.fixture

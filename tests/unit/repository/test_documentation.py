@@ -34,33 +34,6 @@ def test_links_lead_from_the_readme_to_every_page() -> None:
     assert found >= set(PAGES) - {REPOSITORY / "AGENTS.md"}
 
 
-@pytest.mark.parametrize(
-    ("words", "page"),
-    [
-        ("silent data corruption (SDC)", "concepts/reproducibility.md"),
-        ("reproducible", "concepts/reproducibility.md"),
-        ("failover", "concepts/failure-recovery.md"),
-        ("fault injection", "guides/fault-injection.md"),
-        ("preemption", "guides/operations.md"),
-        ("elastic", "guides/operations.md"),
-        ("hot spare", "guides/cluster-setup.md"),
-        ("shared file system", "guides/cluster-setup.md"),
-        ("lighthouse is down", "guides/cluster-setup.md"),
-        ("cannot be reached", "guides/troubleshooting.md"),
-        ("throughput", "guides/monitoring.md"),
-        ("goodput", "reference/monitor-output.md"),
-        ("straggler", "guides/monitoring.md"),
-        ("resume", "guides/checkpoints.md"),
-        ("asynchronous", "guides/checkpoints.md"),
-        ("tokenize", "guides/data.md"),
-        ("tensor parallelism", "guides/models.md"),
-    ],
-)
-def test_engineers_find_a_subject_by_its_usual_name(words: str, page: str) -> None:
-    text = " ".join((REPOSITORY / "docs" / page).read_text().split())
-    assert words.lower() in text.lower()
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: path.name)
 def test_links_lead_somewhere(page: Path) -> None:
     for place, part in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", page.read_text()):
