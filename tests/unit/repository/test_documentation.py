@@ -8,8 +8,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import typer
 
 from launcher import cli
+from launcher.common.errors import KitError
+from launcher.settings import resolve_settings
+from launcher.tools.faults import ALIASES, FAULTS
 from tests.support.paths import REPOSITORY
 
 PAGES = sorted([*REPOSITORY.glob("*.md"), *REPOSITORY.glob("docs/**/*.md")])
@@ -17,6 +21,7 @@ PAGES = sorted([*REPOSITORY.glob("*.md"), *REPOSITORY.glob("docs/**/*.md")])
 FOLDERS = "benchmarks|configs|docs|examples|launcher|slurm|tests"
 #: Files that a user may add.
 OF_USERS = {"configs/clusters/mine.yaml", "slurm/node-check.sh"}
+ROOT_COMMAND = typer.main.get_command(cli.app)
 
 
 def anchor(heading: str) -> str:
@@ -81,15 +86,53 @@ def commands() -> list[str]:
     return sorted({command.strip() for command in found if "…" not in command})
 
 
-@pytest.mark.parametrize("command", commands())
-def test_commands_are_valid(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Help is asked for, so that nothing is done. A word or an option that is not known is an error all the same."""
-    words = shlex.split(command)
-    names = 2 if words[0] in ("lighthouse", "sandbox") else 1
-    monkeypatch.setattr("sys.argv", ["launcher", *words[:names], "--help", *words[names:]])
-    with pytest.raises(SystemExit) as ended:
-        cli.main()
-    assert not ended.value.code
+def command_line_error(command_line: str) -> str:
+    """Parse a `launcher` command line without running it, and return the error, or "" if it is valid.
+
+    Required parameters may be missing, because the documents also mention a command by its name alone.
+    They use N as a placeholder for a number, and NAME for a drill.
+    """
+    arguments = ["1" if argument == "N" else argument for argument in shlex.split(command_line)]
+    if arguments[0] != "run":
+        arguments = cli.normalize_argv(arguments)
+    command = ROOT_COMMAND
+    while arguments and hasattr(command, "commands"):
+        name = arguments.pop(0)
+        if name not in command.commands:
+            return f"unknown command {name}"
+        command = command.commands[name]
+
+    try:
+        parameters = command.make_context(command.name, arguments).params
+        if method := parameters.get("method"):
+            resolve_settings({"method": method}, {})
+    except typer.Exit:  # --help
+        return ""
+    except (typer.TyperException, KitError) as error:
+        return "" if type(error).__name__ == "MissingParameter" else str(error)
+    if command.name == "drill" and parameters["kind"] not in ("", "NAME", *FAULTS, *ALIASES):
+        return f"unknown drill {parameters['kind']}"
+    return ""
+
+
+@pytest.mark.parametrize("command_line", commands())
+def test_documented_command_line_is_valid(command_line: str) -> None:
+    assert command_line_error(command_line) == ""
+
+
+@pytest.mark.parametrize(
+    ("command_line", "invalid_part"),
+    [
+        ("lighthouse sideways", "sideways"),
+        ("status --no-such-option", "--no-such-option"),
+        ("cancel a b c", "b c"),
+        ("export --dtype int3", "int3"),
+        ("submit --method nonsense", "nonsense"),
+        ("drill no-such-drill", "no-such-drill"),
+    ],
+)
+def test_command_line_check_rejects_invalid_names_arguments_and_values(command_line: str, invalid_part: str) -> None:
+    assert invalid_part in command_line_error(command_line)
 
 
 def test_hangs_are_noticed_after_the_seconds_that_the_architecture_says() -> None:
