@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -66,6 +68,27 @@ def recover(server: WandbServer) -> None:
 def log_steps(rank: WandbRun, first: int, last: int) -> None:
     for step in range(first, last + 1):
         rank.log({"loss": 1 / step}, step)
+
+
+@contextlib.contextmanager
+def blocked_client(rank: WandbRun) -> Iterator[None]:
+    """Block the calls that pass metrics to the W&B client, and assert that the body does not wait for them."""
+    allowed, unblocked = threading.Event(), threading.Event()
+    log = rank._log
+
+    def blocked_log(metrics: dict[str, float], step: int) -> None:
+        allowed.wait(30)
+        unblocked.set()
+        allowed.set()
+        log(metrics, step)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rank, "_log", blocked_log)
+        try:
+            yield
+            assert not unblocked.is_set(), "log() waited for the W&B client"
+        finally:
+            allowed.set()
 
 
 def sync(messages: list[str]) -> None:
@@ -142,9 +165,8 @@ def test_sync_command_uploads_everything_after_an_outage_at_the_end(
     rank = WandbRun(messages.append, str(run.path))
     eventually(lambda: server.runs, 60, "the run is online")
     vars(server).update(outage)
-    began = time.monotonic()
-    log_steps(rank, 1, 60)
-    assert time.monotonic() - began < 1
+    with blocked_client(rank):
+        log_steps(rank, 1, 60)
     rank.close()
 
     assert received_steps(server) == []

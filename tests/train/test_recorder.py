@@ -92,20 +92,27 @@ class TestRecorder:
         recorder.flush()
         assert [event.kind for event in events.read_events(path.read_bytes())] == ["commit"]
 
-    def test_a_disk_that_hangs_holds_up_nobody(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        hangs = threading.Event()
+    def test_record_returns_while_a_write_is_blocked(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        write_started, write_allowed, write_unblocked = (threading.Event() for _ in range(3))
         write = appender.AsyncAppender._write_pending
-        monkeypatch.setattr(appender.AsyncAppender, "_write_pending", lambda file: hangs.wait(60) and write(file))
+
+        def blocked_write(file: appender.AsyncAppender) -> object:
+            write_started.set()
+            write_allowed.wait(60)
+            write_unblocked.set()
+            return write(file)
+
+        monkeypatch.setattr(appender.AsyncAppender, "_write_pending", blocked_write)
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=0, rank=0, attempt=1)
 
-        began = time.monotonic()
         for step in range(100):
             recorder.record("commit", step=step)
-        assert time.monotonic() - began < 0.5
+            assert write_started.wait(60)
+        assert not write_unblocked.is_set(), "record() waited for the write"
         assert not path.exists()
 
-        hangs.set()
+        write_allowed.set()
         recorder.record("leave")
         recorder.flush()
         steps = [json.loads(line).get("step") for line in path.read_text().splitlines()]
