@@ -137,11 +137,10 @@ class Arena:
 class Training:
     """A run that goes on."""
 
-    def __init__(self, arena: Arena | None, run: RunDir, watcher: Watcher) -> None:
+    def __init__(self, arena: Arena, run: RunDir, watcher: Watcher) -> None:
         self.dir = run
         self.watcher = watcher
-        if arena is not None:  # a run without Slurm has none
-            self.arena = arena
+        self.arena = arena
 
     @property
     def state(self) -> RunState:

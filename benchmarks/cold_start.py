@@ -57,7 +57,7 @@ def submit(trace: str, flags: list[str]) -> None:
 
 def train() -> None:
     """A few steps of an ordinary script."""
-    from benchmarks import plain_train
+    from launcher.train.gpu_workloads import plain_train
 
     steps = count(1)
     with tempfile.TemporaryDirectory() as folder:

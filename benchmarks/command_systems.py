@@ -8,18 +8,20 @@ import subprocess
 import sys
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from benchmarks.arena import REPOSITORY
-from benchmarks.plain_train import SAVE_EVERY
-from benchmarks.progress import SCRIPT, Progress
 from benchmarks.trials import Failure
+from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, Progress
+from launcher.train.gpu_workloads.plain_train import SAVE_EVERY
 from tests.production_cluster.cluster import Cluster
 from tests.support.user_environment import create_torch_env
 from tests.support.waiting import eventually
 
 NVIDIA_ENV = REPOSITORY / ".env-nvidia"
-WITH_HEARTBEATS = SCRIPT.with_name("with_heartbeats.py")
+SCRIPT = SCRIPTS_DIR / "plain_train.py"
+WITH_HEARTBEATS = Path(__file__).with_name("with_heartbeats.py")
 #: The timeout that every system gets when the failure is a hang.
 HANG_TIMEOUT_SECONDS = 120
 #: A longer gap between two steps means that the job was restarted.
@@ -56,9 +58,9 @@ class CommandJob:
 
     def wait_until_ready(self) -> None:
         """Wait until the job has saved a new checkpoint and is halfway to the next one."""
-        progress, start = self.progress, self.progress.newest
-        eventually(lambda: progress.newest > start + SAVE_EVERY, 240, "the job trains")
-        eventually(lambda: progress.newest % SAVE_EVERY == SAVE_EVERY // 2, 60, "halfway to a checkpoint", 0.05)
+        progress, start = self.progress, self.progress.latest_step
+        eventually(lambda: progress.latest_step > start + SAVE_EVERY, 240, "the job trains")
+        eventually(lambda: progress.latest_step % SAVE_EVERY == SAVE_EVERY // 2, 60, "halfway to a checkpoint", 0.05)
 
     def victim_node(self) -> str:
         return self.cluster.root("scontrol show hostnames $(squeue --noheader --states=RUNNING --format=%N)").split()[1]
@@ -132,7 +134,9 @@ COMMAND_SYSTEMS: dict[str, Callable[..., CommandJob]] = {
     },
 }
 RANK_KILLED = Failure("rank killed", CommandJob.kill_rank)
-HANG = Failure(f"hang in user code, {HANG_TIMEOUT_SECONDS // 60} min timeout", lambda job: job.progress.bug.touch())
+HANG = Failure(
+    f"hang in user code, {HANG_TIMEOUT_SECONDS // 60} min timeout", lambda job: job.progress.sleep_file.touch()
+)
 
 
 def install_ft_launcher() -> str:

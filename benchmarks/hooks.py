@@ -2,7 +2,7 @@
 
     python benchmarks/hooks.py [--starts 5] [--turns 10] [--keep MACHINE]
 
-The same script (``benchmarks/busy_train.py``) runs as a plain Slurm job and under ``launcher submit -- torchrun``. Both
+The same script (``busy_train.py``) runs as a plain Slurm job and under ``launcher submit -- torchrun``. Both
 jobs stay up and alternate every few seconds, so background load affects both. Requires root.
 """
 
@@ -21,8 +21,9 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.arena import Arena, keep, until
 from launcher.run import Outputs
+from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR
 
-SCRIPT = Path(__file__).with_name("busy_train.py")
+SCRIPT = SCRIPTS_DIR / "busy_train.py"
 RANKS = 2
 #: Width of the layers, rows of a batch, and steps in a turn.
 STEPS: Mapping[str, tuple[int, int, int]] = {"short": (8, 1, 100), "long": (512, 1024, 5)}

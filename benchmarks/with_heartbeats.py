@@ -1,4 +1,4 @@
-"""Run ``benchmarks/plain_train.py`` with the heartbeats that NVIDIA's resiliency extension expects.
+"""Run ``plain_train.py`` with the heartbeats that NVIDIA's resiliency extension expects.
 
 https://nvidia.github.io/nvidia-resiliency-ext/fault_tolerance/integration/heartbeats.html
 """
@@ -10,7 +10,7 @@ import nvidia_resiliency_ext.fault_tolerance as fault_tolerance
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks import plain_train
+from launcher.train.gpu_workloads import plain_train
 
 client = fault_tolerance.RankMonitorClient()
 client.init_workload_monitoring()

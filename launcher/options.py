@@ -19,7 +19,7 @@ from launcher.common.run_kind import ALL_KINDS, TRAINER_KINDS, describe_kinds
 OPTION_SECTIONS: Mapping[str, Sequence[str]] = {
     "Common options": (
         *("replicas", "profile", "partition", "account", "time_limit", "on_alert", "dry_run", "explain", "deep"),
-        *("no_job", "help"),
+        *("no_job", "full", "only", "help"),
     ),
     "Nodes": ("nodes_per_replica", "gpus_per_node", "gpu_type", "ranks_per_node", "device", "cluster"),
     "Slurm": ("qos", "name", "sbatch_flags", "wait"),
@@ -27,6 +27,11 @@ OPTION_SECTIONS: Mapping[str, Sequence[str]] = {
 }
 #: Options of `submit` that are not settings and apply only to the trainers.
 TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps")
+#: Settings that select a node and the environment on it.
+CLUSTER_SETTINGS = (
+    *("partition", "account", "qos", "sbatch_flags", "gpus_per_node", "gpu_type", "device"),
+    *("environment", "modules", "container", "interface", "outputs"),
+)
 #: Matches commonly used sbatch flags that have no launcher option.
 SBATCH_FLAG_PATTERN = re.compile(
     r"--(mem|gres|constraint|cpus-per-task|exclude|nodelist|reservation|dependency)(?![\w-])"
@@ -46,7 +51,7 @@ COMMAND_SECTIONS: Mapping[str, Sequence[str]] = {
         "dashboard",
         "cancel",
     ),
-    "Setup": ("demo", "doctor", "assets", "init", "sandbox"),
+    "Setup": ("demo", "doctor", "gpu-check", "assets", "init", "sandbox"),
     "Managing runs": ("list", "scale", "move", "export", "upload"),
     "Debugging": ("stacks", "profile", "text"),
 }
@@ -71,14 +76,18 @@ class SettingsCommand(typer.core.TyperCommand):
     torchtitan flag or a common sbatch flag before ` -- ` raises UsageError.
     """
 
+    def settings_options(self) -> list[Any]:
+        """Return the options of the settings that this command accepts."""
+        return _settings_options()
+
     def get_params(self, ctx: Any) -> list[Any]:
         """Return the command's own parameters, then the options generated from the settings, then ``--help``."""
         *own, help_option = super().get_params(ctx)
-        return [*own, *_settings_options(), help_option]
+        return [*own, *self.settings_options(), help_option]
 
     def invoke(self, ctx: Any) -> Any:
         """Move the values of the settings options from ``ctx.params`` to ``ctx.obj``, then run the command."""
-        ctx.obj = {option.name: ctx.params.pop(option.name) for option in _settings_options()}
+        ctx.obj = {option.name: ctx.params.pop(option.name) for option in self.settings_options()}
         return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -105,6 +114,20 @@ class SettingsCommand(typer.core.TyperCommand):
             if rows := [params[name].get_help_record(ctx) for name in names if name in params]:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
+
+
+class ClusterSettingsCommand(SettingsCommand):
+    """A command that trains none of the user's models, and therefore accepts only the `CLUSTER_SETTINGS`."""
+
+    def settings_options(self) -> list[Any]:
+        """Return the options of the `CLUSTER_SETTINGS`."""
+        return [option for option in _settings_options() if option.name in CLUSTER_SETTINGS]
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the options, and raise UsageError for any argument after ` -- `."""
+        if extra := super().parse_args(ctx, args):
+            raise UsageError(f"`{LAUNCHER} {ctx.info_name}` takes no arguments after ` -- `: remove {extra[0]}")
+        return []
 
 
 def _sections_by_kind() -> dict[str, list[str]]:

@@ -13,9 +13,13 @@ from pathlib import Path
 import pytest
 
 from launcher.tools.sandbox import Sandbox
+from tests.gpu import simulated
 from tests.support.paths import REPOSITORY
+from tests.support.simulated_gpus import gpus
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
+
+__all__ = ["gpus"]
 
 pytestmark = pytest.mark.release
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
@@ -38,12 +42,20 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def environment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A separate virtual environment with the wheel installed. It uses the tests' packages as dependencies."""
-    folder = tmp_path_factory.mktemp("environment")
+    return create_environment(tmp_path_factory.mktemp("environment"), str(wheel))
+
+
+def create_environment(folder: Path, requirement: str) -> Path:
+    """Install only ``requirement`` in a new environment, which imports its dependencies from the current one.
+
+    Python does not read the ``.pth`` files of a directory that a ``.pth`` file adds, so the checkout stays hidden.
+    """
     venv.create(folder, symlinks=True)
     packages = next(folder.glob("lib/python*/site-packages"))
     (packages / "others.pth").write_text(f"{sysconfig.get_path('purelib')}\n")
     pip = [*PIP, "--python", str(folder / "bin/python")]
-    subprocess.run([*pip, "install", "--quiet", "--no-deps", "--no-index", str(wheel)], timeout=60, check=True)
+    flags = ["--quiet", "--no-deps", "--no-index", "--no-build-isolation", "--ignore-installed"]
+    subprocess.run([*pip, "install", *flags, requirement], timeout=240, check=True)
     return folder
 
 
@@ -105,3 +117,46 @@ def test_installed_launcher_trains_two_groups_in_empty_directory(
         2,
         str(next(environment.glob("lib/python*/site-packages/launcher/packaged/configs/debug-cpu.toml"))),
     ]
+
+
+@pytest.fixture(scope="module", params=["wheel", "git"])
+def installation(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An environment with the package, installed from the wheel or from a git URL of the latest commit."""
+    if request.param == "wheel":
+        return Path(request.getfixturevalue("environment"))
+    return create_environment(tmp_path_factory.mktemp("environment"), f"git+{REPOSITORY.as_uri()}")
+
+
+@pytest.fixture
+def empty_project(installation: Path, tmp_path: Path, wandb_isolation: dict[str, str]) -> Workspace:
+    """An empty directory, with a shell in which only the installed package is importable."""
+    env = {"PATH": f"{installation / 'bin'}:{os.environ['PATH']}", "HOME": str(tmp_path), **wandb_isolation}
+    (tmp_path / "my project").mkdir()
+    shell = Workspace(tmp_path / "my project", env)
+    assert shell.sh("python", "-c", "import launcher; print(launcher.__file__)").startswith(str(installation))
+    assert "No module named" in shell.sh("python", "-c", "import benchmarks", code=1)
+    return shell
+
+
+@pytest.mark.timeout(900)
+def test_installed_demo_produces_identical_weights(empty_project: Workspace) -> None:
+    assert "bit for bit" in empty_project.sh("launcher", "demo", timeout=840)
+
+
+@pytest.mark.timeout(900)
+def test_installed_gpu_check_passes_on_simulated_gpus(
+    empty_project: Workspace, installation: Path, gpus: dict[str, str], tmp_path: Path
+) -> None:
+    # The simulator is copied, because the checkout must stay off the import path.
+    simulator = tmp_path / "simulator"
+    shutil.copytree(REPOSITORY / "tests" / "gpu", simulator / "tests" / "gpu")
+    (installation / simulated.CACHE.name).symlink_to(simulated.CACHE)
+    path = f"{simulator}:{simulator / 'tests/gpu/site'}"
+    shell = empty_project.having(
+        {"SIMULATED_GPU": gpus["SIMULATED_GPU"], "CUDA_VISIBLE_DEVICES": "0,1", "PYTHONPATH": path}
+    )
+
+    shell.sh("launcher", "gpu-check", "--cluster=local", "--small", "--patience=5", timeout=840)
+
+    assert "**None of 4 checks failed**" in shell.outputs.gpu_check_report.read_text()
+    assert not list(installation.glob("lib/python*/site-packages/outputs"))

@@ -1,14 +1,14 @@
-"""``make gpu-check``, as far as a machine without GPUs can run it."""
+"""`launcher gpu-check` without Slurm, on CPUs and on the simulated GPU."""
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 import math
 import re
 import resource
 import subprocess
+import sys
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from multiprocessing import Pipe
 from pathlib import Path
@@ -16,263 +16,348 @@ from pathlib import Path
 import pynvml
 import pytest
 
-from benchmarks.arena import REPOSITORY
-from benchmarks.gpu_check import __main__ as gpu_check
-from benchmarks.gpu_check import exchange, hooks, parallel
-from benchmarks.gpu_check import machine as machines
-from benchmarks.gpu_check.__main__ import Part, check, chosen
-from benchmarks.gpu_check.gradients import need_of_order
-from benchmarks.gpu_check.machine import Machine, NoGpuError, last_words, memory_of_job, require_torch
-from benchmarks.gpu_check.ranks import heard_all
+from launcher.common.errors import UsageError
 from launcher.common.system import process_identity
 from launcher.common.transport import Transport
-from launcher.data.assets import debug
 from launcher.node import transport_choice
-from tests.gpu import nvml
+from launcher.run import Outputs
+from launcher.settings import resolve_settings
+from launcher.tools.gpu_check import check_context, exchange_checks, model_checks, script_checks
+from launcher.tools.gpu_check.catalog import ALL_CHECKS, DEFAULT_CHECKS, Check, select_checks, total_seconds
+from launcher.tools.gpu_check.check_context import CheckContext, CheckRequest
+from launcher.tools.gpu_check.check_job import JobOutput, build_request, job_flags
+from launcher.tools.gpu_check.check_process import print_logs_on_error
+from launcher.tools.gpu_check.machine import Machine, detect_machine, host_memory_bytes, query_gpus
+from launcher.tools.gpu_check.rank_pool import RankError, collect_results
+from launcher.tools.gpu_check.suite import EXIT_CODE_PREFIX, check_environment, run_checks
+from launcher.train.gpu_workloads.workload_types import StepResult, StressResult
+from tests.support.paths import REPOSITORY
+from tests.support.waiting import eventually
 
-CPU = Machine("cpu", (), "", 0, is_small=True)
-#: Times as long, because other tests run beside these.
-PATIENCE = 5.0
+EIGHT_GPUS = Machine(tuple("01234567"), 80 << 30)
+FOUR_VISIBLE = {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}
 
 
-@pytest.fixture(autouse=True)
-def _own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gpu_check, "FOLDER", tmp_path)
+def make_context(outputs: Path, *checks: Check, machine: Machine | None = None) -> CheckContext:
+    """Return the context of a full check on ``machine``, or else of a small check on CPUs."""
+    request = CheckRequest(checks, "cuda" if machine else "cpu", outputs, is_small=not machine)
+    context = CheckContext(request, machine or Machine())
+    context.folder.mkdir(exist_ok=True)
+    return context
 
 
-GPUS = Machine("cuda", ("0", "1", "2", "3"), nvml.MODEL, nvml.MEMORY, is_small=True)
+def run_command(outputs: Path, *options: str, env: Mapping[str, str] | None = None) -> str:
+    """Run the check through its released entry point, require that it passes, and return the report."""
+    argv = [sys.executable, "-m", "benchmarks.gpu_check", f"--outputs={outputs}", "--patience=5", *options]
+    result = subprocess.run(argv, cwd=REPOSITORY, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    report = Outputs(outputs).gpu_check_report.read_text()
+    assert report in result.stdout
+    return report
 
 
-@pytest.fixture
-def _simulated(gpus: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The parts have simulated GPUs."""
-    for name, value in {**gpus, "CUDA_VISIBLE_DEVICES": ",".join(GPUS.gpus)}.items():
-        monkeypatch.setenv(name, value)
+# -- Real checks -------------------------------------------------------------------------
+
+
+@pytest.mark.gpu
+@pytest.mark.timeout(400)
+def test_default_checks_pass_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
+    report = run_command(tmp_path, "--small", env=gpus | FOUR_VISIBLE)
+
+    assert report.count("None hung; all sums were correct. After 3 aborts, the groups reconnected") == 2
+    assert "both replica groups have the same weights after the heal" in report
+    assert "a micro-batch takes" in report
+    assert "**None of 4 checks failed**" in report
+    assert not Outputs(tmp_path).gpu_check_result.exists(), "a small check must not affect later runs"
+    assert not Outputs(tmp_path).runs(), "the check's runs must not become the user's latest run"
 
 
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_a_torchrun_script_comes_back() -> None:
-    said: list[str] = []
-    assert check(chosen("torchrun"), CPU, PATIENCE, said.append) == [], said
-    text = "\n".join(said)
-    assert len(re.findall(r"\d+ s later training resumed", text)) == 2
-    assert "the run reports the line: plain_train.py:" in text
-    assert "monitor warnings: none" in text
-    assert "frees its memory" in text
+def test_exchange_check_sends_messages_of_real_size(gpus: dict[str, str], tmp_path: Path) -> None:
+    report = run_command(tmp_path, "--only=exchange", "--patience=1", env=gpus | {"CUDA_VISIBLE_DEVICES": "0,1"})
 
-
-@pytest.mark.release
-@pytest.mark.timeout(300)
-def test_a_step_is_compared_with_one_without_hooks() -> None:
-    said: list[str] = []
-    assert check(chosen("hooks"), CPU, PATIENCE, said.append) == [], said
-    assert re.search(r"a step takes [\d.]+ ms; with hooks: [-+][\d.]+%", "\n".join(said))
-
-
-@pytest.mark.gpu
-@pytest.mark.timeout(300)
-@pytest.mark.usefixtures("_simulated")
-def test_the_first_parts_answer() -> None:
-    said: list[str] = []
-    assert check(chosen("exchange,averages,memory"), GPUS, PATIENCE, said.append) == [], said
-
-    text = "\n".join(said)
-    assert text.count("None hung; all sums were correct") == 2
-    assert text.count("the groups always reconnected") == 2
-    assert "this kit's process group: 200 sums" in text
-    assert "a micro-batch takes" in text
-
-
-@pytest.mark.parametrize(
-    ("fails", "runs_begin"),
-    [((), Transport.OVERLAP), (("during",), Transport.NCCL), (("after", "during"), Transport.TCP)],
-)
-def test_later_runs_begin_with_the_fastest_transport_that_holds(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: tuple[str, ...], runs_begin: Transport
-) -> None:
-    def hold(*details: object, **more: object) -> list[list[object]]:
-        overlaps = details[5]
-        if ("during" if overlaps else "after") in fails:
-            raise RuntimeError("a rank hangs")
-        return [[(20_000, 9.0, 50, 0.5)]]
-
-    for module in exchange, transport_choice:
-        monkeypatch.setattr(module, "GPU_CHECK_REPORT", tmp_path / "gpu-check.json")
-    monkeypatch.setattr(exchange, "both_groups", hold)
-    said = []
-    with pytest.raises(RuntimeError) if fails else contextlib.nullcontext():
-        said.extend(exchange.answers(replace(GPUS, is_small=False)))
-    assert transport_choice.verified_transport(transport_choice.node_fingerprint()) is runs_begin
-
-
-def test_the_documents_say_how_long_it_takes() -> None:
-    minutes = math.ceil(sum(part.seconds for part in gpu_check.PARTS) / 60)
-    for name in ("README.md", "Makefile"):
-        assert f"{minutes} minutes" in (REPOSITORY / name).read_text(), name
+    assert report.count("messages of up to 64 MiB") == 2
+    assert '"transport": "OVERLAP"' in Outputs(tmp_path).gpu_check_result.read_text()
 
 
 @pytest.mark.release
 @pytest.mark.timeout(900)
-@pytest.mark.usefixtures("_simulated")
-def test_other_parts_answer() -> None:
-    debug.build_debug_corpus(REPOSITORY / "outputs")
-    said: list[str] = []
-    assert check(chosen("trainers,overhead,losses,gradients,hang,health"), GPUS, PATIENCE, said.append) == [], said
-    text = "\n".join(said)
-    assert "FAILED" not in text
-    losses = re.findall(r"a loss of (\S+) after", text)
+def test_trainers_reach_the_same_loss_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
+    report = run_command(tmp_path, "--small", "--only=trainers", env=gpus | FOUR_VISIBLE)
+
+    losses = re.findall(r"a loss of (\S+) after", report)
     assert len(losses) == 3
-    assert len(set(losses)) == 1, "both trainers learn the same"
-    for answer in (
-        "the setting `overlap`",
-        "the other replica group is still running",
-        "does not change the result of a run",
-        "identified it",
-    ):
-        assert answer in text
+    assert len(set(losses)) == 1
 
 
-class Impatient(subprocess.Popen[bytes]):
-    """Takes a part for hung as soon as it hangs."""
-
-    child: Path
-
-    def wait(self, timeout: float | None = None) -> int:
-        if "hangs" not in self.args or timeout != HANGS.seconds:  # type: ignore[operator]
-            return super().wait(timeout)
-        while not (self.child.exists() and self.child.read_text().endswith("\n")):
-            assert self.poll() is None
-            time.sleep(0.05)
-        raise subprocess.TimeoutExpired(self.args, timeout)
-
-
-FAILS, HANGS, WORKS = (
-    Part(does, f"It {does}", "tests.integration.parts_of_check", 100, (does,)) for does in ("fails", "hangs", "works")
+@pytest.mark.release
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("averages", "the launcher's process group: 200 exchanges"),
+        ("overhead", "the setting `overlap` makes a step"),
+        ("losses", "the other replica group is still running"),
+        ("gradients", "does not change the result of a run"),
+        ("hang", "identified it"),
+    ],
 )
+def test_optional_check_passes_on_simulated_gpus(
+    gpus: dict[str, str], tmp_path: Path, name: str, expected: str
+) -> None:
+    assert expected in run_command(tmp_path, "--small", f"--only={name}", env=gpus | FOUR_VISIBLE)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("name", "patterns"),
+    [
+        (
+            "torchrun",
+            ["warnings: none", "reports the line: plain_train.py:", "frees its memory", r"(?s)resumed.*resumed"],
+        ),
+        ("hooks", [r"a step takes [\d.]+ ms; with hooks: [-+][\d.]+%"]),
+        ("weights", ["IDENTICAL weights after 30 steps"]),
+        ("parallel", ["context parallelism: skipped", "tensor parallelism MATCHES", "expert parallelism MATCHES"]),
+    ],
+)
+def test_optional_check_passes_on_cpus(tmp_path: Path, name: str, patterns: list[str]) -> None:
+    report = run_command(tmp_path, "--device=cpu", f"--only={name}")
+    assert [pattern for pattern in patterns if not re.search(pattern, report)] == [], report
+
+
+# -- The result for later runs -----------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("failing_method", "error", "expected"),
+    [
+        ("", RankError, Transport.OVERLAP),
+        ("after_backward", RankError, Transport.NCCL),
+        ("during_backward", RankError, Transport.NCCL),
+        ("after_backward", KeyboardInterrupt, Transport.NCCL),
+    ],
+)
+def test_failed_exchange_check_vetoes_overlap_but_never_nccl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_method: str, error: type[Exception], expected: Transport
+) -> None:
+    def stress(context: CheckContext, method: str, env: object) -> StressResult:
+        if method == failing_method:
+            raise error("a rank hangs")
+        return StressResult(20_000, 9.0, 64 << 20, 50, 0.5)
+
+    monkeypatch.setattr(exchange_checks, "stress", stress)
+    monkeypatch.setattr(transport_choice, "library_versions", lambda: {"nvidia-nccl-cu13": "2.29.7"})
+    lines = exchange_checks.check_exchange(make_context(tmp_path, machine=EIGHT_GPUS))
+    if failing_method:
+        with pytest.raises(error):
+            list(lines)
+    else:
+        list(lines)
+
+    outputs = Outputs(tmp_path)
+    assert f'"transport": "{expected.name}"' in outputs.gpu_check_result.read_text()
+    assert transport_choice.verified_transport(transport_choice.node_fingerprint(), outputs) is expected
+
+
+# -- Running the checks ------------------------------------------------------------------
+
+
+def scripted(name: str, seconds: float = 100) -> Check:
+    return Check(name, name, f"tests.support.scripted_checks:{name}", seconds)
 
 
 @pytest.mark.timeout(300)
-def test_a_part_that_fails_or_hangs_does_not_cost_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    Impatient.child = tmp_path / "child"
-    monkeypatch.setenv("CHILD", str(Impatient.child))
-    monkeypatch.setattr(subprocess, "Popen", Impatient)
+def test_failed_or_hung_check_does_not_affect_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hangs = scripted("hangs", seconds=99)
+    context = make_context(tmp_path, scripted("crashes"), hangs, scripted("reports_problem"), scripted("passes"))
+    child = context.folder / "child"
 
-    said: list[str] = []
-    assert check([FAILS, HANGS, WORKS], CPU, 1.0, said.append) == ["fails", "hangs"]
+    class ExpiresAtHang(subprocess.Popen[bytes]):
+        def wait(self, timeout: float | None = None) -> int:
+            if timeout != hangs.seconds:
+                return super().wait(timeout)
+            eventually(lambda: child.exists() and child.read_text().endswith("\n"), 100, "the hang")
+            raise subprocess.TimeoutExpired(self.args, timeout)
 
-    text = "\n".join(said)
-    assert [text.count(f"it {does} on a cpu") for does in ("fails", "hangs", "works")] == [1, 1, 1]
-    assert "the check exited with code 1" in text
-    assert "RuntimeError: no such device" in text
-    assert "--patience 2" in text
-    assert not process_identity(int(Impatient.child.read_text())), "what it had started lives on"
+    monkeypatch.setattr(subprocess, "Popen", ExpiresAtHang)
+    lines: list[str] = []
+    assert run_checks(context, math.inf, lines.append) == 1
 
-
-def test_parts_are_chosen_by_name() -> None:
-    assert [part.name for part in chosen("health,losses")] == ["health", "losses"]
-    with pytest.raises(argparse.ArgumentTypeError, match="unknown check 'loses'"):
-        chosen("loses")
-
-
-def test_when_gradients_must_be_added_in_order() -> None:
-    assert "cannot tell" in need_of_order(None, None)
-    assert need_of_order(True, True) == "not needed"
-    assert "NEEDED" in need_of_order(False, True)
-    assert "does not help" in need_of_order(False, False)
+    report = "\n".join(lines)
+    assert "reported before the crash\n- **FAILED**: the check exited with code 1" in report
+    assert "RuntimeError: no such device" in report
+    assert re.search("reported before the hang\n.*timed out after 99 s.*--patience 2", report)
+    assert "the weights differ\n- continues after the problem" in report
+    assert "passes on cpu" in report
+    assert "**3 of 4 checks failed**: crashes, hangs, reports_problem" in report
+    eventually(lambda: not process_identity(int(child.read_text())), 30, "the exit of the hung check's child")
 
 
-def test_context_parallelism_is_left_to_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    name = "context parallelism"
-    monkeypatch.setattr(parallel, "WAYS", {name: parallel.WAYS[name]})
-    assert list(parallel.answers(CPU)) == [f"- {name}: skipped: torch has no sharding rule for its attention on CPUs"]
-    assert parallel.is_same([(8.0, 1.0)], [(8.05, 0.995)])
-    assert not parallel.is_same([(8.0, 1.0)], [(8.0, 1.1)])
+def test_check_that_could_exceed_the_deadline_is_not_started(tmp_path: Path) -> None:
+    lines: list[str] = []
+    context = make_context(tmp_path, scripted("crashes", seconds=1000), scripted("passes"))
+    assert run_checks(context, time.monotonic() + 500, lines.append) == 4
+    assert "**None of 1 checks failed**" in "\n".join(lines)
+    assert lines[-1].endswith("gpu-check --only crashes`")
 
 
-def test_without_a_driver_a_person_is_told_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fails() -> None:
-        raise pynvml.NVMLError(pynvml.NVML_ERROR_LIBRARY_NOT_FOUND)
-
-    monkeypatch.setattr(pynvml, "nvmlInit", fails)
-    with pytest.raises(NoGpuError, match=r"driver is not responding \(.*--device cpu"):
-        Machine.here("cuda")
-
-
-def test_torch_is_tried_before_all_parts_fail(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    with pytest.raises(NoGpuError, match=r"torch cannot use the GPU \(.*Error: .*TORCH_CUDA=cu126"):
-        require_torch()
+def test_time_limits_match_the_help_and_the_manual() -> None:
+    assert total_seconds(DEFAULT_CHECKS) == 10 * 60
+    full = f"{math.ceil(total_seconds(ALL_CHECKS) / 60)} minutes"
+    manual = (REPOSITORY / "docs/reference/compatibility.md").read_text()
+    for text in (manual, (REPOSITORY / "launcher/cli.py").read_text()):
+        assert "at most 10 minutes" in text
+        assert full in text
+    rows = re.findall(r"(?m)^\| `(\w+)` \| (Yes )?\|", manual)
+    assert rows == [(check.name, "Yes " * (check in DEFAULT_CHECKS)) for check in ALL_CHECKS]
 
 
-def test_the_first_rank_that_fails_says_why_though_others_wait_for_it() -> None:
-    (waits, _other), (fails, says) = Pipe(duplex=False), Pipe(duplex=False)
-    says.send((None, "ValueError: no such layer"))
-    with pytest.raises(RuntimeError, match="no such layer"):
-        heard_all([waits, fails], math.inf)
-    with pytest.raises(RuntimeError, match="a rank hangs"):
-        heard_all([waits], time.monotonic())
-
-    for number, (answer, rank) in enumerate(both := [Pipe(duplex=False), Pipe(duplex=False)]):
-        rank.send((number, ""))
-        assert answer.poll(1)
-    assert heard_all([answer for answer, _ in both], math.inf) == [0, 1]
+def test_checks_are_selected_by_their_released_names() -> None:
+    released = "trainers,exchange,averages,memory,torchrun,hooks,overhead,losses,gradients,weights,hang,parallel,health"
+    assert [check.name for check in select_checks(released)] == released.split(",")
+    assert select_checks("", full=True) == ALL_CHECKS
 
 
-def test_a_part_that_fails_shows_the_logs_of_its_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize(
+    ("only", "full", "patience", "message"),
+    [
+        ("loses", False, 1.0, "unknown check 'loses'; choose from health"),
+        ("health", True, 1.0, "remove one of these options"),
+        ("", False, 0.0, "--patience must be"),
+        ("", False, math.nan, "--patience must be"),
+    ],
+)
+def test_invalid_options_are_rejected(only: str, full: bool, patience: float, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        build_request(resolve_settings({}, {}), only=only, full=full, patience=patience, is_small=False)
+
+
+def test_job_requests_one_node_of_the_profile_for_a_short_time() -> None:
+    options = {"nodes_per_replica": 2, "replicas": 4, "sbatch_flags": "--constraint=ib --signal=TERM@900"}
+    settings = resolve_settings(options, {}, "h100")
+    flags = job_flags(build_request(settings, only="", full=False, patience=1.0, is_small=False), settings)
+    expected = "--export=ALL --gpus-per-node=8 --partition=h100 --constraint=ib --nodes=1 --no-requeue --time=12"
+    assert flags == expected.split()
+
+
+def test_job_output_prints_each_complete_line_once(tmp_path: Path) -> None:
+    lines: list[str] = []
+    output = JobOutput(tmp_path / "job.out", lines.append)
+    assert not output.poll()
+    output.path.write_text("first\nsec")
+    assert not output.poll()
+    output.path.write_text(f"first\nsecond\n{EXIT_CODE_PREFIX}4\n")
+    assert output.poll()
+    assert (lines, output.exit_code) == (["first", "second"], 4)
+
+
+def test_checks_keep_nccl_variables_but_not_the_settings_of_runs() -> None:
+    env = {"NCCL_IB_HCA": "mlx5", "TFT_STORAGE": "s3://bucket", "TORCHFT_LIGHTHOUSE": "url", "WANDB_API_KEY": "key"}
+    assert check_environment(env) == {"NCCL_IB_HCA": "mlx5", "NCCL_DEBUG": "WARN"}
+
+
+def test_first_failed_rank_is_reported_while_others_wait() -> None:
+    (waiting, waiting_rank), (failed, failed_rank) = Pipe(duplex=False), Pipe(duplex=False)
+    failed_rank.send((None, "ValueError: no such layer"))
+    with pytest.raises(RankError, match="no such layer"):
+        collect_results([waiting, failed], 100)
+    with pytest.raises(RankError, match="1 of 1 ranks did not finish"):
+        collect_results([waiting], 0)
+
+    failed_rank.send((1, ""))
+    waiting_rank.send((0, ""))
+    assert collect_results([waiting, failed], 100) == [0, 1]
+
+
+def test_interrupted_check_prints_the_logs_of_its_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     log = tmp_path / "run.err"
     log.write_text("replica 0 failed: no route to host\n")
-    with pytest.raises(KeyboardInterrupt), last_words(log, tmp_path / "missing"):
+    with pytest.raises(KeyboardInterrupt), print_logs_on_error(log, tmp_path / "missing"):
         raise KeyboardInterrupt
     assert "The end of run.err:\nreplica 0 failed: no route to host\n" in capsys.readouterr().out
 
 
-def test_a_model_fits_into_the_memory_that_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machines, "HOST_BYTES", 0)
-    workstation = Machine("cuda", ("0", "1"), "RTX 4090", 24 << 30)
-    assert workstation.largest_model == "500M"
+# -- Judging results ---------------------------------------------------------------------
 
-    monkeypatch.delenv("SLURM_MEM_PER_NODE", raising=False)
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (64 << 30, 64 << 30))
-    assert memory_of_job() == 64 << 30
+
+def test_ordered_sums_advice_follows_the_shuffled_results() -> None:
+    assert "not tested" in model_checks.ordered_sums_advice(None, None)
+    assert model_checks.ordered_sums_advice(True, True) == "not needed"
+    assert "NEEDED" in model_checks.ordered_sums_advice(False, True)
+    assert "does not help" in model_checks.ordered_sums_advice(False, False)
+
+
+def test_steps_match_within_one_percent() -> None:
+    assert model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.05, 0.995)])
+    assert not model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.0, 1.1)])
+
+
+def test_gpu_without_a_process_list_counts_as_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    def list_processes(gpu: str) -> list[str]:
+        if gpu == "MIG-1":
+            raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_SUPPORTED)
+        return ["a rank", "a spare torchrun"]
+
+    monkeypatch.setattr(script_checks, "nvml_handle", str)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetComputeRunningProcesses", list_processes)
+    assert script_checks.count_processes(["0", "MIG-1"]) == [2, 0]
+
+
+# -- The machine -------------------------------------------------------------------------
+
+
+def test_missing_driver_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> None:
+        raise pynvml.NVMLError(pynvml.NVML_ERROR_LIBRARY_NOT_FOUND)
+
+    monkeypatch.setattr(pynvml, "nvmlInit", fail)
+    with pytest.raises(UsageError, match=r"cannot query the NVIDIA driver \(.*--device cpu"):
+        query_gpus()
 
 
 def test_hidden_gpus_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
     monkeypatch.setattr(pynvml, "nvmlDeviceGetCount", lambda: 8)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    with pytest.raises(NoGpuError, match="CUDA_VISIBLE_DEVICES hides it"):
-        Machine.here("cuda")
+    with pytest.raises(UsageError, match="CUDA_VISIBLE_DEVICES hides it"):
+        query_gpus()
 
 
-def test_a_gpu_that_does_not_know_its_processes_is_no_obstacle(monkeypatch: pytest.MonkeyPatch) -> None:
-    def running(gpu: str) -> list[str]:
-        if gpu == "MIG-1":
-            raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_SUPPORTED)
-        return ["a rank", "a spare torchrun"]
-
-    monkeypatch.setattr(hooks, "handle", str)
-    monkeypatch.setattr(pynvml, "nvmlDeviceGetComputeRunningProcesses", running)
-    assert hooks.processes(["0", "MIG-1"]) == [2, 0]
-
-
-def test_gpus_are_shared_out() -> None:
-    eight = Machine("cuda", tuple("01234567"), "H100", 80 << 30)
-    one = Machine("cuda", ("3",), "H100", 80 << 30)
-    assert [eight.visible(0), eight.visible(1), eight.visible(1, is_shuffled=True)] == ["0,1,2,3", "4,5,6,7", "4,6,5,7"]
-    assert [one.visible(0), one.visible(1)] == ["3", "3"]
-    assert "--training.global_batch_size=32" in eight.flags("94M"), "each of 4 ranks has a sample of each micro-batch"
+def test_torch_that_cannot_use_the_gpu_is_reported_before_any_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys, tests.gpu.nvml as nvml; sys.modules['pynvml'] = nvml")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "99")
+    with pytest.raises(UsageError, match=r"^torch cannot use the GPU \(.+TORCH_CUDA=cu126"):
+        detect_machine("cuda", 100)
 
 
-def test_an_interrupted_exchange_check_vetoes_overlap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(*details: object, **more: object) -> None:
-        raise KeyboardInterrupt
+def test_model_fits_into_gpu_and_host_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    context = make_context(tmp_path, machine=EIGHT_GPUS)
+    monkeypatch.setattr(check_context, "host_memory_bytes", lambda: 1e12)
+    assert context.largest_model().name == "8B"
+    assert context.largest_model(check_context.LLAMA_1B).name == "1B"
+    assert replace(context, machine=Machine(("0", "1"), 24 << 30)).largest_model().name == "500M"
+    assert replace(context, machine=Machine(("0",), 80 << 30)).largest_model().name == "94M"
+    monkeypatch.setattr(check_context, "host_memory_bytes", lambda: 100e9)
+    assert context.largest_model().name == "1B"
 
-    for module in exchange, transport_choice:
-        monkeypatch.setattr(module, "GPU_CHECK_REPORT", tmp_path / "gpu-check.json")
-    monkeypatch.setattr(transport_choice, "library_versions", lambda: {"nvidia-nccl-cu13": "2.29.7"})
-    monkeypatch.setattr(exchange, "both_groups", interrupt)
-    assert transport_choice.verified_transport(transport_choice.node_fingerprint()) is Transport.OVERLAP
-    with pytest.raises(KeyboardInterrupt):
-        list(exchange.answers(replace(GPUS, is_small=False)))
-    assert transport_choice.verified_transport(transport_choice.node_fingerprint()) is Transport.NCCL
+
+def test_host_memory_respects_the_job_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (64 << 20, 64 << 20))
+    assert host_memory_bytes() == 64 << 20
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "32")
+    assert host_memory_bytes() == 32 << 20
+
+
+def test_gpus_are_divided_between_the_groups(tmp_path: Path) -> None:
+    assert [EIGHT_GPUS.group_gpus(0), EIGHT_GPUS.group_gpus(1)] == ["0,1,2,3", "4,5,6,7"]
+    assert EIGHT_GPUS.group_gpus(1, is_shuffled=True) == "4,6,5,7"
+    assert [Machine(("3",)).group_gpus(group) for group in (0, 1)] == ["3", "3"]
+    flags = make_context(tmp_path, machine=EIGHT_GPUS).trainer_flags(check_context.LLAMA_94M)
+    assert "--training.global_batch_size=32" in flags, "each of 4 ranks has one sample of each micro-batch"
+    assert "--fault_tolerance.process_group_timeout_ms=30000" in flags, "as in the configs for GPUs"

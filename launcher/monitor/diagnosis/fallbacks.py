@@ -32,8 +32,4 @@ def suggest_fallback(manifest: Manifest, cause: Cause) -> str:
             "if the error is unclear, try one replica group, which needs no gradient exchange: `--replicas 1 "
             f"--nodes-per-replica {nodes}`"
         )
-    return (
-        "if the error is unclear, run `make gpu-check` on one of these nodes to find the failing component"
-        if is_on_gpus
-        else ""
-    )
+    return "if the error is unclear, run `launcher gpu-check` to find the failing component" if is_on_gpus else ""

@@ -14,11 +14,16 @@ from launcher.common.exit_causes import Cause, ExitInfo
 from launcher.common.plan import Plan
 from launcher.common.transport import OVERLAP_PROBATION_STEPS, Backoff, Fallbacks, Transport
 from launcher.node import transport_choice
-from launcher.run import RunDir
+from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
 
 OVERLAP, NCCL, TCP = Transport
 HERE = {"torch": "2.13.0", "gpu": "H100", "driver": "580.65"}
+
+
+@pytest.fixture(autouse=True)
+def _no_legacy_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport_choice, "LEGACY_GPU_CHECK_RESULT", tmp_path / "legacy.json")
 
 
 def event(kind: str, **fields: Any) -> Event:
@@ -107,11 +112,9 @@ def test_corruption_outlasts_a_restart() -> None:
     [
         ("auto", True, OVERLAP, OVERLAP),
         ("auto", True, NCCL, NCCL),
-        ("auto", True, TCP, TCP),
         ("auto", False, OVERLAP, NCCL),  # tensor parallelism would become slow
         ("on", False, NCCL, OVERLAP),
         ("off", True, OVERLAP, NCCL),
-        ("off", True, TCP, TCP),
     ],
 )
 def test_a_run_begins_with_the_fastest_that_was_shown(
@@ -121,34 +124,48 @@ def test_a_run_begins_with_the_fastest_that_was_shown(
     assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=has_only_fsdp), shown) is begins
 
 
-def test_a_report_counts_for_the_same_gpu_driver_and_versions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", report := tmp_path / "gpu-check.json")
-    assert transport_choice.verified_transport(HERE) is NCCL, "there is none"
+def test_a_report_counts_for_the_same_gpu_driver_and_versions(tmp_path: Path) -> None:
+    report = Outputs(tmp_path).gpu_check_result
+    assert transport_choice.verified_transport(HERE, Outputs(tmp_path)) is NCCL, "there is none"
     report.write_text(json.dumps({"transport": "OVERLAP", "with": HERE}))
-    assert transport_choice.verified_transport(HERE) is OVERLAP
-    assert transport_choice.verified_transport({"torch": "2.13.0"}) is OVERLAP, "the login node has no GPU"
-    assert transport_choice.verified_transport({**HERE, "driver": "590.10"}) is NCCL
+    assert transport_choice.verified_transport(HERE, Outputs(tmp_path)) is OVERLAP
+    assert transport_choice.verified_transport({"torch": "2.13.0"}, Outputs(tmp_path)) is OVERLAP, (
+        "the login node has no GPU"
+    )
+    assert transport_choice.verified_transport({**HERE, "driver": "590.10"}, Outputs(tmp_path)) is NCCL
     report.write_text("{")
-    assert transport_choice.verified_transport(HERE) is NCCL
+    assert transport_choice.verified_transport(HERE, Outputs(tmp_path)) is NCCL
 
 
 @pytest.mark.parametrize(("version", "begins"), [("2.25.1", NCCL), ("2.26.2", OVERLAP), ("2.29.7", OVERLAP)])
-def test_overlap_is_the_default_if_nccl_orders_its_launches(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, begins: Transport
-) -> None:
-    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", tmp_path / "none")
-    assert transport_choice.verified_transport({**HERE, "nvidia-nccl-cu13": version}) is begins
+def test_overlap_is_the_default_if_nccl_orders_its_launches(tmp_path: Path, version: str, begins: Transport) -> None:
+    assert transport_choice.verified_transport({**HERE, "nvidia-nccl-cu13": version}, Outputs(tmp_path)) is begins
 
 
 @pytest.mark.parametrize(
-    "text", [json.dumps({"transport": "NCCL", "with": {**HERE, "nvidia-nccl-cu13": "2.29.7"}}), "{"]
+    "text", [json.dumps({"transport": "NCCL", "with": {**HERE, "nvidia-nccl-cu13": "2.29.7"}}), "{", '{"with": 1}']
 )
-def test_a_failed_or_unreadable_check_vetoes_overlap(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str
-) -> None:
-    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", report := tmp_path / "gpu-check.json")
+def test_a_failed_or_unreadable_check_vetoes_overlap(tmp_path: Path, text: str) -> None:
+    report = Outputs(tmp_path).gpu_check_result
     report.write_text(text)
-    assert transport_choice.verified_transport({**HERE, "nvidia-nccl-cu13": "2.29.7"}) is NCCL
+    assert transport_choice.verified_transport({**HERE, "nvidia-nccl-cu13": "2.29.7"}, Outputs(tmp_path)) is NCCL
+
+
+@pytest.mark.parametrize(("recorded", "expected"), [("OVERLAP", OVERLAP), ("NCCL", NCCL), ("TCP", NCCL)])
+def test_result_of_a_released_version_applies_but_never_selects_tcp(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: str, expected: Transport
+) -> None:
+    monkeypatch.setattr(transport_choice, "node_fingerprint", lambda: HERE)
+    transport_choice.LEGACY_GPU_CHECK_RESULT.write_text(json.dumps({"transport": recorded, "with": HERE}))
+    settings = Settings(device="cuda", outputs=tmp_path)
+
+    def fastest() -> str:
+        env = transport_choice.transport_environment(RunDir(tmp_path), 0, settings, Plan(has_only_fsdp=True))
+        return env["TFT_FASTEST_TRANSPORT"]
+
+    assert fastest() == expected.name
+    transport_choice.record_gpu_check(Outputs(tmp_path), overlap_passed=expected is NCCL)
+    assert fastest() != expected.name, "a result in the outputs directory takes precedence"
 
 
 def test_a_container_overlaps_only_on_request() -> None:
@@ -160,7 +177,6 @@ def test_a_container_overlaps_only_on_request() -> None:
 def test_the_ranks_receive_the_history_and_can_return_to_overlap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport_choice, "GPU_CHECK_REPORT", tmp_path / "none")
     monkeypatch.setattr(time, "time", lambda: 1.0)
     run = RunDir(tmp_path)
     settings = Settings(device="cuda", overlap="on", nodes_per_replica=2)

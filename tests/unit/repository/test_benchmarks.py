@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks import arena
-from benchmarks.progress import Progress
 from benchmarks.torchft_systems import parse_titan_commits
 from benchmarks.trials import format_cell
+from launcher.tools.gpu_check.script_progress import Progress
 
 
 def test_a_result_takes_the_place_of_the_older_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,10 +68,10 @@ def test_each_figure_has_its_program() -> None:
 
 def test_a_step_counts_when_its_line_is_whole_and_steps_that_come_again_are_not_new(tmp_path: Path) -> None:
     progress = Progress(tmp_path)
-    assert progress.newest == 0
+    assert progress.latest_step == 0
     (tmp_path / "steps").write_text("100.0 14\n100.2 15\n109.0 11\n109.2 1")
     assert progress.steps()[-1] == (109.0, 11)
-    assert progress.newest == 15
+    assert progress.latest_step == 15
 
 
 def test_successful_commits_of_rank_0_are_read_from_a_torchtitan_log(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import typer.main
 from launcher import cli
 from launcher.common.run_kind import describe_kinds
 from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS
-from launcher.options import COMMAND_SECTIONS, SettingsCommand
+from launcher.options import CLUSTER_SETTINGS, COMMAND_SECTIONS, ClusterSettingsCommand, SettingsCommand
 from launcher.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
 from tests.support.finding_scenes import SNAPSHOT_BY_FINDING
 from tests.support.golden import assert_matches_golden
@@ -65,7 +65,10 @@ def format_command(name: str, command: Any) -> Iterator[str]:
         return
 
     summary = format_help(command.help.partition("\n\n")[0])
-    if isinstance(command, SettingsCommand):
+    if isinstance(command, ClusterSettingsCommand):
+        names = ", ".join(map(format_code, CLUSTER_SETTINGS))
+        summary += f" Also accepts these [settings](settings.md) as options: {names}."
+    elif isinstance(command, SettingsCommand):
         summary += " Also accepts the [settings](settings.md) as options."
     yield from (f"### launcher {name}", "", summary, "")
 

@@ -19,7 +19,7 @@ from tests.support.runs import MANIFEST
         ({"transport": "gloo"}, "`--replicas 1 --nodes-per-replica 2`"),
         ({"transport": "gloo", "nodes_per_group": 2}, "`--replicas 1 --nodes-per-replica 4`"),
         ({"hardware": {"device": "cpu"}}, "--replicas 1"),
-        ({"group_size": 1, "nodes_per_group": 2}, "make gpu-check"),
+        ({"group_size": 1, "nodes_per_group": 2}, "launcher gpu-check"),
     ],
 )
 def test_each_rung_needs_less(run: dict[str, Any], rung: str) -> None:

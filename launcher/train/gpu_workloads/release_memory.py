@@ -1,6 +1,7 @@
 """Train and then release the GPU memory, like a script that evaluates or generates afterwards.
 
-Usage: ``torchrun --nproc-per-node 2 two_trainings.py FOLDER``. Each rank writes how much memory was not released.
+Usage: ``torchrun --nproc-per-node 2 release_memory.py FOLDER``. Each rank writes the bytes that remain allocated to
+``FOLDER/<local rank>.left``.
 """
 
 import gc
@@ -10,19 +11,20 @@ from pathlib import Path
 
 import torch
 
-SIZE = 4096
+WIDTH = 4096
 
 
 def train(device: str) -> None:
-    weight = torch.nn.Parameter(torch.zeros(SIZE, SIZE, device=device))
+    """Run five optimizer steps on a weight that is unreachable afterwards."""
+    weight = torch.nn.Parameter(torch.zeros(WIDTH, WIDTH, device=device))
     optimizer = torch.optim.AdamW([weight])
     for _ in range(5):
         weight.sum().backward()
         optimizer.step()
 
 
-def in_use() -> int:
-    """Bytes of tensors."""
+def allocated_bytes() -> int:
+    """Return the size of all tensors on the GPU, or in host memory if there is no GPU."""
     if torch.cuda.is_available():
         return int(torch.cuda.memory_allocated())
     return sum(each.nbytes for each in gc.get_objects() if type(each) in (torch.Tensor, torch.nn.Parameter))
@@ -34,4 +36,4 @@ if __name__ == "__main__":
         torch.cuda.set_device(rank)
     train("cuda" if torch.cuda.is_available() else "cpu")
     gc.collect()
-    Path(sys.argv[1], f"{rank}.left").write_text(f"{in_use()}")
+    Path(sys.argv[1], f"{rank}.left").write_text(f"{allocated_bytes()}")

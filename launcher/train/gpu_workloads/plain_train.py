@@ -1,4 +1,4 @@
-"""A plain torchrun script that does not use this kit: ``torchrun --nproc-per-node 2 plain_train.py FOLDER``.
+"""A plain torchrun script that does not use the launcher: ``torchrun --nproc-per-node 2 plain_train.py FOLDER``.
 
 It saves every ten steps and resumes from the latest save. Creating a file named ``sleep`` in FOLDER makes the last
 rank hang. Collectives time out after ten minutes, as with NCCL, or after ``--limit`` seconds.
@@ -16,11 +16,11 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 SAVE_EVERY = 10
-#: Interval between steps, in seconds.
-PACE = 0.2
+STEP_INTERVAL_SECONDS = 0.2
 
 
 def main(after_step: Callable[[], None] = lambda: None) -> None:
+    """Train until the process is stopped, and call ``after_step`` after each step."""
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", type=Path)
     parser.add_argument("--limit", type=float, default=600.0)
@@ -62,10 +62,11 @@ def main(after_step: Callable[[], None] = lambda: None) -> None:
                 (folder / "new.pt").rename(saved)
             with (folder / "steps").open("a") as steps:
                 print(time.time(), step, file=steps)
-        time.sleep(PACE)
+        time.sleep(STEP_INTERVAL_SECONDS)
 
 
 def hang_if_requested(folder: Path) -> None:
+    """Sleep for a day if the file ``sleep`` exists, which is deleted first so that a restart does not hang."""
     if (folder / "sleep").exists():
         (folder / "sleep").unlink()
         time.sleep(24 * 3600)

@@ -1,4 +1,4 @@
-"""Read the progress of ``benchmarks/plain_train.py`` from its files, and inject failures into it."""
+"""Read the progress of `launcher/train/gpu_workloads/plain_train.py` from its files, and inject failures into it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-SCRIPT = Path(__file__).with_name("plain_train.py")
+from launcher.train import gpu_workloads
+
+#: The directory of the plain torchrun scripts.
+SCRIPTS_DIR = Path(gpu_workloads.__file__).parent
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,18 +22,19 @@ class Progress:
     def steps(self) -> list[tuple[float, int]]:
         """Return the time and number of each completed step. Some steps are repeated after a restart."""
         path = self.folder / "steps"
-        whole_lines = path.read_text().rpartition("\n")[0] if path.exists() else ""
-        return [(float(t), int(step)) for t, step in map(str.split, whole_lines.splitlines())]
+        complete_lines = path.read_text().rpartition("\n")[0] if path.exists() else ""
+        return [(float(t), int(step)) for t, step in map(str.split, complete_lines.splitlines())]
 
     @property
-    def newest(self) -> int:
+    def latest_step(self) -> int:
         """The highest completed step."""
         return max((step for _, step in self.steps()), default=0)
 
     def signal(self, rank: int, number: signal.Signals) -> None:
+        """Send a signal to a rank of the current attempt."""
         os.kill(int((self.folder / f"{rank}.pid").read_text()), number)
 
     @property
-    def bug(self) -> Path:
+    def sleep_file(self) -> Path:
         """Creating this file makes the last rank delete it and hang in its next step."""
         return self.folder / "sleep"

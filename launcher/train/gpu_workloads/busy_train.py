@@ -1,4 +1,4 @@
-"""A plain torchrun script that trains on request, for ``hooks.py``.
+"""A plain torchrun script that trains on request, for measuring the overhead of the launcher's hooks.
 
 Usage: ``torchrun --nproc-per-node 2 busy_train.py FOLDER WIDTH ROWS STEPS``. WIDTH is the layer width and ROWS the
 batch size. Whenever ``FOLDER/go`` appears, the script runs STEPS steps, then writes the wall time per step and the CPU
@@ -14,11 +14,12 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-#: Steps of a turn before the time counts.
-FIRST = 3
+#: Steps at the start of each turn that are not timed.
+WARMUP_STEPS = 3
 
 
 def main(folder: Path, width: int, rows: int, steps: int) -> None:
+    """Run one turn of ``steps`` steps whenever it is requested, until the process is stopped."""
     is_on_gpu = torch.cuda.is_available()
     if is_on_gpu:
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -33,24 +34,25 @@ def main(folder: Path, width: int, rows: int, steps: int) -> None:
         if is_first:
             wait_for(folder / "go")
         dist.barrier()
-        for number in range(FIRST + steps):
-            if number == FIRST:
-                began = time.perf_counter(), time.process_time()
+        for number in range(WARMUP_STEPS + steps):
+            if number == WARMUP_STEPS:
+                start = time.perf_counter(), time.process_time()
             loss = model(torch.randn(rows, width)).square().mean()
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-        loss.item()  # a GPU is done, too
-        seconds = time.perf_counter() - began[0]
-        processor = torch.tensor(time.process_time() - began[1], dtype=torch.float64)
-        dist.all_reduce(processor)
+        loss.item()  # Waits for the GPU.
+        seconds = time.perf_counter() - start[0]
+        cpu_seconds = torch.tensor(time.process_time() - start[1], dtype=torch.float64)
+        dist.all_reduce(cpu_seconds)
         if is_first:
             print(f"loss: {loss.item():.4f}", flush=True)
-            (folder / "new").write_text(f"{seconds / steps} {processor.item() / steps}")
+            (folder / "new").write_text(f"{seconds / steps} {cpu_seconds.item() / steps}")
             (folder / "new").rename(folder / "took")
 
 
 def wait_for(file: Path) -> None:
+    """Block until ``file`` exists, and delete it."""
     while not file.exists():
         time.sleep(0.01)
     file.unlink()

@@ -1,0 +1,147 @@
+"""Call a function in all ranks of two replica groups, for checks that do not need a run."""
+
+from __future__ import annotations
+
+import importlib
+import multiprocessing
+import os
+import tempfile
+import time
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from multiprocessing.connection import Connection, wait
+from multiprocessing.context import ForkServerContext, SpawnContext
+from typing import TypeVar
+
+from launcher.common.import_paths import safe_multiprocessing
+from launcher.common.network import free_ports
+from launcher.node.launch_spec import common_environment
+from launcher.settings import Settings
+from launcher.tools.gpu_check.check_context import CheckContext
+
+IMPORTS_MODULE = "launcher.train.gpu_workloads.warm_imports"
+#: Maximum length of an error's summary.
+SUMMARY_CHARS = 300
+
+Result = TypeVar("Result")
+
+
+class RankError(Exception):
+    """A rank raised an exception, was killed or timed out. The message is its traceback, if it has one."""
+
+    @property
+    def summary(self) -> str:
+        """The last line of the traceback."""
+        return str(self).strip().rpartition("\n")[2][:SUMMARY_CHARS]
+
+
+def use_rank_environment(context: CheckContext) -> None:
+    """Set the variables of a run's ranks in this process. torch reads some of them when it is imported."""
+    settings = Settings.model_validate({"device": context.request.device, "interface": context.request.interface})
+    os.environ.update(common_environment(os.environ, settings), PYTORCH_NVML_BASED_CUDA_CHECK="1")
+
+
+def call_in_ranks(
+    context: CheckContext,
+    function: Callable[[], Result],
+    *,
+    ranks: int,
+    seconds: float,
+    env: Mapping[str, str | None],
+    is_one_job: bool = False,
+    is_shuffled: bool = False,
+) -> tuple[list[Result], list[Result]]:
+    """Call ``function`` in new processes, and return the results of each group in rank order, or raise RankError.
+
+    Args:
+        function: A picklable function.
+        ranks: Number of ranks per group. If a group has fewer GPUs, its ranks share them.
+        seconds: Timeout, before ``--patience`` is applied.
+        env: Additional variables of the ranks. None removes a variable.
+        is_one_job: Let the ranks of both groups form one torch.distributed job.
+        is_shuffled: Give the second group its GPUs in a different order.
+    """
+    machine = context.machine
+    use_rank_environment(context)
+    processes, pipes = [], []
+    with safe_multiprocessing(), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as inductor_cache:
+        starter = _process_starter(seconds * context.request.patience)
+        ports = free_ports(1) * 2 if is_one_job else free_ports(2)
+        try:
+            for index in range(2 * ranks):
+                group, rank = divmod(index, ranks)
+                rank_env = {
+                    "RANK": str(index if is_one_job else rank),
+                    "LOCAL_RANK": str(rank % machine.ranks),
+                    "WORLD_SIZE": str(2 * ranks if is_one_job else ranks),
+                    "MASTER_ADDR": "127.0.0.1",
+                    "MASTER_PORT": str(ports[group]),
+                    "REPLICA_GROUP_ID": str(group),
+                    "CUDA_VISIBLE_DEVICES": machine.group_gpus(group, is_shuffled=is_shuffled and group == 1),
+                    # NCCL uses the network between hosts, and rejects two ranks of one host on the same GPU.
+                    "NCCL_HOSTID": f"{group}.{rank}" if ranks > machine.ranks else str(group),
+                    # Each group tunes its own kernels, as it would on a separate node.
+                    "TORCHINDUCTOR_CACHE_DIR": f"{inductor_cache}/{group}",
+                }
+                receiver, sender = starter.Pipe(duplex=False)
+                process = starter.Process(target=_run_rank, args=(sender, {**env, **rank_env}, function))
+                process.start()
+                sender.close()
+                processes.append(process)
+                pipes.append(receiver)
+            results: list[Result] = collect_results(pipes, seconds * context.request.patience)
+        finally:
+            for process in processes:
+                process.kill()
+            for process in processes:
+                process.join(seconds)
+    return results[:ranks], results[ranks:]
+
+
+def collect_results(pipes: Sequence[Connection], seconds: float) -> list[Result]:
+    """Return the result from each pipe, or raise RankError at the first failure, for which other ranks may wait."""
+    deadline = time.monotonic() + seconds
+    results: dict[Connection, Result] = {}
+    while pending := [pipe for pipe in pipes if pipe not in results]:
+        ready = wait(pending, max(0.0, deadline - time.monotonic()))
+        if not ready:
+            raise RankError(f"{len(pending)} of {len(pipes)} ranks did not finish within {seconds:.0f} s")
+        for pipe in [pipe for pipe in pending if pipe in ready]:
+            try:
+                results[pipe], error = pipe.recv()
+            except EOFError:
+                raise RankError("a rank was killed") from None
+            if error:
+                raise RankError(error)
+    return [results[pipe] for pipe in pipes]
+
+
+def _process_starter(seconds: float) -> ForkServerContext | SpawnContext:
+    """Return a context that forks ranks from a server with all imports, or spawns them if an import has used CUDA."""
+    multiprocessing.set_forkserver_preload([IMPORTS_MODULE])
+    forkserver = multiprocessing.get_context("forkserver")
+    receiver, sender = forkserver.Pipe(duplex=False)
+    forkserver.Process(target=_run_rank, args=(sender, {}, _is_in_bad_fork), daemon=True).start()
+    sender.close()
+    is_bad_fork: list[bool] = collect_results([receiver], seconds)
+    return multiprocessing.get_context("spawn") if any(is_bad_fork) else forkserver
+
+
+def _is_in_bad_fork() -> bool:
+    import torch
+
+    return bool(torch.cuda._is_in_bad_fork())
+
+
+def _run_rank(sender: Connection, env: Mapping[str, str | None], function: Callable[[], object]) -> None:
+    """Apply ``env``, call ``function``, and send either its result or a traceback."""
+    for name, value in env.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+    try:
+        importlib.import_module(IMPORTS_MODULE)
+        sender.send((function(), ""))
+    except BaseException:
+        sender.send((None, traceback.format_exc()))

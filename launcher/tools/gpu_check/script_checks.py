@@ -1,0 +1,185 @@
+"""Checks that run plain torchrun scripts under `launcher submit`, with the commands that a user would run."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import median
+
+from launcher.common.import_paths import module_argv
+from launcher.recovery.hangs.blocking_ranks import POLL_INTERVAL_SECONDS
+from launcher.tools.gpu_check.check_context import CheckContext, Problem
+from launcher.tools.gpu_check.check_process import print_logs_on_error
+from launcher.tools.gpu_check.machine import nvml_handle
+from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, Progress
+
+#: The script's ``--hang-after``.
+HANG_AFTER_SECONDS = 30
+#: Timeouts for a command that queries the run, and for the run to exit after Ctrl-C.
+QUERY_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 60.0, 30.0
+#: The statement in which ``plain_train.py`` hangs.
+HANG_STATEMENT = "time.sleep(24 * 3600)"
+#: A step at which ``plain_train.py`` has saved a checkpoint.
+SAVED_STEP = 15
+#: GPU memory that libraries may keep allocated after training.
+LIBRARY_MIB = 100
+#: The layer width, batch size and steps per turn of ``busy_train.py``.
+BUSY_ARGS, SMALL_BUSY_ARGS = ("512", "256", "200"), ("8", "1", "10")
+#: Duration of the comparison. The launcher samples stacks once a minute, which must not leave a process on a GPU.
+COMPARISON_SECONDS, SMALL_COMPARISON_SECONDS = 120.0, 5.0
+
+
+def check_torchrun(context: CheckContext) -> Iterator[str]:
+    """Check that a script recovers from a stopped rank and a hang, and that the hooks do not retain its memory."""
+    last_rank = _rank_count(context) - 1
+    with tempfile.TemporaryDirectory(prefix="gpu-check-") as name:
+        folder = Path(name)
+        progress = Progress(folder)
+        with _running(_supervised(context, _torchrun(context, "plain_train.py", folder), folder), folder):
+            context.wait_for(lambda: progress.latest_step > SAVED_STEP, f"step {SAVED_STEP}")
+            yield f"- `submit -- torchrun --nproc-per-node {last_rank + 1} plain_train.py` trains"
+            time.sleep(POLL_INTERVAL_SECONDS)  # Lets the launcher check once for a blocking rank.
+            findings = json.loads(_query(context, folder, "monitor", "--once", "--json"))["findings"]
+            warnings = "; ".join(finding["message"] for finding in findings)
+            yield f"- training continues; monitor warnings: {warnings or 'none'}"
+
+            progress.signal(last_rank, signal.SIGSTOP)
+            yield f"- a rank was stopped, and {_time_recovery(context, progress):.0f} s later training resumed"
+
+            progress.sleep_file.touch()
+            context.wait_for(lambda: not progress.sleep_file.exists(), "the injected hang")
+            yield _judge_stacks(_query(context, folder, "stacks"), last_rank)
+            seconds = _time_recovery(context, progress)
+            yield f"- {seconds:.0f} s later training resumed, with a hang timeout of {HANG_AFTER_SECONDS} s"
+
+    with tempfile.TemporaryDirectory(prefix="gpu-check-") as name:
+        folder = Path(name)
+        with _running(_supervised(context, _torchrun(context, "release_memory.py", folder), folder), folder) as process:
+            context.wait_for(lambda: process.poll() is not None, "the end of the script")
+            remaining = max(int((folder / f"{rank}.left").read_text()) >> 20 for rank in range(last_rank + 1))
+    if remaining < LIBRARY_MIB:
+        yield f"- after training, the script frees its memory: {remaining} MiB remain allocated"
+    else:
+        yield Problem(f"- after training, the script does **NOT** free its memory: {remaining} MiB remain allocated")
+
+
+def _time_recovery(context: CheckContext, progress: Progress) -> float:
+    """Wait until the script passes its latest step, and return the seconds that this took."""
+    start, latest = time.monotonic(), progress.latest_step
+    context.wait_for(lambda: progress.latest_step > latest + 2, "a new step")  # Two steps may be in progress.
+    return time.monotonic() - start
+
+
+def _judge_stacks(stacks: str, rank: int) -> str:
+    """Return a line for the report that states whether the output of `launcher stacks` locates the hung rank."""
+    source = (SCRIPTS_DIR / "plain_train.py").read_text().splitlines()
+    line = next(number for number, text in enumerate(source, 1) if HANG_STATEMENT in text)
+    summary = "; ".join(stacks.splitlines())
+    if re.search(rf"^plain_train\.py:{line} .*\brank {rank}\b", stacks, re.MULTILINE):
+        return f"- a rank sleeps in its code, and the run reports the line: {summary}"
+    return Problem(f"- a rank sleeps in its code, but the run does **NOT** report the line: {summary}")
+
+
+def check_hooks(context: CheckContext) -> Iterator[str]:
+    """Measure the step time and the GPU processes that the launcher adds, alternating with an unsupervised script."""
+    gpus, is_small = context.machine.gpus, context.request.is_small
+    if context.machine.is_exclusive:
+        yield "- skipped: two scripts cannot share GPUs in exclusive mode"
+        return
+
+    args = SMALL_BUSY_ARGS if is_small else BUSY_ARGS
+    with tempfile.TemporaryDirectory(prefix="gpu-check-") as name, contextlib.ExitStack() as stack:
+        plain, hooked = Path(name, "plain"), Path(name, "hooked")
+        stack.enter_context(_running([*_torchrun(context, "busy_train.py", plain, "--standalone"), *args], plain))
+        _time_turn(context, plain)  # The first turn includes the warm-up.
+        processes_before = count_processes(gpus)
+        command = _supervised(context, [*_torchrun(context, "busy_train.py", hooked), *args], hooked)
+        stack.enter_context(_running(command, hooked))
+        _time_turn(context, hooked)
+
+        deadline = time.monotonic() + (SMALL_COMPARISON_SECONDS if is_small else COMPARISON_SECONDS)
+        turns = []
+        while time.monotonic() < deadline:
+            turns.append((_time_turn(context, plain), _time_turn(context, hooked)))
+        added = [now - before for now, before in zip(count_processes(gpus), processes_before, strict=True)]
+
+    overhead = median(with_hooks / without for without, with_hooks in turns) - 1
+    yield f"- a step takes {1000 * median(without for without, _ in turns):.2f} ms; with hooks: {overhead:+.1%}"
+    if gpus:
+        text = f"- the command with hooks has {added} processes on the GPUs"
+        yield Problem(f"{text}: **more than one per GPU**") if max(added) > 1 else f"{text}, as expected"
+
+
+def _time_turn(context: CheckContext, folder: Path) -> float:
+    """Let ``busy_train.py`` run one turn, and return its seconds per step."""
+    result = folder / "took"
+    (folder / "go").touch()
+    context.wait_for(result.exists, "the end of the script's turn")
+    seconds = float(result.read_text().split()[0])
+    result.unlink()
+    return seconds
+
+
+def count_processes(gpus: Sequence[str]) -> list[int]:
+    """Return the number of processes on each GPU, or 0 where NVML cannot list them, as on some MIG instances."""
+    import pynvml
+
+    counts = [0] * len(gpus)
+    for index, gpu in enumerate(gpus):
+        with contextlib.suppress(pynvml.NVMLError):
+            counts[index] = len(pynvml.nvmlDeviceGetComputeRunningProcesses(nvml_handle(gpu)))
+    return counts
+
+
+def _rank_count(context: CheckContext) -> int:
+    return len(context.machine.gpus) or 2
+
+
+def _torchrun(context: CheckContext, script: str, folder: Path, *torchrun_flags: str) -> list[str]:
+    """Copy a script to ``folder``, and return its torchrun command.
+
+    Stack summaries skip the frames of installed packages, so the script cannot run in place.
+    """
+    folder.mkdir(exist_ok=True)
+    copy = shutil.copy(SCRIPTS_DIR / script, folder)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={_rank_count(context)}"]
+    return [*torchrun, *torchrun_flags, str(copy), str(folder)]
+
+
+def _supervised(context: CheckContext, command: Sequence[str], folder: Path) -> list[str]:
+    """Return the `launcher submit` command that runs ``command`` on this machine, with its outputs in ``folder``."""
+    options = ["--cluster=local", f"--device={context.request.device}", f"--outputs={folder}"]
+    return [*module_argv("launcher"), "submit", *options, f"--hang-after={HANG_AFTER_SECONDS}", "--", *command]
+
+
+def _query(context: CheckContext, folder: Path, *args: str) -> str:
+    """Run a launcher command on the run in ``folder``, and return its stdout."""
+    argv = [*module_argv("launcher"), *args, f"--outputs={folder}"]
+    timeout = QUERY_TIMEOUT_SECONDS * context.request.patience
+    return subprocess.run(argv, stdout=subprocess.PIPE, text=True, timeout=timeout, check=False).stdout
+
+
+@contextlib.contextmanager
+def _running(command: Sequence[str], folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command with its log in ``folder``, and stop it with Ctrl-C when the block exits."""
+    log = folder / "run.log"
+    with log.open("w") as output:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+    try:
+        with print_logs_on_error(log):
+            yield process
+    finally:
+        process.send_signal(signal.SIGINT)
+        try:
+            process.wait(STOP_TIMEOUT_SECONDS)
+        except subprocess.TimeoutExpired:
+            process.kill()
