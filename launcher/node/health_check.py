@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from launcher.common import infiniband
+from launcher.common import infiniband, nvml
 from launcher.common.launcher_log import log_error
 from launcher.common.system import run
 from launcher.node import gpus
@@ -40,7 +40,9 @@ def check_node(device: str, ranks: int, *, skip_script: bool = False) -> str:
     }
     if not skip_script:
         checks[str(NODE_CHECK_SCRIPT)] = _run_check_script
-    if device == "cuda":
+    if device == "cuda" and nvml.is_driver_hung():  # An earlier query has already waited for the full timeout.
+        checks["the NVIDIA driver"] = lambda: nvml.TIMEOUT_MESSAGE
+    elif device == "cuda":
         import pynvml
 
         checks["the NVIDIA driver"] = partial(gpus.health_problem, pynvml, ranks)
