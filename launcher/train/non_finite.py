@@ -1,62 +1,116 @@
-"""Decide whether a step with a non-finite gradient is repeated, skipped or ends the run.
+"""Retry a step whose gradient is infinite or NaN, and then move a faulty group, skip the step or stop the run.
 
-1. The step is repeated once, because a faulty GPU may have caused it.
-2. If the gradient is still non-finite, the optimizer update is skipped, up to ``--max-skipped-steps`` times in a row.
-3. Beyond that limit, the run stops. With LocalSGD and DiLoCo, only the affected group exits and restarts.
-
-All replica groups must make the same decision, including one that has just joined. They therefore exchange their
-history in every step. Checkpoints do not store it, so the count restarts at 0 when a run loads one. That can delay the
-stop, but it cannot change the weights.
+`launcher.train.non_finite_verdict` defines the rules. This module exchanges their inputs between the ranks and the
+replica groups, and applies the verdict. It communicates only in a new quorum and in a retry, so other steps cost
+nothing extra. With LocalSGD and DiLoCo, each group applies the rules by itself.
 """
 
 from __future__ import annotations
 
-import torch
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import torch.distributed as dist
+
+from launcher.common.exit_causes import Cause, RankExit, format_reason
+from launcher.train.gradients import ShareCheck
+from launcher.train.non_finite_verdict import Action, GroupReport, RetryState, TryResult
+from launcher.train.quorum import StepFailedError, gather_over_groups, max_over_ranks, run_or_fail_step
+from launcher.train.recorder import Recorder
+
+
+class NonFiniteExit(RankExit):
+    """Ends the rank because a step's gradient stays non-finite. The step has not changed the weights."""
 
 
 class NonFiniteSteps:
-    """Tracks the latest step with a non-finite gradient, and how many steps in a row were skipped for that reason.
+    """Handles non-finite gradients on one rank. All ranks of the group must call the same methods."""
 
-    Steps are numbered from 0.
-    """
+    def __init__(self, recorder: Recorder, share_check: ShareCheck, cause: Cause) -> None:
+        """Read the limit on skipped steps. ``cause`` is the exit cause beyond that limit."""
+        self._recorder = recorder
+        self._share_check = share_check
+        self._cause = cause
+        self.state = RetryState(recorder.replica, int(os.environ["TFT_MAX_SKIPPED_STEPS"]))
+        self._quorum_id = -1
+        """ID of the quorum in which the groups last merged their histories."""
 
-    def __init__(self, max_skipped: int) -> None:
-        self.max_skipped = max_skipped
-        self._failed_step = -1
-        self._skipped = range(0)
-        """The latest run of consecutive skipped steps."""
+    def merge_histories(self, manager: Any, step: int) -> None:
+        """Merge the histories of all groups if the quorum is new, raising `StepFailedError` if a group is lost.
 
-    def has_failed(self, step: int) -> bool:
-        """Return True if ``step`` is the latest step that was recorded as having a non-finite gradient."""
-        return step == self._failed_step
-
-    def record_failure(self, step: int) -> None:
-        """Remember ``step`` as the latest step with a non-finite gradient."""
-        self._failed_step = step
-
-    def skipped_before(self, step: int) -> int:
-        """Return the length of the latest run of skipped steps if it ends immediately before ``step``, or else 0."""
-        return len(self._skipped) if self._skipped.stop == step else 0
-
-    def record_skip(self, step: int) -> None:
-        """Add ``step`` to the run of consecutive skipped steps, or start a new run with it."""
-        self._skipped = range(step - self.skipped_before(step), step + 1)
-
-    def history(self, step: int, group: int, groups: int) -> torch.Tensor:
-        """Return this group's history at ``step`` as a table that can be summed across groups and passed to `merge`.
-
-        The table has ``groups`` rows. Row ``group`` contains ``(has_failed, skipped_before)``, and the others are zero.
+        Every failed try causes a new quorum.
         """
-        table = torch.zeros(groups, 2, dtype=torch.int64)
-        table[group] = torch.tensor([self.has_failed(step), self.skipped_before(step)])
-        return table
+        if manager._quorum_id != self._quorum_id:
+            self.state.merge(step, [GroupReport(*row) for row in gather_over_groups(manager, *self.state.report(step))])
+            self._quorum_id = manager._quorum_id
 
-    def merge(self, step: int, histories: torch.Tensor) -> None:
-        """Adopt the largest failure flag and skip count for ``step`` from ``histories``, which has a row per group.
+    def start_retry(self, shares: Sequence[range]) -> tuple[range, ...]:
+        """Enable the check of this group's own share, and return the participants' ``shares``, rotated if due."""
+        self._share_check.start()
+        return self.state.assign_shares(shares)
 
-        ``histories`` is the sum of every group's `history`.
+    def check_before_commit(self, manager: Any, step: int, *, is_infinite: bool) -> None:
+        """Report an error to ``manager`` unless the step may be committed, with or without its update.
+
+        ``is_infinite`` is True if this rank's shard of the summed gradient is not finite.
+
+        Raises:
+            RankExit: This group is faulty and must move to another node.
+            NonFiniteExit: The gradient stays non-finite, and the step may not be skipped.
         """
-        has_failed, skipped = histories.amax(dim=0).tolist()
-        if has_failed:
-            self.record_failure(step)
-        self._skipped = range(step - skipped, step)
+        if self.state.has_failed(step):
+            self._judge_retry(manager, step, is_infinite)
+        elif is_infinite:
+            manager.report_error(RuntimeError(f"a gradient of step {step + 1} is not finite"))
+
+    def _judge_retry(self, manager: Any, step: int, is_infinite: bool) -> None:
+        """Gather the results of a retry from all ranks and groups, and apply the verdict."""
+        is_share_infinite = self._share_check.finish()
+        try:
+            run_or_fail_step(manager, lambda: None)  # After a failed exchange, the results are undefined.
+            results = gather_over_groups(manager, *max_over_ranks(is_share_infinite, is_infinite))
+        except StepFailedError:  # The manager has the error, so the commit fails.
+            return
+        group = manager.participating_rank()
+        verdict = self.state.decide(step, group, [TryResult(*row) for row in results])
+
+        if verdict.action is Action.ROTATE:
+            manager.report_error(RuntimeError(f"a gradient of step {step + 1} is not finite; rotating the shares"))
+        elif verdict.action is Action.STOP:
+            raise self._stop_error(step, is_alone=len(results) == 1)
+        elif verdict.suspect is not None:
+            problem = f"computed a non-finite gradient in step {step + 1} where another group computed a finite one"
+            if verdict.suspect == group:
+                reason = format_reason(Cause.UNFIT_NODE, f"a GPU of {self._gather_nodes()} {problem}")
+                raise RankExit(reason, Cause.UNFIT_NODE)
+            manager.report_error(RuntimeError(f"replica group {self.state.replicas[verdict.suspect]} {problem}"))
+
+    def _stop_error(self, step: int, *, is_alone: bool) -> NonFiniteExit:
+        """Return the error that ends this rank because ``step`` may not be skipped. This may use a collective."""
+        skipped = self.state.skipped_before(step)
+        text = (
+            f"a gradient of step {step + 1} is infinite, not a number or too large to be summed: "
+            "lower optimizer.lr or training.max_norm, or inspect the step's data. "
+        )
+        if is_alone:
+            text += f"No other replica group repeated the step, so also test the GPUs of {self._gather_nodes()}. "
+        if skipped:
+            text += f"The {skipped} preceding step(s) were skipped, which is the limit of --max-skipped-steps"
+        else:
+            text += "To skip such steps instead, submit with --max-skipped-steps N"
+        line = f"error: {format_reason(self._cause, text)}"
+        return NonFiniteExit(line, self._cause, error=f"a gradient of step {step + 1}")
+
+    def _gather_nodes(self) -> str:
+        """Gather the names of this group's nodes from all ranks. FSDP spreads a NaN to all of them."""
+        hosts = [""] * dist.get_world_size()
+        dist.all_gather_object(hosts, self._recorder.host)
+        return " or ".join(dict.fromkeys(hosts))
+
+    def record_skip(self, step: int, data: str) -> None:
+        """Count ``step`` as skipped, and log and record that on rank 0. ``data`` describes the step's samples."""
+        self.state.record_skip(step)
+        if self._recorder.rank == 0:
+            print(f"step {step + 1} was skipped because its gradient is not finite ({data})", flush=True)
+            self._recorder.record("skipped", step=step + 1, in_a_row=self.state.skipped_before(step + 1), data=data)

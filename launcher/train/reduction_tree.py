@@ -52,9 +52,11 @@ MergePlan = tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]
 def merge_plan(layout: StepLayout) -> MergePlan:
     """Return the additions, level by level, that combine the subtree sums of all groups into the step's total.
 
-    The plan refers to those sums as rows, numbered in micro-batch order. The total ends up in row 0.
+    The plan refers to those sums as rows, numbered in the order of the groups. That differs from micro-batch order if
+    the shares are rotated. The total ends up in the destination row of the last level.
     """
-    nodes = [(row, part.size) for row, part in enumerate(part for parts in layout.parts for part in parts)]
+    rows = {part: row for row, part in enumerate(part for parts in layout.parts for part in parts)}
+    nodes = [(rows[part], part.size) for part in sorted(rows)]
     levels = []
     size = 1
     while len(nodes) > 1:
@@ -93,4 +95,4 @@ def reduce_rows(rows: Sequence[torch.Tensor], levels: MergePlan) -> torch.Tensor
                 sums[row] = total
         else:
             torch._foreach_add_([sums[row] for row in lefts], [sums[row] for row in rights])
-    return sums[0]
+    return sums[levels[-1][0][0] if levels else 0]

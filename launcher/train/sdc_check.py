@@ -17,14 +17,14 @@ import torch.distributed as dist
 
 from launcher.common.exit_causes import Cause, RankExit, format_reason
 from launcher.train.injected_faults import WRONG_GRADIENTS
-from launcher.train.quorum import StepFailedError, sum_over_groups
+from launcher.train.quorum import StepFailedError, gather_over_groups
 from launcher.train.recorder import Recorder
-from launcher.train.sdc_verdict import NONE, GradientDigests, SdcHistory, decide_verdict
+from launcher.train.sdc_verdict import NON_FINITE, NONE, GradientDigests, SdcHistory, decide_verdict
 
 #: Number of bits kept from each rank's gradient digest, so that the sum over 2**15 ranks fits in an int64.
 DIGEST_BITS = 48
-#: Computes a micro-batch of the given step and returns a digest of this rank's gradients. If the second argument is
-#: True, it first corrupts one gradient for a drill.
+#: Computes a micro-batch of the given step and returns a digest of this rank's gradients, or `NON_FINITE`. If the
+#: second argument is True, it first corrupts one gradient for a drill.
 GradientDigestFn = Callable[[int, bool], int]
 
 
@@ -84,7 +84,7 @@ class SdcCheck:
         def compute() -> list[int]:
             """Compute the micro-batch, and all-gather and return the gradient digest of every group."""
             group_digest = self._reduce_digest(gradient(step, self._inject_corruption))
-            return [number for (number,) in self._all_gather(manager, group_digest)]
+            return [number for (number,) in gather_over_groups(manager, group_digest)]
 
         first = compute()
         if len(set(first)) == 1:
@@ -123,7 +123,7 @@ class SdcCheck:
 
         This passes the results of earlier comparisons on to groups that started later.
         """
-        gathered = self._all_gather(manager, self._recorder.replica, self.join_step, *astuple(self._history))
+        gathered = gather_over_groups(manager, self._recorder.replica, self.join_step, *astuple(self._history))
         replicas, joined, disabled, moved, uncertain_steps = zip(*gathered, strict=True)
         self._history = SdcHistory(
             is_disabled=bool(max(disabled)), moved_replica=max(moved), uncertain_move_step=max(uncertain_steps)
@@ -133,16 +133,8 @@ class SdcCheck:
     def _reduce_digest(self, rank_digest: int) -> int:
         """Sum the low `DIGEST_BITS` bits of every rank's digest in this group with an all-reduce.
 
-        The ranks then reach the same decision.
+        The ranks then reach the same decision. The result is `NON_FINITE` if the digest of any rank is.
         """
-        total = torch.tensor(rank_digest % 2**DIGEST_BITS)
-        dist.all_reduce(total)
-        return int(total)
-
-    def _all_gather(self, manager: Any, *values: int) -> list[list[int]]:
-        """Exchange ``values`` with all replica groups and return them in participant order, or raise if one is lost."""
-        gathered = torch.zeros(manager.num_participants(), len(values), dtype=torch.int64)
-        gathered[manager.participating_rank()] = torch.tensor(values)
-        sum_over_groups(manager, gathered)
-        numbers: list[list[int]] = gathered.tolist()
-        return numbers
+        totals = torch.tensor([rank_digest % 2**DIGEST_BITS, rank_digest == NON_FINITE])
+        dist.all_reduce(totals)
+        return NON_FINITE if totals[1] else int(totals[0])

@@ -5,14 +5,15 @@ This module has no side effects and does not import torch.
 A faulty GPU is not the only possible cause: compiled models and nondeterministic operations also make healthy GPUs
 disagree. Each group therefore computes the micro-batch twice, and the first matching rule applies:
 
-1. Several groups cannot reproduce their result. No group moves, because the nodes are not the cause.
-2. One group cannot reproduce its result. That group moves to another node.
-3. A majority agrees, and each remaining group has a unique result. The remaining groups move.
-4. There are only two groups, and both results are reproducible. The group that joined the run first moves.
-5. In any other case, such as two against two, no group moves, because the nodes are probably of different types.
+1. Only some groups have a non-finite gradient both times. The first of them moves to another node.
+2. Several groups cannot reproduce their result. No group moves, because the nodes are not the cause.
+3. One group cannot reproduce its result. That group moves to another node.
+4. A majority agrees, and each remaining group has a unique result. The remaining groups move.
+5. There are only two groups, and both results are reproducible. The group that joined the run first moves.
+6. In any other case, such as two against two, no group moves, because the nodes are probably of different types.
 
 If no group moves, comparison is disabled for the rest of the run. It is also disabled when a move did not help: the
-moved group is suspected again, or one uncertain verdict (rule 2 or 4) closely follows another.
+moved group is suspected again, or one uncertain verdict (rule 3 or 5) closely follows another.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ from dataclasses import dataclass
 UNCERTAIN_MOVE_COOLDOWN_STEPS = 4096
 #: Placeholder for a missing replica group or step.
 NONE = -1
+#: The digest of gradients that contain an infinite value or NaN. Other digests are not negative.
+NON_FINITE = -1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,12 +93,14 @@ def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step
 
 
 def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
-    """Guess which groups are faulty from this comparison alone, using rules 1 to 5 of the module docstring.
+    """Guess which groups are faulty from this comparison alone, using rules 1 to 6 of the module docstring.
 
-    The suspects are the only group that cannot reproduce its result, the groups with unique results against a majority,
-    or, if there are only two groups, the one that joined first. In any other case there are no suspects. The digests
-    must not all be equal.
+    The digests must not all be equal.
     """
+    if non_finite := [digest.replica for digest in digests if digest.first == digest.second == NON_FINITE][:1]:
+        reason = f"{_format_groups(non_finite)} computed a non-finite gradient where another computed a finite one"
+        return SdcVerdict(suspects=frozenset(non_finite), reason=reason)
+
     irreproducible = [digest.replica for digest in digests if digest.first != digest.second]
     if irreproducible:
         reason = f"{_format_groups(irreproducible)} computed different gradients when the same micro-batch was repeated"

@@ -81,8 +81,6 @@ class InterGroupMessage(StepMessage):
     ready_us: torch.Tensor
     """For each group, the microseconds from the previous such message until it finished computing its share."""
     expert_token_counts: torch.Tensor
-    non_finite: torch.Tensor
-    """See `launcher.train.non_finite.NonFiniteSteps.history`."""
 
     def all_reduce(self, manager: Any) -> Self:
         """Sum this message across all replica groups, wait for the result, and return it as a new message.
