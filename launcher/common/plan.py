@@ -43,6 +43,8 @@ class Plan:
     """Number of most recent checkpoints to keep on disk, or 0 to keep all."""
     deterministic: bool = False
     """Whether the GPUs must compute deterministically."""
+    deterministic_warn_only: bool = False
+    """Whether deterministic mode tolerates operations that have no deterministic kernel."""
     collective_seconds: float = 60.0
     """Timeout of a collective between replica groups."""
     transport: str = "auto"
