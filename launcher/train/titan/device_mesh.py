@@ -15,6 +15,7 @@ from torchtitan.distributed import ParallelDims, utils
 from torchtitan.tools.utils import device_type
 
 from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
+from launcher.train.flight_recorder import preserve_dump_settings
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:
@@ -26,7 +27,8 @@ def init_parallel_dims(config: JobConfig) -> ParallelDims:
     """
     if config.comm.trace_buf_size == Comm().trace_buf_size:  # the user kept the default
         config.comm.trace_buf_size = FLIGHT_RECORDER_SIZE
-    utils.init_distributed(config.comm, enable_cpu_backend=device_type != "cpu", base_folder=config.job.dump_folder)
+    with preserve_dump_settings():
+        utils.init_distributed(config.comm, enable_cpu_backend=device_type != "cpu", base_folder=config.job.dump_folder)
 
     parallelism = config.parallelism
     dims = ParallelDims(

@@ -16,6 +16,7 @@ from torchtitan.tools.utils import device_module, device_type, get_local_device
 from torchtitan.training_engine import TrainingEngine
 
 from launcher.data import mix
+from launcher.train.flight_recorder import preserve_dump_settings
 from launcher.train.replica_model import ReplicaModel, fsdp_modules
 from launcher.train.titan4 import hf_weights
 
@@ -179,7 +180,8 @@ def _create_engine(config: Any, local_rank: int) -> TrainingEngine:
     os.environ["LOCAL_RANK"] = str(local_rank)  # torchtitan reads it
     device_module.set_device(get_local_device())
     # On GPUs the engine would initialize only NCCL, but the trainer also reduces CPU tensors.
-    init_distributed(recipe.comm, enable_cpu_backend=device_type != "cpu", base_folder=folder)
+    with preserve_dump_settings():
+        init_distributed(recipe.comm, enable_cpu_backend=device_type != "cpu", base_folder=folder)
     engine = TrainingEngine(recipe, model_config=recipe.model, max_num_documents=None, output_dir=folder)
     torch.utils.deterministic.fill_uninitialized_memory = False  # avoids filling every new tensor
     gc.enable()  # the engine collects garbage only in its own step loop, which is not used

@@ -1,0 +1,37 @@
+"""Keep the launcher's Flight Recorder settings while torchtitan initializes the process group."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from typing import Any
+
+import torch.distributed as dist
+
+#: See `launcher.node.launch_spec.TORCHFT_ENV_DEFAULTS`.
+DUMP_VARIABLES = ("TORCH_NCCL_DUMP_ON_TIMEOUT", "TORCH_FR_DUMP_ON_TIMEOUT")
+
+
+@contextlib.contextmanager
+def preserve_dump_settings() -> Iterator[None]:
+    """Keep torchtitan's ``init_distributed`` from changing those of the `DUMP_VARIABLES` that are set.
+
+    Works around: torchtitan enables dumps on a timeout whenever the Flight Recorder is on. torch reads the variables
+    when it creates a process group, so they are restored before the default group is created.
+    """
+    # Hidden variables also keep torchtitan from logging that it overrides them.
+    values = {name: os.environ.pop(name) for name in DUMP_VARIABLES if name in os.environ}
+    original = dist.init_process_group
+
+    def init_process_group(*args: Any, **kwargs: Any) -> None:
+        """Restore the variables, and then initialize the default process group."""
+        os.environ.update(values)
+        original(*args, **kwargs)
+
+    dist.init_process_group = init_process_group
+    try:
+        yield
+    finally:
+        dist.init_process_group = original
+        os.environ.update(values)
