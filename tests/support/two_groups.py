@@ -60,7 +60,9 @@ def two_group_manager(trainer: Any) -> Any:
             self.computes_for_the_other = False
 
         def allreduce(self, tensor: Any, reduce_op: Any) -> Any:
-            if self.computes_for_the_other:
+            if tensor.dim() == 2:  # The results of a retry, which are the same in both groups.
+                tensor[0] = tensor[1]
+            elif self.computes_for_the_other:
                 self.others.append(tensor.clone())
             else:
                 tensor += self.others.pop(0)

@@ -1,4 +1,4 @@
-"""``--max-skipped-steps`` in the trainers, with one rank."""
+"""Non-finite gradients in the trainers, with one rank. tests/gpu/test_runs.py has several groups."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from launcher.checkpoints.on_disk import list_checkpoints
 from tests.support.two_groups import two_group_manager
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
@@ -79,18 +80,43 @@ def test_the_weights_do_not_depend_on_groups_or_a_resume(
     assert recorded(tmp_path, "weights", "hash", "resumed") == {3: expected[3], 4: expected[4]}
 
 
-def test_a_joining_group_adopts_the_history_of_the_others() -> None:
-    from launcher.train.non_finite import NonFiniteSteps
+def saved_steps(folder: Path) -> list[int]:
+    return sorted(step for step, _ in list_checkpoints(folder / "run/checkpoint"))
 
-    survivor, restarted, lagging = (NonFiniteSteps(5) for _ in range(3))
-    for step in (1, 2, 3):
-        lagging.record_skip(step)
-    for step in (7, 8):
-        survivor.record_skip(step)
-    survivor.record_failure(9)
 
-    groups = survivor, restarted, lagging
-    histories = sum(group.history(9, number, 3) for number, group in enumerate(groups))
-    for group in groups:
-        group.merge(9, histories)
-        assert (group.has_failed(9), group.skipped_before(9)) == (True, 2)
+def test_a_run_that_stops_saves_its_last_step_and_keeps_older_checkpoints(poisoned: Make, tmp_path: Path) -> None:
+    poisoned({4}, name="skipping").run()
+    flags = "--checkpoint.enable", "--checkpoint.interval=2", "--checkpoint.keep_latest_k=1"
+    with pytest.raises(SystemExit, match=r"step 4 is infinite.*also test the GPUs of \w+"):
+        poisoned({4}, *flags, limit=0).run()
+    assert saved_steps(tmp_path) == [2, 3]
+
+    checkpoint = f"--checkpoint.initial_load_path={tmp_path / 'run/checkpoint/step-3'}"
+    poisoned({4}, checkpoint, "--checkpoint.no_initial_load_model_only", name="resumed").run()
+    assert recorded(tmp_path, "weights", "hash", "resumed") == {4: recorded(tmp_path, "weights", "hash", "skipping")[4]}
+
+
+def test_weights_that_are_not_finite_are_not_saved(trainer: Make, tmp_path: Path) -> None:
+    made = trainer("--checkpoint.enable")
+    weight = next(made._model.parameters()).detach()
+    made._model.optimizer.optimizers[0].register_step_post_hook(lambda *_: weight.fill_(float("nan")))
+    with pytest.raises(SystemExit, match="step 2 is infinite"):
+        made.run()
+    assert saved_steps(tmp_path) == []
+
+
+def test_only_a_retry_checks_a_groups_own_share(poisoned: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    from launcher.train.gradients import ShareCheck
+
+    made, checked_steps = poisoned({3}), set()
+    made._membership.manager = two_group_manager(made)
+    original = ShareCheck.add
+
+    def add(check: ShareCheck, gradient: Any) -> None:
+        original(check, gradient)
+        if check._flags:
+            checked_steps.add(made._manager.current_step() + 1)
+
+    monkeypatch.setattr(ShareCheck, "add", add)
+    made.run()
+    assert checked_steps == {3}

@@ -36,7 +36,8 @@ def test_every_way_to_share_a_step_gives_the_same_sum() -> None:
         for _ in range(20):
             ends = sorted(chance.choices(range(count + 1), k=3))
             shares = [range(start, end) for start, end in zip([0, *ends], [*ends, count], strict=True)]
-            assert added(values, shares).view(torch.int32).equal(expected.view(torch.int32))
+            for rotated in (shares, [shares[-1], *shares[:-1]]):
+                assert added(values, rotated).view(torch.int32).equal(expected.view(torch.int32))
 
 
 def test_a_level_of_the_tree_is_added_at_once() -> None:

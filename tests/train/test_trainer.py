@@ -94,6 +94,11 @@ class TestDevice:
         with contextlib.nullcontext() if fits else pytest.raises(RankExit, match=why):
             require_driver("13.0")
 
+    def test_a_hung_driver_makes_the_node_unfit(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("launcher.common.nvml.is_driver_hung", lambda: True)
+        with pytest.raises(RankExit, match="unfit node: the NVIDIA driver did not respond in time"):
+            require_driver("13.0")
+
     def test_who_trains_on_a_cpu_sees_no_gpu(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
         prepare_device("cpu")

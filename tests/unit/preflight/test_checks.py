@@ -103,6 +103,10 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
             "(with 2 lost, 2 times; with 3 lost, 4 times)"
         ),
         (
+            "the run is not bit-reproducible, and the check for silent data corruption is off: "
+            "`-- --debug.deterministic` enables both, but may slow down the steps"
+        ),
+        (
             "these settings have no effect in the built-in trainer: profiling.enable_profiling "
             f"(use `{LAUNCHER} profile` to trace a rank)"
         ),
@@ -479,7 +483,7 @@ class TestMethods:
             "--fault_tolerance.sync_steps=20",
             "--fault_tolerance.semi_sync_method=diloco",
         )
-        assert (training.sync_every, len(training.messages)) == (20, 4)
+        assert (training.sync_every, len(training.messages)) == (20, 5)
 
     def test_the_file_may_name_the_method(self) -> None:
         with Path("c.toml").open("a") as file:
@@ -516,3 +520,29 @@ class TestMethods:
         assert checked(method="ddp", ranks_per_node=8).tokens_per_step == 8 * 1024
         with pytest.raises(UsageError, match="ddp, a replica group is one GPU, not 2: add --nodes-per-replica 1"):
             checked(method="ddp", nodes_per_replica=2)
+
+
+@pytest.mark.parametrize(
+    ("flags", "options", "expected", "is_checked"),
+    [
+        ((), {}, r"not bit-reproducible, and .* is off: `-- --debug.deterministic` enables both", False),
+        ((), {"groups": 1}, r"not bit-reproducible \(that requires `-- --debug.deterministic`\)", False),
+        ((), {"device": "cpu"}, r"is bit-reproducible, and .* runs every 64 steps", True),
+        ((), {"device": "cpu", "groups": 1}, r"is bit-reproducible, .* off \(it requires at least two", False),
+        (("--debug.deterministic",), {}, r"is bit-reproducible, and .* runs every 64 steps", True),
+        (("--debug.deterministic", "--debug.deterministic_warn_only"), {}, r"not bit-reproducible \(debug.det", True),
+        (("--debug.deterministic",), {"trainer": "torchtitan"}, r"not bit-reproducible \(failures change", True),
+        (("--debug.deterministic",), {"method": "diloco"}, r"not bit-reproducible .* off \(method diloco", False),
+    ],
+)
+def test_submit_states_reproducibility_and_warns_of_an_ineffective_interval(
+    flags: tuple[str, ...], options: dict[str, Any], expected: str, is_checked: bool
+) -> None:
+    messages = "\n".join(checked(*flags, compare_every=64, **options).messages)
+    assert re.search(expected, messages)
+    assert ("warning: --compare-every 64 has no effect" in messages) is not is_checked
+
+
+@pytest.mark.parametrize("options", [{}, {"compare_every": 0}])
+def test_the_default_or_a_disabled_corruption_check_gets_no_warning(options: dict[str, Any]) -> None:
+    assert "has no effect" not in "\n".join(checked(**options).messages)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -329,11 +330,25 @@ def test_a_rank_is_never_left_slow_in_silence(run: RunDir, commands: FakeRun, na
     assert story.problems[0].startswith("NOT reverted"), "although the node is up"
 
 
+@pytest.mark.parametrize(
+    ("fields", "disabled", "reason"),
+    [
+        ({"compare_every": 0}, "", "--compare-every is 0"),
+        ({"deterministic": False}, "", "on GPUs, it requires `-- --debug.deterministic`"),
+        ({"deterministic": False, "settings": {"debug": {"deterministic": True}}}, "", "on GPUs"),  # A flag undid it.
+        ({"method": "diloco", "sync_every": 1}, "", "method diloco"),
+        ({}, "the groups differ", "the groups differ"),
+    ],
+)
 def test_a_wrong_gradient_is_rejected_if_gradients_are_not_compared(
-    run: RunDir, commands: FakeRun, monkeypatch: pytest.MonkeyPatch
+    run: RunDir, commands: FakeRun, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], disabled: str, reason: str
 ) -> None:
-    target = aimed(run, commands)
-    manifest = with_manifest(RunState(3), compare_every=0).manifest
+    target = replace(aimed(run, commands), num_groups=3)
+    manifest = with_manifest(RunState(3), compare_every=8, deterministic=True, hardware={"device": "cuda"}).manifest
     monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
-    with pytest.raises(UsageError, match="`compare_every` above 0"):
+    assert FAULTS["wrong-gradient"].inject_commands(target)
+
+    manifest = replace(manifest, **fields)
+    target = replace(target, sdc_check_off_reason=disabled)
+    with pytest.raises(UsageError, match=f"the check for silent data corruption is off in .*: {reason}"):
         FAULTS["wrong-gradient"].inject_commands(target)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from launcher.train.sdc_verdict import (
+    NON_FINITE,
     UNCERTAIN_MOVE_COOLDOWN_STEPS,
     GradientDigests,
     SdcHistory,
@@ -26,6 +27,8 @@ CASES: dict[str, tuple[Said, set[int]]] = {
     "two against two": ([7, 7, 8, 8], set()),
     "everyone is alone": ([7, 8, 9], set()),
     "two groups that differ": ([7, 8], {0}),
+    "one of two is not finite": ([7, NON_FINITE], {1}),
+    "the majority is not finite": ([7, NON_FINITE, NON_FINITE], {1}),
 }
 
 

@@ -159,3 +159,16 @@ def test_groups_beyond_the_usual_number_are_told_apart(recorded_run: RunDir) -> 
     text = visible_text(report.render_html(story))
     assert "beyond the regular 1" in text
     assert "1 more temporarily" in text
+
+
+def test_the_page_states_reproducibility_and_a_check_that_was_disabled(recorded: RunDir) -> None:
+    history = report.read_history(recorded)
+    with_manifest(history.state, hardware={"device": "cuda"}, compare_every=256)
+    assert "is off: -- --debug.deterministic enables both" in visible_text(report.render_html(history))
+
+    with_manifest(history.state, deterministic=True)
+    assert "is bit-reproducible, and the check for silent data corruption runs" in visible_text(
+        report.render_html(history)
+    )
+    history.state.sdc_check_off_reason = "groups differ"
+    assert re.search(r"not bit-reproducible .* is off \(groups differ\)", visible_text(report.render_html(history)))
