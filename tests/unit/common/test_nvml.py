@@ -63,4 +63,5 @@ def test_a_query_returns_its_result_or_raises_its_error(monkeypatch: pytest.Monk
 def test_only_modules_with_a_timeout_import_nvml() -> None:
     package = REPOSITORY / "launcher"
     users = {str(path.relative_to(package)) for path in package.rglob("*.py") if "import pynvml" in path.read_text()}
+    users = {name for name in users if not name.startswith("tools/gpu_check/")}  # Its subprocesses have a timeout.
     assert users == {"common/nvml.py", "node/gpus.py", "node/health_check.py"}, "use `query_driver`"

@@ -161,8 +161,8 @@ def test_groups_beyond_the_usual_number_are_told_apart(recorded_run: RunDir) -> 
     assert "1 more temporarily" in text
 
 
-def test_the_page_states_reproducibility_and_a_check_that_was_disabled(recorded: RunDir) -> None:
-    history = report.read_history(recorded)
+def test_the_page_states_reproducibility_and_a_check_that_was_disabled(recorded_run: RunDir) -> None:
+    history = report.read_history(recorded_run)
     with_manifest(history.state, hardware={"device": "cuda"}, compare_every=256)
     assert "is off: -- --debug.deterministic enables both" in visible_text(report.render_html(history))
 
