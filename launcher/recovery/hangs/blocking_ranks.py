@@ -9,16 +9,17 @@ from __future__ import annotations
 import statistics
 import threading
 import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from launcher.recovery.hangs import blamed_rank
-from launcher.recovery.hangs.blamed_rank import Blame, RankFault, RankSnapshot
+from launcher.recovery.hangs.blamed_rank import Blame, RankFault, RankSnapshot, WaitTarget
 
 #: Interval between polls.
 POLL_INTERVAL_SECONDS = 60.0
-#: A collective that has been pending this long counts as a hang. The timeout is long because one rank may take longer
-#: than the others to compile or to load a checkpoint.
+#: A hang is reported once a collective has been pending, or all ranks have been idle, for this long. The timeout is
+#: long because one rank may take longer than the others to compile or to load a checkpoint.
 HANG_TIMEOUT_SECONDS = 300.0
 #: To locate a slow rank's line: the samples needed in which the others are waiting for it, the maximum number of polls,
 #: and their interval. Many polls are allowed, because a single step can last as long as all of them.
@@ -26,6 +27,15 @@ REQUIRED_SAMPLES, MAX_SAMPLE_POLLS, SAMPLE_INTERVAL_SECONDS = 15, 200, 0.07
 
 InspectRanks = Callable[..., Sequence[RankSnapshot]]
 """Returns a snapshot of every rank, including its stack if ``with_stacks`` is true."""
+
+
+class Progress(NamedTuple):
+    """What the logs of an attempt show of its progress."""
+
+    marker: Hashable
+    """A value that changes while the ranks are working."""
+    t: float
+    """The Unix time of the latest change."""
 
 
 def watch_for_blocking_rank(
@@ -74,6 +84,15 @@ def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True
     if blamed_rank.detect_hang(ranks, time.time(), HANG_TIMEOUT_SECONDS):
         return blamed_rank.detect_hang(inspect_ranks(with_stacks=True), time.time(), HANG_TIMEOUT_SECONDS)
     return blamed_rank.detect_slow_rank(ranks) if include_slow else None
+
+
+def blame_lingering_ranks(ranks: Sequence[RankSnapshot], finished: Collection[int]) -> Blame | None:
+    """Diagnose the idle ranks that still wait for something after one of the ``finished`` ranks has exited."""
+    waiting = [rank for rank in ranks if rank.wait_target is not WaitTarget.NOTHING]
+    if not waiting or {*finished} <= {rank.rank for rank in ranks}:
+        return None
+    description = "did not exit, although other ranks succeeded"
+    return Blame(fault=RankFault.BEHIND, ranks=blamed_rank.ranks_on_same_line(waiting), description=description)
 
 
 def sample_slow_line(slow: Blame, inspect_ranks: InspectRanks) -> Blame:

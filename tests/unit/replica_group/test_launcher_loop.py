@@ -31,6 +31,7 @@ from launcher.node.slurm_step import SlurmStep
 from launcher.node.task_context import TaskContext
 from launcher.recovery import restarts
 from launcher.recovery.failures import Failure
+from launcher.recovery.hangs import stall_detector
 from launcher.recovery.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame, WaitTarget
 from launcher.replica_group import attempt, launcher_loop, training_kinds
 from launcher.replica_group.launcher_loop import REQUEUE_EXIT_CODE, GroupLauncher
@@ -556,7 +557,8 @@ def test_a_rank_that_does_not_end_is_named_unless_it_works(
     live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, waits: WaitTarget
 ) -> None:
     """It may upload a model."""
-    monkeypatch.setattr(training_kinds, "LINGER_TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr(stall_detector, "POLL_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(stall_detector, "HANG_TIMEOUT_SECONDS", 0.05)
     left = replace(HANGS[1], seems_to_wait=waits, stacks="in f, my_loss.py:40")
     monkeypatch.setattr(Ranks, "inspect_ranks", lambda ranks, **details: [left])
     looks = 0

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
-import threading
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -16,6 +18,7 @@ from launcher.common.system import wait_until
 from launcher.own_command.command_process import CommandProcess
 from launcher.recovery.hangs import stall_detector
 from launcher.recovery.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame
+from launcher.recovery.hangs.blocking_ranks import HANG_TIMEOUT_SECONDS, Progress
 from launcher.recovery.hangs.rank_stacks import bytes_written
 
 HANGS = RankSnapshot(
@@ -23,43 +26,125 @@ HANGS = RankSnapshot(
 )
 
 
-def looks_until_told(after: Sequence[RankSnapshot], progress: Sequence[int] = (1,), most: int = 40) -> int:
-    """At how many looks nothing has been told. The ranks hang, and ``after`` says what the second one does
-    meanwhile."""
-    over = threading.Event()
-    looks = 0
-    told: list[int] = []
+class FakeClock:
+    """Replaces the detector's clocks and its stop event, so that hours of polling take no time."""
 
-    def done() -> int:
-        nonlocal looks
-        looks += 1
-        if looks == most:
-            over.set()
-        return progress[looks % len(progress)]
+    def __init__(self, end: float, suspended: tuple[float, float] = (0.0, 0.0)) -> None:
+        self.now = 0.0
+        self._end, self._suspended = end, suspended
 
-    def look(with_stacks: bool) -> list[RankSnapshot]:
-        assert len(progress) == 1, "who works is not asked"
-        return [HANGS, after[looks % len(after)]]
+    def time(self) -> float:
+        return self.now
 
-    stall_detector.watch_for_stall(look, done, 0.05, lambda: told.append(looks), over)
-    return told[0] if told else most
+    monotonic = time
+
+    def wait(self, seconds: float) -> bool:
+        self.now += seconds + 0.001
+        if self._suspended[0] < self.now < self._suspended[1]:
+            self.now = self._suspended[1]
+        return self.now > self._end
 
 
-def test_ranks_that_do_nothing_are_told_once() -> None:
-    assert stall_detector.MIN_POLLS < looks_until_told([replace(HANGS, rank=1)]) < 40
+@dataclass
+class Watch:
+    """The times at which the detector acted."""
+
+    reads: list[float] = field(default_factory=list)
+    inspections: list[float] = field(default_factory=list)
+    reports: list[float] = field(default_factory=list)
+    restart: float | None = None
+
+
+def watch(
+    timeout: float,
+    *,
+    last_step: float = 0.0,
+    works_until: float = 0.0,
+    works: Callable[[int], RankSnapshot] = lambda count: replace(HANGS, written=count),
+    skew: float = 0.0,
+    suspended: tuple[float, float] = (0.0, 0.0),
+) -> Watch:
+    """Watch ranks for 5,000 s. They train until ``last_step``, and one then works silently until ``works_until``."""
+    clock, result = FakeClock(5000.0, suspended), Watch()
+
+    def read_progress() -> Progress:
+        result.reads.append(clock.now)
+        return Progress(min(clock.now, last_step), min(clock.now, last_step) + skew)
+
+    def inspect_ranks(with_stacks: bool) -> list[RankSnapshot]:
+        result.inspections.append(clock.now)
+        return [HANGS, works(int(1000 * min(clock.now, works_until)))]
+
+    with mock.patch.object(stall_detector, "time", clock):
+        if stall_detector.watch_for_stall(
+            inspect_ranks, read_progress, timeout, lambda: result.reports.append(clock.now), clock
+        ):
+            result.restart = clock.now
+    return result
+
+
+@pytest.mark.parametrize("timeout", [10, 120, 900, 3600])
+def test_hang_is_detected_within_five_percent_of_the_timeout(timeout: float) -> None:
+    for hung_at in range(500, 620, 7):
+        after_step = watch(timeout, last_step=hung_at)
+        after_silent_work = watch(timeout, last_step=100, works_until=hung_at)
+        for result in (after_step, after_silent_work):
+            assert timeout <= result.restart - hung_at <= 1.05 * timeout
+
+
+@pytest.mark.parametrize(("timeout", "interval"), [(120, 24), (900, 60)])
+def test_logs_are_read_once_per_poll_and_once_before_the_restart(timeout: float, interval: float) -> None:
+    result = watch(timeout, last_step=1000)
+    assert result.reads[-1] == result.restart
+    assert min(after - before for before, after in pairwise(result.reads[:-1])) >= interval
+
+
+def test_ranks_that_make_steps_are_not_inspected() -> None:
+    result = watch(120, last_step=math.inf)
+    assert (result.inspections, result.reports, result.restart) == ([], [], None)
+
+
+def test_step_just_before_the_timeout_prevents_the_restart() -> None:
+    clock = FakeClock(200.0)
+    with mock.patch.object(stall_detector, "time", clock):
+        assert not stall_detector.watch_for_stall(
+            lambda with_stacks: [HANGS],
+            lambda: Progress(0, 10.0) if clock.now < 129.9 else Progress(1, 129.9),
+            120,
+            pytest.fail,
+            clock,
+        )
+
+
+@pytest.mark.parametrize("skew", [-3600.0, 3600.0])
+def test_implausible_timestamp_never_shortens_the_timeout(skew: float) -> None:
+    assert 120 <= watch(120, last_step=500, skew=skew).restart - 500 <= 120 + 24 + 1
+
+
+def test_suspension_does_not_count_as_idle_time() -> None:
+    assert watch(900, last_step=100, suspended=(400, 3000)).restart > 3400
+
+
+@pytest.mark.parametrize("timeout", [900, 0])
+def test_stall_is_reported_once_before_any_restart(timeout: float) -> None:
+    result = watch(timeout, last_step=100)
+    (reported_at,) = result.reports
+    assert 100 + HANG_TIMEOUT_SECONDS <= reported_at < 1000
+    assert (result.restart is None) == (timeout == 0)
 
 
 @pytest.mark.parametrize(
     "works",
     [
-        replace(HANGS, stack=[StackFrame(file="train.py", line=8, function="validate")]),
-        replace(HANGS, calls=[CollectiveCall("0", 8, "all_reduce")]),
-        replace(HANGS, written=1),
-        replace(HANGS, works=1),
+        lambda count: replace(HANGS, stack=[StackFrame(file="train.py", line=count, function="validate")]),
+        lambda count: replace(HANGS, calls=[CollectiveCall("0", count, "all_reduce")]),
+        lambda count: replace(HANGS, written=count),
+        lambda count: replace(HANGS, works=count),
     ],
+    ids=["line", "collective", "bytes written", "child processes"],
 )
-def test_one_that_works_is_enough(works: RankSnapshot) -> None:
-    assert looks_until_told([HANGS, works]) == 40
+def test_one_active_rank_prevents_the_restart(works: Callable[[int], RankSnapshot]) -> None:
+    assert watch(120, works_until=math.inf, works=works).restart is None
 
 
 def test_what_a_process_writes_is_seen_in_whole_mib(tmp_path: Path) -> None:
@@ -80,7 +165,3 @@ def test_work_of_what_a_rank_has_started_is_a_sign_of_life(monkeypatch: pytest.M
         monkeypatch.setattr(command, "_live_processes", lambda: [SimpleNamespace(pid=rank.pid)])
         assert wait_until(lambda: command._child_cpu_seconds() > 0.1, 20)
         rank.communicate(b"\n")
-
-
-def test_output_and_steps_are_a_sign_of_life() -> None:
-    assert looks_until_told([HANGS], progress=[1, 2]) == 40
