@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -9,7 +10,7 @@ from functools import cache
 from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.run_state import RunState
 from launcher.recovery.job_requests import allows_exclusion
-from launcher.slurm import Job, Slurm, first_host
+from launcher.slurm import MIN_REQUEUE_DELAY_SECONDS, Job, Slurm, first_host
 
 #: The actions that submit a task.
 SUBMISSIONS = ("submit", "renew")
@@ -34,9 +35,15 @@ class SlurmActions:
     def __init__(self, slurm: Slurm) -> None:
         self._slurm = slurm
         self._expand = cache(slurm.hostnames)
+        self._earliest_start = 0.0
+        """The monotonic time from which the pending tasks of the current batches may start."""
 
     def form_batches(self, state: RunState, actions: Sequence[GuardianAction]) -> list[Batch]:
-        """Group actions by their kind and their command's arguments, in the order of their first occurrence."""
+        """Group actions by their kind and their command's arguments, in the order of their first occurrence.
+
+        This also starts the short wait that `execute` observes before it lets a requeued task start.
+        """
+        self._earliest_start = time.monotonic() + MIN_REQUEUE_DELAY_SECONDS
         batches: dict[Batch, Batch] = {}
         for action in actions:
             group = state.groups[action.replica]
@@ -67,6 +74,8 @@ class SlurmActions:
                     if nodes := state.groups[action.replica].required_nodes:
                         self._slurm.resize(action.tasks[0].name, nodes)
                 exclude = None if batch.user_excluded is None else self.nodes_to_exclude(batch)
+                if (remaining := self._earliest_start - time.monotonic()) > 0:
+                    time.sleep(remaining)
                 self._slurm.skip_requeue_delay(*names, exclude=exclude)
             case "release":
                 self._slurm.release(*names)

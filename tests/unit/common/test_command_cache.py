@@ -123,7 +123,7 @@ def test_slurm_may_need_minutes_to_requeue_a_task_of_a_lost_node(
     programs.lose(1)
     programs.go_on(300, 0)
     fake_run.on("squeue", out=task(0) + task(1, "PENDING", "BeginTime"))
-    fake_run.on("scontrol", "update", "JobId=50_1", "StartTime=now+1")
+    fake_run.on("scontrol", "update", "JobId=50_1", "StartTime=now")
     assert (
         programs.go_on(
             60, 0, until=lambda: "start_now" in programs.watchers[0].state.groups[1].latest_attempt.action_times

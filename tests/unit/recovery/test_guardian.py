@@ -47,7 +47,7 @@ def watching(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
 
 
 def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run: FakeRun) -> None:
-    fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now+1")
+    fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now")
     with watching(run, state_after_sigterm(), REQUEUED_TASK) as watcher:
         with Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
             (notice,) = guardian.run_once(watcher)
@@ -65,12 +65,14 @@ def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run
 
 def test_a_task_is_resized_for_its_checkpoint_before_it_starts(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", "JobId=60_1", "NumNodes=3-3")
-    fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now+1")
+    fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now")
     state = state_after_sigterm()
     state.groups[1].required_nodes = 3
     with watching(run, state, REQUEUED_TASK) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
+        started_at = time.monotonic()
         guardian.run_once(watcher)
-    assert [call[3] for call in fake_run.calls] == ["NumNodes=3-3", "StartTime=now+1"]
+    assert time.monotonic() - started_at >= 1, "slurmd rejects a job that starts in the second of its requeue"
+    assert [call[3] for call in fake_run.calls] == ["NumNodes=3-3", "StartTime=now"]
 
 
 def test_everybody_hears_of_a_command_that_has_failed(
