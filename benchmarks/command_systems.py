@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from benchmarks.arena import REPOSITORY
 from benchmarks.trials import Failure
+from launcher.own_command.argv_and_env import HOOKS_VARIABLE
 from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, Progress
 from launcher.train.gpu_workloads.plain_train import SAVE_EVERY
+from launcher.train.hooks.torchrun_agent import STANDBY_VARIABLE
 from tests.production_cluster.cluster import Cluster
 from tests.support.user_environment import create_torch_env
 from tests.support.waiting import eventually
@@ -35,7 +41,7 @@ RENDEZVOUS = '--nnodes=2 --nproc-per-node=1 --rdzv-backend=c10d --rdzv-endpoint=
 #: Runs on the login node, and does for a baseline what the guardian does for the launcher's jobs.
 SKIP_REQUEUE_DELAY = """while sleep 1; do
     for job in $(squeue --me --noheader --format='%i %r' | awk '$2 == "BeginTime" {print $1}'); do
-        scontrol update JobId=$job StartTime=now+1; sleep 5
+        sleep 1; scontrol update JobId=$job StartTime=now; sleep 2
     done
 done"""
 SYSTEMS_DESCRIPTION = """\
@@ -46,7 +52,7 @@ SYSTEMS_DESCRIPTION = """\
   glibc 2.39.
 - `sbatch --requeue` is a job script that requeues itself when torchrun fails.
 - A tuned baseline sets `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and a loop on the login node skips Slurm's requeue delay
-  with `scontrol update StartTime=now+1`."""
+  with `scontrol update StartTime=now`, one second after the job becomes pending, as the guardian does."""
 
 
 class CommandJob:
@@ -77,6 +83,29 @@ class CommandJob:
         return {}
 
 
+class SubmittedJob(CommandJob):
+    """A job from `launcher submit`, which starts the next attempt's torchrun in advance on each node."""
+
+    def wait_until_ready(self) -> None:
+        """Wait until both standby processes have finished their imports, as in a job that has run for a minute."""
+        eventually(self._has_idle_standbys, 300, "the standby processes")
+        super().wait_until_ready()
+
+    def _has_idle_standbys(self) -> bool:
+        before = self._standby_cpu_seconds()
+        time.sleep(1.0)
+        return len(before) == 2 and before == self._standby_cpu_seconds()
+
+    def _standby_cpu_seconds(self) -> dict[int, float]:
+        """Return the CPU time of each standby torchrun that has not started ranks, by PID."""
+        seconds = {}
+        for process in itertools.chain.from_iterable(map(self.cluster.processes, self.cluster.workers)):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if STANDBY_VARIABLE in process.environ().get(HOOKS_VARIABLE, "") and not process.children():
+                    seconds[process.pid] = sum(process.cpu_times()[:2])
+        return seconds
+
+
 def first_new_step(steps: list[tuple[float, int]], since: float) -> float | None:
     """Return the time of the first step after a restart that is not a repetition, or None if there is none yet."""
     for index, ((before, _), (after, _)) in enumerate(itertools.pairwise(steps), 1):
@@ -90,7 +119,7 @@ def _launcher_submit(cluster: Cluster, hang_timeout: bool) -> CommandJob:
     flags = f"--hang-after={HANG_TIMEOUT_SECONDS}" if hang_timeout else ""
     command = f"torchrun --nnodes=2 --nproc-per-node=1 {SCRIPT} ~"
     cluster.run(f"cd; unset TFT_CONFIG; TFT_RESTARTS=10 launcher submit {flags} -- {command}")
-    return CommandJob(cluster)
+    return SubmittedJob(cluster)
 
 
 def _launcher_run(cluster: Cluster, hang_timeout: bool) -> CommandJob:
