@@ -29,21 +29,14 @@ from launcher.common.timestamps import time_in
 from launcher.monitor.diagnosis.exclusions import NodeExclusions
 from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.monitor.state.guardian_actions import GuardianAction
-from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS, JOIN_TIMEOUT_STEPS, overdue_groups
+from launcher.monitor.state.late_groups import GROUP_START_TIMEOUT_SECONDS, overdue_groups, timeout_outside_quorum
 from launcher.monitor.state.requeues import FAILED_STATES, can_requeue_group, should_requeue_task
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.recovery import replacements, run_end
 from launcher.recovery.group_tasks import GroupTasks
+from launcher.recovery.replacements import STUCK_TASK_TIMEOUT_SECONDS
 from launcher.slurm import LAUNCH_FAILED_REASONS, Job, first_host
 
-#: How long a group with a running task may stay silent: outside the quorum, and during startup.
-SILENCE_TIMEOUT_SECONDS = 20.0
-GROUP_START_TIMEOUT_SECONDS = 900.0
-#: Time allowed for a launcher to stop a group after a restart request. The launcher first inspects all ranks, then
-#: waits up to 10 s for each killed rank to exit. The timeout also gives an unavailable file system time to recover.
-RESTART_TIMEOUT_SECONDS = 300.0
-#: How long Slurm may report a task as running after its group exited. After that, Slurm may have missed the exit.
-STALE_TASK_TIMEOUT_SECONDS = 120.0
 #: Time allowed for a node to kill the old copy of a group after its launcher reported the exit.
 EXIT_GRACE_SECONDS = 3.0
 #: Replaces `EXIT_GRACE_SECONDS` if the launcher reported no exit. This covers Slurm's KillWait.
@@ -311,35 +304,21 @@ def _actions_for_silent_group(snapshot: Snapshot, tasks: GroupTasks, job: Job) -
 
     seconds = snapshot.now - max(group.since, group.latest_attempt.grace_until, task_started_at)
     if group.latest_attempt.has_ended or group.state is GroupState.REQUEUED or not is_current:
-        # Slurm's Prolog may run checks or copy data for minutes before the task starts.
         never_started = task_started_at > group.since or not is_current
-        timeout = GROUP_START_TIMEOUT_SECONDS if never_started else STALE_TASK_TIMEOUT_SECONDS
+        timeout = GROUP_START_TIMEOUT_SECONDS if never_started else STUCK_TASK_TIMEOUT_SECONDS
         if seconds > timeout and can_requeue_group(snapshot.state, group):  # Otherwise its launcher restarts it.
             exclude = _launcher_hosts(job) if never_started else ()  # The node may lack the shared file system.
             why = f"none of its processes has run for {seconds:.0f} s"
             yield GuardianAction("requeue", group.replica, why, exclude, tasks=[job])
 
-    elif group.state is GroupState.LOST:
+    elif seconds > timeout_outside_quorum(snapshot.state, group):
         is_being_replaced = (
-            snapshot.now - group.latest_attempt.action_times.get("probe", -math.inf) < STALE_TASK_TIMEOUT_SECONDS
+            snapshot.now - group.latest_attempt.action_times.get("probe", -math.inf) < STUCK_TASK_TIMEOUT_SECONDS
         )
-        if seconds > _silence_timeout(group) and not is_being_replaced:
+        if group.state is GroupState.LOST and not is_being_replaced:
             yield _action_for_hung_group(snapshot, group, f"stopped: silent for {seconds:.0f} s")
-
-    elif (
-        group.state is GroupState.STARTING
-        and seconds > GROUP_START_TIMEOUT_SECONDS
-        and not snapshot.state.may_train_alone
-    ):
-        yield _action_for_hung_group(snapshot, group, f"stuck: starting for {seconds:.0f} s")
-
-
-def _silence_timeout(group: GroupStatus) -> float:
-    """Return the seconds of silence allowed outside the quorum, which is longer for slow steps and the first step."""
-    timeout = max(SILENCE_TIMEOUT_SECONDS, JOIN_TIMEOUT_STEPS * group.step_seconds)
-    if group.latest_attempt.has_trained and group.step_seconds:
-        return timeout
-    return max(FIRST_STEP_TIMEOUT_SECONDS, timeout)  # It may be compiling or reading from a slow disk.
+        elif group.state is GroupState.STARTING and not snapshot.state.may_train_alone:
+            yield _action_for_hung_group(snapshot, group, f"stuck: starting for {seconds:.0f} s")
 
 
 def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> GuardianAction:
@@ -347,11 +326,11 @@ def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> 
 
     A requeue also requires that the group may be requeued and that it is its turn (see `_is_next_to_requeue`). The
     launcher restarts the group on the same node. The request is a file, so it never arrives if the node has lost the
-    shared file system. After `RESTART_TIMEOUT_SECONDS`, Slurm is therefore asked to requeue the task. If Slurm rejects
-    that, the two actions alternate.
+    shared file system. After `STUCK_TASK_TIMEOUT_SECONDS`, Slurm is therefore asked to requeue the task. If Slurm
+    rejects that, the two actions alternate.
     """
     attempt = group.latest_attempt
-    restart_timed_out = snapshot.now - attempt.restart_pending_since > RESTART_TIMEOUT_SECONDS
+    restart_timed_out = snapshot.now - attempt.restart_pending_since > STUCK_TASK_TIMEOUT_SECONDS
     is_slurms_turn = attempt.action_times.get("requeue", 0.0) < attempt.action_times.get("restart", 0.0)
     if (
         restart_timed_out

@@ -34,14 +34,12 @@ from launcher.monitor.state.snapshot import Snapshot
 from launcher.recovery.group_tasks import GroupTasks
 from launcher.slurm import CLOCK_SKEW_SECONDS, Job, first_host
 
-#: Seconds that a group must be silent and out of the quorum before its launcher is probed.
-PROBE_AFTER_SECONDS = 20.0
-#: Seconds that a task may be starting or ``COMPLETING`` on a node that does not respond to Slurm. This is Slurm's
-#: default ``KillWait``.
-COMPLETING_TIMEOUT_SECONDS = 30.0
-#: Seconds that a requeued task may stay ``COMPLETING`` on a responding node before that counts as a node failure. This
-#: includes the Epilog. It is Slurm's default ``SlurmdTimeout``.
-EPILOG_TIMEOUT_SECONDS = 300.0
+#: How long the guardian waits for a task's launcher if there is a sign of a failure: the group has dropped out of the
+#: quorum, or Slurm reports the node as not responding.
+SILENT_TASK_TIMEOUT_SECONDS = 20.0
+#: How long it waits if there is no such sign: the launcher ignores a restart request, or has exited while its task
+#: stays ``RUNNING`` or ``COMPLETING``. This allows for a slow Epilog or a file system outage.
+STUCK_TASK_TIMEOUT_SECONDS = 300.0
 #: Time allowed for a launch event to reach the guardian after its task was requeued.
 EVENT_DELAY_SECONDS = 10.0
 
@@ -70,9 +68,9 @@ def stuck_reason(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> str:
     seconds = snapshot.now - task.state_since
     node = snapshot.slurm.nodes.get(host)
     is_waiting = task.state == "COMPLETING" or (task.state == "RUNNING" and not tasks.has_launched(task))
-    if is_waiting and seconds > COMPLETING_TIMEOUT_SECONDS and node is not None and not node.is_responding:
+    if is_waiting and seconds > SILENT_TASK_TIMEOUT_SECONDS and node is not None and not node.is_responding:
         return f"{host} does not respond to Slurm"
-    if task.state == "COMPLETING" and seconds > EPILOG_TIMEOUT_SECONDS:
+    if task.state == "COMPLETING" and seconds > STUCK_TASK_TIMEOUT_SECONDS:
         return f"its task is still COMPLETING on {task.node} after {seconds:.0f} s"
     return ""
 
@@ -85,7 +83,7 @@ def _has_failed_probe(group: GroupStatus) -> bool:
 def _is_silent(snapshot: Snapshot, tasks: GroupTasks) -> bool:
     """Guess whether the group's attempt has vanished from its running task without reporting an exit.
 
-    The group must have been lost for `PROBE_AFTER_SECONDS`, or be starting on a node that Slurm reports as
+    The group must have been lost for `SILENT_TASK_TIMEOUT_SECONDS`, or be starting on a node that Slurm reports as
     unresponsive. A group that is waiting for a quorum does not count as lost.
     """
     group, task = tasks.group, tasks.current
@@ -93,7 +91,7 @@ def _is_silent(snapshot: Snapshot, tasks: GroupTasks) -> bool:
         node = snapshot.slurm.nodes.get(group.host)
         is_missing = node is not None and not node.is_responding
     else:
-        is_lost = group.state is GroupState.LOST and snapshot.now - group.since > PROBE_AFTER_SECONDS
+        is_lost = group.state is GroupState.LOST and snapshot.now - group.since > SILENT_TASK_TIMEOUT_SECONDS
         is_missing = is_lost and group.replica not in snapshot.state.waiting.requested
     if not is_missing or group.latest_attempt.has_ended or task is None or task.state != "RUNNING":
         return False

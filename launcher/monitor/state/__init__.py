@@ -9,7 +9,7 @@
 - `culprits.py`: the rank that caused a hang or slowdown
 - `weight_comparison.py`: checks that all groups have the same weights
 - `stalls.py`: decides whether the run as a whole is stalled
-- `late_groups.py`: decides when a group that others wait for counts as stalled
+- `late_groups.py`: decides when a group that makes no progress counts as hung
 - `requeues.py`: decides whether a failed task is requeued
 - `guardian_actions.py`: the actions that the guardian can take for a group
 - `snapshot.py`: the run state and cluster status at one point in time

@@ -5,6 +5,8 @@ These functions affect only what is reported. The guardian acts on the states in
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from launcher.monitor.state.group_state import GroupState, GroupStatus
 from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS
 from launcher.monitor.state.run_state import RunState
@@ -12,8 +14,6 @@ from launcher.monitor.state.run_state import RunState
 #: Training counts as stalled once no group has committed for both this many seconds and this many typical step times.
 STALL_TIMEOUT_SECONDS = 60.0
 STALL_TIMEOUT_STEPS = 10.0
-#: Replaces `STALL_TIMEOUT_SECONDS` for a command without torchft, which may validate without reporting it.
-COMMAND_STALL_TIMEOUT_SECONDS = 300.0
 #: States in which a group is expected to commit steps.
 _STEPPING = (GroupState.TRAINING, GroupState.STALLED)
 
@@ -22,6 +22,17 @@ def last_commit_time(state: RunState) -> float | None:
     """Return when any replica group last committed a step, or None if none has."""
     times = [state.goodput.last_commit, *(group.latest_attempt.last_commit for group in state.groups.values())]
     return max(filter(None, times), default=None)
+
+
+def stall_timeout(state: RunState, groups: Sequence[GroupStatus]) -> float:
+    """Return the seconds without a commit after which the run is reported as stalled, given the groups that train.
+
+    The minimum is `FIRST_STEP_TIMEOUT_SECONDS` if none of the groups has completed a step, and for a command without
+    torchft, which may validate without reporting it.
+    """
+    has_trained = any(group.step_durations and group.latest_attempt.has_trained for group in groups)
+    minimum = STALL_TIMEOUT_SECONDS if has_trained and state.manifest.uses_torchft else FIRST_STEP_TIMEOUT_SECONDS
+    return max([minimum, *(STALL_TIMEOUT_STEPS * group.step_seconds for group in groups)])
 
 
 def is_stalled(state: RunState, now: float) -> bool:
@@ -35,12 +46,8 @@ def is_stalled(state: RunState, now: float) -> bool:
     if state.from_standalone_logs and not any(group.reports_commits for group in groups):
         return False  # A lighthouse log alone does not show every step.
 
-    minimum = STALL_TIMEOUT_SECONDS if state.manifest.uses_torchft else COMMAND_STALL_TIMEOUT_SECONDS
-    timeout = max(minimum, STALL_TIMEOUT_STEPS * max(group.step_seconds for group in groups))
-    if not any(group.step_durations and group.latest_attempt.has_trained for group in groups):
-        timeout = max(timeout, FIRST_STEP_TIMEOUT_SECONDS)
     active_at = max(last_commit, *(max(group.since, group.latest_attempt.grace_until) for group in groups))
-    return now - active_at > timeout
+    return now - active_at > stall_timeout(state, groups)
 
 
 def is_halted(state: RunState, now: float) -> bool:

@@ -7,18 +7,16 @@ from dataclasses import replace
 import pytest
 
 from launcher.lighthouse.log_parser import QuorumWait
-from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS
+from launcher.monitor.state.late_groups import (
+    FIRST_STEP_TIMEOUT_SECONDS,
+    GROUP_START_TIMEOUT_SECONDS,
+    PROGRESS_TIMEOUT_SECONDS,
+)
 from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.recovery.guardian_rules import (
-    GROUP_START_TIMEOUT_SECONDS,
-    REQUEUE_HELD_REASON,
-    RESTART_TIMEOUT_SECONDS,
-    SILENCE_TIMEOUT_SECONDS,
-    STALE_TASK_TIMEOUT_SECONDS,
-    required_actions,
-)
+from launcher.recovery.guardian_rules import REQUEUE_HELD_REASON, required_actions
+from launcher.recovery.replacements import STUCK_TASK_TIMEOUT_SECONDS
 from launcher.slurm import LAUNCH_FAILED_REASONS
 from tests.support.events import (
     REQUEUED_TASK,
@@ -34,6 +32,9 @@ from tests.support.events import (
 )
 from tests.support.guardian_decisions import guardian_actions, slurm_time, state_with_silent_group
 
+#: The default all-reduce timeout, and how long a group may be silent after it has dropped out of the quorum.
+ALL_REDUCE_SECONDS = RunState(2).manifest.collective_seconds
+DROPPED_OUT_SECONDS = ALL_REDUCE_SECONDS + PROGRESS_TIMEOUT_SECONDS
 RUNS = array_task(0, "RUNNING"), array_task(1, "RUNNING")
 
 
@@ -212,8 +213,8 @@ def test_what_slurm_said_before_the_last_start_is_out_of_date() -> None:
 
 
 def test_a_silent_group_is_restarted() -> None:
-    assert guardian_actions(state_with_silent_group(), 113.0, RUNS[1]) == []
-    assert guardian_actions(state_with_silent_group(), 113.0 + SILENCE_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert ("restart", 1) not in guardian_actions(state_with_silent_group(), 111.0 + DROPPED_OUT_SECONDS, RUNS[1])
+    assert guardian_actions(state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNS[1]) == [("restart", 1)]
 
 
 def test_a_group_that_is_left_behind_in_its_first_step_may_finish_it() -> None:
@@ -223,8 +224,8 @@ def test_a_group_that_is_left_behind_in_its_first_step_may_finish_it() -> None:
         add_event(state, 90.0, "launch", replica, attempt=1, host=f"w{replica}")
     add_quorum(state, 100.0, 0, 1, 2)
     add_quorum(state, 200.0, 0, 2)
-    assert guardian_actions(state, 200.0 + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == []
-    assert guardian_actions(state, 201.0 + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert guardian_actions(state, 200.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == []
+    assert guardian_actions(state, 201.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
 
 
 def test_a_group_that_has_started_again_may_finish_its_first_step_too() -> None:
@@ -233,14 +234,14 @@ def test_a_group_that_has_started_again_may_finish_its_first_step_too() -> None:
     add_event(state, 111.0, "launch", 1, attempt=2, host="w1")
     add_quorum(state, 120.0, 0, "1b", step=20)
     add_quorum(state, 180.0, 0, step=21)
-    assert guardian_actions(state, 180.0 + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == []
-    assert guardian_actions(state, 181.0 + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert guardian_actions(state, 180.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == []
+    assert guardian_actions(state, 181.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
 
 
 def test_a_group_whose_node_is_silent_too_cannot_be_told_to_restart() -> None:
     assert (
         guardian_actions(
-            state_with_silent_group(), 113.0 + SILENCE_TIMEOUT_SECONDS, RUNS[1], nodes=slurm_nodes(3, w1="mix*")
+            state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNS[1], nodes=slurm_nodes(3, w1="mix*")
         )
         == []
     )
@@ -248,20 +249,18 @@ def test_a_group_whose_node_is_silent_too_cannot_be_told_to_restart() -> None:
 
 def test_a_group_may_have_spoken_in_a_log_that_cannot_be_read() -> None:
     assert (
-        guardian_actions(
-            state_with_silent_group(), 113.0 + SILENCE_TIMEOUT_SECONDS, RUNS[1], read_errors={"a log": "gone"}
-        )
+        guardian_actions(state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNS[1], read_errors={"a log": "gone"})
         == []
     )
 
 
 def test_a_group_that_its_launcher_restarts_is_left_alone() -> None:
-    assert guardian_actions(state_after_sigterm(), 113.0 + SILENCE_TIMEOUT_SECONDS, RUNS[1]) == []
+    assert guardian_actions(state_after_sigterm(), 113.0 + DROPPED_OUT_SECONDS, RUNS[1]) == []
 
 
 def test_a_task_that_slurm_has_lost_is_requeued() -> None:
     """Slurm says that it runs, and nothing of it does."""
-    assert guardian_actions(state_after_sigterm(), 112.0 + STALE_TASK_TIMEOUT_SECONDS, RUNS[1]) == [("requeue", 1)]
+    assert guardian_actions(state_after_sigterm(), 112.0 + STUCK_TASK_TIMEOUT_SECONDS, RUNS[1]) == [("requeue", 1)]
 
 
 def test_a_node_may_take_long_until_a_task_begins() -> None:
@@ -309,11 +308,11 @@ def test_slurm_ends_a_hung_group_whose_launcher_does_not_obey() -> None:
     """Its node has lost the shared disk, for example, and the order is a file there."""
     on_node = replace(RUNS[1], node="w[1-2]")
     state = told_to_restart(120.0, 180.0, 400.0)
-    assert guardian_actions(state, 120.0 + RESTART_TIMEOUT_SECONDS, on_node, waiting=MISSES_1) == [("restart", 1)], (
+    assert guardian_actions(state, 120.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node, waiting=MISSES_1) == [("restart", 1)], (
         "it may be slow to end"
     )
 
-    late = 121.0 + RESTART_TIMEOUT_SECONDS
+    late = 121.0 + STUCK_TASK_TIMEOUT_SECONDS
     (action,) = required_actions(
         Snapshot(state=add_quorum_wait(state, 110.0, 0), now=late, slurm=ClusterStatus(late, [on_node]))
     )
@@ -376,8 +375,8 @@ def test_a_silent_group_whose_launcher_does_not_obey_is_requeued_too() -> None:
     state = told_to_restart(120.0)
     add_quorum(state, 125.0, 0, step=20)
     on_node = replace(RUNS[1], node="w1")
-    assert guardian_actions(state, 119.0 + RESTART_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("restart", 1)]
-    assert guardian_actions(state, 121.0 + RESTART_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("requeue", 1)]
+    assert guardian_actions(state, 119.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("restart", 1)]
+    assert guardian_actions(state, 121.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("requeue", 1)]
 
 
 def test_a_group_that_has_trained_since_is_first_told_again() -> None:
@@ -410,7 +409,7 @@ def test_a_group_that_heals_is_not_restarted() -> None:
     add_event(state, 111.0, "busy", 1, what="heal", seconds=660.0)
     add_quorum(state, 112.0, 0, step=20)
     assert guardian_actions(state, 111.0 + 660, RUNS[1]) == []
-    assert guardian_actions(state, 111.0 + 661 + SILENCE_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert guardian_actions(state, 111.0 + 661 + DROPPED_OUT_SECONDS, RUNS[1]) == [("restart", 1)]
 
 
 def test_a_group_that_starts_may_load_a_large_checkpoint() -> None:

@@ -12,7 +12,10 @@ import typer
 
 from launcher import cli
 from launcher.common.errors import KitError
-from launcher.settings import resolve_settings
+from launcher.monitor.state import late_groups, stalls
+from launcher.recovery import guardian_rules, replacements
+from launcher.recovery.hangs.blocking_ranks import HANG_TIMEOUT_SECONDS
+from launcher.settings import Settings, resolve_settings
 from launcher.tools.faults import ALIASES, FAULTS
 from tests.support.paths import REPOSITORY
 
@@ -135,12 +138,21 @@ def test_command_line_check_rejects_invalid_names_arguments_and_values(command_l
     assert invalid_part in command_line_error(command_line)
 
 
-def test_hangs_are_noticed_after_the_seconds_that_the_architecture_says() -> None:
-    rows = re.findall(
-        r"`([a-z_/]+\.py)` \|[^|]*?([\d.]+) s \(`([A-Z_]+)`\)", (REPOSITORY / "ARCHITECTURE.md").read_text()
-    )
-    assert len(rows) > 8
-    for module, seconds, name in rows:
-        said = re.search(rf"^{name} = ([\d.]+)$", (REPOSITORY / "launcher" / module).read_text(), re.MULTILINE)
-        assert said, name
-        assert float(said[1]) == float(seconds), name
+def test_table_of_timeouts_matches_the_code() -> None:
+    text = (REPOSITORY / "docs/concepts/failure-recovery.md").read_text()
+    defaults = dict(re.findall(r"(?m)^\| ([^|]+) \| ([^|]+) \|", text))
+    expected = {
+        "Group without progress": [
+            late_groups.PROGRESS_TIMEOUT_SECONDS,
+            late_groups.FIRST_STEP_TIMEOUT_SECONDS,
+            late_groups.GROUP_START_TIMEOUT_SECONDS,
+        ],
+        "Run without a commit": [stalls.STALL_TIMEOUT_SECONDS, late_groups.FIRST_STEP_TIMEOUT_SECONDS],
+        "Blocked or idle ranks": [HANG_TIMEOUT_SECONDS, Settings.model_fields["hang_after"].default],
+        "Unresponsive task": [
+            replacements.SILENT_TASK_TIMEOUT_SECONDS,
+            guardian_rules.FAILED_COMPLETING_SECONDS,
+            replacements.STUCK_TASK_TIMEOUT_SECONDS,
+        ],
+    }
+    assert {name: [*map(float, re.findall(r"([\d.]+) s\b", defaults[name]))] for name in expected} == expected

@@ -10,7 +10,7 @@ from launcher.lighthouse.log_parser import QuorumWait
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.late_groups import (
     FIRST_STEP_TIMEOUT_SECONDS,
-    JOIN_TIMEOUT_SECONDS,
+    PROGRESS_TIMEOUT_SECONDS,
     overdue_groups,
     update_stalled_groups,
 )
@@ -27,9 +27,9 @@ def stalled(state: RunState, now: float, *asked: int) -> list[int]:
 
 def test_a_group_that_others_wait_for_too_long_hangs() -> None:
     state = training_state()
-    assert stalled(state, 110.0 + JOIN_TIMEOUT_SECONDS - 1, 0) == []
-    assert stalled(state, 110.0 + JOIN_TIMEOUT_SECONDS + 1, 0) == [1]
-    assert state.groups[1].since == 110.0 + JOIN_TIMEOUT_SECONDS
+    assert stalled(state, 110.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
+    assert state.groups[1].since == 110.0 + PROGRESS_TIMEOUT_SECONDS
 
 
 def test_a_group_that_joins_after_all_does_not_hang() -> None:
@@ -42,7 +42,7 @@ def test_a_group_that_commits_does_not_hang() -> None:
     """The lighthouse may be gone."""
     state = training_state()
     add_commits(state, 119.0, 20, 1)
-    assert stalled(state, 119.0 + JOIN_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled(state, 119.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
 
 
 def test_long_steps_need_more_patience() -> None:
@@ -79,14 +79,14 @@ def test_a_group_is_waited_for_until_it_is_known_how_long_a_step_takes() -> None
 def test_a_heal_is_waited_for_as_long_as_it_was_said_to_take() -> None:
     state = training_state()
     add_event(state, 111.0, "busy", 1, what="heal", seconds=3000.0)
-    assert stalled(state, 3111.0 + JOIN_TIMEOUT_SECONDS - 1, 0) == []
-    assert stalled(state, 3111.0 + JOIN_TIMEOUT_SECONDS + 1, 0) == [1]
+    assert stalled(state, 3111.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled(state, 3111.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
 
 
 def test_groups_in_a_sum_with_one_that_died_are_waited_for_until_the_sum_fails() -> None:
     state = training_state(3)
-    assert stalled(state, 110.0 + JOIN_TIMEOUT_SECONDS + state.manifest.collective_seconds - 1, 1) == []
-    assert stalled(state, 110.0 + JOIN_TIMEOUT_SECONDS + state.manifest.collective_seconds + 1, 1) == [0, 2]
+    assert stalled(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds - 1, 1) == []
+    assert stalled(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds + 1, 1) == [0, 2]
 
 
 @pytest.mark.parametrize(
@@ -98,8 +98,8 @@ def test_after_a_heal_or_a_validation_a_hang_is_noticed_as_usual(end: str, field
     add_event(state, 110.0, "busy", 1, what="validation")
     assert stalled(state, 1000.0, 0) == []
     add_event(state, 1000.0, end, 1, rank=0, **fields)
-    assert stalled(state, 1000.0 + JOIN_TIMEOUT_SECONDS - 1, 0) == []
-    assert stalled(state, 1000.0 + JOIN_TIMEOUT_SECONDS + 1, 0) == [1]
+    assert stalled(state, 1000.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled(state, 1000.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
 
 
 def test_a_semi_sync_group_that_goes_on_with_its_own_steps_is_waited_for() -> None:
