@@ -162,7 +162,7 @@ class HealWaiter:
 
     # -- Backing off -----------------------------------------------------------------------------
 
-    def back_off(self, lighthouse: str) -> None:
+    def back_off(self) -> None:
         """Wait until this group may try to heal again, it must leave, or no other group is left to train.
 
         All ranks must call this before the manager starts. The lighthouse would otherwise count this group as alive,
@@ -175,6 +175,7 @@ class HealWaiter:
             print(f"{self._streak.tries} heals failed; joining the other replica groups in {seconds} s", flush=True)
             self._recorder.record("busy", what="backoff", seconds=seconds)
 
+        lighthouse = os.environ["TORCHFT_LIGHTHOUSE"]
         deadline = time.monotonic() + seconds
         is_over = 0
         while not is_over:

@@ -90,8 +90,9 @@ def _one_rank_per_group(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def address() -> Iterator[str]:
+def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     with lighthouse(min_replicas=2) as url:
+        monkeypatch.setenv("TORCHFT_LIGHTHOUSE", url)
         yield url
 
 
@@ -168,16 +169,17 @@ def restarted_waiter(folder: Path, monkeypatch: pytest.MonkeyPatch, seconds: flo
 
 
 @pytest.mark.usefixtures("groups")
-def test_backoff_lasts_while_others_train(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backoff_lasts_while_others_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     started = time.time()
-    restarted_waiter(tmp_path, monkeypatch, 1.0, must_leave=False).back_off(address)
+    restarted_waiter(tmp_path, monkeypatch, 1.0, must_leave=False).back_off()
     assert time.time() - started >= 1.0
-    restarted_waiter(tmp_path, monkeypatch, 3600.0, must_leave=True).back_off(address)
+    restarted_waiter(tmp_path, monkeypatch, 3600.0, must_leave=True).back_off()
 
 
-def test_backoff_ends_if_no_other_group_is_alive(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("address")
+def test_backoff_ends_if_no_other_group_is_alive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     started = time.monotonic()
-    restarted_waiter(tmp_path, monkeypatch, 30.0, must_leave=False).back_off(address)
+    restarted_waiter(tmp_path, monkeypatch, 30.0, must_leave=False).back_off()
     assert time.monotonic() - started < 29
 
 
