@@ -26,7 +26,7 @@ OPTION_SECTIONS: Mapping[str, Sequence[str]] = {
     "Environment, network and output": ("environment", "modules", "container", "interface", "outputs"),
 }
 #: Options of `submit` that are not settings and apply only to the trainers.
-TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps")
+TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps", "replay")
 #: Settings that select a node and the environment on it.
 CLUSTER_SETTINGS = (
     *("partition", "account", "qos", "sbatch_flags", "gpus_per_node", "gpu_type", "device"),

@@ -44,6 +44,8 @@ Training:
   With torchtitan's own program, `step_offset` is the difference between `step` and torchft's step
 - metrics (step, loss, grad_norm, lr, participants, tokens_per_second, busy_seconds, mfu, pid): training metrics.
   `busy_seconds` is the time per micro-batch. `pid` identifies a process that trains without torch
+- batch (schedule): the sizes of all steps of a run whose batch is not fixed, including the step that starts now
+  (`launcher/data/batch_schedule.py`). It replaces any earlier event, and is repeated in each quorum and every 500 steps
 - validation (step, dataset, loss): the loss on a validation set
 - weights (step, hash, seconds, delayed, sends): the hash of one process's weights. With 32 or more replica groups, it
   is not written after every step. Every 10 s, the event also has a breakdown of the step time (`seconds`), the time

@@ -24,6 +24,8 @@ class Plan:
     tokens_per_step: int = 0
     micro_batches: int = 0
     """Micro-batches per step, divided among the replica groups, or 0 if each group has its own or it is unknown."""
+    batch_schedule: str = "fixed"
+    """``fixed``, ``elastic``, or the schedule that the run replays (`launcher.data.batch_schedule`)."""
     datasets: Sequence[Mapping[str, Any]] = ()
     """For each dataset: its name, share of the samples, token count and fingerprint, and what earlier phases read."""
     phases: Sequence[Mapping[str, Any]] = ()

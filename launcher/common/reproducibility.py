@@ -23,6 +23,7 @@ class Reproducibility:
     compare_every: int | None
     """Step interval of the check, 0 if it is disabled, or None if an older manifest does not record it."""
     groups: int
+    is_elastic: bool = False
 
     @property
     def _needs_flag(self) -> bool:
@@ -68,6 +69,8 @@ class Reproducibility:
             result_reason = result_reason or "the replica groups computed different gradients"
 
         result = f"not bit-reproducible ({result_reason})" if result_reason else "bit-reproducible"
+        if self.is_elastic and not result_reason:
+            result += " with `--replay`, because failures change the batch size"
         if reason := disabled_reason or check_reason:
             check = f"is off ({reason})"
         else:

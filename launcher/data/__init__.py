@@ -9,6 +9,7 @@
 - `samples.py`: reads samples by position
 - `batches.py`: splits a step into micro-batches and across ranks
 - `step_layout.py`: assigns a step's micro-batches to replica groups
+- `batch_schedule.py`: the size of each step in an elastic run
 - `batch_advice.py`: rates how well a batch size uses the groups, and suggests better sizes
 - `preview.py`: shows decoded documents to the user
 - `assets/`: builds token files, for `launcher assets`

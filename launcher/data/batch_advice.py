@@ -8,6 +8,7 @@ from itertools import count as count_from
 from typing import NamedTuple
 
 from launcher.common.plan import Plan
+from launcher.data.batch_schedule import elastic_size
 from launcher.data.step_layout import max_subtrees_per_group, num_host_sums, pinned_block_bytes, plan_layout
 
 #: A batch size fits a number of groups if at most this fraction of the GPU time is idle.
@@ -79,6 +80,15 @@ class Batch:
     def throughput_after_loss(self, groups: int) -> float:
         """Return the fraction of the throughput that remains while one of ``groups`` groups is down."""
         return self.rounds(groups) / self.rounds(groups - 1)
+
+    def elastic(self, groups: int, target: int) -> Batch:
+        """Return the batch of an elastic step that ``groups`` of the run's ``target`` groups compute."""
+        return self.resized(elastic_size(self.micro_batches, groups, target))
+
+    def elastic_throughput(self, groups: int, target: int) -> float:
+        """Return the fraction of the throughput that an elastic run keeps with ``groups`` of ``target`` groups."""
+        reduced = self.elastic(groups, target)
+        return reduced.micro_batches / reduced.rounds(groups) / (self.micro_batches / self.rounds(target))
 
     def host_bytes(self, groups: int) -> int:
         """Return the host memory per node for gradient sums, with ``groups`` groups or with one of them lost."""

@@ -11,7 +11,7 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from launcher.data import mix
@@ -42,6 +42,8 @@ class DataPosition:
     order itself. It preserves the sample order when datasets are renamed."""
     checked_digest: int = 0
     """The `Phase.digest` of the data that was compared with the initial checkpoint at submission, or 0 if none was."""
+    shortfall: int = 0
+    """Number of samples by which earlier elastic runs of the current phase fell short of full batches."""
 
     @classmethod
     def parse(cls, data_position: str, phases: str = "") -> DataPosition:
@@ -111,11 +113,19 @@ class Phase:
         """The datasets in the order in which they are interleaved."""
         return [self.entries[index] for index in self.start.order] or self.entries
 
+    def with_shortfall(self, samples: int) -> Phase:
+        """Return this phase after its steps so far have read ``samples`` fewer samples than full batches would have."""
+        return replace(self, start=replace(self.start, shortfall=samples))
+
+    def samples_read(self, step: int) -> int:
+        """Return the samples that this phase has read after ``step`` steps, if this run's batches are full."""
+        return (step - self.start.step) * self.samples - self.start.shortfall if step > self.start.step else 0
+
     def tokens_read(self, step: int) -> Counter[str]:
         """Return the tokens consumed in all phases after ``step`` steps, by dataset path."""
         read = Counter({dataset.path: dataset.read for dataset in self.start.datasets})
         parts = self.parts
-        counts = mix.samples_per_dataset((step - self.start.step) * self.samples, [part.share for part in parts])
+        counts = mix.samples_per_dataset(self.samples_read(step), [part.share for part in parts])
         for part, count in zip(parts, counts, strict=True):
             read[part.path] += count * self.seq_len
         return read
@@ -140,7 +150,7 @@ class Phase:
             step=step,
             datasets=positions,
             finished_phases=self.start.finished_phases + bool(steps),
-            trained_tokens=self.start.trained_tokens + steps * self.samples * self.seq_len,
+            trained_tokens=self.start.trained_tokens + self.samples_read(step) * self.seq_len,
         )
 
     def digest(self, files: Mapping[str, FileLengths]) -> int:

@@ -67,6 +67,7 @@ class SubmitRequest:
     resume: str
     weights: str
     skip_steps: int
+    replay: str = ""
     is_local: bool
     dry_run: bool
     explain: bool
@@ -118,7 +119,7 @@ def _reject_script_as_config(config: str) -> None:
 def _unchanged_script_settings(request: SubmitRequest, job_script: str) -> Settings | None:
     """Return the settings for submitting the user's job script unchanged, or None if it needs a built-in job script."""
     options = request.line.given_options
-    if not job_script or request.is_local or sbatch_script.runs_on_each_node(job_script, options):
+    if not job_script or request.is_local or request.replay or sbatch_script.runs_on_each_node(job_script, options):
         return None
     settings = resolve_settings(options, os.environ, request.line.profile)
     return None if settings.container else settings
@@ -132,7 +133,14 @@ def _resolve_settings(request: SubmitRequest, job_script: str, echo: Echo) -> Se
         values |= sbatch_script.per_node_settings(job_script, line.given_options)
     note = _print_note if request.dry_run else echo
     return resolve_run_settings(
-        values, os.environ, line.profile, request.resume, note, weights=request.weights, skip_steps=request.skip_steps
+        values,
+        os.environ,
+        line.profile,
+        request.resume,
+        note,
+        weights=request.weights,
+        skip_steps=request.skip_steps,
+        replay=request.replay,
     )
 
 

@@ -34,6 +34,7 @@ CACHED_MODULES = (
     "launcher.checkpoints.storage.copy_progress",
     "launcher.common.events",
     "launcher.common.exit_causes",
+    "launcher.data.batch_schedule",
     "launcher.lighthouse.group_numbers",
     "launcher.lighthouse.log_parser",
     "launcher.lighthouse.registry",

@@ -10,6 +10,7 @@
 - `ignored_fields.py`: fields that the launcher rejects or ignores
 - `defaults.py`: defaults that are derived from other values
 - `batch_size.py`: derives the batch size from the number of replica groups
+- `schedule_rules.py`: applies and checks ``--batch-schedule``
 - `setting_rules.py`: invalid or unsupported combinations of settings
 - `number_ranges.py`: the limits of numeric config fields
 - `config_warnings.py`: valid values that are probably unintended

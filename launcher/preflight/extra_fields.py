@@ -81,6 +81,9 @@ class ExtraTrainingFields:
     data_position: str = ""
     """Position in the data at which the current phase starts; set at submission"""
 
+    batch_schedule: str = "fixed"
+    """How many micro-batches each step has; set by `submit --batch-schedule`"""
+
     phases: str = ""
     """Completed data phases, as earlier versions stored them instead of data_position"""
 

@@ -4,6 +4,8 @@
 Version 1.0 wrote format 1. Version 1.1 wrote format 2; that run is the second phase of a training, and mixes two
 datasets. ``2-command.tar.xz`` is from version 1.3, and contains a torchrun command that lost a rank. In
 ``2-command-kept.tar.xz``, from version 1.4, the script restarted from scratch and the run kept its checkpoint.
+
+Format 3 is that of a run whose batch is not fixed. Its sample has a mix of two datasets and steps of three sizes.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from tests.support.workspace import Terminal, Workspace
 
 #: The losses of the next two steps when the version that stored the run resumes it. They depend on all stored state:
 #: weights, optimizer, learning rate and data position.
-NEXT_LOSSES = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724]}
+NEXT_LOSSES = {"1": [7.95546, 8.13856], "2": [8.51584, 8.08724], "3": [3.69700, 3.72449]}
 
 
 @pytest.fixture

@@ -33,6 +33,14 @@ def snapshot_after_event(kind: str, replica: int = 1, **fields: Any) -> Snapshot
     return snapshot_of(state)
 
 
+def long_missing_group() -> Snapshot:
+    state = with_manifest(training_state(size=8), run="tft-77", micro_batches=8, samples_per_step=64)
+    add_quorum(state, 110.0, *range(7), step=20)
+    for step in range(20, 220):
+        add_commits(state, 10.0 * step - 80, step, *range(7))
+    return Snapshot(state=state, now=state.last_event)
+
+
 def different_weights() -> Snapshot:
     state = training_state()
     for replica in (0, 1):
@@ -208,6 +216,7 @@ SNAPSHOT_BY_FINDING: dict[str, Callable[[], Snapshot]] = {
         "network", overlap_given_up=True, overlap_problem="it makes a step 2.0% longer"
     ),
     "idle_gpus": lambda: snapshot_of(with_manifest(training_state(size=3), micro_batches=8, samples_per_step=64)),
+    "fixed_batch_slow": long_missing_group,
     "straggler": straggler,
     "slower": slow_disk,
     "gpu_xid": lambda: snapshot_after_event("xid", host="w1", gpu=3, xid=79),

@@ -163,17 +163,26 @@ class Submitted:
         return self
 
 
-def submit(*flags: str, resume: str | Path = "", weights: str | Path = "", skip: int = 0, **options: Any) -> Submitted:
+def submit(
+    *flags: str, resume: str | Path = "", weights: str | Path = "", skip: int = 0, replay: str = "", **options: Any
+) -> Submitted:
     """Check and create a run as `launcher submit` does. A run that resumes nothing uses c.toml and one group."""
     lines: list[str] = []
     options = {
-        **({} if resume else {"config": "c.toml", "replicas": 1}),
+        **({} if resume or replay else {"config": "c.toml", "replicas": 1}),
         "device": "cpu",
         "ranks_per_node": 1,
         **options,
     }
     settings = resolve_run_settings(
-        {**options, "flags": list(flags)}, {}, "", str(resume), lines.append, weights=weights, skip_steps=skip
+        {**options, "flags": list(flags)},
+        {},
+        "",
+        str(resume),
+        lines.append,
+        weights=weights,
+        skip_steps=skip,
+        replay=replay,
     )
     training = checks.check_training(settings)
     outputs = Outputs(settings.outputs)

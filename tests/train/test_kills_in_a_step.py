@@ -6,26 +6,17 @@ The test runs this file as a program, because the ranks come from a fork server 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from launcher.common.network import free_port
 from launcher.common.system import wait_until
-from launcher.node.launch_spec import (
-    TORCHFT_ENV_DEFAULTS,
-    TRAINER_MODULE,
-    LaunchSpec,
-    common_environment,
-    trainer_flags,
-)
 from launcher.node.ranks import Ranks
-from launcher.settings import Settings
-from tests.gpu.training import steps, weights
+from tests.gpu.training import weights
 from tests.support.data_files import write_tokens
+from tests.support.forked_groups import RANKS, TIMEOUT_SECONDS, latest_step, start_group, stop
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
 
@@ -39,8 +30,7 @@ KILL_POINTS = (
     "before _after_step",  # The optimizer has just run.
     "after _after_step",
 )
-GROUPS, RANKS, VICTIM = 3, 2, 1
-TIMEOUT_SECONDS = 120.0
+GROUPS, VICTIM = 3, 1
 
 
 @pytest.mark.torch
@@ -59,47 +49,8 @@ def test_kills_at_eight_points_leave_the_weights_of_a_run_without_failures(tmp_p
 
 
 def start(folder: Path, address: str, groups: int, number: int, attempt: int = 1, kill_point: str = "") -> Ranks:
-    """Start the ranks of one replica group of a run that has more steps than the test needs."""
-    env = {
-        **common_environment(os.environ, Settings(device="cpu", compare_every=0, start_wait=int(TIMEOUT_SECONDS))),
-        **TORCHFT_ENV_DEFAULTS,
-        "KILL_POINT": kill_point,
-        "NUM_REPLICA_GROUPS": str(groups),
-        "REPLICA_GROUP_ID": str(number),
-        "TFT_ATTEMPT": str(attempt),
-        "TFT_EVENTS": str(folder / f"{number}.jsonl"),
-        "TFT_NODE_ADDRESS": "127.0.0.1",
-        "TORCHFT_LIGHTHOUSE": address,
-    }
-    flags = trainer_flags(
-        REPOSITORY / "configs" / "debug-cpu.toml",
-        folder,
-        *("--experimental.custom_import=tests.train.kill_points", "--model.sizes.dim=32", "--model.sizes.n_layers=1"),
-        *("--training.steps=10000", "--training.seq_len=16", f"--training.dataset_path={folder.parent / 'data'}"),
-        *(f"--training.global_batch_size={GROUPS * RANKS}", "--training.max_norm=0.1", "--fault_tolerance.enable"),
-        *(f"--fault_tolerance.replica_id={number}", f"--fault_tolerance.group_size={groups}"),
-    )
-    output = folder / f"{number}.{attempt}"
-    output.mkdir(parents=True)
-    master = f"127.0.0.1:{free_port()}"
-    ranks = Ranks(
-        LaunchSpec(
-            entry=TRAINER_MODULE, flags=flags, env=env, folder=str(output), ranks=RANKS, master=master, nodes=("here",)
-        )
-    )
-    ranks.fork()
-    return ranks
-
-
-def stop(*groups: Ranks) -> None:
-    for group in groups:
-        group.abort()
-    for group in groups:
-        group.wait()
-
-
-def latest_step(folder: Path, group: int) -> int:
-    return max(steps(folder / f"{group}.jsonl"), default=0)
+    flags = ["--experimental.custom_import=tests.train.kill_points"]
+    return start_group(folder, address, groups, number, attempt, flags=flags, env={"KILL_POINT": kill_point})
 
 
 def train_with_kills(folder: Path) -> None:

@@ -8,6 +8,7 @@
 - `slowdowns.py`: detects that a run is slower than in its first hour, and finds the cause
 - `slowdown_messages.py`: formats slowdowns as messages
 - `idle_gpus.py`: detects a batch size that leaves GPUs idle
+- `missing_groups.py`: reports what a fixed batch costs while replica groups are missing
 - `exclusions.py`: chooses the nodes that a replica group must avoid
 - `bad_nodes.py`: tracks nodes that fail repeatedly across runs
 - `fallbacks.py`: suggests a simpler setup for a run that never trained a step

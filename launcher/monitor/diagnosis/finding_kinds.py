@@ -56,6 +56,11 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Read `launcher logs`, fix the cause and submit the run again, with `--resume` for the trainer",
         Response.USER,
     ),
+    "fixed_batch_slow": FindingKind(
+        "Replica groups have been missing for 30 minutes, and the batch divides unevenly among the others",
+        "Yes, more slowly",
+        "Resume with `--batch-schedule elastic`",
+    ),
     "folder_moved": FindingKind(
         "The directory of an active run was moved",
         "Until the next checkpoint or restart",

@@ -128,7 +128,8 @@ def training_metrics(state: RunState, *, is_halted: bool = False) -> dict[str, A
     tokens_per_second = None
     seconds_left = None
     if speed:
-        tokens_per_second = round(speed * state.manifest.sync_every * state.manifest.tokens_per_step, 1) or None
+        tokens = state.manifest.sync_every * state.manifest.tokens_per_step * state.batch_fraction(progress.step_times)
+        tokens_per_second = round(speed * tokens, 1) or None
         steps_left = max(0, (state.last_step or 0) - state.step)
         if steps_left and not state.finished and not state.cancelled:
             # The average lags behind the loss of a group.
@@ -175,6 +176,7 @@ def run_to_json(snapshot: Snapshot, findings: Sequence[Finding]) -> dict[str, An
         "training": training_metrics(state, is_halted=is_halted) | speeds,
         "fingerprint": fingerprint,
         "fingerprint_step": fingerprint_step,
+        "batch_schedule": str(state.batch_schedule) or None,
         "replicas": [
             _group_to_json(group, states[replica], state.reported_step(group))
             for replica, group in sorted(state.groups.items())

@@ -157,8 +157,9 @@ def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float
     if points and history.snapshot.is_halted and history.end > points[-1][0]:
         points.append((history.end, points[-1][1]))
 
+    fraction = history.state.batch_schedule.mean_fraction
     measured = [
-        (t, size * (step - step_before) / (t - t_before))
+        (t, size * fraction(step_before, step) * (step - step_before) / (t - t_before))
         for (t_before, step_before), (t, step) in itertools.pairwise(points)
     ]
     return unit, measured

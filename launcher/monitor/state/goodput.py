@@ -96,7 +96,8 @@ class SizeAccount:
     complete: StepTimes = field(default_factory=StepTimes)
     """The steps in which all replica groups took part."""
     incomplete: StepTimes = field(default_factory=StepTimes)
-    new_steps: int = 0
+    new_steps: float = 0
+    """The new steps, of which a smaller one counts as its fraction of a full batch."""
     seconds: float = 0.0
     """The time spent on the new steps, at any speed."""
 
@@ -123,6 +124,11 @@ class GoodputLedger:
         """When the run last completed a step, or None before the first one."""
         return self.recent_commits[-1][0] if self.recent_commits else None
 
+    @property
+    def latest_step(self) -> int:
+        """The number of completed steps, which a rollback lowers."""
+        return self.recent_commits[-1][1] if self.recent_commits else 0
+
     def is_next_step(self, step: int) -> bool:
         """Return True if no group has reported the completion of ``step`` since the latest rollback."""
         return not self.recent_commits or step > self.recent_commits[-1][1]
@@ -132,8 +138,11 @@ class GoodputLedger:
         if self.last_commit is not None:
             self.recent_commits = deque([(self.last_commit, step)], maxlen=CURRENT_SPEED_COMMITS)
 
-    def record_step(self, t: float, step: int, context: IntervalContext) -> None:
-        """Book the time since the previous commit, given that the run has completed ``step`` steps at time ``t``."""
+    def record_step(self, t: float, step: int, context: IntervalContext, batch_fraction: float = 1.0) -> None:
+        """Book the time since the previous commit, given that the run has completed ``step`` steps at time ``t``.
+
+        ``batch_fraction`` is the mean size of the steps since that commit, relative to a full batch.
+        """
         account = self.accounts.setdefault(context.size, SizeAccount())
         if not self.recent_commits:
             self.lost[TimeLoss.STARTUP] = max(0.0, t - self.launched_at)
@@ -144,17 +153,17 @@ class GoodputLedger:
         start, previous = self.recent_commits[-1]
         t = max(t, start)  # The clocks of two nodes may differ.
         steps, new_steps = step - previous, max(0, step - self.highest_step)
-        losses = _split_pause(start, t, steps * account.step_seconds, context)
+        losses = _split_pause(start, t, steps * batch_fraction * account.step_seconds, context)
         for loss, seconds in losses.items():
             self.lost[loss] += seconds
 
         stepping = max(0.0, t - start - sum(losses.values()))
         self.lost[TimeLoss.REPEATED_WORK] += stepping * (steps - new_steps) / steps
         account.seconds += stepping * new_steps / steps
-        account.new_steps += new_steps
+        account.new_steps += new_steps * batch_fraction
         if t > start and not (losses and context.incidents):
             times = account.complete if context.active >= context.size else account.incomplete
-            times.add(steps, t - start)
+            times.add(steps, (t - start) / batch_fraction)
         self.recent_commits.append((t, step))
         self.highest_step = max(self.highest_step, step)
 
@@ -185,13 +194,17 @@ class GoodputLedger:
         """Return the step time of the healthy run with ``size`` replica groups, or 0 if it has not been measured."""
         return self.accounts[size].complete.typical() if size in self.accounts else 0.0
 
+    def commits_since(self, since: float) -> list[tuple[float, int]]:
+        """Return those of `recent_commits` that are not older than ``since``, but at least the last two."""
+        commits = list(self.recent_commits)
+        return [commit for commit in commits[:-2] if commit[0] >= since] + commits[-2:]
+
     def current_speed(self, now: float, since: float) -> float | None:
         """Return the steps per second of the latest commits after ``since``, or None with fewer than two commits.
 
         The last two commits are always used. If the next step is overdue, the speed falls as time passes.
         """
-        commits = list(self.recent_commits)
-        commits = [commit for commit in commits[:-2] if commit[0] >= since] + commits[-2:]
+        commits = self.commits_since(since)
         if len(commits) < 2 or commits[-1][0] <= commits[0][0]:
             return None
         steps, seconds = commits[-1][1] - commits[0][1], commits[-1][0] - commits[0][0]

@@ -47,9 +47,9 @@ class WeightLedger:
         self.first_mismatch = step, rank
         return True
 
-    def clear_hashes(self) -> None:
-        """Discard all hashes, for a rollback after which the groups will not reproduce the same weights."""
-        self._hashes.clear()
+    def clear_hashes(self, first_step: int = 0) -> None:
+        """Discard the hashes from ``first_step`` on, because the groups will not reproduce the same weights."""
+        self._hashes = {step: hashes for step, hashes in self._hashes.items() if step < first_step}
 
     def latest_fingerprint(self) -> tuple[str, int] | None:
         """Return ``(combined hash of all ranks, step)`` for the latest step that one group fully reported, or None."""

@@ -33,6 +33,9 @@ class DataRequest:
     """The checkpoint's step."""
     skip_steps: int = 0
     allows_changes: bool = False
+    shortfall: int = 0
+    """The checkpoint's `CheckpointContents.shortfall`."""
+    has_fixed_batch: bool = True
     aliases: Mapping[str, str] = field(default_factory=dict)
     """Maps an old dataset path to the new path that leads to the same location."""
 
@@ -50,8 +53,11 @@ def plan_data(old: RunData, new: RunData, request: DataRequest, saved_digest: in
     """Continue each dataset that the old run has read, wherever it is now, and start every other one at its beginning.
 
     The old phase continues, with the same samples as an uninterrupted run, unless a data setting changes or steps are
-    skipped. ``saved_digest`` is the checkpoint's `Phase.digest`, or 0 if it has none.
+    skipped. A run with a fixed batch also starts a new phase after smaller steps, because its position in the data must
+    follow from the step. ``saved_digest`` is the checkpoint's `Phase.digest`, or 0 if it has none.
     """
+    # A checkpoint at the start of a phase has the shortfall of the phase before.
+    old = replace(old, phase=old.phase.with_shortfall(request.shortfall if request.step > old.phase.start.step else 0))
     matches = match_datasets([*old.datasets.values()], [*new.datasets.values()], request.aliases)
     changed = _find_changed(old, new, matches, request.aliases)
     if not changed and _contradicts_checkpoint(old, new, matches, request.step, saved_digest):
@@ -63,7 +69,10 @@ def plan_data(old: RunData, new: RunData, request: DataRequest, saved_digest: in
     new_mix = [(part.path, part.share) for part in new.phase.entries]
     has_same_mix = len(old_mix) == len(new_mix) and set(old_mix) == set(new_mix)
     has_same_order = (old.phase.seq_len, old.phase.seed) == (new.phase.seq_len, new.phase.seed)
-    if has_same_mix and has_same_order and old.phase.samples == new.phase.samples and not request.skip_steps:
+    has_same_batch = old.phase.samples == new.phase.samples and not (
+        request.has_fixed_batch and old.phase.start.shortfall
+    )
+    if has_same_mix and has_same_order and has_same_batch and not request.skip_steps:
         order = [*map(new_mix.index, old_mix)]
         start = replace(old.phase.start, order=() if order == sorted(order) else tuple(order))
     else:

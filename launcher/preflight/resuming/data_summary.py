@@ -35,6 +35,7 @@ def summarize_data(
         "last": None,
         "skipped": 0,
         "tokens": 0,
+        **({"shortfall": start.shortfall} if start.shortfall else {}),
     }
 
     steps = training.steps - max(initial_step, start.step)

@@ -15,6 +15,7 @@ CONSEQUENCES = {
     "training.seq_len": _RESHUFFLED,
     "debug.seed": _RESHUFFLED,
     "training.global_batch_size": "each step trains on a different number of tokens",
+    "training.batch_schedule": "no sample is skipped or repeated",
     "training.dtype": "the weights and the optimizer state are converted",
     "model.hf_assets_path": "",
     "model.converters": "the loss may shift slightly",

@@ -31,6 +31,7 @@ IGNORED_BY = {
     "method": ("diloco", {PLAIN_COMMAND}),
     "trainer": ("torchtitan", USER_CODE),
     "sums": ("float8", {TITAN, *USER_CODE}),
+    "batch_schedule": ("elastic", {TITAN, *USER_CODE}),
     "overlap": ("on", USER_CODE),
     "micro_batches_per_group": ("2", USER_CODE),
     "compare_every": ("8", USER_CODE),

@@ -1,0 +1,156 @@
+"""The number of micro-batches in each step of a run, and the rule by which an elastic run chooses it.
+
+With ``--batch-schedule elastic``, a step has fewer micro-batches while replica groups are missing. These invariants
+hold for every sequence of failures:
+
+1. Each step starts at the sample after the previous step's last one, so no sample is skipped or repeated.
+2. A step has between half of the full batch and the full batch, and is full if no group is missing.
+3. The weights depend on the sizes of the steps, but not on the groups that computed them. A run that is given the
+   `BatchSchedule` of another run therefore replays it.
+4. Groups train together only if their schedules are equal (`history_verdict`).
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import re
+from bisect import bisect_right
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import accumulate, pairwise
+
+FIXED, ELASTIC = "fixed", "elastic"
+#: Capacity of a schedule, because checkpoints and heals need a tensor of fixed shape. It is part of checkpoint format
+#: 3. The last entry that fits restores the full batch for the rest of the run.
+MAX_ENTRIES = 4096
+#: Stands for the `BatchSchedule.digest` of a group whose ranks have different schedules.
+MIXED_HISTORY = -1
+
+
+@dataclass(frozen=True)
+class BatchSchedule:
+    """The sizes of a run's steps. Steps are numbered from 0, except in the text form."""
+
+    full: int
+    """Number of micro-batches in a full batch, which is the size of any step before the first entry."""
+    entries: tuple[tuple[int, int], ...] = ()
+    """The run's first step and each later step at which the size changes, with the new size."""
+
+    @classmethod
+    def parse(cls, text: str, full: int) -> BatchSchedule:
+        """Parse the text form, such as ``1:8,12:7,40:8``, or raise ValueError. A policy name gives no entries."""
+        entries = parse_entries(text)
+        if (largest := max((size for _, size in entries), default=0)) > full:
+            raise ValueError(
+                f"a step has {largest} micro-batches, but a full batch has only {full}; use the "
+                "training.global_batch_size and the ranks per replica group of the original run"
+            )
+        return cls(full, entries)
+
+    def __str__(self) -> str:
+        return ",".join(f"{step + 1}:{size}" for step, size in self.entries)
+
+    @cached_property
+    def digest(self) -> int:
+        """A non-negative 56-bit hash of the entries."""
+        return int.from_bytes(hashlib.blake2b(str(self).encode(), digest_size=7).digest())
+
+    @cached_property
+    def _shortfalls(self) -> list[int]:
+        """The `shortfall` at the step of each entry."""
+        missing = ((self.full - size) * (end - first) for (first, size), (end, _) in pairwise(self.entries))
+        return list(accumulate(missing, initial=0))
+
+    def _entries_up_to(self, step: int) -> int:
+        return bisect_right(self.entries, (step, self.full))
+
+    def size(self, step: int) -> int:
+        """Return the number of micro-batches in ``step``."""
+        count = self._entries_up_to(step)
+        return self.entries[count - 1][1] if count else self.full
+
+    def shortfall(self, step: int) -> int:
+        """Return how many micro-batches the steps before ``step`` lack in total, compared with full batches."""
+        if not (count := self._entries_up_to(step)):
+            return 0
+        first, size = self.entries[count - 1]
+        return self._shortfalls[count - 1] + (self.full - size) * (step - first)
+
+    def mean_fraction(self, first: int, end: int) -> float:
+        """Return the mean size of steps ``first`` to ``end - 1`` relative to a full batch, or 1 if there are none."""
+        if end <= first or not self.entries:
+            return 1.0
+        return 1 - (self.shortfall(end) - self.shortfall(first)) / (self.full * (end - first))
+
+    def with_step(self, step: int, size: int) -> BatchSchedule:
+        """Return this schedule with ``size`` from ``step`` on. No entry may be later than ``step``."""
+        if self.entries and self.entries[-1][1] == size:
+            return self
+        if self.entries and self.entries[-1][0] == step:
+            return BatchSchedule(self.full, self.entries[:-1]).with_step(step, size)
+        return BatchSchedule(self.full, (*self.entries, (step, size)))
+
+    def until(self, steps: int) -> BatchSchedule:
+        """Return the schedule of the first ``steps`` steps, followed by full batches."""
+        entries = self.entries[: self._entries_up_to(steps - 1)]
+        return BatchSchedule(self.full, entries).with_step(steps, self.full)
+
+    @property
+    def is_at_capacity(self) -> bool:
+        """Whether only the entry that restores the full batch still fits."""
+        return len(self.entries) >= MAX_ENTRIES - 1
+
+    def with_elastic_step(self, step: int, groups: int, target: int) -> BatchSchedule:
+        """Return this schedule with ``step``, which ``groups`` replica groups compute in a run of ``target`` groups."""
+        return self.with_step(step, self.full if self.is_at_capacity else elastic_size(self.full, groups, target))
+
+
+def parse_entries(text: str) -> tuple[tuple[int, int], ...]:
+    """Return the `BatchSchedule.entries` of a ``batch_schedule`` setting, or raise ValueError if it is malformed."""
+    if text in (FIXED, ELASTIC):
+        return ()
+    entries = []
+    for item in text.split(","):
+        if not (match := re.fullmatch(r"([1-9][0-9]{0,14}):([1-9][0-9]{0,8})", item)):
+            raise ValueError(
+                f"{item[:40]!r} is not valid; use {FIXED}, {ELASTIC} or a list of STEP:MICRO_BATCHES such as 1:8,12:7"
+            )
+        entries.append((int(match[1]) - 1, int(match[2])))
+    if any(step >= following for (step, _), (following, _) in pairwise(entries)):
+        raise ValueError("the steps of a batch schedule must increase")
+    if len(entries) > MAX_ENTRIES:
+        raise ValueError(f"a batch schedule can have at most {MAX_ENTRIES} entries, not {len(entries)}")
+    return tuple(entries)
+
+
+def elastic_size(full: int, groups: int, target: int) -> int:
+    """Return the number of micro-batches in a step that ``groups`` of the run's ``target`` replica groups compute.
+
+    Each group keeps its usual share, unless the step would then have less than half of the ``full`` batch.
+    """
+    share = max(-(-full // target), -(-full // (2 * groups)))
+    return min(full, groups * share)
+
+
+class HistoryVerdict(enum.Enum):
+    """What a replica group does after it has compared its schedule with those of a new quorum."""
+
+    TRAIN = enum.auto()
+    WAIT = enum.auto()
+    """Another group must restart first."""
+    RESTART = enum.auto()
+
+
+def history_verdict(digests: Sequence[int], group: int) -> HistoryVerdict:
+    """Decide what ``group`` does, given the `BatchSchedule.digest` or `MIXED_HISTORY` of each group in the quorum.
+
+    In a *split commit*, one group commits a step that the others repeat with another size. It then has the same step
+    number but other weights, so torchft does not heal it. Both histories are valid, and the more common one continues.
+    A group that healed from both sides has ranks of either history, and always restarts.
+    """
+    valid = [digest for digest in digests if digest != MIXED_HISTORY]
+    if not valid or digests[group] != max(valid, key=valid.count):
+        return HistoryVerdict.RESTART
+    return HistoryVerdict.TRAIN if len(set(digests)) == 1 else HistoryVerdict.WAIT

@@ -1,0 +1,54 @@
+"""Find the sizes of the steps that a run has trained, and the settings that repeat those steps bit for bit."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from launcher.checkpoints import on_disk
+from launcher.common.errors import UsageError
+from launcher.data.batch_schedule import FIXED, BatchSchedule
+from launcher.monitor.watcher import load_run_state
+from launcher.preflight import flag_lists
+from launcher.preflight.resuming.start import RECORDED_SETTINGS
+from launcher.run import Manifest, RunDir
+
+
+def recorded_schedule(run: RunDir) -> tuple[BatchSchedule, int]:
+    """Return the schedule of a run that is not fixed, and the number of steps for which it is known.
+
+    The latest checkpoint has the schedule that produced its weights. The events also cover the steps after it.
+    """
+    state = load_run_state(run)
+    path, _ = on_disk.latest_intact_checkpoint(run.checkpoints)
+    saved = on_disk.read_contents(path) if path else None
+    steps = state.goodput.latest_step if state.batch_schedule.entries else 0
+    if saved and saved.step >= steps:
+        return BatchSchedule(state.manifest.micro_batches, saved.schedule_entries), saved.step
+    return state.batch_schedule, steps
+
+
+def replay_schedule(run: RunDir) -> str:
+    """Return the ``batch_schedule`` setting that replays a run, or raise UsageError if it cannot be replayed."""
+    manifest = run.manifest()
+    if not manifest.can_grow:
+        raise UsageError(
+            f"{run.name} cannot be replayed, because its result depends on its failures. That requires the built-in "
+            "trainer with the method hsdp or ddp"
+        )
+    if manifest.batch_schedule == FIXED:
+        return FIXED
+    schedule, steps = recorded_schedule(run)
+    if not (steps and schedule.entries):
+        raise UsageError(f"{run.name} has not recorded a batch schedule: wait until it has trained a step")
+    return str(schedule.until(steps))
+
+
+def result_settings(manifest: Manifest) -> dict[str, Any]:
+    """Return the launcher's settings that affect the result of a run but are not among its torchtitan flags."""
+    return {name: value for name, value in manifest.recorded.items() if name in RECORDED_SETTINGS}
+
+
+def replay_flags(manifest: Manifest, seq_len: int) -> list[str]:
+    """Return the flags of a run, with its batch size pinned. Its position in the data is derived again."""
+    flags = flag_lists.effective_flags(manifest.extra_args, without=("training.data_position", "training.phases"))
+    return [*flags, f"--training.global_batch_size={manifest.tokens_per_step // seq_len}"]

@@ -1,0 +1,33 @@
+"""Report what a fixed batch costs when replica groups have been missing for a long time."""
+
+from __future__ import annotations
+
+from launcher.common.errors import LAUNCHER
+from launcher.data.batch_advice import MIN_SUGGESTED_GAIN, Batch
+from launcher.data.batch_schedule import FIXED
+from launcher.monitor.display.formatting import format_duration
+from launcher.monitor.state.run_state import RunState
+
+#: How long groups must be missing. A restart or a requeue takes less, and changing the schedule requires a resume.
+LONG_ABSENCE_SECONDS = 1800.0
+
+
+def describe_fixed_batch_cost(state: RunState, now: float) -> str:
+    """Return a warning if groups have long been missing and an elastic batch would be clearly faster, or else ""."""
+    manifest, groups, target = state.manifest, len(state.members), state.target_group_count
+    is_fixed = manifest.can_grow and manifest.micro_batches and manifest.batch_schedule == FIXED
+    if not (is_fixed and 0 < groups < target and state.quorum_since) or state.cancelled or state.reached_last_step:
+        return ""
+
+    incidents = (state.unresolved_incident(replica) for replica in range(target) if replica not in state.members)
+    seconds = now - min([state.quorum_since, *(incident.opened_at for incident in incidents if incident)])
+    batch = Batch.from_plan(manifest)
+    fixed, elastic = batch.rounds(target) / batch.rounds(groups), batch.elastic_throughput(groups, target)
+    if seconds < LONG_ABSENCE_SECONDS or elastic < MIN_SUGGESTED_GAIN * fixed:
+        return ""
+    switch = f": cancel the run, and run `{LAUNCHER} submit --resume {manifest.run} --batch-schedule elastic`"
+    return (
+        f"replica groups have been missing for {format_duration(seconds)}. With {groups} of {target} groups, the fixed "
+        f"batch size leaves {fixed:.0%} of the throughput. `--batch-schedule elastic` would keep {elastic:.0%} with "
+        f"smaller steps (both calculated){switch if manifest.saves else ''}"
+    )

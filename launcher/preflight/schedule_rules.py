@@ -1,0 +1,63 @@
+"""Turn ``--batch-schedule`` into a torchtitan flag, and check that the run can follow that schedule.
+
+The run's manifest stores the flag, so every replica group uses the same value and a resumed run inherits it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from launcher.common.errors import UsageError
+from launcher.common.plan import SEMI_SYNC
+from launcher.common.run_kind import RunKind
+from launcher.data.batch_advice import Batch
+from launcher.data.batch_schedule import ELASTIC, FIXED, BatchSchedule
+from launcher.settings import Settings
+
+FIELD = "training.batch_schedule"
+
+
+def schedule_flags(settings: Settings, configured: str) -> list[str]:
+    """Return the flag that replaces the ``configured`` or inherited schedule with the setting, if one is needed."""
+    is_set = "batch_schedule" in settings.model_fields_set
+    applies = settings.kind is RunKind.BUILTIN_TRAINER or settings.batch_schedule == FIXED
+    return (
+        [f"--{FIELD}={settings.batch_schedule}"] if is_set and applies and settings.batch_schedule != configured else []
+    )
+
+
+def find_method_problems(text: str, settings: Settings, method: str) -> Iterator[str]:
+    """Yield an error if the schedule ``text`` is not fixed although each replica group reads its own samples."""
+    if text != FIXED and (method in SEMI_SYNC or settings.kind is not RunKind.BUILTIN_TRAINER):
+        what = method if method in SEMI_SYNC else settings.kind.value
+        yield (
+            f"an elastic or replayed batch schedule requires that the replica groups share each step's samples, but "
+            f"with {what}, each group reads its own: add --batch-schedule {FIXED}"
+        )
+
+
+def check_schedule(text: str, full: int, initial_step: int) -> None:
+    """Raise UsageError unless ``text`` is a policy, or a schedule that covers the first step and fits ``full``."""
+    try:
+        schedule = BatchSchedule.parse(text, full)
+    except ValueError as error:
+        raise UsageError(f"--batch-schedule: {error}") from None
+    if schedule.entries and (first := schedule.entries[0][0]) > initial_step:
+        raise UsageError(
+            f"the batch schedule starts at step {first + 1:,}, but this run starts at step {initial_step + 1:,}: "
+            f"resume from a later checkpoint, or begin the schedule with {initial_step + 1}:{full}"
+        )
+
+
+def describe_schedule(text: str, batch: Batch, groups: int) -> str:
+    """Describe the steps of a run whose schedule ``text`` is not fixed."""
+    if text != ELASTIC:
+        smallest = min(size for _, size in BatchSchedule.parse(text, batch.micro_batches).entries)
+        return f"the steps follow a recorded batch schedule, whose smallest step has {smallest} micro-batches"
+    if groups == 1:
+        return "the elastic batch schedule has no effect until the run has several replica groups"
+    return (
+        f"if a replica group is lost, a step has {batch.elastic(groups - 1, groups).micro_batches} of "
+        f"{batch.micro_batches} micro-batches, and {batch.elastic_throughput(groups - 1, groups):.0%} of the "
+        "throughput remains (calculated). The number of steps does not change"
+    )

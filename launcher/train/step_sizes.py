@@ -1,0 +1,171 @@
+"""Choose and record the size of each step in a run that is elastic or replays a schedule.
+
+`launcher.data.batch_schedule` has the rules. The schedule of the committed steps is part of the training state, so
+heals and checkpoints carry it together with the weights that it produced.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from pathlib import Path
+
+import torch
+
+from launcher.checkpoints.on_disk import SCHEDULE_KEY, SHORTFALL_KEY
+from launcher.common.events import read_events
+from launcher.common.exit_causes import Cause, RankExit
+from launcher.data.batch_schedule import (
+    ELASTIC,
+    MAX_ENTRIES,
+    MIXED_HISTORY,
+    BatchSchedule,
+    HistoryVerdict,
+    history_verdict,
+)
+from launcher.train.micro_batches import MicroBatchLoader
+from launcher.train.quorum import SingleGroupManager, StepFailedError, TrainerManager, max_over_ranks, sum_over_groups
+from launcher.train.recorder import Recorder
+
+#: Number of replica groups that record the schedule as an event, in case one of them cannot write.
+NUM_REPORTERS = 2
+#: Steps between repetitions of that event.
+REPORT_INTERVAL_STEPS = 500
+#: While steps are smaller than a full batch, the groups check this often whether the run was scaled down. Removing a
+#: group that is already lost causes no new quorum.
+RESIZE_CHECK_STEPS = 100
+#: How long that check waits for the shared file system. A later check uses the late result.
+RESIZE_READ_TIMEOUT_SECONDS = 0.5
+SPLIT_COMMIT = "a replica group committed a step that the others repeated with another batch size"
+
+Manager = TrainerManager | SingleGroupManager
+
+
+class ResizeReader:
+    """Reads the size that `launcher scale` last gave to a run, without blocking on the shared file system."""
+
+    def __init__(self, groups: int) -> None:
+        self._pattern = Path(os.environ.get("TFT_COMMAND_EVENTS", ""))
+        """Matches the event files of the user's commands. It has no name if no launcher started this rank."""
+        self._latest = 0, groups
+        self._thread: threading.Thread | None = None
+
+    def read(self) -> tuple[int, int]:
+        """Return the time of the latest known resize in milliseconds, or 0, and the run's number of replica groups."""
+        if self._pattern.name and not (self._thread and self._thread.is_alive()):
+            self._thread = threading.Thread(target=self._read_events, name="resize", daemon=True)
+            self._thread.start()
+            self._thread.join(RESIZE_READ_TIMEOUT_SECONDS)
+        return self._latest
+
+    def _read_events(self) -> None:
+        with contextlib.suppress(OSError):  # The size only affects the speed, and the next check reads it again.
+            for path in self._pattern.parent.glob(self._pattern.name):
+                for event in read_events(path.read_bytes()):
+                    if event.kind == "resize":
+                        self._latest = max(self._latest, (round(1000 * event.t), int(event.get("replicas"))))
+
+
+class StepSizes:
+    """Sets the size of each step in the loader, and keeps the replica groups on the same schedule."""
+
+    def __init__(self, setting: str, batches: MicroBatchLoader, recorder: Recorder, groups: int) -> None:
+        """Start with an empty schedule. ``groups`` is the run's initial size."""
+        self._planned = None if setting == ELASTIC else BatchSchedule.parse(setting, batches.count)
+        """The schedule to replay, or None in an elastic run."""
+        self._batches = batches
+        self._recorder = recorder
+        self._resizes = ResizeReader(groups)
+        self._resize = 0, groups
+        """The result of `ResizeReader.read` on which the groups agreed."""
+        self._is_reported = False
+
+        self.committed = BatchSchedule(batches.count)
+        self._entries = torch.zeros(MAX_ENTRIES, 2, dtype=torch.int64)
+        self._shortfall = torch.zeros((), dtype=torch.int64)
+        self.state = {SCHEDULE_KEY: self._entries, SHORTFALL_KEY: self._shortfall}
+        """The entries of `committed`, padded with zeros, and the `DataPosition.shortfall` after the latest step. A heal
+        or a checkpoint overwrites these tensors."""
+
+    def forget_earlier_run(self) -> None:
+        """Discard the schedule in the run's initial checkpoint, which the position in the data already accounts for."""
+        self._entries.zero_()
+        self._shortfall.fill_(self._batches.phase.start.shortfall)
+
+    def require_one_history(self) -> None:
+        """Raise `RankExit` if the ranks of this group have different schedules. All ranks must call this."""
+        if self._adopt_state() == MIXED_HISTORY:
+            raise self._restart_error()
+
+    def _adopt_state(self) -> int:
+        """Set `committed` from `state` on all ranks, and return its digest or, if the ranks differ, `MIXED_HISTORY`."""
+        rows = self._entries[self._entries[:, 1] > 0].tolist()
+        self._batches.schedule = self.committed = BatchSchedule(self.committed.full, tuple(map(tuple, rows)))
+        highest, negated_lowest = max_over_ranks(self.committed.digest, -self.committed.digest)
+        return highest if highest == -negated_lowest else MIXED_HISTORY
+
+    def _restart_error(self) -> RankExit:
+        return RankExit(f"error: {SPLIT_COMMIT}, so this group must restart and heal", Cause.CRASH)
+
+    def confirm_if_due(self, manager: Manager, *, is_new_quorum: bool) -> None:
+        """Adopt a healed or loaded state, and agree with the other groups on the schedule and the size of the run.
+
+        All ranks of all groups must call this before each step. It usually communicates only in a new quorum.
+
+        Raises:
+            RankExit: This group's schedule differs from that of the majority.
+            StepFailedError: Another group differs or is lost.
+        """
+        step = manager.current_step()
+        is_reduced = self._planned is None and self.committed.size(step) < self.committed.full
+        if not (is_new_quorum or (is_reduced and step % RESIZE_CHECK_STEPS == 0)):
+            return
+
+        group = manager.participating_rank()
+        assert group is not None
+        is_reader = self._planned is None and group < NUM_REPORTERS and self._recorder.rank == 0
+        # Only the reader contributes, so the maximum is a broadcast.
+        resize = max_over_ranks(*(self._resizes.read() if is_reader else (0, 0)))
+        table = torch.zeros(manager.num_participants(), 3, dtype=torch.int64)
+        table[group] = torch.tensor([self._adopt_state(), *max(self._resize, (resize[0], resize[1]))])
+        sum_over_groups(manager, table)
+
+        self._resize = max((resized_at, groups) for _, resized_at, groups in table.tolist())
+        self._is_reported &= not is_new_quorum
+        verdict = history_verdict(table[:, 0].tolist(), group)
+        if verdict is HistoryVerdict.RESTART:
+            raise self._restart_error()
+        if verdict is HistoryVerdict.WAIT:
+            manager.report_error(RuntimeError(SPLIT_COMMIT))
+            raise StepFailedError
+
+    def start_step(self, step: int, groups: int, group: int) -> None:
+        """Set the size of ``step`` in the loader, and record the schedule as an event if that is due.
+
+        ``groups`` is the number of participating groups, and ``group`` is this group's index among them. The event
+        includes this step before it is committed. If the step fails, the event of the next quorum replaces it.
+        """
+        if self._planned is None:
+            schedule = self.committed.with_elastic_step(step, groups, target=self._resize[1])
+        else:
+            schedule = self.committed.with_step(step, self._planned.size(step))
+        self._batches.schedule = schedule
+
+        is_due = schedule is not self.committed or not self._is_reported or step % REPORT_INTERVAL_STEPS == 0
+        if is_due and group < NUM_REPORTERS and self._recorder.rank == 0:
+            self._recorder.record("batch", schedule=str(schedule))
+        self._is_reported = True
+
+    def on_step_committed(self, steps: int) -> None:
+        """Add the step that `start_step` began to the training state, now that ``steps`` steps are complete."""
+        schedule = self._batches.schedule
+        self._shortfall.fill_(self._batches.shortfall_samples(steps))
+        if schedule is self.committed:
+            return
+        self.committed = schedule
+        self._entries[len(schedule.entries) - 1] = torch.tensor(schedule.entries[-1])
+        if self._recorder.rank == 0 and schedule.entries != ((steps - 1, schedule.full),):
+            print(f"from step {steps}, a step has {schedule.size(steps)} of {schedule.full} micro-batches", flush=True)
+            if self._planned is None and schedule.is_at_capacity:
+                print("the batch schedule is full, so the batch stays fixed until the run is resumed", flush=True)
