@@ -195,7 +195,7 @@ def current_commit() -> str:
     return f"{commit}-dirty" if changes else commit
 
 
-def keep(name: str, machine: str, data: Mapping[str, Any], text: str) -> None:
+def keep(name: str, machine: str, data: Mapping[str, Any], text: str, command: str = "") -> None:
     """Save a benchmark's results, with the date and commit, to ``benchmarks/results/NAME.json`` and the results page.
 
     The page section includes the plot ``NAME.svg`` if it exists. Nothing is saved if ``machine`` is empty.
@@ -210,7 +210,8 @@ def keep(name: str, machine: str, data: Mapping[str, Any], text: str) -> None:
 
     title = name.replace("_", " ").capitalize()
     picture = f"![{title}]({name}.svg)\n\n" if (RESULTS / f"{name}.svg").exists() else ""
-    section = f"## {title}\n\n{made}; measured at commit `{commit}`; `python benchmarks/{name}.py`.\n\n{picture}{text}"
+    command = command or f"{name}.py"
+    section = f"## {title}\n\n{made}; measured at commit `{commit}`; `python benchmarks/{command}`.\n\n{picture}{text}"
 
     page = RESULTS / "README.md"
     head, *sections = re.split(r"(?m)^(?=## )", page.read_text())
