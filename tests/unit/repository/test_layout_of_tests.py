@@ -28,6 +28,7 @@ FEATURE_TESTS = {
     "train/test_parallelism.py",
     "train/test_published_weights.py",
     "train/test_split_commit.py",
+    "train/test_slow_heals.py",
     "train/test_token_files.py",
     "unit/jobs/test_runs_of_other_users.py",
     "unit/monitor/test_batch_schedules.py",
@@ -37,6 +38,7 @@ FEATURE_TESTS = {
     "unit/monitor/test_status_and_logs.py",
     "unit/node/test_oom_attribution.py",
     "unit/preflight/test_resume_chains.py",
+    "unit/recovery/test_heal_grace.py",
     "unit/test_production_clusters.py",
 }
 
