@@ -10,6 +10,7 @@ These modules choose and perform the next action:
 - `guardian.py`: performs and records the guardian's actions
 - `slurm_actions.py`: combines those actions into few Slurm commands
 - `new_tasks.py`: submits replacements and additional groups
+- `downed_nodes.py`: keeps a requeued task off a node that was just marked down
 - `job_requests.py`: rebuilds a job's sbatch flags, and tests its node exclusions
 
 These modules determine what happened:

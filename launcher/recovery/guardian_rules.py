@@ -32,7 +32,7 @@ from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.late_groups import GROUP_START_TIMEOUT_SECONDS, overdue_groups, timeout_outside_quorum
 from launcher.monitor.state.requeues import FAILED_STATES, can_requeue_group, should_requeue_task
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.recovery import replacements, run_end
+from launcher.recovery import downed_nodes, replacements, run_end
 from launcher.recovery.group_tasks import GroupTasks
 from launcher.recovery.replacements import STUCK_TASK_TIMEOUT_SECONDS
 from launcher.slurm import LAUNCH_FAILED_REASONS, Job, first_host
@@ -84,6 +84,16 @@ class RunFacts:
         """The exclusions, given that the nodes of stuck tasks are unusable."""
         stuck = [task for tasks in self.groups for task in tasks.live if self.is_stuck(tasks, task)]
         return NodeExclusions(self.snapshot, {first_host(task.node) for task in stuck})
+
+    @cached_property
+    def nodes_in_teardown(self) -> set[str]:
+        """The nodes in teardown of all groups. With the same exclusions, one command can start all of their tasks."""
+        tasks = [(tasks.group, task) for tasks in self.groups for task in tasks.live]
+        return {node for group, task in tasks for node in downed_nodes.nodes_in_teardown(self.snapshot, group, task)}
+
+    @cached_property
+    def has_unused_node(self) -> bool:
+        return downed_nodes.has_unused_node(self.snapshot)
 
     def is_stuck(self, tasks: GroupTasks, task: Job) -> bool:
         return bool(replacements.stuck_reason(self.snapshot, tasks, task))
@@ -175,7 +185,12 @@ def _actions_for_pending_task(facts: RunFacts, tasks: GroupTasks, job: Job) -> I
         return
 
     still_blocked = {*group.excluded_nodes}.intersection(facts.exclusions.blocked)
-    avoid = sorted(still_blocked.union(facts.exclusions.for_group(group)))
+    in_teardown = set[str]()
+    if job is tasks.current and downed_nodes.nodes_in_teardown(snapshot, group, job):
+        if not facts.has_unused_node:
+            return
+        in_teardown = facts.nodes_in_teardown
+    avoid = sorted(still_blocked.union(facts.exclusions.for_group(group), in_teardown))
     if job.reason == BEGIN_TIME_REASON:
         is_due = _is_in_requeue_delay(snapshot, job, group) and _has_previous_attempt_exited(snapshot, group)
         why = "skipping Slurm's requeue delay"
@@ -221,7 +236,7 @@ def _has_previous_attempt_exited(snapshot: Snapshot, group: GroupStatus) -> bool
     """Guess whether a requeued group's old processes are gone, assuming so after a grace period or if a node is down.
 
     Slurm's requeue delay gives the node time to kill the old copy. A new copy that starts there too early may be killed
-    along with it. A node that is down poses no such risk, because it receives no tasks.
+    along with it. A node that is down is excluded instead (`downed_nodes.py`).
     """
     nodes = snapshot.slurm.nodes
     incident = snapshot.state.unresolved_incident(group.replica)
