@@ -33,6 +33,7 @@ Training:
 - healing (tries, stalled, retry_at, part, ended): a heal is running, or has `ended`. Every 30 s, `part` is the
   fraction that rank 0 has received. The other fields describe the group's heals since its latest successful one
   (`launcher/train/heal_backoff.py`)
+- dropped_out (seconds): the group left the quorum by itself, because it had kept the others waiting for this long
 - gathered (seconds): the group waited this long until all groups in the quorum had the state
 - network (groups, transport, exchange, nccl_given_up, nccl_problem, overlap, overlap_given_up, overlap_problem,
   fallbacks): the groups agreed on a `transport` for gradients, `gloo` or `nccl`. `groups` is the number of groups.

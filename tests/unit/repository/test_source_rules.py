@@ -174,7 +174,7 @@ def test_the_training_plane_knows_almost_nothing_of_the_control_plane() -> None:
         "checkpoints/export_defaults",
         *("common/startup", "common/exit_causes", "common/errors", "common/events", "common/files", "common/network"),
         *("common/secret", "common/transport", "common/output", "common/parent", "common/plan", "common/text_files"),
-        *("common/infiniband", "common/launcher_log", "common/nvml"),
+        *("common/infiniband", "common/launcher_log", "common/nvml", "common/presence"),
         *("common/import_paths", "preflight/user_modules"),
     }
     for path in (LAUNCHER / "train").rglob("*.py"):

@@ -1,0 +1,38 @@
+"""Records when a transfer may be holding up a simulated GPU whose host has moved on, as it does with real NCCL::
+
+python -m tests.gpu.waiting
+"""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+
+from launcher.train import reduction_tree
+from launcher.train.exchange.allreduce import TreeAllReduce
+from tests.gpu.stalls import GPU, Echo
+
+
+def main() -> None:
+    torch.cuda.set_device(GPU)
+    exchange = TreeAllReduce(Echo(), GPU, over_tcp=False)
+    exchange.overlaps = True
+    total = torch.ones(64, device=GPU)
+    exchange.start_step(reduction_tree.plan_layout(2, 2), 0, [total])
+    exchange.send(0, total.mul_(2))
+    exchange.flush()
+
+    found = {}
+    with ThreadPoolExecutor(1) as other_thread:
+        found["computing"] = other_thread.submit(exchange.may_block_device).result()
+        exchange._ready_events[0].synchronize()
+        found["transferring"] = other_thread.submit(exchange.may_block_device).result()
+        torch.cuda.synchronize()
+        found["idle"] = other_thread.submit(exchange.may_block_device).result()
+    print(json.dumps(found))
+
+
+if __name__ == "__main__":
+    main()

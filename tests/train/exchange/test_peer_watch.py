@@ -1,0 +1,67 @@
+"""The pings and drop-outs on the idle connections between replica groups."""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import socket
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+from launcher.common.system import wait_until
+from launcher.train.exchange.peer_watch import MAX_SILENT_PINGS, PING_FAN_OUT, PeerWatch
+
+
+@contextlib.contextmanager
+def members(count: int) -> Iterator[list[tuple[PeerWatch, threading.Event]]]:
+    """Yield connected watches, each with an event that is set when it loses a member."""
+    losses = [threading.Event() for _ in range(count)]
+    watches = [PeerWatch([loss.set], "127.0.0.1") for loss in losses]
+    addresses = [watch.address for watch in watches]
+    try:
+        with ThreadPoolExecutor(count) as pool:
+            list(pool.map(lambda rank: watches[rank].connect(addresses, rank, 60.0), range(count)))
+        yield list(zip(watches, losses, strict=True))
+    finally:
+        for watch in watches:
+            watch.close(graceful=True)
+
+
+def test_pings_are_bounded_for_256_groups_and_reach_every_one() -> None:
+    watch = PeerWatch([], "127.0.0.1")
+    with contextlib.ExitStack() as stack:
+        stack.callback(watch.close, graceful=True)
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=256))
+        watch.connect([listener.getsockname()] * 255 + [watch.address], 255, 60.0)
+        peers = {peer.fileno(): peer for peer in (stack.enter_context(listener.accept()[0]) for _ in range(255))}
+        poll = select.poll()
+        for fd in peers:
+            poll.register(fd, select.POLLIN)
+
+        intervals = 255 // PING_FAN_OUT
+        for _ in range(intervals):
+            watch.ping(detects_silence=False)
+        assert wait_until(lambda: len(poll.poll(0)) == 255, 60)
+        assert sum(len(peer.recv(4096)) for peer in peers.values()) <= 2 * PING_FAN_OUT * intervals
+
+
+def test_pings_lose_no_member_and_keep_a_goodbye_graceful() -> None:
+    with members(3) as ((first, first_loss), (second, second_loss), (third, _)):
+        for _ in range(3 * MAX_SILENT_PINGS):  # Faster than the kernel acknowledges, so this also probes.
+            first.ping(detects_silence=True)
+        assert wait_until(lambda: min(second.pinged_at, third.pinged_at) > 0, 60)
+        assert first.pinged_at < 0
+
+        first.close(graceful=True)
+        first.ping(detects_silence=True)
+        assert not second_loss.wait(0.3)
+        assert not first_loss.is_set()
+
+
+def test_drop_out_interrupts_every_member_and_gives_the_reason() -> None:
+    with members(3) as watches:
+        watches[1][0].disconnect()
+        for watch, loss in watches:
+            assert loss.wait(60)
+            assert watch.has_late_member
