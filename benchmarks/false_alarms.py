@@ -3,8 +3,8 @@
     python benchmarks/false_alarms.py [--minutes 30] [--burners-per-core 2] [--changing] [--keep MACHINE]
 
 Two replica groups train in a sandbox with the default timeouts while other processes oversubscribe every core. No
-failure is injected, so each of these is a false alarm: a group left out of a quorum, a failed commit, a guardian order
-or requeue, a restart, or a reported slowdown. Requires root.
+failure is injected, so each of these is a false alarm: a group left out of a quorum, a drop-out, a failed commit, a
+guardian order or requeue, a restart, or a reported slowdown. Requires root.
 
 With ``--changing``, the number of load processes varies between zero and the maximum about once a minute, and the ranks
 simulate GPU computation (`like_a_gpu.py`).
@@ -73,6 +73,7 @@ def soak(training: Training, seconds: float, burners: int, seed: int | None) -> 
         "highest load average": round(worst, 1),
         "steps": state.step - before,
         "groups lost": len(state.incidents),
+        "drop-outs": sum(g.drop_outs for g in state.groups.values()),
         "failed commits": sum(g.failed_commits for g in state.groups.values()),
         "reported slowdowns": len(slow),
         "restarts": sum(g.attempt - 1 for g in state.groups.values()),
@@ -116,6 +117,7 @@ def main() -> None:
 
     alarms = (
         "groups lost",
+        "drop-outs",
         "reported slowdowns",
         "failed commits",
         "restarts",

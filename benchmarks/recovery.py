@@ -33,7 +33,9 @@ DEFAULT_SYSTEMS = [name for name in TORCHFT_SYSTEMS if "--trainer" not in name]
 FAILURES = [*[RANK_KILLED] * 5, RANK_HUNG, LIGHTHOUSE_OUTAGE, *[NODE_DOWN] * 2]
 METHOD = f"""\
 Two replica groups with {RANKS} ranks each train a tiny model, with steps padded to {STEP_SECONDS} s. One system runs at
-a time. Cells show the median, the range and the number of failures.
+a time. Cells show the median, the range and the number of failures. Times start just before the command that injects
+the failure. The launcher keeps the batch size, so its pause includes a repeated step with twice the work. The baseline
+halves the batch instead.
 {CLUSTER_DESCRIPTION}"""
 
 
@@ -45,6 +47,8 @@ def format_results(results: Sequence[dict[str, Any]], systems: Sequence[str]) ->
             "Longest pause of the surviving group:",
             format_table(results, systems, "survivor_pause"),
             f"The survivor also exited and restarted in these cases: {'; '.join(restarted) or 'none'}.",
+            "Time from the failure until the surviving group has a new quorum:",
+            format_table([loss for loss in losses if loss.get("new_quorum")], systems, "new_quorum"),
             "Time until the lost group commits again:",
             format_table(losses, systems),
             METHOD,

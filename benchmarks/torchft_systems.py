@@ -58,6 +58,8 @@ RESUBMIT_LOOP = """while :; do
 done"""
 #: The line that torchft's manager logs for each step.
 COMMIT_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:(\S+)/0 - step \d+\] should_commit=True")
+#: The line that it logs for each new quorum.
+QUORUM_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:\S+/0 - step \d+\] reconfiguring for quorum_id=")
 SYSTEMS_DESCRIPTION = """\
 - The launcher runs as in the README: `launcher lighthouse up`, then `sbatch --array=0-1`. It has its default
   30 s all-reduce timeout. Both groups train for 10 s before each failure, so its standby ranks have imported torch.
@@ -88,6 +90,10 @@ class TorchftRun(ABC):
 
     @abstractmethod
     def commits(self, group: int) -> list[Commit]: ...
+
+    @abstractmethod
+    def quorum_times(self, group: int) -> list[float]:
+        """Return when the group received each new quorum."""
 
     @abstractmethod
     def victim_node(self) -> str: ...
@@ -129,11 +135,12 @@ class TorchftRun(ABC):
         return next((commit.t for commit in commits if commit.attempt not in earlier), None)
 
     def details(self, since: float) -> dict[str, Any]:
-        """Wait for the survivor's next commit, and return its longest pause and whether it was restarted too."""
+        """Wait for the survivor's next commit, and return its longest pause, its first new quorum and any restart."""
         now = time.time()
         eventually(lambda: self.commits(0)[-1].t > now, 240, "the survivor commits")
         pairs = [pair for pair in itertools.pairwise(self.commits(0)) if pair[1].t > since]
         return {
+            "new_quorum": next((round(t - since, 2) for t in self.quorum_times(0) if t > since), None),
             "survivor_pause": round(max(after.t - before.t for before, after in pairs), 2),
             "survivor_restarted": any(after.attempt != before.attempt for before, after in pairs),
         }
@@ -166,6 +173,9 @@ class LauncherRun(TorchftRun):
                 commits.append(Commit(event.t, attempt))
         return commits
 
+    def quorum_times(self, group: int) -> list[float]:
+        return [event.t for event in self._events(group, "quorum")]
+
     def victim_node(self) -> str:
         return str(self._events(1, "launch")[-1].fields["host"])
 
@@ -197,6 +207,10 @@ class TitanRun(TorchftRun):
     def commits(self, group: int) -> list[Commit]:
         return parse_titan_commits(self.cluster.home / f"{group}.log")
 
+    def quorum_times(self, group: int) -> list[float]:
+        log = (self.cluster.home / f"{group}.log").read_text(errors="replace")
+        return [parse_titan_time(t) for t in QUORUM_LINE.findall(log)]
+
     def victim_node(self) -> str:
         return self.cluster.root("squeue --noheader --states=RUNNING --name=group-1 --format=%N")
 
@@ -214,12 +228,14 @@ class TitanRun(TorchftRun):
 
 
 def parse_titan_commits(log: Path) -> list[Commit]:
-    """Return the successful commits in the log of a torchtitan group, whose clock is set to UTC."""
+    """Return the successful commits in the log of a torchtitan group."""
     lines = COMMIT_LINE.findall(log.read_text(errors="replace")) if log.exists() else []
-    return [
-        Commit(datetime.strptime(t, "%Y-%m-%d %H:%M:%S,%f").replace(tzinfo=UTC).timestamp(), attempt)
-        for t, attempt in lines
-    ]
+    return [Commit(parse_titan_time(t), attempt) for t, attempt in lines]
+
+
+def parse_titan_time(text: str) -> float:
+    """Return the Unix time of a timestamp in the log of a torchtitan group, whose clock is set to UTC."""
+    return datetime.strptime(text, "%Y-%m-%d %H:%M:%S,%f").replace(tzinfo=UTC).timestamp()
 
 
 #: Each function takes a cluster and the minimum step time, and starts the run.

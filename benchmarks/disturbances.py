@@ -1,0 +1,154 @@
+"""The soak's stalls, network interruptions and double failures, whose effect on a run depends on their timing.
+
+The network faults change only the namespaces of the sandbox that SLURM_CONF selects.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from benchmarks.arena import REPOSITORY, until
+from launcher.common.events import read_events
+from launcher.common.parent import die_with_parent_argv
+from launcher.common.system import run_checked
+from launcher.monitor.state.incidents import Incident
+from launcher.tools import faults
+from launcher.tools.faults import Argv, DrillFault, DrillTarget
+from launcher.tools.sandbox import Sandbox
+
+FILE_SYSTEM_STALL = "file-system-stall"
+FILE_SYSTEM_STALL_SECONDS = 100
+PARTITION_SECONDS = 15
+#: One stall is shorter than the drop-out timeout. The other is longer, but ends before the guardian acts.
+SHORT_STALL_SECONDS, LONG_STALL_SECONDS = 2, 14
+#: A drill's commands time out after 30 s.
+MAX_SLEEP_SECONDS = 25
+CLONE_NEWNS = 0x20000
+
+Commands = Callable[[DrillTarget], Sequence[Argv]]
+
+
+@dataclass(frozen=True)
+class Disturbance:
+    """A fault that is reverted after a fixed time, and what it may cost. All groups must then train again."""
+
+    description: str
+    inject: Commands
+    revert: Commands = lambda target: ()
+    may_lose_groups: bool = True
+    may_restart_groups: bool = False
+
+    @property
+    def fault(self) -> DrillFault:
+        return DrillFault(
+            description=self.description, inject_commands=self.inject, revert_commands=self.revert, stage_timeouts={}
+        )
+
+    def problems(self, incidents: Sequence[Incident], restarted: Sequence[str]) -> list[str]:
+        """Return a message for each of the ``incidents`` and ``restarted`` groups that the fault must not cause."""
+        losses = [] if self.may_lose_groups else [f"{one.who} was lost: {one.why}" for one in incidents]
+        return losses + ([] if self.may_restart_groups else [f"{name} was restarted" for name in restarted])
+
+
+def _sandbox() -> Sandbox:
+    return Sandbox(Path(os.environ["SLURM_CONF"]).parent)
+
+
+def _sleep(seconds: int) -> list[Argv]:
+    return [("sleep", str(min(MAX_SLEEP_SECONDS, left))) for left in range(seconds, 0, -MAX_SLEEP_SECONDS)]
+
+
+def stall(seconds: int, *, may_lose_groups: bool) -> Disturbance:
+    """Return a stall of a group's last rank while it reads data. See `tests.support.stalls`."""
+
+    def marker(target: DrillTarget) -> str:
+        return f"{os.environ['STALLS']}/data.{target.replica}.{target.last_rank.rank}"
+
+    return Disturbance(
+        f"stall a rank for {seconds} s",
+        lambda target: [("touch", marker(target)), *_sleep(seconds)],
+        lambda target: [("rm", marker(target), f"{marker(target)}.reached")],  # This fails if the rank did not stall.
+        may_lose_groups=may_lose_groups,
+    )
+
+
+def interruption(seconds: float, *, may_lose_groups: bool) -> Disturbance:
+    """Return an interruption of a node's network."""
+
+    def inject(target: DrillTarget) -> list[Argv]:
+        down, up = (shlex.join(_sandbox().link_command(target.node, state)) for state in ("down", "up"))
+        return [("sh", "-ec", f"{down}; sleep {seconds}; {up}")]
+
+    description = f"interrupt a node's network for {seconds:g} s"
+    return Disturbance(description, inject, faults.link_state_builder("up"), may_lose_groups=may_lose_groups)
+
+
+def isolate(target: DrillTarget, state: str) -> list[Argv]:
+    """Return the commands that turn the isolation of two groups' nodes ``on`` or ``off``.
+
+    The switch silently drops traffic between isolated ports, and forwards their traffic to all other ports.
+    """
+    events = read_events(target.run.events((target.replica + 1) % target.num_groups).read_bytes())
+    other = [event.get("host") for event in events if event.kind == "launch"][-1]
+    nodes = [target.node, other] if state == "on" else [node.name for node in _sandbox().slurm().nodes()]
+    return [(*_sandbox().link_command(node, "up"), "type", "bridge_slave", "isolated", state) for node in nodes]
+
+
+@contextlib.contextmanager
+def stoppable_outputs() -> Iterator[None]:
+    """Serve ``outputs`` from a bindfs process, for this process and its future children only."""
+    if shutil.which("bindfs") is None:
+        raise SystemExit(f"the kind {FILE_SYSTEM_STALL} needs bindfs: run `apt-get install bindfs`, or use --kinds")
+    if ctypes.CDLL(None).unshare(CLONE_NEWNS):
+        raise SystemExit("cannot create a mount namespace: run the soak as root")
+    run_checked("mount", "--make-rprivate", "/")
+    outputs = REPOSITORY / "outputs"
+    outputs.mkdir(exist_ok=True)
+    # Without the kernel's caches, every lookup reaches bindfs.
+    argv = ["bindfs", "-f", "-o", "entry_timeout=0,attr_timeout=0", str(outputs), str(outputs)]
+    with subprocess.Popen(die_with_parent_argv(argv), start_new_session=True) as bindfs:
+        try:
+            until(outputs.is_mount, "bindfs is mounted")
+            yield
+        finally:
+            bindfs.kill()
+
+
+def signal_file_system(name: str) -> list[Argv]:
+    """Return the command that sends a signal to the bindfs process of `stoppable_outputs`."""
+    (bindfs,) = (child for child in psutil.Process().children() if child.name() == "bindfs")
+    return [("kill", f"-{name}", str(bindfs.pid))]
+
+
+DISTURBANCES = {
+    "short-stall": stall(SHORT_STALL_SECONDS, may_lose_groups=False),
+    "long-stall": stall(LONG_STALL_SECONDS, may_lose_groups=True),
+    FILE_SYSTEM_STALL: Disturbance(
+        f"stall the shared file system on all machines for {FILE_SYSTEM_STALL_SECONDS} s",
+        lambda target: [*signal_file_system("STOP"), *_sleep(FILE_SYSTEM_STALL_SECONDS)],
+        lambda target: signal_file_system("CONT"),
+    ),
+    "interruption-0.5s": interruption(0.5, may_lose_groups=False),
+    "interruption-1s": interruption(1.0, may_lose_groups=True),
+    "interruption-2s": interruption(2.0, may_lose_groups=True),
+    "partition": Disturbance(
+        f"separate two groups for {PARTITION_SECONDS} s while both reach the lighthouse",
+        lambda target: [*isolate(target, "on"), *_sleep(PARTITION_SECONDS)],
+        lambda target: isolate(target, "off"),
+    ),
+    "lighthouse-during-loss": Disturbance(
+        "kill a rank, and the lighthouse before the next quorum",
+        lambda target: [(*faults.kill_lighthouse_commands(target)[0], str(target.first_rank.pid))],
+        may_restart_groups=True,
+    ),
+}
