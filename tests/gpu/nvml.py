@@ -1,4 +1,4 @@
-"""NVIDIA's library for the simulated GPUs, as far as this kit and torch ask it: healthy GPUs without NVLink."""
+"""A fake pynvml with the functions that the launcher and torch call. It reports healthy GPUs without NVLink."""
 
 # ruff: noqa: N802, N816 (its own names)
 
@@ -22,7 +22,7 @@ def nvmlInit() -> None: ...
 
 
 def nvmlDeviceGetCount() -> int:
-    """The simulated GPU knows those that a process may use, and this library all of the machine."""
+    """Count all GPUs of the machine, whereas the simulated device counts only the visible ones."""
     return max(4, 1 + os.environ.get("CUDA_VISIBLE_DEVICES", "").count(","))
 
 

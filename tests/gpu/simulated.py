@@ -1,6 +1,6 @@
-"""Gives the CPU build of torch simulated GPUs: see README.md.
+"""Add simulated GPUs to the CPU build of torch. See README.md.
 
-`device/` has what a build for CUDA has in C++. All of ``torch.cuda`` above it is torch's own code.
+`device/` replaces the C++ part of a CUDA build. The Python code of ``torch.cuda`` is torch's own.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from typing import Any
 from tests.gpu import nvml
 
 DEVICE = Path(__file__).parent / "device"
-#: With the environment, because a module is for one torch.
+#: The cache is inside the environment, because the extension is compiled for one torch version.
 CACHE = Path(sys.prefix) / "simulated-gpu"
 NAME = "_simulated_gpu"
 FLAGS = ("-std=c++20", "-O1", "-shared", "-fPIC", "-w", f"-DTORCH_EXTENSION_NAME={NAME}")
-MOST_DEVICES = 8
+MAX_DEVICES = 8
 
 
-def missing() -> str:
-    """What this machine lacks to compile the device."""
+def missing_prerequisite() -> str:
+    """Return the prerequisite for compiling the device that this host lacks, or "" if there is none."""
     import torch
 
     if torch.version.cuda:
@@ -39,51 +39,51 @@ def missing() -> str:
     headers = Path(sysconfig.get_paths()["include"], "Python.h")
     if not shutil.which("g++"):
         return "g++"
-    said = subprocess.run(["g++", "-dumpversion"], capture_output=True, text=True, check=True).stdout
-    if int(said.partition(".")[0]) < 11:
+    compiler_version = subprocess.run(["g++", "-dumpversion"], capture_output=True, text=True, check=True).stdout
+    if int(compiler_version.partition(".")[0]) < 11:
         return "g++ 11 or newer"
     return "" if headers.exists() else f"the headers of Python ({headers})"
 
 
 def build() -> Path:
-    """Compile the device, unless that was done.
+    """Compile the device unless it is cached, and return the path of the extension.
 
     Raises:
-        subprocess.CalledProcessError: it does not compile, perhaps because this torch is too new.
+        subprocess.CalledProcessError: The compilation failed, perhaps because this torch is too new.
     """
     torch = Path(str(importlib.util.find_spec("torch").origin)).parent  # type: ignore[union-attr]
-    kinds = [(torch / "version.py").read_bytes(), f"{FLAGS} {sys.implementation.cache_tag}".encode()]
+    build_settings = [(torch / "version.py").read_bytes(), f"{FLAGS} {sys.implementation.cache_tag}".encode()]
     sources = [path.read_bytes() for path in sorted(DEVICE.iterdir())]
-    made = CACHE / f"{hashlib.sha256(b''.join(kinds + sources)).hexdigest()[:16]}.so"
+    extension = CACHE / f"{hashlib.sha256(b''.join(build_settings + sources)).hexdigest()[:16]}.so"
 
     includes = [torch / "include", torch / "include/torch/csrc/api/include", sysconfig.get_paths()["include"]]
-    libraries = [f"-L{torch / 'lib'}", "-lc10", "-ltorch_cpu", "-ltorch_python"]  # torch has loaded them
+    libraries = [f"-L{torch / 'lib'}", "-lc10", "-ltorch_cpu", "-ltorch_python"]  # torch has already loaded these.
     command = ["g++", *FLAGS, *(f"-isystem{each}" for each in includes), str(DEVICE / "module.cpp"), *libraries]
     CACHE.mkdir(exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # two tests may want it at the same time
-        if not made.exists():
-            part = made.with_suffix(".part")
-            subprocess.run([*command, "-o", str(part)], check=True, capture_output=True, text=True)
-            part.rename(made)
-    return made
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Two tests may build at the same time.
+        if not extension.exists():
+            partial_file = extension.with_suffix(".part")
+            subprocess.run([*command, "-o", str(partial_file)], check=True, capture_output=True, text=True)
+            partial_file.rename(extension)
+    return extension
 
 
 def environment(gpu: str = "late") -> dict[str, str]:
-    """Of a process whose torch is to have simulated GPUs.
+    """Return the environment of a process that uses simulated GPUs.
 
     Args:
-        gpu: ``late`` or ``eager``.
+        gpu: ``late`` to defer work until it is awaited, or ``eager`` to execute it immediately.
     """
-    here = str(Path(__file__).parent / "site")
-    path = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
-    found = {**os.environ, "PYTHONPATH": path, "SIMULATED_GPU": gpu}
-    found.pop("CUDA_VISIBLE_DEVICES", None)  # tests on a CPU hide all GPUs from their process
-    return found
+    site_dir = str(Path(__file__).parent / "site")
+    path = os.pathsep.join(filter(None, (site_dir, os.environ.get("PYTHONPATH"))))
+    env = {**os.environ, "PYTHONPATH": path, "SIMULATED_GPU": gpu}
+    env.pop("CUDA_VISIBLE_DEVICES", None)  # CPU tests hide all GPUs from their process.
+    return env
 
 
 def install_with_torch() -> None:
-    """Install the device as soon as somebody imports torch, for processes that know nothing of it."""
+    """Install the device when torch is first imported, so that unmodified programs use it."""
 
     class Finder:
         def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
@@ -93,10 +93,10 @@ def install_with_torch() -> None:
             spec = importlib.util.find_spec(name)
             assert spec
             assert spec.loader
-            usual = spec.loader.exec_module
+            original_exec_module = spec.loader.exec_module
 
             def exec_module(module: types.ModuleType) -> None:
-                usual(module)
+                original_exec_module(module)
                 install()
 
             spec.loader.exec_module = exec_module  # type: ignore[method-assign]
@@ -107,22 +107,22 @@ def install_with_torch() -> None:
 
 
 def install() -> None:
-    """Let torch have GPUs. torchtitan asks for them when it is imported."""
+    """Add the simulated GPUs to torch. Call this before importing torchtitan, which queries the devices."""
     import torch
 
     loader = ExtensionFileLoader(NAME, str(build()))
     device = importlib.util.module_from_spec(ModuleSpec(NAME, loader, origin=loader.path))
     loader.exec_module(device)
-    for name, value in functions(device).items():
+    for name, value in cuda_bindings(device).items():
         setattr(torch._C, name, value)
 
     cuda = torch.cuda
     cuda._cudart = types.SimpleNamespace(
         cudaGetErrorString=str,
-        cudaHostRegister=lambda place, size, flags: device.pin(place, size) or 0,
-        cudaHostUnregister=lambda place: device.unpin(place) or 0,
+        cudaHostRegister=lambda address, size, flags: device.pin(address, size) or 0,
+        cudaHostUnregister=lambda address: device.unpin(address) or 0,
     )
-    cuda.default_generators = tuple(map(device.default_generator, range(MOST_DEVICES)))
+    cuda.default_generators = tuple(map(device.default_generator, range(MAX_DEVICES)))
     cuda._exchange_device = torch._C._cuda_exchangeDevice
     cuda._maybe_exchange_device = torch._C._cuda_maybeExchangeDevice
     cuda._get_device_properties = lambda index: types.SimpleNamespace(
@@ -135,17 +135,17 @@ def install() -> None:
         is_integrated=False,
     )
     cuda.nccl.version = lambda: (2, 27, 3)
-    streams = importlib.reload(cuda.streams)  # its classes have those of torch._C as their bases
+    streams = importlib.reload(cuda.streams)  # Its classes derive from those in torch._C.
     cuda.Stream, cuda.Event, cuda.ExternalStream = streams.Stream, streams.Event, streams.ExternalStream
 
     add_nccl(device)
-    allow_new_sizes(device)
+    allow_storage_resize(device)
     if importlib.util.find_spec("triton") is None:
         replace_kernels()
 
 
-def functions(device: Any) -> dict[str, Any]:
-    """What ``torch._C`` has in a build for CUDA."""
+def cuda_bindings(device: Any) -> dict[str, Any]:
+    """Return the members that ``torch._C`` has in a CUDA build."""
     import torch
 
     class Stream(torch.Stream):  # type: ignore[misc]
@@ -175,24 +175,24 @@ def functions(device: Any) -> dict[str, Any]:
         cuda_event = property(id)
 
     def set_device(index: int) -> None:
-        torch.cuda.init()  # as in a build for CUDA: from here on, "cuda" means this GPU
+        torch.cuda.init()  # As in a CUDA build, "cuda" now refers to this GPU.
         device.set_device(index)
 
     def exchange(index: int) -> int:
-        before: int = device.get_device()
+        previous: int = device.get_device()
         if index >= 0:
             device.set_device(index)
-        return before
+        return previous
 
     def stream(index: int) -> tuple[int, int, int]:
         return device.current_stream(index), index if index >= 0 else device.get_device(), cuda
 
     def memory(index: int) -> dict[str, Any]:
-        now, most = device.memory(index)
-        figures = {"current": now, "peak": most, "allocated": 0, "freed": 0}
+        current, peak = device.memory(index)
+        counters = {"current": current, "peak": peak, "allocated": 0, "freed": 0}
         kinds = ("active_bytes", "allocated_bytes", "reserved_bytes", "active", "allocation")
-        found = {kind: dict.fromkeys(("all", "small_pool", "large_pool"), figures) for kind in kinds}
-        return {**found, "num_alloc_retries": 0, "num_ooms": 0}
+        stats = {kind: dict.fromkeys(("all", "small_pool", "large_pool"), counters) for kind in kinds}
+        return {**stats, "num_alloc_retries": 0, "num_ooms": 0}
 
     cuda = 1  # c10::DeviceType::CUDA
     return {
@@ -216,14 +216,14 @@ def functions(device: Any) -> dict[str, Any]:
         "_cuda_memoryStats": memory,
         "_cuda_resetPeakMemoryStats": lambda index: None,
         "_cuda_resetAccumulatedMemoryStats": lambda index: None,
-        "_cuda_canDeviceAccessPeer": lambda one, other: True,
+        "_cuda_canDeviceAccessPeer": lambda first, second: True,
         "_cuda_cudaCachingAllocator_is_enabled": lambda: True,
         "_cuda_getAllocatorBackend": lambda: "native",
     }
 
 
 def add_nccl(device: Any) -> None:
-    """NCCL takes only tensors of the device, and answers in a stream of its own. gloo carries the numbers."""
+    """Register a fake NCCL that accepts only GPU tensors, works on a separate stream, and transfers data with gloo."""
     import torch
     from torch.distributed import distributed_c10d
 
@@ -235,29 +235,29 @@ def add_nccl(device: Any) -> None:
             self.global_ranks_in_group: list[int] = []
             self.group_name = ""
 
-    class Kind(type):
-        def __instancecheck__(cls, thing: Any) -> bool:
-            return isinstance(thing, torch._C._distributed_c10d.Backend) and thing.name() == "nccl"
+    class BackendType(type):
+        def __instancecheck__(cls, instance: Any) -> bool:
+            return isinstance(instance, torch._C._distributed_c10d.Backend) and instance.name() == "nccl"
 
         def __call__(cls, store: Any, rank: int, size: int, options: Any = None, **_: Any) -> Any:
-            patience = getattr(options, "_timeout", None) or timedelta(seconds=60)
-            gloo = distributed_c10d.ProcessGroupGloo(store, rank, size, timeout=patience)
+            timeout = getattr(options, "_timeout", None) or timedelta(seconds=60)
+            gloo = distributed_c10d.ProcessGroupGloo(store, rank, size, timeout=timeout)
             return device.collectives(rank, size, gloo)
 
-    kind: Any = Kind("ProcessGroupNCCL", (), {"Options": Options})
-    distributed_c10d.ProcessGroupNCCL = torch.distributed.ProcessGroupNCCL = kind
+    backend: Any = BackendType("ProcessGroupNCCL", (), {"Options": Options})
+    distributed_c10d.ProcessGroupNCCL = torch.distributed.ProcessGroupNCCL = backend
     distributed_c10d._NCCL_AVAILABLE = True
 
 
-def allow_new_sizes(device: Any) -> None:
-    """FSDP gives memory back by changing the size of a storage. The build for the CPU refuses that for a GPU."""
+def allow_storage_resize(device: Any) -> None:
+    """Allow resizing GPU storage, which the CPU build rejects. FSDP frees memory that way."""
     import torch
 
-    usual = torch.UntypedStorage.resize_
+    original_resize = torch.UntypedStorage.resize_
 
     def resize(storage: Any, size: int) -> Any:
         if storage.device.type != "cuda":
-            return usual(storage, size)
+            return original_resize(storage, size)
         device.resize_storage(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage), size)
         return storage
 
@@ -265,7 +265,7 @@ def allow_new_sizes(device: Any) -> None:
 
 
 def replace_kernels() -> None:
-    """torchtitan imports its kernels for experts with every model, and they need triton."""
+    """Replace torchtitan's MoE kernels, which require triton and are imported with every model."""
 
     def generate_permute_indices(*arguments: Any, **options: Any) -> Any:
         from launcher.train.trainer import load_cpu_moe_kernels

@@ -19,7 +19,7 @@ SUPPORTED_TORCH = "2.13."
 @pytest.fixture(scope="session")
 def gpus() -> dict[str, str]:
     """The environment of a process with simulated GPUs. Builds the device, and runs its own tests first."""
-    if missing := simulated.missing():
+    if missing := simulated.missing_prerequisite():
         pytest.skip(f"the simulated GPU requires {missing}")
     try:
         simulated.build()

@@ -1,4 +1,4 @@
-"""Python loads this at its start if this folder is in PYTHONPATH."""
+"""Install the simulated GPU. Python imports this module at startup if its directory is in PYTHONPATH."""
 
 import os
 
