@@ -152,7 +152,7 @@ def test_installed_gpu_check_passes_on_simulated_gpus(
     shutil.copytree(REPOSITORY / "tests" / "gpu", simulator / "tests" / "gpu")
     (installation / simulated.CACHE.name).symlink_to(simulated.CACHE)
     path = f"{simulator}:{simulator / 'tests/gpu/site'}"
-    shell = empty_project.having(
+    shell = empty_project.with_env(
         {"SIMULATED_GPU": gpus["SIMULATED_GPU"], "CUDA_VISIBLE_DEVICES": "0,1", "PYTHONPATH": path}
     )
 
