@@ -18,61 +18,61 @@ from launcher.monitor.diagnosis.idle_gpus import describe_batch_problem
 from tests.support.events import training_state, with_manifest
 from tests.support.paths import REPOSITORY
 
-LLAMA_BUFFERS = host_buffer_bytes(8_030_261_248, "exact", nodes=1, ranks_per_node=8, on_gpu=True)
-DEFAULT = Batch(micro_batches=8, micro_batch_samples=8, buffer_bytes=LLAMA_BUFFERS)
+LLAMA_BUFFER_BYTES = host_buffer_bytes(8_030_261_248, "exact", nodes=1, ranks_per_node=8, on_gpu=True)
+DEFAULT_BATCH = Batch(micro_batches=8, micro_batch_samples=8, buffer_bytes=LLAMA_BUFFER_BYTES)
 
 
-def test_the_default_batch_is_reported_for_the_group_counts_that_it_does_not_fit() -> None:
-    assert [groups for groups in range(1, 9) if describe_idle_gpus(DEFAULT, groups)] == [3, 5, 6, 7]
-    text = describe_idle_gpus(DEFAULT, 6)
+def test_idle_gpus_are_reported_for_group_counts_that_default_batch_does_not_fit() -> None:
+    assert [groups for groups in range(1, 9) if describe_idle_gpus(DEFAULT_BATCH, groups)] == [3, 5, 6, 7]
+    text = describe_idle_gpus(DEFAULT_BATCH, 6)
     assert text.startswith("33% of the GPU time is idle")
     assert "no faster than 4" in text
     assert re.findall(r"global_batch_size=(\d+)` \(needs (\w+)", text) == [("48", "no"), ("96", "64")]
     assert "adjust training.steps" in text
 
 
-def test_exactly_ten_percent_of_idle_time_is_not_reported() -> None:
-    assert DEFAULT.resized(9).idle_fraction(5) == pytest.approx(0.1)
-    assert not describe_idle_gpus(DEFAULT.resized(9), 5)
+def test_exactly_ten_percent_gpu_idle_time_is_not_reported() -> None:
+    assert DEFAULT_BATCH.resized(9).idle_fraction(5) == pytest.approx(0.1)
+    assert not describe_idle_gpus(DEFAULT_BATCH.resized(9), 5)
 
 
-def test_every_suggested_batch_keeps_the_groups_busy_in_the_trainers_layout() -> None:
+def test_suggested_batch_sizes_keep_groups_busy_in_step_layout() -> None:
     for groups in range(2, 20):
         for count in (1, 8, 20, 64, 100):
-            *smaller, larger = nearest_fitting(DEFAULT.resized(count), groups)
-            assert all(each.micro_batches < count for each in smaller)
+            *smaller, larger = nearest_fitting(DEFAULT_BATCH.resized(count), groups)
+            assert all(batch.micro_batches < count for batch in smaller)
             assert larger.micro_batches > count
-            for each in (*smaller, larger):
-                longest = max(map(len, plan_layout(each.micro_batches, groups).shares))
-                assert each.micro_batches >= 0.9 * groups * longest
+            for batch in (*smaller, larger):
+                longest = max(map(len, plan_layout(batch.micro_batches, groups).shares))
+                assert batch.micro_batches >= 0.9 * groups * longest
 
 
-def test_the_suggestion_for_a_lost_group_follows_the_layout_and_states_its_memory() -> None:
-    assert [DEFAULT.resized(count).throughput_after_loss(8) for count in (8, 56, 64)] == [0.5, 0.875, 0.8]
+def test_group_loss_advice_states_slowdown_batch_size_and_memory() -> None:
+    assert [DEFAULT_BATCH.resized(count).throughput_after_loss(8) for count in (8, 56, 64)] == [0.5, 0.875, 0.8]
     assert (
         "2 times as long until it rejoins, or 1.14 times with `-- --training.global_batch_size=448` (needs 160 GiB"
-        in (describe_group_loss_slowdown(DEFAULT, 8))
+        in (describe_group_loss_slowdown(DEFAULT_BATCH, 8))
     )
-    assert "1.25 times as long" in describe_group_loss_slowdown(DEFAULT.resized(64), 8)
-    assert "global_batch_size" not in describe_group_loss_slowdown(DEFAULT.resized(56), 8)
+    assert "1.25 times as long" in describe_group_loss_slowdown(DEFAULT_BATCH.resized(64), 8)
+    assert "global_batch_size" not in describe_group_loss_slowdown(DEFAULT_BATCH.resized(56), 8)
 
 
-def test_a_loss_costs_nothing_if_there_are_no_other_groups_or_too_many() -> None:
-    assert describe_group_loss_slowdown(DEFAULT, 1) == ""
-    assert "steps take as long as before" in describe_group_loss_slowdown(DEFAULT.resized(1), 4)
+def test_group_loss_advice_reports_no_slowdown_for_single_group_or_surplus_groups() -> None:
+    assert describe_group_loss_slowdown(DEFAULT_BATCH, 1) == ""
+    assert "steps take as long as before" in describe_group_loss_slowdown(DEFAULT_BATCH.resized(1), 4)
 
 
-def test_the_manual_lists_the_calculated_batch_sizes() -> None:
+def test_batch_size_table_in_manual_matches_calculation() -> None:
     page = (REPOSITORY / "docs" / "guides" / "models.md").read_text()
     for share in (1, 2, 4, 7, 8):
-        batch = DEFAULT.resized(8 * share)
+        batch = DEFAULT_BATCH.resized(8 * share)
         assert (
             f"| {share} | {batch.samples} | {batch.throughput_after_loss(8):.3g} | {batch.host_bytes(8) >> 30} GiB |"
             in page
         )
 
 
-def test_the_monitor_reports_idle_gpus_for_the_target_size_but_not_for_a_lost_group() -> None:
+def test_monitor_reports_idle_gpus_for_target_group_count_but_not_for_lost_group() -> None:
     state = with_manifest(training_state(size=4), micro_batches=8, samples_per_step=64)
     assert describe_batch_problem(state) == ""
     state.target_group_count = 6
@@ -81,6 +81,6 @@ def test_the_monitor_reports_idle_gpus_for_the_target_size_but_not_for_a_lost_gr
     assert describe_batch_problem(state) == ""
 
 
-def test_the_monitor_advises_in_micro_batches_if_an_older_manifest_lacks_the_samples() -> None:
+def test_batch_advice_uses_micro_batches_if_manifest_lacks_sample_count() -> None:
     state = with_manifest(training_state(size=6), micro_batches=8)
     assert describe_batch_problem(state).count("a training.global_batch_size of 12 micro-batches") == 1

@@ -32,7 +32,9 @@ class Shard:
         return Shard(schedule, (*self.weights, range(first, first + schedule.size(step))))
 
 
-def form_quorum(groups: dict[int, list[Shard]], members: list[int], initial: Shard, seen: Counter[str]) -> list[int]:
+def form_quorum(
+    groups: dict[int, list[Shard]], members: list[int], initial: Shard, case_counts: Counter[str]
+) -> list[int]:
     """Heal each rank as torchft does, restart groups as their verdicts require, and return the groups that train."""
     step = max(len(groups[member][0].weights) for member in members)
     sources = [groups[member] for member in members if len(groups[member][0].weights) == step]
@@ -44,19 +46,19 @@ def form_quorum(groups: dict[int, list[Shard]], members: list[int], initial: Sha
         first.schedule.digest if first.schedule == second.schedule else MIXED_HISTORY
         for first, second in (groups[member] for member in members)
     ]
-    seen["mixed"] += MIXED_HISTORY in digests
+    case_counts["mixed"] += MIXED_HISTORY in digests
     verdicts = {member: history_verdict(digests, number) for number, member in enumerate(members)}
     for member, verdict in verdicts.items():
         if verdict is HistoryVerdict.RESTART:
             groups[member] = [initial, initial]
-            seen["restart"] += 1
+            case_counts["restart"] += 1
     training = [member for member, verdict in verdicts.items() if verdict is HistoryVerdict.TRAIN]
     assert training in ([], members)
     assert HistoryVerdict.WAIT in verdicts.values() or training or set(digests) == {MIXED_HISTORY}
     return training
 
 
-def check_history(seed: int, seen: Counter[str]) -> None:
+def check_history(seed: int, case_counts: Counter[str]) -> None:
     rng = random.Random(seed)
     target = rng.randint(2, 6)
     full = rng.randint(target, 4 * target)
@@ -64,7 +66,7 @@ def check_history(seed: int, seen: Counter[str]) -> None:
     groups = {group: [initial, initial] for group in range(target)}
     for _ in range(40):
         members = sorted(rng.sample(range(target), rng.randint(max(1, target - 3), target)))
-        if not form_quorum(groups, members, initial, seen):
+        if not form_quorum(groups, members, initial, case_counts):
             continue
         (shard,) = {shard for member in members for shard in groups[member]}  # No groups train with different weights.
         shard = shard.after(shard.schedule.with_elastic_step(len(shard.weights), len(members), target))
@@ -89,26 +91,26 @@ def check_history(seed: int, seen: Counter[str]) -> None:
         assert replay == shard
 
 
-def test_random_histories_read_each_sample_once_and_replay() -> None:
-    seen = Counter[str]()
+def test_elastic_batch_reads_each_sample_once_and_replays_in_random_histories() -> None:
+    case_counts = Counter[str]()
     for seed in range(100):
-        check_history(seed, seen)
-    assert seen["restart"] > 25
-    assert seen["mixed"] > 2
+        check_history(seed, case_counts)
+    assert case_counts["restart"] > 25
+    assert case_counts["mixed"] > 2
 
 
 @pytest.mark.parametrize("share", [1, 2, 4, 7, 8, 16])
-def test_seven_of_eight_groups_keep_seven_eighths_of_the_throughput(share: int) -> None:
+def test_elastic_batch_keeps_seven_eighths_of_throughput_with_seven_of_eight_groups(share: int) -> None:
     batch = Batch(micro_batches=8 * share, micro_batch_samples=8)
     assert batch.elastic_throughput(7, 8) == pytest.approx(0.875)
 
 
 def test_elastic_size_keeps_the_share_of_each_group_down_to_half_a_batch() -> None:
     assert [elastic_size(8, groups, 8) for groups in range(9, 0, -1)] == [8, 8, 7, 6, 5, 4, 6, 4, 4]
-    assert elastic_size(8, 5, 6) == 8, "five groups need no longer than six"
+    assert elastic_size(8, 5, 6) == 8, "five groups process the full batch as fast as six"
 
 
-def test_a_schedule_at_capacity_returns_to_the_full_batch() -> None:
+def test_batch_schedule_at_max_entries_returns_to_full_batch() -> None:
     schedule = BatchSchedule(8, tuple((step, 8 - step % 2) for step in range(MAX_ENTRIES - 3)))
     for step in range(MAX_ENTRIES, MAX_ENTRIES + 10):
         schedule = schedule.with_elastic_step(step, 7 - step % 2, 8)
@@ -117,7 +119,7 @@ def test_a_schedule_at_capacity_returns_to_the_full_batch() -> None:
     assert BatchSchedule.parse(str(schedule.until(2 * MAX_ENTRIES)), 8) == schedule
 
 
-def test_until_drops_a_step_that_was_never_committed() -> None:
+def test_batch_schedule_until_drops_uncommitted_steps() -> None:
     schedule = BatchSchedule.parse("1:8,5:7,9:6", 8)
     assert [str(schedule.until(steps)) for steps in (4, 8, 9)] == ["1:8", "1:8,5:7,9:8", "1:8,5:7,9:6,10:8"]
 
@@ -127,6 +129,6 @@ def test_until_drops_a_step_that_was_never_committed() -> None:
     [("elastc", "not valid"), ("", "not valid"), ("0:4", "not valid"), ("1:0", "not valid"), ("1:8,", "not valid"),
      ("5:7,5:8", "must increase"), ("1:9", "a full batch has only 8")],
 )  # fmt: skip
-def test_parse_rejects_an_invalid_schedule(text: str, message: str) -> None:
+def test_batch_schedule_parse_rejects_invalid_text(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         BatchSchedule.parse(text, 8)

@@ -12,7 +12,7 @@ from launcher.monitor.state.snapshot import Snapshot
 from tests.support.events import add_commits, add_event, add_quorum, training_state, with_manifest
 
 
-def without_one_group(schedule: str, micro_batches: int = 8) -> RunState:
+def state_with_missing_group(schedule: str, micro_batches: int = 8) -> RunState:
     """Return a run of eight groups with 20 steps of 0.5 s, which lost one group at t=110."""
     fields = {"micro_batches": micro_batches, "samples_per_step": 8 * micro_batches, "tokens_per_step": 800}
     state = with_manifest(training_state(size=8), batch_schedule=schedule, saves=True, **fields)
@@ -27,8 +27,8 @@ def train_smaller_steps(state: RunState, steps: int) -> None:
         add_commits(state, 110.5 + step / 2, 20 + step, *range(7))
 
 
-def test_tokens_speed_and_goodput_count_smaller_steps_by_their_size() -> None:
-    state = without_one_group("elastic")
+def test_elastic_metrics_count_smaller_steps_by_their_size() -> None:
+    state = state_with_missing_group("elastic")
     train_smaller_steps(state, 400)
     assert exported_metrics(state, [])["tokens"] == 20 * 800 + 400 * 700
     assert training_metrics(state)["tokens_per_second"] == pytest.approx(1400)
@@ -37,16 +37,16 @@ def test_tokens_speed_and_goodput_count_smaller_steps_by_their_size() -> None:
     assert (failures["useful_s"], failures["lost_to_reduced_speed_s"]) == pytest.approx((10 + 175, 25))
 
 
-def test_the_latest_schedule_replaces_abandoned_steps_even_if_events_arrive_late() -> None:
-    state = without_one_group("elastic")
+def test_latest_batch_schedule_wins_when_events_arrive_out_of_order() -> None:
+    state = state_with_missing_group("elastic")
     train_smaller_steps(state, 10)
     add_event(state, 130.0, "batch", 0, schedule="1:8")
     add_event(state, 120.0, "batch", 1, schedule="1:8,21:7")
     assert state.tokens == 30 * 800
 
 
-def test_weights_are_compared_only_within_one_history() -> None:
-    state = without_one_group("elastic")
+def test_weight_hashes_are_compared_only_within_one_batch_history() -> None:
+    state = state_with_missing_group("elastic")
     add_event(state, 100.0, "batch", 0, schedule="1:8")
     for step in (20, 21):
         add_event(state, 109.0, "weights", 7, step=step, rank=0, hash="full")
@@ -55,13 +55,13 @@ def test_weights_are_compared_only_within_one_history() -> None:
     assert "WEIGHTS DIFFER" in add_event(state, 111.0, "weights", 1, step=20, rank=0, hash="other")
 
 
-def test_tokens_include_the_shortfall_of_the_resumed_run() -> None:
+def test_token_count_subtracts_shortfall_of_resumed_run() -> None:
     state = with_manifest(training_state(), tokens_per_step=800, phases=[{"first": 0, "seq_len": 100, "shortfall": 3}])
     assert state.tokens == 20 * 800 - 300
 
 
-def test_a_long_absence_with_a_fixed_batch_reports_its_cost() -> None:
-    state = without_one_group("fixed")
+def test_fixed_batch_cost_is_reported_after_long_group_absence() -> None:
+    state = state_with_missing_group("fixed")
     assert not describe_fixed_batch_cost(state, 100 + LONG_ABSENCE_SECONDS)
     later = 120 + LONG_ABSENCE_SECONDS
     add_quorum(state, later - 5, *range(7), step=20)  # A new quorum does not restart the clock.
@@ -75,5 +75,5 @@ def test_a_long_absence_with_a_fixed_batch_reports_its_cost() -> None:
 
 
 @pytest.mark.parametrize(("schedule", "micro_batches"), [("elastic", 8), ("fixed", 56)])
-def test_a_long_absence_is_not_reported_if_the_option_would_not_help(schedule: str, micro_batches: int) -> None:
-    assert not describe_fixed_batch_cost(without_one_group(schedule, micro_batches), 2 * LONG_ABSENCE_SECONDS)
+def test_fixed_batch_cost_is_not_reported_if_elastic_batch_would_not_help(schedule: str, micro_batches: int) -> None:
+    assert not describe_fixed_batch_cost(state_with_missing_group(schedule, micro_batches), 2 * LONG_ABSENCE_SECONDS)

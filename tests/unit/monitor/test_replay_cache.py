@@ -20,7 +20,7 @@ from tests.support.recorded_logs import timestamped_lines
 from tests.support.runs import MANIFEST
 
 
-def read(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:
+def read_run(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:
     """Return a run's JSON output and notices, which are sorted because simultaneous events have no order."""
     with Watcher.for_run(run, use_cache=use_cache) as watcher:
         notices = watcher.poll(final=True)
@@ -28,7 +28,7 @@ def read(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_cache_that_was_updated_during_the_run_gives_the_same_result(
+def test_replay_cache_updated_during_run_matches_uncached_result(
     recorded_logs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     run = RunDir(tmp_path / "tft-50")
@@ -49,7 +49,7 @@ def test_a_cache_that_was_updated_during_the_run_gives_the_same_result(
             lines[:] = [(t, line) for t, line in lines if t > visible_until]
         update_replay_cache(run)
         assert load_replay(run) is not None
-    assert read(run) == read(run, use_cache=False)
+    assert read_run(run) == read_run(run, use_cache=False)
 
 
 def test_cached_events_are_not_replayed(recorded_run: RunDir) -> None:
@@ -62,16 +62,16 @@ def test_cached_events_are_not_replayed(recorded_run: RunDir) -> None:
     assert "commit" not in applied
 
 
-def flip_a_byte(run: RunDir) -> None:
+def flip_cache_bit(run: RunDir) -> None:
     data = bytearray(run.replay_cache.read_bytes())
     data[len(data) // 2] ^= 1
     run.replay_cache.write_bytes(data)
 
 
-DAMAGE: dict[str, Callable[[RunDir], object]] = {
+CACHE_INVALIDATIONS: dict[str, Callable[[RunDir], object]] = {
     "missing": lambda run: run.replay_cache.unlink(),
     "truncated": lambda run: os.truncate(run.replay_cache, 200),
-    "corrupt": flip_a_byte,
+    "corrupt": flip_cache_bit,
     "writable by others": lambda run: run.replay_cache.chmod(0o666),
     "log deleted": lambda run: run.events(1).unlink(),
     "log truncated": lambda run: os.truncate(run.events(1), 3000),
@@ -81,21 +81,23 @@ DAMAGE: dict[str, Callable[[RunDir], object]] = {
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGE)
-def test_an_unusable_cache_is_ignored(recorded_run: RunDir, damage: str) -> None:
+@pytest.mark.parametrize("invalidation", CACHE_INVALIDATIONS)
+def test_corrupt_or_stale_replay_cache_is_ignored(recorded_run: RunDir, invalidation: str) -> None:
     update_replay_cache(recorded_run)
-    DAMAGE[damage](recorded_run)
+    CACHE_INVALIDATIONS[invalidation](recorded_run)
     assert load_replay(recorded_run) is None
-    assert read(recorded_run) == read(recorded_run, use_cache=False)
+    assert read_run(recorded_run) == read_run(recorded_run, use_cache=False)
 
 
-def test_a_cache_of_other_code_is_ignored(recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_cache_from_different_code_version_is_ignored(
+    recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     update_replay_cache(recorded_run)
     monkeypatch.setattr(replay_cache, "code_fingerprint", lambda: "another version")
     assert load_replay(recorded_run) is None
 
 
-def test_a_cache_with_an_unexpected_class_is_ignored(recorded_run: RunDir) -> None:
+def test_replay_cache_with_unexpected_class_is_ignored(recorded_run: RunDir) -> None:
     update_replay_cache(recorded_run)
     replay = load_replay(recorded_run)
     assert replay is not None
@@ -103,9 +105,9 @@ def test_a_cache_with_an_unexpected_class_is_ignored(recorded_run: RunDir) -> No
     assert load_replay(recorded_run) is None
 
 
-def test_a_cache_survives_a_move_of_the_run_directory(recorded_run: RunDir, tmp_path: Path) -> None:
-    expected = read(recorded_run)
+def test_replay_cache_stays_valid_after_run_directory_moves(recorded_run: RunDir, tmp_path: Path) -> None:
+    expected = read_run(recorded_run)
     update_replay_cache(recorded_run)
     moved = RunDir(recorded_run.path.rename(tmp_path / "moved"))
     assert load_replay(moved) is not None
-    assert read(moved) == expected
+    assert read_run(moved) == expected

@@ -14,30 +14,32 @@ from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
 
 
-def line(seconds: float, message: str, logger: str = "torchft::lighthouse") -> str:
+def log_line(seconds: float, message: str, logger: str = "torchft::lighthouse") -> str:
     time = datetime(2026, 3, 2, 10) + timedelta(seconds=seconds)
     return f"{time.isoformat(timespec='milliseconds')} [INFO] [{logger}] - {message}\n"
 
 
-def quorum(seconds: float, quorum_id: int, steps: dict[str, int]) -> str:
+def quorum_line(seconds: float, quorum_id: int, steps: dict[str, int]) -> str:
     members = ", ".join(
         f'QuorumMember {{ replica_id: "{name}", address: "a", store_address: "b", step: {step}, world_size: 8 }}'
         for name, step in steps.items()
     )
-    return line(seconds, f"Quorum! Quorum {{ quorum_id: {quorum_id}, participants: [{members}] }}")
+    return log_line(seconds, f"Quorum! Quorum {{ quorum_id: {quorum_id}, participants: [{members}] }}")
 
 
-def below_minimum(seconds: float, waiting: int, alive: int) -> str:
+def below_min_replicas_line(seconds: float, waiting: int, alive: int) -> str:
     status = f"New quorum not ready, only have {waiting} participants, need min_replicas 2"
-    return line(seconds, f"Quorum status: {status} [{waiting}/{waiting} participants healthy][{alive} heartbeating]")
+    return log_line(
+        seconds, f"Quorum status: {status} [{waiting}/{waiting} participants healthy][{alive} heartbeating]"
+    )
 
 
-START = line(0, "Lighthouse listening on: http://login:29510")
-TRAINING = "".join(quorum(5 * step, 1, {"ft_0:a": step, "ft_1:b": step}) for step in range(10))
-REQUEST = line(50, "Received quorum request for replica ft_0:a")
+STARTUP_LOG = log_line(0, "Lighthouse listening on: http://login:29510")
+TRAINING_LOG = "".join(quorum_line(5 * step, 1, {"ft_0:a": step, "ft_1:b": step}) for step in range(10))
+QUORUM_REQUEST_LOG = log_line(50, "Received quorum request for replica ft_0:a")
 
 
-def watch(log: Path, text: str, *replica_logs: Path, final: bool = True) -> Watcher:
+def watch_logs(log: Path, text: str, *replica_logs: Path, final: bool = True) -> Watcher:
     log.write_text(text)
     with Watcher.for_log_files(log, replica_logs) as watcher:
         watcher.poll(final=final)
@@ -46,12 +48,14 @@ def watch(log: Path, text: str, *replica_logs: Path, final: bool = True) -> Watc
 
 @pytest.mark.parametrize("final", [True, False])
 @pytest.mark.parametrize(
-    ("before", "states"), [("", []), (TRAINING, [GroupState.WAITING, GroupState.LOST])], ids=["never", "lost"]
+    ("before", "states"), [("", []), (TRAINING_LOG, [GroupState.WAITING, GroupState.LOST])], ids=["never", "lost"]
 )
-def test_waiting_for_min_replicas_is_explained(
+def test_quorum_stalled_finding_explains_wait_for_min_replicas(
     tmp_path: Path, before: str, states: list[GroupState], final: bool
 ) -> None:
-    watcher = watch(tmp_path / "log", START + before + REQUEST + below_minimum(55, 1, 1), final=final)
+    watcher = watch_logs(
+        tmp_path / "log", STARTUP_LOG + before + QUORUM_REQUEST_LOG + below_min_replicas_line(55, 1, 1), final=final
+    )
     (finding,) = watcher.update_findings()
     assert finding.kind == "quorum_stalled"
     assert "requires 2 replica groups (--min_replicas) and receives heartbeats from only 1" in finding.message
@@ -59,40 +63,50 @@ def test_waiting_for_min_replicas_is_explained(
 
 
 @pytest.mark.parametrize(("waiting", "alive"), [(1, 2), (0, 0)], ids=["normal step", "all groups exited"])
-def test_other_mentions_of_min_replicas_are_not_stalls(tmp_path: Path, waiting: int, alive: int) -> None:
-    watcher = watch(tmp_path / "log", START + TRAINING + REQUEST + below_minimum(50, waiting, alive))
+def test_min_replicas_log_line_is_no_stall_during_normal_step_or_after_exit(
+    tmp_path: Path, waiting: int, alive: int
+) -> None:
+    watcher = watch_logs(
+        tmp_path / "log", STARTUP_LOG + TRAINING_LOG + QUORUM_REQUEST_LOG + below_min_replicas_line(50, waiting, alive)
+    )
     assert watcher.update_findings() == []
 
 
-def test_the_finding_ends_when_the_missing_group_joins(tmp_path: Path) -> None:
-    watcher = watch(tmp_path / "log", START + TRAINING + REQUEST + below_minimum(55, 1, 1), final=False)
+def test_quorum_stalled_finding_clears_when_missing_group_joins(tmp_path: Path) -> None:
+    watcher = watch_logs(
+        tmp_path / "log",
+        STARTUP_LOG + TRAINING_LOG + QUORUM_REQUEST_LOG + below_min_replicas_line(55, 1, 1),
+        final=False,
+    )
     with (tmp_path / "log").open("a") as log:
-        log.write(quorum(90, 2, {"ft_0:a": 10, "ft_1:c": 0}) + quorum(95, 2, {"ft_0:a": 11, "ft_1:c": 11}))
+        log.write(quorum_line(90, 2, {"ft_0:a": 10, "ft_1:c": 0}) + quorum_line(95, 2, {"ft_0:a": 11, "ft_1:c": 11}))
     watcher.poll(final=True)
     assert watcher.update_findings() == []
     assert {group.state for group in watcher.state.groups.values()} == {GroupState.TRAINING}
 
 
-ALONE = "".join(quorum(5 * step + 16, 2, {"ft_0:a": step}) for step in range(9, 20))
-REJOIN = quorum(116, 3, {"ft_0:a": 20, "ft_1:c": 0})
+SINGLE_GROUP_LOG = "".join(quorum_line(5 * step + 16, 2, {"ft_0:a": step}) for step in range(9, 20))
+REJOIN_LOG = quorum_line(116, 3, {"ft_0:a": 20, "ft_1:c": 0})
 
 
 @pytest.mark.parametrize("heal_seconds", [0, 900])
-def test_a_slow_heal_counts_as_a_pause_of_the_other_groups(tmp_path: Path, heal_seconds: int) -> None:
-    healed = "".join(quorum(5 * n + 16 + heal_seconds, 3, {"ft_0:a": n, "ft_1:c": n}) for n in range(21, 25))
+def test_slow_heal_counts_as_pause_of_other_groups(tmp_path: Path, heal_seconds: int) -> None:
+    healed = "".join(quorum_line(5 * n + 16 + heal_seconds, 3, {"ft_0:a": n, "ft_1:c": n}) for n in range(21, 25))
     survivor = tmp_path / "survivor.log"
     with survivor.open("w") as log:
         for step in range(24):
             seconds = 5 * step + 4.9 + 16 * (step >= 9) + heal_seconds * (step >= 20)
-            log.write(line(seconds, f"[ft_0:a/0 - step {step}] should_commit=True", "torchft.manager"))
-    watcher = watch(tmp_path / "log", START + TRAINING + ALONE + REJOIN + healed, survivor)
+            log.write(log_line(seconds, f"[ft_0:a/0 - step {step}] should_commit=True", "torchft.manager"))
+    watcher = watch_logs(
+        tmp_path / "log", STARTUP_LOG + TRAINING_LOG + SINGLE_GROUP_LOG + REJOIN_LOG + healed, survivor
+    )
     (incident,) = watcher.state.incidents
     assert incident.others_paused_s == pytest.approx(21 + heal_seconds)
     text = _render_incident(watcher.snapshot(), 1, incident, 200)[-1].plain
     assert text.endswith("15 min 21 s, including 15 min 00 s while it healed" if heal_seconds else "paused 21.0 s")
 
 
-def test_a_heal_in_progress_is_named_as_the_cause_of_a_stall(tmp_path: Path) -> None:
-    snapshot = watch(tmp_path / "log", START + TRAINING + ALONE + REJOIN).snapshot()
+def test_stall_finding_names_heal_in_progress_as_cause(tmp_path: Path) -> None:
+    snapshot = watch_logs(tmp_path / "log", STARTUP_LOG + TRAINING_LOG + SINGLE_GROUP_LOG + REJOIN_LOG).snapshot()
     (finding,) = diagnose(replace(snapshot, now=snapshot.now + 600))
     assert "all groups are waiting for replica 1 to heal" in finding.message

@@ -36,7 +36,7 @@ def launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
 
 
 @pytest.fixture
-def crashed(run: RunDir) -> RunDir:
+def crashed_run(run: RunDir) -> RunDir:
     """A run whose replica 1 crashed in rank 3 and restarted. Its directory was moved afterwards."""
     for replica in 0, 1:
         run.log(replica, "out").write_text(f"output of replica {replica}\n")
@@ -57,7 +57,7 @@ def test_status_prints_the_verdict_first_and_no_event_log(recorded_run: RunDir, 
     assert json.loads(launcher("status", recorded_run.name, "--json")[1])["verdict"] == "finished"
 
 
-def test_status_of_a_queued_run_gives_the_reason(tmp_path: Path, fake_run: FakeRun) -> None:
+def test_status_of_queued_run_shows_pending_reason_and_start_time(tmp_path: Path, fake_run: FakeRun) -> None:
     fake_run.on("squeue", "--noheader", out="77|77|0|PENDING||2099-11-20T15:00:00|(null)|main|Resources\n")
     lines: list[str] = []
     assert print_pending_status(RunDir(tmp_path / "tft-77"), Slurm(fake_run), echo=lines.append) == 0
@@ -65,8 +65,8 @@ def test_status_of_a_queued_run_gives_the_reason(tmp_path: Path, fake_run: FakeR
     assert "PENDING (Resources). Slurm expects it to start at 2099-11-20 15:00:00" in lines[0]
 
 
-def test_logs_defaults_to_the_rank_that_caused_the_latest_failure(crashed: RunDir, launcher: Command) -> None:
-    code, out, err = launcher("logs", crashed.name)
+def test_logs_defaults_to_the_rank_that_caused_the_latest_failure(crashed_run: RunDir, launcher: Command) -> None:
+    code, out, err = launcher("logs", crashed_run.name)
     assert (code, out) == (0, "Traceback\nValueError: bad <batch>\n")
     assert "ranks/1.1/3.log" in err
 
@@ -79,38 +79,38 @@ def test_logs_defaults_to_the_rank_that_caused_the_latest_failure(crashed: RunDi
         (["--rank=3", "--attempt=1", "--lines=1"], "ValueError: bad <batch>\n"),
     ],
 )
-def test_logs_shows_the_selected_log(crashed: RunDir, launcher: Command, options: list[str], expected: str) -> None:
-    assert launcher("logs", crashed.name, *options)[:2] == (0, expected)
+def test_logs_shows_the_selected_log(crashed_run: RunDir, launcher: Command, options: list[str], expected: str) -> None:
+    assert launcher("logs", crashed_run.name, *options)[:2] == (0, expected)
 
 
 @pytest.mark.parametrize(("option", "error"), [("--replica=7", "--replica 0 to 1"), ("--rank=9", "no log for rank 9")])
-def test_logs_rejects_a_missing_group_or_rank(crashed: RunDir, launcher: Command, option: str, error: str) -> None:
-    code, _, err = launcher("logs", crashed.name, option)
+def test_logs_rejects_a_missing_group_or_rank(crashed_run: RunDir, launcher: Command, option: str, error: str) -> None:
+    code, _, err = launcher("logs", crashed_run.name, option)
     assert code == 2
     assert error in err
 
 
-def test_logs_follows_new_lines_until_the_run_ends(crashed: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    log = crashed.log(0, "out")
+def test_logs_follows_new_lines_until_the_run_ends(crashed_run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = crashed_run.log(0, "out")
     writes = iter(["first ", "half\n", "last\n"])
 
     def write_more(seconds: float) -> None:
         with log.open("a") as file:
             file.write(text := next(writes))
         if text == "half\n":
-            crashed.finished.touch()
+            crashed_run.finished.touch()
 
     monkeypatch.setattr("time.sleep", write_more)
     lines: list[str] = []
-    print_logs(crashed, [log], 10, follow=True, echo=lines.append, note=lambda line: None)
+    print_logs(crashed_run, [log], 10, follow=True, echo=lines.append, note=lambda line: None)
     assert lines == ["output of replica 0", "first half", "last"]
 
 
-def test_a_tail_can_span_several_blocks(tmp_path: Path) -> None:
+def test_read_tail_spans_several_blocks(tmp_path: Path) -> None:
     lines = [f"line {number}" for number in range(30000)]
     (tmp_path / "log").write_text("\n".join(lines) + "\n")
     assert read_tail(tmp_path / "log", 20000)[0] == lines[-20000:]
 
 
-def test_the_report_contains_an_excerpt_of_the_error(crashed: RunDir) -> None:
-    assert "ValueError: bad &lt;batch&gt;" in render_html(read_history(crashed))
+def test_html_report_contains_escaped_error_excerpt(crashed_run: RunDir) -> None:
+    assert "ValueError: bad &lt;batch&gt;" in render_html(read_history(crashed_run))

@@ -1,4 +1,4 @@
-"""Watching a run: its files, as programs and people leave them."""
+"""Tests of how `Watcher` reads a run, including runs whose logs were rotated, compressed or deleted."""
 
 from __future__ import annotations
 
@@ -27,42 +27,42 @@ from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 
 
-def screen(watcher: Watcher) -> str:
-    """What a person sees after one look."""
+def render_status(watcher: Watcher) -> str:
+    """Poll once, close the watcher and return the status screen as text."""
     with watcher:
         watcher.poll(final=True)
         return "\n".join(render_plain_text(watcher.snapshot(), []))
 
 
-def test_a_run_of_which_nothing_is_known_yet_says_so(recorded_run: RunDir) -> None:
+def test_status_of_run_without_logs_shows_no_events_yet(recorded_run: RunDir) -> None:
     for path in (*recorded_run.path.glob("tft-*"), recorded_run.path / "lighthouse.log"):
         path.unlink()
-    assert "step 0 of 120  no events yet\n" in screen(Watcher.for_run(recorded_run))
+    assert "step 0 of 120  no events yet\n" in render_status(Watcher.for_run(recorded_run))
 
 
-def test_a_lighthouse_that_was_started_by_hand_writes_no_events(recorded_run: RunDir) -> None:
+def test_status_counts_training_groups_without_lighthouse_log(recorded_run: RunDir) -> None:
     (recorded_run.path / "lighthouse.log").unlink()
-    for replica in (0, 1):  # both still train
+    for replica in (0, 1):  # Remove the exit events, so that both groups appear to be training.
         lines = recorded_run.events(replica).read_text().splitlines(keepends=True)
-        still_trains = [line for line in lines if not re.search('"(exit|end|leave)"', line)]
-        recorded_run.events(replica).write_text("".join(still_trains))
-    assert "2 of 2 replica groups  step 119 of 120" in screen(Watcher.for_run(recorded_run))
+        lines_without_exit = [line for line in lines if not re.search('"(exit|end|leave)"', line)]
+        recorded_run.events(replica).write_text("".join(lines_without_exit))
+    assert "2 of 2 replica groups  step 119 of 120" in render_status(Watcher.for_run(recorded_run))
 
 
-def pack(run: RunDir) -> None:
-    """As a cleaner does with old files."""
+def compress_logs(run: RunDir) -> None:
+    """Rotate and compress the run's logs, as logrotate does."""
     for path in (run.events(0), run.events(1), run.path / "lighthouse.log"):
         path.with_name(f"{path.name}.1.gz").write_bytes(gzip.compress(path.read_bytes()))
         path.unlink()
 
 
-def test_packed_logs_are_read(recorded_run: RunDir) -> None:
-    before = screen(Watcher.for_run(recorded_run))
-    pack(recorded_run)
-    assert screen(Watcher.for_run(recorded_run)) == before
+def test_watcher_reads_compressed_logs(recorded_run: RunDir) -> None:
+    before = render_status(Watcher.for_run(recorded_run))
+    compress_logs(recorded_run)
+    assert render_status(Watcher.for_run(recorded_run)) == before
 
 
-def test_a_run_whose_logs_were_removed_has_finished_all_the_same(recorded_run: RunDir, fake_run: FakeRun) -> None:
+def test_finished_run_is_reported_as_finished_after_logs_are_deleted(recorded_run: RunDir, fake_run: FakeRun) -> None:
     recorded_run.finished.write_text("{}")
     for path in (recorded_run.events(0), recorded_run.events(1), recorded_run.path / "lighthouse.log"):
         path.unlink()
@@ -75,7 +75,7 @@ def test_a_run_whose_logs_were_removed_has_finished_all_the_same(recorded_run: R
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(5.0, False), (60.0, True)])
-def test_a_run_that_the_guardian_is_about_to_restart_has_not_ended_early(
+def test_ended_early_finding_waits_for_guardian_to_restart_run(
     run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, seconds: float, expected: bool
 ) -> None:
     lines = run_with_lost_group.events(0).read_text().splitlines(keepends=True)
@@ -88,40 +88,45 @@ def test_a_run_that_the_guardian_is_about_to_restart_has_not_ended_early(
         assert any(finding.kind == "ended_early" for finding in watcher.update_findings()) == expected
 
 
-@pytest.mark.parametrize("way", ["rename", "copy"])
-def test_files_that_logrotate_replaces_are_read_on(recorded_run: RunDir, way: str) -> None:
-    """It renames a file and creates another one, or copies it and makes it empty."""
-    seen: list[str] = []
+@pytest.mark.parametrize("rotation", ["rename", "copy"])
+def test_watcher_continues_reading_after_log_rotation(recorded_run: RunDir, rotation: str) -> None:
+    """logrotate either renames a file and creates a new one, or copies the file and truncates it."""
+    kinds: list[str] = []
     with Watcher.for_run(recorded_run) as watcher:
         watcher.poll(final=True)
-        watcher.on_event = lambda state, event: seen.append(event.kind)
+        watcher.on_event = lambda state, event: kinds.append(event.kind)
 
-        if way == "rename":
+        if rotation == "rename":
             recorded_run.events(0).rename(recorded_run.path / f"{recorded_run.events(0).name}.1")
         recorded_run.events(0).write_text('{"t":1,"kind":"new","replica":0}\n' * 2)
         watcher.poll(final=True)
-    assert [kind for kind in seen if kind not in ("steps", "waiting")] == ["new", "new"]
+    assert [kind for kind in kinds if kind not in ("steps", "waiting")] == ["new", "new"]
 
 
-def test_a_loss_does_not_use_up_the_requests_that_slurm_allows() -> None:
-    """With ``rl_enable``, a user has 30 at once and then two a second. squeue and sinfo make two each."""
-    at_once, each_second, for_a_question = 30, 2, 4
-    after_a_loss = FAST_POLL_WINDOW_SECONDS / FAST_POLL_INTERVAL_SECONDS * for_a_question
-    assert after_a_loss <= at_once + FAST_POLL_WINDOW_SECONDS * each_second
-    assert 2 * for_a_question / POLL_INTERVAL_SECONDS < each_second, "a person's monitor asks, too"
+def test_fast_polling_after_group_loss_stays_within_slurm_rate_limit() -> None:
+    """With ``rl_enable``, a user may send a burst of 30 requests and then two per second.
+
+    squeue and sinfo each send two requests.
+    """
+    burst_limit, refill_per_second, requests_per_poll = 30, 2, 4
+    requests_after_loss = FAST_POLL_WINDOW_SECONDS / FAST_POLL_INTERVAL_SECONDS * requests_per_poll
+    assert requests_after_loss <= burst_limit + FAST_POLL_WINDOW_SECONDS * refill_per_second
+    assert 2 * requests_per_poll / POLL_INTERVAL_SECONDS < refill_per_second, (
+        "the limit must also leave room for a user's monitor"
+    )
 
 
-def test_a_script_whose_last_group_could_not_save_its_result_has_not_finished(tmp_path: Path) -> None:
-    """The first group that ends notes that the run has finished. Of a script, it cannot know more."""
+def test_script_run_is_not_finished_if_last_group_fails_after_finished_marker(tmp_path: Path) -> None:
+    """The first group to exit writes the marker, but another group of a script can still fail to save its result."""
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="my_train.py"))
     run.finished.write_text("{}")
     failure: dict[str, Any] = {"code": 1, "reason": "OSError: No space left on device", "next": "given up"}
-    for replica, end in enumerate([failure, {"code": 0, "reason": "finished"}]):
-        note = partial(launcher_log.record_event, run.events(replica), replica=replica, attempt=1, host="w0")
-        note("launch")
-        note("commit", step=9, committed=True)
-        note("exit", **end)
+    for replica, exit_fields in enumerate([failure, {"code": 0, "reason": "finished"}]):
+        record = partial(launcher_log.record_event, run.events(replica), replica=replica, attempt=1, host="w0")
+        record("launch")
+        record("commit", step=9, committed=True)
+        record("exit", **exit_fields)
 
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)
