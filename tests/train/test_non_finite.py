@@ -120,3 +120,51 @@ def test_only_a_retry_checks_a_groups_own_share(poisoned: Make, monkeypatch: pyt
     monkeypatch.setattr(ShareCheck, "add", add)
     made.run()
     assert checked_steps == {3}
+
+
+def with_faults(made: Any, replica: int, *, bad_data: int = 0, bad_gpu: int = 0) -> Any:
+    """Make the first micro-batch of step ``bad_data`` NaN, and all micro-batches from step ``bad_gpu`` on, if given."""
+
+    def scale(_module: Any, _inputs: Any, output: Any) -> Any:
+        step, sums = made._manager.current_step() + 1, made._gradients
+        is_first = sums._parts[sums._part_index].first + sums._index_in_part == 0
+        return output * float("nan" if (step == bad_data and is_first) or 0 < bad_gpu <= step else 1)
+
+    made._non_finite.state._replica = made._recorder.replica = replica
+    made._model.module.norm.register_forward_hook(scale)
+    return made
+
+
+@pytest.mark.parametrize(("groups", "micro_batches", "faulty"), [(2, 3, 1), (3, 2, 0)])
+def test_a_faulty_group_moves_and_bad_data_is_skipped_without_changing_the_weights(
+    trainer: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, groups: int, micro_batches: int, faulty: int
+) -> None:
+    from tests.support.threaded_groups import train_together
+
+    monkeypatch.setenv("TFT_MAX_SKIPPED_STEPS", "1")
+    batch = f"--training.global_batch_size={micro_batches}"
+    with_faults(trainer(batch), 0, bad_data=2).run()
+    trainers = [
+        with_faults(trainer(batch, name=str(replica)), replica, bad_data=2, bad_gpu=3 * (replica == faulty))
+        for replica in range(groups)
+    ]
+    errors = train_together(trainers)
+
+    node = trainers[faulty]._recorder.host
+    assert str(errors[faulty]).startswith(f"unfit node: a GPU of {node} computed a non-finite gradient in step 3")
+    for replica in set(range(groups)) - {faulty}:
+        assert errors[replica] is None
+        assert recorded(tmp_path, "weights", "hash", str(replica)) == recorded(tmp_path, "weights", "hash")
+
+
+def test_bad_data_stops_all_groups_and_only_the_first_saves(trainer: Make, tmp_path: Path) -> None:
+    from tests.support.threaded_groups import train_together
+
+    names = "run", "other"
+    errors = train_together(
+        [with_faults(trainer("--checkpoint.enable", name=name), names.index(name), bad_data=3) for name in names]
+    )
+    assert all("the training diverges: a gradient of step 3" in str(error) for error in errors)
+    assert not any("test the GPUs" in str(error) for error in errors)
+    assert saved_steps(tmp_path) == [2]
+    assert not (tmp_path / "other/checkpoint/step-2").exists()
