@@ -13,7 +13,7 @@ from launcher.preflight.checks import check_training
 from launcher.settings import resolve_settings
 from tests.support.paths import REPOSITORY
 
-LLAMA = str(REPOSITORY / "configs" / "llama3.1-8b.toml")
+LLAMA_CONFIG = str(REPOSITORY / "configs" / "llama3.1-8b.toml")
 
 
 def derive(batch: int = 64, tensor_parallel: int = 1, resumes: bool = False, **options: object) -> DerivedBatchSize:
@@ -24,25 +24,27 @@ def derive(batch: int = 64, tensor_parallel: int = 1, resumes: bool = False, **o
         ),
         checkpoint=SimpleNamespace(initial_load_path="step-10" if resumes else "", initial_load_model_only=False),
     )
-    return derive_batch_size(resolve_settings({"config": LLAMA, **options}, {}), config)
+    return derive_batch_size(resolve_settings({"config": LLAMA_CONFIG, **options}, {}), config)
 
 
-def flag(samples: int) -> tuple[str]:
+def batch_size_flags(samples: int) -> tuple[str]:
     return (f"--training.global_batch_size={samples}",)
 
 
-def test_the_table_lists_every_shipped_config() -> None:
+def test_shipped_batch_sizes_table_matches_shipped_configs() -> None:
     configs = {path.name: tomllib.loads(path.read_text()) for path in (REPOSITORY / "configs").glob("*.toml")}
-    assert {name: each["training"]["global_batch_size"] for name, each in configs.items()} == SHIPPED_BATCH_SIZES
+    assert {name: config["training"]["global_batch_size"] for name, config in configs.items()} == SHIPPED_BATCH_SIZES
 
 
-def test_the_setting_multiplies_groups_and_data_parallel_ranks() -> None:
-    assert derive(replicas=6, micro_batches_per_group=2) == DerivedBatchSize(flag(96))
-    assert derive(replicas=3, micro_batches_per_group=1, nodes_per_replica=2, tensor_parallel=4).flags == flag(12)
+def test_micro_batches_per_group_is_multiplied_by_groups_and_data_parallel_ranks() -> None:
+    assert derive(replicas=6, micro_batches_per_group=2) == DerivedBatchSize(batch_size_flags(96))
+    assert derive(
+        replicas=3, micro_batches_per_group=1, nodes_per_replica=2, tensor_parallel=4
+    ).flags == batch_size_flags(12)
 
 
 @pytest.mark.parametrize("replicas", range(1, 9))
-def test_a_shipped_batch_that_works_is_kept(replicas: int) -> None:
+def test_shipped_batch_size_is_kept_for_up_to_eight_groups(replicas: int) -> None:
     assert derive(replicas=replicas) == DerivedBatchSize()
 
 
@@ -57,42 +59,42 @@ def test_a_shipped_batch_that_works_is_kept(replicas: int) -> None:
         ({"replicas": 3, "trainer": "torchtitan"}, 72),
     ],
 )
-def test_a_shipped_batch_that_would_be_rejected_is_replaced_with_a_note(options: dict[str, int], samples: int) -> None:
+def test_shipped_batch_size_that_does_not_fit_is_replaced_with_note(options: dict[str, int], samples: int) -> None:
     derived = derive(**options)
-    assert derived.flags == flag(samples)
+    assert derived.flags == batch_size_flags(samples)
     assert f"which gives {samples} samples per step" in derived.messages[0]
 
 
-def test_a_batch_size_that_the_user_chose_is_never_replaced() -> None:
+def test_user_defined_batch_size_is_never_replaced() -> None:
     assert derive(replicas=16, batch=32) == DerivedBatchSize()
     assert derive(replicas=16, config="mine.toml") == DerivedBatchSize()
     assert derive(replicas=16, flags=["--training.global-batch-size", "64"]) == DerivedBatchSize()
 
 
-def test_a_resumed_run_keeps_its_batch_size() -> None:
+def test_resumed_run_keeps_its_batch_size() -> None:
     assert derive(replicas=16, resumes=True) == DerivedBatchSize()
-    derived = derive(replicas=3, resumes=True, micro_batches_per_group=2, flags=flag(96))
+    derived = derive(replicas=3, resumes=True, micro_batches_per_group=2, flags=batch_size_flags(96))
     assert not derived.flags
     assert "a resumed run keeps its batch size" in derived.messages[0]
 
 
-def test_the_setting_and_the_flag_exclude_each_other() -> None:
+def test_micro_batches_per_group_conflicts_with_global_batch_size_flag() -> None:
     with pytest.raises(UsageError, match=r"micro_batches_per_group \(command line\) both set the batch size"):
-        derive(replicas=2, micro_batches_per_group=2, flags=list(flag(64)))
+        derive(replicas=2, micro_batches_per_group=2, flags=list(batch_size_flags(64)))
 
 
 @pytest.mark.parametrize("degree", [0, 3])
-def test_invalid_parallelism_is_left_to_its_own_check(degree: int) -> None:
+def test_batch_size_is_not_derived_if_parallelism_is_invalid(degree: int) -> None:
     assert derive(replicas=16, tensor_parallel=degree) == DerivedBatchSize()
 
 
-def test_the_plan_stores_the_derived_batch_size_and_warns_about_idle_gpus() -> None:
-    sixteen, six = (
-        check_training(resolve_settings({"config": LLAMA, "replicas": groups}, {}), needs_data=False)
+def test_preflight_stores_derived_batch_size_and_warns_about_idle_gpus() -> None:
+    sixteen_groups, six_groups = (
+        check_training(resolve_settings({"config": LLAMA_CONFIG, "replicas": groups}, {}), needs_data=False)
         for groups in (16, 6)
     )
-    assert (sixteen.micro_batches, sixteen.samples_per_step) == (16, 128)
-    assert flag(128)[0] in sixteen.flags
-    assert "uses --micro-batches-per-group 1" in sixteen.messages[0]
-    assert six.micro_batches == 8
-    assert any(line.startswith("warning: 33% of the GPU time is idle") for line in six.messages)
+    assert (sixteen_groups.micro_batches, sixteen_groups.samples_per_step) == (16, 128)
+    assert batch_size_flags(128)[0] in sixteen_groups.flags
+    assert "uses --micro-batches-per-group 1" in sixteen_groups.messages[0]
+    assert six_groups.micro_batches == 8
+    assert any(line.startswith("warning: 33% of the GPU time is idle") for line in six_groups.messages)

@@ -1,4 +1,4 @@
-"""What is refused before a run starts."""
+"""Tests of the preflight checks, which reject invalid training settings and describe the run before it starts."""
 
 from __future__ import annotations
 
@@ -25,34 +25,34 @@ from tests.support.data_files import write_checkpoint, write_tokens
 
 
 @pytest.fixture(scope="module")
-def usual() -> Any:
-    """torchtitan's defaults. To read flags takes it 0.2 s, which is too long for so many tests."""
+def default_config() -> Any:
+    """Parse torchtitan's default config once, because each parse takes 0.2 s."""
     flags = ["--job.custom_config_module=torchtitan.components.ft.config"]
     return titan_config.parse_job_config(Path("/dev/null"), flags)
 
 
 @pytest.fixture(autouse=True)
-def _place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, usual: Any) -> None:
-    """A folder with a config, a tokenizer and token files."""
+def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, default_config: Any) -> None:
+    """Change to a directory with a config, a tokenizer and token files, and install a fast config parser."""
 
-    def configuration(file: Path, flags: Sequence[str]) -> Any:
-        config = copy.deepcopy(usual)
-        parts = titan_config.load_toml(file).items()
-        said = {f"{name}.{key}": value for name, part in parts for key, value in part.items()}
-        said |= {flag[2:].partition("=")[0]: flag.partition("=")[2] or True for flag in flags}
+    def parse_quickly(file: Path, flags: Sequence[str]) -> Any:
+        config = copy.deepcopy(default_config)
+        sections = titan_config.load_toml(file).items()
+        values = {f"{name}.{key}": value for name, table in sections for key, value in table.items()}
+        values |= {flag[2:].partition("=")[0]: flag.partition("=")[2] or True for flag in flags}
 
-        for name, value in said.items():
+        for name, value in values.items():
             section, _, key = name.rpartition(".")
-            place = attrgetter(section)(config)
+            target = attrgetter(section)(config)
 
             if key.startswith("no_"):
                 key, value = key.removeprefix("no_"), False
-            old = getattr(place, key)
+            old = getattr(target, key)
             new = type(old)(value) if isinstance(old, int | float) else value
-            setattr(place, key, new)
+            setattr(target, key, new)
         return config
 
-    monkeypatch.setattr(titan_config, "parse_job_config", configuration)
+    monkeypatch.setattr(titan_config, "parse_job_config", parse_quickly)
     monkeypatch.chdir(tmp_path)
     Path("c.toml").write_text(
         '[model]\nhf_assets_path = "tokenizer"\n'
@@ -63,11 +63,13 @@ def _place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, usual: Any) -> None:
     write_tokens(Path("outputs/assets/mine/a"), range(1025))
 
 
-def checked(*flags: str, groups: int = 4, **said: object) -> PreflightResult:
-    return check_training(resolve_settings({"config": "c.toml", "flags": list(flags), "replicas": groups, **said}, {}))
+def run_preflight(*flags: str, groups: int = 4, **options: object) -> PreflightResult:
+    return check_training(
+        resolve_settings({"config": "c.toml", "flags": list(flags), "replicas": groups, **options}, {})
+    )
 
 
-def test_a_look_ahead_needs_neither_tokenizer_nor_data() -> None:
+def test_preflight_without_needs_data_lists_missing_tokenizer_and_data_instead_of_failing() -> None:
     shutil.rmtree("tokenizer")
     shutil.rmtree("outputs")
     settings = resolve_settings({"config": "c.toml", "replicas": 4}, {})
@@ -79,21 +81,19 @@ def test_a_look_ahead_needs_neither_tokenizer_nor_data() -> None:
     assert [line[:14] for line in training.data_problems] == ["no tokenizer i", "no token files"]
 
 
-def test_a_model_that_is_too_large_for_its_gpus_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    def told(gibibytes: int, **said: object) -> str:
-        monkeypatch.setattr(
-            checks, "run_model_check", lambda *details: ModelCheckResult(gpu_memory=gibibytes * 2.0**30)
-        )
-        return next(line for line in checked(**said).messages if "memory per GPU" in line)
+def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    def memory_message(gibibytes: int, **options: object) -> str:
+        monkeypatch.setattr(checks, "run_model_check", lambda *args: ModelCheckResult(gpu_memory=gibibytes * 2.0**30))
+        return next(line for line in run_preflight(**options).messages if "memory per GPU" in line)
 
-    assert told(62) == "training needs about 62 of the 79 GiB of memory per GPU (calculated)"
-    assert "100 of the 140 GiB" in told(100, gpu_type="nvidia_h200")
-    assert "about 100 GiB" in told(100, gpu_type="a100"), "there are two kinds of them"
-    assert told(100).endswith(": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
+    assert memory_message(62) == "training needs about 62 of the 79 GiB of memory per GPU (calculated)"
+    assert "100 of the 140 GiB" in memory_message(100, gpu_type="nvidia_h200")
+    assert "about 100 GiB" in memory_message(100, gpu_type="a100"), "the A100 exists with two memory sizes"
+    assert memory_message(100).endswith(": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
 
 
-def test_what_a_run_is_about_to_do_is_said() -> None:
-    training = checked("--profiling.enable_profiling", "--training.steps=7", "--lr_scheduler.warmup_steps=1")
+def test_preflight_messages_summarize_run() -> None:
+    training = run_preflight("--profiling.enable_profiling", "--training.steps=7", "--lr_scheduler.warmup_steps=1")
     assert (training.method, training.steps, training.tokens_per_step) == ("hsdp", 7, 65_536)
     assert training.messages == (
         "method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches on 4 replica groups",
@@ -112,11 +112,11 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
         ),
         "checkpoints are off, so the weights will be lost when the run ends: add --checkpoint.enable",
     )
-    assert checked(groups=0).messages == ()
+    assert run_preflight(groups=0).messages == ()
 
 
 @pytest.mark.parametrize(
-    ("flags", "words"),
+    ("flags", "message"),
     [
         (
             "--training.dataset=gone",
@@ -177,195 +177,200 @@ def test_what_a_run_is_about_to_do_is_said() -> None:
         ("--comm.init_timeout_seconds=5", "process_group_timeout_ms must be less than comm.init"),
     ],
 )
-def test_what_cannot_work_is_refused(flags: str, words: str) -> None:
-    assert checked("--validation.dataset=gone"), "it is not used"
-    with pytest.raises(UsageError, match=words):
-        checked(*flags.split())
+def test_preflight_rejects_invalid_flags_with_specific_error(flags: str, message: str) -> None:
+    assert run_preflight("--validation.dataset=gone"), (
+        "a missing validation set must be accepted while validation is off"
+    )
+    with pytest.raises(UsageError, match=message):
+        run_preflight(*flags.split())
 
 
-def test_an_empty_config_file_is_refused_unless_a_flag_names_a_model() -> None:
+def test_empty_config_file_is_rejected_unless_flag_selects_model() -> None:
     Path("empty.toml").touch()
     with pytest.raises(UsageError, match=r"empty.toml is empty, .* write the file again"):
-        checked(config="empty.toml")
+        run_preflight(config="empty.toml")
     reject_empty_config("empty.toml", {}, ["--model.flavor=debugmodel"])
 
 
-def test_a_lowest_learning_rate_that_is_no_part_of_the_highest_is_told() -> None:
-    assert any("set it to 0.037" in line for line in checked("--lr_scheduler.min_lr_factor=3e-5").messages)
-    assert not any("min_lr_factor" in line for line in checked("--lr_scheduler.min_lr_factor=0.1").messages)
+def test_preflight_warns_if_min_lr_factor_looks_like_absolute_learning_rate() -> None:
+    assert any("set it to 0.037" in line for line in run_preflight("--lr_scheduler.min_lr_factor=3e-5").messages)
+    assert not any("min_lr_factor" in line for line in run_preflight("--lr_scheduler.min_lr_factor=0.1").messages)
 
 
-def test_weights_that_the_run_does_not_begin_with_are_told() -> None:
-    def told(*flags: str) -> list[str]:
-        return [line.rpartition(". ")[2] for line in checked(*flags).messages if "contains weights" in line]
+def test_preflight_points_out_unused_weights_in_tokenizer_folder() -> None:
+    def advice(*flags: str) -> list[str]:
+        return [line.rpartition(". ")[2] for line in run_preflight(*flags).messages if "contains weights" in line]
 
-    assert told() == []
+    assert advice() == []
     Path("tokenizer/model.safetensors").touch()
-    assert told() == told("--model.name=my:recipe") == ["To load them, add --from tokenizer"]
-    assert told("--checkpoint.initial_load_in_hf") == []
-    assert told("--checkpoint.initial_load_path=tokenizer") == []
+    assert advice() == advice("--model.name=my:recipe") == ["To load them, add --from tokenizer"]
+    assert advice("--checkpoint.initial_load_in_hf") == []
+    assert advice("--checkpoint.initial_load_path=tokenizer") == []
 
 
-def test_a_module_of_ones_own_may_need_what_only_the_nodes_have(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = ModelCheckResult(problems=("ImportError: libcuda.so.1: no such file",), is_loaded=False)
-    monkeypatch.setattr(checks, "run_model_check", lambda *details: found)
-    assert found.problems[0] in checked("--experimental.custom_import=mine").messages
+def test_custom_module_import_error_on_login_node_is_only_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The module may need libraries that only the compute nodes have."""
+    check_result = ModelCheckResult(problems=("ImportError: libcuda.so.1: no such file",), is_loaded=False)
+    monkeypatch.setattr(checks, "run_model_check", lambda *args: check_result)
+    assert check_result.problems[0] in run_preflight("--experimental.custom_import=mine").messages
     with pytest.raises(UsageError, match="libcuda"):
-        checked()
+        run_preflight()
 
-    monkeypatch.setattr(checks, "run_model_check", lambda *details: found._replace(is_loaded=True))
+    monkeypatch.setattr(checks, "run_model_check", lambda *args: check_result._replace(is_loaded=True))
     with pytest.raises(UsageError, match="libcuda"):
-        checked("--experimental.custom_import=mine")
+        run_preflight("--experimental.custom_import=mine")
 
 
-def test_the_tokenizer_that_is_there_makes_the_data() -> None:
-    """torchtitan's own script puts it into another folder than `launcher assets`."""
+def test_missing_dataset_advice_uses_configured_tokenizer_path() -> None:
+    """torchtitan's download script stores the tokenizer in a different folder than `launcher assets` does."""
     Path("assets/hf").mkdir(parents=True)
     Path("tokenizer").rename("assets/hf/Llama-3.1-8B")
     with pytest.raises(UsageError, match=r"--dataset c4 --shards N --tokenizer assets/hf/Llama-3\.1-8B`"):
-        checked("--model.hf_assets_path=assets/hf/Llama-3.1-8B", "--training.dataset=c4")
+        run_preflight("--model.hf_assets_path=assets/hf/Llama-3.1-8B", "--training.dataset=c4")
 
 
-def test_a_tokenizer_is_found_where_the_guides_of_torchtitan_put_it() -> None:
+def test_tokenizer_is_found_in_torchtitan_assets_folder() -> None:
     Path("assets/hf").mkdir(parents=True)
     Path("tokenizer").rename("assets/hf/tokenizer")
-    training = checked()
+    training = run_preflight()
     assert training.flags[-1] == "--model.hf_assets_path=assets/hf/tokenizer"
 
 
-def test_settings_without_effect_are_named() -> None:
+def test_preflight_lists_settings_without_effect() -> None:
     with Path("c.toml").open("a") as file:
         file.write('[job]\ndump_folder = "mine"\n')
-    lines = checked("--fault_tolerance.sync_steps=7", "--training.gc_freq=5").messages
+    lines = run_preflight("--fault_tolerance.sync_steps=7", "--training.gc_freq=5").messages
     assert (
         "these settings have no effect in the built-in trainer: "
         "job.dump_folder (runs are stored in the --outputs directory), "
         "training.gc_freq, fault_tolerance.sync_steps (not used by method hsdp)"
     ) in lines
 
-    (line,) = [line for line in checked("--checkpoint.last_save_in_hf").messages if "last_save_in_hf" in line]
-    assert "export` writes a Hugging Face model" in line, "the run is as good without it"
+    (line,) = [line for line in run_preflight("--checkpoint.last_save_in_hf").messages if "last_save_in_hf" in line]
+    assert "export` writes a Hugging Face model" in line, "the setting must produce a hint instead of an error"
 
     assert not any(
-        "sync_steps" in line for line in checked("--fault_tolerance.sync_steps=100", method="diloco").messages
+        "sync_steps" in line for line in run_preflight("--fault_tolerance.sync_steps=100", method="diloco").messages
     )
 
 
 @pytest.mark.parametrize("home", ["~", "$HOME", "${HOME}"])
-def test_paths_at_home_reach_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home: str) -> None:
+def test_home_directory_in_dataset_path_is_expanded_for_trainer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home: str
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    flags = checked(f"--training.dataset_path={home}/outputs/assets/mine").flags
+    flags = run_preflight(f"--training.dataset_path={home}/outputs/assets/mine").flags
     assert flags[-1] == f"--training.dataset_path={tmp_path}/outputs/assets/mine"
 
 
-def test_a_validation_has_the_sizes_of_the_training_if_nobody_chooses_others() -> None:
+def test_validation_seq_len_and_batch_size_default_to_training_values() -> None:
     flags = ("--training.seq_len=512", "--validation.enable", "--validation.dataset=mine")
-    assert checked(*flags).flags[-2:] == ("--validation.seq_len=512", "--validation.local_batch_size=1")
-    assert checked(*flags, "--validation.seq_len=256").flags[-1] == "--validation.local_batch_size=1"
+    assert run_preflight(*flags).flags[-2:] == ("--validation.seq_len=512", "--validation.local_batch_size=1")
+    assert run_preflight(*flags, "--validation.seq_len=256").flags[-1] == "--validation.local_batch_size=1"
 
 
-def test_a_validation_with_texts_of_the_training_is_named() -> None:
-    def lines(*sets: str) -> list[str]:
+def test_preflight_warns_about_validation_sets_that_overlap_training_data() -> None:
+    def leakage_warnings(*sets: str) -> list[str]:
         flags = ("--validation.enable", f"--validation.dataset={','.join(sets)}")
-        return [line for line in checked(*flags).messages if "validation set" in line]
+        return [line for line in run_preflight(*flags).messages if "validation set" in line]
 
     write_tokens(Path("outputs/assets/copy/b"), range(1025))
     write_tokens(Path("outputs/assets/new/c"), range(1025, 0, -1))
-    assert lines("new") == []
-    found = lines("mine", "new", "copy")
-    assert [re.findall(r"set (\w+): (\d of \d)", line) for line in found] == [
+    assert leakage_warnings("new") == []
+    warnings = leakage_warnings("mine", "new", "copy")
+    assert [re.findall(r"set (\w+): (\d of \d)", line) for line in warnings] == [
         [("mine", "1 of 1")],
         [("copy", "1 of 1")],
     ]
-    assert "outputs/assets/mine/a.bin" in found[1]
+    assert "outputs/assets/mine/a.bin" in warnings[1]
 
 
-def test_a_checkpoint_to_begin_with_must_be_one() -> None:
-    def said(path: str) -> str:
+def test_initial_load_path_must_be_complete_compatible_checkpoint() -> None:
+    def error_for(path: str) -> str:
         with pytest.raises(UsageError) as caught:
-            checked(f"--checkpoint.initial_load_path={path}")
+            run_preflight(f"--checkpoint.initial_load_path={path}")
         return str(caught.value)
 
     write_checkpoint(Path("run/checkpoint/step-5"))
-    assert checked("--checkpoint.initial_load_path=run/checkpoint/step-5")
-    assert said("gone") == "folder gone does not exist (--checkpoint.initial_load_path)"
-    assert "run contains several checkpoints; choose one, such as run/checkpoint/step-5" in said("run")
+    assert run_preflight("--checkpoint.initial_load_path=run/checkpoint/step-5")
+    assert error_for("gone") == "folder gone does not exist (--checkpoint.initial_load_path)"
+    assert "run contains several checkpoints; choose one, such as run/checkpoint/step-5" in error_for("run")
 
     Path("hf").mkdir()
-    assert "no weights in hf; specify a folder with *.safetensors" in said("hf")
+    assert "no weights in hf; specify a folder with *.safetensors" in error_for("hf")
     Path("hf/__0_0.distcp").touch()
-    assert "incomplete checkpoint hf: .metadata is missing. `cp hf/*` skips hidden files" in said("hf")
+    assert "incomplete checkpoint hf: .metadata is missing. `cp hf/*` skips hidden files" in error_for("hf")
 
     write_checkpoint(Path("titan/step-5"), "layers.0.weight")
-    assert checked("--checkpoint.initial_load_path=titan/step-5", "--checkpoint.initial_load_model_only")
-    whole = "--checkpoint.no_initial_load_model_only"
+    assert run_preflight("--checkpoint.initial_load_path=titan/step-5", "--checkpoint.initial_load_model_only")
+    full_state_flag = "--checkpoint.no_initial_load_model_only"
     with pytest.raises(UsageError, match=r"titan/step-5 contains only weights: .*\(--from titan/step-5\)"):
-        checked("--checkpoint.initial_load_path=titan/step-5", whole)
+        run_preflight("--checkpoint.initial_load_path=titan/step-5", full_state_flag)
 
     Path("run/checkpoint/step-5/__0_0.distcp").unlink()
-    assert "step-5 is corrupt: shard __0_0.distcp is missing" in said("run/checkpoint/step-5")
+    assert "step-5 is corrupt: shard __0_0.distcp is missing" in error_for("run/checkpoint/step-5")
 
     metadata = Path("run/checkpoint/step-5/.metadata")
     metadata.write_bytes(metadata.read_bytes().replace(b"model.a", b"tok_emb"))
-    assert "was saved by another trainer" in said("run/checkpoint/step-5")
+    assert "was saved by another trainer" in error_for("run/checkpoint/step-5")
 
 
-def test_a_seed_has_a_limit() -> None:
+def test_seed_above_32_bits_is_rejected() -> None:
     with Path("c.toml").open("a") as file:
         file.write("[debug]\nseed = 4294967296\n")
     with pytest.raises(UsageError, match=r"debug\.seed must be at most 4294967295, not 4294967296"):
-        checked()
+        run_preflight()
 
 
-def test_milestones_must_be_saved() -> None:
-    assert checked(keep_every=1000)
+def test_keep_every_must_be_multiple_of_checkpoint_and_sync_intervals() -> None:
+    assert run_preflight(keep_every=1000)
     with pytest.raises(UsageError, match=r"no checkpoint is saved every 700 steps .*checkpoint.interval \(500\)"):
-        checked(keep_every=700)
+        run_preflight(keep_every=700)
     with pytest.raises(UsageError, match=r"no checkpoint is saved every 500 steps .*sync_steps \(200\)"):
-        checked("--fault_tolerance.sync_steps=200", keep_every=500, method="diloco")
+        run_preflight("--fault_tolerance.sync_steps=200", keep_every=500, method="diloco")
 
 
-def test_torchtitans_own_trainer_is_told_what_it_can_do() -> None:
-    def said(*flags: str, **more: Any) -> str:
+def test_torchtitan_trainer_rejects_options_that_it_does_not_support() -> None:
+    def error_for(*flags: str, **options: Any) -> str:
         with pytest.raises(UsageError) as caught:
-            checked(*flags, trainer="torchtitan", **more)
+            run_preflight(*flags, trainer="torchtitan", **options)
         return str(caught.value)
 
-    assert "while a replica group is down, steps have fewer samples" in checked(trainer="torchtitan").messages[2]
-    assert "`-- --training.global_batch_size=72`" in said(groups=3)
-    assert "diloco does not: remove one of them" in said(method="diloco")
-    assert "remove --up-to" in said(up_to=8)
-    assert "--sums bfloat16 requires the built-in trainer" in said(sums="bfloat16")
-    assert "a recipe requires 0.4: remove --trainer" in said("--model.name=llama3:llama3_8b")
-    assert "does not support pipeline parallelism" in said("--parallelism.pipeline_parallel_degree=2")
+    assert "while a replica group is down, steps have fewer samples" in run_preflight(trainer="torchtitan").messages[2]
+    assert "`-- --training.global_batch_size=72`" in error_for(groups=3)
+    assert "diloco does not: remove one of them" in error_for(method="diloco")
+    assert "remove --up-to" in error_for(up_to=8)
+    assert "--sums bfloat16 requires the built-in trainer" in error_for(sums="bfloat16")
+    assert "a recipe requires 0.4: remove --trainer" in error_for("--model.name=llama3:llama3_8b")
+    assert "does not support pipeline parallelism" in error_for("--parallelism.pipeline_parallel_degree=2")
 
 
-def test_groups_without_work_are_refused() -> None:
+def test_preflight_rejects_more_groups_than_micro_batches() -> None:
     with pytest.raises(UsageError, match=r"micro-batches \(8\) for 16 replica groups.*global_batch_size=128`"):
-        checked(groups=16)
+        run_preflight(groups=16)
     with pytest.raises(UsageError, match="some would be idle"):
-        checked(groups=16, method="diloco")
+        run_preflight(groups=16, method="diloco")
     with pytest.raises(UsageError, match="but diloco exchanges none"):
-        checked(method="diloco", sums="float8")
-    assert checked("--training.global_batch_size=128", groups=16).micro_batches == 16
+        run_preflight(method="diloco", sums="float8")
+    assert run_preflight("--training.global_batch_size=128", groups=16).micro_batches == 16
 
 
-def test_everything_that_is_wrong_is_said_at_once() -> None:
+def test_preflight_reports_all_errors_at_once() -> None:
     with pytest.raises(UsageError, match=r"no tokenizer in gone.*\n.*global_batch_size \(7\)"):
-        checked("--model.hf_assets_path=gone", "--training.global_batch_size=7")
+        run_preflight("--model.hf_assets_path=gone", "--training.global_batch_size=7")
 
 
-def test_float8_needs_a_package_in_the_environment_of_the_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "torchao", None)  # as if it were not installed
+def test_float8_requires_torchao_unless_container_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torchao", None)  # Make torchao appear to be missing.
     Path("c.toml").write_text(
         Path("c.toml").read_text().replace("[training]", 'converters = ["quantize.linear.float8"]\n[training]')
     )
     with pytest.raises(UsageError, match=r"quantize.linear.float8 .* needs torchao: run `.*/bin/pip install torchao`"):
-        checked(environment=sys.prefix)
-    assert checked(environment=sys.prefix, container="image.sif"), "it may be in the container"
+        run_preflight(environment=sys.prefix)
+    assert run_preflight(environment=sys.prefix, container="image.sif"), "the container may provide torchao"
 
 
-def test_float8_has_recipes_that_fsdp_cannot_send() -> None:
+def test_float8_all_gather_is_rejected_with_recipe_or_diloco() -> None:
     Path("c.toml").write_text(
         Path("c.toml").read_text().replace("[training]", 'converters = ["quantize.linear.float8"]\n[training]')
     )
@@ -374,108 +379,112 @@ def test_float8_has_recipes_that_fsdp_cannot_send() -> None:
         "--quantize.linear.float8.recipe_name=rowwise",
     )
     hint = "float8 and mxfp8 speed up only a compiled model: add --compile.enable"
-    assert hint in checked(fsdp, container="image.sif").messages
-    assert hint not in checked(recipe, "--compile.enable", container="image.sif").messages
+    assert hint in run_preflight(fsdp, container="image.sif").messages
+    assert hint not in run_preflight(recipe, "--compile.enable", container="image.sif").messages
     with pytest.raises(UsageError, match="all_gather cannot be used with a recipe_name"):
-        checked(fsdp, recipe, container="image.sif")
+        run_preflight(fsdp, recipe, container="image.sif")
     with pytest.raises(UsageError, match="all_gather cannot be used with method diloco"):
-        checked(fsdp, container="image.sif", method="diloco")
+        run_preflight(fsdp, container="image.sif", method="diloco")
 
 
-def test_a_new_model_has_the_tokenizer_of_its_data_unless_another_one_is_chosen() -> None:
-    made_with = Path("outputs/assets/mine/tokenizer/tokenizer.json")
-    made_with.parent.mkdir()
-    made_with.write_text("[]")
-    training = checked()
+def test_new_model_defaults_to_dataset_tokenizer_and_rejects_different_one() -> None:
+    dataset_tokenizer = Path("outputs/assets/mine/tokenizer/tokenizer.json")
+    dataset_tokenizer.parent.mkdir()
+    dataset_tokenizer.write_text("[]")
+    training = run_preflight()
     assert training.flags[-1] == "--model.hf_assets_path=outputs/assets/mine/tokenizer"
     assert "using the dataset's tokenizer: outputs/assets/mine/tokenizer" in training.messages
 
     with pytest.raises(UsageError, match="created with a different tokenizer than tokenizer/tok"):
-        checked("--model.hf_assets_path=tokenizer")
+        run_preflight("--model.hf_assets_path=tokenizer")
     write_checkpoint(Path("run/checkpoint/step-5"))
     with pytest.raises(UsageError, match="created with a different tokenizer than tokenizer/tok"):
-        checked("--checkpoint.initial_load_path=run/checkpoint/step-5")
+        run_preflight("--checkpoint.initial_load_path=run/checkpoint/step-5")
 
 
-def test_a_dataset_must_have_all_its_files() -> None:
-    mark = Path("outputs/assets/mine") / INCOMPLETE_MARKER
-    mark.touch()
+def test_dataset_with_incomplete_marker_is_rejected() -> None:
+    marker = Path("outputs/assets/mine") / INCOMPLETE_MARKER
+    marker.touch()
     with pytest.raises(UsageError, match=r"mine is incomplete: wait for .* to finish"):
-        checked()
+        run_preflight()
 
 
-def test_token_files_must_be_whole() -> None:
+def test_truncated_token_file_is_rejected() -> None:
     os.truncate("outputs/assets/mine/a.bin", 4)
     with pytest.raises(UsageError, match=r"a\.bin has 4 bytes, expected 2050.* \(training.dataset in c.toml\)"):
-        checked()
+        run_preflight()
 
 
 @pytest.mark.parametrize("content", ['\ufeff{"eos_token": "</s>"}', '{"eos_token": "</'])
-def test_a_tokenizer_that_torchtitan_cannot_read_is_refused(content: str) -> None:
+def test_tokenizer_config_with_bom_or_invalid_json_is_rejected(content: str) -> None:
     Path("tokenizer/tokenizer_config.json").write_text(content)
     with pytest.raises(UsageError, match=r"tokenizer_config\.json cannot be read .* save the file as plain UTF-8"):
-        checked()
+        run_preflight()
 
 
-def test_a_file_instead_of_a_tokenizer_directory_is_refused() -> None:
+def test_tokenizer_path_that_is_a_file_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"no tokenizer in c\.toml"):
-        checked("--model.hf_assets_path=c.toml")
+        run_preflight("--model.hf_assets_path=c.toml")
 
 
-def test_a_tokenizer_config_that_cannot_be_opened_is_refused() -> None:
+def test_unreadable_tokenizer_config_is_rejected() -> None:
     Path("tokenizer/tokenizer_config.json").mkdir()
     with pytest.raises(UsageError, match=r"tokenizer_config\.json cannot be read"):
-        checked()
+        run_preflight()
 
 
-def test_zero_fragments_are_refused_with_the_default_sync_interval() -> None:
+def test_zero_diloco_fragments_are_rejected_with_default_sync_interval() -> None:
     with pytest.raises(UsageError, match=r"num_fragments \(0\)"):
-        checked("--training.steps=10000", "--fault_tolerance.num_fragments=0", method="diloco")
+        run_preflight("--training.steps=10000", "--fault_tolerance.num_fragments=0", method="diloco")
 
 
-def test_a_dataset_that_is_shorter_than_a_sample_is_refused() -> None:
-    checked("--training.seq_len=1024")
+def test_dataset_shorter_than_one_sample_is_rejected() -> None:
+    run_preflight("--training.seq_len=1024")
     with pytest.raises(UsageError, match=r"mine has 1,025 tokens, but one sample needs 1,026: add data"):
-        checked("--training.seq_len=1025")
+        run_preflight("--training.seq_len=1025")
     with pytest.raises(UsageError, match="one sample needs"):
-        checked("--training.seq_len=4096", "--validation.enable", "--validation.dataset=mine")
+        run_preflight("--training.seq_len=4096", "--validation.enable", "--validation.dataset=mine")
 
 
-def test_tokens_that_the_model_does_not_know_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It knows 2048."""
+def test_token_ids_outside_model_vocabulary_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The model's vocabulary has 2,048 tokens."""
     write_tokens(Path("outputs/assets/mine/b"), [*[1] * 5100, 2047, *[1] * 5000])
-    assert checked()
+    assert run_preflight()
     write_tokens(Path("outputs/assets/mine/b"), [*[1] * 5100, 2048, *[1] * 5000])
     with pytest.raises(
         UsageError, match="token IDs up to 2,048, but the model's vocabulary has only 2,048 tokens: import"
     ):
-        checked()
+        run_preflight()
 
     monkeypatch.setattr(data_rules, "SCAN_WINDOW_TOKENS", 10)
-    assert checked(), "too much to read it all"
+    assert run_preflight(), "only parts of a large file are scanned"
     Path("outputs/assets/mine/b.source").write_text('{"largest": 2049}')
     with pytest.raises(UsageError, match="token IDs up to 2,049"):
-        checked()
+        run_preflight()
 
 
-def test_a_user_of_gloo_learns_what_may_be_faster() -> None:
-    assert not any("over TCP" in line for line in checked().messages)
-    assert any("over TCP" in line for line in checked("--fault_tolerance.process_group=gloo").messages)
+def test_preflight_warns_about_gloo_over_tcp_only_on_gpus() -> None:
+    assert not any("over TCP" in line for line in run_preflight().messages)
+    assert any("over TCP" in line for line in run_preflight("--fault_tolerance.process_group=gloo").messages)
     assert not any(
-        "over TCP" in line for line in checked("--fault_tolerance.process_group=gloo", device="cpu").messages
+        "over TCP" in line for line in run_preflight("--fault_tolerance.process_group=gloo", device="cpu").messages
     )
 
 
-def test_the_ranks_of_a_pipeline_read_the_same_samples() -> None:
+def test_pipeline_stages_do_not_count_as_data_parallel_ranks() -> None:
     flags = ("--parallelism.pipeline_parallel_degree=2", "--training.local_batch_size=2")
-    assert checked(*flags).messages[0].startswith("method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches")
+    assert (
+        run_preflight(*flags)
+        .messages[0]
+        .startswith("method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches")
+    )
     with pytest.raises(UsageError, match="method diloco does not support pipeline parallelism: use hsdp"):
-        checked(*flags, method="diloco")
+        run_preflight(*flags, method="diloco")
 
 
 class TestMethods:
-    def test_what_a_method_needs_is_added_unless_the_user_says_it(self) -> None:
-        training = checked("--training.steps=40", "--fault_tolerance.sync_steps=20", method="diloco")
+    def test_method_adds_only_flags_that_user_did_not_set(self) -> None:
+        training = run_preflight("--training.steps=40", "--fault_tolerance.sync_steps=20", method="diloco")
         assert training.flags == (
             "--fault_tolerance.process_group=auto",
             "--job.custom_config_module=torchtitan.components.ft.config",
@@ -485,15 +494,15 @@ class TestMethods:
         )
         assert (training.sync_every, len(training.messages)) == (20, 5)
 
-    def test_the_file_may_name_the_method(self) -> None:
+    def test_config_file_selects_method_and_must_match_method_option(self) -> None:
         with Path("c.toml").open("a") as file:
             file.write('[fault_tolerance]\nsemi_sync_method = "local_sgd"\n')
-        assert checked().method == "local-sgd"
+        assert run_preflight().method == "local-sgd"
         with pytest.raises(UsageError, match="semi_sync_method does not match method hsdp"):
-            checked(method="hsdp")
+            run_preflight(method="hsdp")
 
     @pytest.mark.parametrize(
-        ("method", "flags", "words"),
+        ("method", "flags", "message"),
         [
             ("diloco", "num_fragments=3", r"sync_steps \(100\) must be a multiple of num_frag.* \(3\)"),
             ("diloco", "num_fragments=4 fragment_sync_delay=25", "fragment_sync_delay must be at least 0 and less"),
@@ -503,23 +512,23 @@ class TestMethods:
             ("local-sgd", "num_fragments=2", "require method diloco"),
         ],
     )
-    def test_what_does_not_fit_the_method_is_refused(self, method: str, flags: str, words: str) -> None:
-        with pytest.raises(UsageError, match=words):
-            checked(*(f"--fault_tolerance.{flag}" for flag in flags.split()), method=method,
+    def test_flags_incompatible_with_method_are_rejected(self, method: str, flags: str, message: str) -> None:
+        with pytest.raises(UsageError, match=message):
+            run_preflight(*(f"--fault_tolerance.{flag}" for flag in flags.split()), method=method,
                     ranks_per_node=8)  # fmt: skip
 
-    @pytest.mark.parametrize(("steps", "between"), [(40, 40), (1000, 100), (250, 50), (997, 100)])
-    def test_the_last_step_has_a_sync_if_nobody_says_how_many_there_are(self, steps: int, between: int) -> None:
-        if steps % between:
+    @pytest.mark.parametrize(("steps", "sync_interval"), [(40, 40), (1000, 100), (250, 50), (997, 100)])
+    def test_default_sync_interval_divides_total_steps(self, steps: int, sync_interval: int) -> None:
+        if steps % sync_interval:
             with pytest.raises(UsageError, match="must be a multiple of sync_steps"):
-                checked(f"--training.steps={steps}", method="diloco")
+                run_preflight(f"--training.steps={steps}", method="diloco")
         else:
-            assert checked(f"--training.steps={steps}", method="diloco").sync_every == between
+            assert run_preflight(f"--training.steps={steps}", method="diloco").sync_every == sync_interval
 
-    def test_a_group_of_ddp_is_one_gpu(self) -> None:
-        assert checked(method="ddp", ranks_per_node=8).tokens_per_step == 8 * 1024
+    def test_ddp_replica_group_must_be_one_gpu(self) -> None:
+        assert run_preflight(method="ddp", ranks_per_node=8).tokens_per_step == 8 * 1024
         with pytest.raises(UsageError, match="ddp, a replica group is one GPU, not 2: add --nodes-per-replica 1"):
-            checked(method="ddp", nodes_per_replica=2)
+            run_preflight(method="ddp", nodes_per_replica=2)
 
 
 @pytest.mark.parametrize(
@@ -538,11 +547,11 @@ class TestMethods:
 def test_submit_states_reproducibility_and_warns_of_an_ineffective_interval(
     flags: tuple[str, ...], options: dict[str, Any], expected: str, is_checked: bool
 ) -> None:
-    messages = "\n".join(checked(*flags, compare_every=64, **options).messages)
+    messages = "\n".join(run_preflight(*flags, compare_every=64, **options).messages)
     assert re.search(expected, messages)
     assert ("warning: --compare-every 64 has no effect" in messages) is not is_checked
 
 
 @pytest.mark.parametrize("options", [{}, {"compare_every": 0}])
-def test_the_default_or_a_disabled_corruption_check_gets_no_warning(options: dict[str, Any]) -> None:
-    assert "has no effect" not in "\n".join(checked(**options).messages)
+def test_default_or_disabled_corruption_check_gets_no_warning(options: dict[str, Any]) -> None:
+    assert "has no effect" not in "\n".join(run_preflight(**options).messages)

@@ -1,4 +1,4 @@
-"""No field of torchtitan's configuration is ignored in silence."""
+"""No field of torchtitan's config is ignored silently."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from launcher.preflight.ignored_fields import (
     non_default_fields,
 )
 
-MODULE = "--job.custom_config_module=torchtitan.components.ft.config"
+FT_MODULE_FLAG = "--job.custom_config_module=torchtitan.components.ft.config"
 
 
-#: Fields that the trainer follows, by section.
-FOLLOWED = {
+#: The fields that the built-in trainer supports, by section.
+SUPPORTED_FIELDS = {
     "job": "config_file description print_config save_config_file custom_config_module",
     "fault_tolerance": "enable process_group process_group_timeout_ms semi_sync_method",
     "metrics": "log_freq enable_tensorboard disable_color_printing save_tb_folder save_for_all_ranks enable_wandb",
@@ -52,17 +52,17 @@ FOLLOWED = {
     "validation": "enable dataset dataset_path local_batch_size seq_len freq steps",
     "debug": "seed deterministic deterministic_warn_only ordered_sums moe_force_load_balance",
 }
-KNOWN = [*field_errors.field_names(type(titan_config.parse_job_config(Path("/dev/null"), [MODULE])))]
+ALL_FIELDS = [*field_errors.field_names(type(titan_config.parse_job_config(Path("/dev/null"), [FT_MODULE_FLAG])))]
 
 
-def test_every_field_of_torchtitan_is_followed_refused_or_named() -> None:
-    """If this fails after a new version of torchtitan: see whether the trainer follows the new field."""
-    followed = [f"{section}.{name}" for section, names in FOLLOWED.items() for name in names.split()]
-    assert sorted([*followed, *SEMI_SYNC_FIELDS, *UNSUPPORTED_FIELDS, *INEFFECTIVE_FIELDS]) == sorted(KNOWN)
+def test_every_torchtitan_field_is_classified_as_supported_unsupported_or_ineffective() -> None:
+    """If this fails after a torchtitan upgrade, check whether the trainer supports the new field."""
+    supported = [f"{section}.{name}" for section, names in SUPPORTED_FIELDS.items() for name in names.split()]
+    assert sorted([*supported, *SEMI_SYNC_FIELDS, *UNSUPPORTED_FIELDS, *INEFFECTIVE_FIELDS]) == sorted(ALL_FIELDS)
 
 
-def test_what_is_changed_is_found() -> None:
-    flags = [MODULE, "--training.gc_freq=5", "--training.dataloader.num_workers=4", "--checkpoint.load_step=5"]
+def test_non_default_fields_lists_only_changed_fields() -> None:
+    flags = [FT_MODULE_FLAG, "--training.gc_freq=5", "--training.dataloader.num_workers=4", "--checkpoint.load_step=5"]
     config = titan_config.parse_job_config(Path("/dev/null"), flags)
     assert [name for name, _ in non_default_fields(config, INEFFECTIVE_FIELDS)] == [
         "training.gc_freq",
@@ -71,7 +71,7 @@ def test_what_is_changed_is_found() -> None:
     assert dict(non_default_fields(config, UNSUPPORTED_FIELDS)).keys() == {"checkpoint.load_step"}
 
 
-def test_flags_of_the_kit_are_found_as_people_write_them() -> None:
+def test_reserved_flags_are_detected_in_every_spelling() -> None:
     flags = ["--job.dump-folder=x", "--job.config_file", "--training.steps", "5", "--fault_tolerance.no-enable"]
     assert [name for name, _ in find_reserved_flags(flags)] == [
         "job.dump_folder",
@@ -81,7 +81,7 @@ def test_flags_of_the_kit_are_found_as_people_write_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "words"),
+    ("name", "message"),
     [
         ("training.batch_size", "is now training.local_batch_size"),
         ("training.seed", "is now debug.seed"),
@@ -91,11 +91,11 @@ def test_flags_of_the_kit_are_found_as_people_write_them() -> None:
         ("training.stpes", "is not a setting of torchtitan 0.2.2: did you mean training.steps?"),
     ],
 )
-def test_what_became_of_a_name(name: str, words: str) -> None:
-    assert field_errors.unknown_field_message(name, KNOWN) == f"{name} {words}"
+def test_unknown_field_message_suggests_renamed_or_similar_field(name: str, message: str) -> None:
+    assert field_errors.unknown_field_message(name, ALL_FIELDS) == f"{name} {message}"
 
 
-def test_all_mistakes_of_a_file_are_told_at_once(tmp_path: Path) -> None:
+def test_all_config_file_errors_are_reported_at_once_with_line_numbers(tmp_path: Path) -> None:
     path = tmp_path / "old.toml"
     path.write_text("[training]\nbatch_size = 1\nsteps = 'x'\n[checkpoint]\nenable_checkpoint = true\n[mx]\nx = 1\n")
     with pytest.raises(UsageError) as caught:
@@ -108,6 +108,6 @@ def test_all_mistakes_of_a_file_are_told_at_once(tmp_path: Path) -> None:
     )
 
 
-def test_an_old_name_in_a_flag_is_told() -> None:
+def test_renamed_flag_is_rejected_with_its_new_name() -> None:
     with pytest.raises(UsageError, match=r"flags: training.compile is now compile.enable$"):
         titan_config.parse_job_config(Path("/dev/null"), ["--training.compile"])

@@ -44,7 +44,7 @@ def with_field(config, name, value):
         ("checkpoint.keep_latest_k", [], [0, -1, HUGE]),
     ],
 )
-def test_value_outside_the_range_is_rejected_by_name(parsed_config, name, rejected, accepted):
+def test_out_of_range_config_value_is_rejected_with_field_name(parsed_config, name, rejected, accepted):
     for value in rejected:
         (error,) = find_out_of_range(with_field(parsed_config, name, value), has_replica_groups=True)
         assert error.startswith(f"{name} must be")

@@ -1,4 +1,4 @@
-"""Tests of `launcher/preflight/packages.py`."""
+"""Tests of checking the Python environment that the ranks will use."""
 
 from __future__ import annotations
 
@@ -19,47 +19,49 @@ from tests.support.clone import project
 __all__ = ["project"]
 
 
-def install(environment: Path, name: str, version: str) -> None:
-    """Write what pip writes of a package."""
+def fake_install(environment: Path, name: str, version: str) -> None:
+    """Write the metadata that pip creates for an installed package."""
     folder = environment / f"lib/python3.11/site-packages/{name}-{version}.dist-info"
     folder.mkdir(parents=True)
     (folder / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
 
 
 @pytest.mark.parametrize("version", ["2.13.0", "2.13.0+cu126", "2.13.0a0+1a2b.nv26.7", "2.16.1"])
-def test_an_environment_with_a_torch_that_works_is_taken(project: Path, version: str) -> None:
-    install(project / "other", "torch", version)
+def test_environment_with_supported_torch_version_is_accepted(project: Path, version: str) -> None:
+    fake_install(project / "other", "torch", version)
     check_packages(Settings(environment=project / "other"))
 
 
 @pytest.mark.parametrize("version", ["2.12.1", "2.17.0"])
-def test_an_environment_with_another_torch_is_refused(
+def test_environment_with_unsupported_torch_version_is_rejected(
     project: Path, version: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(packages, "requirements", lambda: [Requirement("torch>=2.13,<2.17")])
     environment = project / "other"
-    install(environment, "torch", version)
-    words = (
+    fake_install(environment, "torch", version)
+    message = (
         f"{environment} has torch {version}, but the launcher requires other versions: "
         "run `.*bin/python -m pip install "
     )
-    with pytest.raises(UsageError, match=words + '"torch<2.17,>=2.13"`'):
+    with pytest.raises(UsageError, match=message + '"torch<2.17,>=2.13"`'):
         check_packages(Settings(environment=environment))
     check_packages(Settings(environment=environment, container="x.sif"))
 
 
 @pytest.mark.parametrize(
-    ("prints", "says"),
+    ("stdout", "message"),
     [
         ("3.9\n2.5.0", "is Python 3.9, but the ranks need 3.10 or newer"),
         ("3.12\n", "has no torch"),
         ("", "does not start: libpython3.12.so.1.0: cannot open"),
     ],
 )
-def test_an_environment_of_ones_own_in_which_no_rank_starts_is_refused(project: Path, prints: str, says: str) -> None:
+def test_user_python_that_is_too_old_broken_or_lacks_torch_is_rejected(
+    project: Path, stdout: str, message: str
+) -> None:
     python = project / "python"
-    python.write_text(f"#!/bin/sh\necho 'libpython3.12.so.1.0: cannot open' >&2; printf '{prints}'\n")
+    python.write_text(f"#!/bin/sh\necho 'libpython3.12.so.1.0: cannot open' >&2; printf '{stdout}'\n")
     python.chmod(0o755)
-    with pytest.raises(UsageError, match=re.escape(says)):
+    with pytest.raises(UsageError, match=re.escape(message)):
         check_user_python(str(python))
     assert check_user_python(sys.executable).endswith(f"with torch {version('torch')}")

@@ -1,4 +1,4 @@
-"""``submit --recipe``: what the launcher makes of it, without torch."""
+"""Tests of how ``submit --recipe`` is translated into settings, without importing torch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from launcher.replica_group import join
 RECIPE = "my_recipes:llama"
 
 
-def test_a_recipe_is_the_name_of_the_model() -> None:
+def test_recipe_option_becomes_model_name_flag() -> None:
     assert recipe_settings(RECIPE, "", ["--training.steps=5"]) == {
         "config": "configs/recipe.toml",
         "flags": ["--model.name=my_recipes:llama", "--training.steps=5"],
@@ -22,25 +22,25 @@ def test_a_recipe_is_the_name_of_the_model() -> None:
     assert recipe_settings(RECIPE, "own.toml", [])["config"] == "own.toml"
 
 
-@pytest.mark.parametrize("wrong", ["llama", "my_recipes.py:llama3 8b", "my/recipes:llama", ":llama"])
-def test_what_is_no_recipe_is_told(wrong: str) -> None:
+@pytest.mark.parametrize("invalid_recipe", ["llama", "my_recipes.py:llama3 8b", "my/recipes:llama", ":llama"])
+def test_recipe_not_in_module_function_form_is_rejected(invalid_recipe: str) -> None:
     with pytest.raises(UsageError, match="expected module:function"):
-        recipe_settings(wrong, "", [])
+        recipe_settings(invalid_recipe, "", [])
 
 
-def test_the_trainer_hears_of_a_recipe_in_a_config_file(tmp_path: Path) -> None:
-    """It must know before it reads the file: torchtitan has to be imported first."""
+def test_recipe_in_config_file_is_passed_to_trainer_as_flag(tmp_path: Path) -> None:
+    """The trainer must select the torchtitan version to import before it reads the config file."""
     file = tmp_path / "own.toml"
     file.write_text(f'[model]\nname = "{RECIPE}"')
     config = titan_config.parse_job_config(file, [])
 
-    found = dict(defaults.derived_overrides(config, "hsdp", titan_config.load_toml(file), []))
+    overrides = dict(defaults.derived_overrides(config, "hsdp", titan_config.load_toml(file), []))
 
-    assert is_recipe([f"--{name}={value}" for name, value in found.items()])
+    assert is_recipe([f"--{name}={value}" for name, value in overrides.items()])
     assert not is_recipe([f"--model.name={RECIPE}", "--model.name=llama3"])
 
 
-def test_a_run_remembers_the_torchtitan_that_trains_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recipe_run_records_torchtitan_version_that_it_uses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("launcher.preflight.recipes.titan4_version", lambda: "0.4.0")
 
     assert join._package_versions([f"--model.name={RECIPE}"])["torchtitan"] == "0.4.0"

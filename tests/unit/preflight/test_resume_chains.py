@@ -123,7 +123,7 @@ def with_other_settings(training: Training, disk: Disk) -> Training:
     return rng.choice(options)
 
 
-def name_checkpoint(run: Submitted, checkpoint: Path, rng: random.Random) -> str | Path:
+def resume_argument(run: Submitted, checkpoint: Path, rng: random.Random) -> str | Path:
     """Return an argument for --resume, after possibly archiving the checkpoint or purging its run's files."""
     choice = rng.randrange(4) if (checkpoint / "run.json").exists() else 0
     if choice == 1:
@@ -135,7 +135,7 @@ def name_checkpoint(run: Submitted, checkpoint: Path, rng: random.Random) -> str
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_each_resume_is_rejected_or_reads_the_announced_samples(seed: int) -> None:
+def test_random_resume_chain_is_rejected_or_reads_announced_samples(seed: int) -> None:
     disk = Disk(rng := random.Random(seed))
     paths = [disk.create() for _ in range(3)]
     training = Training({path: rng.randint(1, 5) for path in paths[: rng.randint(1, 3)]})
@@ -148,7 +148,7 @@ def test_each_resume_is_rejected_or_reads_the_announced_samples(seed: int) -> No
         source: str | Path = run.name
         if not training.step or rng.random() < 0.8:  # Otherwise the run stops before its first save.
             training = train(run, training, disk, rng.randint(1, 6))
-            source = name_checkpoint(run, run.save(training.step, has_run_files=not is_released), rng)
+            source = resume_argument(run, run.save(training.step, has_run_files=not is_released), rng)
         is_released = False
 
         skip = rng.choice([0, 0, 0, 2])
@@ -180,14 +180,14 @@ def test_resumes_with_moved_data_read_the_samples_of_an_uninterrupted_run(seed: 
     for stop in sorted(rng.sample(range(1, 30), 4)):
         read += run.samples(step + 1, stop)
         step = stop
-        source = name_checkpoint(run, run.save(stop), rng)
+        source = resume_argument(run, run.save(stop), rng)
         training = with_relocated_data(training, disk)
         run = submit(*training.flags, resume=source)
         assert_trainer_loads(run)
     assert read + run.samples(step + 1, 30) == uninterrupted
 
 
-def test_the_stored_state_does_not_grow_with_the_number_of_resumes() -> None:
+def test_manifest_size_does_not_grow_with_number_of_resumes() -> None:
     disk = Disk(random.Random(0))
     run = submit(*Training({disk.create(): 1 for _ in range(4)}, batch=16).flags)
     sizes = []
@@ -195,10 +195,10 @@ def test_the_stored_state_does_not_grow_with_the_number_of_resumes() -> None:
         run.save(step)
         run = submit(f"--optimizer.lr={step}e-5", resume=run.name, skip=1)
         sizes.append(run.run.manifest_path.stat().st_size)
-    assert max(sizes) - sizes[1] < 60, "only the numbers get more digits"
+    assert max(sizes) - sizes[1] < 60, "the manifest may grow only by the digits of larger numbers"
 
 
-def test_a_chain_of_a_released_version_is_read_once_and_then_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_chain_of_released_version_is_traversed_once_and_then_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("chat").mkdir()
     Path("chat/config.json").write_text('{"max_position_embeddings": 131072, "eos_token_id": [1, 7]}')
     flags = ["--checkpoint.initial_load_path=chat"]

@@ -33,7 +33,7 @@ def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     resumes.set_up(tmp_path, monkeypatch)
 
 
-def saved(*flags: str, is_released: bool = False, **options: object) -> Submitted:
+def submit_and_save(*flags: str, is_released: bool = False, **options: object) -> Submitted:
     """Submit a run, and save its checkpoints of steps 10 and 20."""
     run = submit(*flags, **options)  # type: ignore[arg-type]
     if is_released:
@@ -44,8 +44,8 @@ def saved(*flags: str, is_released: bool = False, **options: object) -> Submitte
 
 
 @pytest.fixture(params=[False, True], ids=["current", "released"])
-def first(request: pytest.FixtureRequest) -> Submitted:
-    return saved(is_released=request.param)
+def first_run(request: pytest.FixtureRequest) -> Submitted:
+    return submit_and_save(is_released=request.param)
 
 
 def advised_flags(error: pytest.ExceptionInfo[UsageError]) -> list[str]:
@@ -56,15 +56,15 @@ def advised_flags(error: pytest.ExceptionInfo[UsageError]) -> list[str]:
 # -- The plan ----------------------------------------------------------------------------------
 
 
-def test_an_unchanged_resume_shows_where_it_continues(first: Submitted) -> None:
-    second = submit(resume=first.name)
-    assert second.text.splitlines()[:3] == [
-        f"resuming from {first.run.checkpoints}/step-20 at step 21: 80 of 100 steps remain",
+def test_unchanged_resume_shows_next_step_and_data_position(first_run: Submitted) -> None:
+    second_run = submit(resume=first_run.name)
+    assert second_run.text.splitlines()[:3] == [
+        f"resuming from {first_run.run.checkpoints}/step-20 at step 21: 80 of 100 steps remain",
         "dataset a continues at sample 81 of 149 in epoch 1",
         "no setting changes",
     ]
-    assert "80 steps read 2,560 tokens" in second.text
-    assert second.samples(21, 25) == first.samples(21, 25)
+    assert "80 steps read 2,560 tokens" in second_run.text
+    assert second_run.samples(21, 25) == first_run.samples(21, 25)
 
 
 @pytest.mark.parametrize(
@@ -79,50 +79,50 @@ def test_an_unchanged_resume_shows_where_it_continues(first: Submitted) -> None:
         ("--metrics.log_freq=3", "metrics.log_freq changes from 10 to 3\n"),
     ],
 )
-def test_a_changed_setting_is_shown_with_its_consequence(flag: str, expected: str) -> None:
-    assert expected in submit(flag, resume=saved().name).text
+def test_resume_shows_changed_setting_with_its_consequence(flag: str, expected: str) -> None:
+    assert expected in submit(flag, resume=submit_and_save().name).text
 
 
-def test_added_steps_within_the_schedule_keep_the_learning_rate() -> None:
-    run = saved("--lr_scheduler.total_steps=500")
+def test_resume_with_more_steps_within_schedule_keeps_learning_rate() -> None:
+    run = submit_and_save("--lr_scheduler.total_steps=500")
     assert "the learning rate continues at" in submit("--training.steps=200", resume=run.name).text
 
 
-def test_plain_sbatch_gets_the_same_plan(first: Submitted) -> None:
+def test_resume_by_torchtitan_flags_gets_same_plan_as_resume_option(first_run: Submitted) -> None:
     flags = (
-        f"--checkpoint.initial_load_path={first.run.checkpoints}/step-20",
+        f"--checkpoint.initial_load_path={first_run.run.checkpoints}/step-20",
         FULL_STATE,
         "--training.dataset=a=1,b=1",
     )
-    by_flags, by_option = submit(*flags, "--training.skip_steps=2"), submit(flags[-1], resume=first.name, skip=2)
+    by_flags, by_option = submit(*flags, "--training.skip_steps=2"), submit(flags[-1], resume=first_run.name, skip=2)
     assert by_flags.text == by_option.text
     assert by_flags.samples(21, 22) == by_option.samples(21, 22)
 
 
-def test_a_position_from_the_dry_run_of_a_released_version_is_used(first: Submitted) -> None:
+def test_resume_accepts_phases_flag_printed_by_released_version(first_run: Submitted) -> None:
     phases = '[{"dataset":"a","dataset_path":null,"seq_len":8,"samples":4,"first":0,"last":20,"skipped":3}]'
     run = submit(
-        f"--checkpoint.initial_load_path={first.run.checkpoints}/step-20", FULL_STATE, f"--training.phases={phases}"
+        f"--checkpoint.initial_load_path={first_run.run.checkpoints}/step-20", FULL_STATE, f"--training.phases={phases}"
     )
-    assert run.samples(21, 21) == first.samples(24, 24)
+    assert run.samples(21, 21) == first_run.samples(24, 24)
 
 
 @pytest.mark.parametrize("steps", [2, 20])
-def test_a_resume_without_steps_to_train_is_rejected(first: Submitted, steps: int) -> None:
+def test_resume_without_remaining_steps_is_rejected(first_run: Submitted, steps: int) -> None:
     with pytest.raises(UsageError, match=r"nothing is left to train.* is the total") as error:
-        submit(f"--training.steps={steps}", resume=first.name)
-    assert f"{steps} of {20 + steps} steps remain" in submit(*advised_flags(error), resume=first.name).text
+        submit(f"--training.steps={steps}", resume=first_run.name)
+    assert f"{steps} of {20 + steps} steps remain" in submit(*advised_flags(error), resume=first_run.name).text
 
 
-def test_a_successor_with_a_later_checkpoint_is_mentioned(first: Submitted) -> None:
-    second = submit(resume=first.name)
-    assert "already continued" not in submit(resume=first.name).text
-    second.save(30)
-    third = submit(resume=second.name).make_released()
-    third.save(40)
+def test_resume_mentions_successor_run_with_later_checkpoint(first_run: Submitted) -> None:
+    second_run = submit(resume=first_run.name)
+    assert "already continued" not in submit(resume=first_run.name).text
+    second_run.save(30)
+    third_run = submit(resume=second_run.name).make_released()
+    third_run.save(40)
     assert (
-        f"{third.name} has already continued {first.name} and has a checkpoint at step 40"
-        in submit(resume=first.name).text
+        f"{third_run.name} has already continued {first_run.name} and has a checkpoint at step 40"
+        in submit(resume=first_run.name).text
     )
 
 
@@ -139,31 +139,31 @@ def test_a_successor_with_a_later_checkpoint_is_mentioned(first: Submitted) -> N
         ("n_heads=4", "it has 2 attention heads, but the model has 4"),
     ],
 )
-def test_another_model_is_rejected(first: Submitted, option: str, flag: str, expected: str) -> None:
-    source = {option: first.run.checkpoints / "step-20"}
+def test_checkpoint_of_different_model_is_rejected(first_run: Submitted, option: str, flag: str, expected: str) -> None:
+    source = {option: first_run.run.checkpoints / "step-20"}
     with pytest.raises(UsageError, match=expected) as error:
         submit(f"--model.sizes.{flag}", **source)  # type: ignore[arg-type]
     assert submit(f"--model.sizes.{flag}", *advised_flags(error), **source)  # type: ignore[arg-type]
 
 
-def test_weights_start_a_new_training_and_show_only_model_changes(first: Submitted) -> None:
-    run = submit("--training.dataset=b", "--model.sizes.rope_theta=5", weights=first.run.checkpoints / "step-20")
+def test_loading_only_weights_starts_at_step_one_and_shows_only_model_changes(first_run: Submitted) -> None:
+    run = submit("--training.dataset=b", "--model.sizes.rope_theta=5", weights=first_run.run.checkpoints / "step-20")
     assert "training starts at step 1 with a new optimizer\nmodel.sizes.rope_theta changes" in run.text
     assert "training.dataset" not in run.text
     assert (run.phase.start, run.config.model.hf_assets_path) == (DataPosition(), "tokenizer")
 
 
-def test_another_tokenizer_is_rejected(first: Submitted) -> None:
+def test_resume_with_different_tokenizer_is_rejected(first_run: Submitted) -> None:
     write_tokenizer("outputs/assets/b/tokenizer", "three")
     with pytest.raises(UsageError, match="import the data again") as error:
-        submit("--training.dataset=b", resume=first.name)
+        submit("--training.dataset=b", resume=first_run.name)
     assert "hf_assets_path" not in str(error.value)
     with pytest.raises(UsageError, match="was trained with a different tokenizer"):
-        submit("--training.dataset=b", "--model.hf_assets_path=outputs/assets/b/tokenizer", resume=first.name)
+        submit("--training.dataset=b", "--model.hf_assets_path=outputs/assets/b/tokenizer", resume=first_run.name)
 
 
-def test_a_checkpoint_replaces_a_tokenizer_that_was_deleted_or_overwritten() -> None:
-    run = saved()
+def test_resume_uses_checkpoint_tokenizer_if_original_was_deleted_or_overwritten() -> None:
+    run = submit_and_save()
     write_tokenizer("tokenizer", "three")
     with pytest.raises(UsageError, match="different tokenizer") as error:
         submit(resume=run.name)
@@ -176,28 +176,28 @@ def test_a_checkpoint_replaces_a_tokenizer_that_was_deleted_or_overwritten() -> 
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
-def test_a_copied_or_moved_dataset_continues(first: Submitted, is_moved: bool) -> None:
-    expected = first.samples(21, 25)
+def test_resume_keeps_position_in_copied_or_moved_dataset(first_run: Submitted, is_moved: bool) -> None:
+    expected = first_run.samples(21, 25)
     (shutil.move if is_moved else shutil.copytree)("outputs/assets/a", "elsewhere")
-    second = submit("--training.dataset_path=elsewhere", resume=first.name)
-    assert "(the same data as ./outputs/assets/a) continues at sample 81" in second.text
-    assert second.samples(21, 25) == expected
+    second_run = submit("--training.dataset_path=elsewhere", resume=first_run.name)
+    assert "(the same data as ./outputs/assets/a) continues at sample 81" in second_run.text
+    assert second_run.samples(21, 25) == expected
 
 
-def test_identical_datasets_keep_separate_positions() -> None:
+def test_resume_keeps_separate_positions_for_identical_datasets() -> None:
     shutil.copytree("outputs/assets/a", "outputs/assets/twin")
-    run = saved("--training.dataset=a=1,twin=3")
+    run = submit_and_save("--training.dataset=a=1,twin=3")
     text = submit("--training.dataset=outputs/assets/twin=1,a=1", resume=run.name).text
     assert "dataset a continues at sample 21 " in text
     assert "dataset outputs/assets/twin continues at sample 61 " in text
 
 
-def test_a_dataset_of_the_same_size_with_other_tokens_is_new(first: Submitted) -> None:
-    assert "dataset b is new" in submit("--training.dataset=b", resume=first.name).text
+def test_resume_treats_same_size_dataset_with_different_tokens_as_new(first_run: Submitted) -> None:
+    assert "dataset b is new" in submit("--training.dataset=b", resume=first_run.name).text
 
 
 @pytest.mark.parametrize("change", ["purged", "added", "incomplete copy", "resharded"])
-def test_changed_token_files_are_rejected_with_a_way_to_continue(first: Submitted, change: str) -> None:
+def test_resume_rejects_changed_token_files_and_suggests_override(first_run: Submitted, change: str) -> None:
     folder, flags = Path("outputs/assets/a"), []
     if change == "incomplete copy":
         Path("new").mkdir()
@@ -210,72 +210,75 @@ def test_changed_token_files_are_rejected_with_a_way_to_continue(first: Submitte
         (folder / "part1.idx").unlink()
 
     with pytest.raises(UsageError, match=r"the dataset ./outputs/assets/a .*sample order is lost") as error:
-        submit(*flags, resume=first.name)
-    second = submit(*flags, *advised_flags(error), resume=first.name)
-    assert "at step 21" in second.text
-    assert "starts at sample 1 " in second.text
+        submit(*flags, resume=first_run.name)
+    second_run = submit(*flags, *advised_flags(error), resume=first_run.name)
+    assert "at step 21" in second_run.text
+    assert "starts at sample 1 " in second_run.text
 
-    second.save(30)
+    second_run.save(30)
     write_tokens(folder / "again", range(100))
     with pytest.raises(UsageError, match="sample order is lost"):  # The permission is not inherited.
-        submit(resume=second.name)
+        submit(resume=second_run.name)
 
 
-def test_a_run_of_version_1_0_is_checked_with_the_digest_of_its_checkpoint() -> None:
-    run = saved(is_released=True).make_released(datasets=[])
+def test_resume_of_version_1_0_run_checks_data_against_checkpoint_digest() -> None:
+    run = submit_and_save(is_released=True).make_released(datasets=[])
     assert "continues at sample 81" in submit(resume=run.name).text
     write_tokens(Path("outputs/assets/a/more"), range(100))
     with pytest.raises(UsageError, match="has other tokens or files than before"):
         submit(resume=run.name)
 
 
-def test_skipped_steps_apply_to_one_resume_only(first: Submitted) -> None:
-    second = submit(resume=first.name, skip=7)
-    assert "skipping the 28 samples that steps 21 to 27 would have read" in second.text
-    second.save(30)
-    settings = resolve_run_settings({}, {"TFT_EXTRA_ARGS": "--training.skip_steps=7"}, "", second.name)
+def test_skipped_steps_apply_to_one_resume_only(first_run: Submitted) -> None:
+    second_run = submit(resume=first_run.name, skip=7)
+    assert "skipping the 28 samples that steps 21 to 27 would have read" in second_run.text
+    second_run.save(30)
+    settings = resolve_run_settings({}, {"TFT_EXTRA_ARGS": "--training.skip_steps=7"}, "", second_run.name)
     assert resumes.parse_quickly(settings.config, settings.flags).training.skip_steps == 0
-    third = submit(resume=second.name)
-    assert third.samples(31, 31) == first.samples(38, 38)
-    assert [(phase["first"], phase["tokens"]) for phase in third.run.manifest().phases] == [(0, 640), (20, 0)]
+    third_run = submit(resume=second_run.name)
+    assert third_run.samples(31, 31) == first_run.samples(38, 38)
+    assert [(phase["first"], phase["tokens"]) for phase in third_run.run.manifest().phases] == [(0, 640), (20, 0)]
 
 
-def test_invalid_resume_settings_are_rejected(first: Submitted) -> None:
+def test_invalid_resume_settings_are_rejected(first_run: Submitted) -> None:
     with pytest.raises(UsageError, match="add --resume RUN"):
         submit(skip=7)
     with pytest.raises(UsageError, match="requires a checkpoint with its step"):
         submit("--training.skip_steps=7")
     with pytest.raises(UsageError, match="must not be negative"):
-        submit("--training.skip_steps=-1", resume=first.name)
+        submit("--training.skip_steps=-1", resume=first_run.name)
     with pytest.raises(UsageError, match="each dataset in a mix requires a weight"):
-        submit("--training.dataset=a,b", resume=first.name)
+        submit("--training.dataset=a,b", resume=first_run.name)
     with pytest.raises(UsageError, match="must not be edited"):
-        submit("--training.phases=[3]", resume=first.name)
+        submit("--training.phases=[3]", resume=first_run.name)
     Path("c.toml").write_text(CONFIG.replace("[training]", "[training]\nskip_steps = 3"))
     with pytest.raises(UsageError, match="would apply to every resume"):
-        submit(config="c.toml", resume=first.name)
+        submit(config="c.toml", resume=first_run.name)
 
 
-def test_a_dataset_table_accepts_dotted_names_and_small_weights() -> None:
+def test_dataset_table_accepts_dotted_names_and_small_weights() -> None:
     shutil.copytree("outputs/assets/b", "outputs/assets/web-1.7")
     Path("c.toml").write_text(CONFIG.replace('dataset = "a"', "dataset = { a = 0.99995, web-1.7 = 0.00005 }"))
     config = resumes.parse_with_torchtitan(Path("c.toml"), [])
     assert config.training.dataset == "a=0.99995,web-1.7=5e-05"
-    assert [(each["name"], each["share"]) for each in submit().run.manifest().datasets][1] == ("web-1.7", 0.00005)
+    assert [(dataset["name"], dataset["share"]) for dataset in submit().run.manifest().datasets][1] == (
+        "web-1.7",
+        0.00005,
+    )
 
 
 @pytest.mark.parametrize(
     ("epochs", "text"), [(0.0001, "less than 0.1% of debug"), (0.004, "0.4% of debug"), (1.5, "debug 1.50 times")]
 )
-def test_less_than_an_epoch_is_a_percentage(epochs: float, text: str) -> None:
+def test_format_epochs_shows_less_than_one_epoch_as_percentage(epochs: float, text: str) -> None:
     assert format_epochs("debug", epochs) == text
 
 
 # -- Inherited settings ------------------------------------------------------------------------
 
 
-def test_an_edited_config_wins_over_an_old_flag() -> None:
-    run = saved("--optimizer.lr", "6e-4", "--training.dataset_path=outputs/assets/a")
+def test_edited_config_overrides_inherited_flag_on_resume() -> None:
+    run = submit_and_save("--optimizer.lr", "6e-4", "--training.dataset_path=outputs/assets/a")
     unedited = submit(config="c.toml", resume=run.name)
     assert unedited.config.optimizer.lr == 6e-4
     assert f"optimizer.lr stays 0.0006, from a flag of {run.name}, although c.toml has 0.0008" in unedited.text
@@ -286,34 +289,34 @@ def test_an_edited_config_wins_over_an_old_flag() -> None:
     assert submit("--optimizer.lr=2e-5", config="c.toml", resume=run.name).config.optimizer.lr == 2e-5
 
 
-def test_another_dataset_replaces_an_inherited_path() -> None:
+def test_new_dataset_flag_clears_inherited_dataset_path() -> None:
     shutil.copytree("outputs/assets/a", "old")
-    run = saved("--training.dataset_path=old")
+    run = submit_and_save("--training.dataset_path=old")
 
-    def path(typed: str = "", exported: str = "") -> str:
-        settings = resolve_run_settings({"flags": typed}, {"TFT_EXTRA_ARGS": exported}, "", run.name)
+    def path(command_line: str = "", environment: str = "") -> str:
+        settings = resolve_run_settings({"flags": command_line}, {"TFT_EXTRA_ARGS": environment}, "", run.name)
         return str(resumes.parse_quickly(settings.config, settings.flags).training.dataset_path)
 
     assert path("--training.dataset=b") == path("--training.dataset=a") == path("", "--training.dataset=b") == ""
     assert path() == path("", "--training.dataset=a") == "old"
 
 
-def test_derived_defaults_are_recomputed() -> None:
+def test_resume_recomputes_derived_defaults_but_keeps_explicit_values() -> None:
     validation = ("--validation.enable", "--validation.dataset=b")
-    assert submit("--training.seq_len=4", resume=saved(*validation).name).config.validation.seq_len == 4
-    explicit = saved(*validation, "--validation.seq_len=2")
+    assert submit("--training.seq_len=4", resume=submit_and_save(*validation).name).config.validation.seq_len == 4
+    explicit = submit_and_save(*validation, "--validation.seq_len=2")
     assert submit("--training.seq_len=4", resume=explicit.name).config.validation.seq_len == 2
 
 
-def test_another_method_drops_the_flags_of_the_old_one() -> None:
-    run = saved("--fault_tolerance.sync-steps", "10", method="diloco")
+def test_resume_with_different_method_drops_flags_of_previous_method() -> None:
+    run = submit_and_save("--fault_tolerance.sync-steps", "10", method="diloco")
     assert submit(resume=run.name).config.fault_tolerance.sync_steps == 10
-    second = submit(resume=run.name, method="hsdp")
-    assert second.config.fault_tolerance.semi_sync_method is None
-    assert "--method changes from 'diloco' to 'hsdp'" in second.text
+    second_run = submit(resume=run.name, method="hsdp")
+    assert second_run.config.fault_tolerance.semi_sync_method is None
+    assert "--method changes from 'diloco' to 'hsdp'" in second_run.text
 
 
-def test_only_the_flags_that_take_effect_are_kept() -> None:
+def test_effective_flags_drops_overridden_flags() -> None:
     flags = shlex.split(
         "--a.b-c 1 2 --a.no-on --job.custom_config_module=x --a.b_c=3 --a.on --job.custom-config-module y"
     )
@@ -321,29 +324,31 @@ def test_only_the_flags_that_take_effect_are_kept() -> None:
 
 
 def test_alerts_commands_and_retention_are_inherited_from_own_runs() -> None:
-    run = saved(on_alert="./page", after_checkpoint="./evaluate", keep_every=50)
+    run = submit_and_save(on_alert="./page", after_checkpoint="./evaluate", keep_every=50)
     manifest = submit(resume=run.name).run.manifest()
     assert (manifest.on_alert, manifest.after_checkpoint, manifest.keep_every) == ("./page", "./evaluate", 50)
     assert "--on-alert changes from './page' to none: no alerts" in submit(resume=run.name, on_alert="none").text
 
 
 def test_inherited_retention_is_aligned_with_the_new_intervals() -> None:
-    run = saved(keep_every=50)
+    run = submit_and_save(keep_every=50)
     assert "--keep-every changes from 50 to 60" in submit("--checkpoint.interval=30", resume=run.name).text
     assert "--keep-every changes from 50 to 100" in submit(resume=run.name, method="diloco").text
     with pytest.raises(UsageError, match="must be a multiple"):
         submit("--checkpoint.interval=30", resume=run.name, keep_every=50)
 
 
-def test_an_unreadable_initial_model_is_left_to_the_export_to_report() -> None:
+def test_export_defaults_mark_unreadable_initial_model_as_missing() -> None:
     Path("model").mkdir()
     Path("model/generation_config.json").write_text("{")
     assert saved_run.collect_export_defaults([Path("model")]).missing_model == "model"
 
 
 @pytest.mark.parametrize("origin", ["other submitter", "other owner", "unpacked"])
-def test_commands_of_other_users_are_named_but_not_inherited(origin: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = saved(on_alert="./page", after_checkpoint="./evaluate", keep_every=50)
+def test_resume_lists_but_does_not_inherit_commands_of_other_users(
+    origin: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = submit_and_save(on_alert="./page", after_checkpoint="./evaluate", keep_every=50)
     source = run.run.path
     if origin == "other submitter":
         run.edit_manifest(submitted_by="teammate", hardware={"on_alert": "./page"})
@@ -352,47 +357,47 @@ def test_commands_of_other_users_are_named_but_not_inherited(origin: str, monkey
     else:
         source = shutil.copytree(source, Path("downloads/run"))
 
-    second = submit(resume=source)
-    manifest = second.run.manifest()
+    second_run = submit(resume=source)
+    manifest = second_run.run.manifest()
     assert (manifest.on_alert, manifest.after_checkpoint, manifest.keep_every) == ("", "", 0)
-    assert re.findall(r"Pass (\S+) to keep it", second.text) == ["--keep-every", "--after-checkpoint", "--on-alert"]
+    assert re.findall(r"Pass (\S+) to keep it", second_run.text) == ["--keep-every", "--after-checkpoint", "--on-alert"]
 
 
 # -- Finding the checkpoint --------------------------------------------------------------------
 
 
-def test_a_run_that_has_not_saved_resumes_from_its_initial_checkpoint_with_its_changes(first: Submitted) -> None:
-    second = submit("--optimizer.lr=1e-4", "--training.dataset=a=1,b=1", resume=first.name, skip=3)
-    third = submit(resume=second.name)
-    assert (third.config.optimizer.lr, third.samples(21, 22)) == (1e-4, second.samples(21, 22))
+def test_run_without_own_checkpoint_resumes_from_initial_checkpoint_with_its_changes(first_run: Submitted) -> None:
+    second_run = submit("--optimizer.lr=1e-4", "--training.dataset=a=1,b=1", resume=first_run.name, skip=3)
+    third_run = submit(resume=second_run.name)
+    assert (third_run.config.optimizer.lr, third_run.samples(21, 22)) == (1e-4, second_run.samples(21, 22))
 
-    third.save(30)
-    rolled_back = submit(resume=f"{third.name}/checkpoint/step-20", skip=5)
-    assert rolled_back.samples(21, 21)[0] in third.samples(26, 26)
+    third_run.save(30)
+    rolled_back = submit(resume=f"{third_run.name}/checkpoint/step-20", skip=5)
+    assert rolled_back.samples(21, 21)[0] in third_run.samples(26, 26)
 
-    shutil.rmtree(first.run.path)
+    shutil.rmtree(first_run.run.path)
     with pytest.raises(UsageError, match=r"the one that it started from is unusable: folder .* does not exist"):
-        submit(resume=second.name)
+        submit(resume=second_run.name)
 
 
-def test_a_checkpoint_resumes_without_its_run() -> None:
-    second = submit("--optimizer.lr=1e-4", resume=saved().name, skip=3)
-    expected = second.samples(31, 32)
-    second.save(30).rename("best")
+def test_checkpoint_resumes_after_its_run_directory_is_deleted() -> None:
+    second_run = submit("--optimizer.lr=1e-4", resume=submit_and_save().name, skip=3)
+    expected = second_run.samples(31, 32)
+    second_run.save(30).rename("best")
     shutil.rmtree("outputs/torchft")
-    third = submit(resume="best")
-    assert (third.config.optimizer.lr, third.samples(31, 32)) == (1e-4, expected)
+    third_run = submit(resume="best")
+    assert (third_run.config.optimizer.lr, third_run.samples(31, 32)) == (1e-4, expected)
 
 
-def test_a_checkpoint_in_another_run_keeps_its_own_settings() -> None:
-    other = saved("--training.dataset=b")
+def test_checkpoint_moved_into_another_run_resumes_with_its_own_settings() -> None:
+    other = submit_and_save("--training.dataset=b")
     run = submit()
     run.save(30).rename(other.run.checkpoints / "step-30")
     assert submit(resume=other.name).samples(31, 31) == run.samples(31, 31)
 
 
-def test_a_released_checkpoint_without_its_run_needs_a_matching_config() -> None:
-    run = saved("--debug.seed=5", is_released=True)
+def test_checkpoint_of_released_version_without_its_run_needs_matching_config() -> None:
+    run = submit_and_save("--debug.seed=5", is_released=True)
     expected = run.samples(21, 21)
     checkpoint = (run.run.checkpoints / "step-20").rename("step-20")
     with pytest.raises(UsageError, match=r"run.json of its run.* is missing.*submit CONFIG.toml --resume"):
@@ -406,16 +411,16 @@ def test_a_released_checkpoint_without_its_run_needs_a_matching_config() -> None
     assert submit("--debug.seed=5", config="c.toml", replicas=1, resume=checkpoint).samples(21, 21) == expected
 
 
-def test_a_released_run_without_its_config_resumes_with_a_given_one() -> None:
-    run = saved("--debug.seed=5", is_released=True)
+def test_run_of_released_version_without_config_resumes_with_explicit_config() -> None:
+    run = submit_and_save("--debug.seed=5", is_released=True)
     run.run.config.unlink()
     with pytest.raises(UsageError, match=r"config\.toml of its run is missing\. Pass the config file"):
         submit(resume=run.name)
     assert "no setting changes" in submit(config="c.toml", resume=run.name).text
 
 
-def test_the_weights_of_an_untrusted_checkpoint_import_no_module(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = saved()
+def test_loading_weights_of_untrusted_checkpoint_imports_no_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = submit_and_save()
     checkpoint = (run.run.checkpoints / "step-20").rename("step-20")
     manifest = json.loads((checkpoint / "run.json").read_text())
     manifest["extra_args"] = ["--job.custom_config_module=planted", "--planted.field=1", "--optimizer.lr=1"]
@@ -424,8 +429,8 @@ def test_the_weights_of_an_untrusted_checkpoint_import_no_module(monkeypatch: py
     assert "loading only the weights" in submit(weights=checkpoint).text
 
 
-def test_the_initial_checkpoint_is_pinned_or_the_user_is_warned(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = saved()
+def test_initial_checkpoint_is_pinned_or_user_is_warned(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = submit_and_save()
     with monkeypatch.context() as patch:
         patch.setattr(os, "access", lambda path, mode: mode != os.W_OK)
         assert f"so {run.name} may delete it" in submit(resume=run.name).text

@@ -1,4 +1,4 @@
-"""Configurations as torchtitan reads them, and its words about mistakes."""
+"""Tests of parsing torchtitan configs and flags, and of the resulting error messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.paths import REPOSITORY
 CONFIG = REPOSITORY / "configs" / "llama3.1-8b.toml"
 
 
-def test_flags_win_over_the_file_and_torch_is_not_loaded() -> None:
+def test_flags_override_config_file_and_parsing_does_not_import_torch() -> None:
     flags = ["--training.steps", "200", "--fault_tolerance.sync_steps=20", "--compile.enable"]
     config = parse_job_config(CONFIG, flags)
     assert (config.training.steps, config.training.global_batch_size) == (200, 64)
@@ -24,7 +24,7 @@ def test_flags_win_over_the_file_and_torch_is_not_loaded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "words"),
+    ("flags", "message"),
     [
         (["--training.stpes=5"], "training.stpes is not a setting .* mean training.steps"),
         (["--optimizer.lr", "fast"], "could not convert string to float: 'fast'$"),
@@ -36,8 +36,8 @@ def test_flags_win_over_the_file_and_torch_is_not_loaded() -> None:
         (["training.steps=5"], "write --training.steps=5$"),
     ],
 )
-def test_a_mistake_in_a_flag_is_one_line(flags: list[str], words: str) -> None:
-    with pytest.raises(UsageError, match=rf"^torchtitan rejected the flags: .*{words}"):
+def test_invalid_flag_is_rejected_with_one_line_error(flags: list[str], message: str) -> None:
+    with pytest.raises(UsageError, match=rf"^torchtitan rejected the flags: .*{message}"):
         parse_job_config(CONFIG, flags)
 
 
@@ -45,14 +45,14 @@ def test_a_mistake_in_a_flag_is_one_line(flags: list[str], words: str) -> None:
     "text",
     ["[training]\nstpes = 5\n", "[training]\nsteps = 'x'\n", "[training]\nsteps = 1.5\n", "[training]\nsteps = true\n"],
 )
-def test_a_mistake_in_the_file_names_the_file(tmp_path: Path, text: str) -> None:
+def test_config_field_error_names_file_and_line(tmp_path: Path, text: str) -> None:
     path = tmp_path / "c.toml"
     path.write_text(text)
     with pytest.raises(UsageError, match=r"c\.toml, line 2: .*(stpes|training\.steps)"):
         parse_job_config(path, [])
 
 
-def test_a_section_with_a_mistake_is_named(tmp_path: Path) -> None:
+def test_misspelled_config_section_is_rejected_with_suggestion(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text("[trainig]\nsteps = 5\nseq_len = 16\n")
     with pytest.raises(
@@ -61,35 +61,35 @@ def test_a_section_with_a_mistake_is_named(tmp_path: Path) -> None:
         parse_job_config(path, [])
 
 
-def test_a_value_of_the_wrong_type_is_said_in_plain_words(tmp_path: Path) -> None:
+def test_config_value_of_wrong_type_is_rejected_with_expected_type(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text("[training]\nsteps = 'many'\n")
     with pytest.raises(UsageError, match=r"training\.steps must be an integer, not '?many"):
         parse_job_config(path, [])
 
 
-def test_a_whole_number_is_a_number_too(tmp_path: Path) -> None:
+def test_integer_is_accepted_for_float_config_field(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text("[training]\nmax_norm = 2\n[model.sizes]\nrope_theta = 10000\n")
     config = parse_job_config(path, [])
     assert (config.training.max_norm, config.model.sizes.rope_theta) == (2, 10000)
 
 
-def test_a_mistake_in_a_flag_is_one_line_on_a_terminal_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_flag_error_is_one_plain_line_when_color_is_forced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
-    with pytest.raises(UsageError) as refused:
+    with pytest.raises(UsageError) as raised:
         parse_job_config(CONFIG, ["--training.stepss", "100"])
-    assert re.search(r"flags: training.stepss is not a setting .*: did you mean training.steps\?$", str(refused.value))
+    assert re.search(r"flags: training.stepss is not a setting .*: did you mean training.steps\?$", str(raised.value))
 
 
-def test_a_module_without_settings_is_named(tmp_path: Path) -> None:
+def test_custom_config_module_without_job_config_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text('[job]\ncustom_config_module = "os"\n')
     with pytest.raises(UsageError, match=r"c\.toml: module 'os' has no attribute 'JobConfig'"):
         parse_job_config(path, [])
 
 
-def test_a_module_may_extend_the_classes_of_torchtitan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_config_module_can_extend_torchtitan_classes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "settings_of_mine.py").write_text(
         "from dataclasses import dataclass, field\n"
         "from torchtitan.config import JobConfig as Base, Training as BaseTraining\n"
@@ -102,11 +102,11 @@ def test_a_module_may_extend_the_classes_of_torchtitan(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [(b"# caf\xe9", "cannot be read: line 1 is not valid UTF-8"), (b"steps = 5", "steps must be inside a section")],
 )
-def test_a_file_that_is_no_config_is_refused(tmp_path: Path, text: bytes, words: str) -> None:
+def test_load_toml_rejects_invalid_utf8_and_keys_outside_sections(tmp_path: Path, text: bytes, message: str) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(text)
-    with pytest.raises(UsageError, match=rf"c\.toml.* {words}"):
+    with pytest.raises(UsageError, match=rf"c\.toml.* {message}"):
         load_toml(path)

@@ -1,4 +1,4 @@
-"""A mistake in a TOML file is shown with its line, and with the usual reason."""
+"""A TOML error is reported with its line number and its most likely cause."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from launcher.common.errors import UsageError
 from launcher.preflight.titan_config import load_toml, parse_job_config
 
-BEFORE = "[training]\nseq_len = 16\n"
+VALID_PREFIX = "[training]\nseq_len = 16\n"
 
 
 @pytest.mark.parametrize(
@@ -49,28 +49,28 @@ BEFORE = "[training]\nseq_len = 16\n"
         ("a = [1, 2", "Unclosed array"),
     ],
 )
-def test_the_line_and_the_usual_reason_are_told(tmp_path: Path, line: str, reason: str) -> None:
+def test_toml_syntax_error_reports_line_and_likely_cause(tmp_path: Path, line: str, reason: str) -> None:
     path = tmp_path / "c.toml"
-    path.write_text(f"{BEFORE}{line}\nmore = 5\n")
+    path.write_text(f"{VALID_PREFIX}{line}\nmore = 5\n")
     with pytest.raises(UsageError, match=rf"c\.toml, line 3: .*{reason}"):
         load_toml(path)
 
 
-def test_a_path_does_not_lose_its_backslashes_in_silence(tmp_path: Path) -> None:
+def test_toml_path_with_backslash_escapes_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
-    path.write_text(f'{BEFORE}dataset_path = "D:\\texts\\new"\n')
+    path.write_text(f'{VALID_PREFIX}dataset_path = "D:\\texts\\new"\n')
     with pytest.raises(
         UsageError, match=r"line 3: dataset_path contains the control character '\\t'.* 'single quotes'"
     ):
         load_toml(path)
 
 
-def test_several_mistakes_are_several_lines(tmp_path: Path) -> None:
+def test_each_config_error_is_reported_on_its_own_line(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
-    path.write_text(f"{BEFORE}stpes = 5\n\n[optimizer]\nlr = 'fast'\n[chekpoint]\nenable = true\nfolder = 'x'\n")
-    with pytest.raises(UsageError) as refused:
+    path.write_text(f"{VALID_PREFIX}stpes = 5\n\n[optimizer]\nlr = 'fast'\n[chekpoint]\nenable = true\nfolder = 'x'\n")
+    with pytest.raises(UsageError) as raised:
         parse_job_config(path, [])
-    assert [line.partition("c.toml, ")[2] for line in sorted(str(refused.value).splitlines())] == [
+    assert [line.partition("c.toml, ")[2] for line in sorted(str(raised.value).splitlines())] == [
         "line 3: training.stpes is not a setting of torchtitan 0.2.2: did you mean training.steps?",
         "line 6: optimizer.lr must be a number, not 'fast'",
         "line 7: [chekpoint] is not a section of torchtitan 0.2.2: did you mean [checkpoint]?",

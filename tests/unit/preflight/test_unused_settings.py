@@ -12,7 +12,7 @@ from launcher.run import Manifest
 from launcher.settings import OPTIONS, resolve_settings
 
 BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND = RunKind
-OPTIONS_OF_KIND = {
+OPTIONS_BY_KIND = {
     BUILTIN: {"replicas": "2"},
     TITAN: {"replicas": "2", "trainer": "torchtitan"},
     SCRIPT: {"replicas": "2", "script": "train.py"},
@@ -52,8 +52,8 @@ VALUES = {"device": "cpu", "sbatch_flags": "--mem=1G"} | {name: value for name, 
 
 
 @pytest.mark.parametrize("kind", RunKind, ids=lambda kind: kind.name)
-def test_settings_and_manifest_agree_on_the_kind(kind):
-    settings = resolve_settings(OPTIONS_OF_KIND[kind], {})
+def test_settings_and_manifest_agree_on_run_kind(kind):
+    settings = resolve_settings(OPTIONS_BY_KIND[kind], {})
     manifest = Manifest(
         run="tft-1",
         array_job_id=1,
@@ -70,7 +70,7 @@ def test_settings_and_manifest_agree_on_the_kind(kind):
 
 
 @pytest.mark.parametrize("kind", RunKind, ids=lambda kind: kind.name)
-def test_exactly_the_options_without_effect_produce_a_warning(kind):
+def test_only_options_that_run_kind_ignores_produce_warning(kind):
     warned = set()
     for name in OPTIONS:
         warnings = list(
@@ -84,10 +84,10 @@ def test_exactly_the_options_without_effect_produce_a_warning(kind):
     assert warned == {name for name, (_, kinds) in IGNORED_BY.items() if kind in kinds}
 
 
-def test_settings_from_a_profile_share_one_warning(tmp_path):
+def test_unused_settings_from_profile_share_one_warning(tmp_path):
     profile = tmp_path / "site.yaml"
     profile.write_text("storage: s3://bucket/run\nkeep_every: 10\nsums: exact\npartition: h100\n")
-    settings = resolve_settings(OPTIONS_OF_KIND[PLAIN_COMMAND], {}, str(profile))
+    settings = resolve_settings(OPTIONS_BY_KIND[PLAIN_COMMAND], {}, str(profile))
 
     (warning,) = unused_settings.inapplicable_setting_warnings(settings, settings.kind)
 
@@ -101,7 +101,7 @@ def test_checkpoint_options_produce_a_warning_when_checkpoints_are_off():
 
 
 @pytest.mark.parametrize("cluster", ["local", "slurm"])
-def test_submit_warns_and_still_accepts_the_options(cluster, tmp_path: Path):
+def test_submit_accepts_unused_options_with_warning(cluster, tmp_path: Path):
     (tmp_path / "job.sh").write_text("#!/bin/bash\necho training\n")
     (tmp_path / "sbatch").write_text("#!/bin/sh\necho 1\n")
     (tmp_path / "sbatch").chmod(0o755)
@@ -121,9 +121,9 @@ def test_submit_warns_and_still_accepts_the_options(cluster, tmp_path: Path):
     assert ("--partition has no effect" in result.stderr) == (cluster == "local")
 
 
-def test_the_variables_of_the_sandbox_shell_produce_no_warning():
+def test_sandbox_shell_variables_produce_no_unused_setting_warning():
     env = {"TFT_CONFIG": "configs/debug-cpu.toml", "TFT_LIGHTHOUSE_HOST": "login", "TFT_KEEP_EVERY": "10"}
-    settings = resolve_settings(OPTIONS_OF_KIND[PLAIN_COMMAND], env)
+    settings = resolve_settings(OPTIONS_BY_KIND[PLAIN_COMMAND], env)
 
     (warning,) = unused_settings.inapplicable_setting_warnings(settings, settings.kind)
 
