@@ -5,17 +5,23 @@ Every message stalls all GPUs, so there are only two. Each is a vector of intege
 1. `InterGroupMessage` goes to the same rank of all other replica groups, once the summed gradients have arrived.
 2. `IntraGroupMessage` goes to the other ranks of the same group, together with the commit vote.
 
-`StepMessage` converts between the fields of a message and that vector. The GPU is idle meanwhile, so the conversion
-skips every view that would change nothing.
+The GPU is idle meanwhile, and every tensor operation costs tens of microseconds. The fields of the messages are
+therefore plain Python values.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
-from typing import Any, NamedTuple, Self
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.distributed import ReduceOp
+
+Number = TypeVar("Number", int, float)
 
 
 class StepRequests(NamedTuple):
@@ -29,26 +35,18 @@ class StepRequests(NamedTuple):
     """Requests to retry a faster transport, which needs no new quorum."""
 
 
-class StepMessage:
-    """Base class for dataclasses that are summed in one all-reduce. Fields are 64-bit tensors or `StepRequests`."""
+class HostResults(NamedTuple):
+    """The values of `DeviceResults` in host memory."""
 
-    def to_tensor(self) -> torch.Tensor:
-        """Concatenate the raw bits of all fields, which must be 64-bit and on one device, into one int64 vector."""
-        return torch.cat([_to_int64(value) for value in self._values()])
-
-    def from_tensor(self, row: torch.Tensor) -> Self:
-        """Return a message with this message's field types and shapes, whose tensors are views of ``row``."""
-        values = self._values()
-        parts = row.split_with_sizes([each.numel() if isinstance(each, torch.Tensor) else len(each) for each in values])
-        return type(self)(*map(_from_int64, values, parts))
-
-    def _values(self) -> list[Any]:
-        """Return the values of the dataclass fields, in order."""
-        return [getattr(self, field.name) for field in fields(self)]  # type: ignore[arg-type]
+    loss: int
+    is_infinite: int
+    checksum: int
+    squared_norm: float
+    expert_token_counts: NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True)
-class DeviceResults(StepMessage):
+class DeviceResults:
     """The values that the process needs from its GPU after a step, bundled so that it synchronizes only once."""
 
     loss: torch.Tensor
@@ -56,74 +54,76 @@ class DeviceResults(StepMessage):
     is_infinite: torch.Tensor
     """1 if any summed gradient on this rank is infinite or NaN, otherwise 0."""
     squared_norm: torch.Tensor
-    """This rank's contribution to the squared gradient norm."""
+    """This rank's contribution to the squared gradient norm, as a float64."""
     checksum: torch.Tensor
     """See `launcher.train.exchange.transfer_checksum`."""
     expert_token_counts: torch.Tensor
     """Number of tokens routed to each expert in this step."""
 
-    def to_host(self) -> Self:
-        """Return a copy in host memory, waiting for the device."""
-        return self.from_tensor(self.to_tensor().cpu())
+    def to_host(self) -> HostResults:
+        """Copy the values to host memory in one transfer, waiting for the device."""
+        scalars = self.loss, self.is_infinite, self.checksum, self.squared_norm
+        row = torch.cat([*(scalar.flatten().view(torch.int64) for scalar in scalars), self.expert_token_counts])
+        words = row.cpu().numpy()
+        loss, is_infinite, checksum, squared_norm = struct.unpack_from("3qd", words)
+        return HostResults(loss, is_infinite, checksum, squared_norm, words[len(scalars) :])
 
 
 @dataclass(frozen=True, slots=True)
-class InterGroupMessage(StepMessage):
-    """The values that a rank sums with the same rank of all other replica groups, once per step.
+class InterGroupMessage:
+    """The values that a rank sums with the same rank of all other replica groups, once per step."""
 
-    They include the loss, requests, checksum and timing.
-    """
-
-    loss: torch.Tensor
+    loss: int
     requests: StepRequests
-    checksum: torch.Tensor
+    checksum: int
     """Sums to 0 unless the gradients were corrupted in transit."""
-    ready_us: torch.Tensor
+    ready_us: Sequence[int]
     """For each group, the microseconds from the previous such message until it finished computing its share."""
-    expert_token_counts: torch.Tensor
+    expert_token_counts: NDArray[np.int64]
 
-    def all_reduce(self, manager: Any) -> Self:
+    def all_reduce(self, manager: Any) -> InterGroupMessage:
         """Sum this message across all replica groups, wait for the result, and return it as a new message.
 
         A lost group raises no exception here. Check ``manager`` for an error afterwards: if it has one, the result is
         undefined.
         """
-        row = self.to_tensor()
-        manager.allreduce(row, reduce_op=ReduceOp.SUM).wait()
-        return self.from_tensor(row)
+        head = [self.loss, self.checksum, *self.requests, *self.ready_us]
+        words = np.concatenate((head, self.expert_token_counts), dtype=np.int64)
+        manager.allreduce(torch.from_numpy(words), reduce_op=ReduceOp.SUM).wait()
+
+        loss, checksum, *rest = words[: len(head)].tolist()
+        requests, ready_us = rest[: len(self.requests)], rest[len(self.requests) :]
+        return InterGroupMessage(loss, StepRequests(*requests), checksum, ready_us, words[len(head) :])
 
 
 @dataclass(frozen=True, slots=True)
-class IntraGroupMessage(StepMessage):
+class IntraGroupMessage:
     """The loss, requests and gradient norm that the ranks of one group sum together with their commit vote."""
 
-    loss: torch.Tensor
+    loss: int
     requests: StepRequests
-    infinite: torch.Tensor
+    infinite: int
     """Number of ranks with a non-finite gradient."""
-    squared_norms: torch.Tensor
+    squared_norms: Sequence[float]
     """One float per rank. The integer sum preserves its bits, because all other ranks contribute zeros to that slot."""
 
+    def to_words(self) -> list[int]:
+        """Return the fields as 64-bit integers, with the raw bits of the floats."""
+        count = len(self.squared_norms)
+        bits = struct.unpack(f"{count}q", struct.pack(f"{count}d", *self.squared_norms))
+        return [self.loss, self.infinite, *self.requests, *bits]
 
-def one_hot_slot(value: torch.Tensor | int, number: int, *, size: int) -> torch.Tensor:
-    """Return a CPU vector of ``size`` zeros with ``value`` at index ``number``, so that a sum gathers the values."""
-    value = torch.as_tensor(value)
-    slots = torch.zeros(size, dtype=value.dtype)
+    @classmethod
+    def from_words(cls, words: Sequence[int]) -> IntraGroupMessage:
+        """Return the message for a result of `to_words`, or for a sum of such results."""
+        loss, infinite, *rest = words
+        requests, bits = rest[: len(StepRequests._fields)], rest[len(StepRequests._fields) :]
+        squared_norms = struct.unpack(f"{len(bits)}d", struct.pack(f"{len(bits)}q", *bits))
+        return cls(loss, StepRequests(*requests), infinite, squared_norms)
+
+
+def one_hot_slot(value: Number, number: int, *, size: int) -> list[Number]:
+    """Return ``size`` zeros with ``value`` at index ``number``, so that a sum gathers the values."""
+    slots = [type(value)(0)] * size
     slots[number] = value
     return slots
-
-
-def _to_int64(value: torch.Tensor | StepRequests) -> torch.Tensor:
-    """Reinterpret the bits of a 64-bit tensor as flat int64 values, or convert `StepRequests` to a CPU tensor."""
-    if not isinstance(value, torch.Tensor):
-        return torch.tensor(value, dtype=torch.int64)
-    numbers = value if value.dim() == 1 else value.flatten()
-    return numbers if numbers.dtype == torch.int64 else numbers.view(torch.int64)
-
-
-def _from_int64(value: Any, row: torch.Tensor) -> Any:
-    """Reinterpret ``row`` as a field with the type and shape of ``value``."""
-    if not isinstance(value, torch.Tensor):
-        return type(value)(*row.tolist())
-    numbers = row if value.dtype == torch.int64 else row.view(value.dtype)
-    return numbers if value.dim() == 1 else numbers.view_as(value)

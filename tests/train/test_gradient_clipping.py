@@ -37,8 +37,9 @@ def clip(parameters: list[Any], most: float) -> float:
     from launcher.train import gradient_clipping
     from launcher.train.step_messages import one_hot_slot
 
-    parts = one_hot_slot(
-        gradient_clipping.local_squared_norm(parameters), distributed.get_rank(), size=distributed.get_world_size()
+    own_part = gradient_clipping.local_squared_norm(parameters)
+    parts = own_part.new_tensor(
+        one_hot_slot(own_part.item(), distributed.get_rank(), size=distributed.get_world_size())
     )
     distributed.all_reduce(parts)
     length: float = gradient_clipping.clip_gradients(parameters, most, parts.tolist())

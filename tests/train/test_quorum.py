@@ -7,7 +7,6 @@ import os
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +14,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-import torch
 from torch.distributed import TCPStore
 from torchft import Manager
 from torchft.process_group import ProcessGroupWrapper
@@ -26,7 +24,7 @@ from launcher.train import quorum
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.healing import HealTransport
 from launcher.train.quorum import FailFastManager, LighthouseWatcher, TrainerManager, commit
-from launcher.train.step_messages import StepMessage, StepRequests
+from launcher.train.step_messages import IntraGroupMessage, StepRequests
 from tests.support.quorum import ONLY_RANK, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
@@ -89,12 +87,6 @@ def test_a_rank_whose_quorum_fails_alone_does_not_wait_for_the_others(monkeypatc
         manager.shutdown(wait=True)
 
 
-@dataclass(frozen=True)
-class Said(StepMessage):
-    number: torch.Tensor
-    wishes: StepRequests
-
-
 def test_the_votes_of_the_ranks_carry_what_else_they_say(one_rank: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     with lighthouse() as address, only_rank(address) as manager:
@@ -102,7 +94,7 @@ def test_the_votes_of_the_ranks_carry_what_else_they_say(one_rank: None, monkeyp
             manager.start_quorum()
             if error:
                 manager.report_error(error)
-            said = Said(torch.tensor(5), StepRequests(quorum=7))
+            said = IntraGroupMessage(5, StepRequests(quorum=7), 0, (0.1,))
             assert commit(manager, said) == (error is None, said), "the sums over one rank"
         assert manager.current_step() == 1
         manager.shutdown()

@@ -97,7 +97,9 @@ def train_steps(flags: Sequence[str], steps: int, initial_weights: Path) -> list
         scaled_loss = (loss.double() * LOSS_SCALE).to(torch.int64).cpu()
         dist.all_reduce(scaled_loss)
 
-        squared_norms = one_hot_slot(model.local_squared_norm(), dist.get_rank(), size=ranks)
+        squared_norms = torch.tensor(
+            one_hot_slot(model.local_squared_norm().item(), dist.get_rank(), size=ranks), dtype=torch.float64
+        )
         dist.all_reduce(squared_norms)
         norm = model.clip_gradients(squared_norms.tolist())
         model.set_learning_rate(step + 1)
