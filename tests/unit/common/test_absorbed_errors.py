@@ -23,7 +23,9 @@ def fail(*arguments: object) -> None:
     raise OSError("disk full")
 
 
-def test_repeated_errors_are_counted(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_absorb_logs_repeated_error_once_per_interval_with_count(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     for now in 0.0, 1.0, 2.0, LOG_INTERVAL_SECONDS + 1:
         monkeypatch.setattr("time.monotonic", lambda now=now: now)
         with absorb("save", OSError):
@@ -33,12 +35,12 @@ def test_repeated_errors_are_counted(monkeypatch: pytest.MonkeyPatch, capsys: py
     assert second.endswith("disk full (2 more since the previous message)")
 
 
-def test_other_errors_propagate() -> None:
+def test_absorb_propagates_unlisted_exception_types() -> None:
     with pytest.raises(OSError, match="disk full"), absorb("save", KeyError):
         fail()
 
 
-def test_the_guardian_logs_an_error_once_and_continues(
+def test_guardian_logs_repeated_error_once_and_continues(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(NodeFailureLog, "run_once", fail)
@@ -48,7 +50,7 @@ def test_the_guardian_logs_an_error_once_and_continues(
     assert capsys.readouterr().err.count("could not record the node failures: OSError: disk full") == 1
 
 
-def test_a_malformed_event_is_logged(run: RunDir, capsys: pytest.CaptureFixture[str]) -> None:
+def test_watcher_logs_malformed_event_and_continues(run: RunDir, capsys: pytest.CaptureFixture[str]) -> None:
     run.events(0).write_text('{"t":100,"kind":"commit","replica":0}\n')
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)

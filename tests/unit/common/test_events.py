@@ -1,4 +1,4 @@
-"""Events as lines of JSON, and the time stamps of logs."""
+"""Tests of writing and reading events as JSON lines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from launcher.common.events import Event, append_events, as_line, parse_event, read_events
 
 
-def test_what_is_written_is_read_again(hostile_dir: Path) -> None:
+def test_events_round_trip_through_event_file(hostile_dir: Path) -> None:
     events = [
         Event(t=1.5, kind="queued", replica=3, fields={"reason": 'ü "x"\n'}),
         Event(t=2.5, kind="resize", fields={"replicas": 4}),
@@ -20,16 +20,17 @@ def test_what_is_written_is_read_again(hostile_dir: Path) -> None:
     append_events(hostile_dir / "events.jsonl", events[0])
     append_events(hostile_dir / "events.jsonl", events[1])
 
-    found = list(read_events((hostile_dir / "events.jsonl").read_bytes()))
-    assert [(e.t, e.kind, e.replica, e.fields) for e in found] == [(e.t, e.kind, e.replica, e.fields) for e in events]
+    loaded = list(read_events((hostile_dir / "events.jsonl").read_bytes()))
+    assert [(e.t, e.kind, e.replica, e.fields) for e in loaded] == [(e.t, e.kind, e.replica, e.fields) for e in events]
 
 
-@pytest.mark.parametrize("half", [b'{"t":2,"kind":"com', b'{"t":2,"kind":"gpu","host":"w1"', b'{"t":2,"kind":"exit"}'])
-def test_an_event_is_read_also_after_one_that_a_full_disk_has_cut_off(tmp_path: Path, half: bytes) -> None:
-    """Only what reads them joins them: all ranks of a group write to one file, so nobody who writes knows how it
-    ends."""
+@pytest.mark.parametrize(
+    "truncated_line", [b'{"t":2,"kind":"com', b'{"t":2,"kind":"gpu","host":"w1"', b'{"t":2,"kind":"exit"}']
+)
+def test_read_events_recovers_event_appended_after_truncated_line(tmp_path: Path, truncated_line: bytes) -> None:
+    """The reader must handle this: all ranks of a group share one file, so a writer cannot tell how it ends."""
     path = tmp_path / "events.jsonl"
-    before = b'{"t":1,"kind":"commit"}\n' + half
+    before = b'{"t":1,"kind":"commit"}\n' + truncated_line
     path.write_bytes(before)
     events = [Event(t=3.0, kind="launch", replica=1), Event(t=4.0, kind="exit", replica=1)]
     append_events(path, *events)
@@ -40,28 +41,28 @@ def test_an_event_is_read_also_after_one_that_a_full_disk_has_cut_off(tmp_path: 
         assert [event.kind for event in read_events(written, is_past=is_past)] == ["commit", "launch", "exit"]
 
 
-def test_every_line_is_json_also_if_a_loss_is_no_number() -> None:
-    def refuse(name: str) -> None:
+def test_event_with_nan_or_infinity_is_written_as_valid_json() -> None:
+    def reject_constant(name: str) -> None:
         raise AssertionError(f"{name} is not JSON")
 
     line = as_line(Event(t=1.0, kind="metrics", fields={"loss": math.nan, "grad_norm": [-math.inf]}))
-    found = json.loads(line, parse_constant=refuse)
-    assert math.isnan(float(found["loss"]))
-    assert float(found["grad_norm"][0]) == -math.inf
+    parsed = json.loads(line, parse_constant=reject_constant)
+    assert math.isnan(float(parsed["loss"]))
+    assert float(parsed["grad_norm"][0]) == -math.inf
     event = parse_event(line.encode())
     assert event is not None
-    assert math.isnan(event.get("loss")), "programs that read events get a number"
+    assert math.isnan(event.get("loss")), "parse_event must convert the value back to a float"
 
 
 @pytest.mark.parametrize(
     "line", [b"", b"{}", b"null", b"[1]", b"\xff", b'{"t":"x","kind":"a"}', b'{"t":1,"kind":"comm']
 )
-def test_a_line_that_tells_nothing_is_no_event(line: bytes) -> None:
+def test_parse_event_returns_none_for_invalid_line(line: bytes) -> None:
     assert parse_event(line) is None
 
 
-def test_the_past_tells_now_and_then_where_the_time_of_steps_went() -> None:
-    """Every process tells it each ten seconds, for months."""
+def test_read_events_downsamples_old_step_timings() -> None:
+    """Every process reports its step timings every ten seconds, possibly for months."""
     lines = []
     for t in range(1_800_000_000, 1_800_002_000, 10):
         fields = {"rank": 0, "step": 37, "hash": "ab", "seconds": {"read": 0.1}}
@@ -74,8 +75,8 @@ def test_the_past_tells_now_and_then_where_the_time_of_steps_went() -> None:
     assert [event.t % 1000 for event in read_events(block, is_past=True)] == [0.5, 10.5, 0.5, 10.5]
 
 
-def test_the_past_tells_hardly_more_than_the_ends_of_an_unbroken_row_of_commits() -> None:
-    """Of six weeks with 64 replica groups, there are 150 million commits."""
+def test_read_events_downsamples_old_commits() -> None:
+    """Six weeks of training with 64 replica groups produce 150 million commits."""
     lines = []
     for step in range(100):
         for committed in (False, True) if step == 50 else (True,):
@@ -83,7 +84,7 @@ def test_the_past_tells_hardly_more_than_the_ends_of_an_unbroken_row_of_commits(
             lines.append(as_line(Event(t=1_800_000_000.0 + step, kind="commit", replica=1, fields=fields)))
         lines.append(as_line(Event(t=1_800_000_000.5 + step, kind="metrics", replica=1, fields={"step": step + 1})))
 
-    found = [*read_events("".join(lines).encode(), is_past=True)]
-    steps = [event.get("step") for event in found if event.kind == "commit"]
+    events = [*read_events("".join(lines).encode(), is_past=True)]
+    steps = [event.get("step") for event in events if event.kind == "commit"]
     assert steps == [0, 1, 2, 22, 42, 47, 48, 49, 50, 50, 51, 52, 72, 92, 97, 98, 99]
-    assert sum(event.kind == "metrics" for event in found) == 100
+    assert sum(event.kind == "metrics" for event in events) == 100

@@ -1,4 +1,4 @@
-"""Tests of `launcher/common/exit_causes.py`."""
+"""Tests of storing exit causes in events and reading them back."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import pytest
 from launcher.common.exit_causes import Cause, ExitInfo
 
 
-def test_fields_come_back_as_they_were() -> None:
-    one = ExitInfo(cause=Cause.HANG, error="x", is_mistake=True)
-    assert ExitInfo.from_event(one.as_fields()) == one
+def test_exit_info_round_trips_through_event_fields() -> None:
+    exit_info = ExitInfo(cause=Cause.HANG, error="x", is_mistake=True)
+    assert ExitInfo.from_event(exit_info.as_fields()) == exit_info
     assert ExitInfo.from_event({"cause": "OF_A_LATER_VERSION"}).cause is Cause.UNKNOWN
 
 
@@ -24,5 +24,5 @@ def test_fields_come_back_as_they_were() -> None:
         ("rank 0 (pid 7) exited: a gradient of step 7 is infinite", Cause.NOT_FINITE),
     ],
 )
-def test_version_1_0_wrote_a_sentence_alone(reason: str, cause: Cause) -> None:
+def test_exit_cause_is_inferred_from_reason_text_of_version_1_0(reason: str, cause: Cause) -> None:
     assert ExitInfo.from_event({"reason": reason}).cause is cause

@@ -1,4 +1,4 @@
-"""Tests of `launcher/common/files.py`."""
+"""Tests of the file helpers' error handling."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from launcher.common.errors import KitError
 from launcher.common.files import create_once, probe_disk_full, read_json
 
 
-def test_a_folder_that_cannot_be_written_is_an_error_that_says_where() -> None:
+def test_create_once_error_names_unwritable_path() -> None:
     with pytest.raises(KitError, match="cannot write /proc/nope"):
         create_once(Path("/proc/nope"), "x")
 
 
-def test_broken_json_is_not_absence(tmp_path: Path) -> None:
+def test_read_json_returns_none_for_missing_file_but_rejects_corrupt_file(tmp_path: Path) -> None:
     path = tmp_path / "x.json"
     assert read_json(path) is None
     path.write_text('{"half": ')
@@ -28,14 +28,14 @@ def test_broken_json_is_not_absence(tmp_path: Path) -> None:
         read_json(path)
 
 
-@pytest.mark.parametrize(("number", "words"), [(errno.EDQUOT, "Disk quota exceeded"), (errno.EACCES, "")])
-def test_a_full_quota_shows_when_its_owner_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, words: str
+@pytest.mark.parametrize(("error_number", "message"), [(errno.EDQUOT, "Disk quota exceeded"), (errno.EACCES, "")])
+def test_probe_disk_full_reports_exceeded_quota_but_not_permission_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error_number: int, message: str
 ) -> None:
     assert probe_disk_full(tmp_path) == ""
 
-    def refuse(fd: int) -> None:
-        raise OSError(number, "")
+    def failing_fsync(fd: int) -> None:
+        raise OSError(error_number, "")
 
-    monkeypatch.setattr(os, "fsync", refuse)
-    assert probe_disk_full(tmp_path) == words
+    monkeypatch.setattr(os, "fsync", failing_fsync)
+    assert probe_disk_full(tmp_path) == message

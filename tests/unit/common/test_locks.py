@@ -1,4 +1,4 @@
-"""Tests of `launcher/common/locks.py`."""
+"""Tests of exclusive file locks."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from launcher.common import locks
 
 
 @pytest.mark.parametrize("error", [None, errno.ENOSYS])
-def test_a_lock_has_one_owner_also_where_the_file_system_has_none(
+def test_lock_is_exclusive_with_and_without_flock_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int | None
 ) -> None:
-    """As Lustre without the mount option ``flock``."""
+    """Lustre does not support ``flock`` unless it is mounted with that option."""
 
-    def refuse(*details: object) -> None:
+    def failing_flock(*args: object) -> None:
         raise OSError(error, "Function not implemented")
 
     if error:
-        monkeypatch.setattr("fcntl.flock", refuse)
+        monkeypatch.setattr("fcntl.flock", failing_flock)
     path = tmp_path / "lock"
     lock, other = locks.acquire_lock(path), locks.acquire_lock(tmp_path / "other")
     assert lock is not None

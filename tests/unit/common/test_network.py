@@ -1,4 +1,4 @@
-"""Interfaces and names of this machine."""
+"""Tests of choosing network interfaces, host names and ports."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from launcher.common.errors import KitError, UsageError
 from launcher.common.network import free_port, free_ports
 from tests.support.paths import REPOSITORY
 
-MACHINE = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "10.0.0.5", "eth1": "10.0.1.5", "ib0": "10.1.0.5"}
+INTERFACES = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "10.0.0.5", "eth1": "10.0.1.5", "ib0": "10.1.0.5"}
 
 
 @pytest.fixture(autouse=True)
-def _machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A machine whose name is in no DNS."""
+def _unresolvable_host(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Fake a machine with several interfaces and a host name that does not resolve."""
 
-    def fail(*details: object) -> None:
+    def fail(*args: object) -> None:
         raise socket.gaierror(-2, "Name or service not known")
 
-    monkeypatch.setattr(network, "_interface_addresses", lambda: MACHINE)
+    monkeypatch.setattr(network, "_interface_addresses", lambda: INTERFACES)
     monkeypatch.setattr("socket.getaddrinfo", fail)
     network.advertised_host.cache_clear()
     yield
@@ -45,16 +45,16 @@ def _machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("bond0,ib", "ib0"),
     ],
 )
-def test_gloo_gets_the_interfaces_that_a_pattern_for_nccl_means(pattern: str, names: str) -> None:
+def test_gloo_interfaces_resolves_nccl_interface_pattern(pattern: str, names: str) -> None:
     assert network.gloo_interfaces(pattern) == names
 
 
-def test_an_interface_that_is_not_there_is_named_with_those_that_are() -> None:
+def test_unknown_interface_is_rejected_with_list_of_available_interfaces() -> None:
     with pytest.raises(UsageError, match=r"bond0 .*eth1, ib0"):
         network.gloo_interfaces("bond0")
 
 
-def test_a_machine_whose_name_nobody_knows_is_reached_by_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_advertised_host_falls_back_to_ip_address_if_hostname_does_not_resolve(monkeypatch: pytest.MonkeyPatch) -> None:
     assert network.advertised_host() == "10.0.0.5"
     assert network.advertised_host("ib") == "10.1.0.5"
     network.advertised_host.cache_clear()
@@ -63,99 +63,101 @@ def test_a_machine_whose_name_nobody_knows_is_reached_by_its_address(monkeypatch
         network.advertised_host()
 
 
-def test_a_name_that_is_known_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("socket.getaddrinfo", lambda *details: [])
+def test_advertised_host_is_hostname_if_it_resolves(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.getaddrinfo", lambda *args: [])
     assert network.advertised_host() == socket.gethostname()
 
 
-def test_free_ports_differ_and_nobody_listens_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_ports_are_distinct_and_exclude_bound_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "PORT_RANGE", range(20_000, 20_040))
     with socket.socket() as other:
         other.bind(("", free_port()))
         taken = other.getsockname()[1]
-        found = free_ports(3)
-    assert len({*found, taken}) == 4
+        ports = free_ports(3)
+    assert len({*ports, taken}) == 4
 
 
-def test_there_may_be_too_few_free_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_ports_fails_if_range_is_too_small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "PORT_RANGE", range(20_000, 20_040))
     with pytest.raises(KitError, match="fewer than 41 free ports from 20000 to 20039"):
         free_ports(41)
 
 
-class TestAddressOfThisMachineOnly:
-    """On Ubuntu, the name of a machine often stands for 127.0.1.1."""
+class TestLoopbackHostname:
+    """On Ubuntu, a machine's own host name often resolves to 127.0.1.1."""
 
     @pytest.fixture
     def dns(self, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-        """What names stand for. This machine reaches all others over eth1."""
-        known = {socket.gethostname(): "127.0.1.1", "login": "10.0.1.9"}
+        """Return the fake DNS records. The route to all other hosts uses eth1."""
+        records = {socket.gethostname(): "127.0.1.1", "login": "10.0.1.9"}
 
         class Probe:
-            def __init__(self, *details: object) -> None: ...
+            def __init__(self, *args: object) -> None: ...
 
             def __enter__(self) -> Probe:
                 return self
 
-            def __exit__(self, *details: object) -> None: ...
+            def __exit__(self, *args: object) -> None: ...
 
-            def connect(self, place: tuple[str, int]) -> None:
-                self.address = "127.0.0.1" if place[0].startswith("127.") else MACHINE["eth1"]
+            def connect(self, address: tuple[str, int]) -> None:
+                self.address = "127.0.0.1" if address[0].startswith("127.") else INTERFACES["eth1"]
 
             def getsockname(self) -> tuple[str, int]:
                 return self.address, 4321
 
-        def look_up(host: str, port: int | None, **details: object) -> list[Any]:
-            if host not in known:
+        def getaddrinfo(host: str, port: int | None, **kwargs: object) -> list[Any]:
+            if host not in records:
                 raise socket.gaierror(-2, "Name or service not known")
-            return [(socket.AF_INET, socket.SOCK_DGRAM, 17, "", (known[host], port))]
+            return [(socket.AF_INET, socket.SOCK_DGRAM, 17, "", (records[host], port))]
 
-        monkeypatch.setattr("socket.getaddrinfo", look_up)
+        monkeypatch.setattr("socket.getaddrinfo", getaddrinfo)
         monkeypatch.setattr("socket.socket", Probe)
-        return known
+        return records
 
-    def test_gloo_gets_the_interface_that_leads_to_the_others(self, dns: dict[str, str]) -> None:
+    def test_gloo_interface_is_overridden_with_interface_that_routes_to_peer(self, dns: dict[str, str]) -> None:
         assert network.gloo_interface_override("login") == "eth1"
         del dns[socket.gethostname()]
-        assert network.gloo_interface_override("login") == "eth1", "without a name, gloo listens at 127.0.0.1"
+        assert network.gloo_interface_override("login") == "eth1", (
+            "gloo would listen on 127.0.0.1 if the host name does not resolve"
+        )
 
-    def test_gloo_chooses_by_itself_if_it_can(self, dns: dict[str, str]) -> None:
-        assert network.gloo_interface_override("") == "", "all is on this machine"
-        assert network.gloo_interface_override(socket.gethostname()) == "", "the same"
+    def test_gloo_interface_is_not_overridden_if_default_works_or_peer_is_unknown(self, dns: dict[str, str]) -> None:
+        assert network.gloo_interface_override("") == "", "a single-node run needs no override"
+        assert network.gloo_interface_override(socket.gethostname()) == "", "the peer is this machine"
         assert network.gloo_interface_override("unknown") == ""
 
-        dns[socket.gethostname()] = MACHINE["eth0"]
+        dns[socket.gethostname()] = INTERFACES["eth0"]
         assert network.gloo_interface_override("login") == ""
 
 
-def test_a_kernel_without_ipv6_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
-    usual = socket.socket
+def test_has_ipv6_is_false_if_kernel_lacks_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
+    real_socket = socket.socket
 
-    def refuse(family: int = socket.AF_INET, *more: Any) -> socket.socket:
+    def ipv4_only_socket(family: int = socket.AF_INET, *args: Any) -> socket.socket:
         if family == socket.AF_INET6:
             raise OSError(97, "Address family not supported by protocol")
-        return usual(family, *more)
+        return real_socket(family, *args)
 
-    monkeypatch.setattr(socket, "socket", refuse)
+    monkeypatch.setattr(socket, "socket", ipv4_only_socket)
     assert not network.has_ipv6()
 
 
-#: A connection whose other side cannot answer any more.
-CUT = """
+#: Opens a connection, and then takes the link down so that the peer cannot respond.
+LINK_DOWN_PROGRAM = """
 import socket, subprocess
 from launcher.common.network import enable_keepalive
-with socket.create_server(("127.0.0.1", 0)) as door:
-    here, there = socket.create_connection(door.getsockname()), door.accept()[0]
-enable_keepalive(here, 1.0)
+with socket.create_server(("127.0.0.1", 0)) as server:
+    client, peer = socket.create_connection(server.getsockname()), server.accept()[0]
+enable_keepalive(client, 1.0)
 subprocess.run(["ip", "link", "set", "lo", "down"], check=True)
-here.recv(1)
+client.recv(1)
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a network")
-def test_a_connection_to_a_node_that_is_silent_ends() -> None:
-    """As that of a node whose cable was pulled."""
+@pytest.mark.skipif(os.geteuid() != 0, reason="creating a network namespace requires root")
+def test_keepalive_times_out_connection_to_unreachable_peer() -> None:
+    """This simulates a node whose network cable was unplugged."""
     script = 'ip link set lo up && exec "$0" -c "$1"'
-    words = ["unshare", "--net", "sh", "-c", script, sys.executable, CUT]
-    done = subprocess.run(words, cwd=REPOSITORY, capture_output=True, text=True, timeout=30, check=False)
-    assert "Connection timed out" in done.stderr
+    command = ["unshare", "--net", "sh", "-c", script, sys.executable, LINK_DOWN_PROGRAM]
+    result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=30, check=False)
+    assert "Connection timed out" in result.stderr

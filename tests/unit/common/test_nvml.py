@@ -33,7 +33,7 @@ def hung_driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[None]]:
     eventually(lambda: not nvml.is_driver_hung(), 30, "the abandoned query ends", 0.01)
 
 
-def test_an_attempt_waits_for_a_hung_driver_only_once(hung_driver: list[None]) -> None:
+def test_attempt_waits_for_hung_nvidia_driver_only_once(hung_driver: list[None]) -> None:
     assert transport_choice.node_fingerprint() == transport_choice.library_versions()
     assert nvml.TIMEOUT_MESSAGE in health_check.check_node("cuda", 0, skip_script=True)
     with pytest.raises(nvml.DriverTimeoutError):
@@ -43,12 +43,12 @@ def test_an_attempt_waits_for_a_hung_driver_only_once(hung_driver: list[None]) -
 
 
 @pytest.mark.usefixtures("hung_driver")
-def test_a_local_run_reports_a_hung_driver() -> None:
+def test_local_run_reports_hung_nvidia_driver() -> None:
     with pytest.raises(UsageError, match="did not respond in time"):
         local._available_gpus({})
 
 
-def test_a_query_returns_its_result_or_raises_its_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_query_driver_returns_result_or_propagates_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: object) -> None:
         raise pynvml.NVMLError(pynvml.NVML_ERROR_GPU_IS_LOST)
 

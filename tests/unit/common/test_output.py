@@ -1,4 +1,4 @@
-"""A full disk costs lines of a log, and no process."""
+"""A full disk loses log lines, but does not crash the process."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-PRINTS = """if True:
+PRINTING_PROGRAM = """if True:
     import sys
     from launcher.common import output
 
@@ -17,19 +17,19 @@ PRINTS = """if True:
 """
 
 
-def prints(log: Path) -> int:
+def run_printing_program(log: Path) -> int:
     with log.open("ab") as file:
         return subprocess.run(
-            [sys.executable, "-c", PRINTS], stdout=file, stderr=file, timeout=60, check=False
+            [sys.executable, "-c", PRINTING_PROGRAM], stdout=file, stderr=file, timeout=60, check=False
         ).returncode
 
 
-def test_a_process_whose_disk_is_full_goes_on() -> None:
-    assert prints(Path("/dev/full")) == 0
+def test_process_survives_printing_to_full_disk() -> None:
+    assert run_printing_program(Path("/dev/full")) == 0
 
 
-def test_everything_is_written_where_there_is_room(tmp_path: Path) -> None:
-    assert prints(tmp_path / "log") == 0
+def test_ignore_write_errors_keeps_all_output_if_disk_has_space(tmp_path: Path) -> None:
+    assert run_printing_program(tmp_path / "log") == 0
     lines = (tmp_path / "log").read_text().splitlines()
     assert [line[:6] for line in lines] == ["step 0", "step 1", "step 2", "an err"]
     assert len(lines[2]) == len("step 2 ") + 70_000

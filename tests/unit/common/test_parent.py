@@ -1,4 +1,4 @@
-"""Tests of `launcher/common/parent.py`."""
+"""Tests of the wrapper process that ties a command's lifetime to its parent."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from launcher.common import parent
 
 
 @pytest.mark.parametrize("is_sent_to_all", [False, True])
-def test_a_command_gets_each_signal_once(tmp_path: Path, is_sent_to_all: bool) -> None:
-    """Slurm sends some to all processes of a job, and a shell to the launcher alone."""
+def test_has_pending_signal_detects_signal_sent_to_whole_process_group(tmp_path: Path, is_sent_to_all: bool) -> None:
+    """Slurm sends some signals to every process of a job, whereas a shell signals only the launcher."""
     script = 'trap "echo heard" TERM; echo ready; sleep 1 & wait; wait; exit 3'
     command = subprocess.Popen(
         parent.die_with_parent_argv(["bash", "-c", script], parent.SAME_SESSION_FLAG),

@@ -1,4 +1,4 @@
-"""Files of the kit, in the current folder and in the package."""
+"""Tests of finding the project's files in the working directory or in the installed package."""
 
 from __future__ import annotations
 
@@ -23,55 +23,55 @@ def write(path: str, text: str = "") -> None:
     Path(path).write_text(text)
 
 
-def told(settings: Settings, name: str) -> tuple[str, str]:
-    """What `submit --explain` says of a setting."""
-    return next((value, place) for key, value, place in settings.explain() if key == name)
+def explain(settings: Settings, name: str) -> tuple[str, str]:
+    """Return the value and source that `submit --explain` shows for a setting."""
+    return next((value, source) for key, value, source in settings.explain() if key == name)
 
 
-def test_a_file_of_this_folder_wins_over_the_one_of_the_package() -> None:
+def test_file_in_working_directory_overrides_packaged_file() -> None:
     config, script = "configs/debug-cpu.toml", "examples/same_weights.py"
-    said = {"config": config, "script": script}
+    options = {"config": config, "script": script}
 
     for folder in (f"{project_paths.PACKAGED_DIR}/", ""):
-        found = resolve_settings(said, {}, "h100")
-        assert told(found, "config") == (f"{folder}{config}", "command line")
-        assert told(found, "script") == (f"{folder}{script}", "command line")
-        assert told(found, "partition") == ("h100" if folder else "mine", f"{folder}configs/clusters/h100.yaml")
+        settings = resolve_settings(options, {}, "h100")
+        assert explain(settings, "config") == (f"{folder}{config}", "command line")
+        assert explain(settings, "script") == (f"{folder}{script}", "command line")
+        assert explain(settings, "partition") == ("h100" if folder else "mine", f"{folder}configs/clusters/h100.yaml")
 
         write(config)
         write(script)
         write("configs/clusters/h100.yaml", "partition: mine\n")
 
 
-def test_the_usual_configuration_does_not_count_as_chosen() -> None:
-    """A run that goes on takes the configuration of the old one, unless another one is chosen."""
-    found = resolve_settings({}, {})
-    assert found.config == project_paths.PACKAGED_DIR / "configs/llama3.1-8b.toml"
-    assert "config" not in found.model_fields_set
+def test_default_config_does_not_count_as_explicitly_set() -> None:
+    """A resumed run inherits the previous run's config unless the user specifies another one."""
+    settings = resolve_settings({}, {})
+    assert settings.config == project_paths.PACKAGED_DIR / "configs/llama3.1-8b.toml"
+    assert "config" not in settings.model_fields_set
 
 
-def test_tasks_use_the_environment_of_the_submission_unless_the_folder_has_one() -> None:
-    found = resolve_settings({}, {})
-    assert told(found, "environment") == (sys.prefix, "this command")
-    assert found.task_env({})["TFT_ENV"] == sys.prefix
+def test_tasks_use_submitting_python_environment_unless_directory_has_one() -> None:
+    settings = resolve_settings({}, {})
+    assert explain(settings, "environment") == (sys.prefix, "this command")
+    assert settings.task_env({})["TFT_ENV"] == sys.prefix
     assert resolve_settings({"environment": "other"}, {}).environment == Path("other")
     assert resolve_settings({"container": "x.sif"}, {}).environment == Path(".env")
 
     write(".env", "SECRET=1\n")
-    assert resolve_settings({}, {}).environment == Path(sys.prefix), "many projects have a file of that name"
+    assert resolve_settings({}, {}).environment == Path(sys.prefix), "a .env file is not a virtual environment"
     Path(".env").unlink()
     write(".env/bin/activate")
     assert resolve_settings({}, {}).environment == Path(".env")
 
 
-def test_job_scripts_find_their_functions() -> None:
+def test_tft_kit_points_to_package_unless_directory_has_common_script() -> None:
     assert resolve_settings({}, {}).task_env({})["TFT_KIT"] == str(project_paths.PACKAGED_DIR)
     write(project_paths.COMMON_SCRIPT)
     assert "TFT_KIT" not in resolve_settings({}, {}).task_env({})
     assert resolve_settings({}, {}).task_env({"TFT_KIT": "of another job"})["TFT_KIT"] == ""
 
 
-def test_init_writes_what_is_not_there() -> None:
+def test_init_copies_missing_files_and_keeps_existing_ones() -> None:
     write("configs/llama3.1-8b.toml", "mine")
     written = list(project_paths.copy_packaged_files(project_paths.DEFAULT_INIT_FILES))
     assert {TORCHTITAN_JOB, project_paths.COMMON_SCRIPT, "configs/clusters/h100.yaml"} <= set(written)
@@ -80,29 +80,29 @@ def test_init_writes_what_is_not_there() -> None:
     assert not list(project_paths.copy_packaged_files(project_paths.DEFAULT_INIT_FILES))
 
 
-def test_init_names_what_there_is() -> None:
+def test_init_rejects_unknown_name_and_lists_available_ones() -> None:
     with pytest.raises(UsageError, match=r"nothing.* configs, docs, examples, "):
         list(project_paths.copy_packaged_files(["nothing"]))
 
 
-def test_a_module_that_python_would_take_for_the_launcher_is_found() -> None:
+def test_shadowing_module_detects_user_module_named_launcher() -> None:
     assert project_paths.shadowing_module() == ""
     write("launcher/notes.txt")
-    assert project_paths.shadowing_module() == "", "no module"
+    assert project_paths.shadowing_module() == "", "a directory without Python files shadows nothing"
     write("launcher.py")
     assert project_paths.shadowing_module().endswith("/launcher.py")
     write("launcher/__init__.py")
     assert project_paths.shadowing_module().endswith("/launcher")
     write("launcher/task.py")
-    assert project_paths.shadowing_module() == "", "a clone"
+    assert project_paths.shadowing_module() == "", "a clone of this repository does not count as shadowing"
 
 
 @pytest.mark.parametrize("folder", [REPOSITORY, Path("/")], ids=["clone", "elsewhere"])
-def test_the_program_and_the_module_are_the_same_and_messages_name_the_program(folder: Path) -> None:
+def test_console_script_and_python_m_print_same_command_name_in_errors(folder: Path) -> None:
     code = "import sys; sys.argv[0] = '/bin/launcher'; from launcher.__main__ import program; program()"
-    for words in ["-c", code], ["-m", "launcher"]:
-        done = subprocess.run(
-            [sys.executable, *words, "submit", "--training.steps=5"],
+    for args in ["-c", code], ["-m", "launcher"]:
+        result = subprocess.run(
+            [sys.executable, *args, "submit", "--training.steps=5"],
             cwd=folder,
             env={"PYTHONPATH": str(REPOSITORY)},
             capture_output=True,
@@ -110,5 +110,5 @@ def test_the_program_and_the_module_are_the_same_and_messages_name_the_program(f
             timeout=60,
             check=False,
         )
-        assert "is a torchtitan flag; use `launcher submit" in done.stderr
-        assert done.returncode == 2
+        assert "is a torchtitan flag; use `launcher submit" in result.stderr
+        assert result.returncode == 2

@@ -58,7 +58,7 @@ class Cluster:
         return f"{self._overrun} min" if self._overrun.isdigit() else self._overrun
 
 
-def wait(cluster: Any) -> float:
+def wait_for_notice(cluster: Any) -> float:
     return reservation_end.wait_for_notice(cluster, "team", 600.0)
 
 
@@ -74,9 +74,7 @@ def test_reservations_are_parsed_from_scontrol() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_the_notice_precedes_the_final_end_of_a_changing_reservation(
-    monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_leave_notice_precedes_final_end_of_changing_reservation(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
     t, end = 0.0, rng.uniform(2, 9) * HOUR
     history: dict[float, Reservation | None] = {t: replace(TEAM, end=end)}
@@ -88,33 +86,33 @@ def test_the_notice_precedes_the_final_end_of_a_changing_reservation(
         history[t] = replace(TEAM, end=end)
 
     cluster = Cluster(monkeypatch, history)
-    assert wait(cluster) == pytest.approx(600)
+    assert wait_for_notice(cluster) == pytest.approx(600)
     assert cluster.now == pytest.approx(end - 600)
 
 
-def test_the_last_known_end_applies_while_slurm_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_last_known_reservation_end_applies_while_slurm_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(monkeypatch, {0: TEAM, 1: None})
-    assert (wait(cluster), cluster.now) == (600, TEAM.end - 600)
+    assert (wait_for_notice(cluster), cluster.now) == (600, TEAM.end - 600)
 
 
-def test_a_short_reservation_has_a_shorter_notice(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert wait(Cluster(monkeypatch, {0: replace(TEAM, end=90)})) == pytest.approx(30)
+def test_short_reservation_gets_shorter_leave_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert wait_for_notice(Cluster(monkeypatch, {0: replace(TEAM, end=90)})) == pytest.approx(30)
 
 
-def test_the_overrun_of_a_reservation_is_used_for_training(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reservation_overrun_time_is_used_for_training(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(monkeypatch, {0: TEAM}, overrun="30")
-    assert (wait(cluster), cluster.now) == (600, TEAM.end + 1200)
+    assert (wait_for_notice(cluster), cluster.now) == (600, TEAM.end + 1200)
 
 
 @pytest.mark.parametrize(
     ("reservation", "overrun"),
     [(replace(TEAM, flags=frozenset({"FLEX"})), "0"), (TEAM, "UNLIMITED"), (replace(TEAM, name="other"), "0")],
 )
-def test_a_run_continues_if_slurm_would_not_kill_it(
+def test_run_continues_past_reservation_end_if_slurm_would_not_kill_it(
     monkeypatch: pytest.MonkeyPatch, reservation: Reservation, overrun: str
 ) -> None:
     with pytest.raises(StillWaitingError):
-        wait(Cluster(monkeypatch, {0: reservation}, overrun))
+        wait_for_notice(Cluster(monkeypatch, {0: reservation}, overrun))
 
 
 def test_groups_leave_a_reservation_in_the_same_order_as_before_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,7 +128,7 @@ def test_groups_leave_a_reservation_in_the_same_order_as_before_a_time_limit(mon
     ("reservations", "expected"),
     [([], "its reservation team ended. Continue with `.* submit --resume tft-77`"), ([TEAM], "longer `--time-limit`")],
 )
-def test_a_timeout_names_the_reservation_only_if_it_ended(reservations: list[Reservation], expected: str) -> None:
+def test_timeout_finding_names_reservation_only_if_it_ended(reservations: list[Reservation], expected: str) -> None:
     jobs = [replace(array_task(task, "TIMEOUT"), reservation="team") for task in (0, 1)]
     status = ClusterStatus(1.0, jobs, reservations=reservations)
     snapshot = Snapshot(
@@ -140,7 +138,7 @@ def test_a_timeout_names_the_reservation_only_if_it_ended(reservations: list[Res
     assert re.search(expected, finding.message)
 
 
-def test_a_task_that_waits_for_maintenance_gets_a_limit_that_ends_before_it() -> None:
+def test_task_pending_for_maintenance_gets_advice_on_time_limit_that_fits() -> None:
     pending = array_task(1, "PENDING", "ReqNodeNotAvail, Reserved for maintenance")
     status = ClusterStatus(1.0, [pending], reservations=[TEAM, MAINTENANCE])
     (finding,) = diagnose(Snapshot(state=with_manifest(training_state()), now=120, slurm=status))
@@ -157,7 +155,7 @@ def test_a_task_that_waits_for_maintenance_gets_a_limit_that_ends_before_it() ->
         ([MAINTENANCE, replace(MAINTENANCE, name="repair", start=0, nodes=1)], 0, "TimeLimit=19:50:00"),
     ],
 )
-def test_a_shorter_limit_is_advised_only_if_it_helps(
+def test_maintenance_advice_suggests_shorter_time_limit_only_if_it_helps(
     reservations: list[Reservation], now: float, expected: str
 ) -> None:
     assert expected in maintenance_advice(reservations, now, 60)

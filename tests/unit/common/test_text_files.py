@@ -1,4 +1,4 @@
-"""Files that people write are read as they meant them, whichever editor has saved them."""
+"""User-written text files are read correctly in the encodings and line endings that common editors produce."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TEXT = "# größer\n[training]\nsteps = 7\n"
     ],
     ids=["plain", "mark", "utf-16", "utf-16-be", "old Mac"],
 )
-def test_editors_may_save_text_in_their_own_way(tmp_path: Path, content: bytes) -> None:
+def test_config_is_read_with_any_bom_or_line_ending(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(content)
     assert text_files.read(path) == TEXT
@@ -34,14 +34,14 @@ def test_editors_may_save_text_in_their_own_way(tmp_path: Path, content: bytes) 
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le"])
-def test_an_encoding_that_nothing_names_is_refused_and_not_guessed(tmp_path: Path, encoding: str) -> None:
+def test_non_utf8_config_without_bom_is_rejected(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(TEXT.encode(encoding))
     with pytest.raises(UsageError, match=r"c\.toml .*save the file as UTF-8"):
         titan_config.load_toml(path)
 
 
-def test_a_profile_of_windows_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_profile_in_utf16_with_crlf_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("mine.yaml").write_bytes("partition: gpu\r\naccount: müller\r\n".encode("utf-16"))
     settings = resolve_settings({}, {}, "mine.yaml")

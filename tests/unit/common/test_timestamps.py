@@ -1,4 +1,4 @@
-"""Tests of `launcher/common/timestamps.py`."""
+"""Tests of parsing the timestamps in log lines."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from launcher.common.timestamps import time_in
         ("2025-13-01T12:00:00", None),
     ],
 )
-def test_a_stamp_may_name_its_zone(monkeypatch: pytest.MonkeyPatch, stamp: str, expected: float | None) -> None:
-    monkeypatch.setenv("TZ", "Etc/GMT-5")  # five hours ahead
+def test_timestamp_is_parsed_in_explicit_time_zone_or_else_local_time(
+    monkeypatch: pytest.MonkeyPatch, stamp: str, expected: float | None
+) -> None:
+    monkeypatch.setenv("TZ", "Etc/GMT-5")  # Five hours ahead of UTC.
     time.tzset()
     assert time_in(stamp) == expected

@@ -1,4 +1,4 @@
-"""What the benchmarks calculate: a wrong sum would be a wrong claim."""
+"""Tests of the calculations behind the published benchmark results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from benchmarks.trials import format_cell
 from launcher.tools.gpu_check.script_progress import Progress
 
 
-def test_a_result_takes_the_place_of_the_older_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_saving_benchmark_result_replaces_previous_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arena, "RESULTS", tmp_path)
     (tmp_path / "README.md").write_text("# Measured\n\n## Some heal\n\nold\n")
     (tmp_path / "soak.svg").touch()
@@ -30,7 +30,7 @@ def test_a_result_takes_the_place_of_the_older_one(tmp_path: Path, monkeypatch: 
     assert '"seconds": 1' in (tmp_path / "soak.json").read_text()
 
 
-def test_a_result_records_its_commit_and_uncommitted_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_benchmark_result_records_commit_and_dirty_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     results = tmp_path / "benchmarks" / "results"
     results.mkdir(parents=True)
     (results / "README.md").write_text("# Results\n\n")
@@ -58,7 +58,7 @@ def test_a_result_records_its_commit_and_uncommitted_changes(tmp_path: Path, mon
     assert recorded_commit() == f"{head}-dirty"
 
 
-def test_each_figure_has_its_program() -> None:
+def test_every_published_result_names_existing_benchmark_script() -> None:
     _, *sections = re.split(r"(?m)^## ", (arena.RESULTS / "README.md").read_text())
     for section in sections:
         name = section.partition("\n")[0].lower().replace(" ", "_")
@@ -66,7 +66,7 @@ def test_each_figure_has_its_program() -> None:
         assert (arena.REPOSITORY / "benchmarks" / f"{name}.py").exists()
 
 
-def test_a_step_counts_when_its_line_is_whole_and_steps_that_come_again_are_not_new(tmp_path: Path) -> None:
+def test_progress_ignores_partial_line_and_repeated_steps(tmp_path: Path) -> None:
     progress = Progress(tmp_path)
     assert progress.latest_step == 0
     (tmp_path / "steps").write_text("100.0 14\n100.2 15\n109.0 11\n109.2 1")
@@ -84,7 +84,7 @@ def test_successful_commits_of_rank_0_are_read_from_a_torchtitan_log(tmp_path: P
     assert parse_titan_commits(log) == [(100.25, "d0a0270f-1ef5")]
 
 
-def test_a_cell_shows_the_number_of_runs_and_those_without_recovery() -> None:
+def test_benchmark_cell_shows_run_count_and_runs_without_recovery() -> None:
     assert format_cell([]) == "-"
     assert format_cell([4.0]) == "4.0 s (1 run)"
     assert format_cell([5.18, 5.24]) == "5.2 s (2 runs)"
@@ -93,7 +93,7 @@ def test_a_cell_shows_the_number_of_runs_and_those_without_recovery() -> None:
 
 
 @pytest.mark.torch
-def test_recovery_ends_with_the_first_step_that_is_not_a_repetition() -> None:
+def test_measured_recovery_ends_at_first_step_that_is_not_repeated() -> None:
     from benchmarks.command_systems import first_new_step
 
     before = [(1.0, 1), (9.0, 11), (9.2, 12), (9.4, 13)]  # Step 13 was in progress at the failure.

@@ -1,5 +1,4 @@
-"""The folder ``control``: the same package with fewer requirements, for those whose trainer is in another
-environment."""
+"""Tests of ``control/``, which packages the launcher with fewer dependencies for use with a separate trainer."""
 
 import re
 import sys
@@ -12,21 +11,23 @@ from launcher.cli import main
 from tests.support.paths import REPOSITORY
 
 
-def test_the_small_package_is_a_part_of_the_whole_one():
-    whole = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
-    small = tomllib.loads((REPOSITORY / "control" / "pyproject.toml").read_text())
-    assert small["project"]["dynamic"] == whole["project"]["dynamic"] == ["version"]
-    assert small["project"]["scripts"] == whole["project"]["scripts"]
+def test_control_package_matches_full_package_with_subset_of_dependencies():
+    full = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
+    control = tomllib.loads((REPOSITORY / "control" / "pyproject.toml").read_text())
+    assert control["project"]["dynamic"] == full["project"]["dynamic"] == ["version"]
+    assert control["project"]["scripts"] == full["project"]["scripts"]
     for key in ("license", "authors", "readme"):
-        assert small["project"][key] == whole["project"][key]
-    assert small["tool"]["setuptools"] == whole["tool"]["setuptools"]
-    # These come with torch.
-    assert set(small["project"]["dependencies"]) - set(whole["project"]["dependencies"]) == {"fsspec>=2024.6"}
+        assert control["project"][key] == full["project"][key]
+    assert control["tool"]["setuptools"] == full["tool"]["setuptools"]
+    # The full package gets fsspec through torch.
+    assert set(control["project"]["dependencies"]) - set(full["project"]["dependencies"]) == {"fsspec>=2024.6"}
 
 
-def test_the_version_has_the_commit_of_a_clone(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
+def test_version_option_prints_version_and_optional_commit(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setattr(sys, "argv", ["launcher", "--version"])
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exited:
         main()
-    assert not ended.value.code
+    assert not exited.value.code
     assert re.fullmatch(rf"{re.escape(__version__)}( \([0-9a-f]{{8,}}\))?\n", capsys.readouterr().out)

@@ -1,4 +1,4 @@
-"""The documents are short, and what they name exists: files, links, headings and commands."""
+"""The files, links, headings, commands and timeouts that the documentation mentions match the code."""
 
 from __future__ import annotations
 
@@ -23,45 +23,45 @@ PAGES = sorted([*REPOSITORY.glob("*.md"), *REPOSITORY.glob("docs/**/*.md")])
 #: Folders whose files the documents name by their path from the root of the repository.
 FOLDERS = "benchmarks|configs|docs|examples|launcher|slurm|tests"
 #: Files that a user may add.
-OF_USERS = {"configs/clusters/mine.yaml", "slurm/node-check.sh"}
+USER_PROVIDED_FILES = {"configs/clusters/mine.yaml", "slurm/node-check.sh"}
 ROOT_COMMAND = typer.main.get_command(cli.app)
 
 
 def anchor(heading: str) -> str:
-    """As GitHub makes it."""
+    """Return the anchor that GitHub generates for a heading."""
     return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
-def test_links_lead_from_the_readme_to_every_page() -> None:
-    found, new = set[Path](), [REPOSITORY / "README.md"]
-    while new:
-        page = new.pop()
-        found.add(page)
+def test_every_page_is_reachable_from_readme() -> None:
+    visited, pending = set[Path](), [REPOSITORY / "README.md"]
+    while pending:
+        page = pending.pop()
+        visited.add(page)
         linked = {(page.parent / name).resolve() for name in re.findall(r"\]\(([\w./-]+\.md)", page.read_text())}
-        new += linked - found - set(new)
-    assert found >= set(PAGES) - {REPOSITORY / "AGENTS.md"}
+        pending += linked - visited - set(pending)
+    assert visited >= set(PAGES) - {REPOSITORY / "AGENTS.md"}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: path.name)
-def test_links_lead_somewhere(page: Path) -> None:
-    for place, part in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", page.read_text()):
-        target = page.parent / place if place else page
-        assert target.exists(), place
-        if part:
+def test_documentation_links_point_to_existing_files_and_headings(page: Path) -> None:
+    for link_path, fragment in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", page.read_text()):
+        target = page.parent / link_path if link_path else page
+        assert target.exists(), link_path
+        if fragment:
             headings = re.findall(r"(?m)^#+ (.*)", target.read_text())
-            assert part in map(anchor, headings), f"{place}#{part}"
+            assert fragment in map(anchor, headings), f"{link_path}#{fragment}"
 
 
-def test_files_exist_that_code_and_documents_name() -> None:
+def test_paths_mentioned_in_code_and_documents_exist() -> None:
     pattern = rf"\b({FOLDERS})/[a-z][[:alnum:]_/.-]*\.(md|py|sh|sbatch|yaml)\b"
     command = ["git", "grep", "-IhoE", pattern, "--", "."]
-    found = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
-    named = {name for name in found.stdout.split() if not (REPOSITORY / name).exists()}
-    assert named <= OF_USERS
+    result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
+    missing = {name for name in result.stdout.split() if not (REPOSITORY / name).exists()}
+    assert missing <= USER_PROVIDED_FILES
 
 
-def test_headings_exist_that_messages_name() -> None:
-    """As in "docs/getting-started/installation.md, Python"."""
+def test_headings_mentioned_in_messages_exist() -> None:
+    """Messages refer to a heading in the form "docs/getting-started/installation.md, Python"."""
     command = [
         "git",
         "grep",
@@ -73,20 +73,20 @@ def test_headings_exist_that_messages_name() -> None:
         "benchmarks",
         "Makefile",
     ]
-    found = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
-    named = {tuple(name.replace('"', "").split(", ")) for name in found.stdout.splitlines()}
-    assert named
-    for page, heading in named:
+    result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
+    references = {tuple(name.replace('"', "").split(", ")) for name in result.stdout.splitlines()}
+    assert references
+    for page, heading in references:
         assert re.search(rf"(?m)^(#+ |\*\*){heading}\b", (REPOSITORY / page).read_text()), f"{page}, {heading}"
 
 
-def commands() -> list[str]:
+def documented_commands() -> list[str]:
     text = "\n".join(page.read_text() for page in PAGES).replace("\\\n", "")
     blocks = "\n".join(re.findall(r"(?s)```\w*\n(.*?)```", text))
-    found = re.findall(r"(?m)(?:^\s*(?:\$ )?|&& )launcher (\w[^`#\n|)]*)", blocks) + re.findall(
+    command_lines = re.findall(r"(?m)(?:^\s*(?:\$ )?|&& )launcher (\w[^`#\n|)]*)", blocks) + re.findall(
         r"`launcher (\w[^`\n|]*)", text
     )
-    return sorted({command.strip() for command in found if "…" not in command})
+    return sorted({command.strip() for command in command_lines if "…" not in command})
 
 
 def command_line_error(command_line: str) -> str:
@@ -118,7 +118,7 @@ def command_line_error(command_line: str) -> str:
     return ""
 
 
-@pytest.mark.parametrize("command_line", commands())
+@pytest.mark.parametrize("command_line", documented_commands())
 def test_documented_command_line_is_valid(command_line: str) -> None:
     assert command_line_error(command_line) == ""
 

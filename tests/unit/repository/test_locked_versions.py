@@ -1,4 +1,4 @@
-"""The installed packages are those of the lock file."""
+"""The installed packages match the lock file."""
 
 from importlib.metadata import distribution, distributions
 from pathlib import Path
@@ -9,36 +9,35 @@ from packaging.utils import canonicalize_name
 from launcher.lighthouse.server import TORCHFT_REQUIREMENT
 from tests.support.paths import REPOSITORY
 
-#: What no lock file can pin: the installer and this project. (torch itself pins CUDA's packages, and each
-#: of its builds needs others.)
-NOT_LOCKED = {"pip", "torchft-slurm-kit"}
+#: The lock file cannot pin the installer or this project. The CUDA packages are pinned by each torch build.
+UNLOCKED_PACKAGES = {"pip", "torchft-slurm-kit"}
 
 
-def test_every_installed_package_has_the_version_of_the_lock_file() -> None:
-    """Otherwise a new clone would get versions that were never tested."""
+def test_installed_package_versions_match_lock_file() -> None:
+    """Otherwise a fresh clone would install versions that were never tested."""
     lines = (REPOSITORY / "requirements.lock").read_text().splitlines()
     pins = [Requirement(line.partition("#")[0]) for line in lines if not line.startswith("#")]
     locked = {canonicalize_name(pin.name): pin for pin in pins if pin.marker is None or pin.marker.evaluate()}
-    installed = {canonicalize_name(one.name): one.version for one in distributions()}
+    installed = {canonicalize_name(package.name): package.version for package in distributions()}
 
-    wrong = {
+    mismatches = {
         name: f"{version} is installed, the lock file says {locked.get(name, 'nothing')}"
         for name, version in installed.items()
-        if name not in NOT_LOCKED
+        if name not in UNLOCKED_PACKAGES
         and not name.startswith(("cuda-", "nvidia-"))
         and not (name in locked and locked[name].specifier.contains(version, prereleases=True))
     }
 
-    assert not wrong
+    assert not mismatches
     assert {"torch", "torchft-nightly", "torchtitan"} <= installed.keys()
 
 
-def test_the_control_part_alone_gets_the_same_torchft() -> None:
+def test_lighthouse_torchft_requirement_matches_pyproject() -> None:
     assert f'"{TORCHFT_REQUIREMENT}"' in (REPOSITORY / "pyproject.toml").read_text()
 
 
-def test_others_still_import_what_the_trainer_has_no_use_for() -> None:
-    """Otherwise `stub_unused_packages` and `without_compiler` in launcher/train/trainer.py can go."""
+def test_upstream_still_has_slow_imports_that_trainer_works_around() -> None:
+    """If this fails, remove `stub_unused_packages` or `without_compiler` from launcher/train/trainer.py."""
     for package, file, text in (
         ("torchtitan", "hf_datasets/text_datasets.py", "from datasets import"),
         ("torchtitan", "models/attention.py", "ClassVar[Callable] = torch.compile("),

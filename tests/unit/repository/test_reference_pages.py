@@ -73,7 +73,9 @@ def format_command(name: str, command: Any) -> Iterator[str]:
     yield from (f"### launcher {name}", "", summary, "")
 
     # The introduction describes --outputs once for all commands.
-    if parameters := [each for each in command.params if not each.hidden and each.name != "outputs"]:
+    if parameters := [
+        parameter for parameter in command.params if not parameter.hidden and parameter.name != "outputs"
+    ]:
         yield from (format_parameter(parameter, typer.Context(command)) for parameter in parameters)
         yield ""
 

@@ -1,7 +1,7 @@
-"""Programs that were written for a released version go on working with this one.
+"""Programs written for a released version keep working with this version.
 
-``tests/formats/api-N.json`` has what such programs use of the version that writes format N. Names may be added. What
-was released is never removed, nor does it change its meaning.
+``tests/formats/api-N.json`` lists the public interface of the release that writes format N. Names may be added, but a
+released name is never removed and never changes its meaning.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from tests.support.paths import REPOSITORY
 
 RELEASED = [json.loads(path.read_text()) for path in sorted((REPOSITORY / "tests" / "formats").glob("api-*.json"))]
 
-#: Modules that job scripts, the Makefile, documents and scripts of users name.
-NAMED_BY_OTHERS = [
+#: Modules that job scripts, the Makefile, the documentation or users' scripts refer to by name.
+EXTERNALLY_USED_MODULES = [
     "launcher.common.events",
     "launcher.node.image",
     "launcher.node.image_setup",
@@ -36,48 +36,54 @@ NAMED_BY_OTHERS = [
 ]
 
 
-def options(command: Any, name: str = "") -> dict[str, set[str]]:
-    """Options of all commands below ``command``, which is that of typer."""
+def options_by_command(command: Any, name: str = "") -> dict[str, set[str]]:
+    """Return the options of a typer command and of all its subcommands."""
     parameters = command.get_params(Context(command))
-    found = {name: {"--help", *(word for one in parameters for word in (*one.opts, *one.secondary_opts))}}
-    for each, below in getattr(command, "commands", {}).items():
-        found |= options(below, f"{name} {each}".strip())
-    return found
+    options = {
+        name: {"--help", *(flag for parameter in parameters for flag in (*parameter.opts, *parameter.secondary_opts))}
+    }
+    for subname, subcommand in getattr(command, "commands", {}).items():
+        options |= options_by_command(subcommand, f"{name} {subname}".strip())
+    return options
 
 
 @pytest.fixture(scope="module")
-def now() -> dict[str, set[str]]:
-    return options(typer.main.get_command(cli.app))
+def current_options() -> dict[str, set[str]]:
+    return options_by_command(typer.main.get_command(cli.app))
 
 
 @pytest.mark.parametrize("released", RELEASED)
-def test_commands_have_their_options(released: dict[str, Any], now: dict[str, set[str]]) -> None:
-    missing = {name: gone for name, had in released["commands"].items() if (gone := set(had) - now.get(name, set()))}
+def test_released_command_options_still_exist(released: dict[str, Any], current_options: dict[str, set[str]]) -> None:
+    missing = {
+        name: removed
+        for name, released_options in released["commands"].items()
+        if (removed := set(released_options) - current_options.get(name, set()))
+    }
     assert not missing
 
 
 @pytest.mark.parametrize("released", RELEASED)
-def test_functions_take_what_they_took(released: dict[str, Any]) -> None:
+def test_released_function_signatures_stay_compatible(released: dict[str, Any]) -> None:
     for name, text in released["python"].items():
-        had: dict[str, Any] = {}
-        exec(f"def {name}{text}: ...", had)
-        before = inspect.signature(had[name]).parameters
+        namespace: dict[str, Any] = {}
+        exec(f"def {name}{text}: ...", namespace)
+        before = inspect.signature(namespace[name]).parameters
         after = inspect.signature(getattr(launcher, name)).parameters
 
         for parameter in before.values():
-            same = after[parameter.name]
-            assert (same.kind, same.default) == (parameter.kind, parameter.default), f"{name}({parameter.name})"
-        for new in [after[each] for each in after if each not in before]:
-            assert new.kind is new.KEYWORD_ONLY, f"{name}({new.name}) takes the place of another argument"
-            assert new.default is not new.empty, f"{name}({new.name}) is needed"
+            current = after[parameter.name]
+            assert (current.kind, current.default) == (parameter.kind, parameter.default), f"{name}({parameter.name})"
+        for added in [after[key] for key in after if key not in before]:
+            assert added.kind is added.KEYWORD_ONLY, f"{name}({added.name}) is new, so it must be keyword-only"
+            assert added.default is not added.empty, f"{name}({added.name}) is new, so it must have a default"
 
 
 @pytest.mark.parametrize("released", RELEASED)
-def test_names_and_variables_are_there(released: dict[str, Any]) -> None:
+def test_released_model_names_and_environment_variables_still_exist(released: dict[str, Any]) -> None:
     assert set(released.get("model", ())) <= set(vars(model))
     assert set(released.get("variables", ())) <= {*VARIABLES.values(), *OTHER_VARIABLES}
 
 
-@pytest.mark.parametrize("name", NAMED_BY_OTHERS)
-def test_modules_stay_where_others_look_for_them(name: str) -> None:
+@pytest.mark.parametrize("name", EXTERNALLY_USED_MODULES)
+def test_externally_used_modules_keep_their_import_paths(name: str) -> None:
     assert importlib.util.find_spec(name)

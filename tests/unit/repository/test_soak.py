@@ -10,6 +10,6 @@ from benchmarks import soak
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_thirty_failures_include_every_kind(seed: int) -> None:
+def test_soak_schedule_of_thirty_failures_includes_every_kind(seed: int) -> None:
     options = argparse.Namespace(seed=seed, count=30, every=3.0, kinds=list(soak.KINDS))
     assert {kind for _, kind, _ in soak.schedule(options)} == set(soak.KINDS)
