@@ -9,7 +9,10 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from launcher.common.system import wait_until
+from launcher.train.exchange import peer_watch
 from launcher.train.exchange.peer_watch import MAX_SILENT_PINGS, PING_FAN_OUT, PeerWatch
 
 
@@ -57,6 +60,22 @@ def test_pings_lose_no_member_and_keep_a_goodbye_graceful() -> None:
         first.ping(detects_silence=True)
         assert not second_loss.wait(0.3)
         assert not first_loss.is_set()
+
+
+def test_successor_is_lost_only_if_neither_pings_nor_probes_get_through(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_watch, "_unacknowledged_bytes", lambda connection: 1)
+    with members(2) as ((watch, loss), _):
+        for _ in range(2 * MAX_SILENT_PINGS):
+            watch.ping(detects_silence=True)
+        monkeypatch.setattr(socket.socket, "connect_ex", lambda *_: 0)  # The probes now get no response.
+        for _ in range(2 * MAX_SILENT_PINGS):
+            watch.ping(detects_silence=False)
+        assert not loss.wait(0.3)
+
+        for _ in range(MAX_SILENT_PINGS + 1):
+            watch.ping(detects_silence=True)
+        assert loss.wait(60)
+        assert not watch.has_late_member
 
 
 def test_drop_out_interrupts_every_member_and_gives_the_reason() -> None:
