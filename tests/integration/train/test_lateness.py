@@ -34,7 +34,7 @@ def test_save_of_one_rank_causes_no_drop_out(run: StalledRun) -> None:
     assert len(run.state.incidents) == incidents
 
 
-def test_quorum_does_not_wait_for_a_killed_group(run: StalledRun) -> None:
+def test_killed_group_restarts_after_earlier_drop_outs(run: StalledRun) -> None:
     pid = run.events(1, "start")[-1].get("pid")
     os.kill(pid, signal.SIGKILL)
     run.wait_for(lambda: run.state.groups[1].attempt == 2, "the group restarts")

@@ -34,6 +34,7 @@ class Members:
     """Two replica groups, of which the other one does the same as this one. It may know more of the network."""
 
     member_index, num_members, store_address = 0, 2, "store"
+    peer_watch: Any = None
 
     def __init__(self) -> None:
         self.member_ids = frozenset("ab")
@@ -281,6 +282,18 @@ def test_corruption_counts_for_good_even_if_a_member_leaves(over: dict[str, Exch
     made._policy._clock = lambda: time.time() + 1e7
     assert step(made) is NCCL
     assert not made.is_retry_due
+
+
+@pytest.mark.parametrize(("has_late_member", "expected"), [(True, OVERLAP), (False, NCCL)])
+@pytest.mark.usefixtures("over")
+def test_failure_from_a_drop_out_causes_no_fallback(has_late_member: bool, expected: Transport) -> None:
+    members = Members()
+    members.peer_watch = SimpleNamespace(has_late_member=has_late_member)
+    network = group(known=EARLY, members=members)
+    assert step(network) == OVERLAP
+    with pytest.raises(RuntimeError, match="aborted"):
+        network.finish(RuntimeError("aborted"))
+    assert step(network) == expected
 
 
 def test_a_local_error_aborts_nccl_during_the_backward_pass(monkeypatch: pytest.MonkeyPatch) -> None:
