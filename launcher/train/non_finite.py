@@ -41,9 +41,9 @@ class NonFiniteSteps:
 
         Every failed try causes a new quorum.
         """
-        if manager._quorum_id != self._quorum_id:
+        if manager.quorum_id != self._quorum_id:
             self.state.merge(step, [GroupReport(*row) for row in gather_over_groups(manager, *self.state.report(step))])
-            self._quorum_id = manager._quorum_id
+            self._quorum_id = manager.quorum_id
 
     def start_retry(self, shares: Sequence[range]) -> tuple[range, ...]:
         """Enable the check of this group's own share, and return the participants' ``shares``, rotated if due."""

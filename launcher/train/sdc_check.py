@@ -65,7 +65,7 @@ class SdcCheck:
         """
         if manager.num_participants() < 2 or not self._interval_steps:
             return
-        now = manager._quorum_id, step // self._interval_steps
+        now = manager.quorum_id, step // self._interval_steps
         if now != self._latest_check:
             self._compare(manager, step, gradient)
             self._latest_check = now

@@ -21,11 +21,11 @@ import pytest
 
 from launcher.common.events import read_events
 from launcher.common.network import free_port, new_tcp_md5_key
+from launcher.common.torchft_adapter import load_native_module
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import connection_problem
 from launcher.lighthouse.registry import is_supervisor_alive
 from launcher.lighthouse.relay import Relay
-from launcher.lighthouse.server import load_native_module
 from launcher.run import Manifest, Outputs
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace

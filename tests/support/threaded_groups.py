@@ -53,7 +53,7 @@ class Group(SingleGroupManager):
 
     def start_quorum(self) -> None:
         self._participants = list(self._network.gather(self._replica, None))
-        self._quorum_id += 1
+        self.quorum_id += 1
 
     def participating_rank(self) -> int:
         return self._participants.index(self._replica)

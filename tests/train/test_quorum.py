@@ -19,7 +19,7 @@ from torchft import Manager
 from torchft.process_group import ProcessGroupWrapper
 
 from launcher.common.system import wait_until
-from launcher.lighthouse.server import load_native_module
+from launcher.common.torchft_adapter import load_native_module
 from launcher.train import quorum
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.healing import HealTransport

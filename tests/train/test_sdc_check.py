@@ -58,7 +58,7 @@ def comparison(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]
 def test_a_comparison_is_made_every_some_steps_and_in_a_new_quorum(comparison: Any) -> None:
     manager, made = ThreeGroups(), []
     for quorum, step in (1, 0), (1, 3), (1, 4), (1, 5), (2, 5), (2, 6):
-        manager._quorum_id, before = quorum, manager.comparisons
+        manager.quorum_id, before = quorum, manager.comparisons
         comparison.run_if_due(manager, step, right)
         made.append(manager.comparisons > before)
     assert made == [True, False, True, False, True, False]
@@ -96,7 +96,7 @@ def test_a_group_that_starts_again_learns_what_the_others_know(comparison: Any) 
     comparison.run_if_due(manager, 0, right)
     assert manager.error is None, "group 2 has moved before, and does not move again"
     off = ThreeGroups()
-    off.past, off._quorum_id = (-1, 1), 2
+    off.past, off.quorum_id = (-1, 1), 2
     comparison.run_if_due(off, 0, lambda *_: pytest.fail("nothing is compared any more"))
 
 

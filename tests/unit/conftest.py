@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from launcher.common.torchft_adapter import load_native_module
 from launcher.lighthouse.client import parse_url
-from launcher.lighthouse.server import load_native_module
 from launcher.preflight import checks
 from launcher.preflight.torchtitan_check import ModelCheckResult
 from launcher.run import Outputs, RunDir

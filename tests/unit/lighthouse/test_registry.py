@@ -14,11 +14,11 @@ import pytest
 
 from launcher.common.errors import BlindError, UsageError
 from launcher.common.system import process_identity
+from launcher.common.torchft_adapter import load_native_module
 from launcher.lighthouse import Address, LighthouseDir
 from launcher.lighthouse.client import parse_url
 from launcher.lighthouse.registry import Claim, Quorum
 from launcher.lighthouse.relay import Relay
-from launcher.lighthouse.server import load_native_module
 from launcher.run import Outputs
 from launcher.slurm import Slurm
 from tests.support.fake_commands import FakeRun

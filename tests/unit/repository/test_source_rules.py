@@ -179,7 +179,7 @@ def test_training_code_imports_only_allowed_control_plane_modules() -> None:
         "checkpoints/export_defaults",
         *("common/startup", "common/exit_causes", "common/errors", "common/events", "common/files", "common/network"),
         *("common/secret", "common/transport", "common/output", "common/parent", "common/plan", "common/text_files"),
-        *("common/infiniband", "common/launcher_log", "common/nvml", "common/presence"),
+        *("common/infiniband", "common/launcher_log", "common/nvml", "common/presence", "common/torchft_adapter"),
         *("common/import_paths", "preflight/user_modules"),
     }
     for path in (LAUNCHER / "train").rglob("*.py"):
