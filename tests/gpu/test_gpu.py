@@ -39,3 +39,12 @@ def test_the_weights_are_those_of_a_gpu_that_does_everything_at_once(learnt: Any
     assert all(len(hashes) == 1 for hashes in weights.values()), "the replica groups differ"
     assert len(weights) == STEPS * WAYS[name].ranks
     assert weights == learnt[f"{name.partition(',')[0]}, eager"], "a wait is missing"
+
+
+@pytest.mark.gpu
+@pytest.mark.timeout(600)
+def test_the_branches_outside_training_work_on_a_gpu(gpus: dict[str, str]) -> None:
+    argv = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests/gpu/branch_tests.py"]
+    env = gpus | {"TFT_DEVICE": "cuda", "CUDA_VISIBLE_DEVICES": "0,1"}
+    done = subprocess.run(argv, cwd=REPOSITORY, env=env, capture_output=True, text=True, check=False)
+    assert not done.returncode, done.stdout[-5000:] + done.stderr[-5000:]

@@ -1,0 +1,63 @@
+"""The GPU side of the branches that no training reaches or checks. test_gpu.py runs this file on the simulated GPU."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from launcher.common.network import free_port
+from launcher.settings import Settings
+from launcher.tools import probe, torch_probe
+from launcher.train import debug_server, memory
+from launcher.train.trainer import load_torchtitan
+from tests.gpu import nvml
+from tests.support.short_training import CONFIG
+
+
+def test_groups_need_the_same_gpu_model_only_in_deterministic_mode() -> None:
+    load_torchtitan()
+    from launcher.train.membership import gpu_signature
+
+    assert gpu_signature(torch.device("cuda", 0), is_compared=True) == nvml.MODEL
+    assert gpu_signature(torch.device("cuda", 0), is_compared=False) == "132 multiprocessors"
+
+
+def test_an_out_of_memory_error_states_the_capacity() -> None:
+    config: Any = SimpleNamespace(
+        activation_checkpoint=SimpleNamespace(mode="none"), training=SimpleNamespace(local_batch_size=1)
+    )
+    with pytest.raises(SystemExit, match=r"does not fit in GPU memory \(\d+ GiB\)"), memory.explain_gpu_oom(config):
+        raise torch.OutOfMemoryError
+
+
+def test_a_debug_thread_uses_the_gpu_of_its_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(torch.accelerator.current_device_index).result() == 0
+        thread.submit(debug_server.set_thread_device).result()
+        assert thread.submit(torch.accelerator.current_device_index).result() == 1
+
+
+def test_the_doctor_counts_the_gpus_and_checks_the_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    settings = Settings(config=CONFIG, device="cuda", outputs=tmp_path, flags=["--compile.enable"])
+    facts = probe.probe_trainer(settings)
+    assert facts["gpus"] == 2
+    assert facts["cannot_compile"] == "gcc"
+
+
+def test_the_doctor_reduces_over_nccl_and_gloo(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv("MASTER_PORT", str(free_port()))
+    monkeypatch.setattr(torch_probe, "ALLREDUCE_BYTES", dict.fromkeys(torch_probe.ALLREDUCE_BYTES, 1024))
+    torch_probe.measure_bandwidth(0, "cpu:gloo,cuda:nccl", ranks=1, nodes=1, node=0, with_heal=False)
+    assert json.loads(capsys.readouterr().out.splitlines()[-1])["bytes_per_second"].keys() == {"gloo", "nccl"}
