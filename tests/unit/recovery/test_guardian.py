@@ -1,4 +1,4 @@
-"""The guardian does what a run needs: each thing once, and what it cannot do is told once."""
+"""The guardian performs each required action once, and reports each failed action once."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def run(tmp_path: Path) -> RunDir:
 
 
 @contextmanager
-def watching(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
-    """A watcher of a run that has this state, and of which Slurm has this task."""
+def watch_run(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
+    """Yield a watcher for a run with this state and this Slurm task."""
     with Watcher(
         EventSource(), state, query_status=lambda seconds: ClusterStatus(time.time(), [task], slurm_nodes(4))
     ) as watcher:
@@ -46,9 +46,9 @@ def watching(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
         yield watcher
 
 
-def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run: FakeRun) -> None:
+def test_guardian_action_is_not_repeated_by_same_or_next_guardian(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now")
-    with watching(run, state_after_sigterm(), REQUEUED_TASK) as watcher:
+    with watch_run(run, state_after_sigterm(), REQUEUED_TASK) as watcher:
         with Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
             (notice,) = guardian.run_once(watcher)
             assert notice.text == "guardian: replica 1 starts now (skipping Slurm's requeue delay)"
@@ -63,32 +63,34 @@ def test_each_thing_is_done_once_also_by_the_next_guardian(run: RunDir, fake_run
     assert kinds == ["queued", "action"]
 
 
-def test_a_task_is_resized_for_its_checkpoint_before_it_starts(run: RunDir, fake_run: FakeRun) -> None:
+def test_guardian_resizes_task_to_checkpoint_node_count_before_starting_it(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", "JobId=60_1", "NumNodes=3-3")
     fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now")
     state = state_after_sigterm()
     state.groups[1].required_nodes = 3
-    with watching(run, state, REQUEUED_TASK) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
+    with watch_run(run, state, REQUEUED_TASK) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
         started_at = time.monotonic()
         guardian.run_once(watcher)
     assert time.monotonic() - started_at >= 1, "slurmd rejects a job that starts in the second of its requeue"
     assert [call[3] for call in fake_run.calls] == ["NumNodes=3-3", "StartTime=now"]
 
 
-def test_everybody_hears_of_a_command_that_has_failed(
+def test_guardian_records_failed_after_checkpoint_command_as_event(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     problem = "the after-checkpoint command for step 5 failed (exit code 1)"
     with (
-        watching(run, training_state(), array_task(1, "RUNNING")) as watcher,
+        watch_run(run, training_state(), array_task(1, "RUNNING")) as watcher,
         Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
     ):
         monkeypatch.setattr(guardian._after_checkpoint, "run_once", lambda saved: iter([problem]))
-        assert problem not in [notice.text for notice in guardian.run_once(watcher)], "it is read from the file, once"
+        assert problem not in [notice.text for notice in guardian.run_once(watcher)], (
+            "the notice must come only from the event file"
+        )
     assert problem in [event.get("problem") for event in read_events(run.guardian_events.read_bytes())]
 
 
-def test_a_run_has_one_guardian(run: RunDir, fake_run: FakeRun) -> None:
+def test_second_guardian_for_same_run_is_rejected(run: RunDir, fake_run: FakeRun) -> None:
     second = Guardian.acquire_for_run(run, Slurm(fake_run))
     with (
         Guardian.acquire_for_run(run, Slurm(fake_run)),
@@ -98,16 +100,16 @@ def test_a_run_has_one_guardian(run: RunDir, fake_run: FakeRun) -> None:
 
 
 @pytest.mark.parametrize("submission_id", ["of this run", "of another run"])
-def test_the_guardian_submits_a_task_itself_only_with_the_runs_environment(
+def test_guardian_submits_replacement_itself_only_with_run_environment(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, submission_id: str
 ) -> None:
     run.submission.write_text('{"id": "of this run"}')
     env = {SUBMISSION_VARIABLE: submission_id}
     submitted = []
-    monkeypatch.setattr("launcher.recovery.guardian.submit_replacements", lambda *words, **_: submitted.append(words))
+    monkeypatch.setattr("launcher.recovery.guardian.submit_replacements", lambda *args, **_: submitted.append(args))
     state = state_after_sigterm()
     state.members = {}
-    with watching(run, state, replace(array_task(1, "PENDING", "JobHoldMaxRequeue"), excluded="w3")) as watcher:
+    with watch_run(run, state, replace(array_task(1, "PENDING", "JobHoldMaxRequeue"), excluded="w3")) as watcher:
         guardian = Guardian(run, Slurm(fake_run), env)
         (notice,) = guardian.run_once(watcher)
         assert guardian.run_once(watcher) == []
@@ -120,42 +122,44 @@ def test_the_guardian_submits_a_task_itself_only_with_the_runs_environment(
         assert "ask an administrator to release 60_1" in notice.text
 
 
-def test_the_launcher_of_a_hung_group_is_told(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guardian_sends_restart_request_to_launcher_of_hung_group(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     state = training_state()
     add_quorum(state, 112.0, 0, step=20)
     with (
-        watching(run, state, array_task(1, "RUNNING")) as watcher,
+        watch_run(run, state, array_task(1, "RUNNING")) as watcher,
         Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
     ):
         (notice,) = guardian.run_once(watcher)
     assert "stopped: silent for " in notice.text
 
     def must_restart(attempt: int) -> bool:
-        start = mailbox.Mailbox(run.lease_dir(1), attempt, lambda question: None)
-        start.poll()
-        return start.restart_requested
+        attempt_mailbox = mailbox.Mailbox(run.lease_dir(1), attempt, lambda request: None)
+        attempt_mailbox.poll()
+        return attempt_mailbox.restart_requested
 
     assert must_restart(1)
-    assert not must_restart(2), "it is for one start"
+    assert not must_restart(2), "the request applies to one attempt only"
     monkeypatch.setattr(mailbox, "RESTART_SECONDS", 0.0)
-    assert not must_restart(1), "it grows old"
+    assert not must_restart(1), "the request expires"
 
 
-def test_a_guardian_that_was_held_up_first_reads_what_is_new(
+def test_guardian_catches_up_on_events_before_acting_after_its_own_stall(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was stopped, a disk hung, or it got no CPU. The groups went on meanwhile."""
+    """The guardian may have been suspended, blocked on a disk or starved of CPU while the groups kept training."""
     state = training_state()
     add_quorum(state, 112.0, 0, step=20)
     with (
-        watching(run, state, array_task(1, "RUNNING")) as watcher,
+        watch_run(run, state, array_task(1, "RUNNING")) as watcher,
         Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
     ):
-        began = time.time()
-        monkeypatch.setattr(time, "time", lambda: began + 60)
+        start = time.time()
+        monkeypatch.setattr(time, "time", lambda: start + 60)
         assert guardian.run_once(watcher) == []
         for seconds in range(61, 95, 5):
-            monkeypatch.setattr(time, "time", lambda now=began + seconds: now)
+            monkeypatch.setattr(time, "time", lambda now=start + seconds: now)
             watcher.poll()
         assert [notice.text[:32] for notice in guardian.run_once(watcher)] == ["guardian: replica 1 is restarted"]
 
@@ -173,15 +177,15 @@ def test_a_bad_node_is_added_to_the_users_exclusions_if_the_task_can_still_start
     fake_run.on("scontrol", "update")
     state = state_after_sigterm("unfit node: x")
     state.avoided_nodes["w1"] = time.time()
-    with watching(run, state, replace(REQUEUED_TASK, excluded="bad-[1-2]")) as watcher:
+    with watch_run(run, state, replace(REQUEUED_TASK, excluded="bad-[1-2]")) as watcher:
         Guardian(run, Slurm(fake_run)).run_once(watcher)
     assert fake_run.calls[-1][-1] == f"ExcNodeList={expected}"
 
 
-def test_a_slurm_that_refuses_is_told_of_once(run: RunDir, fake_run: FakeRun) -> None:
+def test_guardian_reports_rejected_slurm_command_once(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "update", err="Access/permission denied", code=1)
     with (
-        watching(run, state_after_sigterm(), REQUEUED_TASK) as watcher,
+        watch_run(run, state_after_sigterm(), REQUEUED_TASK) as watcher,
         Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
     ):
         (notice,) = guardian.run_once(watcher)

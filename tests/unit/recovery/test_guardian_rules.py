@@ -1,4 +1,4 @@
-"""What a run needs from its guardian: only what can be seen."""
+"""Tests of the actions that the guardian derives from a snapshot of the run."""
 
 from __future__ import annotations
 
@@ -35,95 +35,95 @@ from tests.support.guardian_decisions import guardian_actions, slurm_time, state
 #: The default all-reduce timeout, and how long a group may be silent after it has dropped out of the quorum.
 ALL_REDUCE_SECONDS = RunState(2).manifest.collective_seconds
 DROPPED_OUT_SECONDS = ALL_REDUCE_SECONDS + PROGRESS_TIMEOUT_SECONDS
-RUNS = array_task(0, "RUNNING"), array_task(1, "RUNNING")
+RUNNING_TASKS = array_task(0, "RUNNING"), array_task(1, "RUNNING")
 
 
-def test_a_healthy_run_needs_nothing() -> None:
-    assert guardian_actions(training_state(), 5000.0, *RUNS) == []
+def test_guardian_takes_no_action_for_healthy_run() -> None:
+    assert guardian_actions(training_state(), 5000.0, *RUNNING_TASKS) == []
 
 
-# -- a task that waits -----------------------------------------------------------------------
+# -- Pending tasks ---------------------------------------------------------------------------
 
 
-def test_slurms_delay_is_cut_once_the_old_copy_has_ended() -> None:
+def test_start_now_skips_requeue_delay_shortly_after_previous_attempt_exits() -> None:
     assert guardian_actions(state_after_sigterm(), 113.0, REQUEUED_TASK) == [], (
-        "its node may still end it, and the new one with it"
+        "the node may still be killing the task, and would kill the new attempt too"
     )
     assert guardian_actions(state_after_sigterm(), 116.0, REQUEUED_TASK) == [("start_now", 1)]
 
 
-def test_a_copy_whose_node_is_down_is_not_waited_for() -> None:
+def test_start_now_does_not_wait_for_previous_attempt_on_down_node() -> None:
     assert guardian_actions(state_after_sigterm(), 113.0, REQUEUED_TASK, nodes=slurm_nodes(3, w1="down")) == [
         ("start_now", 1)
     ]
 
 
-def test_a_copy_that_has_left_by_itself_is_not_waited_for() -> None:
+def test_start_now_does_not_wait_after_voluntary_exit() -> None:
     assert guardian_actions(state_after_sigterm("its time limit is near"), 113.0, REQUEUED_TASK) == [("start_now", 1)]
 
 
-def test_a_silent_copy_gets_longer_to_end() -> None:
+def test_start_now_waits_for_kill_wait_after_unconfirmed_exit() -> None:
     assert guardian_actions(state_with_silent_group(), 140.0, REQUEUED_TASK) == []
     assert guardian_actions(state_with_silent_group(), 150.0, REQUEUED_TASK) == [("start_now", 1)]
 
 
-def test_a_time_that_a_person_has_chosen_stays() -> None:
+def test_guardian_keeps_start_time_set_by_user() -> None:
     assert guardian_actions(state_after_sigterm(), 116.0, replace(REQUEUED_TASK, start=slurm_time(116.0 + 3600))) == []
 
 
-def test_a_task_that_a_person_holds_stays_held() -> None:
+def test_guardian_does_not_release_task_held_by_user() -> None:
     assert guardian_actions(state_after_sigterm(), 116.0, array_task(1, "PENDING", "JobHeldUser")) == []
 
 
-def test_the_first_start_waits_as_slurm_wants() -> None:
+def test_guardian_does_not_expedite_first_attempt() -> None:
     assert guardian_actions(RunState(2), 116.0, REQUEUED_TASK) == []
 
 
-def test_a_task_that_a_node_refused_is_released() -> None:
+def test_guardian_releases_task_held_after_launch_failure() -> None:
     assert guardian_actions(state_after_sigterm(), 112.5, array_task(1, "PENDING", LAUNCH_FAILED_REASONS[0])) == [
         ("release", 1)
     ]
 
 
-def test_a_task_that_slurm_holds_because_it_has_failed_is_released() -> None:
-    """Slurm does so with one that was to start again with priority."""
+def test_guardian_releases_task_held_by_expedited_requeue_but_not_by_user() -> None:
+    """Slurm holds a failed task that was submitted with expedited requeue."""
     held = array_task(1, "PENDING", REQUEUE_HELD_REASON)
 
-    def command(state: RunState) -> RunState:
+    def as_command(state: RunState) -> RunState:
         return with_manifest(state, script="torchrun", python="python")
 
-    assert guardian_actions(command(state_with_silent_group()), 112.5, held) == [("release", 1)], (
+    assert guardian_actions(as_command(state_with_silent_group()), 112.5, held) == [("release", 1)], (
         "its launcher was killed"
     )
-    assert guardian_actions(command(state_after_sigterm(next="requeued")), 112.5, held) == [("release", 1)], (
+    assert guardian_actions(as_command(state_after_sigterm(next="requeued")), 112.5, held) == [("release", 1)], (
         "its requeue request failed"
     )
-    assert guardian_actions(command(state_after_sigterm()), 112.5, held) == [], (
-        "a person has held it, and so stopped it"
+    assert guardian_actions(as_command(state_after_sigterm()), 112.5, held) == [], (
+        "a user stopped the task by holding it"
     )
-    assert guardian_actions(command(state_with_silent_group()), 112.5, held, nodes=slurm_nodes(3, w1="down*")) == [], (
-        "a person held it on a dead node"
-    )
-    assert guardian_actions(command(state_after_sigterm(next="given up")), 112.5, held) == []
+    assert (
+        guardian_actions(as_command(state_with_silent_group()), 112.5, held, nodes=slurm_nodes(3, w1="down*")) == []
+    ), "a user held the task while its node was down"
+    assert guardian_actions(as_command(state_after_sigterm(next="given up")), 112.5, held) == []
     assert guardian_actions(state_after_sigterm(next="requeued"), 112.5, held) == [], (
         "a replica group has no expedited requeue"
     )
 
 
 @pytest.mark.parametrize("reason", ["launch failure limit exceeded requeued held", "JobHoldMaxRequeue"])
-def test_a_task_that_only_an_administrator_can_release_is_replaced(reason: str) -> None:
+def test_guardian_replaces_task_that_only_administrator_can_release(reason: str) -> None:
     assert guardian_actions(state_after_sigterm(), 112.5, array_task(1, "PENDING", reason)) == [("renew", 1)]
 
 
-# -- a task that has failed ------------------------------------------------------------------
+# -- Failed tasks ----------------------------------------------------------------------------
 
 
-def test_a_task_whose_launcher_was_killed_is_requeued() -> None:
+def test_guardian_requeues_task_whose_launcher_was_killed() -> None:
     assert guardian_actions(training_state(), 112.0, array_task(1, "FAILED")) == [("requeue", 1)]
 
 
-def test_a_launcher_that_is_always_killed_in_the_same_step_is_not_requeued_for_ever() -> None:
-    """Steps that are trained again after a checkpoint are no progress."""
+def test_guardian_stops_requeuing_after_max_requeues_without_progress() -> None:
+    """Steps that are repeated after loading a checkpoint do not count as progress."""
     state = training_state()
     for number in range(MAX_REQUEUES):
         t = 112.0 + 10 * number
@@ -137,13 +137,13 @@ def test_a_launcher_that_is_always_killed_in_the_same_step_is_not_requeued_for_e
     assert guardian_actions(state, 302.0, array_task(1, "FAILED")) == [("requeue", 1)]
 
 
-def test_a_preempted_task_is_requeued() -> None:
-    """With PreemptMode=CANCEL, Slurm does not do it."""
+def test_guardian_requeues_preempted_task() -> None:
+    """With PreemptMode=CANCEL, Slurm does not requeue the task itself."""
     assert guardian_actions(state_after_sigterm(), 112.0, array_task(1, "PREEMPTED")) == [("requeue", 1)]
 
 
-def on_idle_node() -> RunState:
-    """Group 1 trains on a node that nobody else needs."""
+def state_with_group_on_idle_node() -> RunState:
+    """Return a state in which group 1 is an extra group that trains on an idle node."""
     state = training_state(1)
     add_event(state, 105.0, "launch", 1, attempt=1, host="w1")
     add_quorum(state, 111.0, 0, 1, step=20)
@@ -151,12 +151,12 @@ def on_idle_node() -> RunState:
     return state
 
 
-def test_a_group_on_an_idle_node_comes_back_too() -> None:
-    assert guardian_actions(on_idle_node(), 113.0, array_task(1, "OUT_OF_MEMORY")) == [("requeue", 1)], (
-        "its launcher was killed"
-    )
+def test_guardian_requeues_failed_extra_group_on_idle_node() -> None:
+    assert guardian_actions(state_with_group_on_idle_node(), 113.0, array_task(1, "OUT_OF_MEMORY")) == [
+        ("requeue", 1)
+    ], "its launcher was killed"
 
-    state = on_idle_node()
+    state = state_with_group_on_idle_node()
     add_event(state, 113.0, "leave", 1, attempt=1, step=21)
     add_event(state, 114.0, "exit", 1, attempt=1, code=75, reason="its time limit is near", next="requeued")
     add_quorum(state, 115.0, 0, step=21)
@@ -166,185 +166,211 @@ def test_a_group_on_an_idle_node_comes_back_too() -> None:
     )
 
 
-@pytest.mark.parametrize("state", [training_state(), on_idle_node()])
-def test_a_group_that_was_given_up_stays_away(state: RunState) -> None:
+@pytest.mark.parametrize("state", [training_state(), state_with_group_on_idle_node()])
+def test_guardian_does_not_requeue_group_that_was_given_up(state: RunState) -> None:
     add_event(state, 113.0, "exit", 1, attempt=1, code=1, reason="x", next="given up")
     assert guardian_actions(state, 114.0, array_task(1, "FAILED")) == []
 
 
-def test_a_group_that_was_removed_stays_away() -> None:
-    """Its task had failed before."""
+def test_guardian_does_not_requeue_group_removed_by_resize() -> None:
+    """The group's task failed before the resize."""
     state = state_after_sigterm()
     add_event(state, 113.0, "resize", replicas=1)
     assert guardian_actions(state, 114.0, array_task(1, "FAILED")) == []
 
 
-def test_a_group_that_was_told_to_leave_comes_back_though_its_launcher_was_killed_then() -> None:
+def test_guardian_requeues_group_whose_launcher_was_killed_while_leaving() -> None:
     state = training_state()
     add_event(state, 111.0, "leave", 1, attempt=1, step=20)
     assert guardian_actions(state, 112.0, array_task(1, "FAILED")) == [("requeue", 1)]
 
 
-def test_a_task_that_a_person_has_cancelled_stays_away() -> None:
+def test_guardian_does_not_requeue_cancelled_task() -> None:
     assert guardian_actions(state_after_sigterm(), 112.0, array_task(1, "CANCELLED")) == []
 
 
-def test_a_run_that_never_started_is_left_to_its_user() -> None:
+def test_guardian_does_not_requeue_run_that_never_started() -> None:
     assert guardian_actions(RunState(2), 112.0, array_task(1, "FAILED")) == []
 
 
-def test_a_short_time_limit_would_only_come_again() -> None:
+def test_guardian_does_not_requeue_task_that_timed_out_soon_after_start() -> None:
     assert guardian_actions(state_after_sigterm(), 112.0, array_task(1, "TIMEOUT")) == []
 
 
-def test_a_long_task_that_got_no_signal_before_its_time_limit_is_requeued() -> None:
+def test_guardian_requeues_long_task_that_timed_out_without_warning_signal() -> None:
     state = training_state()
     add_event(state, 2000.0, "exit", 1, attempt=1, code=143, reason="was stopped by SIGTERM")
     assert guardian_actions(state, 2001.0, array_task(1, "TIMEOUT")) == [("requeue", 1)]
 
 
-def test_what_slurm_said_before_the_last_start_is_out_of_date() -> None:
+def test_guardian_ignores_slurm_state_older_than_latest_launch() -> None:
     state = training_state()
     add_event(state, 113.0, "launch", 1, attempt=2, host="w1")
     assert guardian_actions(state, 112.0, array_task(1, "FAILED")) == []
 
 
-# -- a group that says nothing ---------------------------------------------------------------
+# -- Silent groups ---------------------------------------------------------------------------
 
 
-def test_a_silent_group_is_restarted() -> None:
-    assert ("restart", 1) not in guardian_actions(state_with_silent_group(), 111.0 + DROPPED_OUT_SECONDS, RUNS[1])
-    assert guardian_actions(state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNS[1]) == [("restart", 1)]
+def test_guardian_restarts_silent_group_after_timeout() -> None:
+    assert ("restart", 1) not in guardian_actions(
+        state_with_silent_group(), 111.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]
+    )
+    assert guardian_actions(state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == [
+        ("restart", 1)
+    ]
 
 
-def test_a_group_that_is_left_behind_in_its_first_step_may_finish_it() -> None:
-    """It reads its text from a slow disk, for example, and the others have gone on without it."""
+def test_group_dropped_from_quorum_in_first_step_gets_first_step_timeout() -> None:
+    """For example, the group reads its data from a slow disk, and the other groups continued without it."""
     state = RunState(3, 1000)
     for replica in range(3):
         add_event(state, 90.0, "launch", replica, attempt=1, host=f"w{replica}")
     add_quorum(state, 100.0, 0, 1, 2)
     add_quorum(state, 200.0, 0, 2)
-    assert guardian_actions(state, 200.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == []
-    assert guardian_actions(state, 201.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert guardian_actions(state, 200.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == []
+    assert guardian_actions(state, 201.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
+        ("restart", 1)
+    ]
 
 
-def test_a_group_that_has_started_again_may_finish_its_first_step_too() -> None:
-    """A script of the user's own compiles at each start, and does not tell of it."""
+def test_restarted_group_gets_first_step_timeout_again() -> None:
+    """A user's script may compile its model in every attempt without reporting it."""
     state = training_state()
     add_event(state, 111.0, "launch", 1, attempt=2, host="w1")
     add_quorum(state, 120.0, 0, "1b", step=20)
     add_quorum(state, 180.0, 0, step=21)
-    assert guardian_actions(state, 180.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == []
-    assert guardian_actions(state, 181.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert guardian_actions(state, 180.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == []
+    assert guardian_actions(state, 181.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
+        ("restart", 1)
+    ]
 
 
-def test_a_group_whose_node_is_silent_too_cannot_be_told_to_restart() -> None:
+def test_guardian_sends_no_restart_request_to_unresponsive_node() -> None:
     assert (
         guardian_actions(
-            state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNS[1], nodes=slurm_nodes(3, w1="mix*")
+            state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1], nodes=slurm_nodes(3, w1="mix*")
         )
         == []
     )
 
 
-def test_a_group_may_have_spoken_in_a_log_that_cannot_be_read() -> None:
+def test_guardian_does_not_restart_silent_group_while_log_is_unreadable() -> None:
     assert (
-        guardian_actions(state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNS[1], read_errors={"a log": "gone"})
+        guardian_actions(
+            state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1], read_errors={"a log": "gone"}
+        )
         == []
     )
 
 
-def test_a_group_that_its_launcher_restarts_is_left_alone() -> None:
-    assert guardian_actions(state_after_sigterm(), 113.0 + DROPPED_OUT_SECONDS, RUNS[1]) == []
+def test_guardian_leaves_group_alone_while_its_launcher_restarts_it() -> None:
+    assert guardian_actions(state_after_sigterm(), 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == []
 
 
-def test_a_task_that_slurm_has_lost_is_requeued() -> None:
-    """Slurm says that it runs, and nothing of it does."""
-    assert guardian_actions(state_after_sigterm(), 112.0 + STUCK_TASK_TIMEOUT_SECONDS, RUNS[1]) == [("requeue", 1)]
+def test_guardian_requeues_task_stuck_in_running_after_exit() -> None:
+    """Slurm reports the task as running, but none of its processes exist."""
+    assert guardian_actions(state_after_sigterm(), 112.0 + STUCK_TASK_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
+        ("requeue", 1)
+    ]
 
 
-def test_a_node_may_take_long_until_a_task_begins() -> None:
-    """Slurm says that the task runs while its Prolog does."""
-    has_begun = replace(RUNS[1], start=slurm_time(120.0))
-    assert guardian_actions(state_after_sigterm(), 120.0 + GROUP_START_TIMEOUT_SECONDS, has_begun) == []
-    assert guardian_actions(state_after_sigterm(), 121.0 + GROUP_START_TIMEOUT_SECONDS, has_begun) == [("requeue", 1)]
+def test_guardian_allows_start_timeout_for_slow_prolog() -> None:
+    """Slurm already reports the task as running during its Prolog."""
+    started_task = replace(RUNNING_TASKS[1], start=slurm_time(120.0))
+    assert guardian_actions(state_after_sigterm(), 120.0 + GROUP_START_TIMEOUT_SECONDS, started_task) == []
+    assert guardian_actions(state_after_sigterm(), 121.0 + GROUP_START_TIMEOUT_SECONDS, started_task) == [
+        ("requeue", 1)
+    ]
 
 
-def test_without_a_lighthouse_no_group_is_taken_for_hung() -> None:
-    """None of them can get a quorum."""
+def test_guardian_restarts_no_group_while_lighthouse_is_unreachable() -> None:
+    """No group can get a quorum without the lighthouse."""
     waiting = QuorumWait(since=110.0, requested=[0])
-    away = ClusterStatus(150.0, RUNS, slurm_nodes(3), lighthouse_error="Connection refused")
-    seen = Snapshot(state=add_quorum_wait(training_state(), 110.0, 0), now=150.0, slurm=away)
-    assert [*required_actions(seen)] == []
-    assert guardian_actions(training_state(), 150.0, *RUNS, waiting=waiting) == [("restart", 1)]
+    lighthouse_down = ClusterStatus(150.0, RUNNING_TASKS, slurm_nodes(3), lighthouse_error="Connection refused")
+    snapshot = Snapshot(state=add_quorum_wait(training_state(), 110.0, 0), now=150.0, slurm=lighthouse_down)
+    assert [*required_actions(snapshot)] == []
+    assert guardian_actions(training_state(), 150.0, *RUNNING_TASKS, waiting=waiting) == [("restart", 1)]
 
 
-def test_a_group_that_hangs_is_restarted_also_while_slurm_does_not_answer() -> None:
-    """Its launcher does that. But a lighthouse that is away may be the reason why all wait."""
-    seen = Snapshot(
+def test_guardian_restarts_hung_group_while_slurm_is_unreachable() -> None:
+    """The restart does not involve Slurm. An unreachable lighthouse or an unreadable log still prevents it."""
+    snapshot = Snapshot(
         state=add_quorum_wait(training_state(), 110.0, 0),
         now=150.0,
         slurm=ClusterStatus(150.0, problem="timeout"),
         read_errors={"Slurm": "timeout"},
     )
-    assert [(action.kind, action.replica) for action in required_actions(seen)] == [("restart", 1)]
-    assert [*required_actions(replace(seen, slurm=seen.slurm._replace(lighthouse_error="Connection refused")))] == []
-    assert [*required_actions(replace(seen, read_errors={"a log": "gone"}))] == []
+    assert [(action.kind, action.replica) for action in required_actions(snapshot)] == [("restart", 1)]
+    assert [
+        *required_actions(replace(snapshot, slurm=snapshot.slurm._replace(lighthouse_error="Connection refused")))
+    ] == []
+    assert [*required_actions(replace(snapshot, read_errors={"a log": "gone"}))] == []
 
 
-#: The others wait for group 1.
-MISSES_1 = QuorumWait(since=110.0, requested=[0])
+#: The other groups are waiting for group 1 to join the quorum.
+WAITING_FOR_GROUP_1 = QuorumWait(since=110.0, requested=[0])
 
 
-def told_to_restart(*times: float) -> RunState:
-    """Group 1 hangs, and its launcher was told at these times to restart it."""
+def state_after_restart_requests(*times: float) -> RunState:
+    """Return a state in which group 1 hangs and its launcher was sent restart requests at these times."""
     state = training_state()
     for t in times:
         add_event(state, t, "action", 1, attempt=1, action="restart", why="hung: x")
     return state
 
 
-def test_slurm_ends_a_hung_group_whose_launcher_does_not_obey() -> None:
-    """Its node has lost the shared disk, for example, and the order is a file there."""
-    on_node = replace(RUNS[1], node="w[1-2]")
-    state = told_to_restart(120.0, 180.0, 400.0)
-    assert guardian_actions(state, 120.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node, waiting=MISSES_1) == [("restart", 1)], (
-        "it may be slow to end"
-    )
+def test_guardian_requeues_hung_group_whose_launcher_ignores_restart_request() -> None:
+    """The request is a file on the shared file system, which the node may have lost."""
+    on_node = replace(RUNNING_TASKS[1], node="w[1-2]")
+    state = state_after_restart_requests(120.0, 180.0, 400.0)
+    assert guardian_actions(state, 120.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node, waiting=WAITING_FOR_GROUP_1) == [
+        ("restart", 1)
+    ], "the ranks may be slow to exit"
 
-    late = 121.0 + STUCK_TASK_TIMEOUT_SECONDS
+    after_timeout = 121.0 + STUCK_TASK_TIMEOUT_SECONDS
     (action,) = required_actions(
-        Snapshot(state=add_quorum_wait(state, 110.0, 0), now=late, slurm=ClusterStatus(late, [on_node]))
+        Snapshot(
+            state=add_quorum_wait(state, 110.0, 0), now=after_timeout, slurm=ClusterStatus(after_timeout, [on_node])
+        )
     )
     assert (action.kind, action.exclude) == ("requeue", ["w1"])
-    assert guardian_actions(state, late, waiting=MISSES_1) == [("restart", 1)], "Slurm does not answer"
-    assert guardian_actions(state, late, RUNS[1], waiting=MISSES_1) == [("restart", 1)], "a run without Slurm"
+    assert guardian_actions(state, after_timeout, waiting=WAITING_FOR_GROUP_1) == [("restart", 1)], (
+        "a requeue is impossible while Slurm is unreachable"
+    )
+    assert guardian_actions(state, after_timeout, RUNNING_TASKS[1], waiting=WAITING_FOR_GROUP_1) == [("restart", 1)], (
+        "a local run cannot be requeued"
+    )
 
-    state.groups[1].latest_attempt.action_times["requeue"] = late
-    assert guardian_actions(state, late - 1, on_node, waiting=MISSES_1) == [], "Slurm is about to end it"
-    assert guardian_actions(state, late + 9, on_node, waiting=MISSES_1) == [("restart", 1)], "Slurm has refused"
+    state.groups[1].latest_attempt.action_times["requeue"] = after_timeout
+    assert guardian_actions(state, after_timeout - 1, on_node, waiting=WAITING_FOR_GROUP_1) == [], (
+        "Slurm is about to kill the task"
+    )
+    assert guardian_actions(state, after_timeout + 9, on_node, waiting=WAITING_FOR_GROUP_1) == [("restart", 1)], (
+        "the requeue had no effect"
+    )
 
 
-def test_slurm_ends_the_next_such_group_when_the_one_before_is_back() -> None:
-    """The disk may be away for all nodes. Then none of them could start again."""
+def test_guardian_requeues_unresponsive_groups_one_at_a_time() -> None:
+    """The file system may be down on all nodes, and then no requeued group could start again."""
     state = training_state(3)
     for t, replica in ((120.0, 2), (120.1, 1)):
         add_event(state, t, "action", replica, attempt=1, action="restart", why="hung: x")
     tasks = [replace(array_task(replica, "RUNNING"), node=f"w{replica}") for replica in range(3)]
 
-    def ends(now: float, *waiting: int) -> list[tuple[str, int]]:
+    def actions_at(now: float, *waiting: int) -> list[tuple[str, int]]:
         return guardian_actions(state, now, *tasks, waiting=QuorumWait(since=110.0, requested=[*waiting]))
 
-    assert ends(500.0, 0) == [("restart", 1), ("requeue", 2)]
+    assert actions_at(500.0, 0) == [("restart", 1), ("requeue", 2)]
     add_event(state, 500.0, "action", 2, attempt=1, action="requeue", why="hung: x", exclude=["w2"], cause="HANG")
     add_event(state, 510.0, "queued", 2, reason="BeginTime")
     add_event(state, 520.0, "launch", 2, attempt=2, host="w3")
-    assert ends(530.0, 0) == [("restart", 1)]
-    assert ends(540.0, 0, 2) == [("requeue", 1)]
+    assert actions_at(530.0, 0) == [("restart", 1)]
+    assert actions_at(540.0, 0, 2) == [("requeue", 1)]
 
 
-def test_a_group_that_waits_for_a_free_node_does_not_keep_slurm_from_ending_another_one() -> None:
-    """It did not obey either: its node had lost power. Slurm has noticed that, and may have no other node for days."""
+def test_group_pending_for_node_does_not_block_requeue_of_another_hung_group() -> None:
+    """Group 2 also ignored its restart request, because its node lost power. It may stay pending for days."""
     state = training_state(3)
     for t, replica in ((120.0, 2), (4000.0, 1)):
         add_event(state, t, "action", replica, attempt=1, action="restart", why="hung: x")
@@ -356,45 +382,47 @@ def test_a_group_that_waits_for_a_free_node_does_not_keep_slurm_from_ending_anot
 
 
 @pytest.mark.parametrize(
-    ("left", "began", "follows"),
+    ("remaining_nodes", "start_time", "expected"),
     [
         ("w[0,2]", 80.0, []),
         ("w[1-2]", 80.0, [("requeue", 0)]),
-        ("w[1-2]", 110.0, []),  # it has been requeued, and its launcher is about to start
+        ("w[1-2]", 110.0, []),  # The task was already requeued, and its launcher is about to start.
     ],
 )
-def test_a_task_without_the_node_of_its_launcher_is_requeued(
-    left: str, began: float, follows: list[tuple[str, int]]
+def test_guardian_requeues_task_that_lost_its_launcher_node(
+    remaining_nodes: str, start_time: float, expected: list[tuple[str, int]]
 ) -> None:
-    task = replace(array_task(0, "RUNNING", start=slurm_time(began)), node=left)
-    command = training_state(size=1, nodes=["w0", "w1", "w2"])
-    assert guardian_actions(command, 111.0, task, nodes=slurm_nodes(3, w0="down*")) == follows
+    task = replace(array_task(0, "RUNNING", start=slurm_time(start_time)), node=remaining_nodes)
+    state = training_state(size=1, nodes=["w0", "w1", "w2"])
+    assert guardian_actions(state, 111.0, task, nodes=slurm_nodes(3, w0="down*")) == expected
 
 
-def test_a_silent_group_whose_launcher_does_not_obey_is_requeued_too() -> None:
-    state = told_to_restart(120.0)
+def test_guardian_requeues_silent_group_whose_launcher_ignores_restart_request() -> None:
+    state = state_after_restart_requests(120.0)
     add_quorum(state, 125.0, 0, step=20)
-    on_node = replace(RUNS[1], node="w1")
+    on_node = replace(RUNNING_TASKS[1], node="w1")
     assert guardian_actions(state, 119.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("restart", 1)]
     assert guardian_actions(state, 121.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("requeue", 1)]
 
 
-def test_a_group_that_has_trained_since_is_first_told_again() -> None:
-    state = told_to_restart(120.0)
+def test_group_that_committed_since_last_restart_request_is_restarted_not_requeued() -> None:
+    state = state_after_restart_requests(120.0)
     add_commits(state, 130.0, 20, 0, 1)
     add_event(state, 500.0, "action", 1, attempt=1, action="restart", why="hung: y")
-    assert guardian_actions(state, 510.0, replace(RUNS[1], node="w1"), waiting=MISSES_1) == [("restart", 1)]
+    assert guardian_actions(state, 510.0, replace(RUNNING_TASKS[1], node="w1"), waiting=WAITING_FOR_GROUP_1) == [
+        ("restart", 1)
+    ]
 
 
-def test_such_a_loss_is_a_hang_and_no_requeue_by_a_person() -> None:
-    state = told_to_restart(120.0)
+def test_requeue_of_hung_group_is_recorded_as_hang_not_as_user_requeue() -> None:
+    state = state_after_restart_requests(120.0)
     add_event(state, 421.0, "action", 1, attempt=1, action="requeue", why="hung: x", exclude=["w1"], cause="HANG")
     add_event(state, 422.0, "slurm_cancelled", 1, due="JOB REQUEUE")
     add_event(state, 430.0, "queued", 1, reason="BeginTime")
     assert [incident.why for incident in state.incidents] == ["hang: x"]
 
 
-def test_the_last_group_has_time_to_compute_the_whole_step() -> None:
+def test_hang_timeout_allows_last_group_to_compute_whole_batch() -> None:
     state = training_state(8, step_seconds=2.0)
     add_quorum(state, 112.0, 0, step=5)
     add_commits(state, 128.0, 5, 0)
@@ -403,34 +431,34 @@ def test_the_last_group_has_time_to_compute_the_whole_step() -> None:
     assert guardian_actions(state, 250.0, waiting=waiting) == [("restart", 0)]
 
 
-def test_a_group_that_heals_is_not_restarted() -> None:
-    """Also when the others could not wait for it, and went on without it."""
+def test_guardian_does_not_restart_healing_group() -> None:
+    """This also holds if the other groups stopped waiting and continued without the healing group."""
     state = training_state()
     add_event(state, 111.0, "busy", 1, what="heal", seconds=660.0)
     add_quorum(state, 112.0, 0, step=20)
-    assert guardian_actions(state, 111.0 + 660, RUNS[1]) == []
-    assert guardian_actions(state, 111.0 + 661 + DROPPED_OUT_SECONDS, RUNS[1]) == [("restart", 1)]
+    assert guardian_actions(state, 111.0 + 660, RUNNING_TASKS[1]) == []
+    assert guardian_actions(state, 111.0 + 661 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == [("restart", 1)]
 
 
-def test_a_group_that_starts_may_load_a_large_checkpoint() -> None:
+def test_guardian_does_not_restart_starting_group_that_loads_checkpoint() -> None:
     state = state_with_silent_group()
     add_event(state, 800.0, "launch", 1, attempt=2, host="w1")
-    late = 800.0 + GROUP_START_TIMEOUT_SECONDS + 1
-    assert guardian_actions(state, late, RUNS[1]) == [("restart", 1)]
+    after_timeout = 800.0 + GROUP_START_TIMEOUT_SECONDS + 1
+    assert guardian_actions(state, after_timeout, RUNNING_TASKS[1]) == [("restart", 1)]
     add_event(state, 830.0, "busy", 1, what="checkpoint")
-    assert guardian_actions(state, late, RUNS[1]) == []
+    assert guardian_actions(state, after_timeout, RUNNING_TASKS[1]) == []
 
 
-def test_a_script_that_trains_without_torchft_is_not_taken_for_stuck() -> None:
+def test_start_timeout_does_not_apply_to_script_without_torchft() -> None:
     state = with_manifest(RunState(1), script="my_train.py")
     add_event(state, 100.0, "launch", 0, attempt=1, host="w1")
-    late = 100.0 + GROUP_START_TIMEOUT_SECONDS + 1
-    assert guardian_actions(state, late, RUNS[0]) == []
+    after_timeout = 100.0 + GROUP_START_TIMEOUT_SECONDS + 1
+    assert guardian_actions(state, after_timeout, RUNNING_TASKS[0]) == []
     with_manifest(state, script="")
-    assert guardian_actions(state, late, RUNS[0]) == [("restart", 0)]
+    assert guardian_actions(state, after_timeout, RUNNING_TASKS[0]) == [("restart", 0)]
 
 
-def test_a_group_that_writes_the_last_checkpoint_is_not_restarted() -> None:
+def test_guardian_does_not_restart_group_that_writes_final_checkpoint() -> None:
     state = training_state(3)
     state.last_step = 20
     add_event(state, 111.0, "exit", 1, attempt=1, code=0, reason="finished")
@@ -438,84 +466,90 @@ def test_a_group_that_writes_the_last_checkpoint_is_not_restarted() -> None:
     assert guardian_actions(state, 160.0, array_task(0, "RUNNING"), array_task(2, "RUNNING")) == []
 
 
-# -- a group that must leave its node --------------------------------------------------------
+# -- Groups that must leave their nodes ------------------------------------------------------
 
 
-def test_one_group_after_the_other_moves_away_from_drained_nodes() -> None:
+def test_guardian_moves_groups_off_drained_nodes_one_at_a_time() -> None:
     drained = slurm_nodes(3, w0="drng", w1="alloc$")
     state = training_state()
-    assert guardian_actions(state, 111.0, *RUNS, nodes=drained) == [("move", 0)]
+    assert guardian_actions(state, 111.0, *RUNNING_TASKS, nodes=drained) == [("move", 0)]
     add_event(state, 111.0, "action", 0, attempt=1, action="move", why="x")
-    assert guardian_actions(state, 111.5, *RUNS, nodes=drained) == [("move", 0)], "the same one, until it has left"
+    assert guardian_actions(state, 111.5, *RUNNING_TASKS, nodes=drained) == [("move", 0)], (
+        "the same group is chosen until it has left"
+    )
 
 
-def test_the_last_group_stays_on_a_drained_node() -> None:
-    """The others heal from it."""
+def test_guardian_keeps_last_training_group_on_drained_node() -> None:
+    """The other groups need this group to heal from."""
     state = training_state()
     add_event(state, 112.0, "exit", 0, attempt=1, code=75, reason="it moves to another node", next="requeued")
     add_quorum(state, 112.5, 1, step=20)
-    waits_for_node = array_task(0, "PENDING", "Resources")
-    assert guardian_actions(state, 113.0, waits_for_node, RUNS[1], nodes=slurm_nodes(3, w0="drng", w1="drng")) == []
+    pending_task = array_task(0, "PENDING", "Resources")
+    assert (
+        guardian_actions(state, 113.0, pending_task, RUNNING_TASKS[1], nodes=slurm_nodes(3, w0="drng", w1="drng")) == []
+    )
 
 
-def test_a_run_in_a_reservation_for_maintenance_leaves_only_drained_nodes() -> None:
-    reserved = [replace(task, uses_reservation=True) for task in RUNS]
+def test_run_inside_maintenance_reservation_leaves_only_drained_nodes() -> None:
+    reserved = [replace(task, uses_reservation=True) for task in RUNNING_TASKS]
     assert guardian_actions(training_state(), 111.0, *reserved, nodes=slurm_nodes(3, w0="alloc$", w1="alloc$")) == []
     assert guardian_actions(training_state(), 111.0, *reserved, nodes=slurm_nodes(3, w0="alloc$", w1="drng$")) == [
         ("move", 1)
     ]
 
 
-def test_a_group_leaves_a_node_that_a_person_wants_back() -> None:
+def test_guardian_moves_group_off_node_on_user_request() -> None:
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
-    assert guardian_actions(state, 112.0, *RUNS) == [("move", 1)]
+    assert guardian_actions(state, 112.0, *RUNNING_TASKS) == [("move", 1)]
 
 
-def test_a_group_that_waits_for_an_idle_node_keeps_no_other_from_moving() -> None:
-    """It lets all others go first."""
+def test_extra_group_pending_for_idle_node_does_not_block_moves() -> None:
+    """The extra group has the lowest priority in the queue."""
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
-    assert guardian_actions(state, 112.0, *RUNS, array_task(2, "PENDING", "Priority")) == [("move", 1)]
+    assert guardian_actions(state, 112.0, *RUNNING_TASKS, array_task(2, "PENDING", "Priority")) == [("move", 1)]
 
 
-def test_a_group_stays_on_such_a_node_if_there_was_no_other_one() -> None:
+def test_guardian_does_not_repeat_move_if_group_restarted_on_same_node() -> None:
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
     add_event(state, 113.0, "launch", 1, attempt=2, host="w1")
     add_quorum(state, 114.0, 0, "1b", step=20)
     add_commits(state, 115.0, 20, 0, 1)
-    assert guardian_actions(state, 115.0, *RUNS) == []
+    assert guardian_actions(state, 115.0, *RUNNING_TASKS) == []
 
 
-def test_a_crash_does_not_cancel_a_move() -> None:
-    """Its launcher has started the group again on the same node."""
+def test_move_request_stays_in_effect_after_restart_in_place() -> None:
+    """After the crash, the launcher restarted the group on the same node."""
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
     add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="x", next="restarted in place")
     add_event(state, 113.0, "launch", 1, attempt=2, host="w1")
     add_quorum(state, 114.0, 0, "1b", step=20)
     add_commits(state, 115.0, 20, 0, 1)
-    assert guardian_actions(state, 116.0, *RUNS) == [("move", 1)]
+    assert guardian_actions(state, 116.0, *RUNNING_TASKS) == [("move", 1)]
 
 
-@pytest.mark.parametrize(("xid", "follows"), [(31, []), (63, []), (92, []), (64, [("move", 0)])])
-def test_a_group_leaves_a_gpu_whose_memory_begins_to_fail(xid: int, follows: list[tuple[str, int]]) -> None:
+@pytest.mark.parametrize(("xid", "expected"), [(31, []), (63, []), (92, []), (64, [("move", 0)])])
+def test_guardian_moves_group_only_for_xid_that_signals_failing_gpu_memory(
+    xid: int, expected: list[tuple[str, int]]
+) -> None:
     state = training_state()
     add_event(state, 116.0, "xid", 0, attempt=1, host="w0", gpu=3, xid=xid)
-    assert guardian_actions(state, 117.0, *RUNS) == follows
+    assert guardian_actions(state, 117.0, *RUNNING_TASKS) == expected
 
 
-def test_a_group_that_is_gone_does_not_keep_others_from_moving() -> None:
+def test_cancelled_group_does_not_block_moves() -> None:
     state = training_state(3)
     add_event(state, 111.0, "exit", 2, attempt=1, code=143, reason="was stopped by SIGTERM")
     add_quorum(state, 112.0, 0, 1, step=20)
-    assert guardian_actions(state, 113.0, *RUNS, array_task(2, "CANCELLED"), nodes=slurm_nodes(4, w1="drng")) == [
-        ("move", 1)
-    ]
+    assert guardian_actions(
+        state, 113.0, *RUNNING_TASKS, array_task(2, "CANCELLED"), nodes=slurm_nodes(4, w1="drng")
+    ) == [("move", 1)]
 
 
-def test_while_one_waits_for_a_node_others_leave_only_drained_nodes() -> None:
+def test_only_drained_nodes_are_vacated_while_another_group_is_pending() -> None:
     state = training_state(3)
     add_event(state, 111.0, "move", nodes=["w0", "w1", "w2"])
     add_event(state, 112.0, "exit", 0, attempt=1, code=75, reason="it moves to another node", next="requeued")

@@ -10,8 +10,8 @@ from tests.support.fake_commands import FakeRun
 
 
 @pytest.mark.parametrize("gpus", ["gres:gpu:h100:4", "gres/gpu:h100:4", "gres/gpu:h100=4"])
-def test_flags_request_the_same_resources(fake_run: FakeRun, gpus: str) -> None:
-    shown = f"""JobId=2 ArrayJobId=1 ArrayTaskId=0 JobName=my run
+def test_sbatch_flags_request_same_resources_as_existing_job(fake_run: FakeRun, gpus: str) -> None:
+    scontrol_output = f"""JobId=2 ArrayJobId=1 ArrayTaskId=0 JobName=my run
        Priority=100 Nice=0 Account=team QOS=low WCKey=*default
        RunTime=00:00:04 TimeLimit=1-00:00:00 TimeMin=N/A
        Partition=gpu AllocNode:Sid=login-0:0
@@ -23,7 +23,7 @@ def test_flags_request_the_same_resources(fake_run: FakeRun, gpus: str) -> None:
        Comment=a QOS=b
        TresPerNode={gpus},gres/nvme:1
     """
-    fake_run.on("scontrol", "show", "job", "1_0", out=shown)
+    fake_run.on("scontrol", "show", "job", "1_0", out=scontrol_output)
     assert set(sbatch_flags(Slurm(fake_run).job_fields("1_0"))) == {
         *("--job-name=my run", "--nice=0", "--account=team", "--qos=low", "--time=1-00:00:00", "--partition=gpu"),
         *("--cpus-per-task=16", "--mem=0", "--constraint=ib&h100", "--exclusive", "--comment=a QOS=b"),
@@ -46,11 +46,11 @@ def test_flags_request_the_same_resources(fake_run: FakeRun, gpus: str) -> None:
         ({"MemPerTres": "gres/gpu:900", "MinMemoryCPU": "1G"}, ["--mem-per-gpu=900"]),
     ],
 )
-def test_fields_become_flags(fields: dict[str, str], expected: list[str]) -> None:
+def test_scontrol_fields_convert_to_sbatch_flags(fields: dict[str, str], expected: list[str]) -> None:
     assert sbatch_flags(fields) == [*expected, "--gpus-per-node="]
 
 
-def test_current_requests_override_the_submitted_flags() -> None:
+def test_current_job_requests_override_submitted_sbatch_flags() -> None:
     submitted = ["--time=4:00:00", "--partition=a,b", "--mem-per-cpu=1G", "--gres=gpu:8", "--no-kill", "--constraint=x"]
     job = {"TimeLimit": "02:00:00", "Partition": "b", "Reservation": "team", "MinMemoryNode": "0"}
     assert with_current_requests(submitted, {**job, "TresPerNode": "gres/gpu:8"}, "") == [
@@ -59,5 +59,5 @@ def test_current_requests_override_the_submitted_flags() -> None:
     ]
 
 
-def test_reservation_that_was_removed_from_the_job_is_cleared_in_its_script() -> None:
+def test_reservation_removed_from_job_is_overridden_in_its_script() -> None:
     assert "--reservation=" in with_current_requests([], {}, "#SBATCH --reservation=team\n")

@@ -36,7 +36,7 @@ class Cluster(SlurmModel):
             return CompletedProcess(argv, 0, "#!/bin/sh\n#SBATCH --dependency=singleton\ntrain\n", "")
         if argv[0] != "sbatch":
             return self.run(argv)
-        script = next(word for word in argv if word.endswith("jobs/job.sh"))
+        script = next(arg for arg in argv if arg.endswith("jobs/job.sh"))
         self.submissions.append((argv, Path(script).read_text()))
         return CompletedProcess(argv, 0, str(self.submit(argv[1:], env, "guardian")), "")
 
@@ -48,7 +48,9 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return cluster
 
 
-def test_tasks_of_plain_sbatch_share_one_array_with_the_runs_notice(run: RunDir, cluster: Cluster) -> None:
+def test_replacements_for_plain_sbatch_share_one_array_and_keep_time_limit_signal(
+    run: RunDir, cluster: Cluster
+) -> None:
     submit_replacements(run, [1, 2], ENV, ["w1", "w2"], on_idle_nodes=False)
     ((argv, script),) = cluster.submissions
     assert {"--array=1,2", "--exclude=w1,w2", "--signal=B:USR2@1800", "--time=04:00:00"} < {*argv}
@@ -56,7 +58,7 @@ def test_tasks_of_plain_sbatch_share_one_array_with_the_runs_notice(run: RunDir,
     assert cluster.tasks[-1].env == {"MY_TOKEN": "secret", "TFT_TIME_LIMIT_NOTICE": "1800", "TFT_RUN": "tft-50"}
 
 
-def test_each_task_keeps_its_own_updated_requests(run: RunDir, cluster: Cluster) -> None:
+def test_each_replacement_keeps_updated_requests_of_its_task(run: RunDir, cluster: Cluster) -> None:
     cluster.tasks[2].fields["TimeLimit"] = "01:00:00"
     submit_replacements(run, [1, 2], ENV, [], on_idle_nodes=False)
     assert [(task.name, task.fields["TimeLimit"]) for task in cluster.tasks[3:]] == [
@@ -66,7 +68,7 @@ def test_each_task_keeps_its_own_updated_requests(run: RunDir, cluster: Cluster)
 
 
 @pytest.mark.parametrize("on_idle_nodes", [False, True])
-def test_recorded_flags_apply_except_those_that_delay_the_start(
+def test_replacement_uses_recorded_sbatch_flags_except_those_that_delay_start(
     run: RunDir, cluster: Cluster, on_idle_nodes: bool
 ) -> None:
     flags = ["--array=0-2", "--hold", "--begin=22:00", "--dependency=afterok:1", "--time=9", "--no-kill"]
@@ -87,7 +89,7 @@ def test_task_that_was_just_held_or_cancelled_is_not_replaced(run: RunDir, clust
     assert not cluster.submissions
 
 
-def test_peer_serves_an_earlier_guardian_and_passes_on_the_path_of_the_submitting_shell(
+def test_resubmit_accepts_request_from_older_guardian_and_restores_submitting_path(
     run: RunDir, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", f"{sys.prefix}/bin:/conda/bin")

@@ -32,19 +32,19 @@ from tests.support.events import (
 from tests.support.fake_commands import FakeRun
 from tests.support.guardian_decisions import slurm_time, state_with_silent_group
 
-PEER = replace(array_task(0, "RUNNING", start=slurm_time(85)), node="w0")
-OLD = replace(array_task(1, "RUNNING", start=slurm_time(85)), node="w1")
-QUEUED = replace(
+PEER_TASK = replace(array_task(0, "RUNNING", start=slurm_time(85)), node="w0")
+OLD_TASK = replace(array_task(1, "RUNNING", start=slurm_time(85)), node="w1")
+QUEUED_TASK = replace(
     array_task(1, "PENDING", "Resources"), array_job_id=7, added_at=139.0
 )  # The job IDs have wrapped around.
-NEW = replace(QUEUED, state="RUNNING", node="w2", start=slurm_time(142), state_since=142.0)
+NEW_TASK = replace(QUEUED_TASK, state="RUNNING", node="w2", start=slurm_time(142), state_since=142.0)
 
 
-def both(primary: Job, other: Job) -> Job:
+def with_duplicate(primary: Job, other: Job) -> Job:
     return replace(primary, duplicates=(other,)) if other.is_active else replace(primary, ended=(other,))
 
 
-def completing(now: float, task: Job = OLD) -> Job:
+def completing(now: float, task: Job = OLD_TASK) -> Job:
     """Return a task as squeue shows it while it is requeued but has been COMPLETING since t=111."""
     return replace(task, state="COMPLETING", start=slurm_time(now), end=slurm_time(now + 3600), state_since=111.0)
 
@@ -53,31 +53,33 @@ def cancelled(task: Job, t: float) -> Job:
     return replace(task, state="CANCELLED", end=slurm_time(t), state_since=t)
 
 
-def decide(state: RunState, now: float, task: Job, *, peer: Job = PEER, **fields: Any) -> list[str]:
+def decide(state: RunState, now: float, task: Job, *, peer: Job = PEER_TASK, **fields: Any) -> list[str]:
     """Return the guardian's actions other than restarts, each with its tasks."""
     slurm = ClusterStatus(
         now, [peer, task], fields.pop("nodes", slurm_nodes(3)), lighthouse_error=fields.pop("lighthouse", "")
     )
     actions = required_actions(Snapshot(state=state, now=now, slurm=slurm, **fields))
-    return [" ".join([each.kind, *(job.name for job in each.tasks)]) for each in actions if each.kind != "restart"]
+    return [
+        " ".join([action.kind, *(job.name for job in action.tasks)]) for action in actions if action.kind != "restart"
+    ]
 
 
-def probed() -> RunState:
-    """Group 1 left the quorum at t=112, and failed a probe at t=133."""
+def state_after_probe() -> RunState:
+    """Return a state in which group 1 left the quorum at t=112 and failed a probe at t=133."""
     state = state_with_silent_group()
     add_event(state, 133.0, "action", 1, attempt=1, action="probe", why="w1 is silent")
     return state
 
 
-def replaced() -> RunState:
-    state = with_manifest(probed(), array_job_id=60)
+def state_after_replacement() -> RunState:
+    state = with_manifest(state_after_probe(), array_job_id=60)
     add_event(state, 139.0, "action", 1, attempt=1, action="replace", why="w1 is unreachable", exclude=["w1"])
     return state
 
 
-def taken_over(task: str = "") -> RunState:
-    """The replacement launched the group at t=146. Earlier versions did not name the ``task``."""
-    state = replaced()
+def state_after_takeover(task: str = "") -> RunState:
+    """Return a state in which the replacement launched the group at t=146. Earlier versions did not record ``task``."""
+    state = state_after_replacement()
     add_event(state, 146.0, "launch", 1, attempt=2, host="w2", task=task)
     return state
 
@@ -88,42 +90,44 @@ def rejoin(state: RunState, t: float) -> RunState:
     return state
 
 
-def test_silent_node_is_probed_and_then_replaced() -> None:
-    assert decide(state_with_silent_group(), 131.0, OLD) == []
-    assert decide(state_with_silent_group(), 133.0, OLD) == ["probe"]
-    assert decide(probed(), 139.0, OLD) == ["submit 60_1"]
-    assert probed().unresolved_incident(1).cause is Cause.NODE_UNREACHABLE
+def test_task_on_silent_node_is_probed_and_then_replaced() -> None:
+    assert decide(state_with_silent_group(), 131.0, OLD_TASK) == []
+    assert decide(state_with_silent_group(), 133.0, OLD_TASK) == ["probe"]
+    assert decide(state_after_probe(), 139.0, OLD_TASK) == ["submit 60_1"]
+    assert state_after_probe().unresolved_incident(1).cause is Cause.NODE_UNREACHABLE
 
 
-def test_node_that_dies_during_startup_is_probed_once_slurm_misses_it() -> None:
+def test_node_that_dies_during_startup_is_probed_once_slurm_marks_it_unresponsive() -> None:
     state = state_after_sigterm(next="started again")
     add_event(state, 113.0, "launch", 1, attempt=2, host="w1")
-    assert decide(state, 200.0, OLD) == []
-    assert decide(state, 200.0, OLD, nodes=slurm_nodes(3, w1="alloc*")) == ["probe"]
+    assert decide(state, 200.0, OLD_TASK) == []
+    assert decide(state, 200.0, OLD_TASK, nodes=slurm_nodes(3, w1="alloc*")) == ["probe"]
 
 
 @pytest.mark.parametrize("task", ["7_1", ""])
 def test_old_task_is_cancelled_only_after_the_replacement_has_launched(task: str) -> None:
-    assert decide(replaced(), 141.0, both(OLD, QUEUED)) == []
-    assert decide(replaced(), 145.0, both(NEW, OLD)) == []
-    assert decide(taken_over(task), 147.0, both(NEW, OLD)) == ["cancel 60_1"]
-    assert decide(taken_over(task), 160.0, both(NEW, replace(OLD, state="COMPLETING"))) == [], "it is already cancelled"
+    assert decide(state_after_replacement(), 141.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == []
+    assert decide(state_after_replacement(), 145.0, with_duplicate(NEW_TASK, OLD_TASK)) == []
+    assert decide(state_after_takeover(task), 147.0, with_duplicate(NEW_TASK, OLD_TASK)) == ["cancel 60_1"]
+    assert (
+        decide(state_after_takeover(task), 160.0, with_duplicate(NEW_TASK, replace(OLD_TASK, state="COMPLETING"))) == []
+    ), "it is already cancelled"
 
 
-def test_replacement_may_have_a_long_prolog() -> None:
-    state = replaced()
+def test_guardian_waits_for_replacement_with_long_prolog() -> None:
+    state = state_after_replacement()
     add_event(state, 140.0, "action", 1, attempt=1, action="restart", why="silent")
-    slurm = ClusterStatus(800.0, [PEER, both(NEW, OLD)], slurm_nodes(3))
+    slurm = ClusterStatus(800.0, [PEER_TASK, with_duplicate(NEW_TASK, OLD_TASK)], slurm_nodes(3))
     assert list(required_actions(Snapshot(state=state, now=800.0, slurm=slurm))) == []
 
 
 def test_old_task_is_cancelled_even_if_the_replacement_was_requeued() -> None:
-    state = taken_over("7_1")
+    state = state_after_takeover("7_1")
     add_event(state, 147.0, "exit", 1, attempt=2, code=1, reason="unfit node: x", next="requeued")
-    assert decide(state, 150.0, both(OLD, QUEUED))[0] == "cancel 60_1"
+    assert decide(state, 150.0, with_duplicate(OLD_TASK, QUEUED_TASK))[0] == "cancel 60_1"
 
 
-def test_slow_epilog_is_no_reason_for_a_replacement() -> None:
+def test_task_with_slow_epilog_is_not_replaced() -> None:
     assert decide(state_after_sigterm(next="requeued"), 400.0, completing(400)) == []
 
 
@@ -132,14 +136,14 @@ def test_requeued_task_is_replaced_if_its_node_is_silent_or_hangs() -> None:
         "submit 60_1"
     ]
     assert decide(state_after_sigterm(next="requeued"), 420.0, completing(420)) == ["submit 60_1"]
-    assert decide(taken_over(), 150.0, both(NEW, completing(150))) == ["cancel 60_1"]
+    assert decide(state_after_takeover(), 150.0, with_duplicate(NEW_TASK, completing(150))) == ["cancel 60_1"]
 
 
 def test_held_task_is_not_replaced() -> None:
     held = replace(completing(900), has_hold=True)
     assert decide(state_after_sigterm(), 900.0, held, nodes=slurm_nodes(3, w1="comp*")) == []
-    assert decide(probed(), 139.0, replace(OLD, has_hold=True)) == []
-    assert decide(replaced(), 900.0, both(QUEUED, held)) == ["cancel 7_1"]
+    assert decide(state_after_probe(), 139.0, replace(OLD_TASK, has_hold=True)) == []
+    assert decide(state_after_replacement(), 900.0, with_duplicate(QUEUED_TASK, held)) == ["cancel 7_1"]
 
 
 def test_task_that_was_cancelled_during_its_prolog_is_not_replaced() -> None:
@@ -148,26 +152,26 @@ def test_task_that_was_cancelled_during_its_prolog_is_not_replaced() -> None:
 
 
 def test_cancelled_replacement_is_not_submitted_again() -> None:
-    assert decide(replaced(), 220.0, OLD) == []
+    assert decide(state_after_replacement(), 220.0, OLD_TASK) == []
 
 
 def test_attempt_that_recovered_is_replaced_again_after_its_next_loss() -> None:
-    state = rejoin(replaced(), 200.0)
+    state = rejoin(state_after_replacement(), 200.0)
     add_quorum(state, 210.0, 0, step=21)
     add_commits(state, 210.5, 21, 0, 1, committed=False)
     add_event(state, 235.0, "action", 1, attempt=1, action="probe", why="w1 is silent")
-    assert decide(state, 240.0, both(OLD, cancelled(QUEUED, 202))) == ["submit 60_1"]
+    assert decide(state, 240.0, with_duplicate(OLD_TASK, cancelled(QUEUED_TASK, 202))) == ["submit 60_1"]
 
 
 def test_unconfirmed_replacement_is_reported_and_not_submitted_again() -> None:
-    state = probed()
+    state = state_after_probe()
     assert add_event(state, 138.9, "action", 1, attempt=1, action="submit", why="", exclude=["w1"]) == ""
-    assert decide(state, 220.0, OLD) == ["submit 60_1"]
-    assert decide(state, 220.0, both(OLD, QUEUED)) == ["replace"]
+    assert decide(state, 220.0, OLD_TASK) == ["submit 60_1"]
+    assert decide(state, 220.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == ["replace"]
 
 
-def test_notice_says_that_scancel_misses_the_replacement() -> None:
-    state = with_manifest(probed(), run="tft-60", array_job_id=60)
+def test_replacement_notice_warns_that_scancel_misses_new_job_id() -> None:
+    state = with_manifest(state_after_probe(), run="tft-60", array_job_id=60)
     notice = add_event(state, 139.0, "action", 1, attempt=1, action="replace", why="w1 is unreachable")
     assert "`scancel 60` and --dependency do not cover its new job ID" in notice
     assert notice.endswith("launcher cancel tft-60`")
@@ -176,85 +180,111 @@ def test_notice_says_that_scancel_misses_the_replacement() -> None:
 @pytest.mark.parametrize(
     ("replacement", "expected"),
     [
-        (replace(QUEUED, reason="launch failed requeued held", has_hold=True), "release 7_1"),
-        (replace(QUEUED, reason="JobHoldMaxRequeue", has_hold=True), "renew 7_1"),
-        (replace(QUEUED, reason="BeginTime", start=slurm_time(300)), "start_now 7_1"),
-        (replace(NEW, state="FAILED", end=slurm_time(150)), "requeue 7_1"),
-        (replace(NEW, node="w3"), "submit 7_1 60_1"),
+        (replace(QUEUED_TASK, reason="launch failed requeued held", has_hold=True), "release 7_1"),
+        (replace(QUEUED_TASK, reason="JobHoldMaxRequeue", has_hold=True), "renew 7_1"),
+        (replace(QUEUED_TASK, reason="BeginTime", start=slurm_time(300)), "start_now 7_1"),
+        (replace(NEW_TASK, state="FAILED", end=slurm_time(150)), "requeue 7_1"),
+        (replace(NEW_TASK, node="w3"), "submit 7_1 60_1"),
     ],
     ids=["failed Prolog", "requeue limit", "requeue delay", "failed", "second dead node"],
 )
 def test_replacement_is_recovered_while_the_old_task_is_still_running(replacement: Job, expected: str) -> None:
-    assert decide(replaced(), 220.0, both(OLD, replacement), nodes=slurm_nodes(5, w3="alloc*")) == [expected]
+    assert decide(
+        state_after_replacement(), 220.0, with_duplicate(OLD_TASK, replacement), nodes=slurm_nodes(5, w3="alloc*")
+    ) == [expected]
 
 
-def test_replacement_loses_exclusions_that_leave_it_no_node() -> None:
-    state = replaced()
+def test_replacement_drops_node_exclusions_that_leave_no_usable_node() -> None:
+    state = state_after_replacement()
     state.avoided_nodes["w2"] = 100.0
     state.groups[1].excluded_nodes = ["w1", "w2"]
-    assert decide(state, 220.0, both(OLD, QUEUED), nodes=slurm_nodes(4)) == []
-    assert decide(state, 220.0, both(OLD, QUEUED), nodes=slurm_nodes(4, w3="down")) == ["start_now 7_1"]
-    blocked = replace(QUEUED, reason="BadConstraints", has_hold=True)
-    assert decide(state, 220.0, both(OLD, blocked), nodes=slurm_nodes(4, w3="down")) == ["start_now 7_1"]
+    assert decide(state, 220.0, with_duplicate(OLD_TASK, QUEUED_TASK), nodes=slurm_nodes(4)) == []
+    assert decide(state, 220.0, with_duplicate(OLD_TASK, QUEUED_TASK), nodes=slurm_nodes(4, w3="down")) == [
+        "start_now 7_1"
+    ]
+    blocked = replace(QUEUED_TASK, reason="BadConstraints", has_hold=True)
+    assert decide(state, 220.0, with_duplicate(OLD_TASK, blocked), nodes=slurm_nodes(4, w3="down")) == ["start_now 7_1"]
 
 
 def test_failed_replacement_is_requeued_although_its_job_id_is_lower() -> None:
-    assert decide(taken_over("7_1"), 200.0, both(replace(NEW, state="FAILED"), cancelled(OLD, 147))) == ["requeue 7_1"]
+    assert decide(
+        state_after_takeover("7_1"), 200.0, with_duplicate(replace(NEW_TASK, state="FAILED"), cancelled(OLD_TASK, 147))
+    ) == ["requeue 7_1"]
 
 
 def test_fenced_task_does_not_revive_a_group_whose_replacement_was_cancelled() -> None:
-    state = taken_over("7_1")
-    assert decide(state, 200.0, both(cancelled(NEW, 190), replace(OLD, state="FAILED", end=slurm_time(147)))) == []
+    state = state_after_takeover("7_1")
+    assert (
+        decide(
+            state,
+            200.0,
+            with_duplicate(cancelled(NEW_TASK, 190), replace(OLD_TASK, state="FAILED", end=slurm_time(147))),
+        )
+        == []
+    )
 
 
 def test_failed_task_is_requeued_before_slurm_can_purge_it() -> None:
-    failed = replace(OLD, state="COMPLETING", reason="NonZeroExitCode", end=slurm_time(111), state_since=111.0)
+    failed = replace(OLD_TASK, state="COMPLETING", reason="NonZeroExitCode", end=slurm_time(111), state_since=111.0)
     assert decide(state_with_silent_group(), 150.0, failed) == []
     assert decide(state_with_silent_group(), 180.0, failed) == ["requeue 60_1"]
 
 
-@pytest.mark.parametrize("bad", [["w2", "w3"], ["w1", "w2", "w3"]], ids=["other nodes are bad", "its node is bad too"])
+@pytest.mark.parametrize(
+    "bad_nodes", [["w2", "w3"], ["w1", "w2", "w3"]], ids=["other nodes are bad", "its node is bad too"]
+)
 @pytest.mark.parametrize("is_completing", [False, True], ids=["unreachable", "completing"])
-def test_exclusions_leave_one_node_for_the_replacement(bad: list[str], is_completing: bool) -> None:
-    state, task = (state_after_sigterm(next="requeued"), completing(145)) if is_completing else (probed(), OLD)
-    state.avoided_nodes = dict.fromkeys(bad, 100.0)
+def test_exclusions_leave_one_node_for_the_replacement(bad_nodes: list[str], is_completing: bool) -> None:
+    state, task = (
+        (state_after_sigterm(next="requeued"), completing(145)) if is_completing else (state_after_probe(), OLD_TASK)
+    )
+    state.avoided_nodes = dict.fromkeys(bad_nodes, 100.0)
     state.groups[1].vacated_nodes.clear()
-    snapshot = Snapshot(state=state, now=145.0, slurm=ClusterStatus(145.0, [PEER, task], slurm_nodes(4, w1="alloc*")))
-    (action,) = [each for each in required_actions(snapshot) if each.kind == "submit"]
+    snapshot = Snapshot(
+        state=state, now=145.0, slurm=ClusterStatus(145.0, [PEER_TASK, task], slurm_nodes(4, w1="alloc*"))
+    )
+    (action,) = [candidate for candidate in required_actions(snapshot) if candidate.kind == "submit"]
     assert {"w2", "w3"} - {*action.exclude} == {"w3"}
 
 
 def test_cancelled_predecessor_does_not_block_another_replacement() -> None:
-    state = taken_over("7_1")
+    state = state_after_takeover("7_1")
     add_event(state, 147.0, "exit", 1, attempt=2, code=1, reason="crashed", next="requeued")
-    assert decide(state, 500.0, both(completing(500, NEW), replace(OLD, state="COMPLETING"))) == ["submit 7_1"]
+    assert decide(state, 500.0, with_duplicate(completing(500, NEW_TASK), replace(OLD_TASK, state="COMPLETING"))) == [
+        "submit 7_1"
+    ]
 
 
 def test_cancelled_task_that_stays_completing_is_not_replaced() -> None:
-    assert decide(state_after_sigterm(), 300.0, replace(OLD, state="COMPLETING")) == []
+    assert decide(state_after_sigterm(), 300.0, replace(OLD_TASK, state="COMPLETING")) == []
 
 
-def test_command_without_torchft_waits_for_slurm_and_is_reported() -> None:
+def test_completing_task_of_command_without_torchft_is_reported_but_not_replaced() -> None:
     state = with_manifest(state_after_sigterm(next="requeued"), script="torchrun", python="python")
     assert decide(state, 300.0, completing(300)) == []
-    findings = diagnose(Snapshot(state=state, now=300.0, slurm=ClusterStatus(300.0, [PEER, completing(300)])))
+    findings = diagnose(Snapshot(state=state, now=300.0, slurm=ClusterStatus(300.0, [PEER_TASK, completing(300)])))
     assert "task_completing" in [finding.kind for finding in findings]
 
 
 def test_scancel_of_the_array_stops_the_replacements_with_a_save() -> None:
-    assert decide(taken_over(), 205.0, NEW, peer=cancelled(PEER, 200)) == [], "a resize event may still arrive"
-    assert decide(taken_over(), 215.0, NEW, peer=cancelled(PEER, 200)) == ["stop"]
-    assert decide(taken_over(), 215.0, NEW, peer=replace(cancelled(PEER, 200), state="COMPLETED")) == []
+    assert decide(state_after_takeover(), 205.0, NEW_TASK, peer=cancelled(PEER_TASK, 200)) == [], (
+        "a resize event may still arrive"
+    )
+    assert decide(state_after_takeover(), 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 200)) == ["stop"]
+    assert (
+        decide(state_after_takeover(), 215.0, NEW_TASK, peer=replace(cancelled(PEER_TASK, 200), state="COMPLETED"))
+        == []
+    )
     scaled = with_manifest(training_state(), array_job_id=60)
-    assert decide(scaled, 215.0, NEW, peer=cancelled(PEER, 200)) == [], "the user submitted that task"
+    assert decide(scaled, 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 200)) == [], "the user submitted that task"
 
 
 def test_task_that_was_cancelled_earlier_does_not_stop_the_run() -> None:
-    assert decide(taken_over(), 215.0, NEW, peer=cancelled(PEER, 120)) == []
-    state = replaced()
+    assert decide(state_after_takeover(), 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 120)) == []
+    state = state_after_replacement()
     add_event(state, 141.0, "task_ended", 0)
     add_event(state, 146.0, "launch", 1, attempt=2, host="w2")
-    assert decide(state, 215.0, NEW, peer=cancelled(PEER, 140)) == []
+    assert decide(state, 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 140)) == []
 
 
 def test_scaling_down_and_up_does_not_stop_the_run() -> None:
@@ -263,59 +293,65 @@ def test_scaling_down_and_up_does_not_stop_the_run() -> None:
     add_event(state, 146.0, "launch", 0, attempt=2, host="w2", task="7_0")
     add_event(state, 200.0, "resize", replicas=1)
     add_event(state, 214.0, "resize", replicas=2)
-    assert decide(state, 215.0, cancelled(OLD, 200), peer=replace(NEW, task=0)) == []
+    assert decide(state, 215.0, cancelled(OLD_TASK, 200), peer=replace(NEW_TASK, task=0)) == []
 
 
 def test_queued_tasks_of_a_cancelled_run_are_cancelled() -> None:
-    state = replaced()
+    state = state_after_replacement()
     add_event(state, 150.0, "cancel")
-    assert decide(state, 151.0, both(OLD, QUEUED)) == ["cancel 7_1"]
+    assert decide(state, 151.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == ["cancel 7_1"]
 
 
 def test_pending_replacement_is_cancelled_when_the_run_finishes() -> None:
-    state = replaced()
+    state = state_after_replacement()
     add_event(state, 150.0, "exit", 0, attempt=1, code=0, finished=True)
-    assert decide(state, 151.0, both(OLD, QUEUED)) == ["cancel 7_1"]
+    assert decide(state, 151.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == ["cancel 7_1"]
 
 
 # -- False alarms ----------------------------------------------------------------------------
 
 
-def test_node_that_returns_after_the_replacement_started_loses() -> None:
-    assert decide(rejoin(taken_over(), 147.0), 149.0, both(NEW, OLD)) == ["cancel 60_1"]
+def test_old_task_is_cancelled_if_its_node_returns_after_replacement_launched() -> None:
+    assert decide(rejoin(state_after_takeover(), 147.0), 149.0, with_duplicate(NEW_TASK, OLD_TASK)) == ["cancel 60_1"]
 
 
 def test_starting_replacement_is_requeued_before_it_can_fence_a_recovered_group() -> None:
-    state = rejoin(replaced(), 143.0)
-    assert decide(state, 145.0, both(NEW, OLD)) == ["withdraw 7_1"]
+    state = rejoin(state_after_replacement(), 143.0)
+    assert decide(state, 145.0, with_duplicate(NEW_TASK, OLD_TASK)) == ["withdraw 7_1"]
     add_event(state, 145.0, "action", 1, attempt=1, action="withdraw", why="")
-    assert decide(state, 150.0, both(OLD, completing(150, NEW))) == [], "its launch event may still arrive"
-    assert decide(state, 160.0, both(OLD, completing(160, NEW))) == ["cancel 7_1"]
+    assert decide(state, 150.0, with_duplicate(OLD_TASK, completing(150, NEW_TASK))) == [], (
+        "its launch event may still arrive"
+    )
+    assert decide(state, 160.0, with_duplicate(OLD_TASK, completing(160, NEW_TASK))) == ["cancel 7_1"]
 
 
 def test_node_that_was_cut_off_for_20_seconds_keeps_its_task() -> None:
-    assert decide(state_with_silent_group(), 130.0, OLD) == []
-    assert decide(rejoin(state_with_silent_group(), 131.0), 140.0, OLD) == []
+    assert decide(state_with_silent_group(), 130.0, OLD_TASK) == []
+    assert decide(rejoin(state_with_silent_group(), 131.0), 140.0, OLD_TASK) == []
 
 
 def test_nothing_is_replaced_while_the_lighthouse_is_unreachable() -> None:
-    assert decide(probed(), 200.0, OLD, lighthouse="No route to host") == []
+    assert decide(state_after_probe(), 200.0, OLD_TASK, lighthouse="No route to host") == []
 
 
 @pytest.mark.parametrize("stall", [{"may_lack_events": True}, {"read_errors": {"a log": "stale file handle"}}])
 def test_nothing_is_replaced_while_the_file_system_stalls(stall: dict[str, Any]) -> None:
-    assert decide(probed(), 200.0, OLD, **stall) == []
+    assert decide(state_after_probe(), 200.0, OLD_TASK, **stall) == []
 
 
-def test_without_a_free_node_only_one_task_survives() -> None:
-    assert decide(replaced(), 400.0, both(OLD, QUEUED)) == []
-    assert decide(rejoin(replaced(), 200.0), 202.0, both(OLD, QUEUED)) == ["cancel 7_1"]
-    assert "cancel 7_1" in decide(replaced(), 500.0, both(QUEUED, array_task(1, "PENDING", "Resources")))
+def test_queued_replacement_is_cancelled_once_old_task_recovers_or_is_requeued() -> None:
+    assert decide(state_after_replacement(), 400.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == []
+    assert decide(rejoin(state_after_replacement(), 200.0), 202.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == [
+        "cancel 7_1"
+    ]
+    assert "cancel 7_1" in decide(
+        state_after_replacement(), 500.0, with_duplicate(QUEUED_TASK, array_task(1, "PENDING", "Resources"))
+    )
 
 
-def tend(run: RunDir, fake_run: FakeRun, state: RunState, excluded: str = "") -> list[str]:
+def run_guardian_once(run: RunDir, fake_run: FakeRun, state: RunState, excluded: str = "") -> list[str]:
     """Run a guardian once, and return its messages other than restarts."""
-    jobs = [PEER, replace(OLD, excluded=excluded)]
+    jobs = [PEER_TASK, replace(OLD_TASK, excluded=excluded)]
     with Watcher(EventSource(), state, lambda seconds: ClusterStatus(time.time(), jobs, slurm_nodes(3))) as watcher:
         watcher.poll(final=True)
         watcher.poll()
@@ -331,11 +367,13 @@ def test_failed_probe_counts_only_if_a_peer_passes(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, replies: dict[int, bool], is_unreachable: bool
 ) -> None:
     monkeypatch.setattr(mailbox, "query_groups", lambda *_: replies)
-    messages = tend(run, fake_run, state_with_silent_group())
+    messages = run_guardian_once(run, fake_run, state_with_silent_group())
     assert ["replica 1 is unreachable" in text for text in messages] == ([True] if is_unreachable else [])
 
 
-def test_old_task_survives_a_submit_limit(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_task_is_not_cancelled_if_submit_limit_rejects_replacement(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     requests = []
 
     def reject(run: RunDir, request: dict[str, Any], replicas: list[int], seconds: float) -> dict[int, Any]:
@@ -344,7 +382,7 @@ def test_old_task_survives_a_submit_limit(run: RunDir, fake_run: FakeRun, monkey
 
     monkeypatch.setattr(mailbox, "query_groups", reject)
     fake_run.on("squeue")
-    (message,) = tend(run, fake_run, probed())
+    (message,) = run_guardian_once(run, fake_run, state_after_probe())
     assert "QOSMaxSubmitJobPerUserLimit" in message
     assert requests == [([0], {"do": "resubmit", "replica": 1, "replicas": [1], "exclude": ["w1"], "idle": False})]
     assert "scancel" not in [call[0] for call in fake_run.calls]
@@ -361,14 +399,14 @@ def test_replacement_keeps_the_users_exclusions_but_not_expired_ones(
 
     monkeypatch.setattr(mailbox, "query_groups", accept)
     fake_run.on("squeue")
-    state = probed()
+    state = state_after_probe()
     state.groups[1].excluded_nodes = ["w2"]
-    tend(run, fake_run, state, excluded="w2,w9")
+    run_guardian_once(run, fake_run, state, excluded="w2,w9")
     assert [request["exclude"] for request in requests] == [["w1", "w9"]]
 
 
 @pytest.mark.parametrize("kind", ["afterok", "afterany"])
-def test_run_with_a_dependent_job_waits_for_slurm(run: RunDir, fake_run: FakeRun, kind: str) -> None:
+def test_task_is_not_replaced_if_another_job_depends_on_run(run: RunDir, fake_run: FakeRun, kind: str) -> None:
     fake_run.on("squeue", out=f"{kind}:60_*(unfulfilled)\n")
-    (message,) = tend(run, fake_run, probed())
+    (message,) = run_guardian_once(run, fake_run, state_after_probe())
     assert "another job depends on this run" in message

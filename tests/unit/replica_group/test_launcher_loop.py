@@ -1,4 +1,4 @@
-"""The life of a replica group, with a program that stands in for its ranks."""
+"""Tests of a replica group's launcher loop, with fake ranks."""
 
 from __future__ import annotations
 
@@ -43,51 +43,58 @@ from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 
 
-class Ranks:
-    """Does at each look what it is told; returns how the ranks have ended."""
+class FakeRanks:
+    """Fake ranks that call a function at each poll, which returns their failures or None while they run."""
 
-    def __init__(self, look: Callable[[Ranks], list[Failure] | None], lighthouse: str) -> None:
-        """``lighthouse``: the address at which real ranks would look for it."""
-        self._look = look
+    def __init__(self, poll: Callable[[FakeRanks], list[Failure] | None], lighthouse: str) -> None:
+        """``lighthouse`` is the lighthouse address that real ranks would connect to."""
+        self._poll = poll
         self.lighthouse = lighthouse
-        self.said: list[str] = []
+        self.requests: list[str] = []
 
     def failures(self, seconds: float = 0.0) -> list[Failure] | None:
-        found = self._look(self)
-        if found is None:
-            time.sleep(seconds)  # else the thread that looks for news would hardly run
-        return found
+        failures = self._poll(self)
+        if failures is None:
+            time.sleep(seconds)  # Otherwise the thread that polls the mailbox would be starved.
+        return failures
 
     def leave(self) -> None:
-        self.said.append("leave")
+        self.requests.append("leave")
 
     def inspect_ranks(self, *, with_stacks: bool, is_last: bool) -> list[RankSnapshot]:
         assert is_last
-        self.said.append("look")
-        return HANGS
+        self.requests.append("look")
+        return HUNG_RANKS
 
 
-WAITS, SLEEPS = (StackFrame(file=f"/home/me/{name}.py", line=40, function="f") for name in ("sum", "my_loss"))
-#: Rank 1 sleeps, and the others wait for it.
-HANGS = [
-    RankSnapshot(rank=0, node="w0", calls=[CollectiveCall(group="0", number=812, name="all_gather")], stack=[WAITS]),
+WAITING_FRAME, SLEEPING_FRAME = (
+    StackFrame(file=f"/home/me/{name}.py", line=40, function="f") for name in ("sum", "my_loss")
+)
+#: Rank 1 sleeps, and rank 0 waits for it in a collective.
+HUNG_RANKS = [
     RankSnapshot(
-        rank=1, node="w0", calls=[CollectiveCall(group="0", number=811, name="all_gather", done=True)], stack=[SLEEPS]
+        rank=0, node="w0", calls=[CollectiveCall(group="0", number=812, name="all_gather")], stack=[WAITING_FRAME]
+    ),
+    RankSnapshot(
+        rank=1,
+        node="w0",
+        calls=[CollectiveCall(group="0", number=811, name="all_gather", done=True)],
+        stack=[SLEEPING_FRAME],
     ),
 ]
 
 
-def crashes(ranks: Ranks) -> list[Failure]:
+def crashes(ranks: FakeRanks) -> list[Failure]:
     return [Failure(reason="rank 0 (pid 7) was killed by SIGKILL", killed=True)]
 
 
-def ends_well(ranks: Ranks) -> list[Failure]:
+def succeeds(ranks: FakeRanks) -> list[Failure]:
     return []
 
 
 @pytest.fixture
-def live(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., int]]:
-    """Runs replica group 1 with fake ranks, one result for each start. Returns the exit code."""
+def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., int]]:
+    """Return a function that runs replica group 1 with one poll function per attempt, and returns its exit code."""
     monkeypatch.setattr(attempt, "POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(attempt, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(training_kinds, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
@@ -95,25 +102,25 @@ def live(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Ite
     monkeypatch.setattr(restarts, "BACKOFF_SECONDS", (0.0,))
     fake_run.on("scontrol", "requeue", "50_1")
     fake_run.on("squeue")
-    usual = {number: signal.getsignal(number) for number in (1, 2, 10, 12, 15)}
+    previous_handlers = {number: signal.getsignal(number) for number in (1, 2, 10, 12, 15)}
 
-    def live(
-        *looks: Callable[[Ranks], list[Failure] | None],
+    def run_launcher(
+        *polls: Callable[[FakeRanks], list[Failure] | None],
         manifest: Manifest = MANIFEST,
-        others: Sequence[Ranks] = (),
+        others: Sequence[FakeRanks] = (),
         nodes: tuple[str, ...] = ("w0",),
         **settings: str,
     ) -> int:
-        queue = list(looks)
+        queue = list(polls)
 
         @contextlib.contextmanager
-        def running(start: LaunchSpec) -> Iterator[list[Ranks]]:
-            yield [Ranks(queue.pop(0), start.env.get("TORCHFT_LIGHTHOUSE", "")), *others]
+        def launch_fake_ranks(spec: LaunchSpec) -> Iterator[list[FakeRanks]]:
+            yield [FakeRanks(queue.pop(0), spec.env.get("TORCHFT_LIGHTHOUSE", "")), *others]
 
-        monkeypatch.setattr(attempt, "launch_ranks", running)
+        monkeypatch.setattr(attempt, "launch_ranks", launch_fake_ranks)
 
         env = {"TFT_DEVICE": "cpu", **settings}
-        place = TaskContext(
+        context = TaskContext(
             settings=Settings.from_task_env(env),
             run=run,
             manifest=manifest,
@@ -122,33 +129,33 @@ def live(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Ite
             task_id="50_1",
             slurm=Slurm(fake_run),
         )
-        return GroupLauncher(place, env).run()
+        return GroupLauncher(context, env).run()
 
-    yield live
-    for number, handler in usual.items():
+    yield run_launcher
+    for number, handler in previous_handlers.items():
         signal.signal(number, handler)
 
 
-def events(run: RunDir, kind: str = "exit") -> list[dict[str, Any]]:
+def group_events(run: RunDir, kind: str = "exit") -> list[dict[str, Any]]:
     lines = run.events(1).read_text().splitlines()
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
-def test_a_crash_is_mended_in_place(live: Callable[..., int], run: RunDir) -> None:
-    assert live(crashes, ends_well) == 0
-    first, second = events(run)
+def test_crashed_ranks_are_restarted_in_place(run_launcher: Callable[..., int], run: RunDir) -> None:
+    assert run_launcher(crashes, succeeds) == 0
+    first, second = group_events(run)
     assert (first["next"], first["attempt"]) == ("restarted in place", 1)
     assert (second["code"], second["attempt"]) == (0, 2)
-    assert [launch["attempt"] for launch in events(run, "launch")] == [1, 2]
-    assert live() == 0, "nothing is left to train"
-    assert events(run)[-1]["attempt"] == 2, "else the monitor takes it for the word of an old copy"
+    assert [launch["attempt"] for launch in group_events(run, "launch")] == [1, 2]
+    assert run_launcher() == 0, "nothing is left to train"
+    assert group_events(run)[-1]["attempt"] == 2, "otherwise the monitor attributes the event to a stale attempt"
 
 
 LOST_CONNECTION = Failure(reason="lost a connection", node="w2")
 
 
 @pytest.mark.parametrize(
-    ("left", "failure", "spare", "nodes", "reason"),
+    ("remaining_nodes", "failure", "spare", "nodes", "reason"),
     [
         ("w0 w1 w2", Failure(reason="rank 0 failed"), 0, ["w0", "w1", "w2"], "rank 0 failed"),
         ("w0 w2", LOST_CONNECTION, 0, ["w0", "w2"], "w1 is lost"),
@@ -161,474 +168,506 @@ LOST_CONNECTION = Failure(reason="lost a connection", node="w2")
             0,
             [],
             "unfit node: no GPU",
-        ),  # the launcher runs there
+        ),  # The launcher itself runs on w0.
         ("w1 w2", LOST_CONNECTION, 0, [], "w0 is lost"),
-        ("w0", LOST_CONNECTION, 0, [], "w1 is lost"),  # it needs two
+        ("w0", LOST_CONNECTION, 0, [], "w1 is lost"),  # The command needs at least two nodes.
     ],
 )
-def test_a_command_goes_on_with_the_nodes_that_are_left(
-    live: Callable[..., int], run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch,
-    left: str, failure: Failure, spare: int, nodes: list[str], reason: str,
+def test_command_restarts_on_remaining_nodes_or_requeues_if_it_cannot(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch,
+    remaining_nodes: str, failure: Failure, spare: int, nodes: list[str], reason: str,
 ) -> None:  # fmt: skip
     size = {"nodes_per_group": 3, "ranks_per_group": 3, "fewest_nodes": 2}
     command = replace(MANIFEST, script="train.py", python="python", lighthouse="", **size)
     monkeypatch.setattr(SlurmStep, "excluded_nodes", {"silent"})
     fake_run.on("squeue", "--noheader", "--jobs=50_1", "--format=%N", out="some\n")
-    fake_run.on("scontrol", "show", "hostnames", "some", out=left)
-    looks = [lambda ranks: [failure], ends_well][: 2 if nodes else 1]
-    code = live(*looks, manifest=command, nodes=("w0", "w1", "w2"), TFT_SPARE_NODES=str(spare))
+    fake_run.on("scontrol", "show", "hostnames", "some", out=remaining_nodes)
+    polls = [lambda ranks: [failure], succeeds][: 2 if nodes else 1]
+    code = run_launcher(*polls, manifest=command, nodes=("w0", "w1", "w2"), TFT_SPARE_NODES=str(spare))
     assert code == (0 if nodes else REQUEUE_EXIT_CODE)
-    assert [launch["nodes"] for launch in events(run, "launch")][1:] == ([nodes] if nodes else [])
-    first = events(run)[0]
+    assert [launch["nodes"] for launch in group_events(run, "launch")][1:] == ([nodes] if nodes else [])
+    first = group_events(run)[0]
     assert (first["reason"], first["next"]) == (reason, "restarted in place" if nodes else "requeued")
 
 
-def test_a_run_is_finished_when_its_last_checkpoint_is_written(live: Callable[..., int], run: RunDir) -> None:
+def test_run_is_marked_finished_only_after_final_checkpoint_exists(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
     saving = replace(MANIFEST, saves=True, steps=7)
-    assert live(ends_well, manifest=saving) == 0
-    assert not run.finished.exists(), "another group still writes it, and would write it again if it failed"
+    assert run_launcher(succeeds, manifest=saving) == 0
+    assert not run.finished.exists(), "another group is still writing the checkpoint, and must retry if it fails"
     (run.path / "checkpoint" / "step-7").mkdir(parents=True)
-    assert live(ends_well, manifest=saving) == 0
+    assert run_launcher(succeeds, manifest=saving) == 0
     assert run.finished.exists()
 
 
-def test_a_group_that_finishes_on_a_full_disk_waits_for_room(
-    live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
+def test_finishing_group_waits_for_disk_space_to_write_finished_marker(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A group that comes back would train again from the beginning."""
-    told: list[bool] = []
+    """Without the marker, a requeued group would train again from the start."""
+    marker_existed: list[bool] = []
 
     def full_disk(folder: Path) -> str:
-        told.append(run.finished.exists())
-        return "" if len(told) == 3 else "No space left on device"
+        marker_existed.append(run.finished.exists())
+        return "" if len(marker_existed) == 3 else "No space left on device"
 
     monkeypatch.setattr(launcher_loop, "probe_disk_full", full_disk)
     monkeypatch.setattr(launcher_loop, "DISK_RETRY_INTERVAL_SECONDS", 0.0)
-    assert live(ends_well) == 0
-    assert told == [False] * 3
+    assert run_launcher(succeeds) == 0
+    assert marker_existed == [False] * 3
     assert run.finished.exists()
 
 
 @pytest.mark.parametrize(
-    ("others", "cancelled"),
+    ("dependency", "cancelled"),
     [("afterany:50_*(unfulfilled)", ["50_0", "60_6"]), ("afterok:50_*(unfulfilled)", ["60_6"])],
-    ids=["", "a job that waits for their success would never start"],
+    ids=["afterany", "afterok"],
 )
-def test_at_the_end_no_group_waits_for_a_node_any_more(
-    live: Callable[..., int], run: RunDir, fake_run: FakeRun, others: str, cancelled: list[str]
+def test_finishing_group_cancels_pending_tasks_unless_job_depends_on_their_success(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun, dependency: str, cancelled: list[str]
 ) -> None:
     run.register_array(60)
-    waits = "50|50|0|PENDING||N/A|(null)|main|Resources\n66|60|6|PENDING||N/A|(null)|main|Priority\n"
-    fake_run.on("squeue", out=waits + "67|60|7|RUNNING|w3|N/A|(null)|main|None\n")
-    fake_run.on("squeue", "--all", out=others + "\n")
+    pending_lines = "50|50|0|PENDING||N/A|(null)|main|Resources\n66|60|6|PENDING||N/A|(null)|main|Priority\n"
+    fake_run.on("squeue", out=pending_lines + "67|60|7|RUNNING|w3|N/A|(null)|main|None\n")
+    fake_run.on("squeue", "--all", out=dependency + "\n")
     fake_run.on("scancel")
 
-    assert live(ends_well) == 0
+    assert run_launcher(succeeds) == 0
     assert [task for call in fake_run.calls if call[0] == "scancel" for task in call[1:]] == cancelled
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)
         assert watcher.state.finished == ("50_0" in cancelled)
 
 
-def test_only_the_first_group_that_ends_asks_slurm_who_waits(
-    live: Callable[..., int], run: RunDir, fake_run: FakeRun
+def test_only_first_group_to_finish_queries_slurm_for_pending_tasks(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:
-    """A run may have hundreds, and all end at the same moment."""
+    """A run may have hundreds of groups, which all finish at the same time."""
     run.register_array(60)
 
-    def ends_second(ranks: Ranks) -> list[Failure]:
+    def finishes_second(ranks: FakeRanks) -> list[Failure]:
         run.finished.write_text("{}")
         return []
 
-    assert live(ends_second) == 0
+    assert run_launcher(finishes_second) == 0
     assert fake_run.calls == []
 
 
-def test_a_group_whose_disk_stays_full_is_requeued(
-    live: Callable[..., int], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_group_is_requeued_if_disk_stays_full(
+    run_launcher: Callable[..., int], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(*details: object) -> int:
+    def fail(*args: object) -> int:
         raise KitError("run/groups cannot be written: No space left on device")
 
     monkeypatch.setattr(launcher_loop, "claim_next_attempt", fail)
     monkeypatch.setattr(launcher_loop, "DISK_RETRY_INTERVAL_SECONDS", 0.0)
-    assert live() == REQUEUE_EXIT_CODE
+    assert run_launcher() == REQUEUE_EXIT_CODE
     assert fake_run.calls == [("scontrol", "requeue", "50_1")]
 
 
-def test_a_group_that_left_while_the_disk_was_full_has_not_finished(live: Callable[..., int], run: RunDir) -> None:
-    told: list[int] = []
+def test_group_that_leaves_without_leave_event_is_requeued_not_finished(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
+    """A full disk can prevent the ranks from writing the event."""
+    signals_sent: list[int] = []
 
-    def look(ranks: Ranks) -> list[Failure] | None:
-        if told:
+    def poll(ranks: FakeRanks) -> list[Failure] | None:
+        if signals_sent:
             return []
-        told.append(1)
+        signals_sent.append(1)
         os.kill(os.getpid(), signal.SIGUSR1)
         return None
 
-    assert live(look) == REQUEUE_EXIT_CODE
+    assert run_launcher(poll) == REQUEUE_EXIT_CODE
     assert not run.finished.exists()
 
 
-def test_too_many_crashes_are_requeued_and_then_given_up(
-    live: Callable[..., int], run: RunDir, fake_run: FakeRun
+def test_repeated_crashes_lead_to_requeue_and_then_to_giving_up(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:
-    launcher_log.record_event(run.events(0), "commit", replica=0, step=3, committed=True)  # others train
-    assert live(crashes, crashes, TFT_RESTARTS="1") == REQUEUE_EXIT_CODE
-    assert [e["next"] for e in events(run)] == ["restarted in place", "requeued"]
+    launcher_log.record_event(run.events(0), "commit", replica=0, step=3, committed=True)  # Another group is training.
+    assert run_launcher(crashes, crashes, TFT_RESTARTS="1") == REQUEUE_EXIT_CODE
+    assert [e["next"] for e in group_events(run)] == ["restarted in place", "requeued"]
     assert fake_run.calls == [("scontrol", "requeue", "50_1")]
-    assert live(crashes, TFT_RESTARTS="1", TFT_REQUEUES="1") == 1, "it knows of its earlier starts"
-    assert events(run)[-1]["next"] == "given up"
+    assert run_launcher(crashes, TFT_RESTARTS="1", TFT_REQUEUES="1") == 1, "the failures of earlier attempts must count"
+    assert group_events(run)[-1]["next"] == "given up"
 
 
-MISTAKE = ExitInfo(error="ImportError at my_train.py:1")
+IMPORT_ERROR = ExitInfo(error="ImportError at my_train.py:1")
 
 
-def broken(ranks: Ranks) -> list[Failure]:
+def raises_import_error(ranks: FakeRanks) -> list[Failure]:
     reason = "rank 0 (pid 7) exited with code 1: ImportError: nope"
-    return [Failure(reason=reason, ending=MISTAKE, output="0.log")]
+    return [Failure(reason=reason, ending=IMPORT_ERROR, output="0.log")]
 
 
-def trains_to(run: RunDir, step: int) -> Callable[[Ranks], list[Failure]]:
-    """Ranks that train from step 4 on, and always fail at the same one."""
+def fails_at_step(run: RunDir, step: int) -> Callable[[FakeRanks], list[Failure]]:
+    """Return a poll function for ranks that train from step 4 and always fail at ``step``."""
 
-    def look(ranks: Ranks) -> list[Failure]:
+    def poll(ranks: FakeRanks) -> list[Failure]:
         attempt = mailbox.latest_attempt(run.lease_dir(1)) or 0
-        for done in range(4, step):
-            launcher_log.record_event(run.events(1), "commit", replica=1, attempt=attempt, step=done, committed=True)
-        return broken(ranks)
+        for committed_step in range(4, step):
+            launcher_log.record_event(
+                run.events(1), "commit", replica=1, attempt=attempt, step=committed_step, committed=True
+            )
+        return raises_import_error(ranks)
 
-    return look
+    return poll
 
 
-def test_a_step_that_always_fails_is_not_trained_for_ever(live: Callable[..., int], run: RunDir) -> None:
-    fails = trains_to(run, 9)
-    assert live(fails, fails, fails, fails) == REQUEUE_EXIT_CODE
-    run.events(1).write_text("")  # a long run has written much more since then
-    assert live(fails) == 1, "another node does not help"
-    last = events(run)[-1]
+def test_group_that_always_fails_at_same_step_is_given_up(run_launcher: Callable[..., int], run: RunDir) -> None:
+    fails = fails_at_step(run, 9)
+    assert run_launcher(fails, fails, fails, fails) == REQUEUE_EXIT_CODE
+    run.events(1).write_text("")  # In a long run, these events would no longer be among the recent ones.
+    assert run_launcher(fails) == 1, "another node does not help"
+    last = group_events(run)[-1]
     assert (last["next"], last["may_pass"], last["step"]) == ("given up", False, 9)
 
-    assert live(fails, ends_well) == 0, "a person has started it again"
+    assert run_launcher(fails, succeeds) == 0, "a manual restart must get new attempts"
 
 
-def test_a_mistake_before_the_first_step_ends_the_group(
-    live: Callable[..., int], run: RunDir, capsys: pytest.CaptureFixture[str]
+def test_repeated_error_before_first_step_gives_up_group_with_advice(
+    run_launcher: Callable[..., int], run: RunDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert live(broken, broken, broken, broken) == 1
-    said = capsys.readouterr().err
-    assert "exited with code 1: ImportError: nope; full output: 0.log\n" in said
-    assert "is given up (4 failures" in said
-    assert said.splitlines()[-1].endswith("add ` -- --fault_tolerance.process_group=gloo` to the `submit` command")
+    assert run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error) == 1
+    stderr = capsys.readouterr().err
+    assert "exited with code 1: ImportError: nope; full output: 0.log\n" in stderr
+    assert "is given up (4 failures" in stderr
+    assert stderr.splitlines()[-1].endswith("add ` -- --fault_tolerance.process_group=gloo` to the `submit` command")
 
 
-def test_a_torch_that_does_not_fit_ends_the_group_at_once(
-    live: Callable[..., int], run: RunDir, capsys: pytest.CaptureFixture[str]
+def test_environment_error_gives_up_group_after_one_attempt(
+    run_launcher: Callable[..., int], run: RunDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert live(lambda ranks: [Failure(reason="the driver is too old", ending=ExitInfo(cause=Cause.ENVIRONMENT))]) == 1
-    assert "every attempt would fail" in capsys.readouterr().err.splitlines()[-1], "TCP would not help"
+    assert (
+        run_launcher(lambda ranks: [Failure(reason="the driver is too old", ending=ExitInfo(cause=Cause.ENVIRONMENT))])
+        == 1
+    )
+    assert "every attempt would fail" in capsys.readouterr().err.splitlines()[-1], (
+        "the advice to use gloo must not follow"
+    )
 
 
-def test_a_node_may_be_to_blame_if_the_other_groups_are_ready(
-    live: Callable[..., int], run: RunDir, fake_run: FakeRun
+def test_failing_group_is_requeued_if_other_groups_are_ready(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:
     launcher_log.record_event(run.events(0), "ready", replica=0)
-    assert live(broken, broken, broken, broken) == REQUEUE_EXIT_CODE
-    assert events(run)[-1]["next"] == "requeued"
+    assert (
+        run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error)
+        == REQUEUE_EXIT_CODE
+    )
+    assert group_events(run)[-1]["next"] == "requeued"
 
 
-def test_a_mistake_of_all_groups_ends_them_though_each_was_ready(live: Callable[..., int], run: RunDir) -> None:
+def test_group_is_given_up_if_ready_groups_also_failed(run_launcher: Callable[..., int], run: RunDir) -> None:
     launcher_log.record_event(run.events(0), "ready", replica=0)
     failed = restarts.FailureRecord(t=time.time(), host="w0", cause=Cause.CRASH, step=0, newest=0, next=Next.HERE)
     mailbox.claim_next_attempt(run.lease_dir(0), "w0")
     restarts.save_failure(run.lease_dir(0), 1, failed)
-    assert live(broken, broken, broken, broken) == 1
+    assert run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error) == 1
 
 
-def test_a_script_that_tells_of_no_steps_is_given_up_if_it_never_gets_further(
-    live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
+def test_script_without_step_events_is_given_up_unless_attempts_last_longer(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may train without torchft."""
+    """The script may train without torchft, so only its running time shows progress."""
     now = 0.0
 
-    def fails_after(minutes: float) -> Callable[[Ranks], list[Failure]]:
-        def look(ranks: Ranks) -> list[Failure]:
+    def fails_after(minutes: float) -> Callable[[FakeRanks], list[Failure]]:
+        def poll(ranks: FakeRanks) -> list[Failure]:
             nonlocal now
             now += 60 * minutes
-            return broken(ranks)
+            return raises_import_error(ranks)
 
-        return look
+        return poll
 
     for module in attempt, training_kinds:
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now, time=time.time))
     monkeypatch.setattr(restarts, "NODE_FAILURE_WINDOW_SECONDS", 0.0)
     script = replace(MANIFEST, script="my_train.py")
-    assert live(*[fails_after(11.0 * start) for start in range(1, 20)], ends_well, manifest=script) == 0
+    assert run_launcher(*[fails_after(11.0 * number) for number in range(1, 20)], succeeds, manifest=script) == 0
     run.finished.unlink()
 
     same = fails_after(300.0)
-    assert live(same, same, same, same, manifest=script) == REQUEUE_EXIT_CODE
-    assert live(same, manifest=script) == 1
+    assert run_launcher(same, same, same, same, manifest=script) == REQUEUE_EXIT_CODE
+    assert run_launcher(same, manifest=script) == 1
 
-    assert live(*[fails_after(400.0)] * 19, ends_well, manifest=script) == 0, "in so many hours it has saved something"
+    assert run_launcher(*[fails_after(400.0)] * 19, succeeds, manifest=script) == 0, (
+        "an attempt of this length is assumed to have saved a checkpoint"
+    )
 
 
-def test_a_script_that_gets_further_is_not_given_up_though_its_quorum_stays_the_same(
-    live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
+def test_progressing_script_is_not_given_up_when_quorum_event_is_old(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The quorum is told only when it changes, and millions of events follow it."""
+    """A quorum event is written only when the quorum changes, and millions of events can follow it."""
     monkeypatch.setattr(restarts, "NODE_FAILURE_WINDOW_SECONDS", 0.0)
     monkeypatch.setattr(launcher_log, "RECENT_EVENTS_BYTES", 200)
 
-    def fails_later(step: int) -> Callable[[Ranks], list[Failure]]:
-        def look(ranks: Ranks) -> list[Failure]:
+    def fails_later(step: int) -> Callable[[FakeRanks], list[Failure]]:
+        def poll(ranks: FakeRanks) -> list[Failure]:
             attempt = mailbox.latest_attempt(run.lease_dir(1))
             launcher_log.record_event(run.events(1), "quorum", replica=1, attempt=attempt, step=step - 1)
             launcher_log.record_event(run.events(1), "weights", replica=1, attempt=attempt, step=step, hash="0" * 200)
             launcher_log.record_event(run.events(1), "commit", replica=1, attempt=attempt, step=step, committed=True)
-            return broken(ranks)
+            return raises_import_error(ranks)
 
-        return look
+        return poll
 
     script = replace(MANIFEST, script="my_train.py")
-    assert live(*[fails_later(5000 * start) for start in range(1, 9)], ends_well, manifest=script) == 0
+    assert run_launcher(*[fails_later(5000 * number) for number in range(1, 9)], succeeds, manifest=script) == 0
 
 
-@pytest.mark.parametrize(("others", "code"), [(9, 1), (10, 0)])
-def test_a_script_that_fails_after_the_last_step_may_not_have_saved_its_result(
-    live: Callable[..., int], run: RunDir, others: int, code: int
+@pytest.mark.parametrize(("peer_steps", "code"), [(9, 1), (10, 0)])
+def test_script_failure_at_end_of_run_is_error_unless_another_group_got_further(
+    run_launcher: Callable[..., int], run: RunDir, peer_steps: int, code: int
 ) -> None:
-    """If the others have done more steps, one of them has saved it."""
+    """If another group completed more steps, that group has saved the result."""
 
-    def fails_while_the_others_finish(ranks: Ranks) -> list[Failure]:
-        launcher_log.record_event(run.events(0), "commit", replica=0, step=others - 1, committed=True)
+    def fails_while_the_others_finish(ranks: FakeRanks) -> list[Failure]:
+        launcher_log.record_event(run.events(0), "commit", replica=0, step=peer_steps - 1, committed=True)
         run.finished.write_text("{}")
-        return trains_to(run, 9)(ranks)
+        return fails_at_step(run, 9)(ranks)
 
-    assert live(fails_while_the_others_finish, manifest=replace(MANIFEST, script="my_train.py")) == code
-    last = events(run)[-1]
+    assert run_launcher(fails_while_the_others_finish, manifest=replace(MANIFEST, script="my_train.py")) == code
+    last = group_events(run)[-1]
     assert ("result may not be saved" in last.get("why", "")) == bool(code)
 
 
-def test_the_monitor_waits_while_a_node_loads_an_image(live: Callable[..., int], run: RunDir) -> None:
-    assert live(ends_well, TFT_CONTAINER="nvcr.io#nvidia/pytorch:26.07-py3") == 0
-    assert [(event["what"], event["seconds"]) for event in events(run, "busy")] == [("image", 1800.0)]
+def test_launcher_reports_busy_while_container_image_loads(run_launcher: Callable[..., int], run: RunDir) -> None:
+    assert run_launcher(succeeds, TFT_CONTAINER="nvcr.io#nvidia/pytorch:26.07-py3") == 0
+    assert [(event["what"], event["seconds"]) for event in group_events(run, "busy")] == [("image", 1800.0)]
 
 
-def test_a_setting_that_fits_no_node_ends_the_group_and_is_named(live: Callable[..., int], run: RunDir) -> None:
-    assert live(TFT_INTERFACE="ib7") == 1
-    assert "has no active network interface ib7" in events(run)[-1]["reason"]
+def test_unknown_network_interface_gives_up_group_and_is_named(run_launcher: Callable[..., int], run: RunDir) -> None:
+    assert run_launcher(TFT_INTERFACE="ib7") == 1
+    assert "has no active network interface ib7" in group_events(run)[-1]["reason"]
 
 
-def test_an_unfit_node_is_left(live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health_check, "check_node", lambda *details: "GPU 3 does not answer")
-    assert live() == REQUEUE_EXIT_CODE
-    assert events(run)[0]["reason"] == "unfit node: GPU 3 does not answer"
-    assert live(TFT_REQUEUES="0") == 1
-
-
-def test_steps_of_a_start_that_ended_without_a_failure_are_progress(
-    live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
+def test_failed_health_check_requeues_group(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or moves that are weeks apart would add up, until the group is given up."""
-    monkeypatch.setattr(health_check, "check_node", lambda *details: "GPU 3 does not answer")
+    monkeypatch.setattr(health_check, "check_node", lambda *args: "GPU 3 does not answer")
+    assert run_launcher() == REQUEUE_EXIT_CODE
+    assert group_events(run)[0]["reason"] == "unfit node: GPU 3 does not answer"
+    assert run_launcher(TFT_REQUEUES="0") == 1
+
+
+def test_steps_of_attempt_without_failure_count_as_progress(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise requeues that are weeks apart would add up until the group is given up."""
+    monkeypatch.setattr(health_check, "check_node", lambda *args: "GPU 3 does not answer")
     fields = {"attempt": 0, "step": 899, "committed": True}
     append_events(run.events(1), Event(t=time.time(), kind="commit", replica=1, fields=fields))
-    live()
+    run_launcher()
     assert restarts.load_failures(run.lease_dir(1))[-1].newest == 900
 
 
-def test_a_hung_group_is_restarted_and_names_the_rank_and_the_line(live: Callable[..., int], run: RunDir) -> None:
-    seen: list[Ranks] = []
-
-    def hangs(ranks: Ranks) -> None:
-        if not seen:
-            mailbox.request_restart(run.lease_dir(1), attempt=1)
-            seen.append(ranks)
-
-    assert live(hangs, ends_well) == 0
-    assert seen[0].said == ["look"]
-    text = "rank 1 on w0 did not enter all_gather 812; it is in my_loss.py:40"
-    (told,) = events(run, "hang")
-    assert (told["rank"], told["collective"], told["line"]) == (1, "all_gather 812", "my_loss.py:40")
-    assert [stack["ranks"] for stack in told["stacks"]] == ["1", "0"], "the guilty one first"
-    assert told["text"] == text
-    assert (events(run)[0]["reason"], events(run)[0]["cause"]) == (f"hung: {text}", "HANG")
-
-
-def test_a_rank_that_gives_up_tells_of_a_hang_though_others_end_before_it(
-    live: Callable[..., int], run: RunDir
+def test_hung_group_is_restarted_and_hang_event_names_rank_and_line(
+    run_launcher: Callable[..., int], run: RunDir
 ) -> None:
-    """Their connections to it are closed."""
+    hung_ranks: list[FakeRanks] = []
 
-    def give_up(ranks: Ranks) -> list[Failure]:
+    def hangs(ranks: FakeRanks) -> None:
+        if not hung_ranks:
+            mailbox.request_restart(run.lease_dir(1), attempt=1)
+            hung_ranks.append(ranks)
+
+    assert run_launcher(hangs, succeeds) == 0
+    assert hung_ranks[0].requests == ["look"]
+    text = "rank 1 on w0 did not enter all_gather 812; it is in my_loss.py:40"
+    (hang,) = group_events(run, "hang")
+    assert (hang["rank"], hang["collective"], hang["line"]) == (1, "all_gather 812", "my_loss.py:40")
+    assert [stack["ranks"] for stack in hang["stacks"]] == ["1", "0"], "the blamed rank comes first"
+    assert hang["text"] == text
+    assert (group_events(run)[0]["reason"], group_events(run)[0]["cause"]) == (f"hung: {text}", "HANG")
+
+
+def test_collective_timeout_is_reported_as_hang_although_other_ranks_fail_first(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
+    """The other ranks fail because their connections to the timed-out rank are closed."""
+
+    def times_out(ranks: FakeRanks) -> list[Failure]:
         return [
             Failure(reason="rank 2 exited with code 1: Connection closed by peer", t=1.0),
             Failure(reason="rank 0 exited with code 1: Timed out", t=1.1, ending=ExitInfo(cause=Cause.HANG)),
         ]
 
-    assert live(give_up, ends_well) == 0
-    assert events(run)[0]["reason"].startswith("hung: rank 1 on w0 did not enter all_gather 812")
+    assert run_launcher(times_out, succeeds) == 0
+    assert group_events(run)[0]["reason"].startswith("hung: rank 1 on w0 did not enter all_gather 812")
 
 
-def test_a_mistake_is_told_though_others_have_waited_for_that_rank(live: Callable[..., int], run: RunDir) -> None:
-    """It took long to end."""
+def test_exception_is_reported_as_cause_although_other_ranks_time_out(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
+    """The failing rank was slow to exit, so the other ranks timed out while waiting for it."""
 
-    def fail(ranks: Ranks) -> list[Failure]:
+    def fail(ranks: FakeRanks) -> list[Failure]:
         return [
-            *broken(ranks),
+            *raises_import_error(ranks),
             Failure(reason="rank 1 exited with code 1: Timed out", t=10.0, ending=ExitInfo(cause=Cause.HANG)),
         ]
 
-    assert live(fail, ends_well) == 0
-    assert (events(run)[0]["cause"], events(run)[0]["error"]) == ("CRASH", MISTAKE.error)
+    assert run_launcher(fail, succeeds) == 0
+    assert (group_events(run)[0]["cause"], group_events(run)[0]["error"]) == ("CRASH", IMPORT_ERROR.error)
 
 
-def leaves(run: RunDir, when_told: Callable[[], None]) -> Callable[[Ranks], list[Failure] | None]:
-    """Ranks that leave the run between two steps when they are told to."""
+def leaves_on_request(run: RunDir, trigger: Callable[[], None]) -> Callable[[FakeRanks], list[Failure] | None]:
+    """Return a poll function that calls ``trigger`` until the ranks are asked to leave, and then exits cleanly."""
 
-    def look(ranks: Ranks) -> list[Failure] | None:
-        if not ranks.said:
-            when_told()
+    def poll(ranks: FakeRanks) -> list[Failure] | None:
+        if not ranks.requests:
+            trigger()
             return None
         launcher_log.record_event(run.events(1), "leave", replica=1, attempt=1, step=7)
         return []
 
-    return look
+    return poll
 
 
-def test_a_group_near_its_time_limit_is_requeued(live: Callable[..., int], run: RunDir, fake_run: FakeRun) -> None:
+def test_group_near_time_limit_leaves_and_is_requeued(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
+) -> None:
     fake_run.on("squeue", out="2099-01-01T00:00:00\n")
-    near = leaves(run, lambda: os.kill(os.getpid(), signal.SIGUSR2))
-    assert live(near, TFT_TIME_LIMIT_NOTICE="0") == REQUEUE_EXIT_CODE
-    assert (events(run)[0]["reason"], events(run)[0]["next"]) == (TIME_IS_UP, "requeued")
+    near_time_limit = leaves_on_request(run, lambda: os.kill(os.getpid(), signal.SIGUSR2))
+    assert run_launcher(near_time_limit, TFT_TIME_LIMIT_NOTICE="0") == REQUEUE_EXIT_CODE
+    assert (group_events(run)[0]["reason"], group_events(run)[0]["next"]) == (TIME_IS_UP, "requeued")
 
 
-def test_a_command_near_its_time_limit_leaves_after_its_next_checkpoint(
-    live: Callable[..., int], run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_command_near_time_limit_leaves_after_next_checkpoint(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake_run.on("squeue", out="2099-01-01T00:00:00\n")
     monkeypatch.setattr(
         "launcher.replica_group.leave_requests.leave_delay_fraction", lambda replica: 1e9
-    )  # the limit itself is far away
+    )  # The time limit itself is far away.
     monkeypatch.setattr(
         "launcher.replica_group.training_kinds.SAVE_REQUEST_TIMEOUT_SECONDS", 0.0
-    )  # these ranks cannot be asked to save
+    )  # These ranks do not support save requests.
     run.rank_log_dir(1, 1).mkdir(parents=True)
-    saved = 30
-    done = 0
+    save_step = 30
+    step = 0
     checkpoint = run.path / "last.pt"
     checkpoint.write_text("weights")
 
-    def trains(ranks: Ranks) -> list[Failure] | None:
-        nonlocal done
-        if ranks.said:
+    def trains(ranks: FakeRanks) -> list[Failure] | None:
+        nonlocal step
+        if ranks.requests:
             return [Failure(reason="rank 0 was killed by SIGTERM", killed=True)]
-        if done == 5:
+        if step == 5:
             os.kill(os.getpid(), signal.SIGUSR2)
-        if done == saved:
+        if step == save_step:
             files = {str(checkpoint): checkpoint.stat().st_ino}
-            SaveRecord(step=saved, files=files).write(str(run.rank_log_dir(1, 1) / "0-7.saved"))
-        launcher_log.record_event(run.events(1), "commit", replica=1, attempt=1, step=done, committed=True)
-        done += 1
-        return None if done < 1000 else []
+            SaveRecord(step=save_step, files=files).write(str(run.rank_log_dir(1, 1) / "0-7.saved"))
+        launcher_log.record_event(run.events(1), "commit", replica=1, attempt=1, step=step, committed=True)
+        step += 1
+        return None if step < 1000 else []
 
     command = replace(MANIFEST, script="train.py", python=sys.executable, lighthouse="")
     settings = {"TFT_TIME_LIMIT_NOTICE": "0.0001", "TFT_PYTHON": sys.executable}
-    assert live(trains, manifest=command, **settings) == REQUEUE_EXIT_CODE
-    assert saved < done < 1000
-    assert events(run)[-1]["reason"] == TIME_IS_UP
+    assert run_launcher(trains, manifest=command, **settings) == REQUEUE_EXIT_CODE
+    assert save_step < step < 1000
+    assert group_events(run)[-1]["reason"] == TIME_IS_UP
 
 
-@pytest.mark.parametrize(("lighthouse", "told"), [("", ["leave"]), ("http://login:29510", [])])
-def test_without_torchft_the_ranks_of_all_nodes_are_told_to_leave(
-    live: Callable[..., int], run: RunDir, lighthouse: str, told: list[str]
+@pytest.mark.parametrize(("lighthouse", "expected_requests"), [("", ["leave"]), ("http://login:29510", [])])
+def test_leave_request_reaches_all_nodes_only_without_torchft(
+    run_launcher: Callable[..., int], run: RunDir, lighthouse: str, expected_requests: list[str]
 ) -> None:
-    """They save together: one that has no signal would let the others wait."""
+    """Without torchft, the ranks save collectively, so a rank that missed the signal would block the others."""
     run.rank_log_dir(1, 1).mkdir(parents=True)
-    second_node = Ranks(ends_well, "")
+    second_node = FakeRanks(succeeds, "")
     command = replace(MANIFEST, script="train.py", python=sys.executable, lighthouse=lighthouse)
-    live(leaves(run, lambda: os.kill(os.getpid(), signal.SIGTERM)), manifest=command, others=[second_node])
-    assert second_node.said == told
+    run_launcher(
+        leaves_on_request(run, lambda: os.kill(os.getpid(), signal.SIGTERM)), manifest=command, others=[second_node]
+    )
+    assert second_node.requests == expected_requests
 
 
-@pytest.mark.parametrize("waits", [WaitTarget.NOTHING, WaitTarget.SOMETHING])
-def test_a_rank_that_does_not_end_is_named_unless_it_works(
-    live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, waits: WaitTarget
+@pytest.mark.parametrize("wait_target", [WaitTarget.NOTHING, WaitTarget.SOMETHING])
+def test_rank_that_does_not_exit_is_reported_only_if_it_is_waiting(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, wait_target: WaitTarget
 ) -> None:
-    """It may upload a model."""
+    """A busy rank may be uploading a model."""
     monkeypatch.setattr(stall_detector, "POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(stall_detector, "HANG_TIMEOUT_SECONDS", 0.05)
-    left = replace(HANGS[1], seems_to_wait=waits, stacks="in f, my_loss.py:40")
-    monkeypatch.setattr(Ranks, "inspect_ranks", lambda ranks, **details: [left])
-    looks = 0
+    remaining_rank = replace(HUNG_RANKS[1], seems_to_wait=wait_target, stacks="in f, my_loss.py:40")
+    monkeypatch.setattr(FakeRanks, "inspect_ranks", lambda ranks, **kwargs: [remaining_rank])
+    poll_count = 0
 
-    def hangs(ranks: Ranks) -> list[Failure] | None:
-        nonlocal looks
-        looks += 1
-        if looks == 1:
+    def hangs(ranks: FakeRanks) -> list[Failure] | None:
+        nonlocal poll_count
+        poll_count += 1
+        if poll_count == 1:
             launcher_log.record_event(run.events(1), "end", replica=1, attempt=1, rank=0)
-        return [] if looks == 100 or events(run, "held_up") else None
+        return [] if poll_count == 100 or group_events(run, "held_up") else None
 
     command = replace(MANIFEST, script="train.py", python=sys.executable, lighthouse="")
-    assert live(hangs, manifest=command) == 0
-    told = [event["text"] for event in events(run, "held_up")]
-    assert told == ["rank 1 on w0 did not exit, although other ranks succeeded; it is in my_loss.py:40"][: bool(waits)]
+    assert run_launcher(hangs, manifest=command) == 0
+    messages = [event["text"] for event in group_events(run, "held_up")]
+    assert (
+        messages
+        == ["rank 1 on w0 did not exit, although other ranks succeeded; it is in my_loss.py:40"][: bool(wait_target)]
+    )
 
 
-def test_a_script_that_saves_and_ends_when_it_is_told_to_leave_has_not_finished(
-    live: Callable[..., int], run: RunDir
+def test_script_that_exits_cleanly_on_leave_request_is_requeued_not_finished(
+    run_launcher: Callable[..., int], run: RunDir
 ) -> None:
-    def saves_and_ends(ranks: Ranks) -> list[Failure] | None:
-        if not ranks.said:
+    def saves_and_exits(ranks: FakeRanks) -> list[Failure] | None:
+        if not ranks.requests:
             os.kill(os.getpid(), signal.SIGUSR1)
             return None
         launcher_log.record_event(run.events(1), "end", replica=1, attempt=1, code=0)
         return []
 
-    assert live(saves_and_ends, manifest=replace(MANIFEST, script="my_train.py")) == REQUEUE_EXIT_CODE
+    assert run_launcher(saves_and_exits, manifest=replace(MANIFEST, script="my_train.py")) == REQUEUE_EXIT_CODE
     assert not run.finished.exists()
 
 
-def test_a_stopped_task_ends_between_two_steps(live: Callable[..., int], run: RunDir) -> None:
-    assert live(leaves(run, lambda: os.kill(os.getpid(), signal.SIGTERM))) == 128 + signal.SIGTERM
-    assert events(run)[0]["reason"] == "was stopped by SIGTERM"
+def test_sigterm_stops_group_between_steps(run_launcher: Callable[..., int], run: RunDir) -> None:
+    assert run_launcher(leaves_on_request(run, lambda: os.kill(os.getpid(), signal.SIGTERM))) == 128 + signal.SIGTERM
+    assert group_events(run)[0]["reason"] == "was stopped by SIGTERM"
 
 
-def test_an_old_copy_is_fenced(live: Callable[..., int], run: RunDir) -> None:
-    def replaced(ranks: Ranks) -> None:
+def test_superseded_attempt_is_fenced(run_launcher: Callable[..., int], run: RunDir) -> None:
+    def replaced(ranks: FakeRanks) -> None:
         if mailbox.latest_attempt(run.lease_dir(1)) == 1:
             mailbox.claim_next_attempt(run.lease_dir(1), "elsewhere")
 
-    assert live(replaced) == REQUEUE_EXIT_CODE
-    assert len(events(run, "fenced")) == 1
-    assert events(run) == []
-    assert not run.finished.exists(), "an old copy has not finished anything"
+    assert run_launcher(replaced) == REQUEUE_EXIT_CODE
+    assert len(group_events(run, "fenced")) == 1
+    assert group_events(run) == []
+    assert not run.finished.exists(), "a fenced attempt must not mark the run as finished"
 
 
-def test_a_group_that_cannot_ask_for_the_lighthouse_says_so_once(
-    live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_lighthouse_connection_error_is_logged_once(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Its script would wait without a word."""
+    """Otherwise the script would wait without any message."""
 
-    def connect(*details: object) -> None:
+    def connect(*args: object) -> None:
         raise BlindError("secret cannot be read: Permission denied")
 
     monkeypatch.setattr(LighthouseDir, "connect", connect)
     monkeypatch.setattr(launcher_loop, "LIGHTHOUSE_RETRY_INTERVAL_SECONDS", 0.01)
 
-    def waits(ranks: Ranks) -> list[Failure]:
+    def waits(ranks: FakeRanks) -> list[Failure]:
         with socket.create_connection(parse_url(ranks.lighthouse)) as connection:
             connection.sendall(b"GET /status HTTP/1.0\r\n\r\n")
             time.sleep(0.2)
         return []
 
-    assert live(waits, manifest=replace(MANIFEST, lighthouse="http://login:29510")) == 0
+    assert run_launcher(waits, manifest=replace(MANIFEST, lighthouse="http://login:29510")) == 0
     assert capsys.readouterr().err.count("cannot be reached: secret cannot be read: Permission denied") == 1
 
 
-def test_an_old_copy_does_not_reach_the_lighthouse(live: Callable[..., int], run: RunDir, lighthouse_url: str) -> None:
-    """Two copies of a group in one quorum would train with two shares."""
+def test_superseded_attempt_cannot_reach_lighthouse(
+    run_launcher: Callable[..., int], run: RunDir, lighthouse_url: str
+) -> None:
+    """Two attempts of one group in the same quorum would each get a share of the batch."""
     reached: list[bool] = []
 
     def reaches(lighthouse: str, seconds: float) -> bool:
@@ -637,67 +676,69 @@ def test_an_old_copy_does_not_reach_the_lighthouse(live: Callable[..., int], run
             return bool(connection.recv(1))
         return False
 
-    def replaced(ranks: Ranks) -> None:
+    def replaced(ranks: FakeRanks) -> None:
         if not reached:
             reached.append(reaches(ranks.lighthouse, 30.0))
             mailbox.claim_next_attempt(run.lease_dir(1), "elsewhere")
             reached.append(reaches(ranks.lighthouse, 1.0))
 
-    assert live(replaced, manifest=replace(MANIFEST, lighthouse=lighthouse_url)) == REQUEUE_EXIT_CODE
+    assert run_launcher(replaced, manifest=replace(MANIFEST, lighthouse=lighthouse_url)) == REQUEUE_EXIT_CODE
     assert reached == [True, False]
 
 
 @pytest.mark.parametrize(
-    ("ended", "failure", "code"),
+    ("finished_ranks", "failure", "code"),
     [
         ([0, 1], Failure(reason="rank 1 was killed by SIGSEGV", is_sudden=True), 0),
         ([0], Failure(reason="rank 1 was killed by SIGSEGV", is_sudden=True), 1),
         ([0, 1], Failure(reason="the evaluation after it exited with code 1"), 1),
     ],
 )
-def test_a_crash_after_the_last_line_of_a_script_starts_nothing_again(
-    live: Callable[..., int], run: RunDir, ended: list[int], failure: Failure, code: int
+def test_crash_after_all_ranks_finish_script_does_not_restart_group(
+    run_launcher: Callable[..., int], run: RunDir, finished_ranks: list[int], failure: Failure, code: int
 ) -> None:
-    def crashes_at_its_end(ranks: Ranks) -> list[Failure]:
+    def crashes_at_exit(ranks: FakeRanks) -> list[Failure]:
         for rank in 0, 1:
             launcher_log.record_event(run.events(1), "start", replica=1, attempt=1, rank=rank, pid=7)
-        for rank in ended:
+        for rank in finished_ranks:
             launcher_log.record_event(run.events(1), "end", replica=1, attempt=1, rank=rank, code=0, threads=[])
         return [failure]
 
-    def refuses(ranks: Ranks) -> list[Failure]:
+    def fails_fatally(ranks: FakeRanks) -> list[Failure]:
         return [Failure(reason="", ending=ExitInfo(cause=Cause.GROUPS_APART))]
 
     script = replace(MANIFEST, script="train.py")
-    assert live(crashes_at_its_end, refuses, manifest=script) == code
-    assert (events(run)[0].get("problem") == failure.reason) is (code == 0)
-    assert len(events(run)) == 1 + code
+    assert run_launcher(crashes_at_exit, fails_fatally, manifest=script) == code
+    assert (group_events(run)[0].get("problem") == failure.reason) is (code == 0)
+    assert len(group_events(run)) == 1 + code
 
 
-def test_a_script_that_does_not_leave_cannot_keep_a_cancelled_run_alive(
-    live: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_cancelled_run_kills_script_that_ignores_leave_request_and_removes_its_locks(
+    run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Nor other runs: what it has locked is free again."""
+    """A leftover lock file would block other runs."""
 
-    def trains_on(ranks: Ranks) -> None:
+    def keeps_training(ranks: FakeRanks) -> None:
         mailbox.request_shutdown(run, [1])
 
     monkeypatch.setattr(training_kinds.ScriptAttempt, "cancel_timeout", 0.05)
     run.rank_log_dir(1, 1).mkdir(parents=True)
     (lock := tmp_path / "lock").touch()
-    made = {"path": str(lock), "at": time.time(), "meets": False}
-    (run.rank_log_dir(1, 1) / f"{os.uname().nodename}.made").write_text(json.dumps(made))
-    assert live(trains_on, manifest=replace(MANIFEST, script="train.py", python="python", lighthouse="")) == 0
+    created_file = {"path": str(lock), "at": time.time(), "meets": False}
+    (run.rank_log_dir(1, 1) / f"{os.uname().nodename}.made").write_text(json.dumps(created_file))
+    assert (
+        run_launcher(keeps_training, manifest=replace(MANIFEST, script="train.py", python="python", lighthouse="")) == 0
+    )
     assert not lock.exists()
 
 
-def test_a_group_of_a_cancelled_run_leaves_and_does_not_come_back(
-    live: Callable[..., int], run: RunDir, fake_run: FakeRun
+def test_group_of_cancelled_run_exits_without_requeue_or_restart(
+    run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:
-    def leaves(ranks: Ranks) -> list[Failure] | None:
+    def exits_on_shutdown(ranks: FakeRanks) -> list[Failure] | None:
         mailbox.request_shutdown(run, [1])
-        return [] if ranks.said else None
+        return [] if ranks.requests else None
 
-    assert live(leaves) == 0
-    assert not fake_run.calls, "it is not requeued"
-    assert live() == 0, "nor started again"
+    assert run_launcher(exits_on_shutdown) == 0
+    assert not fake_run.calls, "the group must not be requeued"
+    assert run_launcher() == 0, "a new launcher must not start any ranks"

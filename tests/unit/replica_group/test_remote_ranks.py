@@ -1,4 +1,4 @@
-"""Ranks on another node of a replica group, with a program that stands in for srun."""
+"""Tests of the ranks on a replica group's other nodes, with a fake srun."""
 
 from __future__ import annotations
 
@@ -18,38 +18,37 @@ from launcher.node import health_check, slurm_step
 from launcher.node.launch_spec import LaunchSpec
 from launcher.recovery.failures import Failure
 from launcher.recovery.hangs.blamed_rank import UNRESPONSIVE, CollectiveCall, RankSnapshot, StackFrame
-from launcher.replica_group import all_ranks as parts
-from launcher.replica_group import remote_ranks
+from launcher.replica_group import all_ranks, remote_ranks
 from launcher.replica_group.all_ranks import poll_failures
 from launcher.replica_group.remote_ranks import RemoteRanks
 from launcher.tools.doctor import extract_error
 
 CALL = CollectiveCall(group="0", number=7, name="all_reduce")
-#: What a node says when the ranks of its first start have ended. It then waits for the next one.
-ENDED = r"""echo -e '\x1etft {"number": 1, "answer": null}'; exec cat"""
-#: What pyxis says of an image that does not start.
-OF_PYXIS = """\
+#: Shell commands that report the end of the first attempt, and then wait for the next request.
+REPORT_EXIT = r"""echo -e '\x1etft {"number": 1, "answer": null}'; exec cat"""
+#: The output of pyxis for an image that fails to start.
+PYXIS_ERROR = """\
 slurmstepd-w1: error: pyxis: child 27036 failed with error code: 1
 slurmstepd-w1: error: pyxis: failed to create container filesystem for image: /a.sqsh
 """
 
 
 @pytest.fixture
-def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], RemoteRanks]]:
-    """Ranks on node w1, where srun does what the shell commands say."""
-    monkeypatch.setattr(slurm_step, "CLOSE_TIMEOUT_SECONDS", 0.2)  # not all of these end by themselves
+def start_remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], RemoteRanks]]:
+    """Return a function that starts ranks on node w1, with a fake srun that runs the given shell commands."""
+    monkeypatch.setattr(slurm_step, "CLOSE_TIMEOUT_SECONDS", 0.2)  # Some of the fake steps never exit on their own.
     srun = tmp_path / "srun"
     srun.write_text('#!/bin/bash\ncd "$FOLDER"; eval "$DO"\n')
     srun.chmod(0o755)
 
-    def start(do: str) -> RemoteRanks:
+    def start(commands: str) -> RemoteRanks:
         path = f"{tmp_path}:{os.environ['PATH']}"
-        env = {"PATH": path, "FOLDER": str(tmp_path), "DO": do, "TFT_EVENTS": "events"}
-        first = LaunchSpec(
+        env = {"PATH": path, "FOLDER": str(tmp_path), "DO": commands, "TFT_EVENTS": "events"}
+        first_node_spec = LaunchSpec(
             entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"]
         )
         slurm_step.close_all()
-        nodes.append(RemoteRanks(first.for_node(1)))
+        nodes.append(RemoteRanks(first_node_spec.for_node(1)))
         return nodes[-1]
 
     nodes: list[RemoteRanks] = []
@@ -57,7 +56,7 @@ def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[
     slurm_step.close_all()
 
 
-def ended(*parts: RemoteRanks | Broken) -> list[Failure]:
+def wait_for_failures(*parts: RemoteRanks | DisconnectedRanks) -> list[Failure]:
     deadline = time.monotonic() + 20
     while (failures := poll_failures(parts, 0.0)) is None:  # type: ignore[arg-type]
         assert time.monotonic() < deadline
@@ -65,60 +64,62 @@ def ended(*parts: RemoteRanks | Broken) -> list[Failure]:
     return failures
 
 
-class Broken:
-    """Ranks of the first node, whose connection to the others has ended."""
+class DisconnectedRanks:
+    """The first node's ranks, which failed because they lost the connection to the other node."""
 
     def failures(self, seconds: float = 0.0) -> list[Failure]:
         return [Failure(reason="ConnectionError", t=1.0)]
 
 
-def test_the_cause_is_told_first_though_it_is_heard_last(
-    other: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
+def test_root_cause_sorts_first_when_reported_late(
+    start_remote: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = '[{"reason": "rank 1 on w1 was killed by SIGKILL", "t": 2, "killed": true, "node": "w1"}]'
-    monkeypatch.setattr(parts, "FAILURE_REPORT_TIMEOUT_SECONDS", 20.0)
-    part = other(rf"read start; sleep 0.3; echo '{told}' >node-1.json; {ENDED}")
-    failures = ended(Broken(), part)
+    report = '[{"reason": "rank 1 on w1 was killed by SIGKILL", "t": 2, "killed": true, "node": "w1"}]'
+    monkeypatch.setattr(all_ranks, "FAILURE_REPORT_TIMEOUT_SECONDS", 20.0)
+    remote = start_remote(rf"read start; sleep 0.3; echo '{report}' >node-1.json; {REPORT_EXIT}")
+    failures = wait_for_failures(DisconnectedRanks(), remote)
     assert [failure.node for failure in failures] == ["w1", ""]
 
 
-def test_an_srun_that_waits_for_ever_is_given_up(
-    other: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
+def test_node_is_unfit_if_srun_does_not_start_ranks_in_time(
+    start_remote: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    part = other("exec sleep 60")
-    assert part.failures() is None
+    remote = start_remote("exec sleep 60")
+    assert remote.failures() is None
     monkeypatch.setattr(remote_ranks, "NODE_START_TIMEOUT_SECONDS", 0.0)
-    assert [failure.reason for failure in part.failures() or ()] == ["unfit node: w1 did not start its ranks"]
-    remote_ranks.node_failures_path(part._spec).write_text("[]")
-    assert part.failures() is None, "it has started them now"
+    assert [failure.reason for failure in remote.failures() or ()] == ["unfit node: w1 did not start its ranks"]
+    remote_ranks.node_failures_path(remote._spec).write_text("[]")
+    assert remote.failures() is None, "the node has now started its ranks"
 
 
-def test_what_pyxis_says_of_an_image_is_told(other: Callable[[str], RemoteRanks]) -> None:
-    part = other(f"read start; printf '%s' '{OF_PYXIS}' >&2; exit 1")
-    reason = ended(part)[0].reason
+def test_pyxis_error_appears_in_failure_reason(start_remote: Callable[[str], RemoteRanks]) -> None:
+    remote = start_remote(f"read start; printf '%s' '{PYXIS_ERROR}' >&2; exit 1")
+    reason = wait_for_failures(remote)[0].reason
     assert reason.endswith(
         "w1 did not start its ranks: pyxis: failed to create container filesystem for image: /a.sqsh"
     )
-    assert extract_error(OF_PYXIS).endswith("error: pyxis: failed to create container filesystem for image: /a.sqsh")
+    assert extract_error(PYXIS_ERROR).endswith("error: pyxis: failed to create container filesystem for image: /a.sqsh")
 
 
-def test_a_node_that_does_not_start_its_ranks_is_unfit(other: Callable[[str], RemoteRanks]) -> None:
-    assert ended(other("exit 1"))[0].ending.cause is Cause.UNFIT_NODE
-    assert ended(other("echo [] >node-1.json; exit 137"))[0].reason == "the ranks on w1 were killed"
-    assert ended(other(f"read start; echo [] >node-1.json; {ENDED}")) == []
+def test_srun_failure_before_ranks_start_marks_node_unfit_unless_controller_is_down(
+    start_remote: Callable[[str], RemoteRanks],
+) -> None:
+    assert wait_for_failures(start_remote("exit 1"))[0].ending.cause is Cause.UNFIT_NODE
+    assert wait_for_failures(start_remote("echo [] >node-1.json; exit 137"))[0].reason == "the ranks on w1 were killed"
+    assert wait_for_failures(start_remote(f"read start; echo [] >node-1.json; {REPORT_EXIT}")) == []
 
-    for why in "Unable to contact slurm controller (connect failure)", "Socket timed out on send/recv operation":
-        away = f"srun: error: Unable to confirm allocation for job 7: {why}"
-        assert ended(other(f"echo '{away}' >&2; exit 1"))[0].ending.cause is Cause.CRASH
+    for error in "Unable to contact slurm controller (connect failure)", "Socket timed out on send/recv operation":
+        controller_error = f"srun: error: Unable to confirm allocation for job 7: {error}"
+        assert wait_for_failures(start_remote(f"echo '{controller_error}' >&2; exit 1"))[0].ending.cause is Cause.CRASH
 
 
-def test_ranks_on_another_node_get_all_that_the_job_has_there(tmp_path: Path) -> None:
-    """srun would take these variables for its flags. They may come from a job in which `sbatch` was typed."""
+def test_per_task_slurm_variables_are_hidden_from_srun_but_passed_to_ranks(tmp_path: Path) -> None:
+    """srun would treat these variables as flags. They may be inherited from the job in which `sbatch` was run."""
     srun = tmp_path / "srun"
     srun.write_text('#!/bin/bash\nenv >"$FOLDER/env"; head -n 1 >"$FOLDER/words"\n')
     srun.chmod(0o755)
 
-    shares = {
+    resource_variables = {
         "SLURM_CPUS_PER_TASK": "1",
         "SLURM_GPUS_PER_TASK": "1",
         "SLURM_TRES_PER_TASK": "cpu=4",
@@ -129,56 +130,64 @@ def test_ranks_on_another_node_get_all_that_the_job_has_there(tmp_path: Path) ->
         "FOLDER": str(tmp_path),
         "TFT_EVENTS": str(tmp_path / "0.events.jsonl"),
         "SLURM_JOB_ID": "7",
-        **shares,
+        **resource_variables,
     }
-    first = LaunchSpec(entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"])
-    there = RemoteRanks(first.for_node(1))
-    assert ended(there)
+    first_node_spec = LaunchSpec(
+        entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"]
+    )
+    remote = RemoteRanks(first_node_spec.for_node(1))
+    assert wait_for_failures(remote)
 
-    handed = (tmp_path / "env").read_text().splitlines()
-    assert [line for line in handed if line.startswith("SLURM_")] == ["SLURM_JOB_ID=7"]
-    assert json.loads((tmp_path / "words").read_text())["start"]["env"] == shares, "scripts may read them"
+    srun_env = (tmp_path / "env").read_text().splitlines()
+    assert [line for line in srun_env if line.startswith("SLURM_")] == ["SLURM_JOB_ID=7"]
+    assert json.loads((tmp_path / "words").read_text())["start"]["env"] == resource_variables, (
+        "scripts may read these variables"
+    )
 
 
-def test_ranks_in_an_image_begin_when_all_nodes_have_loaded_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise those of a fast node would give up."""
+def test_containerized_ranks_start_only_after_all_nodes_load_image(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the ranks of a fast node would time out."""
     env = {"TFT_EVENTS": str(tmp_path / "0.events.jsonl")}
     image = ["--container-image=x"]
-    first = LaunchSpec(
+    first_node_spec = LaunchSpec(
         entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"], image=image
     )
-    began: list[int] = []
-    began_before: list[int] = []
+    started_nodes: list[int] = []
+    started_before_load: list[int] = []
 
-    def train(here: remote_ranks.NodeAgent, start: LaunchSpec) -> list[Failure]:
-        began.append(start.node)
+    def train(agent: remote_ranks.NodeAgent, spec: LaunchSpec) -> list[Failure]:
+        started_nodes.append(spec.node)
         return []
 
     def load() -> None:
-        """The other node needs longer."""
+        """Simulate a node that is slower to load the image."""
         time.sleep(0.5)
-        began_before.extend(began)
-        remote_ranks.node_failures_path(first.for_node(1)).write_text("[]")
+        started_before_load.extend(started_nodes)
+        remote_ranks.node_failures_path(first_node_spec.for_node(1)).write_text("[]")
 
     monkeypatch.setattr(remote_ranks.NodeAgent, "_run_ranks", train)
-    monkeypatch.setattr(remote_ranks, "send_response", lambda question, found: None)
-    slow = threading.Thread(target=load)
-    slow.start()
-    remote_ranks.NodeAgent()._run_attempt({"start": asdict(first)})
-    slow.join()
-    assert (began_before, began) == ([], [0])
+    monkeypatch.setattr(remote_ranks, "send_response", lambda request, response: None)
+    slow_node = threading.Thread(target=load)
+    slow_node.start()
+    remote_ranks.NodeAgent()._run_attempt({"start": asdict(first_node_spec)})
+    slow_node.join()
+    assert (started_before_load, started_nodes) == ([], [0])
 
 
-def test_ranks_are_asked_and_killed_through_srun(other: Callable[[str], RemoteRanks], tmp_path: Path) -> None:
+def test_remote_ranks_are_inspected_and_aborted_through_srun(
+    start_remote: Callable[[str], RemoteRanks], tmp_path: Path
+) -> None:
     rank = RankSnapshot(rank=1, node="w1", stack=[StackFrame(file="x.py", line=4, function="f")], calls=[CALL])
     (tmp_path / "answer").write_text(
         json.dumps({"number": 2, "answer": remote_ranks.RANKS_ADAPTER.dump_python([rank], mode="json")})
     )
-    there = other(
-        rf"read start; read what; echo $what >said; echo hello; echo -e '\x1etft '$(<answer); read kill; {ENDED}"
+    remote = start_remote(
+        rf"read start; read what; echo $what >said; echo hello; echo -e '\x1etft '$(<answer); read kill; {REPORT_EXIT}"
     )
 
-    assert there.inspect_ranks(is_last=True) == [rank]
+    assert remote.inspect_ranks(is_last=True) == [rank]
     assert json.loads((tmp_path / "said").read_text()) == {
         "do": "look",
         "with_stacks": True,
@@ -186,54 +195,56 @@ def test_ranks_are_asked_and_killed_through_srun(other: Callable[[str], RemoteRa
         "number": 2,
     }
 
-    there.abort()
-    there.wait()
-    assert there._step.returncode is None, "the next start uses it, too"
+    remote.abort()
+    remote.wait()
+    assert remote._step.returncode is None, "the next attempt reuses the step"
 
 
-def test_a_node_that_does_not_end_its_ranks_is_remembered(
-    other: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
+def test_node_that_does_not_stop_its_ranks_is_excluded(
+    start_remote: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A command may go on without it."""
+    """A command may continue without that node."""
     monkeypatch.setattr(remote_ranks, "EXIT_TIMEOUT_SECONDS", 0.1)
     monkeypatch.setattr(slurm_step.SlurmStep, "excluded_nodes", set())
-    lost = other("exit 1")
-    assert ended(lost)
+    lost = start_remote("exit 1")
+    assert wait_for_failures(lost)
     lost.wait()
-    assert not slurm_step.SlurmStep.excluded_nodes, "Slurm knows of it"
-    other("exec sleep 60").wait()
+    assert not slurm_step.SlurmStep.excluded_nodes, "a node whose step has exited needs no exclusion"
+    start_remote("exec sleep 60").wait()
     assert slurm_step.SlurmStep.excluded_nodes == {"w1"}
 
 
-def test_ranks_of_a_node_that_does_not_answer_are_named(
-    other: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
+def test_inspection_marks_ranks_of_silent_node_as_unresponsive(
+    start_remote: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or those that wait for them would be to blame."""
+    """Otherwise the ranks that wait for them would be blamed."""
     monkeypatch.setattr(remote_ranks, "INSPECT_TIMEOUT_SECONDS", 0.1)
-    there = other("exec sleep 60")
-    assert there.inspect_ranks() == [], "its ranks have not begun"
-    remote_ranks.node_failures_path(there._spec).write_text("[]")
-    assert [(rank.rank, rank.node, rank.trouble) for rank in there.inspect_ranks()] == [(1, "w1", UNRESPONSIVE)]
+    remote = start_remote("exec sleep 60")
+    assert remote.inspect_ranks() == [], "the ranks have not started yet"
+    remote_ranks.node_failures_path(remote._spec).write_text("[]")
+    assert [(rank.rank, rank.node, rank.trouble) for rank in remote.inspect_ranks()] == [(1, "w1", UNRESPONSIVE)]
 
 
 @pytest.mark.parametrize(
-    ("ending", "is_asked"),
+    ("ending", "is_inspected"),
     [(ExitInfo(), True), (ExitInfo(cause=Cause.HANG), True), (ExitInfo(cause=Cause.OUT_OF_MEMORY), False)],
 )
-def test_another_node_tells_what_its_ranks_did_if_one_of_them_may_hang(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: ExitInfo, is_asked: bool
+def test_node_agent_saves_final_inspection_only_if_failure_may_be_hang(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: ExitInfo, is_inspected: bool
 ) -> None:
-    """A rank on the first node has given up, and here only connections were lost because of that."""
-    hangs = RankSnapshot(rank=1, node="w1", calls=[CALL])
+    """A rank on the first node may have timed out, which this node sees only as lost connections."""
+    snapshot = RankSnapshot(rank=1, node="w1", calls=[CALL])
     failure = Failure(reason="Connection closed by peer", ending=ending)
-    lost = SimpleNamespace(
-        fork=int, failures=lambda seconds: [failure], inspect_ranks=lambda is_last: [hangs], abort=int, wait=int
+    fake_ranks = SimpleNamespace(
+        fork=int, failures=lambda seconds: [failure], inspect_ranks=lambda is_last: [snapshot], abort=int, wait=int
     )
-    monkeypatch.setattr(remote_ranks, "create_node_ranks", lambda start: lost)
-    monkeypatch.setattr(health_check, "check_node", lambda *details, **more: "")
+    monkeypatch.setattr(remote_ranks, "create_node_ranks", lambda node_spec: fake_ranks)
+    monkeypatch.setattr(health_check, "check_node", lambda *args, **kwargs: "")
 
     env = {"REPLICA_GROUP_ID": "0", "TFT_ATTEMPT": "1", "TFT_EVENTS": str(tmp_path / "events"), "TFT_DEVICE": "cpu"}
-    first = LaunchSpec(entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"])
-    there = first.for_node(1)
-    assert remote_ranks.NodeAgent()._run_ranks(there) == [failure]
-    assert remote_ranks.final_inspection_path(there).exists() == is_asked
+    first_node_spec = LaunchSpec(
+        entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"]
+    )
+    spec = first_node_spec.for_node(1)
+    assert remote_ranks.NodeAgent()._run_ranks(spec) == [failure]
+    assert remote_ranks.final_inspection_path(spec).exists() == is_inspected
