@@ -15,7 +15,7 @@ from launcher.monitor.state.late_groups import (
 from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.recovery.guardian_rules import REQUEUE_HELD_REASON, required_actions
+from launcher.recovery.guardian_rules import KILL_WAIT_SECONDS, REQUEUE_HELD_REASON, required_actions
 from launcher.recovery.replacements import STUCK_TASK_TIMEOUT_SECONDS
 from launcher.slurm import LAUNCH_FAILED_REASONS
 from tests.support.events import (
@@ -63,8 +63,8 @@ def test_start_now_does_not_wait_after_voluntary_exit() -> None:
 
 
 def test_start_now_waits_for_kill_wait_after_unconfirmed_exit() -> None:
-    assert guardian_actions(state_with_silent_group(), 140.0, REQUEUED_TASK) == []
-    assert guardian_actions(state_with_silent_group(), 150.0, REQUEUED_TASK) == [("start_now", 1)]
+    assert guardian_actions(state_with_silent_group(), 111.0 + KILL_WAIT_SECONDS, REQUEUED_TASK) == []
+    assert guardian_actions(state_with_silent_group(), 113.0 + KILL_WAIT_SECONDS, REQUEUED_TASK) == [("start_now", 1)]
 
 
 def test_guardian_keeps_start_time_set_by_user() -> None:
