@@ -2,6 +2,7 @@
 
 - `checks.py`: runs all checks in order
 - `titan_config.py`: parses a config file as torchtitan does
+- `config_type.py`: the static type of a parsed config
 - `extra_fields.py`: the fields that the launcher adds to torchtitan's configuration
 - `recipes.py`: torchtitan 0.4 recipes
 - `user_modules.py`: makes the modules that a config names importable from the working directory

@@ -6,11 +6,12 @@ The result becomes a torchtitan flag. The run's manifest stores that flag, so sc
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from launcher.common.errors import UsageError
 from launcher.common.run_kind import RunKind
 from launcher.data.batches import data_parallel_size
+from launcher.preflight.config_type import JobConfig
 from launcher.preflight.ignored_fields import fields_set_by
 from launcher.settings import Settings
 
@@ -35,7 +36,7 @@ class DerivedBatchSize(NamedTuple):
     messages: tuple[str, ...] = ()
 
 
-def derive_batch_size(settings: Settings, config: Any) -> DerivedBatchSize:
+def derive_batch_size(settings: Settings, config: JobConfig) -> DerivedBatchSize:
     """Apply ``--micro-batches-per-group``, or choose a value for it if a shipped config's batch would be rejected.
 
     A run that resumes keeps its batch size. Raises UsageError if both the setting and a flag set the batch size.
@@ -73,7 +74,7 @@ def derive_batch_size(settings: Settings, config: Any) -> DerivedBatchSize:
     return DerivedBatchSize(flags=(f"--{FIELD}={share * round_samples}",), messages=(note,))
 
 
-def _micro_batch_samples(settings: Settings, config: Any) -> int:
+def _micro_batch_samples(settings: Settings, config: JobConfig) -> int:
     """Return the samples per micro-batch, or 0 if the sizes are invalid, which `setting_rules` reports."""
     try:
         readers = data_parallel_size(config.parallelism, settings.local_world_size * settings.nodes_per_replica)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Any
 
 from launcher.checkpoints.hf_model import has_safetensors
+from launcher.preflight.config_type import JobConfig
 
 
-def find_suspicious_values(config: Any) -> Iterator[str]:
+def find_suspicious_values(config: JobConfig) -> Iterator[str]:
     """Yield warnings about config values that are valid but probably unintended.
 
     They cover weights in the tokenizer directory that the run does not load and, unless the model is a recipe, the
@@ -27,7 +27,7 @@ def find_suspicious_values(config: Any) -> Iterator[str]:
         yield f"the run ends before its first validation: validation.freq is {config.validation.freq} steps"
 
 
-def _learning_rate_warnings(config: Any) -> Iterator[str]:
+def _learning_rate_warnings(config: JobConfig) -> Iterator[str]:
     """Yield a warning if ``min_lr_factor`` looks like an absolute rate, or if warmup takes over half the run."""
     schedule = config.lr_scheduler
     rate, factor = config.optimizer.lr, schedule.min_lr_factor

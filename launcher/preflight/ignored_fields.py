@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from launcher.common.errors import LAUNCHER
+from launcher.preflight.config_type import JobConfig
 from launcher.settings import Settings
 
 #: Fields that only LocalSGD and DiLoCo use.
@@ -85,7 +86,7 @@ RESERVED_FLAGS: Mapping[str, str] = {
 }
 
 
-def non_default_fields(config: Any, names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def non_default_fields(config: JobConfig, names: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield the ``(dotted name, message)`` items of ``names`` whose field in ``config`` is not at its default."""
     defaults = type(config)()
     for name, message in names.items():
@@ -93,11 +94,12 @@ def non_default_fields(config: Any, names: Mapping[str, str]) -> Iterator[tuple[
             yield name, message
 
 
-def _field_value(config: Any, name: str) -> Any:
+def _field_value(config: JobConfig, name: str) -> Any:
     """Return the value of a dotted field name, or None if the configuration has no such field."""
+    value: object = config
     for part in name.split("."):
-        config = getattr(config, part, None)
-    return config
+        value = getattr(value, part, None)
+    return value
 
 
 def fields_set_by(flags: Sequence[str]) -> list[str]:

@@ -17,12 +17,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import is_dataclass
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 from launcher.common import project_paths, text_files
 from launcher.common.errors import UsageError
 from launcher.common.output import strip_ansi
 from launcher.preflight import field_errors, toml_errors
+from launcher.preflight.config_type import JobConfig
 from launcher.preflight.extra_fields import with_extra_fields
 from launcher.preflight.user_modules import allow_user_modules
 
@@ -58,7 +59,7 @@ def load_toml(file: Path) -> dict[str, Any]:
     return config
 
 
-def parse_job_config(file: Path, flags: Sequence[str]) -> Any:
+def parse_job_config(file: Path, flags: Sequence[str]) -> JobConfig:
     """Parse a file and overriding flags into a ``JobConfig``, raising UsageError for any error or parser warning.
 
     Only a ``UserWarning`` counts, which is how torchtitan reports a value of the wrong type.
@@ -70,7 +71,7 @@ def parse_job_config(file: Path, flags: Sequence[str]) -> Any:
         with _config_manager_without_torch() as manager, warnings.catch_warnings(), contextlib.redirect_stderr(output):
             warnings.simplefilter("error", UserWarning)  # torchtitan only warns about values of the wrong type.
             reader = with_extra_fields(manager)()
-            return reader.parse_args(arguments)
+            return cast(JobConfig, reader.parse_args(arguments))
     except SystemExit:
         raise UsageError(
             f"torchtitan rejected the flags: {_explain_flag_error(output.getvalue(), reader.known, flags)}"

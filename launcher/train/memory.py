@@ -10,7 +10,6 @@ import os
 import resource
 import socket
 from collections.abc import Iterator
-from typing import Any
 
 import psutil
 import torch
@@ -23,6 +22,7 @@ from launcher.data.step_layout import (
     num_host_sums,
     pinned_block_bytes,
 )
+from launcher.preflight.config_type import JobConfig
 from launcher.train import float8_blocks
 from launcher.train.gradients import sum_dtype
 
@@ -51,7 +51,7 @@ GPU_LIBRARY_BYTES, EXCHANGE_BUFFER_BYTES = 3 << 30, 2 << 30
 
 def estimate_host_memory(
     parameters: int,
-    config: Any,
+    config: JobConfig,
     *,
     ranks: int,
     nodes: int,
@@ -110,7 +110,13 @@ def estimate_host_memory(
 
 
 def estimate_gpu_memory(
-    parameters: int, config: Any, activations: int, *, ranks: int, micro_batches: int, sums: torch.dtype = torch.float32
+    parameters: int,
+    config: JobConfig,
+    activations: int,
+    *,
+    ranks: int,
+    micro_batches: int,
+    sums: torch.dtype = torch.float32,
 ) -> dict[str, float]:
     """Estimate each GPU's memory in bytes by purpose, assuming that the model is sharded evenly over ``ranks``.
 
@@ -137,7 +143,7 @@ def estimate_gpu_memory(
     }
 
 
-def require_host_memory(parameters: int, config: Any, *, on_gpu: bool, micro_batches: int) -> None:
+def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, micro_batches: int) -> None:
     """Raise `RankExit` if the estimated host memory exceeds the node's total memory or the Slurm job's limit.
 
     Call this before allocating. The numbers of ranks, nodes and groups and the dtype of the sums come from the
@@ -184,7 +190,7 @@ def host_memory_limit() -> int:
 
 
 @contextlib.contextmanager
-def explain_gpu_oom(config: Any) -> Iterator[None]:
+def explain_gpu_oom(config: JobConfig) -> Iterator[None]:
     """Convert a GPU out-of-memory error to a `RankExit` that suggests which settings to change."""
     try:
         yield

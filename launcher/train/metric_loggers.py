@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from queue import SimpleQueue
 from typing import Any
 
+from launcher.preflight.config_type import JobConfig
 from launcher.train.appender import FLUSH_TIMEOUT_SECONDS
 from launcher.train.recorder import Recorder
 from launcher.train.replica_model import ReplicaModel
@@ -30,7 +31,7 @@ class MetricLoggers:
 
     def __init__(
         self,
-        config: Any,
+        config: JobConfig,
         model: ReplicaModel,
         recorder: Recorder,
         processor: Any,
@@ -162,7 +163,7 @@ class AsyncTensorBoardLogger:
                 self._writer.close()
 
 
-def _create_wandb_run(config: Any, rank: int) -> WandbRun:
+def _create_wandb_run(config: JobConfig, rank: int) -> WandbRun:
     """Create a separate W&B run for this rank.
 
     On ranks other than 0, this first appends the rank to any W&B run ID and name in ``os.environ``.
@@ -171,7 +172,7 @@ def _create_wandb_run(config: Any, rank: int) -> WandbRun:
     return WandbRun(logger.warning, config.job.dump_folder, config=config.to_dict())
 
 
-def _log_job_config(config: Any, recorder: Recorder) -> None:
+def _log_job_config(config: JobConfig, recorder: Recorder) -> None:
     """Log the job description, and print or save the configuration if the job's settings request it.
 
     The settings are ``job.print_config`` and ``job.save_config_file``. Only replica group 0 saves the file, and a write

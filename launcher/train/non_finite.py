@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import Any
 
 import torch.distributed as dist
 
@@ -18,6 +17,7 @@ from launcher.train.gradients import ShareCheck
 from launcher.train.non_finite_verdict import Action, GroupReport, RetryState, TryResult
 from launcher.train.quorum import StepFailedError, gather_over_groups, max_over_ranks, run_or_fail_step
 from launcher.train.recorder import Recorder
+from launcher.train.step_manager import StepManager
 
 
 class NonFiniteExit(RankExit):
@@ -36,7 +36,7 @@ class NonFiniteSteps:
         self._quorum_id = -1
         """ID of the quorum in which the groups last merged their histories."""
 
-    def merge_histories(self, manager: Any, step: int) -> None:
+    def merge_histories(self, manager: StepManager, step: int) -> None:
         """Merge the histories of all groups if the quorum is new, raising `StepFailedError` if a group is lost.
 
         Every failed try causes a new quorum.
@@ -50,7 +50,7 @@ class NonFiniteSteps:
         self._share_check.start()
         return self.state.assign_shares(shares)
 
-    def check_before_commit(self, manager: Any, step: int, *, is_infinite: bool) -> None:
+    def check_before_commit(self, manager: StepManager, step: int, *, is_infinite: bool) -> None:
         """Report an error to ``manager`` unless the step may be committed, with or without its update.
 
         ``is_infinite`` is True if this rank's shard of the summed gradient is not finite.
@@ -64,7 +64,7 @@ class NonFiniteSteps:
         elif is_infinite:
             manager.report_error(RuntimeError(f"a gradient of step {step + 1} is not finite"))
 
-    def _judge_retry(self, manager: Any, step: int, is_infinite: bool) -> None:
+    def _judge_retry(self, manager: StepManager, step: int, is_infinite: bool) -> None:
         """Gather the results of a retry from all ranks and groups, and apply the verdict."""
         is_share_infinite = self._share_check.finish()
         try:

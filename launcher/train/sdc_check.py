@@ -10,7 +10,6 @@ import os
 import signal
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, replace
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -20,6 +19,7 @@ from launcher.train.injected_faults import WRONG_GRADIENTS
 from launcher.train.quorum import StepFailedError, gather_over_groups
 from launcher.train.recorder import Recorder
 from launcher.train.sdc_verdict import NON_FINITE, NONE, GradientDigests, SdcHistory, decide_verdict
+from launcher.train.step_manager import StepManager
 
 #: Number of bits kept from each rank's gradient digest, so that the sum over 2**15 ranks fits in an int64.
 DIGEST_BITS = 48
@@ -54,7 +54,7 @@ class SdcCheck:
         """Corrupt this rank's gradients in all future comparisons, for a drill."""
         self._inject_corruption = True
 
-    def run_if_due(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
+    def run_if_due(self, manager: StepManager, step: int, gradient: GradientDigestFn) -> None:
         """Compare gradients with the other groups if the quorum has changed or a new comparison interval has started.
 
         Does nothing if comparisons are disabled or there is only one group.
@@ -70,7 +70,7 @@ class SdcCheck:
             self._compare(manager, step, gradient)
             self._latest_check = now
 
-    def _compare(self, manager: Any, step: int, gradient: GradientDigestFn) -> None:
+    def _compare(self, manager: StepManager, step: int, gradient: GradientDigestFn) -> None:
         """Compute the same micro-batch in all groups, and call `_handle_mismatch` if their gradients differ.
 
         The groups first merge their comparison history, and skip the comparison if any of them has disabled the check.
@@ -99,7 +99,7 @@ class SdcCheck:
         ]
         self._handle_mismatch(manager, step, digests)
 
-    def _handle_mismatch(self, manager: Any, step: int, digests: Sequence[GradientDigests]) -> None:
+    def _handle_mismatch(self, manager: StepManager, step: int, digests: Sequence[GradientDigests]) -> None:
         """Raise `RankExit` if this group is suspected, `StepFailedError` if another is, or else disable the check."""
         verdict = decide_verdict(digests, self._history, step)
         if self._recorder.replica in verdict.suspects:
@@ -118,7 +118,7 @@ class SdcCheck:
 
     # -- Collectives -----------------------------------------------------------------------------
 
-    def _sync_history(self, manager: Any) -> list[tuple[int, int]]:
+    def _sync_history(self, manager: StepManager) -> list[tuple[int, int]]:
         """Merge the comparison histories of all groups, and return each group's replica number and `join_step`.
 
         This passes the results of earlier comparisons on to groups that started later.

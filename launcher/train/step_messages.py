@@ -14,12 +14,14 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch.distributed import ReduceOp
+
+from launcher.train.step_manager import StepManager
 
 Number = TypeVar("Number", int, float)
 
@@ -81,7 +83,7 @@ class InterGroupMessage:
     """For each group, the microseconds from the previous such message until it finished computing its share."""
     expert_token_counts: NDArray[np.int64]
 
-    def all_reduce(self, manager: Any) -> InterGroupMessage:
+    def all_reduce(self, manager: StepManager) -> InterGroupMessage:
         """Sum this message across all replica groups, wait for the result, and return it as a new message.
 
         A lost group raises no exception here. Check ``manager`` for an error afterwards: if it has one, the result is

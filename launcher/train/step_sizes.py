@@ -25,8 +25,9 @@ from launcher.data.batch_schedule import (
     history_verdict,
 )
 from launcher.train.micro_batches import MicroBatchLoader
-from launcher.train.quorum import SingleGroupManager, StepFailedError, TrainerManager, max_over_ranks, sum_over_groups
+from launcher.train.quorum import StepFailedError, max_over_ranks, sum_over_groups
 from launcher.train.recorder import Recorder
+from launcher.train.step_manager import StepManager
 
 #: Number of replica groups that record the schedule as an event, in case one of them cannot write.
 NUM_REPORTERS = 2
@@ -38,8 +39,6 @@ RESIZE_CHECK_STEPS = 100
 #: How long that check waits for the shared file system. A later check uses the late result.
 RESIZE_READ_TIMEOUT_SECONDS = 0.5
 SPLIT_COMMIT = "a replica group committed a step that the others repeated with another batch size"
-
-Manager = TrainerManager | SingleGroupManager
 
 
 class ResizeReader:
@@ -108,7 +107,7 @@ class StepSizes:
     def _restart_error(self) -> RankExit:
         return RankExit(f"error: {SPLIT_COMMIT}, so this group must restart and heal", Cause.CRASH)
 
-    def confirm_if_due(self, manager: Manager, *, is_new_quorum: bool) -> None:
+    def confirm_if_due(self, manager: StepManager, *, is_new_quorum: bool) -> None:
         """Adopt a healed or loaded state, and agree with the other groups on the schedule and the size of the run.
 
         All ranks of all groups must call this before each step. It usually communicates only in a new quorum.

@@ -7,10 +7,11 @@ from typing import Any
 
 from launcher.data.identity import Dataset
 from launcher.data.phases import Phase
+from launcher.preflight.config_type import JobConfig
 
 
 def summarize_data(
-    config: Any, phase: Phase, datasets: Mapping[str, Dataset], initial_step: int
+    config: JobConfig, phase: Phase, datasets: Mapping[str, Dataset], initial_step: int
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the ``datasets`` and ``phases`` fields of a `Plan`, and lines on the tokens and epochs of the run."""
     training, start = config.training, phase.start

@@ -9,14 +9,11 @@
 - `titan_metrics.py`: throughput, memory and loss metrics
 """
 
-from torchtitan.config import JobConfig
-
 from launcher.train.titan.config import build_tokenizer, convert_to_hf, count_parameters, load_config
 from launcher.train.titan.titan_metrics import TitanMetrics
 from launcher.train.titan.titan_model import TitanModel, build_semi_sync
 
 __all__ = [
-    "JobConfig",
     "TitanMetrics",
     "TitanModel",
     "build_semi_sync",

@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torchtitan.config import JobConfig
 from torchtitan.config.job_config import Comm
 from torchtitan.distributed import ParallelDims, utils
 from torchtitan.tools.utils import device_type
 
+from launcher.preflight.config_type import JobConfig
 from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 from launcher.train.flight_recorder import preserve_dump_settings
 

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 from torchtitan.components import metrics as titan_metrics
 from torchtitan.components.metrics import DeviceMemStats, LoggerContainer, MetricsProcessor, _build_metric_logger
-from torchtitan.config import JobConfig
 from torchtitan.tools.utils import device_type
 
+from launcher.preflight.config_type import JobConfig
 from launcher.train.metric_loggers import MetricLoggers
 from launcher.train.recorder import Recorder
 from launcher.train.titan.titan_model import TitanModel

@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 from torchtitan import train
-from torchtitan.config import JobConfig
 from torchtitan.protocols.model_converter import build_model_converters
 from torchtitan.tools.utils import device_type
 
+from launcher.preflight.config_type import JobConfig
 from launcher.train import llama
 from launcher.train.replica_model import ReplicaModel
 from launcher.train.titan import device_mesh
@@ -25,7 +25,7 @@ class UpstreamTrainer(train.Trainer):
 
     def __init__(self, config: JobConfig) -> None:
         """Connect the ranks and build the model, with checkpoints, validation, torchft, metrics and clipping off."""
-        disabled = {
+        disabled: dict[str, Any] = {
             "checkpoint": config.checkpoint,
             "validation": config.validation,
             "fault_tolerance": config.fault_tolerance,

@@ -16,6 +16,7 @@ from torchtitan.trainer import Trainer
 
 from launcher.common.errors import LAUNCHER
 from launcher.data.batches import MODEL_PARALLEL_DEGREES
+from launcher.preflight.config_type import JobConfig
 
 #: Run settings that must keep their defaults because the recipe defines them.
 RECIPE_OWNED_SETTINGS = (
@@ -78,7 +79,7 @@ IGNORED_FIELDS: Mapping[str, str] = {
 GROUP_DEPENDENT_MODULES = (QuantileBalancedTopKRouter, QKClipFlexInnerAttention)
 
 
-def find_problems(config: Any, recipe: Any) -> Iterator[str]:
+def find_problems(config: JobConfig, recipe: Any) -> Iterator[str]:
     """Yield a message for each recipe feature that is unsupported and each conflict with the settings in ``config``.
 
     If the recipe is not a configuration of torchtitan's ``Trainer``, this reports that and skips the remaining checks.
@@ -126,7 +127,7 @@ def _differs_from_default(recipe: Any, name: str) -> bool:
     return bool(getattr(owner, last) != (field.default_factory() if has_factory else field.default))
 
 
-def _check_settings(config: Any, recipe: Any) -> Iterator[str]:
+def _check_settings(config: JobConfig, recipe: Any) -> Iterator[str]:
     """Yield a message for each run setting or training method that cannot be used with the recipe.
 
     The settings in `MIRRORED_FIELDS` must match the recipe, but debug settings only if the recipe sets them. Pipelining

@@ -15,12 +15,13 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.tools.utils import set_default_dtype
 
 from launcher.checkpoints.hf_model import check_shapes, has_untied_head, read_tensor_entries
+from launcher.preflight.config_type import JobConfig
 from launcher.train import checkpoint as checkpoints
 from launcher.train.llama import load_hf_weights
 from launcher.train.titan4.hf_configs import HfConfig, build_hf_config
 
 
-def convert_to_hf(config: Any, checkpoint: Path) -> tuple[dict[str, torch.Tensor], HfConfig]:
+def convert_to_hf(config: JobConfig, checkpoint: Path) -> tuple[dict[str, torch.Tensor], HfConfig]:
     """Load a checkpoint as (Hugging Face weights, ``config.json``), or raise ValueError for an unsupported family."""
     recipe = config.recipe
     description = build_hf_config(recipe.model)

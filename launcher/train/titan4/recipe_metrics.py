@@ -6,6 +6,7 @@ from typing import Any
 
 from torchtitan.observability.metrics import LoggerContainer, MetricsProcessor
 
+from launcher.preflight.config_type import JobConfig
 from launcher.train.metric_loggers import MetricLoggers
 from launcher.train.recorder import Recorder
 from launcher.train.step_timer import StepTiming
@@ -15,7 +16,7 @@ from launcher.train.titan4.recipe_model import TitanModel
 class TitanMetrics(MetricLoggers):
     """Computes metrics with torchtitan 0.4 and logs them to the console, the event file, TensorBoard and W&B."""
 
-    def __init__(self, config: Any, model: TitanModel, recorder: Recorder) -> None:
+    def __init__(self, config: JobConfig, model: TitanModel, recorder: Recorder) -> None:
         """Build torchtitan's metrics processor, log the job configuration, and start TensorBoard and W&B if enabled."""
 
         def processor(*, tensorboard: bool) -> Any:

@@ -16,6 +16,7 @@ from torchtitan.tools.utils import device_module, device_type, get_local_device
 from torchtitan.training_engine import TrainingEngine
 
 from launcher.data import mix
+from launcher.preflight.config_type import JobConfig
 from launcher.train.flight_recorder import preserve_dump_settings
 from launcher.train.replica_model import ReplicaModel, fsdp_modules
 from launcher.train.titan4 import hf_weights
@@ -34,7 +35,7 @@ class TitanModel(ReplicaModel):
 
     _expert_counts_name = EXPERT_TOKENS_SUFFIX.removeprefix(".")
 
-    def __init__(self, config: Any, local_rank: int, *, dry_run: bool = False) -> None:
+    def __init__(self, config: JobConfig, local_rank: int, *, dry_run: bool = False) -> None:
         """Connect the ranks of the replica group, and build this rank's model shard and optimizer.
 
         All ranks of the group must call this. It sets the device and initializes the process group.
@@ -169,7 +170,7 @@ class TitanModel(ReplicaModel):
         )
 
 
-def _create_engine(config: Any, local_rank: int) -> TrainingEngine:
+def _create_engine(config: JobConfig, local_rank: int) -> TrainingEngine:
     """Initialize the process group and create torchtitan's training engine. All ranks of the group must call this.
 
     This also sets the device and ``LOCAL_RANK``, re-enables Python's automatic garbage collection, which the engine

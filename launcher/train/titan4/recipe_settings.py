@@ -18,11 +18,12 @@ from typing import Any
 import torch
 import torchtitan
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
-from torchtitan.config import CommConfig, apply_overrides
+from torchtitan.config import CommConfig, apply_overrides  # type: ignore[attr-defined]  # mypy reads version 0.2.2
 from torchtitan.observability.logging import init_logger
 from torchtitan.tools.utils import device_type
 
 from launcher.preflight import titan_config
+from launcher.preflight.config_type import JobConfig
 from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
 from launcher.train.titan4 import fields
 
@@ -63,13 +64,13 @@ def load_config(flags: Sequence[str]) -> Any:
     return config
 
 
-def count_parameters(config: Any) -> int:
+def count_parameters(config: JobConfig) -> int:
     """Count the model's parameters without allocating them."""
     with torch.device("meta"):
         return sum(parameter.numel() for parameter in config.recipe.model.build().parameters())
 
 
-def build_tokenizer(config: Any) -> Any:
+def build_tokenizer(config: JobConfig) -> Any:
     """Load the Hugging Face tokenizer from ``model.hf_assets_path``."""
     return HuggingFaceTokenizer.Config().build(tokenizer_path=config.model.hf_assets_path)
 
@@ -119,7 +120,7 @@ def _load_recipe(name: str, seq_len: int) -> Any:
     return recipe_fn(seq_len=seq_len) if takes_length else recipe_fn()
 
 
-def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
+def _copy_recipe_to_config(config: JobConfig, recipe: Any) -> None:
     """Update ``config`` with the recipe values that the trainer needs, such as the gradient clipping norm and dtype.
 
     This also fills in an unset seed and, with ``initial_load_in_hf``, an unset initial load path.
@@ -139,7 +140,7 @@ def _copy_recipe_to_config(config: Any, recipe: Any) -> None:
     config.model.flavor = hashlib.blake2b(content.encode(), digest_size=7).hexdigest()
 
 
-def _copy_config_to_recipe(recipe: Any, config: Any) -> None:
+def _copy_config_to_recipe(recipe: Any, config: JobConfig) -> None:
     """Copy the run's settings into ``recipe``, and validate the result.
 
     This also disables the recipe's CUDA graphs, checkpointer and replayer for silent data corruption (SDC).
