@@ -28,6 +28,7 @@ from launcher.tools.gpu_check.check_context import CheckContext, CheckRequest
 from launcher.tools.gpu_check.check_job import JobOutput, build_request, job_flags
 from launcher.tools.gpu_check.check_process import print_logs_on_error
 from launcher.tools.gpu_check.machine import Machine, detect_machine, host_memory_bytes, query_gpus
+from launcher.tools.gpu_check.observed_run import start_run
 from launcher.tools.gpu_check.rank_pool import RankError, collect_results
 from launcher.tools.gpu_check.suite import EXIT_CODE_PREFIX, check_environment, run_checks
 from launcher.train.gpu_workloads.workload_types import StepResult, StressResult
@@ -126,6 +127,17 @@ def test_optional_check_passes_on_simulated_gpus(
 def test_optional_check_passes_on_cpus(tmp_path: Path, name: str, patterns: list[str]) -> None:
     report = run_command(tmp_path, "--device=cpu", f"--only={name}")
     assert [pattern for pattern in patterns if not re.search(pattern, report)] == [], report
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_groups_of_a_checked_run_are_separate_hosts_for_nccl(tmp_path: Path) -> None:
+    context = make_context(tmp_path)
+    with start_run(context, context.trainer_flags(check_context.TINY)) as run:
+        run.wait_for_steps(1)
+        parents = [run.rank_process(group).parent() for group in (0, 1)]
+        hosts = [parent.environ()["NCCL_HOSTID"] for parent in parents]
+    assert hosts == ["group-0", "group-1"]
 
 
 # -- The result for later runs -----------------------------------------------------------
@@ -241,6 +253,18 @@ def test_job_requests_one_node_of_the_profile_for_a_short_time() -> None:
     flags = job_flags(build_request(settings, only="", full=False, patience=1.0, is_small=False), settings)
     expected = "--export=ALL --gpus-per-node=8 --partition=h100 --constraint=ib --nodes=1 --no-requeue --time=12"
     assert flags == expected.split()
+
+
+def test_unreachable_slurm_suggests_a_local_check(tmp_path: Path) -> None:
+    for name in ("sbatch", "sinfo", "scontrol", "squeue"):
+        (tmp_path / name).write_text("#!/bin/sh\necho 'Unable to contact slurm controller' >&2; exit 1\n")
+        (tmp_path / name).chmod(0o755)
+    argv = [sys.executable, "-m", "launcher", "gpu-check"]
+    result = subprocess.run(
+        argv, cwd=tmp_path, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 4
+    assert result.stderr.endswith("add --cluster local\n")
 
 
 def test_job_output_prints_each_complete_line_once(tmp_path: Path) -> None:

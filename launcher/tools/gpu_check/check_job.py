@@ -86,7 +86,10 @@ def _run_as_job(request: CheckRequest, settings: Settings, env: Mapping[str, str
         raise UsageError(f"the job would import {module} instead of the launcher: run the check in another directory")
     env = without_job_variables(env)
     slurm = Slurm(env={**env, **settings.task_env(env)})
-    cluster.check_cluster(settings, env, slurm)
+    try:
+        cluster.check_cluster(settings, env, slurm)
+    except BlindError as error:
+        raise BlindError(f"{error}\nto check this machine's GPUs without Slurm, add --cluster local") from error
     image.check_pyxis_settings(settings)
     folder = submit.create_outputs_dir(settings).gpu_check
     folder.mkdir(exist_ok=True)
