@@ -76,7 +76,7 @@ def test_default_checks_pass_on_simulated_gpus(gpus: dict[str, str], tmp_path: P
 @pytest.mark.release
 @pytest.mark.timeout(600)
 def test_exchange_check_sends_messages_of_real_size(gpus: dict[str, str], tmp_path: Path) -> None:
-    report = run_command(tmp_path, "--only=exchange", "--patience=1", env=gpus | {"CUDA_VISIBLE_DEVICES": "0,1"})
+    report = run_command(tmp_path, "--only=exchange", env=gpus | {"CUDA_VISIBLE_DEVICES": "0,1"})
 
     assert report.count("messages of up to 64 MiB") == 2
     assert '"transport": "OVERLAP"' in Outputs(tmp_path).gpu_check_result.read_text()

@@ -6,6 +6,7 @@ repeatedly, as happens when a group is lost.
 
 from __future__ import annotations
 
+import math
 import re
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -95,7 +96,7 @@ def stress(context: CheckContext, method: ExchangeMethod, env: Mapping[str, str]
         device=request.device,
         exchanges=SMALL_EXCHANGES if request.is_small else EXCHANGES,
         aborts=aborts if is_on_gpu else 0,
-        phase_seconds=PHASE_SECONDS * request.patience,
+        phase_seconds=math.inf if request.is_small else PHASE_SECONDS,
         timeout_seconds=EXCHANGE_TIMEOUT_SECONDS * request.patience,
         is_small=request.is_small,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import importlib
 import multiprocessing
 import os
@@ -61,11 +62,11 @@ def call_in_ranks(
         is_one_job: Let the ranks of both groups form one torch.distributed job.
         is_shuffled: Give the second group its GPUs in a different order.
     """
-    machine = context.machine
+    machine, timeout = context.machine, seconds * context.request.patience
     use_rank_environment(context)
     processes, pipes = [], []
     with safe_multiprocessing(), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as inductor_cache:
-        starter = _process_starter(seconds * context.request.patience)
+        starter = _process_starter(timeout)
         ports = free_ports(1) * 2 if is_one_job else free_ports(2)
         try:
             for index in range(2 * ranks):
@@ -84,12 +85,12 @@ def call_in_ranks(
                     "TORCHINDUCTOR_CACHE_DIR": f"{inductor_cache}/{group}",
                 }
                 receiver, sender = starter.Pipe(duplex=False)
-                process = starter.Process(target=_run_rank, args=(sender, {**env, **rank_env}, function))
+                process = starter.Process(target=_run_rank, args=(sender, {**env, **rank_env}, function, timeout))
                 process.start()
                 sender.close()
                 processes.append(process)
                 pipes.append(receiver)
-            results: list[Result] = collect_results(pipes, seconds * context.request.patience)
+            results: list[Result] = collect_results(pipes, timeout)
         finally:
             for process in processes:
                 process.kill()
@@ -121,7 +122,7 @@ def _process_starter(seconds: float) -> ForkServerContext | SpawnContext:
     multiprocessing.set_forkserver_preload([IMPORTS_MODULE])
     forkserver = multiprocessing.get_context("forkserver")
     receiver, sender = forkserver.Pipe(duplex=False)
-    forkserver.Process(target=_run_rank, args=(sender, {}, _is_in_bad_fork), daemon=True).start()
+    forkserver.Process(target=_run_rank, args=(sender, {}, _is_in_bad_fork, seconds), daemon=True).start()
     sender.close()
     is_bad_fork: list[bool] = collect_results([receiver], seconds)
     return multiprocessing.get_context("spawn") if any(is_bad_fork) else forkserver
@@ -133,8 +134,14 @@ def _is_in_bad_fork() -> bool:
     return bool(torch.cuda._is_in_bad_fork())
 
 
-def _run_rank(sender: Connection, env: Mapping[str, str | None], function: Callable[[], object]) -> None:
-    """Apply ``env``, call ``function``, and send either its result or a traceback."""
+def _run_rank(
+    sender: Connection, env: Mapping[str, str | None], function: Callable[[], object], timeout: float
+) -> None:
+    """Apply ``env``, call ``function``, and send either its result or a traceback.
+
+    A rank that is about to reach ``timeout`` prints its stacks, which show where it hangs.
+    """
+    faulthandler.dump_traceback_later(0.9 * timeout)
     for name, value in env.items():
         if value is None:
             os.environ.pop(name, None)
@@ -145,3 +152,5 @@ def _run_rank(sender: Connection, env: Mapping[str, str | None], function: Calla
         sender.send((function(), ""))
     except BaseException:
         sender.send((None, traceback.format_exc()))
+    finally:
+        faulthandler.cancel_dump_traceback_later()
