@@ -24,7 +24,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.arena import REPOSITORY, keep
+from benchmarks.support.arena import REPOSITORY, keep
 
 #: Most that a command may take, as a multiple of the other one.
 LIMITS = {"launcher --help": 2.0, "launcher monitor": 12.0}

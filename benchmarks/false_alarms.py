@@ -22,7 +22,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.arena import Arena, Training, keep
+from benchmarks.support.arena import Arena, Training, keep
 from launcher.monitor.diagnosis.slowdown_messages import describe_slowdown
 
 #: Mean seconds between two changes of the load.
@@ -106,7 +106,9 @@ def main() -> None:
     burners = options.burners_per_core * (os.cpu_count() or 1)
     settings = {"TFT_RANKS_PER_NODE": "2"}
     if options.changing:
-        settings["TFT_EXTRA_ARGS"] = "--training.steps=1000000 --experimental.custom_import=benchmarks.like_a_gpu"
+        settings["TFT_EXTRA_ARGS"] = (
+            "--training.steps=1000000 --experimental.custom_import=benchmarks.workloads.like_a_gpu"
+        )
     with Arena(nodes=3) as arena, arena.lighthouse(), arena.run(2, settings) as training:
         result = soak(training, 60 * options.minutes, burners, 1 if options.changing else None)
 

@@ -19,7 +19,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.arena import Arena, keep, until
+from benchmarks.support.arena import Arena, keep, until
 from launcher.run import Outputs
 from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR
 

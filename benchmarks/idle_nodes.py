@@ -19,7 +19,7 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.arena import REPOSITORY, Arena, Training, keep, until
+from benchmarks.support.arena import REPOSITORY, Arena, Training, keep, until
 from launcher.common.timestamps import time_in
 from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs

@@ -30,9 +30,9 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 import torch
 from torchft.checkpointing.http_transport import HTTPTransport
 
-from benchmarks.arena import keep
 from benchmarks.exchange import heard
-from benchmarks.links import Host, hosts
+from benchmarks.support.arena import keep
+from benchmarks.support.links import Host, hosts
 from launcher.train.healing import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
 
 #: Number of elements in each tensor of the state.

@@ -16,7 +16,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.lighthouse_scale import keep_lighthouse, process
-from benchmarks.lighthouse_traffic import Crowd
+from benchmarks.support.lighthouse_traffic import Crowd
 
 #: How long the groups wait for one quorum, and the pause before the next request.
 QUORUM_TIMEOUT_SECONDS, PAUSE_SECONDS = 10.0, 0.5

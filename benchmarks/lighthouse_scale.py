@@ -31,8 +31,8 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import psutil
 
-from benchmarks.arena import keep
-from benchmarks.lighthouse_traffic import RANKS, Crowd
+from benchmarks.support.arena import keep
+from benchmarks.support.lighthouse_traffic import RANKS, Crowd
 
 REPOSITORY = Path(__file__).parent.parent
 #: Timeouts of the lighthouse here; a step waits for the last quorum for so many seconds.

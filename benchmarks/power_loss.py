@@ -15,10 +15,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.arena import keep
-from benchmarks.command_systems import COMMAND_SYSTEMS, install_ft_launcher
-from benchmarks.torchft_systems import TORCHFT_SYSTEMS
-from benchmarks.trials import CLUSTER_DESCRIPTION, POWER_LOSS, System, Trial, format_cell, run_trials
+from benchmarks.support.arena import keep
+from benchmarks.support.command_systems import COMMAND_SYSTEMS, install_ft_launcher
+from benchmarks.support.torchft_systems import TORCHFT_SYSTEMS
+from benchmarks.support.trials import CLUSTER_DESCRIPTION, POWER_LOSS, System, Trial, format_cell, run_trials
 
 #: Slow steps leave the CPU free while several runs wait for Slurm.
 STEP_SECONDS = 1.0

@@ -16,8 +16,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.arena import keep
-from benchmarks.torchft_systems import (
+from benchmarks.support.arena import keep
+from benchmarks.support.torchft_systems import (
     LIGHTHOUSE_OUTAGE,
     RANK_HUNG,
     RANK_KILLED,
@@ -25,7 +25,7 @@ from benchmarks.torchft_systems import (
     SYSTEMS_DESCRIPTION,
     TORCHFT_SYSTEMS,
 )
-from benchmarks.trials import CLUSTER_DESCRIPTION, NODE_DOWN, Trial, format_table, run_trials
+from benchmarks.support.trials import CLUSTER_DESCRIPTION, NODE_DOWN, Trial, format_table, run_trials
 
 STEP_SECONDS = 0.2
 DEFAULT_SYSTEMS = [name for name in TORCHFT_SYSTEMS if "--trainer" not in name]

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import arena
-from benchmarks.torchft_systems import parse_titan_commits
-from benchmarks.trials import format_cell
+from benchmarks.support import arena
+from benchmarks.support.torchft_systems import parse_titan_commits
+from benchmarks.support.trials import format_cell
 from launcher.tools.gpu_check.script_progress import Progress
 
 
@@ -94,7 +94,7 @@ def test_benchmark_cell_shows_run_count_and_runs_without_recovery() -> None:
 
 @pytest.mark.torch
 def test_measured_recovery_ends_at_first_step_that_is_not_repeated() -> None:
-    from benchmarks.command_systems import first_new_step
+    from benchmarks.support.command_systems import first_new_step
 
     before = [(1.0, 1), (9.0, 11), (9.2, 12), (9.4, 13)]  # Step 13 was in progress at the failure.
     assert first_new_step(before, 9.3) is None

@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from benchmarks.arena import REPOSITORY
+from benchmarks.support.arena import REPOSITORY
 from launcher.data.assets import debug
 from launcher.monitor.display.formatting import format_duration
 from tests.production_cluster.cluster import Cluster

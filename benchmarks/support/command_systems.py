@@ -10,13 +10,12 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import psutil
 
-from benchmarks.arena import REPOSITORY
-from benchmarks.trials import Failure
+from benchmarks.support.arena import REPOSITORY
+from benchmarks.support.trials import Failure
 from launcher.own_command.argv_and_env import HOOKS_VARIABLE
 from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, Progress
 from launcher.train.gpu_workloads.plain_train import SAVE_EVERY
@@ -27,7 +26,7 @@ from tests.support.waiting import eventually
 
 NVIDIA_ENV = REPOSITORY / ".env-nvidia"
 SCRIPT = SCRIPTS_DIR / "plain_train.py"
-WITH_HEARTBEATS = Path(__file__).with_name("with_heartbeats.py")
+WITH_HEARTBEATS = REPOSITORY / "benchmarks" / "workloads" / "with_heartbeats.py"
 #: The timeout that every system gets when the failure is a hang.
 HANG_TIMEOUT_SECONDS = 120
 #: A longer gap between two steps means that the job was restarted.

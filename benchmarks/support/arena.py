@@ -27,7 +27,7 @@ from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs, RunDir
 from launcher.tools.sandbox import Sandbox
 
-REPOSITORY = Path(__file__).parent.parent
+REPOSITORY = Path(__file__).parents[2]
 RESULTS = REPOSITORY / "benchmarks" / "results"
 #: Seconds that anything may take before a benchmark gives up.
 PATIENCE = 240.0

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from benchmarks import idle_device
-from benchmarks.step_cost_setup import StepRecord, System, Workload
+from benchmarks.support import idle_device
+from benchmarks.support.step_cost_setup import StepRecord, System, Workload
 from launcher.data.tokens import data_path
 from launcher.train import trainer
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.arena import REPOSITORY, until
+from benchmarks.support.arena import REPOSITORY, until
 from launcher.common.events import read_events
 from launcher.common.parent import die_with_parent_argv
 from launcher.common.system import run_checked

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import nvidia_resiliency_ext.fault_tolerance as fault_tolerance
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
+sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from launcher.train.gpu_workloads import plain_train
 

@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.trials import Failure
+from benchmarks.support.trials import Failure
 from launcher.common.events import Event, read_events
 from launcher.train.injected_faults import HANG as HANG_SIGNAL
 from tests.production_cluster.cluster import Cluster
@@ -28,7 +28,7 @@ from tests.support.waiting import eventually
 
 #: Ranks per replica group. With one rank, torchtitan 0.2.2 does not exchange gradients between the groups.
 RANKS = 2
-MODEL_FLAGS = "--experimental.custom_import=benchmarks.llamas --model.flavor=tiny --training.steps=1000000"
+MODEL_FLAGS = "--experimental.custom_import=benchmarks.workloads.llamas --model.flavor=tiny --training.steps=1000000"
 #: The debug config shortens the launcher's default all-reduce timeout, which would flatter its recovery from a hang.
 DEFAULT_TIMEOUT = "--fault_tolerance.process_group_timeout_ms=30000"
 #: How long both groups train before each failure. The launcher prepares its standby ranks in that time.

@@ -1,0 +1,1 @@
+"""Code that the benchmark programs share: clusters, compared systems, injected failures and simulators."""

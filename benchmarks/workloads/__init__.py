@@ -1,0 +1,1 @@
+"""Models and scripts that the benchmarks train."""
