@@ -1,4 +1,4 @@
-"""Simulate a power loss in the sandbox that SLURM_CONF selects: ``python -m benchmarks.support.node_power off|on NODE``.
+"""Simulate a power loss in the sandbox in SLURM_CONF: ``python -m benchmarks.support.node_power off|on NODE``.
 
 The sandbox must have separate networks.
 """

@@ -1,6 +1,7 @@
 """Simulate GPU computation, which takes time but almost no CPU, so that many ranks fit on a small machine.
 
-Enable it with ``--experimental.custom_import=benchmarks.workloads.like_a_gpu``. ``MICRO_BATCH_SECONDS`` sets the duration.
+Enable it with ``--experimental.custom_import=benchmarks.workloads.like_a_gpu``.
+``MICRO_BATCH_SECONDS`` sets the duration.
 """
 
 import os
