@@ -1,4 +1,4 @@
-"""Nodes that fail again and again are remembered over runs, and left out."""
+"""Node failures are recorded across runs, and nodes that fail repeatedly are excluded."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.support.events import add_commits, add_event, add_quorum, slurm_nodes
 NOW = 1_800_000_000.0
 
 
-def alone(*endings: str) -> RunState:
-    """A command that has failed in these ways, each time on the next node."""
+def command_state_after_failures(*reasons: str) -> RunState:
+    """Return the state of a command that failed for these reasons, each time on the next node."""
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
-    for number, reason in enumerate(endings):
+    for number, reason in enumerate(reasons):
         t = 100.0 + 20 * number
         add_event(state, t, "launch", 0, attempt=number + 1, host=f"w{number}", nodes=[f"w{number}"])
-        more = {"cause": "UNFIT_NODE"} if "unfit" in reason else {}
+        fields = {"cause": "UNFIT_NODE"} if "unfit" in reason else {}
         add_event(
             state,
             t + 10,
@@ -41,111 +41,117 @@ def alone(*endings: str) -> RunState:
             reason=reason,
             next="requeued",
             why="4 failures",
-            **more,
+            **fields,
         )
     return state
 
 
-def blamed(state: RunState) -> list[tuple[str, str]]:
+def recorded_failures(state: RunState) -> list[tuple[str, str]]:
     return [(failure.node, failure.why) for failure in collect_node_failures(state)]
 
 
 @pytest.mark.parametrize(
-    ("reason", "told"),
+    ("reason", "expected"),
     [("unfit node: GPU 3", "unfit node: GPU 3"), ("rank 0: CUDA error", "4 failures: rank 0: CUDA error")],
 )
-def test_a_node_is_to_blame_if_the_run_trains_without_it(reason: str, told: str) -> None:
-    state = alone(reason)
-    assert blamed(state) == [], "perhaps it fails everywhere"
+def test_node_failure_is_recorded_only_after_run_trains_on_another_node(reason: str, expected: str) -> None:
+    state = command_state_after_failures(reason)
+    assert recorded_failures(state) == [], "the run might fail on every node"
     add_event(state, 200.0, "launch", 0, attempt=2, host="w1", nodes=["w1"])
     add_commits(state, 210.0, 5, 0)
-    assert blamed(state) == [("w0", told)]
+    assert recorded_failures(state) == [("w0", expected)]
 
 
-def test_a_script_that_fails_everywhere_blackens_nobody() -> None:
-    assert blamed(alone(*["KeyError: 'x'"] * 5)) == blamed(alone(*["unfit node: the check is wrong"] * 5)) == []
+def test_no_node_failure_is_recorded_if_script_fails_on_every_node() -> None:
+    assert (
+        recorded_failures(command_state_after_failures(*["KeyError: 'x'"] * 5))
+        == recorded_failures(command_state_after_failures(*["unfit node: the check is wrong"] * 5))
+        == []
+    )
 
 
-def test_slurm_and_the_driver_are_believed_at_once() -> None:
+def test_node_failure_from_slurm_or_hardware_xid_is_recorded_immediately() -> None:
     state = training_state()
     for _ in range(3):
         add_event(state, 111.0, "xid", 0, host="w0", gpu=3, xid=79)
     add_event(state, 111.0, "xid", 0, host="w0", gpu=3, xid=13)
-    assert blamed(state) == [("w0", "Xid 79 on GPU 3")], "a program causes 13"
+    assert recorded_failures(state) == [("w0", "Xid 79 on GPU 3")], "Xid 13 is an application error"
 
     state = training_state()
     add_event(state, 111.0, "slurm_cancelled", 1, due="NODE FAILURE")
     add_quorum(state, 112.0, 0, step=20)
-    assert blamed(state) == [("w1", Cause.NODE_DOWN.value)]
+    assert recorded_failures(state) == [("w1", Cause.NODE_DOWN.value)]
     state = training_state()
     add_event(state, 110.5, "drill", 1, does="set its node down")
     add_event(state, 111.0, "slurm_cancelled", 1, due="NODE FAILURE")
     add_quorum(state, 112.0, 0, step=20)
-    assert blamed(state) == []
+    assert recorded_failures(state) == []
 
 
 @pytest.fixture
-def remembered(tmp_path: Path) -> Outputs:
-    """w1 has failed in three runs, and w2 in one."""
+def outputs_with_failures(tmp_path: Path) -> Outputs:
+    """Return an outputs directory in which w1 failed in three runs, and w2 in one."""
     outputs = Outputs(tmp_path)
-    for run, names in {7: ["w1"], 8: ["w1", "w1", "w2", "w2"], 9: ["w1"]}.items():
+    for run, nodes in {7: ["w1"], 8: ["w1", "w1", "w2", "w2"], 9: ["w1"]}.items():
         state = RunState(1)
-        for hour, node in enumerate(names):
-            t = NOW - DAY_SECONDS * (10 - run) + 60 * hour
+        for number, node in enumerate(nodes):
+            t = NOW - DAY_SECONDS * (10 - run) + 60 * number
             state.node_failures.append(
-                NodeFailure(node=node, t=t, why=f"Xid 79 on GPU {hour}", replica=0, is_certain=True)
+                NodeFailure(node=node, t=t, why=f"Xid 79 on GPU {number}", replica=0, is_certain=True)
             )
         outputs.run_for_array(run).path.mkdir(parents=True)
         NodeFailureLog(outputs.run_for_array(run)).run_once(state)
     return outputs
 
 
-def names(found: list[BadNode]) -> list[str]:
-    return [node.name for node in found]
+def node_names(nodes: list[BadNode]) -> list[str]:
+    return [node.name for node in nodes]
 
 
-def test_nodes_are_remembered_over_runs_and_for_a_while(remembered: Outputs) -> None:
-    (node,) = find_bad_nodes(remembered, NOW)
+def test_bad_node_is_listed_across_runs_until_expiry_or_repair(outputs_with_failures: Outputs) -> None:
+    (node,) = find_bad_nodes(outputs_with_failures, NOW)
     assert node.name == "w1"
     assert len(node.recent_failures) == 4
     assert "Xid 79 on GPU 0 (tft-9)" in node.recent_failures[-1]
-    assert names(find_bad_nodes(remembered, NOW + 10 * DAY_SECONDS)) == ["w1"]
-    assert find_bad_nodes(remembered, NOW + 30 * DAY_SECONDS) == []
+    assert node_names(find_bad_nodes(outputs_with_failures, NOW + 10 * DAY_SECONDS)) == ["w1"]
+    assert find_bad_nodes(outputs_with_failures, NOW + 30 * DAY_SECONDS) == []
 
     node.repair_marker.touch()
     os.utime(node.repair_marker, (NOW, NOW))
-    assert find_bad_nodes(remembered, NOW) == []
+    assert find_bad_nodes(outputs_with_failures, NOW) == []
 
 
-def test_what_was_proven_stays(tmp_path: Path) -> None:
+def test_recorded_node_failure_is_kept_when_group_returns_to_node(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(7)
     run.path.mkdir(parents=True)
-    state = alone("unfit node: GPU 3")
+    state = command_state_after_failures("unfit node: GPU 3")
     add_event(state, 200.0, "launch", 0, attempt=2, host="w1", nodes=["w1"])
     add_commits(state, 210.0, 5, 0)
     NodeFailureLog(run).run_once(state)
-    told = run.node_failures.read_text()
+    recorded = run.node_failures.read_text()
     add_event(state, 300.0, "launch", 0, attempt=3, host="w0", nodes=["w0"])
     NodeFailureLog(run).run_once(state)
-    assert '"w0"' in told
-    assert run.node_failures.read_text() == told
+    assert '"w0"' in recorded
+    assert run.node_failures.read_text() == recorded
 
 
-def test_a_file_of_a_run_that_cannot_be_read_hides_no_other(remembered: Outputs) -> None:
-    (remembered.nodes / "tft-1.json").write_text('{"failures": [{"node": 1}]}')
-    (remembered.nodes / "tft-2.json").write_text("[")
-    assert names(find_bad_nodes(remembered, NOW)) == ["w1"]
+def test_corrupt_node_failure_file_does_not_hide_other_files(outputs_with_failures: Outputs) -> None:
+    (outputs_with_failures.nodes / "tft-1.json").write_text('{"failures": [{"node": 1}]}')
+    (outputs_with_failures.nodes / "tft-2.json").write_text("[")
+    assert node_names(find_bad_nodes(outputs_with_failures, NOW)) == ["w1"]
 
 
-def test_a_run_leaves_out_the_worst_node_if_it_can(remembered: Outputs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submission_excludes_bad_node_only_if_enough_nodes_remain(
+    outputs_with_failures: Outputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("launcher.monitor.diagnosis.bad_nodes.time.time", lambda: NOW)
 
-    def left_out(replicas: int, *flags: str) -> list[str]:
+    def excluded(replicas: int, *flags: str) -> list[str]:
         settings = resolve_settings(
-            {"replicas": replicas, "outputs": str(remembered.root), "sbatch_flags": [*flags]}, {}
+            {"replicas": replicas, "outputs": str(outputs_with_failures.root), "sbatch_flags": [*flags]}, {}
         )
-        return names(cluster.nodes_to_exclude(settings, [*slurm_nodes(3).values()]))
+        return node_names(cluster.nodes_to_exclude(settings, [*slurm_nodes(3).values()]))
 
-    assert left_out(2) == ["w1"]
-    assert left_out(3) == [], "it would wait"
-    assert left_out(2, "--nodelist=w[0-1]") == []
+    assert excluded(2) == ["w1"]
+    assert excluded(3) == [], "the run would stay pending without w1"
+    assert excluded(2, "--nodelist=w[0-1]") == []

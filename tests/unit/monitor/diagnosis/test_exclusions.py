@@ -1,4 +1,4 @@
-"""On which nodes a group does not start again, and which nodes are to blame for losses."""
+"""Tests of which nodes a restarting group avoids, and of attributing group losses to nodes."""
 
 from __future__ import annotations
 
@@ -23,47 +23,49 @@ from tests.support.events import (
 )
 
 
-def avoided(state: RunState, now: float, known: dict[str, Node], replica: int = 1) -> list[str]:
-    seen = Snapshot(state=state, now=now, slurm=ClusterStatus(now, nodes=known))
-    return nodes_to_avoid(seen, state.groups[replica])
+def avoided(state: RunState, now: float, nodes: dict[str, Node], replica: int = 1) -> list[str]:
+    snapshot = Snapshot(state=state, now=now, slurm=ClusterStatus(now, nodes=nodes))
+    return nodes_to_avoid(snapshot, state.groups[replica])
 
 
 def test_unfit_nodes_are_avoided() -> None:
     assert avoided(state_after_sigterm("unfit node: the fan is off"), 116.0, slurm_nodes(3)) == ["w1"]
 
 
-def test_the_run_always_keeps_enough_nodes() -> None:
-    """The last node of the group is left out first."""
+def test_node_exclusions_leave_enough_nodes_for_run() -> None:
+    """The group's most recent node has priority for exclusion."""
     state = state_after_sigterm("unfit node: the fan is off")
     state.avoided_nodes["w9"] = 111.0
     assert [avoided(state, 116.0, slurm_nodes(count)) for count in (4, 3, 2)] == [["w1", "w9"], ["w1"], []]
 
 
-def test_only_nodes_count_on_which_the_run_could_be() -> None:
-    """Not those of another partition, or with fewer or other GPUs."""
-    others = {
+def test_node_exclusions_count_only_compatible_nodes_as_spares() -> None:
+    """Nodes in another partition, or with fewer or different GPUs, cannot replace a node."""
+    other_nodes = {
         "cpu": Node(name="cpu", state="idle", partitions=("cpu",)),
         "small": Node(name="small", state="idle", gpus=4, partitions=("main",)),
         "old": Node(name="old", state="idle", gpus=8, gpu_types=("a100",), partitions=("main",)),
     }
-    assert avoided(state_after_sigterm("unfit node: the fan is off"), 116.0, slurm_nodes(2) | others) == []
+    assert avoided(state_after_sigterm("unfit node: the fan is off"), 116.0, slurm_nodes(2) | other_nodes) == []
 
 
 @pytest.mark.parametrize(
     ("is_reserved", "free", "expected"), [(True, "idle", []), (True, "resv", ["w1"]), (False, "resv", [])]
 )
-def test_a_reservation_has_nodes_of_its_own(is_reserved: bool, free: str, expected: list[str]) -> None:
+def test_run_in_reservation_counts_only_reserved_nodes_as_spares(
+    is_reserved: bool, free: str, expected: list[str]
+) -> None:
     state = state_after_sigterm("unfit node: the fan is off")
     task = replace(array_task(0, "RUNNING"), uses_reservation=is_reserved)
-    seen = Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [task], slurm_nodes(3, w2=free)))
-    assert nodes_to_avoid(seen, state.groups[1]) == expected
+    snapshot = Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [task], slurm_nodes(3, w2=free)))
+    assert nodes_to_avoid(snapshot, state.groups[1]) == expected
 
 
-def test_a_group_on_an_idle_node_of_another_partition_changes_nothing() -> None:
+def test_extra_group_in_another_partition_does_not_affect_exclusions() -> None:
     state = state_after_sigterm("unfit node: the fan is off")
     add_event(state, 113.0, "launch", 2, attempt=1, host="idle")
-    others = {"idle": Node(name="idle", state="alloc", gpus=8, partitions=("preemptible",))}
-    assert avoided(state, 116.0, slurm_nodes(3) | others) == ["w1"]
+    other_nodes = {"idle": Node(name="idle", state="alloc", gpus=8, partitions=("preemptible",))}
+    assert avoided(state, 116.0, slurm_nodes(3) | other_nodes) == ["w1"]
 
 
 def test_groups_that_share_a_node_need_fewer_nodes() -> None:
@@ -73,17 +75,19 @@ def test_groups_that_share_a_node_need_fewer_nodes() -> None:
     assert avoided(state, 116.0, slurm_nodes(2), replica=3) == ["w0"]
 
 
-def test_a_task_may_use_an_avoided_node_again_if_it_is_all_there_is() -> None:
+def test_node_exclusion_is_lifted_if_no_other_node_exists() -> None:
     state = state_after_sigterm("unfit node: the fan is off")
     add_event(state, 113.0, "action", 1, attempt=1, action="start_now", why="x", exclude=["w1"])
-    waits = array_task(1, "PENDING", "Resources")
-    (action,) = required_actions(Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [waits], slurm_nodes(2))))
+    pending_task = array_task(1, "PENDING", "Resources")
+    (action,) = required_actions(
+        Snapshot(state=state, now=116.0, slurm=ClusterStatus(116.0, [pending_task], slurm_nodes(2)))
+    )
     assert (action.kind, action.exclude) == ("start_now", [])
 
 
 @pytest.mark.parametrize(("drill", "expected"), [("", ["w1"]), ("kill a rank", [])])
-def test_a_group_that_failed_too_often_on_a_node_does_not_start_there_again(drill: str, expected: list[str]) -> None:
-    """Also if none of its starts came to a step, so that they are one loss. But not because of a drill."""
+def test_requeued_group_avoids_node_on_which_it_failed_unless_by_drill(drill: str, expected: list[str]) -> None:
+    """This also holds if no attempt reached a step, so that the failures form one incident."""
     state = training_state()
     if drill:
         add_event(state, 110.5, "drill", 1, does=drill)
@@ -94,7 +98,7 @@ def test_a_group_that_failed_too_often_on_a_node_does_not_start_there_again(dril
     assert avoided(state, 116.0, slurm_nodes(4)) == expected
 
 
-def test_a_command_that_trains_alone_moves_to_another_node() -> None:
+def test_requeued_command_without_peers_avoids_its_failed_node() -> None:
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     add_event(state, 100.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     add_event(
@@ -103,17 +107,17 @@ def test_a_command_that_trains_alone_moves_to_another_node() -> None:
     assert avoided(state, 116.0, slurm_nodes(2), replica=0) == ["w0"]
 
 
-def test_nodes_are_not_to_blame_if_no_group_trains() -> None:
+def test_node_is_not_avoided_if_no_other_group_was_training() -> None:
     state = training_state()
     for replica in (0, 1):
         add_event(state, 111.0, "exit", replica, attempt=1, code=1, reason="CUDA out of memory", next="requeued")
     assert [list(group.vacated_nodes) for group in state.groups.values()] == [["w0"], []], (
-        "group 1 still trained at first"
+        "group 1 was still training when group 0 failed"
     )
 
 
-def test_a_node_on_which_no_launcher_starts_is_avoided() -> None:
-    """Nothing tells of it but Slurm. A group may have come there at its first start."""
+def test_node_on_which_launcher_never_started_is_avoided() -> None:
+    """Only Slurm reports such a failure, which can happen in a group's first attempt."""
     state = RunState(3)
     for replica in (0, 1):
         add_event(state, 100.0, "launch", replica, attempt=1, host=f"w{replica}")
@@ -126,7 +130,7 @@ def test_a_node_on_which_no_launcher_starts_is_avoided() -> None:
     assert avoided(state, 113.0, slurm_nodes(5), replica=2) == ["w2"]
 
 
-def test_a_group_that_has_moved_late_does_not_come_back() -> None:
+def test_group_avoids_vacated_node_even_if_it_moved_long_after_request() -> None:
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
     add_event(state, 2011.0, "exit", 1, attempt=1, code=75, reason="it moves to another node", next="requeued")
@@ -141,18 +145,18 @@ def test_losses_of_drills_do_not_count_against_a_node() -> None:
     state = training_state()
     add_event(state, 111.0, "drill", 1, does="kill a rank")
 
-    for number, copy in enumerate("bcd"):
+    for number, suffix in enumerate("bcd"):
         t = 112.0 + 10 * number
         add_event(state, t, "exit", 1, attempt=number + 1, code=1, reason="rank 0 was killed by SIGKILL")
         add_event(state, t + 1, "launch", 1, attempt=number + 2, host="w1")
-        add_quorum(state, t + 2, 0, f"1{copy}", step=20 + number)
+        add_quorum(state, t + 2, 0, f"1{suffix}", step=20 + number)
         add_commits(state, t + 3, 20 + number, 0, 1)
 
     assert [incident.is_drill for incident in state.incidents] == [True, False, False]
     assert losses_by_node(state, 150.0) == {"w1": 2}
 
 
-def test_a_node_with_several_groups_is_lost_once() -> None:
+def test_simultaneous_losses_of_groups_on_one_node_count_once() -> None:
     state = training_state(4, nodes=["w0"])
     for replica in range(4):
         add_event(state, 111.0 + replica, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")

@@ -1,4 +1,4 @@
-"""A run that has never trained says what to try next."""
+"""Tests of the simpler configuration that is suggested when a run fails before its first step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.runs import MANIFEST
 
 
 @pytest.mark.parametrize(
-    ("run", "rung"),
+    ("manifest_fields", "suggestion"),
     [
         ({}, "process_group=gloo"),
         ({"transport": "gloo"}, "`--replicas 1 --nodes-per-replica 2`"),
@@ -22,10 +22,10 @@ from tests.support.runs import MANIFEST
         ({"group_size": 1, "nodes_per_group": 2}, "launcher gpu-check"),
     ],
 )
-def test_each_rung_needs_less(run: dict[str, Any], rung: str) -> None:
-    assert rung in suggest_fallback(replace(MANIFEST, **run), Cause.HANG)
+def test_fallback_suggests_next_simpler_configuration(manifest_fields: dict[str, Any], suggestion: str) -> None:
+    assert suggestion in suggest_fallback(replace(MANIFEST, **manifest_fields), Cause.HANG)
 
 
-def test_an_error_that_says_what_to_do_is_enough() -> None:
+def test_no_fallback_is_suggested_for_self_explanatory_error_or_user_script() -> None:
     assert suggest_fallback(MANIFEST, Cause.OUT_OF_MEMORY) == suggest_fallback(MANIFEST, Cause.ENVIRONMENT) == ""
     assert suggest_fallback(replace(MANIFEST, script="train.py"), Cause.CRASH) == ""

@@ -1,4 +1,4 @@
-"""What is wrong: every rule finds it, and finds nothing in a run that trains."""
+"""Each diagnosis rule detects its problem, and reports nothing for a healthy run."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize("kind", SNAPSHOT_BY_FINDING)
-def test_it_is_found_with_the_severity_that_is_documented(kind: str) -> None:
+def test_every_finding_is_detected_with_its_documented_severity(kind: str) -> None:
     text = (REPOSITORY / "docs" / "reference" / "monitor-output.md").read_text().partition("## Findings")[2]
     lists = re.findall(r"(?m)^- \*\*(critical|warning):\*\* (.*(?:\n  .*)*)", text.partition("\n## ")[0])
     documented = {name: severity for severity, names in lists for name in re.findall(r"`(\w+)`", names)}
@@ -38,8 +38,8 @@ def test_it_is_found_with_the_severity_that_is_documented(kind: str) -> None:
     assert finding.severity == documented[kind]
 
 
-def test_groups_that_cannot_reach_each_other_are_named() -> None:
-    """They meet in a new quorum after each failure."""
+def test_stall_finding_names_group_that_cannot_reach_its_peer() -> None:
+    """The groups form a new quorum after each failed step."""
     state = training_state()
     for number in range(8):
         t = NOW + 10 * number
@@ -48,15 +48,15 @@ def test_groups_that_cannot_reach_each_other_are_named() -> None:
             add_event(state, t, "error", replica, error="process_group_abort", host=f"w{replica}")
             add_event(state, t, "commit", replica, rank=0, step=20, committed=False)
         add_quorum(state, t + 1, 0, 1, step=20)
-        found = [finding.message for finding in diagnose(Snapshot(state=state, now=t + 2))]
-        assert bool(found) == (number > 5), number
+        messages = [finding.message for finding in diagnose(Snapshot(state=state, now=t + 2))]
+        assert bool(messages) == (number > 5), number
 
-    assert found[0].endswith("1 min 12 s: replica 1 on w1: 10.0.0.1:29500 cannot be reached (timed out)")
+    assert messages[0].endswith("1 min 12 s: replica 1 on w1: 10.0.0.1:29500 cannot be reached (timed out)")
     add_commits(state, t + 3, 20, 0, 1)
     assert not state.groups[1].latest_attempt.problem
 
 
-def test_a_full_disk_hides_how_the_groups_stand() -> None:
+def test_disk_full_finding_suppresses_quorum_stalled_finding() -> None:
     assert [finding.kind for finding in diagnose(stalled_quorum())] == ["quorum_stalled"]
     full = replace(
         stalled_quorum(), slurm=ClusterStatus(1.0, disk_error="No space left on device"), may_lack_events=True
@@ -64,39 +64,39 @@ def test_a_full_disk_hides_how_the_groups_stand() -> None:
     assert [finding.kind for finding in diagnose(full)] == ["disk_full"]
 
 
-def test_what_the_guardian_does_for_a_hung_group_is_said_as_it_is() -> None:
-    scene = replace(SNAPSHOT_BY_FINDING["replica_stalled"](), slurm=ClusterStatus(has_guardian=False))
-    (finding,) = diagnose(scene)
+def test_replica_stalled_finding_states_whether_guardian_will_restart_group() -> None:
+    snapshot = replace(SNAPSHOT_BY_FINDING["replica_stalled"](), slurm=ClusterStatus(has_guardian=False))
+    (finding,) = diagnose(snapshot)
     assert "no guardian is running" in finding.message
-    scene = replace(scene, slurm=ClusterStatus(has_guardian=True))
-    (finding,) = diagnose(scene)
+    snapshot = replace(snapshot, slurm=ClusterStatus(has_guardian=True))
+    (finding,) = diagnose(snapshot)
     assert finding.message.endswith("the guardian will restart it")
-    (_, finding) = diagnose(replace(scene, read_errors={"a log": "Permission denied"}))
+    (_, finding) = diagnose(replace(snapshot, read_errors={"a log": "Permission denied"}))
     assert finding.message.endswith("the guardian will restart it as soon as all logs can be read")
-    assert diagnose(replace(scene, slurm=ClusterStatus(1.0, lighthouse_error="Connection refused"))) == [], (
-        "no group can go on"
+    assert diagnose(replace(snapshot, slurm=ClusterStatus(1.0, lighthouse_error="Connection refused"))) == [], (
+        "no group can continue without the lighthouse"
     )
 
 
-def test_a_lighthouse_is_missed_only_by_a_run_that_goes_on() -> None:
-    scene = replace(SNAPSHOT_BY_FINDING["lighthouse_lost"](), slurm=ClusterStatus(1.0, problem="timeout"))
-    assert [finding.kind for finding in diagnose(scene)] == ["lighthouse_lost"]
+def test_lighthouse_lost_is_reported_only_while_groups_are_running() -> None:
+    snapshot = replace(SNAPSHOT_BY_FINDING["lighthouse_lost"](), slurm=ClusterStatus(1.0, problem="timeout"))
+    assert [finding.kind for finding in diagnose(snapshot)] == ["lighthouse_lost"]
 
     for replica in (0, 1):
-        add_event(scene.state, NOW, "exit", replica, attempt=1, code=143, reason="was stopped by SIGTERM")
-    assert diagnose(scene) == [], "Slurm does not say whether it has tasks"
+        add_event(snapshot.state, NOW, "exit", replica, attempt=1, code=143, reason="was stopped by SIGTERM")
+    assert diagnose(snapshot) == [], "all groups have exited, and Slurm is unreachable"
 
 
-def test_a_step_that_always_fails_is_no_fault_of_the_nodes() -> None:
-    scene = failing_step()
-    (finding,) = diagnose(scene)
+def test_step_fails_finding_reports_error_and_advises_resume_with_skipped_steps() -> None:
+    snapshot = failing_step()
+    (finding,) = diagnose(snapshot)
     assert "4 times after step 20" in finding.message
     assert "ValueError: token 99" in finding.message
     assert "submit --resume tft-77`" in finding.message
     assert "--skip-steps 3`" in finding.message
 
-    add_commits(scene.state, 116.0, 20, 0, 1)
-    assert diagnose(scene) == [], "that was mended"
+    add_commits(snapshot.state, 116.0, 20, 0, 1)
+    assert diagnose(snapshot) == [], "the step has now succeeded"
 
 
 @pytest.mark.parametrize(
@@ -115,106 +115,108 @@ def test_a_step_that_always_fails_is_no_fault_of_the_nodes() -> None:
         (162, []),
     ],
 )
-def test_not_every_xid_is_an_error_of_a_gpu(xid: int, severities: list[str]) -> None:
-    found = diagnose(snapshot_after_event("xid", host="w1", gpu=3, xid=xid))
-    assert [finding.severity for finding in found] == severities
+def test_xid_finding_severity_depends_on_xid_code(xid: int, severities: list[str]) -> None:
+    findings = diagnose(snapshot_after_event("xid", host="w1", gpu=3, xid=xid))
+    assert [finding.severity for finding in findings] == severities
 
 
-def test_an_error_of_a_gpu_is_hidden_neither_by_another_one_nor_by_a_restart() -> None:
-    scene = snapshot_after_event("xid", host="w1", gpu=3, xid=48)
+def test_gpu_xid_finding_survives_later_xids_and_restart() -> None:
+    snapshot = snapshot_after_event("xid", host="w1", gpu=3, xid=48)
     for xid in (94, 63):
-        add_event(scene.state, NOW, "xid", 1, host="w1", gpu=3, xid=xid)
-    add_event(scene.state, NOW, "launch", 1, attempt=2, host="w2")
-    found = {finding.key: finding.message for finding in diagnose(scene) if finding.kind == "gpu_xid"}
-    assert [text.partition(":")[0] for text in found.values()] == [
+        add_event(snapshot.state, NOW, "xid", 1, host="w1", gpu=3, xid=xid)
+    add_event(snapshot.state, NOW, "launch", 1, attempt=2, host="w2")
+    messages = {finding.key: finding.message for finding in diagnose(snapshot) if finding.kind == "gpu_xid"}
+    assert [text.partition(":")[0] for text in messages.values()] == [
         f"GPU 3 of w1 reported Xid {xid}" for xid in (48, 94)
     ]
 
 
-def test_an_error_of_a_gpu_is_over_when_its_group_trains_again() -> None:
-    scene = snapshot_after_event("xid", host="w1", gpu=3, xid=94)
-    add_event(scene.state, NOW, "exit", 1, attempt=1, code=1, reason="Xid 94 on GPU 3")
-    add_event(scene.state, NOW + 1, "launch", 1, attempt=2, host="w1")
-    add_quorum(scene.state, NOW + 2, 0, "1b", step=20)
-    assert [finding.kind for finding in diagnose(scene)] == ["gpu_xid"]
-    add_commits(scene.state, NOW + 3, 20, 0, 1)
-    assert diagnose(scene) == []
+def test_gpu_xid_finding_clears_when_group_commits_again() -> None:
+    snapshot = snapshot_after_event("xid", host="w1", gpu=3, xid=94)
+    add_event(snapshot.state, NOW, "exit", 1, attempt=1, code=1, reason="Xid 94 on GPU 3")
+    add_event(snapshot.state, NOW + 1, "launch", 1, attempt=2, host="w1")
+    add_quorum(snapshot.state, NOW + 2, 0, "1b", step=20)
+    assert [finding.kind for finding in diagnose(snapshot)] == ["gpu_xid"]
+    add_commits(snapshot.state, NOW + 3, 20, 0, 1)
+    assert diagnose(snapshot) == []
 
 
-def test_an_error_of_a_gpu_is_over_when_the_run_has_finished() -> None:
-    """Such a run is judged at its end, for ever."""
-    scene = snapshot_after_event("xid", host="w1", gpu=3, xid=94)
+def test_gpu_xid_finding_clears_when_run_finishes() -> None:
+    """A finished run is always diagnosed as of its last event, so the finding would never expire."""
+    snapshot = snapshot_after_event("xid", host="w1", gpu=3, xid=94)
     for replica in (0, 1):
-        add_event(scene.state, NOW, "exit", replica, attempt=1, code=0, reason="finished", finished=True)
-    assert diagnose(scene) == []
+        add_event(snapshot.state, NOW, "exit", replica, attempt=1, code=0, reason="finished", finished=True)
+    assert diagnose(snapshot) == []
 
 
 @pytest.mark.parametrize("kind", ["slow_rank", "gpu_throttled"])
-def test_a_group_whose_node_has_died_holds_up_nobody(kind: str) -> None:
-    scene = SNAPSHOT_BY_FINDING[kind]()
-    add_quorum(scene.state, NOW, 0, step=20)
-    assert diagnose(scene) == []
+def test_slowness_findings_clear_when_group_leaves_quorum(kind: str) -> None:
+    snapshot = SNAPSHOT_BY_FINDING[kind]()
+    add_quorum(snapshot.state, NOW, 0, step=20)
+    assert diagnose(snapshot) == []
 
 
-def test_the_rank_that_hangs_is_named_also_when_the_others_go_on_without_its_group() -> None:
-    """They do after half a minute. The launcher is sure after five."""
-    scene = snapshot_of(training_state())
-    add_quorum(scene.state, NOW - 2, 0, step=20)
-    add_event(scene.state, NOW - 1, "held_up", 1, text="rank 5 did not enter all_gather 812", fault="ABSENT")
-    assert [finding.kind for finding in diagnose(scene)] == ["hung_rank"]
-    add_event(scene.state, NOW, "queued", 1, reason="BeginTime")
-    assert diagnose(scene) == []
+def test_hung_rank_is_reported_after_other_groups_continue_without_its_group() -> None:
+    """The other groups continue after half a minute, but the launcher confirms a hang only after five minutes."""
+    snapshot = snapshot_of(training_state())
+    add_quorum(snapshot.state, NOW - 2, 0, step=20)
+    add_event(snapshot.state, NOW - 1, "held_up", 1, text="rank 5 did not enter all_gather 812", fault="ABSENT")
+    assert [finding.kind for finding in diagnose(snapshot)] == ["hung_rank"]
+    add_event(snapshot.state, NOW, "queued", 1, reason="BeginTime")
+    assert diagnose(snapshot) == []
 
 
-def test_if_all_groups_start_again_they_compare_gpus_again() -> None:
-    scene = SNAPSHOT_BY_FINDING["gpus_not_compared"]()
+def test_gpus_not_compared_finding_clears_after_all_groups_restart() -> None:
+    snapshot = SNAPSHOT_BY_FINDING["gpus_not_compared"]()
     for replica in (0, 1):
-        add_event(scene.state, NOW, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
-    add_quorum(scene.state, NOW, "0b", "1b")
-    assert diagnose(scene) == []
+        add_event(snapshot.state, NOW, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
+    add_quorum(snapshot.state, NOW, "0b", "1b")
+    assert diagnose(snapshot) == []
 
 
-def test_copies_are_late_after_a_while() -> None:
-    scene = late_upload()
-    (finding,) = diagnose(scene)
+def test_late_upload_is_reported_only_after_grace_period() -> None:
+    snapshot = late_upload()
+    (finding,) = diagnose(snapshot)
     assert "(steps 10): no room is left. The upload is retried" in finding.message
-    assert diagnose(replace(scene, now=100.0)) == [], "one failure is no news"
-    assert diagnose(replace(scene, now=100.0, wall_time=200.0)) == [finding], "the run has ended, and the copy goes on"
+    assert diagnose(replace(snapshot, now=100.0)) == [], "a single recent failure is not reported"
+    assert diagnose(replace(snapshot, now=100.0, wall_time=200.0)) == [finding], (
+        "the upload continues after the run has ended"
+    )
     assert (
         "the upload process stopped responding (no room is left)"
-        in diagnose(replace(scene, wall_time=4000.0))[-1].message
+        in diagnose(replace(snapshot, wall_time=4000.0))[-1].message
     )
 
 
-def test_a_copy_that_goes_on_may_take_longer() -> None:
-    scene = late_upload()
-    add_event(scene.state, 115.0, "copying", None, step=10, part=0.4)
-    assert diagnose(scene) == []
+def test_progressing_upload_is_not_reported_until_checkpoints_pile_up() -> None:
+    snapshot = late_upload()
+    add_event(snapshot.state, 115.0, "copying", None, step=10, part=0.4)
+    assert diagnose(snapshot) == []
 
-    add_event(scene.state, 3900.0, "copying", None, step=10, part=0.6)
-    assert diagnose(replace(scene, wall_time=4000.0)) == []
+    add_event(snapshot.state, 3900.0, "copying", None, step=10, part=0.6)
+    assert diagnose(replace(snapshot, wall_time=4000.0)) == []
 
-    add_event(scene.state, 3950.0, "checkpoint", 0, step=20)
-    assert "faster than they can be uploaded" in diagnose(replace(scene, wall_time=4000.0))[-1].message
-
-
-def test_a_copy_at_another_address_does_not_count() -> None:
-    scene = late_upload()
-    add_event(scene.state, 116.0, "copied", None, step=10, address="s3://other/tft-77")
-    assert diagnose(replace(scene, wall_time=4000.0))
-
-    add_event(scene.state, 117.0, "copied", None, step=10, address="s3://lake/tft-77")
-    assert diagnose(replace(scene, wall_time=4000.0)) == []
+    add_event(snapshot.state, 3950.0, "checkpoint", 0, step=20)
+    assert "faster than they can be uploaded" in diagnose(replace(snapshot, wall_time=4000.0))[-1].message
 
 
-def test_nothing_is_wrong_with_a_run_that_trains() -> None:
+def test_upload_to_different_address_does_not_clear_late_upload_finding() -> None:
+    snapshot = late_upload()
+    add_event(snapshot.state, 116.0, "copied", None, step=10, address="s3://other/tft-77")
+    assert diagnose(replace(snapshot, wall_time=4000.0))
+
+    add_event(snapshot.state, 117.0, "copied", None, step=10, address="s3://lake/tft-77")
+    assert diagnose(replace(snapshot, wall_time=4000.0)) == []
+
+
+def test_healthy_run_has_no_findings() -> None:
     assert diagnose(snapshot_of(training_state())) == []
     assert diagnose(snapshot_of(RunState())) == []
     assert diagnose(straggler(ratio=1.4)) == []
-    assert diagnose(straggler(typical_seconds=0.01)) == [], "a few milliseconds"
+    assert diagnose(straggler(typical_seconds=0.01)) == [], "a difference of a few milliseconds is not reported"
 
 
-def test_a_run_has_finished_if_some_groups_have_trained_to_the_last_step() -> None:
+def test_ended_early_is_not_reported_if_some_groups_reached_last_step() -> None:
     state = training_state(3)
     add_event(state, 111.0, "exit", 2, attempt=1, code=143, reason="was stopped by SIGTERM")
     assert [finding.kind for finding in diagnose(snapshot_of(state, has_ended=True))] == ["ended_early"]
@@ -223,28 +225,28 @@ def test_a_run_has_finished_if_some_groups_have_trained_to_the_last_step() -> No
     assert diagnose(snapshot_of(state, has_ended=True)) == []
 
 
-def test_a_run_whose_tasks_the_guardian_starts_again_has_not_ended() -> None:
+def test_ended_early_is_delayed_while_guardian_may_requeue_tasks() -> None:
     state = training_state()
     failed = ClusterStatus(1.0, [array_task(0, "FAILED"), array_task(1, "FAILED")])
     since = max(group.since for group in state.groups.values())
     assert diagnose(snapshot_of(state, has_ended=True, slurm=failed, wall_time=since + 5)) == []
-    late = diagnose(snapshot_of(state, has_ended=True, slurm=failed, wall_time=since + 60))
-    assert [finding.kind for finding in late] == ["ended_early"], "there may be no guardian"
+    later_findings = diagnose(snapshot_of(state, has_ended=True, slurm=failed, wall_time=since + 60))
+    assert [finding.kind for finding in later_findings] == ["ended_early"], "there may be no guardian"
 
 
-def test_a_run_that_slurm_has_ended_at_its_time_limit_needs_a_longer_one() -> None:
-    over = ClusterStatus(1.0, [array_task(0, "TIMEOUT", "TimeLimit"), array_task(1, "TIMEOUT", "TimeLimit")])
-    (finding,) = diagnose(snapshot_of(training_state(), has_ended=True, slurm=over, wall_time=1000.0))
+def test_run_that_hit_time_limit_gets_advice_to_raise_it() -> None:
+    status = ClusterStatus(1.0, [array_task(0, "TIMEOUT", "TimeLimit"), array_task(1, "TIMEOUT", "TimeLimit")])
+    (finding,) = diagnose(snapshot_of(training_state(), has_ended=True, slurm=status, wall_time=1000.0))
     assert "longer `--time-limit`" in finding.message
 
 
-def test_a_run_that_was_cancelled_before_its_start_has_no_logs_to_read() -> None:
-    over = ClusterStatus(1.0, [array_task(0, "CANCELLED"), array_task(1, "CANCELLED")])
-    (finding,) = diagnose(snapshot_of(RunState(2), has_ended=True, slurm=over, wall_time=1000.0))
+def test_run_cancelled_before_start_is_reported_as_cancelled_in_slurm() -> None:
+    status = ClusterStatus(1.0, [array_task(0, "CANCELLED"), array_task(1, "CANCELLED")])
+    (finding,) = diagnose(snapshot_of(RunState(2), has_ended=True, slurm=status, wall_time=1000.0))
     assert "its tasks were cancelled in Slurm" in finding.message
 
 
-def test_a_run_whose_groups_all_wait_is_stalled_after_a_while() -> None:
+def test_quorum_stalled_is_reported_if_all_groups_stay_queued() -> None:
     state = training_state()
     for replica in (0, 1):
         add_event(state, 111.0, "exit", replica, attempt=1, code=143, reason="was stopped by SIGTERM")
@@ -253,8 +255,8 @@ def test_a_run_whose_groups_all_wait_is_stalled_after_a_while() -> None:
     assert [finding.kind for finding in diagnose(Snapshot(state=state, now=4000.0))] == ["quorum_stalled"]
 
 
-def test_groups_that_do_not_come_to_a_quorum_are_stalled_after_a_while() -> None:
-    """Their nodes do not reach the lighthouse, for example."""
+def test_quorum_stalled_is_reported_if_launched_groups_never_form_quorum() -> None:
+    """For example, their nodes cannot reach the lighthouse."""
     state = RunState(2)
     for replica in (0, 1):
         add_event(state, 100.0, "launch", replica, attempt=1, host="w0")
@@ -263,10 +265,10 @@ def test_groups_that_do_not_come_to_a_quorum_are_stalled_after_a_while() -> None
 
     for replica in (0, 1):
         add_event(state, 110.0, "busy", replica, what="checkpoint")
-    assert diagnose(Snapshot(state=state, now=800.0)) == [], "they read a large one"
+    assert diagnose(Snapshot(state=state, now=800.0)) == [], "the groups are loading a large checkpoint"
 
 
-def test_a_run_whose_last_group_was_lost_while_it_saved_has_ended_early() -> None:
+def test_ended_early_is_reported_if_last_group_is_lost_during_final_save() -> None:
     state = training_state()
     state.last_step = 20
     add_event(state, 111.0, "exit", 1, attempt=1, code=0, reason="finished")
@@ -274,7 +276,7 @@ def test_a_run_whose_last_group_was_lost_while_it_saved_has_ended_early() -> Non
     assert [finding.kind for finding in diagnose(snapshot_of(state, has_ended=True))] == ["ended_early"]
 
 
-def test_a_run_that_waits_for_its_first_step_does_not_stand_still() -> None:
+def test_quorum_stalled_is_not_reported_while_groups_gather_for_first_step() -> None:
     state = RunState(3, 1000)
     add_quorum(state, 100.0, 0, 1)
     assert diagnose(Snapshot(state=state, now=500.0)) == []
@@ -283,8 +285,8 @@ def test_a_run_that_waits_for_its_first_step_does_not_stand_still() -> None:
     assert [finding.kind for finding in diagnose(Snapshot(state=state, now=900.0))] == ["quorum_stalled"]
 
 
-def test_a_run_does_not_stand_still_in_its_second_step() -> None:
-    """Nobody knows yet that a step takes minutes."""
+def test_quorum_stalled_allows_long_second_step() -> None:
+    """The step time has not been measured yet, and may be several minutes."""
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0, 1)
     add_commits(state, 340.0, 0, 0, 1)
@@ -292,14 +294,14 @@ def test_a_run_does_not_stand_still_in_its_second_step() -> None:
     assert [finding.kind for finding in diagnose(Snapshot(state=state, now=340.0 + 310))] == ["quorum_stalled"]
 
 
-def test_a_node_is_not_to_blame_for_what_slurm_or_a_person_did() -> None:
+def test_preemption_does_not_count_toward_repeated_losses_of_node() -> None:
     snapshot = lost_three_times()
     preempted = Evidence(t=NOW, weight=EvidenceWeight.SLURM, cause=Cause.PREEMPTED, text="Slurm: due to preemption")
     snapshot.state.incidents[0].add_evidence(preempted)
     assert [finding.kind for finding in diagnose(snapshot)] == []
 
 
-def test_one_finding_names_the_gpu_and_says_how_much_slower_the_run_is() -> None:
+def test_slowdown_is_merged_into_finding_that_names_its_cause() -> None:
     snapshot = slow_disk()
     add_event(snapshot.state, NOW, "gpu", 1, host="w1", gpu=3, slowed=["hardware thermal slowdown"])
     for _ in range(5):
@@ -315,18 +317,18 @@ def test_one_finding_names_the_gpu_and_says_how_much_slower_the_run_is() -> None
     assert [finding.kind for finding in diagnose(snapshot)] == ["slow_rank"]
 
 
-def test_a_slow_group_that_waits_for_the_others_holds_up_nobody() -> None:
-    """It has fewer micro-batches to compute. On a CPU, the group beside it slows it down."""
-    for waits, found in ((0.4, 0.0), ["straggler"]), ((0.0, 0.4), []):
+def test_slow_group_is_no_straggler_if_it_waits_for_other_groups() -> None:
+    """Such a group has fewer micro-batches to compute. On CPUs, a neighboring group can slow it down."""
+    for waits, expected in ((0.4, 0.0), ["straggler"]), ((0.0, 0.4), []):
         snapshot = straggler()
         for replica, wait in enumerate(waits):
             seconds = dict.fromkeys(("read", "compute", "exchange", "save", "other"), 0.1) | {"wait": wait}
             add_event(snapshot.state, NOW, "weights", replica, step=1, rank=0, hash="a", seconds=seconds)
-        assert [finding.kind for finding in diagnose(snapshot)] == found
+        assert [finding.kind for finding in diagnose(snapshot)] == expected
 
 
-def test_the_worst_comes_first() -> None:
+def test_findings_are_sorted_by_severity() -> None:
     snapshot = lost_three_times()
     add_event(snapshot.state, NOW, "metrics", 0, loss=float("inf"))
-    found = [finding.severity for finding in diagnose(snapshot)]
-    assert found == ["critical", "warning"]
+    severities = [finding.severity for finding in diagnose(snapshot)]
+    assert severities == ["critical", "warning"]

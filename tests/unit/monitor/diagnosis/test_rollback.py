@@ -23,10 +23,10 @@ from tests.support.data_files import write_checkpoint
 from tests.support.events import add_event, training_state, with_manifest
 from tests.support.fake_commands import FakeRun
 
-RESUMED = ("--checkpoint.initial_load_path=old/checkpoint/step-7", "--checkpoint.no_initial_load_model_only")
+RESUME_FLAGS = ("--checkpoint.initial_load_path=old/checkpoint/step-7", "--checkpoint.no_initial_load_model_only")
 
 
-def spiking(ramp: Sequence[float] = (), **manifest: Any) -> RunState:
+def state_with_loss_spike(ramp: Sequence[float] = (), **manifest: Any) -> RunState:
     """A run that logs every 10 steps and saves every 100, and whose loss is high from step 450 on."""
     state = with_manifest(training_state(), run="tft-77", **manifest)
     losses = [3.0 + 0.01 * (number % 2) for number in range(44 - len(ramp))] + [*ramp] + [9.0] * 16
@@ -37,13 +37,13 @@ def spiking(ramp: Sequence[float] = (), **manifest: Any) -> RunState:
     return state
 
 
-def message(state: RunState, kind: str, listed: Sequence[int] | None = None) -> str:
+def finding_message(state: RunState, kind: str, listed: Sequence[int] | None = None) -> str:
     snapshot = Snapshot(state=state, now=112, slurm=ClusterStatus(1.0, checkpoint_steps=listed))
     return "".join(finding.message for finding in diagnose(snapshot) if finding.kind == kind)
 
 
-def test_a_spike_names_its_first_step_and_the_last_checkpoint_before_it() -> None:
-    text = message(spiking(), "loss_jump", [400, 500, 600])
+def test_loss_spike_advice_names_first_step_and_preceding_checkpoint() -> None:
+    text = finding_message(state_with_loss_spike(), "loss_jump", [400, 500, 600])
     assert "text tft-77 --step 450`" in text
     assert text.index("cancel tft-77`") < text.index("submit --resume tft-77/checkpoint/step-400 --skip-steps 50`")
 
@@ -53,38 +53,38 @@ def test_a_spike_names_its_first_step_and_the_last_checkpoint_before_it() -> Non
     [
         ({}, [200, 500], "--resume tft-77/checkpoint/step-200 --skip-steps 250`"),
         ({}, [500], "no checkpoint from before the spike exists"),
-        ({"extra_args": RESUMED}, [500], "--resume tft-77/checkpoint/step-7 --skip-steps 443`"),
+        ({"extra_args": RESUME_FLAGS}, [500], "--resume tft-77/checkpoint/step-7 --skip-steps 443`"),
         ({"storage": "s3://lake/tft-77"}, [500], "--resume s3://lake/tft-77/checkpoint/step-400 "),
     ],
 )
-def test_a_pruned_checkpoint_is_not_advised(manifest: dict[str, Any], listed: list[int], expected: str) -> None:
-    assert expected in message(spiking(**manifest), "loss_jump", listed)
+def test_rollback_advice_skips_pruned_checkpoints(manifest: dict[str, Any], listed: list[int], expected: str) -> None:
+    assert expected in finding_message(state_with_loss_spike(**manifest), "loss_jump", listed)
 
 
-def test_a_gradual_rise_is_rolled_back_to_its_start() -> None:
-    assert "checkpoint/step-300 " in message(spiking(ramp=[3.2] * 6), "loss_jump", [300, 400])
+def test_rollback_advice_goes_back_to_start_of_gradual_loss_rise() -> None:
+    assert "checkpoint/step-300 " in finding_message(state_with_loss_spike(ramp=[3.2] * 6), "loss_jump", [300, 400])
 
 
 def test_repeated_failures_before_the_first_save_advise_a_resume() -> None:
-    state = with_manifest(training_state(), run="tft-77", extra_args=RESUMED)
+    state = with_manifest(training_state(), run="tft-77", extra_args=RESUME_FLAGS)
     for _ in range(3):
         add_event(state, 111, "exit", 1, attempt=1, code=1, reason="ValueError")
-    assert "submit --resume tft-77`. If that step's data is the cause, add `--skip-steps 14`" in message(
+    assert "submit --resume tft-77`. If that step's data is the cause, add `--skip-steps 14`" in finding_message(
         state, "step_fails"
     )
 
 
-def test_a_missing_permanent_checkpoint_is_reported() -> None:
-    state = with_manifest(training_state(), keep_every=5, extra_args=RESUMED)
+def test_missing_permanent_checkpoint_is_reported() -> None:
+    state = with_manifest(training_state(), keep_every=5, extra_args=RESUME_FLAGS)
     for step in 10, 12:
         add_event(state, 111, "checkpoint", 0, step=step, problem="")
-    assert not message(state, "checkpoint_missing")
+    assert not finding_message(state, "checkpoint_missing")
     add_event(state, 111, "checkpoint", 0, step=16, problem="")
-    assert "of step 15 was never saved, because" in message(state, "checkpoint_missing")
-    assert not message(state, "checkpoint_missing", [15]), "the event may have been lost"
+    assert "of step 15 was never saved, because" in finding_message(state, "checkpoint_missing")
+    assert not finding_message(state, "checkpoint_missing", [15]), "the event may have been lost"
 
 
-def test_one_checkpoint_is_held_until_the_hold_expires(tmp_path: Path) -> None:
+def test_retention_keeps_one_held_checkpoint_until_hold_expires(tmp_path: Path) -> None:
     def removable() -> list[int]:
         return [step for step, _ in on_disk.removable_checkpoints(tmp_path, 1, 0)]
 
@@ -102,9 +102,12 @@ def test_one_checkpoint_is_held_until_the_hold_expires(tmp_path: Path) -> None:
     assert removable() == [10, 20, 30]
 
 
-def test_the_guardian_holds_the_checkpoint_before_a_loss_spike(run: RunDir, fake_run: FakeRun) -> None:
+def test_guardian_holds_checkpoint_before_loss_spike(run: RunDir, fake_run: FakeRun) -> None:
     for step in 300, 400, 500, 600:
         write_checkpoint(run.checkpoints / f"step-{step}")
-    with Watcher(EventSource(), spiking()) as watcher, Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian:
+    with (
+        Watcher(EventSource(), state_with_loss_spike()) as watcher,
+        Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
+    ):
         guardian.run_once(watcher)
     assert [step for step, _ in on_disk.removable_checkpoints(run.checkpoints, 1, 0)] == [300, 500]

@@ -1,4 +1,4 @@
-"""The command `launcher monitor`: which run it finds, what it prints, and its exit codes."""
+"""Tests of `launcher monitor`: run selection, output and exit codes."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from tests.support.fake_commands import FakeRun
 
 
 def follow(run: RunDir, fake_run: FakeRun) -> tuple[int, str]:
-    """The exit code, and what is printed."""
-    said: list[str] = []
-    return monitor.follow_run(run, echo=said.append, slurm=Slurm(fake_run)), "\n".join(said)
+    """Follow the run to its end, and return the exit code and the output."""
+    output: list[str] = []
+    return monitor.follow_run(run, echo=output.append, slurm=Slurm(fake_run)), "\n".join(output)
 
 
 # -- until the end of a run ------------------------------------------------------------------
 
 
-def test_a_run_is_followed_to_its_end(recorded_run: RunDir, fake_run: FakeRun) -> None:
+def test_monitor_follows_run_to_end_and_prints_its_events(recorded_run: RunDir, fake_run: FakeRun) -> None:
     code, text = follow(recorded_run, fake_run)
     assert code == 0
 
@@ -49,8 +49,8 @@ def test_a_run_is_followed_to_its_end(recorded_run: RunDir, fake_run: FakeRun) -
 
 
 @pytest.fixture
-def over(run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> RunDir:
-    """Slurm has no task of this run any more, which has not finished."""
+def ended_run(run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> RunDir:
+    """Return an unfinished run that has no active Slurm tasks."""
     monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(monitor, "POLL_INTERVAL_SECONDS", 0.01)
     fake_run.on("squeue", out=squeue_line("CANCELLED"))
@@ -59,45 +59,47 @@ def over(run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.Mon
     return run_with_lost_group
 
 
-def test_a_run_that_ends_early_is_a_critical_problem(over: RunDir, fake_run: FakeRun) -> None:
-    code, text = follow(over, fake_run)
+def test_monitor_exits_with_critical_code_if_run_ends_early(ended_run: RunDir, fake_run: FakeRun) -> None:
+    code, text = follow(ended_run, fake_run)
     assert code == CriticalError.exit_code
     assert re.search(r"ended_early: all tasks exited before the run finished \(step \d+ of 120\)", text)
 
 
-def test_without_slurm_a_run_is_over_when_its_processes_are(
-    over: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_monitor_ends_immediately_when_local_run_has_no_processes(
+    ended_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", math.inf)  # in which Slurm might start it again
-    over.local_lock.touch()
-    assert follow(over, fake_run)[0] == CriticalError.exit_code
+    monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", math.inf)  # This wait is only for a requeue by Slurm.
+    ended_run.local_lock.touch()
+    assert follow(ended_run, fake_run)[0] == CriticalError.exit_code
 
 
-def test_a_run_that_ends_early_is_told_also_if_nothing_was_heard_of_it_for_long(
-    over: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_ended_early_is_published_even_if_last_event_is_old(
+    ended_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All its groups may have waited for Slurm."""
-    told: list[str] = []
+    """All groups may have been waiting in Slurm's queue since that event."""
+    finding_kinds: list[str] = []
 
     def sleep(seconds: float) -> None:
-        if any(call[0] == "squeue" for call in fake_run.calls):  # another thread asks Slurm
+        if any(call[0] == "squeue" for call in fake_run.calls):  # Another thread queries Slurm.
             fake_run.on("squeue", out=squeue_line("CANCELLED"))
 
     monkeypatch.setattr("time.sleep", sleep)
     fake_run.on("squeue", out=squeue_line("PENDING"))
     monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", 0.5)
     monitor.follow_run(
-        over,
+        ended_run,
         echo=print,
         slurm=Slurm(fake_run),
-        publish=lambda state, findings: told.extend(finding.kind for finding in findings),
+        publish=lambda state, findings: finding_kinds.extend(finding.kind for finding in findings),
     )
-    assert "ended_early" in told
+    assert "ended_early" in finding_kinds
 
 
-def test_a_run_that_was_cancelled_has_an_exit_code_of_its_own(over: RunDir, fake_run: FakeRun) -> None:
-    over.guardian_events.write_text('{"t": 1795183700, "kind": "cancel", "replica": null}\n')
-    code, text = follow(over, fake_run)
+def test_monitor_reports_cancelled_run_as_cancelled_with_critical_exit_code(
+    ended_run: RunDir, fake_run: FakeRun
+) -> None:
+    ended_run.guardian_events.write_text('{"t": 1795183700, "kind": "cancel", "replica": null}\n')
+    code, text = follow(ended_run, fake_run)
     assert code == CriticalError.exit_code
     assert "the run was cancelled at step 1" in text
     assert "ended_early" not in text
@@ -107,11 +109,11 @@ def test_a_run_that_was_cancelled_has_an_exit_code_of_its_own(over: RunDir, fake
 
 
 @pytest.fixture
-def queued(recorded_run: RunDir, fake_run: FakeRun) -> RunDir:
-    """Run 77 waits in Slurm's queue, and has no files yet. There are others, of this user and of older runs."""
-    mine = f"76|{Path.cwd()}|/a/{TORCHTITAN_JOB}\n77|{Path.cwd()}|slurm/replica-group.sbatch a/b.py\n"
+def queued_run(recorded_run: RunDir, fake_run: FakeRun) -> RunDir:
+    """Return run 77, which is queued and has no files yet. Other queued jobs and an older run also exist."""
+    own_jobs = f"76|{Path.cwd()}|/a/{TORCHTITAN_JOB}\n77|{Path.cwd()}|slurm/replica-group.sbatch a/b.py\n"
     fake_run.on("squeue", "--noheader", out="77|77|0|PENDING||2026-11-20T15:00:00|(null)|main|Resources\n")
-    fake_run.on("squeue", "--all", "--me", out=f"{mine}78|/x|/spool/y\n")
+    fake_run.on("squeue", "--all", "--me", out=f"{own_jobs}78|/x|/spool/y\n")
     return Outputs(recorded_run.path.parent.parent).run_for_array(77)
 
 
@@ -119,71 +121,73 @@ def outputs(run: RunDir) -> Outputs:
     return Outputs(run.path.parent.parent)
 
 
-def test_the_newest_run_in_the_queue_is_followed(queued: RunDir, fake_run: FakeRun) -> None:
-    assert runs.find_run_or_latest(outputs(queued), "", Slurm(fake_run)) == queued
+def test_monitor_defaults_to_latest_queued_run(queued_run: RunDir, fake_run: FakeRun) -> None:
+    assert runs.find_run_or_latest(outputs(queued_run), "", Slurm(fake_run)) == queued_run
 
 
-def test_a_run_in_the_queue_is_found_by_its_number(queued: RunDir, fake_run: FakeRun) -> None:
-    assert runs.find_run_or_latest(outputs(queued), "77", Slurm(fake_run)) == queued
+def test_queued_run_is_found_by_job_id(queued_run: RunDir, fake_run: FakeRun) -> None:
+    assert runs.find_run_or_latest(outputs(queued_run), "77", Slurm(fake_run)) == queued_run
 
 
-def test_without_slurm_the_newest_run_with_files_is_chosen(
-    queued: RunDir, recorded_run: RunDir, fake_run: FakeRun
+def test_monitor_defaults_to_latest_run_on_disk_if_slurm_is_unreachable(
+    queued_run: RunDir, recorded_run: RunDir, fake_run: FakeRun
 ) -> None:
     fake_run.on("squeue", "--all", "--me", code=1, err="Unable to contact slurm controller")
-    assert runs.find_run_or_latest(outputs(queued), "", Slurm(fake_run)) == recorded_run
+    assert runs.find_run_or_latest(outputs(queued_run), "", Slurm(fake_run)) == recorded_run
 
 
-def test_a_run_that_does_not_start_says_why(queued: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    queued.path.mkdir()
-    queued.log(0, "err").write_text("error: no lighthouse is published: do this\n")
+def test_wait_for_run_start_reports_error_of_run_that_failed_to_start(
+    queued_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queued_run.path.mkdir()
+    queued_run.log(0, "err").write_text("error: no lighthouse is published: do this\n")
     monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
-    # A second later, Slurm has given up on it.
+    # The job has left the queue by the next poll.
     monkeypatch.setattr("time.sleep", lambda seconds: fake_run.on("squeue", "--noheader", out=""))
-    said: list[str] = []
+    output: list[str] = []
     with pytest.raises(CriticalError, match="no lighthouse is published"):
-        monitor.wait_for_run_start(queued, echo=said.append, slurm=Slurm(fake_run))
-    assert "has not started yet: PENDING (Resources)" in said[0]
+        monitor.wait_for_run_start(queued_run, echo=output.append, slurm=Slurm(fake_run))
+    assert "has not started yet: PENDING (Resources)" in output[0]
 
 
-def test_a_run_that_was_cancelled_in_the_queue_says_so(queued: RunDir, fake_run: FakeRun) -> None:
+def test_wait_for_run_start_reports_run_cancelled_in_queue(queued_run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("squeue", "--noheader", out="77|77|0|CANCELLED||N/A|(null)|main|None\n")
     with pytest.raises(CriticalError, match="did not start: it was cancelled in Slurm"):
-        monitor.wait_for_run_start(queued, echo=print, slurm=Slurm(fake_run))
+        monitor.wait_for_run_start(queued_run, echo=print, slurm=Slurm(fake_run))
 
 
-def test_a_task_that_waits_for_a_lighthouse_says_so(
-    queued: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_wait_for_run_start_reports_task_waiting_for_lighthouse(
+    queued_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake_run.on("squeue", "--noheader", out="77|77|0|RUNNING|worker-0|2026-11-20T15:00:00|(null)|main|None\n")
-    queued.path.mkdir()
-    queued.log(0, "err").write_text("[2026-11-20 15:00:02] no lighthouse is published. This replica group waits\n")
+    queued_run.path.mkdir()
+    queued_run.log(0, "err").write_text("[2026-11-20 15:00:02] no lighthouse is published. This replica group waits\n")
     monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr("time.sleep", lambda seconds: queued.manifest_path.touch())
-    said: list[str] = []
-    monitor.wait_for_run_start(queued, echo=said.append, slurm=Slurm(fake_run))
-    assert "no lighthouse is published" in said[0]
-    assert "was deleted" not in said[0]
+    monkeypatch.setattr("time.sleep", lambda seconds: queued_run.manifest_path.touch())
+    output: list[str] = []
+    monitor.wait_for_run_start(queued_run, echo=output.append, slurm=Slurm(fake_run))
+    assert "no lighthouse is published" in output[0]
+    assert "was deleted" not in output[0]
 
 
-def test_a_run_whose_tasks_have_just_begun_is_starting(
-    queued: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_wait_for_run_start_reports_running_tasks_as_starting(
+    queued_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    began = time.strftime("%Y-%m-%dT%H:%M:%S")
-    fake_run.on("squeue", "--noheader", out=f"77|77|0|RUNNING|worker-0|{began}|(null)|main|None\n")
-    queued.path.mkdir()
+    start_time = time.strftime("%Y-%m-%dT%H:%M:%S")
+    fake_run.on("squeue", "--noheader", out=f"77|77|0|RUNNING|worker-0|{start_time}|(null)|main|None\n")
+    queued_run.path.mkdir()
     monkeypatch.setattr(monitor, "PENDING_POLL_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr("time.sleep", lambda seconds: queued.manifest_path.touch())
-    said: list[str] = []
-    monitor.wait_for_run_start(queued, echo=said.append, slurm=Slurm(fake_run))
-    assert said[0].endswith("run tft-77 is starting: Slurm is running 1 task")
+    monkeypatch.setattr("time.sleep", lambda seconds: queued_run.manifest_path.touch())
+    output: list[str] = []
+    monitor.wait_for_run_start(queued_run, echo=output.append, slurm=Slurm(fake_run))
+    assert output[0].endswith("run tft-77 is starting: Slurm is running 1 task")
 
 
 # -- the screen ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("width", "height"), [(120, 24), (200, 50)])
-def test_the_screen_fits_the_terminal(recorded_run: RunDir, width: int, height: int) -> None:
+def test_screen_with_64_groups_fits_terminal(recorded_run: RunDir, width: int, height: int) -> None:
     """The groups that are training share one row."""
     with Watcher.for_run(recorded_run) as watcher:
         watcher.poll(final=True)

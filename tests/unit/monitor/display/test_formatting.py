@@ -1,11 +1,11 @@
-"""Tests of `launcher/monitor/display/formatting.py`."""
+"""Tests of formatting numbers for the monitor."""
 
 from __future__ import annotations
 
 from launcher.monitor.display.formatting import format_count
 
 
-def test_a_count_that_rounds_up_uses_the_next_unit():
+def test_format_count_uses_next_unit_when_rounding_up():
     assert [format_count(count) for count in (999_999, 999_400_000, 999_600_000)] == [
         "999,999",
         "999 million",

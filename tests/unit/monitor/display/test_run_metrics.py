@@ -1,4 +1,4 @@
-"""What the monitor says of the training itself."""
+"""Tests of the training metrics on the screen, in JSON and in the exporters."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.events import add_commits, add_event, training_state, with_ma
 from tests.support.monitor_states import state_with_data
 
 
-def state_with_figures() -> RunState:
+def state_with_metrics() -> RunState:
     state = state_with_data()
     for replica in 0, 1:
         add_event(state, 110.0, "metrics", replica, step=20, loss=2.5, tokens_per_second=100.0, mfu=40.0 + replica)
@@ -25,8 +25,8 @@ def state_with_figures() -> RunState:
     return state
 
 
-def test_how_far_a_training_is_and_how_long_it_takes() -> None:
-    assert run_metrics.training_metrics(state_with_figures()) == {
+def test_training_metrics_report_progress_speed_and_time_left() -> None:
+    assert run_metrics.training_metrics(state_with_metrics()) == {
         "loss": 2.5,
         "validation": [{"dataset": "web", "step": 20, "loss": 2.25}],
         "tokens": 20_000,
@@ -39,43 +39,43 @@ def test_how_far_a_training_is_and_how_long_it_takes() -> None:
     }
 
 
-def test_a_run_that_stands_still_has_no_speed_for_programs() -> None:
-    """An alert on a low speed is to fire. (These steps were done long ago.)"""
-    state = state_with_figures()
+def test_exported_speed_of_stalled_run_is_zero() -> None:
+    """A low-speed alert must fire. The steps of this state were committed long before the current time."""
+    state = state_with_metrics()
     assert run_metrics.exported_metrics(state, [])["tokens_per_second"] == 0.0
     assert "seconds_left" not in run_metrics.exported_metrics(state, [])
     assert not Snapshot(state=state, now=111.0).is_halted
 
 
-def test_the_first_sync_comes_before_the_first_step() -> None:
+def test_token_count_excludes_initial_sync_of_semi_sync_method() -> None:
     state = with_manifest(state_with_data(), sync_every=10)
     assert run_metrics.training_metrics(state)["tokens"] == 190_000
 
 
-def test_the_screen_says_the_same_in_words() -> None:
-    _, _, line, *_ = render_plain_text(Snapshot(state=state_with_figures(), now=111.0), [])
+def test_status_line_shows_speed_time_left_validation_and_epochs() -> None:
+    _, _, line, *_ = render_plain_text(Snapshot(state=state_with_metrics(), now=111.0), [])
     assert line == (
         "2,000 tokens/s (100% of the normal 2,000 tokens/s)  8 min 10 s left  validation loss 2.2500 (web, step 20)  "
         "20,000 tokens  0.00 epochs of c4  1.00 epochs of mine  MFU 40.5%"
     )
 
 
-def test_the_speed_of_a_script_is_in_steps() -> None:
-    """Nobody knows how many tokens a step of it has."""
-    for seconds, shown in (0.25, "4 steps/s"), (2.0, "2 s/step"):
+def test_speed_of_script_is_shown_in_steps() -> None:
+    """The number of tokens per step is unknown for a script."""
+    for seconds, expected in (0.25, "4 steps/s"), (2.0, "2 s/step"):
         state = with_manifest(training_state(1, seconds), tokens_per_step=0)
-        assert shown in render_plain_text(Snapshot(state=state, now=state.last_event), [])[2]
+        assert expected in render_plain_text(Snapshot(state=state, now=state.last_event), [])[2]
 
 
-def test_the_speed_is_that_of_the_newest_minutes() -> None:
+def test_time_left_is_based_on_recent_speed() -> None:
     state = training_state(1, 0.5)
     for number in range(100):
         add_commits(state, 2000.0 + 20 * number, 20 + number, 0)
     assert run_metrics.training_metrics(state)["seconds_left"] == pytest.approx(20 * (1000 - 120))
 
 
-def test_where_the_time_of_a_step_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rank that waits for another one of its group takes that for computing."""
+def test_step_time_breakdown_attributes_wait_for_slow_reader_to_reading(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rank that waits for a peer in its own group reports that wait as compute time."""
     state = state_with_data()
     for replica, rank, read in (0, 0, 0.0), (0, 1, 0.5), (1, 0, 0.0), (1, 1, 0.0):
         seconds = {"read": read, "compute": 1.5 - read, "exchange": 0.25, "wait": 0.25, "save": 0.0, "other": 0.0}
@@ -85,13 +85,13 @@ def test_where_the_time_of_a_step_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     expected = {"read": 0.25, "compute": 1.25, "exchange": 0.25, "wait": 0.25, "save": 0.0, "other": 0.0}
     assert run_metrics.training_metrics(state)["step_seconds"] == expected
     assert run_metrics.exported_metrics(state, [])["step_seconds_read"] == 0.25
-    slow, well = run_metrics.run_to_json(Snapshot(state=state, now=111.0), [])["replicas"]
-    assert (slow["step_seconds"]["read"], well["step_seconds"]["read"]) == (0.5, 0.0)
+    slow_group, healthy_group = run_metrics.run_to_json(Snapshot(state=state, now=111.0), [])["replicas"]
+    assert (slow_group["step_seconds"]["read"], healthy_group["step_seconds"]["read"]) == (0.5, 0.0)
     _, _, line, *_ = render_plain_text(Snapshot(state=state, now=111.0), [])
     assert line.endswith("2 s per step (compute 62%, read 12%, exchange 12%, wait 12%)")
 
 
-def test_metrics_have_plain_names() -> None:
+def test_exported_metrics_name_validation_loss_by_dataset_only_if_several() -> None:
     state = state_with_data()
     assert run_metrics.exported_metrics(state, [])["epochs"] == 1.0
     assert "validation_loss" not in run_metrics.exported_metrics(state, [])
@@ -103,7 +103,7 @@ def test_metrics_have_plain_names() -> None:
     assert run_metrics.exported_metrics(state, [])["validation_loss_data_my_text"] == 3.0
 
 
-def test_programs_get_json_though_a_loss_is_no_number() -> None:
+def test_nan_and_infinite_losses_become_null_in_json() -> None:
     state = RunState(1)
     state.progress.record_loss(7, math.nan)
     state.progress.validation["c4"] = 7, math.inf
@@ -111,12 +111,12 @@ def test_programs_get_json_though_a_loss_is_no_number() -> None:
     assert (training["loss"], training["validation"][0]["loss"]) == (None, None)
 
 
-def test_each_dataset_has_a_metric_of_its_own() -> None:
+def test_each_validation_set_gets_distinct_valid_metric_name() -> None:
     state = RunState()
     state.progress.validation = {
         name: (1, float(number)) for number, name in enumerate(("海", "山", "a-b", "a_b", "C4"))
     }
-    found = {name: loss for name, loss in exported_metrics(state, []).items() if name.startswith("validation_loss")}
-    assert sorted(found.values()) == [0.0, 1.0, 2.0, 3.0, 4.0]
-    assert found["validation_loss_c4"] == 4.0
-    assert all(re.fullmatch(r"[a-z0-9_]+", name) for name in found)
+    losses = {name: loss for name, loss in exported_metrics(state, []).items() if name.startswith("validation_loss")}
+    assert sorted(losses.values()) == [0.0, 1.0, 2.0, 3.0, 4.0]
+    assert losses["validation_loss_c4"] == 4.0
+    assert all(re.fullmatch(r"[a-z0-9_]+", name) for name in losses)

@@ -60,9 +60,7 @@ def trained(size: int = 2, node: str = "gpu-{:03}") -> RunState:
 
 def observe(state: RunState, seconds: float, *jobs: Job, has_guardian: bool = True) -> Snapshot:
     """Return a snapshot ``seconds`` after the launch, in which the tasks other than ``jobs`` are running."""
-    tasks = {replica: array_task(replica, "RUNNING") for replica in state.groups} | {
-        each.task or 0: each for each in jobs
-    }
+    tasks = {replica: array_task(replica, "RUNNING") for replica in state.groups} | {job.task or 0: job for job in jobs}
     now = START + seconds
     update_stalled_groups(state, now)
     status = ClusterStatus(now, list(tasks.values()), has_guardian=has_guardian)
@@ -120,7 +118,7 @@ SITUATIONS: dict[str, tuple[Health, Callable[[], Snapshot]]] = {
 
 
 @pytest.mark.parametrize("name", SITUATIONS)
-def test_the_screen_fits_80_columns_and_24_lines(name: str) -> None:
+def test_status_screen_matches_golden_file_and_fits_80_by_24(name: str) -> None:
     health, observe_situation = SITUATIONS[name]
     snapshot = observe_situation()
     findings = diagnose(snapshot)
@@ -132,7 +130,7 @@ def test_the_screen_fits_80_columns_and_24_lines(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["stalled", "hung", "failed"])
-def test_a_run_without_progress_has_no_green_state_speed_or_time_left(name: str) -> None:
+def test_run_without_progress_shows_no_green_state_speed_or_time_left(name: str) -> None:
     snapshot = SITUATIONS[name][1]()
     output = run_to_json(snapshot, [])
     assert "TRAINING" not in {group["state"] for group in output["replicas"]}
@@ -142,49 +140,49 @@ def test_a_run_without_progress_has_no_green_state_speed_or_time_left(name: str)
     assert not [span for line in lines for span in line.spans if "green" in str(span.style)]
 
 
-def test_a_stall_is_reported_even_if_slurm_is_unreachable() -> None:
+def test_stalled_run_is_not_shown_as_training_if_slurm_is_unreachable() -> None:
     state = trained()
     snapshot = Snapshot(state=state, now=state.last_event, wall_time=START + 3000, slurm=ClusterStatus(problem="down"))
     assert "TRAINING" not in "".join(render_plain_text(snapshot, []))
 
 
-def test_a_long_checkpoint_is_not_a_stall() -> None:
+def test_run_is_healthy_during_long_checkpoint_save() -> None:
     state = trained()
     add_event(state, START + 180, "busy", 0, what="checkpoint", seconds=600)
     assert judge(observe(state, 500), []).health is Health.HEALTHY
 
 
-def test_the_time_left_follows_the_loss_of_a_group_immediately() -> None:
+def test_time_left_updates_immediately_after_group_loss() -> None:
     training = run_to_json(SITUATIONS["long-reason"][1](), [])["training"]
     assert (training["current_steps_per_second"], training["normal_steps_per_second"]) == (0.125, 0.25)
     assert training["seconds_left"] == 8 * (20000 - 45)
 
 
 @pytest.mark.parametrize(("has_guardian", "health"), [(True, Health.DEGRADED), (False, Health.NEEDS_ATTENTION)])
-def test_a_silently_lost_group_recovers_only_with_a_guardian(has_guardian: bool, health: Health) -> None:
+def test_silently_lost_group_needs_attention_unless_guardian_runs(has_guardian: bool, health: Health) -> None:
     state = trained()
     form_quorum(state, START + 183, [0])
     assert judge(observe(state, 185, has_guardian=has_guardian), []).health is health
 
 
-def test_a_hang_that_the_guardian_has_not_ended_needs_attention() -> None:
+def test_hang_that_guardian_has_not_resolved_needs_attention() -> None:
     snapshot = observe(add_quorum_wait(trained(), START + 181, 0), 900)
     assert judge(snapshot, diagnose(snapshot)).health is Health.NEEDS_ATTENTION
 
 
-def test_text_is_cut_at_a_word_boundary() -> None:
+def test_shorten_cuts_text_at_word_boundary() -> None:
     assert shorten("CUDA error: uncorrectable ECC error", 22) == "CUDA error: …"
     assert shorten("x" * 30, 10) == "x" * 9 + "…"
 
 
-def test_a_guardian_on_this_host_is_detected_by_its_lock(run: RunDir) -> None:
+def test_guardian_on_this_host_is_detected_by_its_lock(run: RunDir) -> None:
     assert is_guardian_running(run) is False
     with acquire_lock(run.guardian_lock) or pytest.fail("the lock is taken"):
         assert is_guardian_running(run) is True
     assert is_guardian_running(run) is False
 
 
-def test_a_guardian_on_another_host_is_detected_by_its_heartbeat(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guardian_on_another_host_is_detected_by_its_heartbeat(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     lock = run.path / ".guardian.another-host.lock"
     lock.touch()
     assert is_guardian_running(run) is True
@@ -195,7 +193,7 @@ def test_a_guardian_on_another_host_is_detected_by_its_heartbeat(run: RunDir, mo
         assert is_guardian_running(run) is None
 
 
-def test_omitted_findings_are_counted() -> None:
+def test_screen_shows_count_of_omitted_findings() -> None:
     findings = [Finding(kind="test", severity="warning", message="a problem")] * (MAX_FINDINGS_SHOWN + 2)
     snapshot = Snapshot(state=RunState(1), now=0.0)
     assert any("and 2 more" in line for line in render_plain_text(snapshot, findings))

@@ -67,7 +67,9 @@ def webhook() -> Iterator[Webhook]:
 
 @pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")  # The queue outlives `AlertHook`.
 @pytest.mark.parametrize(("curl", "count"), [(CURL_WITHOUT_FAIL, 3), pytest.param(CURL, 16, marks=pytest.mark.release)])
-def test_simultaneous_alerts_all_arrive(tmp_path: Path, webhook: Webhook, curl: str, count: int) -> None:
+def test_simultaneous_alerts_all_arrive_at_rate_limited_webhook(
+    tmp_path: Path, webhook: Webhook, curl: str, count: int
+) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert=f"{curl} {webhook.url}"))
     first, *others = [warning(kind="replica_lost", replica=n, message=f"lost {n}") for n in range(count - 1)]
@@ -94,7 +96,7 @@ def test_only_rate_limited_alerts_are_retried(
     assert (attempt.result()[0], webhook.messages) == (exit_code, messages)
 
 
-def test_a_slow_command_does_not_block_later_alerts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_alert_command_does_not_block_later_alerts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(alert_queue, "SLOW_COMMAND_SECONDS", 0.1)
     monkeypatch.setattr(alert_queue, "INTERVAL_SECONDS", 0.0)
     command = f"cd {tmp_path}; touch $ALERT; until [ -e second ]; do sleep 0.05; done"

@@ -1,4 +1,4 @@
-"""What leaves a monitor: alerts, metrics, W&B's workspace; and that it waits for nothing."""
+"""Tests of which incidents and findings become alerts."""
 
 import time
 
@@ -15,8 +15,8 @@ from launcher.run import RunDir
 from launcher.wandb_run import WandbRun
 
 
-def lost(*, seconds_ago: float = 5.0, cause: Cause | None = Cause.NODE_DOWN) -> RunState:
-    """Group 1 was lost, and is not back."""
+def state_with_lost_group(*, seconds_ago: float = 5.0, cause: Cause | None = Cause.NODE_DOWN) -> RunState:
+    """Return a state in which group 1 was lost and has not recovered."""
     state = RunState(2)
     t = time.time() - seconds_ago
     incident = Incident(replica=1, opened_at=t, nodes=("w1",))
@@ -26,33 +26,35 @@ def lost(*, seconds_ago: float = 5.0, cause: Cause | None = Cause.NODE_DOWN) -> 
     return state
 
 
-def told(state: RunState) -> list[str]:
+def alert_messages(state: RunState) -> list[str]:
     return [alert.message for alert in collect_alerts(state, [])]
 
 
-def test_the_loss_of_a_group_is_an_alert() -> None:
-    assert told(lost()) == ["replica 1 on w1 is lost: node down"]
+def test_group_loss_triggers_alert() -> None:
+    assert alert_messages(state_with_lost_group()) == ["replica 1 on w1 is lost: node down"]
 
 
-def test_an_alert_waits_a_while_for_the_cause() -> None:
-    assert told(lost(cause=None)) == []
-    assert told(lost(cause=None, seconds_ago=CAUSE_TIMEOUT_SECONDS + 5)) == ["replica 1 on w1 is lost: unknown"]
+def test_loss_alert_waits_for_cause_until_timeout() -> None:
+    assert alert_messages(state_with_lost_group(cause=None)) == []
+    assert alert_messages(state_with_lost_group(cause=None, seconds_ago=CAUSE_TIMEOUT_SECONDS + 5)) == [
+        "replica 1 on w1 is lost: unknown"
+    ]
 
 
-def test_a_loss_that_is_over_or_old_is_no_alert() -> None:
-    state = lost()
+def test_recovered_or_old_loss_triggers_no_alert() -> None:
+    state = state_with_lost_group()
     state.incidents[0].recovered_at = time.time()
-    assert told(state) == []
-    assert told(lost(seconds_ago=5000)) == []
+    assert alert_messages(state) == []
+    assert alert_messages(state_with_lost_group(seconds_ago=5000)) == []
 
 
-def test_a_group_that_moves_has_not_failed() -> None:
-    state = lost(cause=Cause.MOVED)
-    assert told(state) == []
+def test_planned_move_triggers_no_alert_and_is_no_incident() -> None:
+    state = state_with_lost_group(cause=Cause.MOVED)
+    assert alert_messages(state) == []
     assert exported_metrics(state, [])["incidents"] == 0
 
 
-def test_losses_and_critical_findings_are_sent_when_they_are_new(
+def test_wandb_gets_alerts_only_for_new_losses_and_critical_findings(
     recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[str] = []
@@ -62,15 +64,15 @@ def test_losses_and_critical_findings_are_sent_when_they_are_new(
     nan = Finding(kind="loss_nan", severity="critical", message="the loss is NaN")
     hot = Finding(kind="gpu_throttled", severity="warning", message="a GPU is hot")
 
-    with open_exporters(recorded_run, "", lambda problem: None) as tell:
+    with open_exporters(recorded_run, "", lambda problem: None) as publish:
         for findings in ([nan], [nan, hot], [], [nan]):
-            tell(RunState(2), findings)
-        tell(lost(), [])
+            publish(RunState(2), findings)
+        publish(state_with_lost_group(), [])
     assert sent == [*["tft-5183502: loss_nan"] * 2, "tft-5183502: replica 1 is lost"]
 
 
-def test_problems_of_one_kind_have_titles_of_their_own() -> None:
-    """W&B sends a title once in ten minutes, and has room for 63 characters."""
+def test_alerts_of_same_kind_have_distinct_titles() -> None:
+    """W&B sends each title at most once in ten minutes, and limits it to 63 characters."""
     alerts = [critical(kind="loss_nan", replica=replica, message="") for replica in (1, 2)]
     folder = "/shared/home/somebody/llama/outputs/torchft/tft-5183502"
     alerts += [

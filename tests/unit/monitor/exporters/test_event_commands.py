@@ -1,4 +1,4 @@
-"""Commands of the user's, after each checkpoint and when something is wrong."""
+"""Tests of the user's after-checkpoint and alert commands."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from tests.support.paths import REPOSITORY
 from tests.support.runs import MANIFEST
 
 
-def made(folder: Path, command: str) -> RunDir:
-    """A run with checkpoints after steps 5 and 10."""
+def create_run(folder: Path, command: str) -> RunDir:
+    """Create a run with checkpoints of steps 5 and 10."""
     run = Outputs(folder).run_for_array(50)
     run.create(replace(MANIFEST, after_checkpoint=command))
     for step in 5, 10:
@@ -40,36 +40,42 @@ def made(folder: Path, command: str) -> RunDir:
     return run
 
 
-def test_the_command_runs_once_for_each_checkpoint(hostile_dir: Path) -> None:
-    run = made(hostile_dir, 'echo "$STEP $(basename "$CHECKPOINT")" >> "$CHECKPOINT/../../done"; test "$STEP" = 5')
+def test_after_checkpoint_command_runs_once_per_checkpoint(hostile_dir: Path) -> None:
+    run = create_run(
+        hostile_dir, 'echo "$STEP $(basename "$CHECKPOINT")" >> "$CHECKPOINT/../../done"; test "$STEP" = 5'
+    )
     state = training_state()
     for step, problem in (5, ""), (7, "the disk is full"), (10, ""):
         add_event(state, 120.0, "checkpoint", 0, step=step, problem=problem)
 
-    after = AfterCheckpointHook(run)
-    told = list(after.run_once(state.checkpoint_steps))
+    hook = AfterCheckpointHook(run)
+    problems = list(hook.run_once(state.checkpoint_steps))
     assert list(AfterCheckpointHook(run).run_once(state.checkpoint_steps)) == [], (
         "another guardian does not start it again"
     )
 
     deadline = time.monotonic() + 60
-    while after._running and time.monotonic() < deadline:
-        told += after.run_once(state.checkpoint_steps)
+    while hook._running and time.monotonic() < deadline:
+        problems += hook.run_once(state.checkpoint_steps)
         time.sleep(0.05)
 
-    assert told[0].startswith("the after-checkpoint command for step 10 failed (exit code 1): see ")
+    assert problems[0].startswith("the after-checkpoint command for step 10 failed (exit code 1): see ")
     assert sorted((run.path / "done").read_text().splitlines()) == ["10 step-10", "5 step-5"]
 
 
-def test_a_command_that_was_lost_with_its_machine_runs_again(tmp_path: Path) -> None:
-    run = made(tmp_path, 'echo "$STEP" >> "$CHECKPOINT/../../begun"; test -e "$CHECKPOINT/../../is-back" || sleep 600')
-    begun = run.path / "begun"
+def test_killed_after_checkpoint_command_is_run_again_by_next_guardian(tmp_path: Path) -> None:
+    run = create_run(
+        tmp_path, 'echo "$STEP" >> "$CHECKPOINT/../../begun"; test -e "$CHECKPOINT/../../is-back" || sleep 600'
+    )
+    started_file = run.path / "begun"
     first = AfterCheckpointHook(run)
     assert list(first.run_once([5, 10])) == []
-    assert wait_until(lambda: begun.exists() and bool(begun.read_text()), 60)
-    assert list(AfterCheckpointHook(run).run_once([5, 10])) == [], "both go on: one runs, and one waits for it"
+    assert wait_until(lambda: started_file.exists() and bool(started_file.read_text()), 60)
+    assert list(AfterCheckpointHook(run).run_once([5, 10])) == [], (
+        "both commands are alive: one is running, and one is waiting for it"
+    )
 
-    for process in first._running.values():  # both, before one can take the turn of the other
+    for process in first._running.values():  # Kill both first, so that the waiting command cannot start.
         os.killpg(process.pid, signal.SIGKILL)
     for process in first._running.values():
         process.wait()
@@ -78,20 +84,20 @@ def test_a_command_that_was_lost_with_its_machine_runs_again(tmp_path: Path) -> 
     second = AfterCheckpointHook(run)
     assert list(second.run_once([5, 10])) == []
     assert [process.wait(60) for process in second._running.values()] == [0, 0]
-    assert sorted(begun.read_text().split()[1:]) == ["10", "5"]
+    assert sorted(started_file.read_text().split()[1:]) == ["10", "5"]
     third = AfterCheckpointHook(run)
     assert list(third.run_once([5, 10])) == []
     assert third._running == {}
 
 
-def test_without_a_command_nothing_is_written(tmp_path: Path) -> None:
-    run = made(tmp_path, "")
+def test_no_hook_directory_is_created_without_after_checkpoint_command(tmp_path: Path) -> None:
+    run = create_run(tmp_path, "")
     assert list(AfterCheckpointHook(run).run_once([5, 10])) == []
     assert not (run.path / "after-checkpoint").exists()
 
 
-class Chat(BaseHTTPRequestHandler):
-    """Takes messages as the incoming webhooks of Slack do, below ``/json``, or as a plain text."""
+class ChatWebhook(BaseHTTPRequestHandler):
+    """Accepts JSON messages at ``/json``, like a Slack webhook, and plain text at any other path."""
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
@@ -103,31 +109,31 @@ class Chat(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(b"ok" if text else b"no_text")
 
-    def log_message(self, *details: object) -> None:
+    def log_message(self, *args: object) -> None:
         """Print nothing."""
 
 
 @pytest.fixture
-def chat() -> Iterator[str]:
-    with HTTPServer(("127.0.0.1", 0), Chat) as server:
+def webhook_url() -> Iterator[str]:
+    with HTTPServer(("127.0.0.1", 0), ChatWebhook) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="this machine has no curl")
-def test_the_commands_of_the_manual_send_alerts(chat: str) -> None:
+def test_documented_curl_commands_deliver_alerts(webhook_url: str) -> None:
     manual = (REPOSITORY / "docs" / "guides" / "monitoring.md").read_text()
     to_slack, to_text = re.findall(r"`(curl .*--data.*) https://.*`", manual)
-    assert send_test_alert(f"{to_slack} {chat}/json") == ""
-    assert send_test_alert(f"{to_text} {chat}/text") == ""
-    assert "400" in send_test_alert(f"{to_text} {chat}/json"), "a message that is refused is an error"
+    assert send_test_alert(f"{to_slack} {webhook_url}/json") == ""
+    assert send_test_alert(f"{to_text} {webhook_url}/text") == ""
+    assert "400" in send_test_alert(f"{to_text} {webhook_url}/json"), "a rejected message must be reported as an error"
 
-    of_version_1 = 'curl --silent --max-time 30 --data "$ALERT"'
-    assert send_test_alert(f"{of_version_1} --fail {chat}/json") == ""
+    version_1_command = 'curl --silent --max-time 30 --data "$ALERT"'
+    assert send_test_alert(f"{version_1_command} --fail {webhook_url}/json") == ""
 
 
-def test_everybody_hears_that_alerts_do_not_arrive(tmp_path: Path) -> None:
+def test_alert_command_failure_is_recorded_until_next_success(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert=f"test -e {tmp_path}/mended"))
     full = Finding(kind="disk_full", severity="critical", message="the disk is full")
@@ -140,28 +146,28 @@ def test_everybody_hears_that_alerts_do_not_arrive(tmp_path: Path) -> None:
     assert problems == [f"exit code 1: see {run.path}/alerts.log", "", ""]
 
 
-@pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")  # the commands go on without the monitor
-def test_each_problem_is_told_once_as_json(hostile_dir: Path) -> None:
+@pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")  # The commands outlive the monitor.
+def test_alert_command_receives_each_new_finding_once_as_json(hostile_dir: Path) -> None:
     run = Outputs(hostile_dir).run_for_array(50)
-    told = run.path / "told"
-    run.create(replace(MANIFEST, on_alert=f'echo "$ALERT" >> {shlex.quote(str(told))}; exit 1'))
+    alerts_file = run.path / "told"
+    run.create(replace(MANIFEST, on_alert=f'echo "$ALERT" >> {shlex.quote(str(alerts_file))}; exit 1'))
     full = Finding(kind="disk_full", severity="critical", message='make "room"')
     slow = Finding(kind="slow_rank", severity="warning", message="rank 3", replica=1)
-    with open_exporters(run, "", print, is_guardian=True) as tell:
+    with open_exporters(run, "", print, is_guardian=True) as publish:
         for findings in [full], [full], [full, slow], [], [slow]:
-            tell(RunState(2), findings)
+            publish(RunState(2), findings)
 
-    def said() -> list[dict[str, object]]:
-        return [json.loads(line) for line in told.read_text().splitlines()] if told.exists() else []
+    def received_alerts() -> list[dict[str, object]]:
+        return [json.loads(line) for line in alerts_file.read_text().splitlines()] if alerts_file.exists() else []
 
-    assert wait_until(lambda: len(said()) == 3, 60)
-    assert sorted(str(each["kind"]) for each in said()) == ["disk_full", "slow_rank", "slow_rank"]
+    assert wait_until(lambda: len(received_alerts()) == 3, 60)
+    assert sorted(str(alert["kind"]) for alert in received_alerts()) == ["disk_full", "slow_rank", "slow_rank"]
     expected = {"run": run.name, "severity": "warning", "message": "rank 3", "replica": 1}
-    assert expected.items() <= next(each for each in said() if each["kind"] == "slow_rank").items()
+    assert expected.items() <= next(alert for alert in received_alerts() if alert["kind"] == "slow_rank").items()
 
 
 @pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")
-def test_an_alert_that_hangs_is_killed_and_later_alerts_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_alert_command_is_killed_and_later_alerts_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_commands, "ALERT_TIMEOUT_SECONDS", 3)
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert='case "$ALERT" in *first*) sleep 600; echo late;; *) echo told;; esac'))
@@ -174,7 +180,7 @@ def test_an_alert_that_hangs_is_killed_and_later_alerts_arrive(tmp_path: Path, m
     assert wait_until(lambda: all(process.poll() is not None for process in alerts._running), 10)
 
 
-def test_an_alert_is_sent_without_its_log_file(tmp_path: Path) -> None:
+def test_alert_is_sent_if_alert_log_cannot_be_opened(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert=f'echo "$ALERT_TEXT" | tee {tmp_path}/sent'))
     (run.path / "alerts.log").mkdir()  # Opening it fails, as on a full disk.
@@ -183,7 +189,7 @@ def test_an_alert_is_sent_without_its_log_file(tmp_path: Path) -> None:
     assert (tmp_path / "sent").read_text() == f"{run.name}: the disk is full\n"
 
 
-def test_an_alert_with_a_null_byte_from_a_log_is_sent(tmp_path: Path) -> None:
+def test_null_bytes_are_removed_from_alert_text(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert=f'echo "$ALERT_TEXT" > {tmp_path}/sent'))
     with contextlib.closing(AlertHook(run)) as alerts:
@@ -191,7 +197,7 @@ def test_an_alert_with_a_null_byte_from_a_log_is_sent(tmp_path: Path) -> None:
     assert (tmp_path / "sent").read_text() == f"{run.name}: ValueError\n"
 
 
-def test_a_sender_that_cannot_start_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_alert_sender_that_cannot_start_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert="true"))
     monkeypatch.setattr("sys.executable", str(tmp_path / "deleted-python"))

@@ -1,4 +1,4 @@
-"""Logs as people have them: packed, in colour, with prefixes of other programs, from other time zones, confused."""
+"""Tests of stripping the prefixes that other programs add to log lines, and of normalizing their timestamps."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ PREFIXES: dict[str, Callable[[str], str]] = {
 
 
 @pytest.mark.parametrize("kind", PREFIXES)
-def test_what_others_put_before_a_line_changes_nothing(
+def test_log_collector_prefixes_do_not_change_status(
     kind: str, reference_status: dict[str, Any], tmp_path: Path
 ) -> None:
     copies = []
@@ -54,11 +54,13 @@ def test_what_others_put_before_a_line_changes_nothing(
     assert status_from_logs(*copies) == reference_status
 
 
-def test_a_line_without_a_time_gets_that_of_its_container() -> None:
-    unwrap = PrefixStripper(NOW)
-    assert unwrap(b"2026-05-18T16:04:20.500Z stderr F MemoryError\n") == b"2026-05-18T16:04:20.500Z MemoryError\n"
+def test_line_without_timestamp_inherits_timestamp_of_its_prefix() -> None:
+    strip = PrefixStripper(NOW)
+    assert strip(b"2026-05-18T16:04:20.500Z stderr F MemoryError\n") == b"2026-05-18T16:04:20.500Z MemoryError\n"
     assert PrefixStripper(NOW)(b"Nov  2 15:20:41 w app[1]: x\n") == b"2026-11-02T15:20:41 x\n"
-    assert PrefixStripper(NOW)(b"Dec 24 15:20:41 w app[1]: x\n") == b"2025-12-24T15:20:41 x\n", "of last year"
+    assert PrefixStripper(NOW)(b"Dec 24 15:20:41 w app[1]: x\n") == b"2025-12-24T15:20:41 x\n", (
+        "a date in the future must belong to the previous year"
+    )
 
 
 @pytest.mark.parametrize(
@@ -73,47 +75,53 @@ def test_a_line_without_a_time_gets_that_of_its_container() -> None:
         "job/r0.log:",  # grep
     ],
 )
-def test_an_exception_is_known_behind_the_name_of_its_process(name: str) -> None:
-    unwrap = PrefixStripper(NOW)
+def test_process_name_prefix_is_stripped_from_exception_line(name: str) -> None:
+    strip = PrefixStripper(NOW)
     log = [b"2026-05-18 16:04:20,500 - INFO - a", b"[2026-05-18 16:04:20,501] b", b"RuntimeError: CUDA error"]
-    assert unwrap(b"".join(name.encode() + line + b"\n" for line in log)).splitlines() == log
-    later = name.replace("2345", "99").encode()  # the process was started again
-    assert unwrap(later + log[2]) == log[2]
+    assert strip(b"".join(name.encode() + line + b"\n" for line in log)).splitlines() == log
+    later = name.replace("2345", "99").encode()  # The process restarted with a new PID.
+    assert strip(later + log[2]) == log[2]
 
 
-def test_a_word_before_a_time_is_not_always_a_name() -> None:
+def test_word_before_timestamp_is_not_mistaken_for_prefix() -> None:
     log = b"TimeoutError: 2026-05-18 16:04:20 is over\n[titan] 2026-05-18 16:04:20,500 - root - INFO - step: 1\n"
     assert PrefixStripper(NOW)(log) == log
 
 
-def test_a_long_line_in_parts_is_one_line() -> None:
-    """A container runtime cuts lines after 16 KB."""
-    unwrap, head = PrefixStripper(NOW), b"2026-05-18T16:04:20.500Z stderr "
-    first = unwrap(head + b"P 2026-05-18T16:04:20 Quor\n" + head + b"P um! \n")
+def test_line_split_by_container_runtime_is_reassembled() -> None:
+    """A container runtime splits lines after 16 KB."""
+    strip, head = PrefixStripper(NOW), b"2026-05-18T16:04:20.500Z stderr "
+    first = strip(head + b"P 2026-05-18T16:04:20 Quor\n" + head + b"P um! \n")
     assert first == b""
-    assert unwrap(head + b"F Quorum\n" + head + b"F next\n").splitlines() == [
+    assert strip(head + b"F Quorum\n" + head + b"F next\n").splitlines() == [
         b"2026-05-18T16:04:20.500Z 2026-05-18T16:04:20 Quorum! Quorum",
         b"2026-05-18T16:04:20.500Z next",
     ]
 
 
-def test_an_hour_that_comes_twice_is_no_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Summer time ends at 3, and the clock goes back to 2."""
+def test_end_of_daylight_saving_time_does_not_distort_incidents(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Daylight saving time ends at 03:00, when the clock goes back to 02:00."""
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()
     line_prefixes._utc_offset.cache_clear()
     try:
-        begin = 1792889940.0  # 2026-10-25 02:59, in summer time
+        start = 1792889940.0  # 2026-10-25 02:59, in summer time
         copy = tmp_path / "lighthouse.log"
         with copy.open("w") as file:
             for line in LIGHTHOUSE_LOG.read_text().splitlines():
-                t = begin + (time_in(line[:80], utc=True) or 0) - (time_in(LIGHTHOUSE_LOG.read_text(), utc=True) or 0)
+                t = start + (time_in(line[:80], utc=True) or 0) - (time_in(LIGHTHOUSE_LOG.read_text(), utc=True) or 0)
                 stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(t))
                 file.write(f"{stamp}.{int(t % 1 * 1000):03d}{line[23:]}\n")
-        [found], [right] = status_from_logs(copy)["incidents"], status_from_logs(LIGHTHOUSE_LOG)["incidents"]
+        [actual], [expected] = status_from_logs(copy)["incidents"], status_from_logs(LIGHTHOUSE_LOG)["incidents"]
         for name in ("survivor_stall_s", "unknown", "replica"):
-            assert found[name] == pytest.approx(right[name], abs=0.01) if name[0] == "s" else found[name] == right[name]
-        assert found["first_sign"] < found["recovered_at"]
+            assert (
+                actual[name] == pytest.approx(expected[name], abs=0.01)
+                if name[0] == "s"
+                else actual[name] == expected[name]
+            )
+        assert actual["first_sign"] < actual["recovered_at"]
     finally:
         monkeypatch.undo()
         time.tzset()

@@ -1,4 +1,4 @@
-"""Tests of `launcher/monitor/logs/line_reader.py`."""
+"""Tests of reading compressed, reversed and UTF-16 logs."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from tests.support.standalone_logs import (
 __all__ = ["reference_status"]
 
 
-@pytest.mark.parametrize(("packs", "ending"), [(gzip.compress, "gz"), (bz2.compress, "bz2"), (lzma.compress, "xz")])
-def test_packed_logs_tell_the_same(
-    packs: Callable[[bytes], bytes],
-    ending: str,
+@pytest.mark.parametrize(("compress", "suffix"), [(gzip.compress, "gz"), (bz2.compress, "bz2"), (lzma.compress, "xz")])
+def test_compressed_logs_give_same_status(
+    compress: Callable[[bytes], bytes],
+    suffix: str,
     reference_status: dict[str, Any],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -37,13 +37,13 @@ def test_packed_logs_tell_the_same(
     monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 12)
     copies = []
     for path in (LIGHTHOUSE_LOG, *GROUP_LOGS):
-        copies.append(tmp_path / f"{path.name}.1.{ending}")
-        copies[-1].write_bytes(packs(path.read_bytes()))
+        copies.append(tmp_path / f"{path.name}.1.{suffix}")
+        copies[-1].write_bytes(compress(path.read_bytes()))
     assert status_from_logs(*copies) == reference_status
 
 
-def in_docker(log: str) -> bytes:
-    """As Docker keeps it: it cuts long lines, after 16 KB."""
+def to_docker_json(log: str) -> bytes:
+    """Convert a log to Docker's JSON format, which splits long lines into several entries."""
     entries = [
         json.dumps({"log": line[at : at + 500], "stream": "stderr", "time": nanosecond_timestamp(line)})
         for line in log.splitlines(keepends=True)
@@ -52,33 +52,35 @@ def in_docker(log: str) -> bytes:
     return "\n".join([*entries, ""]).encode()
 
 
-SAVED: dict[str, Callable[[str], bytes]] = {
+LOG_FORMATS: dict[str, Callable[[str], bytes]] = {
     "newest line first": lambda log: "\n".join(reversed(log.splitlines())).encode(),
     "that, packed": lambda log: gzip.compress("\n".join(reversed(log.splitlines())).encode()),
     "PowerShell": lambda log: log.replace("\n", "\r\n").encode("utf-16"),
-    "Docker": in_docker,
+    "Docker": to_docker_json,
 }
 
 
-@pytest.mark.parametrize("kind", SAVED)
-def test_a_saved_log_tells_the_same(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("kind", LOG_FORMATS)
+def test_reversed_utf16_or_docker_log_gives_same_status(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     copy = tmp_path / "lighthouse.log"
-    copy.write_bytes(SAVED[kind](LIGHTHOUSE_LOG.read_text()))
+    copy.write_bytes(LOG_FORMATS[kind](LIGHTHOUSE_LOG.read_text()))
     expected = status_from_logs(LIGHTHOUSE_LOG)
     assert status_from_logs(copy) == expected
     monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
     assert status_from_logs(copy) == expected
 
 
-@pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_a_log_with_its_newest_line_first_is_not_kept_in_memory(
-    tmp_path: Path, pack: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("encode", [bytes, gzip.compress])
+def test_reversed_log_is_read_with_bounded_memory(
+    tmp_path: Path, encode: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
     log = [f"{time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(t))} {'x' * (t % 99)}\n" for t in range(30_000)]
     log[5] = f"{log[5][:-1]}{'y' * 40_000}\n"
     path = tmp_path / "a.log"
-    path.write_bytes(pack("".join(reversed(log)).encode()))
+    path.write_bytes(encode("".join(reversed(log)).encode()))
 
     tracemalloc.start()
     number = 0
@@ -94,7 +96,7 @@ def test_a_log_with_its_newest_line_first_is_not_kept_in_memory(
 @pytest.mark.parametrize("is_static", [False, True])
 @pytest.mark.parametrize("encode", [lambda text: gzip.compress(text.encode()), lambda text: text.encode("utf-16")])
 @pytest.mark.parametrize("text", ["first\nlast", "first\nlast\n", "only"])
-def test_a_converted_log_keeps_its_last_line(
+def test_compressed_or_utf16_log_keeps_its_last_line(
     text: str, encode: Callable[[str], bytes], is_static: bool, tmp_path: Path
 ) -> None:
     path = tmp_path / "a.log"

@@ -1,4 +1,4 @@
-"""What Slurm says of a run, and what follows from that."""
+"""Tests of polling Slurm and the lighthouse, and of the events derived from their status."""
 
 from __future__ import annotations
 
@@ -28,58 +28,62 @@ from tests.support.fake_commands import FakeRun
 
 
 @contextmanager
-def watching(ask: Callable[[float], ClusterStatus]) -> Iterator[Callable[[], Snapshot]]:
-    """Looks at a run that trains, of which Slurm says this, and returns what is known then."""
-    with Watcher(EventSource(), training_state(), query_status=ask) as watcher:
+def polling_watcher(query_status: Callable[[float], ClusterStatus]) -> Iterator[Callable[[], Snapshot]]:
+    """Yield a function that polls the status of a training run with ``query_status`` and returns a snapshot."""
+    with Watcher(EventSource(), training_state(), query_status=query_status) as watcher:
 
-        def look() -> Snapshot:
+        def poll() -> Snapshot:
             watcher._poll_slurm(wait=True)
             return watcher.snapshot()
 
-        yield look
+        yield poll
 
 
-def test_a_blind_monitor_does_not_look_healthy(run_with_lost_group: RunDir, fake_run: FakeRun) -> None:
+def test_unreachable_slurm_produces_critical_monitor_blind_finding(
+    run_with_lost_group: RunDir, fake_run: FakeRun
+) -> None:
     fake_run.on("squeue", code=1, err="Unable to contact slurm controller")
-    said: list[str] = []
+    output: list[str] = []
     with Watcher.for_run(run_with_lost_group, Slurm(fake_run)) as watcher:
-        assert print_status(watcher, echo=said.append, as_json=True) == BlindError.exit_code
+        assert print_status(watcher, echo=output.append, as_json=True) == BlindError.exit_code
 
-    findings = {finding["kind"]: finding for finding in json.loads("\n".join(said))["findings"]}
+    findings = {finding["kind"]: finding for finding in json.loads("\n".join(output))["findings"]}
     assert findings["monitor_blind"]["severity"] == "critical"
     assert "Unable to contact" in findings["monitor_blind"]["message"]
-    assert "lighthouse_lost" in findings, "it is asked all the same"
+    assert "lighthouse_lost" in findings, "the lighthouse must still be probed"
 
 
-def test_slurm_may_be_away_for_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody is told that, and what was wrong before is not told again later."""
+def test_short_slurm_outage_is_not_reported_and_keeps_earlier_findings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clearing the earlier findings would cause them to be reported again after the outage."""
     monkeypatch.setattr("launcher.monitor.watcher.POLL_INTERVAL_SECONDS", 0.0)
     held = ClusterStatus(jobs=[array_task(1, "PENDING", "JobHeldUser")])
-    answers = [held, ClusterStatus(problem="timeout")]
+    responses = [held, ClusterStatus(problem="timeout")]
 
-    def findings_of_slurm() -> set[str]:
+    def slurm_findings() -> set[str]:
         return {"held_by_slurm", "monitor_blind"} & {finding.kind for finding in watcher.update_findings()}
 
-    def look(*, is_blind: bool) -> bool:
+    def poll(*, is_blind: bool) -> bool:
         watcher.poll()
-        return ("Slurm" in watcher.read_errors) is is_blind and bool(findings_of_slurm())
+        return ("Slurm" in watcher.read_errors) is is_blind and bool(slurm_findings())
 
-    with Watcher(EventSource(), training_state(), query_status=lambda seconds: answers[0]) as watcher:
-        assert wait_until(lambda: look(is_blind=False), 10)
-        del answers[0]
-        assert wait_until(lambda: look(is_blind=True), 10)
-        assert findings_of_slurm() == {"held_by_slurm"}
+    with Watcher(EventSource(), training_state(), query_status=lambda seconds: responses[0]) as watcher:
+        assert wait_until(lambda: poll(is_blind=False), 10)
+        del responses[0]
+        assert wait_until(lambda: poll(is_blind=True), 10)
+        assert slurm_findings() == {"held_by_slurm"}
 
         monkeypatch.setattr("launcher.monitor.watcher.READ_ERROR_GRACE_SECONDS", 0.0)
-        assert findings_of_slurm() == {"monitor_blind"}
+        assert slurm_findings() == {"monitor_blind"}
 
 
-def test_what_slurm_said_is_part_of_the_story_later(run_with_lost_group: RunDir, fake_run: FakeRun) -> None:
+def test_slurm_events_are_logged_once_and_replayed_by_later_watcher(
+    run_with_lost_group: RunDir, fake_run: FakeRun
+) -> None:
     fake_run.on("squeue", out=squeue_line("PENDING", "BeginTime"))
     with Watcher.for_run(run_with_lost_group, Slurm(fake_run)) as watcher:
         watcher.event_log_path = run_with_lost_group.guardian_events
-        told = [notice.text for _ in range(3) for notice in watcher.poll(final=True)]
-    assert told.count("replica 1 requeued by Slurm, waiting (BeginTime)") == 1
+        notices = [notice.text for _ in range(3) for notice in watcher.poll(final=True)]
+    assert notices.count("replica 1 requeued by Slurm, waiting (BeginTime)") == 1
 
     with Watcher.for_run(run_with_lost_group) as later:
         later.poll(final=True)
@@ -88,7 +92,7 @@ def test_what_slurm_said_is_part_of_the_story_later(run_with_lost_group: RunDir,
     assert later.state.incidents[0].why == "node unreachable"
 
 
-def test_the_lighthouse_is_asked_where_it_is_now(
+def test_lighthouse_is_probed_at_its_currently_published_address(
     recorded_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slurm_polling, "status_problem", lambda url: f"{url} refuses")
@@ -106,17 +110,17 @@ def test_the_lighthouse_is_asked_where_it_is_now(
     )
 
 
-def test_files_that_are_away_do_not_end_who_looks(recorded_run: RunDir, fake_run: FakeRun) -> None:
+def test_cluster_status_query_survives_missing_manifest(recorded_run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("squeue", out=squeue_line("RUNNING"))
     recorded_run.manifest_path.unlink()
-    answer = slurm_polling.query_cluster_status(recorded_run, Slurm(fake_run))
-    assert (len(answer.jobs) > 0, answer.lighthouse_error) == (True, "")
+    status = slurm_polling.query_cluster_status(recorded_run, Slurm(fake_run))
+    assert (len(status.jobs) > 0, status.lighthouse_error) == (True, "")
 
 
-def test_a_disk_is_tested_beside_the_folder_that_every_node_lists(
+def test_disk_probe_does_not_modify_run_directory(
     recorded_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tempfile._O_TMPFILE_WORKS", False)  # as on NFS, where a temporary file has a name at first
+    monkeypatch.setattr("tempfile._O_TMPFILE_WORKS", False)  # As on NFS, where a temporary file briefly has a name.
     fake_run.on("squeue", out="")
     recorded_run.groups.mkdir(exist_ok=True)
     os.utime(recorded_run.path, (1, 1))
@@ -124,29 +128,29 @@ def test_a_disk_is_tested_beside_the_folder_that_every_node_lists(
     assert recorded_run.path.stat().st_mtime == 1
 
 
-def test_a_lighthouse_is_away_if_it_is_silent_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its supervisor starts it again sooner."""
-    seen = []
-    with watching(lambda seconds: ClusterStatus(lighthouse_error="refuses")) as look:
+def test_lighthouse_error_is_reported_only_after_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The supervisor restarts a failed lighthouse within that period."""
+    results = []
+    with polling_watcher(lambda seconds: ClusterStatus(lighthouse_error="refuses")) as poll:
         for now in (100.0, 115.0, 125.0):
             monkeypatch.setattr("time.time", lambda now=now: now)
-            seen.append(bool(look().lighthouse_error))
-    assert seen == [False, False, True]
+            results.append(bool(poll().lighthouse_error))
+    assert results == [False, False, True]
 
 
-def test_after_a_full_disk_the_events_of_a_minute_are_not_written_yet(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_may_lack_events_for_a_while_after_disk_was_full(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr("time.time", lambda: now[0])
-    answers = iter([ClusterStatus(disk_error="No space left on device"), *[ClusterStatus()] * 4])
-    with watching(lambda seconds: next(answers)) as look:
-        seen = []
+    responses = iter([ClusterStatus(disk_error="No space left on device"), *[ClusterStatus()] * 4])
+    with polling_watcher(lambda seconds: next(responses)) as poll:
+        results = []
         for seconds in (0, 9, 9, 9, 9):
             now[0] += seconds
-            seen.append(look().may_lack_events)
-    assert seen == [True, True, True, True, False]
+            results.append(poll().may_lack_events)
+    assert results == [True, True, True, True, False]
 
 
-def test_a_node_that_falls_silent_after_the_end_of_a_group_has_not_caused_it() -> None:
+def test_node_that_becomes_unresponsive_after_group_exit_produces_no_event() -> None:
     state = training_state()
     add_quorum(state, 112.0, 0, step=20)
     silent = ClusterStatus(113.0, nodes=slurm_nodes(2, w1="mix*"))
@@ -155,19 +159,19 @@ def test_a_node_that_falls_silent_after_the_end_of_a_group_has_not_caused_it() -
     assert list(events_from_status(state, silent)) == []
 
 
-def test_a_task_in_the_queue_is_news_if_its_group_has_run() -> None:
+def test_pending_task_produces_queued_event_only_if_group_has_run() -> None:
     state = training_state()
-    waits = ClusterStatus(113.0, jobs=[array_task(1, "PENDING", "BeginTime"), array_task(2, "PENDING", "Resources")])
-    assert [(event.kind, event.replica) for event in events_from_status(state, waits)] == [("queued", 1)]
+    status = ClusterStatus(113.0, jobs=[array_task(1, "PENDING", "BeginTime"), array_task(2, "PENDING", "Resources")])
+    assert [(event.kind, event.replica) for event in events_from_status(state, status)] == [("queued", 1)]
 
 
-def test_a_group_that_slurm_has_suspended_is_preempted() -> None:
+def test_group_suspended_by_slurm_is_reported_as_preempted() -> None:
     state = training_state()
-    stopped = ClusterStatus(queried_at=112.0, jobs=[array_task(0, "RUNNING"), array_task(1, "SUSPENDED")])
-    assert list(events_from_status(state, stopped)) == [], "the others have not missed it yet"
+    status = ClusterStatus(queried_at=112.0, jobs=[array_task(0, "RUNNING"), array_task(1, "SUSPENDED")])
+    assert list(events_from_status(state, status)) == [], "the group is still in the quorum"
     add_quorum(state, 113.0, 0, step=20)
-    (event,) = events_from_status(state, stopped)
+    (event,) = events_from_status(state, status)
     assert event.replica == 1
     apply_event(state, event)
     assert state.incidents[0].why == "preempted"
-    assert list(events_from_status(state, stopped)) == []
+    assert list(events_from_status(state, status)) == []

@@ -1,4 +1,4 @@
-"""Tests of `launcher/monitor/logs/text_logs.py`."""
+"""Tests of parsing text logs into events."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from launcher.monitor.state.incidents import evidence_from_event
 
 STAMP = "[titan] 2026-11-20 14:31:46,890 - torchft.manager - INFO - "
 CANCELLED = "*** JOB 7 ON worker-1 CANCELLED AT 2026-11-20T14:31:46"
-#: Lines, with the kind and some fields of the event, and the cause to which they point.
+#: Each log line, with its event's kind, some of the event's fields, and the cause that it indicates.
 LINES: list[tuple[str, str, dict[str, Any], Cause | None]] = [
     (
         f"slurmstepd-worker-1: error: {CANCELLED} DUE TO NODE FAILURE, SEE SLURMCTLD LOG FOR DETAILS ***",
@@ -68,35 +68,35 @@ LINES: list[tuple[str, str, dict[str, Any], Cause | None]] = [
 ]
 
 
-def read(text: str) -> list[Event]:
+def parse_log(text: str) -> list[Event]:
     return list(TextLogParser(3, EXTERNAL_PATTERNS | TRAINING_PATTERNS).read(text.encode()))
 
 
-def test_the_times_of_slurms_daemons_do_not_follow_the_shell(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = set()
+def test_slurm_daemon_timestamps_ignore_tz_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    times = set()
     for zone in ("Europe/Berlin", "America/Los_Angeles"):
         monkeypatch.setenv("TZ", zone)
         time.tzset()
-        found |= {event.t for event in read(f"slurmstepd: error: {CANCELLED} DUE TO TIME LIMIT ***\n")}
-    assert len(found) == 1
+        times |= {event.t for event in parse_log(f"slurmstepd: error: {CANCELLED} DUE TO TIME LIMIT ***\n")}
+    assert len(times) == 1
 
 
 @pytest.mark.parametrize("label", ["", "[rank3]:", "3: ", " 3: [default3]:[rank3]: "])
 @pytest.mark.parametrize(("line", "kind", "fields", "cause"), LINES)
-def test_every_kind_of_line_becomes_its_event(
+def test_each_known_log_line_is_parsed_into_its_event(
     line: str, kind: str, fields: dict[str, Any], cause: Cause | None, label: str
 ) -> None:
-    (event,) = read(f"2026-11-20 14:31:46 hello\n{label}{line}\n")
+    (event,) = parse_log(f"2026-11-20 14:31:46 hello\n{label}{line}\n")
     assert (event.kind, event.replica, int(event.t)) == (kind, 3, 1795185106)
     assert fields.items() <= event.fields.items()
-    sign = evidence_from_event(event)
-    assert (sign and sign.cause) is cause
+    evidence = evidence_from_event(event)
+    assert (evidence and evidence.cause) is cause
 
 
 @pytest.mark.parametrize(
     "line",
     [
-        "error: *** STEP 7.3 ON worker-2 CANCELLED AT 2026-11-21T17:07:08 ***",  # by our own launcher
+        "error: *** STEP 7.3 ON worker-2 CANCELLED AT 2026-11-21T17:07:08 ***",  # The launcher itself cancels steps.
         "error: *** STEP 7.3 ON worker-2 CANCELLED AT 2026-11-21T17:07:08 DUE TO TASK FAILURE ***",
         "    raise RuntimeError(text)",
         f"{STAMP}an Error is spoken of",
@@ -104,12 +104,12 @@ def test_every_kind_of_line_becomes_its_event(
         "exitcode  : " + "9" * 5000 + " (pid: 1)",
     ],
 )
-def test_lines_that_tell_nothing_become_no_event(line: str) -> None:
-    assert read(f"2026-11-20 14:31:46 hello\n{line}\n") == []
+def test_irrelevant_log_lines_produce_no_event(line: str) -> None:
+    assert parse_log(f"2026-11-20 14:31:46 hello\n{line}\n") == []
 
 
-def test_a_line_without_a_time_happened_with_the_one_before() -> None:
-    """What stands before the first time of all, with that."""
+def test_line_without_timestamp_inherits_previous_timestamp() -> None:
+    """Lines before the first timestamp get that first timestamp."""
     text = "MemoryError\n2026-11-20 14:31:46 x\nMemoryError\n2026-11-20 14:31:50 x\nMemoryError\n"
-    assert [event.t % 100 for event in read(text)] == [6.0, 6.0, 10.0]
-    assert read("MemoryError\n" * 20_000) == []
+    assert [event.t % 100 for event in parse_log(text)] == [6.0, 6.0, 10.0]
+    assert parse_log("MemoryError\n" * 20_000) == []

@@ -19,21 +19,21 @@ from tests.support.events import with_manifest
 from tests.support.html import visible_text
 from tests.support.recorded_logs import unpack_recording
 
-HOSTILE = "<script>alert(1)</script>\" onload='x' </svg>\x1b[31m\u202e"
+HOSTILE_TEXT = "<script>alert(1)</script>\" onload='x' </svg>\x1b[31m\u202e"
 
 
-def command(monkeypatch: pytest.MonkeyPatch, recorded: RunDir, *flags: str) -> None:
-    monkeypatch.setenv("TFT_OUTPUTS", str(recorded.path.parent.parent))
-    monkeypatch.setattr("sys.argv", ["launcher", "report", recorded.name, *flags])
-    with pytest.raises(SystemExit) as left:
+def run_report_command(monkeypatch: pytest.MonkeyPatch, run: RunDir, *flags: str) -> None:
+    monkeypatch.setenv("TFT_OUTPUTS", str(run.path.parent.parent))
+    monkeypatch.setattr("sys.argv", ["launcher", "report", run.name, *flags])
+    with pytest.raises(SystemExit) as exited:
         main()
-    assert not left.value.code
+    assert not exited.value.code
 
 
-def test_the_page_says_what_has_happened(
+def test_report_summarizes_run_and_its_failure(
     recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command(monkeypatch, recorded_run)
+    run_report_command(monkeypatch, recorded_run)
     assert capsys.readouterr().out == f"{recorded_run.report}\n"
 
     html = recorded_run.report.read_text()
@@ -51,22 +51,22 @@ def test_the_page_says_what_has_happened(
 
     assert html.count("<svg") == 6, "the loss, the gradient norm and the timeline, in two widths"
     assert "wrong" not in visible_text(html)
-    assert not re.search(r"(src|href)=\"[^#]|url\((?!#)|#0a0b", html), "it loads nothing"
+    assert not re.search(r"(src|href)=\"[^#]|url\((?!#)|#0a0b", html), "the page must not load external resources"
 
 
-def test_an_event_without_a_time_does_not_move_the_begin_of_the_run(recorded_run: RunDir) -> None:
-    """Version 1.2 wrote such events now and then, when a lighthouse started."""
+def test_event_with_zero_timestamp_does_not_change_report_start_time(recorded_run: RunDir) -> None:
+    """Version 1.2 sometimes wrote such an event when a lighthouse started."""
     start = report.read_history(recorded_run).start
     (recorded_run.path / "lighthouse.1.jsonl").write_text(
         f'{{"t":{start + 0.5},"kind":"listening","replica":null,"url":"http://127.0.0.1:1","last":null}}\n'
         '{"t":0.0,"kind":"listening","replica":null,"url":"http://vm:1","last":null}\n'
     )
-    story = report.read_history(recorded_run)
-    assert story.start == start
-    assert min(span.start for lane in story.lanes.values() for span in lane) == start
+    history = report.read_history(recorded_run)
+    assert history.start == start
+    assert min(span.start for lane in history.lanes.values() for span in lane) == start
 
 
-def test_it_says_where_the_checkpoints_are(recorded_run: RunDir) -> None:
+def test_report_lists_local_and_uploaded_checkpoints(recorded_run: RunDir) -> None:
     for step in 1000, 2000:
         (recorded_run.path / "checkpoint" / f"step-{step}").mkdir(parents=True)
     recorded_run.uploads.mkdir()
@@ -76,30 +76,30 @@ def test_it_says_where_the_checkpoints_are(recorded_run: RunDir) -> None:
     assert f"{recorded_run.path}/checkpoint: steps 1,000, 2,000 s3://lake/tft-12: 20 from step 100 to 2,000" in text
 
 
-def test_the_page_shows_what_each_group_did(recorded_run: RunDir) -> None:
-    story = report.read_history(recorded_run)
-    assert [span.activity for span in story.lanes[0]] == ["waiting", "training"]
-    assert [span.activity for span in story.lanes[1]] == [
+def test_report_timeline_shows_group_activities_and_throughput(recorded_run: RunDir) -> None:
+    history = report.read_history(recorded_run)
+    assert [span.activity for span in history.lanes[0]] == ["waiting", "training"]
+    assert [span.activity for span in history.lanes[1]] == [
         *("waiting", "training"),
         *("lost", "waiting", "healing", "training"),
     ]
 
-    unit, speeds = page.throughput_series(story)
+    unit, speeds = page.throughput_series(history)
     assert unit == "tokens per second"
     assert len(speeds) <= page.MAX_THROUGHPUT_POINTS
-    mean = 119 * 8192 / (story.end - story.lanes[0][1].start)
+    mean = 119 * 8192 / (history.end - history.lanes[0][1].start)
     assert sum(speed for _, speed in speeds) / len(speeds) == pytest.approx(mean, rel=0.2)
 
 
-def test_a_hang_is_drawn_as_a_hang() -> None:
+def test_report_timeline_shows_hang_as_stalled() -> None:
     history = report.read_history(RunDir(unpack_recording("hang")))
     for lane in history.lanes.values():
         assert sum(span.end - span.start for span in lane if span.activity == "stalled") == pytest.approx(32, abs=1)
     assert sum(page.median_startup_phases(history.state).values()) < 15, "detecting the hang is not startup time"
 
 
-def test_a_script_may_tell_numbers_of_numpy(recorded_run: RunDir) -> None:
-    """The recorder writes what is not JSON as text."""
+def test_report_accepts_metrics_recorded_as_strings(recorded_run: RunDir) -> None:
+    """The recorder writes values that are not JSON-serializable, such as NumPy numbers, as strings."""
     with recorded_run.events(0).open("a") as file:
         file.write('{"t":1795183502,"kind":"metrics","replica":0,"step":"7000","loss":"3.5"}\n')
         file.write('{"t":1795183502,"kind":"metrics","replica":0,"step":7001}\n')
@@ -107,14 +107,14 @@ def test_a_script_may_tell_numbers_of_numpy(recorded_run: RunDir) -> None:
     assert (losses[7000], max(losses)) == (3.5, 7000)
 
 
-def test_text_from_logs_stays_text(recorded_run: RunDir) -> None:
-    story = report.read_history(recorded_run)
-    incident = story.state.incidents[0]
-    incident.add_evidence(Evidence(t=0.0, weight=EvidenceWeight.SLURM, cause=Cause.CRASH, text=HOSTILE))
-    incident.host = HOSTILE
-    finding = Finding(kind="x", severity="critical", message=HOSTILE)
-    with_manifest(story.state, run=HOSTILE)
-    html = report.render_html(replace(story, findings=[finding]))
+def test_report_escapes_text_from_logs(recorded_run: RunDir) -> None:
+    history = report.read_history(recorded_run)
+    incident = history.state.incidents[0]
+    incident.add_evidence(Evidence(t=0.0, weight=EvidenceWeight.SLURM, cause=Cause.CRASH, text=HOSTILE_TEXT))
+    incident.host = HOSTILE_TEXT
+    finding = Finding(kind="x", severity="critical", message=HOSTILE_TEXT)
+    with_manifest(history.state, run=HOSTILE_TEXT)
+    html = report.render_html(replace(history, findings=[finding]))
 
     elements: set[str] = set()
     parser = HTMLParser()
@@ -125,43 +125,45 @@ def test_text_from_logs_stays_text(recorded_run: RunDir) -> None:
     assert not {"\x1b", "\u202e"} & set(html)
 
 
-def test_of_many_failures_the_newest_are_shown(recorded_run: RunDir) -> None:
-    story = report.read_history(recorded_run)
-    story.state.incidents *= 300
-    assert "Showing the latest 50 of 300." in visible_text(report.render_html(story))
+def test_report_shows_only_latest_50_failures(recorded_run: RunDir) -> None:
+    history = report.read_history(recorded_run)
+    history.state.incidents *= 300
+    assert "Showing the latest 50 of 300." in visible_text(report.render_html(history))
 
 
-def test_a_run_that_has_not_begun_has_a_page(recorded_run: RunDir) -> None:
+def test_report_is_written_for_run_without_events(recorded_run: RunDir) -> None:
     for path in recorded_run.path.iterdir():
         if path != recorded_run.manifest_path:
             path.unlink()
     text = visible_text(report.write_report(recorded_run).read_text())
     assert "NEEDS ATTENTION" in text
-    assert "critical cannot query Slurm" in text, "blind is not healthy"
+    assert "critical cannot query Slurm" in text, "a run that cannot be observed must not appear healthy"
 
 
-def test_the_page_says_what_the_model_has_read_and_learnt(recorded_run: RunDir) -> None:
-    story = report.read_history(recorded_run)
-    with_manifest(story.state, tokens_per_step=1000, datasets=[{"name": HOSTILE, "share": 1.0, "tokens": 10_000}])
-    story.state.progress.validation = {HOSTILE: (100, 5.5)}
+def test_report_shows_tokens_epochs_and_validation_loss(recorded_run: RunDir) -> None:
+    history = report.read_history(recorded_run)
+    with_manifest(
+        history.state, tokens_per_step=1000, datasets=[{"name": HOSTILE_TEXT, "share": 1.0, "tokens": 10_000}]
+    )
+    history.state.progress.validation = {HOSTILE_TEXT: (100, 5.5)}
 
-    html = report.render_html(replace(story, validation={HOSTILE: {50: 6.0, 100: 5.5}}))
+    html = report.render_html(replace(history, validation={HOSTILE_TEXT: {50: 6.0, 100: 5.5}}))
     assert "Tokens 119,000" in visible_text(html)
     assert "11.90 epochs of" in visible_text(html)
     assert "Validation loss 5.5000" in visible_text(html)
     assert "<script>" not in html
 
 
-def test_groups_beyond_the_usual_number_are_told_apart(recorded_run: RunDir) -> None:
-    story = report.read_history(recorded_run)
-    story.state.target_group_count = 1
-    story.state.incidents.clear()
-    text = visible_text(report.render_html(story))
+def test_report_distinguishes_extra_groups_from_regular_ones(recorded_run: RunDir) -> None:
+    history = report.read_history(recorded_run)
+    history.state.target_group_count = 1
+    history.state.incidents.clear()
+    text = visible_text(report.render_html(history))
     assert "beyond the regular 1" in text
     assert "1 more temporarily" in text
 
 
-def test_the_page_states_reproducibility_and_a_check_that_was_disabled(recorded_run: RunDir) -> None:
+def test_report_states_reproducibility_and_corruption_check_status(recorded_run: RunDir) -> None:
     history = report.read_history(recorded_run)
     with_manifest(history.state, hardware={"device": "cuda"}, compare_every=256)
     assert "is off: -- --debug.deterministic enables both" in visible_text(report.render_html(history))

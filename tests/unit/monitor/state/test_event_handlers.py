@@ -1,4 +1,4 @@
-"""Losses of replica groups: what no recorded scene shows."""
+"""Tests of how events update the run state, in situations that the recorded logs do not cover."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.events import (
 )
 
 
-def test_a_loss_has_a_cause_and_a_cost_and_ends_with_a_commit() -> None:
+def test_incident_records_cause_and_cost_and_ends_with_commit() -> None:
     state = state_after_crash()
     add_commits(state, 113.5, 20, 0, committed=False)
     add_commits(state, 114.0, 20, 0)
@@ -36,8 +36,8 @@ def test_a_loss_has_a_cause_and_a_cost_and_ends_with_a_commit() -> None:
 
     add_event(state, 126.0, "heal", 1, rank=0, step=30, source=0)
     add_event(state, 126.5, "gathered", 0, seconds=1.5)
-    told = add_commits(state, 127.0, 30, 0, 1)
-    assert "replica 1 RECOVERED: commits again at step 31, 15.0 s after its loss" in told
+    notice = add_commits(state, 127.0, 30, 0, 1)
+    assert "replica 1 RECOVERED: commits again at step 31, 15.0 s after its loss" in notice
 
     (incident,) = state.incidents
     assert incident.why == "process crash: rank 0 was killed by SIGKILL"
@@ -46,20 +46,20 @@ def test_a_loss_has_a_cause_and_a_cost_and_ends_with_a_commit() -> None:
     assert (state.groups[1].attempt, state.groups[1].host) == (2, "w3")
 
 
-def test_what_a_torchrun_command_trains_again_is_told() -> None:
-    """No quorum tells that it was lost."""
+def test_repeated_steps_of_wrapped_command_count_as_lost() -> None:
+    """A wrapped command has no quorum events that would show the loss."""
     state = with_manifest(RunState(1), python="/mine/bin/python", lighthouse="")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0")
     for t, step in ((100.0, 23), (101.0, 24)):
         add_commits(state, t, step, 0)
     add_event(state, 102.0, "exit", 0, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
     add_event(state, 103.0, "launch", 0, attempt=2, host="w0")
-    for t, step in ((110.0, 20), (111.0, 21)):  # from the checkpoint of step 20
+    for t, step in ((110.0, 20), (111.0, 21)):  # The command resumes from the checkpoint of step 20.
         add_commits(state, t, step, 0)
     assert run_metrics.failure_metrics(state)["steps_lost"] == state.incidents[0].steps_lost == 5
 
 
-def test_steps_that_a_torchrun_command_trains_again_are_no_progress() -> None:
+def test_repeated_steps_of_wrapped_command_lower_step_efficiency() -> None:
     state = with_manifest(RunState(1), python="/mine/bin/python", lighthouse="")
     for attempt, steps in ((1, range(10)), (2, range(5, 10))):
         add_event(state, 100.0 * attempt, "launch", 0, attempt=attempt, host="w0")
@@ -71,19 +71,19 @@ def test_steps_that_a_torchrun_command_trains_again_are_no_progress() -> None:
     assert run_metrics.failure_metrics(state)["step_efficiency"] == pytest.approx(10 / 15)
 
 
-@pytest.mark.parametrize(("heard_since", "detected_at"), [(100.0, 112.0), (111.5, None)])
-def test_without_a_lighthouse_the_others_tell_when_they_have_noticed_a_loss(
-    heard_since: float, detected_at: float | None
+@pytest.mark.parametrize(("peer_log_start", "detected_at"), [(100.0, 112.0), (111.5, None)])
+def test_detection_time_comes_from_peer_quorum_event_without_lighthouse_log(
+    peer_log_start: float, detected_at: float | None
 ) -> None:
-    """Unless their log begins after it: then there may have been another quorum before."""
+    """If the peer's log starts after the loss, the time is unknown, because an earlier quorum may be missing."""
     state = RunState(2)
     add_event(state, 90.0, "launch", 1, attempt=1, host="w1")
     add_commits(state, 100.0, 0, 1)
-    if heard_since < 111.0:
-        add_commits(state, heard_since, 0, 0)
+    if peer_log_start < 111.0:
+        add_commits(state, peer_log_start, 0, 0)
     add_event(state, 111.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")
-    if heard_since > 111.0:
-        add_commits(state, heard_since, 20, 0)
+    if peer_log_start > 111.0:
+        add_commits(state, peer_log_start, 20, 0)
     add_event(state, 112.0, "quorum", 0, quorum_id=2, step=20)
     assert state.incidents[0].detected_at == detected_at
 
@@ -96,7 +96,7 @@ def test_without_a_lighthouse_the_others_tell_when_they_have_noticed_a_loss(
         (94, "Xid 94 on GPU 3"),
     ],
 )
-def test_an_error_of_a_gpu_explains_a_loss_and_one_of_a_program_does_not(xid: int, why: str) -> None:
+def test_hardware_xid_becomes_incident_cause_but_application_xid_does_not(xid: int, why: str) -> None:
     state = training_state()
     add_event(state, 111.9, "xid", 1, attempt=1, host="w1", gpu=3, xid=xid)
     add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="CUDA error: an illegal memory access", cause="CRASH")
@@ -104,25 +104,27 @@ def test_an_error_of_a_gpu_explains_a_loss_and_one_of_a_program_does_not(xid: in
 
 
 @pytest.mark.parametrize(("sync_every", "differ"), [(1, True), (100, False)])
-def test_after_a_loss_of_all_only_some_methods_train_to_the_same_weights(sync_every: int, differ: bool) -> None:
+def test_weight_mismatch_after_full_restart_is_reported_only_for_synchronous_method(
+    sync_every: int, differ: bool
+) -> None:
     state = with_manifest(training_state(), sync_every=sync_every)
     add_event(state, 111.0, "weights", 1, step=20, rank=0, hash="a")
     for replica in 0, 1:
         add_event(state, 112.0, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
     add_quorum(state, 120.0, "0b", "1b")
 
-    told = add_event(state, 125.0, "weights", 0, step=20, rank=0, hash="b")
-    assert ("WEIGHTS DIFFER" in told) is differ
+    notice = add_event(state, 125.0, "weights", 0, step=20, rank=0, hash="b")
+    assert ("WEIGHTS DIFFER" in notice) is differ
 
 
-def test_a_run_of_others_has_as_many_groups_as_come() -> None:
+def test_size_of_external_run_is_inferred_from_quorum() -> None:
     state = RunState()
     add_quorum(state, 100.0, 0, 1)
     assert (state.size, len(state.members)) == (2, 2)
 
 
-def test_a_repeated_step_counts_once() -> None:
-    """However many groups were lost in it, and however many tell of it."""
+def test_repeated_step_counts_once_in_steps_lost() -> None:
+    """This holds however many groups were lost in the step, and however many report it."""
     state = training_state(4)
     add_event(state, 112.0, "exit", 2, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
     add_event(state, 112.0, "exit", 3, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
@@ -134,12 +136,12 @@ def test_a_repeated_step_counts_once() -> None:
     assert run_metrics.failure_metrics(state)["steps_lost"] == 1
 
 
-def test_the_steps_since_the_checkpoint_are_repeated_too() -> None:
+def test_steps_lost_includes_steps_since_checkpoint_after_full_restart() -> None:
     state = training_state()
     for replica in (0, 1):
         add_event(state, 112.0, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
         add_event(state, 115.0, "launch", replica, attempt=2, host=f"w{replica}")
-    add_quorum(state, 120.0, "0b", "1b")  # they join at step 0, and read the checkpoint of step 12 then
+    add_quorum(state, 120.0, "0b", "1b")  # The groups join at step 0, and then load the checkpoint of step 12.
     add_commits(state, 121.0, 12, 0, 1)
     add_commits(state, 122.0, 13, 0, 1)
 
@@ -157,20 +159,20 @@ def test_the_steps_since_the_checkpoint_are_repeated_too() -> None:
         ("rank 3 exited with code 1: MemoryError", "out of memory: rank 3 exited with"),
     ],
 )
-def test_the_launcher_tells_the_cause(reason: str, cause: str) -> None:
+def test_incident_cause_is_derived_from_exit_reason(reason: str, cause: str) -> None:
     assert state_after_crash(reason).incidents[0].why.startswith(cause)
 
 
 @pytest.mark.parametrize(("due", "cause"), [("PREEMPTION", "preempted"), ("NODE FAILURE", "node down")])
-def test_slurms_word_counts_more_and_may_come_late(due: str, cause: str) -> None:
+def test_late_slurm_cancellation_overrides_exit_reason_as_cause(due: str, cause: str) -> None:
     state = state_after_crash("was stopped by SIGTERM")
     add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
     add_event(state, 111.0, "slurm_cancelled", 1, host="w1", due=due)
     assert state.incidents[0].why == cause
 
 
-def test_a_node_that_was_cut_off_tells_the_end_of_its_group_later() -> None:
-    """It prints what Slurm has told it when it can be reached again."""
+def test_late_events_from_disconnected_node_do_not_affect_new_attempt() -> None:
+    """The node logs Slurm's cancellation only when it is reachable again."""
     state = training_state()
     add_quorum(state, 113.0, 0, step=20)
     add_event(state, 114.0, "node", 1, host="w1", silent=True)
@@ -179,12 +181,14 @@ def test_a_node_that_was_cut_off_tells_the_end_of_its_group_later() -> None:
     add_event(state, 151.0, "exit", 1, attempt=1, host="w1", code=143, reason="was stopped by SIGTERM")
 
     assert state.incidents[0].why == "node unreachable"
-    assert state.groups[1].state is GroupState.STARTING, "an old copy does not speak for the new one"
+    assert state.groups[1].state is GroupState.STARTING, (
+        "an earlier attempt must not change the state of the new attempt"
+    )
     assert state.groups[1].latest_attempt.evidence == []
 
 
-def test_a_start_is_known_also_if_a_full_disk_has_lost_its_first_event() -> None:
-    """Otherwise the guardian would restart the start before it, or requeue a group that trains."""
+def test_new_attempt_is_detected_without_its_launch_event() -> None:
+    """A full disk can lose that event. The guardian would then restart the old attempt, or requeue a training group."""
     state = state_after_crash()
     add_event(state, 120.0, "start", 1, attempt=2, host="w3", rank=0)
     assert (state.groups[1].attempt, state.groups[1].nodes) == (2, ("w3",))
@@ -192,13 +196,13 @@ def test_a_start_is_known_also_if_a_full_disk_has_lost_its_first_event() -> None
     assert state.incidents[0].started_at == 120.0
 
 
-def test_a_requeue_that_the_launcher_asked_for_is_no_persons() -> None:
+def test_requeue_by_launcher_is_not_attributed_to_user() -> None:
     state = state_after_crash("rank 0 exited with code 1: x", next="requeued")
     add_event(state, 113.5, "slurm_cancelled", 1, host="w1", due="JOB REQUEUE")
     assert state.incidents[0].why == "process crash: rank 0 exited with code 1: x"
 
 
-def test_soon_after_a_person_may_requeue_the_next_start() -> None:
+def test_requeue_of_next_attempt_is_attributed_to_user() -> None:
     state = state_after_crash("rank 0 exited with code 1: x", next="requeued")
     add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
     add_quorum(state, 125.0, 0, "1b", step=30)
@@ -208,7 +212,7 @@ def test_soon_after_a_person_may_requeue_the_next_start() -> None:
     assert state.incidents[-1].why == "requeued by a person"
 
 
-def test_an_error_that_a_group_got_over_is_no_cause() -> None:
+def test_exception_followed_by_commit_is_not_cause_of_later_loss() -> None:
     state = training_state()
     add_event(state, 111.0, "exception", 1, text="RuntimeError: connection reset")
     add_commits(state, 125.0, 20, 0, 1)
@@ -216,7 +220,7 @@ def test_an_error_that_a_group_got_over_is_no_cause() -> None:
     assert state.incidents[0].why == "unknown"
 
 
-def test_a_new_copy_that_comes_before_the_old_one_is_missed() -> None:
+def test_incident_is_recorded_if_new_attempt_joins_before_old_one_leaves_quorum() -> None:
     state = training_state()
     add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
     add_event(state, 112.1, "launch", 1, attempt=2, host="w1")
@@ -226,7 +230,7 @@ def test_a_new_copy_that_comes_before_the_old_one_is_missed() -> None:
     assert (incident.first_symptom_at, incident.detected_at, incident.recovered_at) == (112.0, 113.5, 115.0)
 
 
-def test_an_old_copy_that_has_ended_may_be_in_one_more_quorum() -> None:
+def test_second_copy_finding_clears_when_old_attempt_exits() -> None:
     state = training_state()
     add_quorum(state, 111.0, 0, "1b", 1, step=20)
     assert state.duplicate_members == {1}
@@ -235,17 +239,17 @@ def test_an_old_copy_that_has_ended_may_be_in_one_more_quorum() -> None:
     assert diagnose(Snapshot(state=state, now=112.0)) == []
 
 
-def test_without_a_checkpoint_all_lost_groups_start_over() -> None:
+def test_full_restart_without_checkpoint_is_reported_as_started_over() -> None:
     assert "STARTED OVER" in add_commits(state_after_full_restart(), 131.0, 0, 0, 1)
 
 
-def test_to_read_a_checkpoint_is_no_recovery() -> None:
+def test_recovery_requires_commit_not_just_checkpoint_load() -> None:
     state = state_after_full_restart()
     assert add_event(state, 131.0, "steps", steps=[(0, 500), (1, 500)]) == ""
     assert "RECOVERED" in add_commits(state, 132.0, 500, 0, 1)
 
 
-def test_the_first_step_waits_for_all_groups() -> None:
+def test_groups_are_waiting_until_all_join_first_quorum() -> None:
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0)
     assert state.groups[0].state is GroupState.WAITING
@@ -254,8 +258,8 @@ def test_the_first_step_waits_for_all_groups() -> None:
     assert [group.state for group in state.groups.values()] == [GroupState.TRAINING] * 2
 
 
-def smaller() -> RunState:
-    """Of four groups, the last two were told to leave."""
+def state_after_scale_down() -> RunState:
+    """Return a state in which the last two of four groups left after a resize."""
     state = training_state(4)
     add_event(state, 110.0, "resize", replicas=2)
     for replica in (2, 3):
@@ -265,13 +269,13 @@ def smaller() -> RunState:
     return state
 
 
-def test_groups_that_leave_a_smaller_run_are_not_lost() -> None:
-    state = smaller()
+def test_groups_that_leave_after_scale_down_cause_no_incident() -> None:
+    state = state_after_scale_down()
     assert (state.incidents, state.size, state.groups[2].state) == ([], 2, GroupState.DONE)
 
 
-def test_a_group_that_had_left_may_come_back() -> None:
-    state = smaller()
+def test_removed_group_rejoins_after_scale_up_without_incident() -> None:
+    state = state_after_scale_down()
     add_event(state, 113.5, "slurm_cancelled", 2, host="w2")
     add_event(state, 114.0, "resize", replicas=3)
     add_event(state, 115.0, "launch", 2, attempt=2, host="w2")
@@ -280,7 +284,7 @@ def test_a_group_that_had_left_may_come_back() -> None:
     assert (state.incidents, state.groups[2].state) == ([], GroupState.TRAINING)
 
 
-def test_the_groups_of_a_cancelled_run_are_not_lost() -> None:
+def test_groups_of_cancelled_run_cause_no_incident() -> None:
     state = training_state()
     add_event(state, 120.0, "cancel")
     for replica in (0, 1):
@@ -289,26 +293,26 @@ def test_the_groups_of_a_cancelled_run_are_not_lost() -> None:
     assert (state.incidents, state.finished) == ([], False)
 
 
-def test_a_cancelled_run_has_not_trained_to_its_end() -> None:
-    """Not all trainers say themselves that they leave."""
+def test_clean_exit_of_cancelled_run_does_not_count_as_reaching_last_step() -> None:
+    """Not every trainer writes a leave event."""
     state = training_state()
     add_event(state, 120.0, "cancel")
-    ended = {"attempt": 1, "code": 0, "reason": "left: the run is cancelled", "cause": "CANCELLED"}
-    assert add_event(state, 121.0, "exit", 0, **ended).endswith("left at step 20")
+    exit_fields = {"attempt": 1, "code": 0, "reason": "left: the run is cancelled", "cause": "CANCELLED"}
+    assert add_event(state, 121.0, "exit", 0, **exit_fields).endswith("left at step 20")
     assert not state.reached_last_step
 
 
-def test_a_training_without_torch_is_back_when_it_has_a_new_loss() -> None:
+def test_training_without_torch_recovers_when_it_reports_loss_metric() -> None:
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     for attempt in (1, 2):
         add_event(state, 100.0 * attempt, "launch", 0, attempt=attempt, host="w0", nodes=["w0"])
-        told = add_event(state, 100.0 * attempt + 9, "metrics", 0, attempt=attempt, step=0, loss=2.5, pid=7)
+        notice = add_event(state, 100.0 * attempt + 9, "metrics", 0, attempt=attempt, step=0, loss=2.5, pid=7)
         assert state.groups[0].state is GroupState.TRAINING
         add_event(state, 100.0 * attempt + 50, "exit", 0, attempt=attempt, code=1, reason="x")
-    assert told == "replica 0 RECOVERED: trains again, 59.0 s after its loss (process crash: x)"
+    assert notice == "replica 0 RECOVERED: trains again, 59.0 s after its loss (process crash: x)"
 
 
-def test_a_group_that_leaves_for_another_node_is_lost() -> None:
+def test_group_that_leaves_for_requeue_opens_incident() -> None:
     state = training_state()
     add_event(state, 111.0, "leave", 1, step=20)
     add_quorum(state, 112.0, 0, step=20)
@@ -316,27 +320,27 @@ def test_a_group_that_leaves_for_another_node_is_lost() -> None:
     assert [incident.why for incident in state.incidents] == ["time limit"]
 
 
-def test_a_hang_begins_with_the_last_commit() -> None:
+def test_hang_incident_starts_at_last_commit() -> None:
     state = training_state()
     add_quorum(state, 140.0, 0, step=20, waited=QuorumWait(since=120.0, requested=[0]))
     (incident,) = state.incidents
     assert (incident.cause, incident.first_symptom_at) == (Cause.HANG, 110.0)
 
 
-def test_the_loss_of_the_lighthouse_begins_with_its_last_word() -> None:
+def test_lighthouse_outage_starts_at_its_last_sign_of_life() -> None:
     state = training_state()
     add_event(state, 150.0, "listening", url="http://l:1", last=149.0)
     assert "the lighthouse recovered 1.5 s after its loss" in add_commits(state, 150.5, 21, 0)
 
 
-def test_groups_that_are_lost_without_a_word_are_missed() -> None:
-    """Their nodes have lost power. Slurm is the first to say something."""
+def test_groups_lost_without_events_are_detected_from_slurm_requeue() -> None:
+    """The nodes lost power, so Slurm's requeue is the first evidence."""
     state = training_state()
     for replica in (0, 1):
         add_event(state, 120.0, "queued", replica, reason="BeginTime")
     assert state.members == {}
     assert [incident.where for incident in state.incidents] == ["w0", "w1"]
-    assert run_metrics.failure_metrics(state, 140.0)["participation"] == 0.5, "of 20 s whole, and 20 s without anybody"
+    assert run_metrics.failure_metrics(state, 140.0)["participation"] == 0.5, "20 s with all groups, and 20 s with none"
 
     for replica in (0, 1):
         add_event(state, 141.0, "launch", replica, attempt=2, host="w2")
@@ -344,7 +348,7 @@ def test_groups_that_are_lost_without_a_word_are_missed() -> None:
     assert "RECOVERED" in add_commits(state, 151.0, 500, 0, 1)
 
 
-def test_a_lost_group_that_was_removed_does_not_come_back() -> None:
+def test_removing_lost_group_closes_its_incident_without_recovery() -> None:
     state = state_after_crash()
     add_event(state, 120.0, "resize", replicas=1)
     assert state.unresolved_incident(1) is None
@@ -352,13 +356,15 @@ def test_a_lost_group_that_was_removed_does_not_come_back() -> None:
     assert "removed after 8.0 s" in "".join(render_plain_text(Snapshot(state=state, now=130.0), []))
 
 
-def test_a_group_that_is_missing_after_a_run_has_grown_counts() -> None:
+def test_groups_missing_after_scale_up_lower_participation() -> None:
     state = training_state()
     add_event(state, 110.0, "resize", replicas=4)
-    assert run_metrics.failure_metrics(state, 130.0)["participation"] == 0.6, "of 10 s whole, and 20 s half"
+    assert run_metrics.failure_metrics(state, 130.0)["participation"] == 0.6, (
+        "10 s with all groups, and 20 s with half of them"
+    )
 
 
-def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_is_no_loss() -> None:
+def test_extra_group_preempted_during_startup_causes_no_incident() -> None:
     state = training_state(1)
     add_event(state, 111.0, "launch", 1, attempt=1, host="w1")
     add_event(state, 112.0, "slurm_cancelled", 1, host="w1", due="PREEMPTION")
@@ -366,7 +372,7 @@ def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_is_no_loss() ->
     assert state.incidents == []
 
 
-def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_has_not_trained_to_the_end() -> None:
+def test_extra_group_stopped_during_startup_does_not_count_as_finished() -> None:
     state = training_state(1)
     add_event(state, 111.0, "launch", 1, attempt=1, host="w1")
     assert "left" in add_event(state, 112.0, "exit", 1, attempt=1, code=143, reason="was stopped by SIGTERM")
@@ -374,18 +380,18 @@ def test_a_group_on_an_idle_node_that_makes_room_while_it_starts_has_not_trained
     assert not state.reached_last_step
 
     add_event(state, 130.0, "resize", replicas=2)
-    assert state.get_or_add_group(1).state is GroupState.PENDING, "now the run needs it"
+    assert state.get_or_add_group(1).state is GroupState.PENDING, "the group is now a regular group"
 
 
-def test_a_group_beyond_the_usual_number_is_counted_apart() -> None:
+def test_status_line_counts_extra_group_separately() -> None:
     state = training_state(2)
     add_quorum(state, 111.0, 0, 1, 2)
-    head = render_plain_text(Snapshot(state=state, now=112.0), [])[1]
-    assert "2 of 2 replica groups, and 1 more" in head
+    status_line = render_plain_text(Snapshot(state=state, now=112.0), [])[1]
+    assert "2 of 2 replica groups, and 1 more" in status_line
 
 
-def test_a_commit_counts_when_the_group_tells_it_and_not_when_the_others_begin_to_wait() -> None:
-    """The lighthouse knows only for which step a group wants the next quorum."""
+def test_last_commit_time_comes_from_group_not_from_lighthouse_steps() -> None:
+    """The lighthouse sees only the step for which a group requests the next quorum."""
     state = training_state(2)
     add_event(state, 112.0, "steps", steps=[[0, 25]])
     assert state.get_or_add_group(0).latest_attempt.last_commit == 110.0
@@ -393,14 +399,14 @@ def test_a_commit_counts_when_the_group_tells_it_and_not_when_the_others_begin_t
     assert state.get_or_add_group(0).latest_attempt.commit_intervals[-1] == (110.0, 123.0, 0)
 
 
-def test_between_two_syncs_a_group_does_not_pause() -> None:
+def test_local_steps_between_syncs_do_not_count_as_pause() -> None:
     state = with_manifest(training_state(2), sync_every=100)
     add_event(state, 400.0, "progress", 0, titan_step=2099)
     add_commits(state, 403.0, 20, 0, 1)
     assert state.get_or_add_group(0).latest_attempt.commit_intervals[-1] == (400.0, 403.0, 0)
 
 
-def test_a_hot_gpu_is_slow_until_it_is_cool_for_long() -> None:
+def test_gpu_throttle_reason_clears_only_after_long_cool_period() -> None:
     state = training_state()
     for t, slowed in (111.0, ["heat"]), (126.0, []), (141.0, ["heat"]), (700.0, []):
         add_event(state, t, "gpu", 1, host="w1", gpu=3, slowed=slowed)
@@ -409,7 +415,7 @@ def test_a_hot_gpu_is_slow_until_it_is_cool_for_long() -> None:
     assert state.get_or_add_group(1).latest_attempt.throttle_reasons == {}
 
 
-def test_a_validation_does_not_look_like_a_hang() -> None:
+def test_status_shows_validation_as_busy_until_next_commit() -> None:
     state = training_state(2)
     add_event(state, 111.0, "busy", 0, what="validation")
     snapshot = Snapshot(state=state, now=130.0)
@@ -419,7 +425,7 @@ def test_a_validation_does_not_look_like_a_hang() -> None:
     assert "busy" not in render_plain_text(snapshot, [])[1]
 
 
-def test_the_story_has_colours_and_goes_on_below_the_text() -> None:
+def test_event_log_line_is_colored_and_wraps_with_indent() -> None:
     text = io.StringIO()
     console = Console(file=text, width=40, color_system="standard", force_terminal=True)
     console.print(render_log_line("12:00:01  quorum 2 at step 7: 1 of 2 replica groups; replica 1 LOST"))
@@ -429,7 +435,7 @@ def test_the_story_has_colours_and_goes_on_below_the_text() -> None:
     assert "\x1b[1;31mLOST" in text.getvalue()
 
 
-def test_a_rollback_is_reported_with_its_checkpoint_and_repeated_steps() -> None:
+def test_rollback_is_reported_with_checkpoint_and_repeated_steps() -> None:
     state = training_state()
     for replica in 0, 1:
         add_event(state, 111.0, "exit", replica, attempt=1, code=1, reason="crashed")
@@ -439,14 +445,14 @@ def test_a_rollback_is_reported_with_its_checkpoint_and_repeated_steps() -> None
     assert "ROLLED BACK to the checkpoint of step 15: 5 steps are repeated" in add_commits(state, 132.0, 15, 0)
 
 
-def test_a_lighthouse_outage_with_an_unknown_start_has_no_duration() -> None:
+def test_lighthouse_outage_with_unknown_start_has_no_duration() -> None:
     state = training_state()
     add_event(state, 350.0, "listening", last=350.0)
     assert add_commits(state, 350.3, 20, 0) == "the lighthouse recovered after an unknown time"
     assert state.unknown_fields(state.incidents[0]) == {"first_sign"}
 
 
-def test_a_requeue_is_reported_once_even_if_the_exit_follows_it() -> None:
+def test_requeue_is_reported_once_even_if_exit_event_follows() -> None:
     state = training_state()
     assert "requeued by Slurm" in add_event(state, 111.0, "queued", 1, reason="BeginTime")
     add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")

@@ -1,4 +1,4 @@
-"""What the monitor reports when a late replica group drops out."""
+"""Tests of the incident that is reported when a late replica group drops out of the quorum."""
 
 from __future__ import annotations
 

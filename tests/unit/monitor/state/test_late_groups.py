@@ -1,4 +1,4 @@
-"""How long others wait for a replica group before it counts as hung."""
+"""Tests of how long other groups wait for a replica group before it counts as hung."""
 
 from __future__ import annotations
 
@@ -18,46 +18,48 @@ from launcher.monitor.state.run_state import RunState
 from tests.support.events import add_commits, add_event, add_quorum, training_state, with_manifest
 
 
-def stalled(state: RunState, now: float, *asked: int) -> list[int]:
-    """Groups that are taken to hang at ``now``, if these have asked for the next quorum at t=110."""
-    state.waiting = QuorumWait(since=110.0, requested=list(asked))
+def stalled_groups(state: RunState, now: float, *requested: int) -> list[int]:
+    """Return the groups that count as hung at ``now``, if the ``requested`` groups requested a quorum at t=110."""
+    state.waiting = QuorumWait(since=110.0, requested=list(requested))
     update_stalled_groups(state, now)
     return [replica for replica, group in state.groups.items() if group.state is GroupState.STALLED]
 
 
-def test_a_group_that_others_wait_for_too_long_hangs() -> None:
+def test_group_is_stalled_after_others_wait_for_progress_timeout() -> None:
     state = training_state()
-    assert stalled(state, 110.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
-    assert stalled(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
+    assert stalled_groups(state, 110.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled_groups(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
     assert state.groups[1].since == 110.0 + PROGRESS_TIMEOUT_SECONDS
 
 
-def test_a_group_that_joins_after_all_does_not_hang() -> None:
+def test_stalled_state_clears_when_group_requests_quorum() -> None:
     state = training_state()
-    assert stalled(state, 119.0, 0) == [1]
-    assert stalled(state, 119.5, 0, 1) == []
+    assert stalled_groups(state, 119.0, 0) == [1]
+    assert stalled_groups(state, 119.5, 0, 1) == []
 
 
-def test_a_group_that_commits_does_not_hang() -> None:
-    """The lighthouse may be gone."""
+def test_commit_resets_progress_timeout() -> None:
+    """The group's quorum request may be missing because the lighthouse is down."""
     state = training_state()
     add_commits(state, 119.0, 20, 1)
-    assert stalled(state, 119.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled_groups(state, 119.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
 
 
-def test_long_steps_need_more_patience() -> None:
-    assert stalled(training_state(step_seconds=5.0), 130.0, 0) == [], "five usual steps are 25 s"
+def test_progress_timeout_grows_with_step_time() -> None:
+    assert stalled_groups(training_state(step_seconds=5.0), 130.0, 0) == [], (
+        "the timeout is five typical steps, or 25 s"
+    )
 
 
-def test_the_first_step_in_a_new_quorum_may_take_long() -> None:
+def test_first_step_in_new_quorum_gets_first_step_timeout() -> None:
     state = training_state()
     add_quorum(state, 110.5, 0, "1b", step=20)
-    assert stalled(state, 110.0 + FIRST_STEP_TIMEOUT_SECONDS - 1, 0) == []
-    assert stalled(state, 110.5 + FIRST_STEP_TIMEOUT_SECONDS, 0) == [1]
+    assert stalled_groups(state, 110.0 + FIRST_STEP_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled_groups(state, 110.5 + FIRST_STEP_TIMEOUT_SECONDS, 0) == [1]
 
 
-def test_the_last_group_may_need_long_for_a_whole_step_of_a_large_model() -> None:
-    """Only this group has the state of the run."""
+def test_last_group_gets_time_to_compute_whole_batch_of_large_model() -> None:
+    """Only this group holds the run's current state."""
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0, 1)
     for step in range(3):
@@ -68,7 +70,7 @@ def test_the_last_group_may_need_long_for_a_whole_step_of_a_large_model() -> Non
     assert [*overdue_groups(state, 960.0 + 2 * 5 * 240)] == [0]
 
 
-def test_a_group_is_waited_for_until_it_is_known_how_long_a_step_takes() -> None:
+def test_group_is_not_overdue_before_step_time_is_measured() -> None:
     state = RunState(3, 1000)
     add_quorum(state, 100.0, 0, 1)
     add_commits(state, 340.0, 0, 0, 1)
@@ -76,35 +78,37 @@ def test_a_group_is_waited_for_until_it_is_known_how_long_a_step_takes() -> None
     assert overdue_groups(state, 340.0 + 240) == {}
 
 
-def test_a_heal_is_waited_for_as_long_as_it_was_said_to_take() -> None:
+def test_healing_group_is_not_stalled_during_announced_duration() -> None:
     state = training_state()
     add_event(state, 111.0, "busy", 1, what="heal", seconds=3000.0)
-    assert stalled(state, 3111.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
-    assert stalled(state, 3111.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
+    assert stalled_groups(state, 3111.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled_groups(state, 3111.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
 
 
-def test_groups_in_a_sum_with_one_that_died_are_waited_for_until_the_sum_fails() -> None:
+def test_groups_in_all_reduce_get_collective_timeout_before_counting_as_stalled() -> None:
     state = training_state(3)
-    assert stalled(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds - 1, 1) == []
-    assert stalled(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds + 1, 1) == [0, 2]
+    assert stalled_groups(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds - 1, 1) == []
+    assert stalled_groups(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds + 1, 1) == [0, 2]
 
 
 @pytest.mark.parametrize(
-    ("end", "fields"),
+    ("end_event", "fields"),
     [("busy", {"what": ""}), ("gathered", {"seconds": 30.0}), ("commit", {"step": 20, "committed": False})],
 )
-def test_after_a_heal_or_a_validation_a_hang_is_noticed_as_usual(end: str, fields: Any) -> None:
+def test_progress_timeout_resumes_after_busy_period_ends(end_event: str, fields: Any) -> None:
     state = training_state()
     add_event(state, 110.0, "busy", 1, what="validation")
-    assert stalled(state, 1000.0, 0) == []
-    add_event(state, 1000.0, end, 1, rank=0, **fields)
-    assert stalled(state, 1000.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
-    assert stalled(state, 1000.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
+    assert stalled_groups(state, 1000.0, 0) == []
+    add_event(state, 1000.0, end_event, 1, rank=0, **fields)
+    assert stalled_groups(state, 1000.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled_groups(state, 1000.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
 
 
-def test_a_semi_sync_group_that_goes_on_with_its_own_steps_is_waited_for() -> None:
+def test_semi_sync_group_is_not_stalled_while_it_reports_local_steps() -> None:
     state = with_manifest(training_state(), sync_every=100)
     for step in range(100):
         add_event(state, 111.0 + step, "progress", 1, titan_step=step)
-    assert stalled(state, 210.0 + 67, 0) == []
-    assert stalled(state, 210.0 + 69, 0) == [1], "a minute after its last word, and the usual patience"
+    assert stalled_groups(state, 210.0 + 67, 0) == []
+    assert stalled_groups(state, 210.0 + 69, 0) == [1], (
+        "the timeout is one minute after the last progress event, plus the progress timeout"
+    )
