@@ -40,7 +40,7 @@ for step in range(first_step, steps):
         state = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "iter_num": step}
         state["ranks"] = os.environ.get("WORLD_SIZE")
         torch.save(state, checkpoint_path)
-    hits.take(options["out_dir"], step, rank)
+    hits.send_scheduled_signals(options["out_dir"], step, rank)
     loss = wrapped_model(torch.randn(8, 64)).square().mean()
     loss.backward()
     optimizer.step()

@@ -29,7 +29,7 @@ for step in range(first_step, steps):
             with open(f"{folder}/part", "w") as file:
                 file.write(str(step))
             os.replace(f"{folder}/part", f"{folder}/newest")
-    hits.take(folder, step, accelerator.process_index)
+    hits.send_scheduled_signals(folder, step, accelerator.process_index)
     loss = model(torch.randn(8, 64)).square().mean()
     accelerator.backward(loss)
     optimizer.step()

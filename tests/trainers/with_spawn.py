@@ -39,7 +39,7 @@ def train(rank: int) -> None:
     for step in range(first_step, steps):
         if step % 20 == 0 and step > first_step and rank == 0:
             torch.save({"model": model.state_dict(), "step": step}, f"{folder}/ckpt.pt")
-        hits.take(folder, step, rank)
+        hits.send_scheduled_signals(folder, step, rank)
         loss = model(torch.randn(8, 64)).square().mean()
         loss.backward()
         optimizer.step()
