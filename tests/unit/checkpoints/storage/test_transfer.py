@@ -1,4 +1,4 @@
-"""Weights are fetched from object storage. Here, a folder of this disk stands for it."""
+"""Tests of transfers to and from object storage, for which a local folder is substituted."""
 
 from __future__ import annotations
 
@@ -13,53 +13,53 @@ from launcher.common.errors import UsageError
 from tests.support.data_files import write_checkpoint
 
 
-def put(folder: Path, files: Mapping[str, str]) -> None:
+def write_files(folder: Path, files: Mapping[str, str]) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for name, text in files.items():
         (folder / name).write_text(text)
 
 
-def fetch(source: Path, target: Path) -> Path:
+def download(source: Path, target: Path) -> Path:
     return transfer.download_files(RemoteFolder(f"file://{source}"), target, lambda count: None)
 
 
-def test_a_run_is_no_weights_and_its_checkpoints_stay(tmp_path: Path) -> None:
-    run, here = tmp_path / "bucket/tft-12", tmp_path / "stored/tft-12"
-    put(run, {"run.json": "{}"})
-    put(run / "checkpoint/step-5", {".metadata": "about", "0.distcp": "weights"})
-    fetch(run / "checkpoint/step-5", here / "checkpoint/step-5")
+def test_downloading_run_folder_as_weights_fails_and_keeps_local_checkpoints(tmp_path: Path) -> None:
+    run, local_dir = tmp_path / "bucket/tft-12", tmp_path / "stored/tft-12"
+    write_files(run, {"run.json": "{}"})
+    write_files(run / "checkpoint/step-5", {".metadata": "about", "0.distcp": "weights"})
+    download(run / "checkpoint/step-5", local_dir / "checkpoint/step-5")
 
     with pytest.raises(UsageError, match=r"no weights found; specify .*step-N"):
-        fetch(run, here)
-    assert (here / "checkpoint/step-5/0.distcp").read_text() == "weights"
+        download(run, local_dir)
+    assert (local_dir / "checkpoint/step-5/0.distcp").read_text() == "weights"
 
 
-def test_a_new_upload_is_fetched_and_the_weights_of_older_runs_stay(tmp_path: Path) -> None:
-    bucket, here = tmp_path / "bucket/model", tmp_path / "stored/model"
-    put(here, {"model.safetensors": "a copy of an earlier version of the kit"})
+def test_changed_remote_weights_are_downloaded_without_overwriting_older_copies(tmp_path: Path) -> None:
+    bucket, local_dir = tmp_path / "bucket/model", tmp_path / "stored/model"
+    write_files(local_dir, {"model.safetensors": "a copy of an earlier version of the kit"})
 
-    put(bucket, {"config.json": "{}", "model.safetensors": "one"})
-    first = fetch(bucket, here)
-    assert fetch(bucket, here) == first
+    write_files(bucket, {"config.json": "{}", "model.safetensors": "one"})
+    first = download(bucket, local_dir)
+    assert download(bucket, local_dir) == first
 
-    put(bucket, {"model.safetensors": "two"})
-    second = fetch(bucket, here)
-    found = [(folder / "model.safetensors").read_text() for folder in (first, second, here)]
-    assert found == ["one", "two", "a copy of an earlier version of the kit"]
+    write_files(bucket, {"model.safetensors": "two"})
+    second = download(bucket, local_dir)
+    contents = [(folder / "model.safetensors").read_text() for folder in (first, second, local_dir)]
+    assert contents == ["one", "two", "a copy of an earlier version of the kit"]
 
 
-def test_what_a_copy_has_left_that_was_cut_is_not_fetched_and_leaves_the_archive(tmp_path: Path) -> None:
-    """The machine has restarted while a file was copied to another disk."""
+def test_partial_file_of_interrupted_upload_is_not_downloaded_and_is_cleaned_up(tmp_path: Path) -> None:
+    """The machine rebooted while a file was being copied to another disk."""
     checkpoint, archive, part = tmp_path / "step-5", tmp_path / "archive", "__0_0.distcp.77.part"
     write_checkpoint(checkpoint)
 
-    def send() -> None:
+    def upload() -> None:
         transfer.upload_checkpoint(checkpoint, RemoteFolder(f"file://{tmp_path}"), "archive", lambda count: None)
 
-    send()
-    put(archive, {part: "half"})
-    assert not (fetch(archive, tmp_path / "here") / part).exists()
+    upload()
+    write_files(archive, {part: "half"})
+    assert not (download(archive, tmp_path / "here") / part).exists()
 
     (archive / ".metadata").unlink()
-    send()
+    upload()
     assert not (archive / part).exists()

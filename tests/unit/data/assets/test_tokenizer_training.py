@@ -1,4 +1,4 @@
-"""Tokenizers that are made from a text."""
+"""Tests of training a tokenizer on the user's text."""
 
 from __future__ import annotations
 
@@ -16,38 +16,45 @@ from launcher.data.assets.tokenizer_training import ensure_tokenizer, train_on_f
 from launcher.data.tokens import is_same_tokenizer
 
 
-def test_a_tokenizer_that_is_smaller_than_wanted_is_not_kept_in_silence(tmp_path: Path) -> None:
-    place = tmp_path / "tokenizer"
-    count = train_tokenizer(["a part of the text"], 32_000, place)
-    (place / "made-here.json").write_text(json.dumps({"size": 32_000}))
+def test_reusing_tokenizer_with_too_small_vocabulary_warns(tmp_path: Path) -> None:
+    tokenizer_dir = tmp_path / "tokenizer"
+    count = train_tokenizer(["a part of the text"], 32_000, tokenizer_dir)
+    (tokenizer_dir / "made-here.json").write_text(json.dumps({"size": 32_000}))
 
-    said: list[str] = []
-    assert ensure_tokenizer(tmp_path, [tmp_path / "all.txt"], 32_000, DEFAULT_READ_OPTIONS, said.append) == place
-    assert f"has {count} tokens instead of 32,000" in said[0]
-    assert "another --name to train a new one" in said[0]
+    messages: list[str] = []
+    assert (
+        ensure_tokenizer(tmp_path, [tmp_path / "all.txt"], 32_000, DEFAULT_READ_OPTIONS, messages.append)
+        == tokenizer_dir
+    )
+    assert f"has {count} tokens instead of 32,000" in messages[0]
+    assert "another --name to train a new one" in messages[0]
 
 
-def test_a_prompt_begins_as_the_texts_of_the_training(tmp_path: Path) -> None:
+def test_trained_tokenizer_adds_same_bos_token_to_prompts_as_to_documents(tmp_path: Path) -> None:
     train_tokenizer(["a part of the text"], 300, tmp_path)
-    whole = Tokenizer.from_file(str(tmp_path / "tokenizer.json")).encode("a text")
-    assert whole.tokens[:2] == ["<|begin|>", "a"]
-    assert whole.tokens.count("<|begin|>") == 1
-    assert DocumentEncoder(tmp_path).bos_ids == whole.ids[:1]
+    encoding = Tokenizer.from_file(str(tmp_path / "tokenizer.json")).encode("a text")
+    assert encoding.tokens[:2] == ["<|begin|>", "a"]
+    assert encoding.tokens.count("<|begin|>") == 1
+    assert DocumentEncoder(tmp_path).bos_ids == encoding.ids[:1]
 
     earlier = json.loads((tmp_path / "tokenizer.json").read_text()) | {"post_processor": None}
     (tmp_path / "earlier.json").write_text(json.dumps(earlier))
-    assert is_same_tokenizer(tmp_path / "tokenizer.json", tmp_path / "earlier.json"), "so data of earlier versions fits"
+    assert is_same_tokenizer(tmp_path / "tokenizer.json", tmp_path / "earlier.json"), (
+        "data tokenized by earlier versions must stay compatible"
+    )
 
 
-def test_text_without_spaces_does_not_fill_the_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    learnt: list[str] = []
+def test_tokenizer_training_limits_sample_of_text_without_spaces(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    training_texts: list[str] = []
 
-    def note(texts: Iterable[str], size: int, place: Path) -> int:
-        learnt[:] = texts
+    def record_texts(texts: Iterable[str], size: int, tokenizer_dir: Path) -> int:
+        training_texts[:] = texts
         return size
 
     monkeypatch.setattr(tokenizer_training, "MAX_UNIQUE_WORD_BYTES", 30_000)
-    monkeypatch.setattr(tokenizer_training, "train_tokenizer", note)
+    monkeypatch.setattr(tokenizer_training, "train_tokenizer", record_texts)
     english = "The river runs past the mill. " * 20_000
     chinese = "".join(chr(0x4E00 + number**2 % 20_011) for number in range(100_000))
     files = [tmp_path / "en.txt", tmp_path / "zh.txt"]
@@ -55,8 +62,8 @@ def test_text_without_spaces_does_not_fill_the_memory(tmp_path: Path, monkeypatc
         file.write_text(text)
 
     train_on_files(files[:1], 300, DEFAULT_READ_OPTIONS, tmp_path)
-    assert "".join(learnt) == english
+    assert "".join(training_texts) == english
     train_on_files(files, 300, DEFAULT_READ_OPTIONS, tmp_path)
-    count = len("".join(learnt)) // 2
-    assert "".join(learnt) == english[:count] + chinese[:count], "as much of each"
-    assert 5_000 < count < 10_000, "a character has 3 bytes"
+    count = len("".join(training_texts)) // 2
+    assert "".join(training_texts) == english[:count] + chinese[:count], "each file must contribute the same amount"
+    assert 5_000 < count < 10_000, "each Chinese character takes 3 bytes"

@@ -1,4 +1,4 @@
-"""Ranks are asked over sockets that only their user can reach."""
+"""Tests of inspecting ranks through their private Unix sockets."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from launcher.recovery.hangs.rank_stacks import (
 )
 from launcher.train.debug_server import BACKGROUND_GROUP_DESC
 
-RECORDED = """{"pg_config": {"": {"ranks": "[]"}}, "entries": [
+FLIGHT_RECORDER_JSON = """{"pg_config": {"": {"ranks": "[]"}}, "entries": [
   {"process_group": ["0", "default_pg"], "collective_seq_id": 7, "profiling_name": "gloo:all_reduce", "is_p2p": false,
    "input_dtypes": ["Float"], "input_sizes": [[4]], "time_created_ns": 2000000000, "retired": false,
    "state": "scheduled"}
@@ -53,17 +53,17 @@ class Server(socketserver.UnixStreamServer):
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Answers as torch's server does."""
+    """Responds like torch's worker server."""
 
-    answers: ClassVar = {"/handler/fr_trace_json": RECORDED, "/handler/dump_traceback": STACKS}
+    bodies: ClassVar = {"/handler/fr_trace_json": FLIGHT_RECORDER_JSON, "/handler/dump_traceback": STACKS}
 
     def do_POST(self) -> None:
-        text = self.answers.get(self.path)
+        text = self.bodies.get(self.path)
         self.send_response(404 if text is None else 200)
         self.end_headers()
         self.wfile.write((text or "no such handler").encode())
 
-    def log_message(self, *details: object) -> None: ...
+    def log_message(self, *args: object) -> None: ...
 
 
 @pytest.fixture
@@ -72,13 +72,13 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
-        while process_state(process.pid) != "S":  # while it starts, it may wait for the disk
+        while process_state(process.pid) != "S":  # During startup, the process may be in disk wait.
             time.sleep(0.01)
         yield process
         process.kill()
 
 
-def test_only_the_user_can_enter_the_folder_of_the_sockets() -> None:
+def test_rank_socket_directory_is_private_and_removed_afterwards() -> None:
     with temporary_socket_dir() as folder:
         assert stat.S_IMODE(folder.stat().st_mode) == 0o700
         assert folder.stat().st_uid == os.getuid()
@@ -86,14 +86,14 @@ def test_only_the_user_can_enter_the_folder_of_the_sockets() -> None:
 
 
 class OldHandler(Handler):
-    """Answers as torch 2.4 does on a CPU."""
+    """Responds like the worker server of torch 2.4 on a CPU."""
 
-    answers: ClassVar = {"/handler/dump_traceback": STACKS}
+    bodies: ClassVar = {"/handler/dump_traceback": STACKS}
 
 
 @contextlib.contextmanager
-def answering(folder: Path, pid: int, handler: type[Handler]) -> Iterator[RankProcess]:
-    """A rank for which a server answers."""
+def served_rank(folder: Path, pid: int, handler: type[Handler]) -> Iterator[RankProcess]:
+    """Yield a rank whose socket is served by ``handler``."""
     path = folder / "0"
     with Server(str(path), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
@@ -101,16 +101,18 @@ def answering(folder: Path, pid: int, handler: type[Handler]) -> Iterator[RankPr
         server.shutdown()
 
 
-def test_a_rank_with_an_old_torch_tells_its_line(tmp_path: Path, sleeper: subprocess.Popen[bytes]) -> None:
-    with answering(tmp_path, sleeper.pid, OldHandler) as process:
+def test_rank_with_old_torch_reports_stack_but_no_collectives_or_profile(
+    tmp_path: Path, sleeper: subprocess.Popen[bytes]
+) -> None:
+    with served_rank(tmp_path, sleeper.pid, OldHandler) as process:
         (rank,) = inspect_ranks([process])
         problem = record_profile(process, 0.1, str(tmp_path / "profile"))
     assert (rank.trouble, str(rank.line), rank.calls) == ("", "my_loss.py:40", ())
     assert problem == "rank 0 did not write a profile: profiling requires torch 2.10 or newer"
 
 
-def test_a_rank_tells_its_line_and_its_collectives(tmp_path: Path, sleeper: subprocess.Popen[bytes]) -> None:
-    with answering(tmp_path, sleeper.pid, Handler) as process:
+def test_inspect_ranks_returns_line_and_collectives(tmp_path: Path, sleeper: subprocess.Popen[bytes]) -> None:
+    with served_rank(tmp_path, sleeper.pid, Handler) as process:
         (rank,) = inspect_ranks([process], "w0")
 
     assert (rank.trouble, str(rank.line)) == ("", "my_loss.py:40")
@@ -120,7 +122,7 @@ def test_a_rank_tells_its_line_and_its_collectives(tmp_path: Path, sleeper: subp
 
 
 def entry(name: str, number: int, state: str, group: tuple[str, str] = ("0", "default_pg")) -> dict[str, object]:
-    """A collective, as the Flight Recorder tells it."""
+    """Return a Flight Recorder entry for a collective."""
     return {
         "process_group": group,
         "profiling_name": name,
@@ -134,36 +136,38 @@ def entry(name: str, number: int, state: str, group: tuple[str, str] = ("0", "de
     }
 
 
-def test_a_rank_that_writes_its_part_of_a_checkpoint_for_longer_holds_up_nobody() -> None:
-    waits_for_it = entry("gloo:all_gather", 3, "scheduled", ("9", BACKGROUND_GROUP_DESC))
-    trains = entry("gloo:all_reduce", 7, "completed")
-    assert [str(call) for call in parse_collectives({"entries": [waits_for_it, trains]})] == ["all_reduce 7"]
+def test_parse_collectives_ignores_background_checkpoint_group() -> None:
+    background_call = entry("gloo:all_gather", 3, "scheduled", ("9", BACKGROUND_GROUP_DESC))
+    training_call = entry("gloo:all_reduce", 7, "completed")
+    assert [str(call) for call in parse_collectives({"entries": [background_call, training_call]})] == ["all_reduce 7"]
 
 
-def test_what_replica_groups_exchange_over_nccl_never_looks_like_a_wait() -> None:
-    """Nothing notes its end."""
+def test_parse_collectives_ignores_cross_replica_nccl_calls() -> None:
+    """The completion of these calls is never recorded, so they would look like waits."""
     exchanges = [
         {**entry("nccl:all_to_all", number, "started", (name, "undefined")), "pg_id": number}
         for number, name in enumerate(["", "torchft_0123_rank_1"])
     ]
-    trains = entry("nccl:_all_gather_base", 900, "completed")
-    assert [str(call) for call in parse_collectives({"entries": [*exchanges, trains]})] == ["_all_gather_base 900"]
+    training_call = entry("nccl:_all_gather_base", 900, "completed")
+    assert [str(call) for call in parse_collectives({"entries": [*exchanges, training_call]})] == [
+        "_all_gather_base 900"
+    ]
 
 
-def test_a_rank_that_gloo_misses_is_found_though_nccl_has_counted_further() -> None:
-    """On GPUs, the process group of all ranks has both, and torch gives them the same name."""
+def test_rank_missing_from_gloo_collective_is_blamed_despite_higher_nccl_count() -> None:
+    """On GPUs, the default process group has both backends, and torch records them under the same name."""
 
-    def rank(number: int, newest_of_gloo: int, *, waits: bool) -> RankSnapshot:
-        of_nccl = entry("nccl:_all_gather_base", 900, "completed")
-        of_gloo = entry("gloo:all_reduce", newest_of_gloo, "scheduled" if waits else "completed")
-        return RankSnapshot(rank=number, calls=parse_collectives({"entries": [of_nccl, of_gloo]}))
+    def rank(number: int, latest_gloo_number: int, *, waits: bool) -> RankSnapshot:
+        nccl_call = entry("nccl:_all_gather_base", 900, "completed")
+        gloo_call = entry("gloo:all_reduce", latest_gloo_number, "scheduled" if waits else "completed")
+        return RankSnapshot(rank=number, calls=parse_collectives({"entries": [nccl_call, gloo_call]}))
 
-    found = find_culprit([rank(0, 7, waits=True), rank(1, 7, waits=True), rank(2, 6, waits=False)])
-    assert found is not None
-    assert found.message == "rank 2 did not enter all_reduce 7"
+    blame = find_culprit([rank(0, 7, waits=True), rank(1, 7, waits=True), rank(2, 6, waits=False)])
+    assert blame is not None
+    assert blame.message == "rank 2 did not enter all_reduce 7"
 
 
-def test_a_stopped_rank_says_where_it_is_before_it_is_ended(tmp_path: Path) -> None:
+def test_stopped_rank_is_resumed_for_its_stack_only_on_request(tmp_path: Path) -> None:
     file = tmp_path / "stacks"
     code = (
         "import faulthandler, signal, time\n"
@@ -176,7 +180,7 @@ def test_a_stopped_rank_says_where_it_is_before_it_is_ended(tmp_path: Path) -> N
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as stopped:
         assert stopped.stdout is not None
         stopped.stdout.readline()
-        while process_state(stopped.pid) != "S":  # it is still in the line before
+        while process_state(stopped.pid) != "S":  # Wait until the process has reached the sleep.
             time.sleep(0.01)
 
         stopped.send_signal(signal.SIGSTOP)
@@ -186,7 +190,7 @@ def test_a_stopped_rank_says_where_it_is_before_it_is_ended(tmp_path: Path) -> N
         process = RankProcess(rank=0, pid=stopped.pid, gpu=0, socket=tmp_path / "none", stack_dump_path=file)
         (live,) = inspect_ranks([process])
         assert (live.trouble, live.line) == ("is stopped", None)
-        assert process_state(stopped.pid) == "T", "a look changes nothing"
+        assert process_state(stopped.pid) == "T", "a normal inspection must not resume the process"
 
         (last,) = inspect_ranks([process], resume_stopped=True)
         assert last.trouble == "is stopped"
@@ -194,16 +198,16 @@ def test_a_stopped_rank_says_where_it_is_before_it_is_ended(tmp_path: Path) -> N
         stopped.kill()
 
 
-def test_a_rank_that_does_not_answer_is_in_trouble(tmp_path: Path, sleeper: subprocess.Popen[bytes]) -> None:
+def test_unresponsive_rank_is_distinguished_from_exiting_rank(tmp_path: Path, sleeper: subprocess.Popen[bytes]) -> None:
     process = RankProcess(rank=0, pid=sleeper.pid, gpu=0, socket=tmp_path / "none", stack_dump_path=tmp_path / "none")
     assert inspect_ranks([process])[0].trouble == "does not answer"
     (tmp_path / "0.error").touch()
-    assert inspect_ranks([process])[0].trouble == "has ended", "it fails, and needs a moment to end"
+    assert inspect_ranks([process])[0].trouble == "has ended", "a rank that wrote an error file is about to exit"
 
     (tmp_path / "0.error").unlink()
     why = "NCCL error: remote process exited or there was a network error"
     (tmp_path / "0.log").write_text(f"Process group watchdog thread terminated with exception: {why}\n")
     assert inspect_ranks([process])[0].trouble == "has ended", (
-        "torch aborts it, and its memory may be written to a disk"
+        "torch is aborting the rank, which may be writing a core dump"
     )
     assert unresponsive_reason(process, "D") == "has ended"

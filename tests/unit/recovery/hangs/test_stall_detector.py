@@ -1,4 +1,4 @@
-"""A command that stands still is noticed, and one that works is not, whatever it does."""
+"""The stall detector reports a hung command, and never a command that is doing any kind of work."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from launcher.recovery.hangs.blamed_rank import CollectiveCall, RankSnapshot, St
 from launcher.recovery.hangs.blocking_ranks import HANG_TIMEOUT_SECONDS, Progress
 from launcher.recovery.hangs.rank_stacks import bytes_written
 
-HANGS = RankSnapshot(
+HUNG_RANK = RankSnapshot(
     rank=0, calls=[CollectiveCall("0", 7, "all_reduce")], stack=[StackFrame(file="train.py", line=7, function="main")]
 )
 
@@ -60,7 +60,7 @@ def watch(
     *,
     last_step: float = 0.0,
     works_until: float = 0.0,
-    works: Callable[[int], RankSnapshot] = lambda count: replace(HANGS, written=count),
+    works: Callable[[int], RankSnapshot] = lambda count: replace(HUNG_RANK, written=count),
     skew: float = 0.0,
     suspended: tuple[float, float] = (0.0, 0.0),
 ) -> Watch:
@@ -73,7 +73,7 @@ def watch(
 
     def inspect_ranks(with_stacks: bool) -> list[RankSnapshot]:
         result.inspections.append(clock.now)
-        return [HANGS, works(int(1000 * min(clock.now, works_until)))]
+        return [HUNG_RANK, works(int(1000 * min(clock.now, works_until)))]
 
     with mock.patch.object(stall_detector, "time", clock):
         if stall_detector.watch_for_stall(
@@ -93,7 +93,7 @@ def test_hang_is_detected_within_five_percent_of_the_timeout(timeout: float) -> 
 
 
 @pytest.mark.parametrize(("timeout", "interval"), [(120, 24), (900, 60)])
-def test_logs_are_read_once_per_poll_and_once_before_the_restart(timeout: float, interval: float) -> None:
+def test_stall_detector_reads_logs_once_per_poll_and_once_before_restart(timeout: float, interval: float) -> None:
     result = watch(timeout, last_step=1000)
     assert result.reads[-1] == result.restart
     assert min(after - before for before, after in pairwise(result.reads[:-1])) >= interval
@@ -108,7 +108,7 @@ def test_step_just_before_the_timeout_prevents_the_restart() -> None:
     clock = FakeClock(200.0)
     with mock.patch.object(stall_detector, "time", clock):
         assert not stall_detector.watch_for_stall(
-            lambda with_stacks: [HANGS],
+            lambda with_stacks: [HUNG_RANK],
             lambda: Progress(0, 10.0) if clock.now < 129.9 else Progress(1, 129.9),
             120,
             pytest.fail,
@@ -136,10 +136,10 @@ def test_stall_is_reported_once_before_any_restart(timeout: float) -> None:
 @pytest.mark.parametrize(
     "works",
     [
-        lambda count: replace(HANGS, stack=[StackFrame(file="train.py", line=count, function="validate")]),
-        lambda count: replace(HANGS, calls=[CollectiveCall("0", count, "all_reduce")]),
-        lambda count: replace(HANGS, written=count),
-        lambda count: replace(HANGS, works=count),
+        lambda count: replace(HUNG_RANK, stack=[StackFrame(file="train.py", line=count, function="validate")]),
+        lambda count: replace(HUNG_RANK, calls=[CollectiveCall("0", count, "all_reduce")]),
+        lambda count: replace(HUNG_RANK, written=count),
+        lambda count: replace(HUNG_RANK, works=count),
     ],
     ids=["line", "collective", "bytes written", "child processes"],
 )
@@ -147,8 +147,8 @@ def test_one_active_rank_prevents_the_restart(works: Callable[[int], RankSnapsho
     assert watch(120, works_until=math.inf, works=works).restart is None
 
 
-def test_what_a_process_writes_is_seen_in_whole_mib(tmp_path: Path) -> None:
-    """So neither a line in a log now and then, nor the answers of a rank that hangs, are a sign of life."""
+def test_bytes_written_reports_process_output_in_mib(tmp_path: Path) -> None:
+    """The detector compares whole MiB, so occasional log lines and a hung rank's responses do not count as activity."""
     code = "import sys, time; open('file', 'wb').write(bytes(3 << 20)); print(flush=True); time.sleep(60)"
     with subprocess.Popen([sys.executable, "-c", code], cwd=tmp_path, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -158,8 +158,8 @@ def test_what_a_process_writes_is_seen_in_whole_mib(tmp_path: Path) -> None:
     assert bytes_written(process.pid) == 0
 
 
-def test_work_of_what_a_rank_has_started_is_a_sign_of_life(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may prepare data, or evaluate the model, while the ranks wait."""
+def test_cpu_time_of_rank_subprocesses_counts_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A subprocess may prepare data or evaluate the model while the ranks wait."""
     command = CommandProcess.__new__(CommandProcess)
     with subprocess.Popen(["bash", "-c", "(while :; do :; done) & read; kill $!"], stdin=subprocess.PIPE) as rank:
         monkeypatch.setattr(command, "_live_processes", lambda: [SimpleNamespace(pid=rank.pid)])
