@@ -1,4 +1,4 @@
-"""The trainer's code for GPUs, on a simulated one: see README.md."""
+"""Run the trainer's GPU code on simulated GPUs. See README.md."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from typing import Any
 import pytest
 
 from tests.gpu import nvml
-from tests.gpu.training import STEPS, WAYS
+from tests.gpu.training import SCENARIOS, STEPS
 from tests.support.paths import REPOSITORY
 
 
-def test_nvidias_library_has_all_that_the_kit_asks() -> None:
+def test_fake_nvml_defines_every_function_that_launcher_calls() -> None:
     sources = "".join(path.read_text() for path in (REPOSITORY / "launcher").rglob("*.py"))
-    asked = set(re.findall(r"\.(nvml[DEIS]\w+)", sources))
-    assert "nvmlInit" in asked
-    assert not asked - vars(nvml).keys(), "tests/gpu/nvml.py lacks them"
+    called = set(re.findall(r"\.(nvml[DEIS]\w+)", sources))
+    assert "nvmlInit" in called
+    assert not called - vars(nvml).keys(), "tests/gpu/nvml.py lacks them"
 
 
 @pytest.fixture(scope="module")
-def learnt(gpus: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """What each way of training has learnt."""
-    trains = [sys.executable, "-m", "tests.gpu.training", str(tmp_path_factory.mktemp("gpu"))]
-    done = subprocess.run(trains, cwd=REPOSITORY, env=gpus, capture_output=True, text=True, check=False)
-    assert not done.returncode, done.stdout[-5000:] + done.stderr[-5000:]
-    return json.loads(done.stdout.splitlines()[-1])
+def hashes_by_scenario(gpus: dict[str, str], tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """The weight hashes of each training scenario."""
+    argv = [sys.executable, "-m", "tests.gpu.training", str(tmp_path_factory.mktemp("gpu"))]
+    process = subprocess.run(argv, cwd=REPOSITORY, env=gpus, capture_output=True, text=True, check=False)
+    assert not process.returncode, process.stdout[-5000:] + process.stderr[-5000:]
+    return json.loads(process.stdout.splitlines()[-1])
 
 
 @pytest.mark.gpu
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", WAYS)
-def test_the_weights_are_those_of_a_gpu_that_does_everything_at_once(learnt: Any, name: str) -> None:
-    weights = learnt[name]
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_weights_match_those_of_eager_gpu(hashes_by_scenario: Any, name: str) -> None:
+    weights = hashes_by_scenario[name]
     assert all(len(hashes) == 1 for hashes in weights.values()), "the replica groups differ"
-    assert len(weights) == STEPS * WAYS[name].ranks
-    assert weights == learnt[f"{name.partition(',')[0]}, eager"], "a wait is missing"
+    assert len(weights) == STEPS * SCENARIOS[name].ranks
+    assert weights == hashes_by_scenario[f"{name.partition(',')[0]}, eager"], "a wait is missing"
 
 
 @pytest.mark.gpu
