@@ -107,6 +107,6 @@ def test_sigsegv_counts_as_program_bug_but_sigkill_does_not(
     assert diagnose_log(tmp_path, "", -signal_number).ending.is_mistake is is_mistake
 
 
-def test_a_signal_without_a_name_is_reported_by_its_number(tmp_path: Path) -> None:
+def test_unnamed_signal_is_reported_by_its_number(tmp_path: Path) -> None:
     signal_number = signal.SIGRTMIN + 1
     assert diagnose_log(tmp_path, "", -signal_number).reason == f"rank 0 (pid 7) was killed by signal {signal_number}"

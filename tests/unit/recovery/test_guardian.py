@@ -168,7 +168,7 @@ def test_guardian_catches_up_on_events_before_acting_after_its_own_stall(
     ("fields", "test_only_code", "expected"),
     [("", 1, "bad-1,bad-2,w1"), ("Reservation=team", 0, "bad-1,bad-2,w1"), ("Features=ib", 1, "bad-1,bad-2")],
 )
-def test_a_bad_node_is_added_to_the_users_exclusions_if_the_task_can_still_start(
+def test_guardian_adds_bad_node_to_user_exclusions_if_task_can_still_start(
     run: RunDir, fake_run: FakeRun, fields: str, test_only_code: int, expected: str
 ) -> None:
     fake_run.on("scontrol", "show", "job", out=f"JobId=7 {fields}\n")

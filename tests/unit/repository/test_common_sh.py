@@ -182,7 +182,7 @@ def test_task_log_is_hard_linked_into_run_directory_and_survives_requeue(hostile
         assert (hostile_dir / name).read_text() == "first\nsecond\n"
 
 
-def test_the_monitor_reads_what_slurm_writes_to_the_log_of_a_replacement_task(hostile_dir: Path) -> None:
+def test_monitor_reads_slurm_messages_from_log_of_replacement_task(hostile_dir: Path) -> None:
     run_task(hostile_dir, "true", hostile_dir / ".slurm" / "tft-5_0.out")
     for _start in range(2):
         run_task(hostile_dir, "true", hostile_dir / ".slurm" / "tft-9_0.out")

@@ -80,7 +80,7 @@ def format_command(name: str, command: Any) -> Iterator[str]:
         yield ""
 
 
-def test_the_cli_reference_matches_the_code() -> None:
+def test_cli_reference_matches_code() -> None:
     root: Any = typer.main.get_command(cli.app)
     lines = []
     for heading, names in COMMAND_SECTIONS.items():
@@ -90,7 +90,7 @@ def test_the_cli_reference_matches_the_code() -> None:
     check_page("cli.md", lines)
 
 
-def test_the_settings_reference_matches_the_code() -> None:
+def test_settings_reference_matches_code() -> None:
     tables: dict[str, list[str]] = {}
     for name, field in Settings.model_fields.items():
         if field.description:
@@ -105,7 +105,7 @@ def test_the_settings_reference_matches_the_code() -> None:
     check_page("settings.md", lines)
 
 
-def test_the_findings_reference_matches_the_code() -> None:
+def test_findings_reference_matches_code() -> None:
     assert set(FINDING_KINDS) == set(SNAPSHOT_BY_FINDING)
     lines = [format_row("Finding", "Meaning", "Training continues", "Response", "What to do"), "|---|---|---|---|---|"]
     for name, kind in FINDING_KINDS.items():
