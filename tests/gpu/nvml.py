@@ -87,3 +87,7 @@ def nvmlEventSetWait_v2(events: object, milliseconds: int) -> None:
 
 def nvmlDeviceGetCurrentClocksEventReasons(device: int) -> int:
     return 0
+
+
+def nvmlDeviceGetComputeRunningProcesses(device: int) -> list[Any]:
+    raise NVMLError("the simulator does not track processes")
