@@ -202,6 +202,14 @@ def test_requeue_by_launcher_is_not_attributed_to_user() -> None:
     assert state.incidents[0].why == "process crash: rank 0 exited with code 1: x"
 
 
+def test_launchers_requeue_is_not_blamed_on_a_user_if_the_quorum_precedes_the_exit_event() -> None:
+    state = training_state()
+    add_event(state, 130.0, "slurm_cancelled", 1, host="w1", due="JOB REQUEUE")
+    add_quorum(state, 130.5, 0, step=21)
+    add_event(state, 130.8, "exit", 1, attempt=1, code=1, reason="unfit node: x", cause="UNFIT_NODE", next="requeued")
+    assert state.incidents[0].why.startswith("unfit node")
+
+
 def test_requeue_of_next_attempt_is_attributed_to_user() -> None:
     state = state_after_crash("rank 0 exited with code 1: x", next="requeued")
     add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
