@@ -1,113 +1,4 @@
-"""The event log of a run: append-only files with one JSON object per line.
-
-Every event has `t` (Unix time) and `kind`. Events that a replica group writes also have `replica`, `attempt` and
-`host`. The lists below give each kind with its other fields.
-
-Lifecycle of a replica group:
-
-- launch (nodes, task): an attempt started in this Slurm task
-- start (rank, pid, begun): a process finished importing torch
-- ready (rank): the model was built
-- leaving (why): the launcher is about to make the group leave the run. Its node may be failing, in which case Slurm has
-  the details
-- leave (step): the group left the run on request, such as SIGTERM, after this step. `launcher run` omits `step`
-- end (titan_step, or code and threads): a process finished training. `threads` lists the script's threads that Python
-  still waits for
-- exit (code, reason, cause, error, step, may_pass, next, why, node, output, finished, problem, is_mistake,
-  needs_nodes): the attempt exited when the run had completed `step` steps. `reason` is a message for users, and `cause`
-  is the name of a `Cause`. `error` is a signature that is the same whenever the same error recurs, and `is_mistake`
-  means that it would recur on any node. `next` is the action taken, and `may_pass` is false if the group gave up.
-  `finished` means that the last step was trained; `problem` then describes any failure of the script after that.
-  `needs_nodes` is the only node count that can load the checkpoint
-- hang (text, fault, rank, ranks, node, gpu, collective, line, file, stacks): the group hangs, and this rank is at
-  fault. `gpu` is the GPU's index on its node
-- held_up (as for hang, without stacks): the other ranks wait for this rank, repeatedly or for a long time. An empty
-  `text` means that they no longer do
-- grow (nodes): a torchrun command restarts to include these nodes, which became free
-- fenced: an old attempt was shut out because a newer attempt of the group is running
-
-Training:
-
-- quorum (quorum_id, step): the group joined a new quorum
-- heal (step, source): the group copied the training state from the group `source`
-- healing (tries, stalled, retry_at, part, ended): a heal is running, or has `ended`. Every 30 s, `part` is the
-  fraction that rank 0 has received. The other fields describe the group's heals since its latest successful one
-  (`launcher/train/heal_backoff.py`)
-- dropped_out (seconds): the group left the quorum by itself, because it had kept the others waiting for this long
-- gathered (seconds): the group waited this long until all groups in the quorum had the state
-- network (groups, transport, exchange, nccl_given_up, nccl_problem, overlap, overlap_given_up, overlap_problem,
-  fallbacks): the groups agreed on a `transport` for gradients, `gloo` or `nccl`. `groups` is the number of groups.
-  `exchange` is the time to exchange a part of the gradients, measured in micro-batches. `overlap` is `taken`, `off` or
-  `given_up`, and records whether NCCL sends gradients during the backward pass. The `_problem` fields describe a
-  failure as this rank saw it. `fallbacks` encodes the suspended transports (`launcher/common/transport.py`). The event
-  is repeated every 500 steps
-- commit (step, committed): a step was committed or failed. This `step` is one less than in `metrics` and `weights`.
-  With torchtitan's own program, `step_offset` is the difference between `step` and torchft's step
-- metrics (step, loss, grad_norm, lr, participants, tokens_per_second, busy_seconds, mfu, pid): training metrics.
-  `busy_seconds` is the time per micro-batch. `pid` identifies a process that trains without torch
-- batch (schedule): the sizes of all steps of a run whose batch is not fixed, including the step that starts now
-  (`launcher/data/batch_schedule.py`). It replaces any earlier event, and is repeated in each quorum and every 500 steps
-- validation (step, dataset, loss): the loss on a validation set
-- weights (step, hash, seconds, delayed, sends): the hash of one process's weights. With 32 or more replica groups, it
-  is not written after every step. Every 10 s, the event also has a breakdown of the step time (`seconds`), the time
-  spent waiting for a CPU (`delayed`), and the bytes per second of the fastest connection to another node (`sends`)
-- skipped (step, in_a_row, data): the optimizer update of this step was skipped because its gradient is not finite
-- comparison (step, off): the groups stopped checking for silent data corruption; `off` is the reason
-- progress (titan_step or joining): with `local-sgd` and `diloco`, a local step between two syncs
-- busy (what, seconds): the group started a slow operation, and the others may have to wait up to `seconds`. The
-  operation is a heal, a sync, a validation, a checkpoint, loading an image, the first micro-batch (which compiles the
-  model), the `backoff` after failed heals, or one that a script names. An empty `what` means that it is complete
-- error (error, unreached): why a step failed, and whether another group was unreachable. `process_group_abort` means
-  that torchft aborted the connections between the groups
-- gpu (gpu, slowed): why a GPU is throttled; sampled every 15 s
-- xid (gpu, xid): the driver reported an error. Xid 45 is omitted, because it only means that a process exited while its
-  GPU was busy
-
-Checkpoints:
-
-- checkpoint (step, problem): a checkpoint was written or, if `problem` is set, could not be written
-- loaded (step): the group resumed from the checkpoint of this step
-- damaged (problem, what): a checkpoint was unreadable, so the previous one is tried. If `what` is `state`, a healing
-  group received corrupt state, which is sent again
-- anew (step, checkpoint): a script trains from scratch although this checkpoint exists
-- incomplete (what, place): the ranks exited while saving the path `what`, so it was moved to `place`
-- copying (step, part, problem): a checkpoint is being uploaded to object storage, and `part` is the fraction done. If
-  `problem` is set, the upload failed
-- copied (step, address, bytes, seconds): a checkpoint upload is complete
-
-Guardian, monitor and Slurm:
-
-- action (action, why, exclude, cause): the guardian acted on the group. `cause` is `HANG` if Slurm had to stop the
-  group because its launcher did not
-- after_checkpoint (problem): the `--after-checkpoint` command failed
-- on_alert (problem): the `--on-alert` command failed. An empty `problem` means that it works again
-- queued (reason): Slurm requeued the group
-- task_ended: the group's task ended while other tasks of the run's first array continued
-- suspended: Slurm suspended the task of a lost group
-- node (host, state, silent): Slurm reports a node as down or not responding
-- finished: the run finished, but its final events were deleted. The monitor creates this event in memory only
-
-User commands:
-
-- resize (replicas), move (nodes), cancel (by), drill (does, loses): a user ran `scale`, `move`, `cancel` or `drill`
-
-Lighthouse:
-
-- listening (url, last): the lighthouse started
-- membership (quorum_id, members, waited): a new quorum formed
-- steps (steps, in_a_row, just_committed): the steps of all groups around a quorum change. With `just_committed`, the
-  groups committed the previous step at this time; otherwise they did so earlier
-- waiting (waited): the groups that the lighthouse is waiting for
-- newest (steps): the latest steps of the groups
-
-Derived by the monitor from text logs (`launcher/monitor/logs/text_logs.py`), in memory only:
-
-- slurm_cancelled (due): Slurm cancelled the task, for the reason `due` if it gave one
-- kill_request (text): the group received a torchft kill request
-- out_of_memory (text): a process was killed for lack of memory
-- rank_failed (exit_code): torchrun reported a failed rank
-- exception (text): the log contains an exception or a fatal error
-"""
+"""The event log of a run: append-only files with one JSON object per line. `event_types.py` declares the events."""
 
 from __future__ import annotations
 
@@ -117,26 +8,12 @@ import itertools
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, is_dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, is_dataclass
 from pathlib import Path
 from typing import Any
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
-    """One entry of a run's event log: a time, a kind, the replica group, and fields that depend on the kind."""
-
-    t: float
-    """Unix time, in seconds."""
-    kind: str
-    replica: int | None = None
-    fields: Mapping[str, Any] = field(default_factory=dict)
-
-    def get(self, name: str, default: Any = None) -> Any:
-        """Return an entry of `fields`, or ``default``. The time, kind and replica are not in `fields`."""
-        return self.fields.get(name, default)
-
+from launcher.common.event_types import Event as Event  # Part of this module's released API.
 
 #: JSON has no non-finite numbers, so they are stored as these strings.
 _NON_FINITE_STRINGS = ("NaN", "Infinity", "-Infinity")
@@ -248,10 +125,13 @@ def parse_event(line: bytes) -> Event | None:
     return event
 
 
+_decode_json = json.JSONDecoder().decode  # `json.loads` would detect the encoding of every line.
+
+
 def _parse(line: bytes) -> Event | None:
     """Parse a line that consists of exactly one event, or return None if it is invalid."""
     try:
-        raw = json.loads(line)
+        raw = _decode_json(line.decode(errors="surrogatepass"))
         t, kind, replica = float(raw.pop("t")), str(raw.pop("kind")), raw.pop("replica", None)
         replica = None if replica is None else int(replica)
     except (ValueError, TypeError, KeyError, AttributeError):

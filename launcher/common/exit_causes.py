@@ -11,7 +11,7 @@ import enum
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 if TYPE_CHECKING:
     from typing import Self  # Ranks in a user's environment may run Python 3.10.
@@ -42,6 +42,14 @@ class Cause(enum.Enum):
     UNKNOWN = "unknown"
 
 
+class ExitInfoFields(TypedDict):
+    """The stored form of `ExitInfo`."""
+
+    cause: str
+    error: str
+    is_mistake: bool
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExitInfo:
     """Machine-readable description of why the ranks of a replica group exited."""
@@ -63,7 +71,7 @@ class ExitInfo:
         cause = Cause.__members__.get(event["cause"], Cause.UNKNOWN)
         return cls(cause=cause, error=event.get("error", ""), is_mistake=event.get("is_mistake", False))
 
-    def as_fields(self) -> dict[str, Any]:
+    def as_fields(self) -> ExitInfoFields:
         """Return the fields to store in an event or a JSON file."""
         return {"cause": self.cause.name, "error": self.error, "is_mistake": self.is_mistake}
 

@@ -8,7 +8,8 @@ import time
 from pathlib import Path
 from typing import IO
 
-from launcher.common.events import Event, append_events, read_events
+from launcher.common.event_types import OMITTED, Event
+from launcher.common.events import append_events, read_events
 
 #: How much of the end of an event log `read_recent_events` reads.
 RECENT_EVENTS_BYTES = 4 << 20
@@ -24,10 +25,10 @@ def log_error(line: str) -> None:
     log_line(line, sys.stderr)
 
 
-def record_event(path: Path, kind: str, *, replica: int, **fields: object) -> None:
+def record_event(path: Path, event: Event, *, replica: int, attempt: int = OMITTED, host: str = OMITTED) -> None:
     """Append an event to ``path``. Write errors are logged, not raised."""
     try:
-        append_events(path, Event(t=time.time(), kind=kind, replica=replica, fields=fields))
+        append_events(path, event.with_source(replica=replica, attempt=attempt, host=host))
     except OSError as error:
         log_error(f"could not record an event: {error}")
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 
 from launcher.common.errors import LAUNCHER, KitError
-from launcher.common.events import Event
+from launcher.common.event_types import Event, MetricsEvent, NetworkEvent
 from launcher.common.launcher_log import read_recent_events
 from launcher.common.plan import SEMI_SYNC
 from launcher.common.transport import Transport
@@ -255,23 +255,23 @@ def _throughput_from_events(
     overlap, the result is the compute-only throughput. The layout is the number of groups, the tokens per step and the
     ranks per group. A run that used the other backend yields None.
     """
-    latest = {event.kind: event for event in events}
-    metrics, network = latest.get("metrics"), latest.get("network")
-    if metrics is None or not metrics.get("tokens_per_second"):
+    metrics = next((event for event in reversed(events) if isinstance(event, MetricsEvent)), None)
+    network = next((event for event in reversed(events) if isinstance(event, NetworkEvent)), None)
+    if metrics is None or not metrics.tokens_per_second:
         return None
 
     source = f"measured in {manifest.run}"
-    busy = metrics.get("busy_seconds")
+    busy = metrics.busy_seconds
     transport = starting_transport(settings, training)
     is_same_transport = True
     if network and settings.replicas > 1:
-        if network.get("transport") != _backend(transport):
+        if network.transport != _backend(transport):
             return None
-        is_same_transport = (network.get("overlap") == "taken") == (transport is Transport.OVERLAP)
-    old_layout = (metrics.get("participants"), manifest.tokens_per_step, manifest.ranks_per_group)
+        is_same_transport = (network.overlap == "taken") == (transport is Transport.OVERLAP)
+    old_layout = (metrics.participants, manifest.tokens_per_step, manifest.ranks_per_group)
     new_layout = (settings.replicas, training.tokens_per_step, _gpus_per_group(settings))
-    overall = float(metrics.get("tokens_per_second"))
-    if not (busy and network and network.get("exchange") and manifest.micro_batches):
+    overall = float(metrics.tokens_per_second)
+    if not (busy and network and network.exchange and manifest.micro_batches):
         return ThroughputEstimate(
             tokens_per_second=overall, source=source, networks=(), compute_tokens_per_second=overall
         )
@@ -281,9 +281,9 @@ def _throughput_from_events(
     sent = _gradient_bytes(settings, training) / manifest.nodes_per_group
     measured_network = NetworkModel(
         name="",
-        bandwidth=sent / (2 * network.get("exchange") * busy),
+        bandwidth=sent / (2 * network.exchange * busy),
         overlap_fraction=_overlap_fraction(transport),
-        allows_multi_node_groups=network.get("transport") == "nccl",
+        allows_multi_node_groups=network.transport == "nccl",
     )
     if old_layout == new_layout and is_same_transport:
         return ThroughputEstimate(

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from launcher.common.events import Event
+from launcher.common.event_types import Event
 from launcher.common.files import write_atomic
 from launcher.monitor.logs.event_stream import RunDirSource, unrotated_name
 from launcher.monitor.state.event_handlers import MonitorNotice
@@ -32,6 +32,7 @@ TAIL_BYTES = 512
 #: The modules and packages whose classes a cache may contain. A change in their code invalidates it.
 CACHED_MODULES = (
     "launcher.checkpoints.storage.copy_progress",
+    "launcher.common.event_types",
     "launcher.common.events",
     "launcher.common.exit_causes",
     "launcher.data.batch_schedule",

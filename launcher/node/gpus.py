@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+from launcher.common.event_types import GpuEvent, RecordEvent, XidEvent
 from launcher.common.system import background_thread, wait_until
 from launcher.common.xids import CLEANUP_XID
 
@@ -131,7 +132,7 @@ def _nvlink_states(nvml: Any, index: int) -> Iterator[int]:
 # -- Sampling while the ranks run ----------------------------------------------------------------
 
 
-def sample_in_background(device: str, record: Callable[..., None]) -> contextlib.AbstractContextManager[None]:
+def sample_in_background(device: str, record: RecordEvent) -> contextlib.AbstractContextManager[None]:
     """Return a context in which a thread passes GPU throttling and Xid errors to ``record``, if on ``cuda``."""
     return (
         background_thread(partial(_sample_loop, record), FINAL_SAMPLE_TIMEOUT_SECONDS)
@@ -140,7 +141,7 @@ def sample_in_background(device: str, record: Callable[..., None]) -> contextlib
     )
 
 
-def _sample_loop(record: Callable[..., None], stop: threading.Event) -> None:
+def _sample_loop(record: RecordEvent, stop: threading.Event) -> None:
     """Record Xid errors and throttling every 15 s and once more after ``stop``, or nothing if NVML setup fails.
 
     The final sample catches a GPU error that killed a rank.
@@ -169,17 +170,17 @@ def _register_xid_events(nvml: Any, device: Any) -> Any:
     return errors
 
 
-def _emit_throttle_reasons(nvml: Any, index: int, device: Any, record: Callable[..., None]) -> None:
+def _emit_throttle_reasons(nvml: Any, index: int, device: Any, record: RecordEvent) -> None:
     """Record a ``gpu`` event with the GPU's throttling reasons, or nothing if NVML cannot report them."""
     with contextlib.suppress(nvml.NVMLError):  # not supported by every GPU and driver
         reasons = nvml.nvmlDeviceGetCurrentClocksEventReasons(device)
-        record("gpu", gpu=index, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit])
+        record(GpuEvent(gpu=index, slowed=[name for bit, name in THROTTLE_REASONS.items() if reasons & bit]))
 
 
-def _emit_xid_errors(nvml: Any, index: int, errors: Any, record: Callable[..., None]) -> None:
+def _emit_xid_errors(nvml: Any, index: int, errors: Any, record: RecordEvent) -> None:
     """Drain the GPU's pending Xid errors, and record an ``xid`` event for each one except `CLEANUP_XID`."""
     with contextlib.suppress(nvml.NVMLError):  # raised when no events are left
         while True:
             error = int(nvml.nvmlEventSetWait_v2(errors, 0).eventData)
             if error != CLEANUP_XID:
-                record("xid", gpu=index, xid=error)
+                record(XidEvent(gpu=index, xid=error))

@@ -186,7 +186,7 @@ def _failure_from_error_file(error: Path, who: str, code: int, failure: partial[
     Exit code 127 or a container error means a broken environment.
     """
     outcome = f"exited with code {code}" if code > 0 else "failed"
-    record = {"t": time.time(), "message": "", **ExitInfo().as_fields()}
+    record: dict[str, Any] = {"t": time.time(), "message": "", **ExitInfo().as_fields()}
     with contextlib.suppress(OSError, ValueError):
         record |= json.loads(error.read_text())
 

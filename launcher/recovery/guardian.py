@@ -16,7 +16,8 @@ from launcher.checkpoints.on_disk import hold_checkpoint
 from launcher.checkpoints.storage.copier import UploadSupervisor
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError, UsageError
-from launcher.common.events import Event, append_events
+from launcher.common.event_types import OMITTED, ActionEvent, AfterCheckpointEvent, CancelEvent
+from launcher.common.events import append_events
 from launcher.common.locks import acquire_lock
 from launcher.monitor.diagnosis import bad_nodes
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
@@ -91,7 +92,7 @@ class Guardian:
                 os.utime(self._run.guardian_lock)
         # Report these problems through the event file, which all monitors read, including the one in this process.
         for problem in self._after_checkpoint.run_once(snapshot.state.checkpoint_steps):
-            event = Event(t=round(time.time(), 3), kind="after_checkpoint", replica=None, fields={"problem": problem})
+            event = AfterCheckpointEvent(t=round(time.time(), 3), problem=problem)
             with absorb("record a failure of --after-checkpoint", OSError):
                 append_events(self._run.guardian_events, event)
         with absorb("start the uploader", KitError, OSError):  # Retried on the next poll.
@@ -165,7 +166,7 @@ class Guardian:
                 return self._submit(watcher, snapshot, batch)
             case "stop":
                 mailbox.request_shutdown(self._run, snapshot.state.groups)
-                event = Event(t=round(time.time(), 3), kind="cancel", fields={"by": "scancel"})
+                event = CancelEvent(t=round(time.time(), 3), by="scancel")
                 notice = f"guardian: {batch.actions[0].why}, so its replacement tasks save and exit"
                 return [MonitorNotice(event.t, notice), *watcher.record_event(event)]
             case "restart":
@@ -184,10 +185,16 @@ class Guardian:
         t = round(time.time(), 3)
         for action in actions:
             attempt = watcher.state.groups[action.replica].attempt
-            fields = {"attempt": attempt, "action": kind or action.kind, "why": action.why, "exclude": action.exclude}
-            if action.cause:
-                fields["cause"] = action.cause.name
-            notices += watcher.record_event(Event(t=t, kind="action", replica=action.replica, fields=fields))
+            event = ActionEvent(
+                t=t,
+                replica=action.replica,
+                attempt=attempt,
+                action=kind or action.kind,
+                why=action.why,
+                exclude=action.exclude,
+                cause=action.cause.name if action.cause else OMITTED,
+            )
+            notices += watcher.record_event(event)
         return notices
 
     def _report_failure(self, snapshot: Snapshot, batch: Batch, error: Exception) -> list[MonitorNotice]:

@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 
 from launcher.common.errors import UsageError
+from launcher.common.event_types import ExitEvent
 from launcher.common.exit_causes import ExitInfo, Next
 from launcher.common.files import exists_in_listing
 from launcher.common.launcher_log import log_error, log_line, record_event
@@ -146,10 +147,8 @@ def _mismatch_reason(manifest: Manifest, replica: int, nodes: int, ranks: int) -
 
 def _record_rejection(run: RunDir, replica: int, reason: str) -> None:
     """Record a final ``exit`` event, so that the guardian does not restart the rejected task."""
-    outcome = {"next": Next.NEVER.value, "may_pass": False}
-    record_event(
-        run.events(replica), "exit", replica=replica, code=2, reason=reason, **outcome, **ExitInfo().as_fields()
-    )
+    event = ExitEvent(code=2, reason=reason, next=Next.NEVER.value, may_pass=False, **ExitInfo().as_fields())
+    record_event(run.events(replica), event, replica=replica)
 
 
 # -- Run creation ----------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from launcher.common.absorbed_errors import absorb
+from launcher.common.event_types import BusyEvent
 from launcher.common.exit_causes import Cause, ExitInfo
 from launcher.common.files import exists_in_listing, write_atomic
 from launcher.common.launcher_log import record_event
@@ -233,11 +234,11 @@ class NodeAgent:
         is_first = spec.node == 0
         # The environment of a user's command may lack REPLICA_GROUP_ID.
         replica = env.get("TFT_REPLICA") or env["REPLICA_GROUP_ID"]
-        identity: dict[str, Any] = {"replica": int(replica), "attempt": int(env["TFT_ATTEMPT"])}
-        emit = partial(record_event, Path(env["TFT_EVENTS"]), host=spec.nodes[spec.node], **identity)
+        attempt, host = int(env["TFT_ATTEMPT"]), spec.nodes[spec.node]
+        emit = partial(record_event, Path(env["TFT_EVENTS"]), replica=int(replica), attempt=attempt, host=host)
 
         if spec.image and is_first:
-            emit(kind="busy", what="")  # the image is loaded
+            emit(BusyEvent(what=""))  # the image is loaded
         if not is_first:  # On the first node, the launcher runs the health check and samples the GPUs.
             problem = health_check.check_node(env["TFT_DEVICE"], spec.ranks, skip_script=bool(spec.image))
             if problem:

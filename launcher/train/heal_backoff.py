@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from launcher.common.events import Event
+from launcher.common.event_types import Event, ExitEvent, HealingEvent
 
 #: Largest fraction of their time that the other groups may spend waiting for heals that keep failing.
 MAX_STALL_FRACTION = 0.2
@@ -53,9 +53,9 @@ def streak_from_events(events: Iterable[Event]) -> HealStreak:
     streak = HealStreak()
     unfinished: Event | None = None
     for event in events:
-        if event.kind == "healing":
-            streak = HealStreak(event.get("tries"), event.get("stalled"), event.get("retry_at"))
-            unfinished = None if event.get("ended") else event
-        elif event.kind == "exit" and unfinished and event.get("attempt") == unfinished.get("attempt"):
+        if isinstance(event, HealingEvent):
+            streak = HealStreak(event.tries, event.stalled, event.retry_at)
+            unfinished = None if event.ended else event
+        elif isinstance(event, ExitEvent) and unfinished and event.attempt == unfinished.attempt:
             streak, unfinished = streak.after_stall(max(0.0, event.t - unfinished.t)), None
     return streak

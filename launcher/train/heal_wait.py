@@ -14,13 +14,13 @@ import os
 import time
 import urllib.parse
 from collections.abc import Callable
-from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 
 import torch
 from torchft import Manager
 
+from launcher.common.event_types import OMITTED, BusyEvent, HealingEvent
 from launcher.common.exit_causes import Cause, RankExit
 from launcher.common.launcher_log import read_recent_events
 from launcher.train.exchange.gloo import WatchedGlooGroup
@@ -94,7 +94,7 @@ class HealWaiter:
     def _renew_busy(self) -> None:
         """Suspend hang detection for this group until the next progress report is overdue."""
         if self._recorder.rank == 0:
-            self._recorder.record("busy", what="heal", seconds=self._timeout().total_seconds())
+            self._recorder.record(BusyEvent(what="heal", seconds=self._timeout().total_seconds()))
 
     # -- Healing ---------------------------------------------------------------------------------
 
@@ -149,16 +149,17 @@ class HealWaiter:
         """Make the other groups and the guardian wait longer, and report any error to the manager."""
         self._renew_busy()
         self._reports += 1
-        self._record_streak(**({} if self._reports % REPORTS_PER_NOTICE else {"part": round(fraction, 3)}))
+        self._record_streak(part=OMITTED if self._reports % REPORTS_PER_NOTICE else round(fraction, 3))
         try:
             self._reduce(group, torch.tensor(PROGRESS_REPORT))
         except Exception as error:
             manager.report_error(error)
 
-    def _record_streak(self, **fields: float) -> None:
+    def _record_streak(self, *, part: float = OMITTED, ended: bool = OMITTED) -> None:
         """Record a ``healing`` event on rank 0, from which later attempts restore the streak."""
         if self._recorder.rank == 0:
-            self._recorder.record("healing", **asdict(self._streak), **fields)
+            tries, stalled, retry_at = self._streak.tries, self._streak.stalled, self._streak.retry_at
+            self._recorder.record(HealingEvent(tries=tries, stalled=stalled, retry_at=retry_at, part=part, ended=ended))
 
     # -- Backing off -----------------------------------------------------------------------------
 
@@ -173,7 +174,7 @@ class HealWaiter:
             return
         if self._recorder.rank == 0:
             print(f"{self._streak.tries} heals failed; joining the other replica groups in {seconds} s", flush=True)
-            self._recorder.record("busy", what="backoff", seconds=seconds)
+            self._recorder.record(BusyEvent(what="backoff", seconds=seconds))
 
         lighthouse = os.environ["TORCHFT_LIGHTHOUSE"]
         deadline = time.monotonic() + seconds
@@ -184,7 +185,7 @@ class HealWaiter:
             (is_over,) = max_over_ranks(has_no_reason or self._stop_request.is_set)
         # The wait is served, even if it ended early or an earlier node's clock was ahead.
         self._streak = HealStreak(self._streak.tries, self._streak.stalled)
-        self._recorder.record("busy", what="")
+        self._recorder.record(BusyEvent(what=""))
 
 
 def _is_idle(lighthouse: str) -> bool:

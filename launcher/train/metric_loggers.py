@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from queue import SimpleQueue
 from typing import Any
 
+from launcher.common.event_types import MetricsEvent
 from launcher.preflight.config_type import JobConfig
 from launcher.train.appender import FLUSH_TIMEOUT_SECONDS
 from launcher.train.recorder import Recorder
@@ -87,15 +88,16 @@ class MetricLoggers:
 
         if self._recorder.rank == 0:
             self._recorder.record(
-                "metrics",
-                step=step,
-                loss=loss,
-                grad_norm=norm,
-                lr=rate,
-                participants=groups,
-                tokens_per_second=round(tokens_per_second, 1),
-                busy_seconds=busy,
-                mfu=self._mfu(tokens_per_second),
+                MetricsEvent(
+                    step=step,
+                    loss=loss,
+                    grad_norm=norm,
+                    lr=rate,
+                    participants=groups,
+                    tokens_per_second=round(tokens_per_second, 1),
+                    busy_seconds=busy,
+                    mfu=self._mfu(tokens_per_second),
+                )
             )
 
     def reset_throughput(self) -> None:

@@ -10,7 +10,7 @@ import socket
 import struct
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from launcher.train.exchange.gloo import dup_inet_socket, open_sockets
 
@@ -33,6 +33,13 @@ class TcpSendStats(NamedTuple):
     """Microseconds spent sending, excluding time spent waiting for the peer to read."""
 
 
+class LoadReport(TypedDict, total=False):
+    """The fields of a ``weights`` event that describe the load on the node."""
+
+    delayed: float
+    sends: float
+
+
 class NodeLoad:
     """Reports CPU wait time and network throughput since the previous report."""
 
@@ -41,7 +48,7 @@ class NodeLoad:
         self._cpu_wait = cpu_wait_seconds()
         self._send_stats: dict[tuple[Any, Any], TcpSendStats] = {}
 
-    def take_report(self, steps: int) -> dict[str, float]:
+    def take_report(self, steps: int) -> LoadReport:
         """Return the CPU wait per step and, given enough traffic, the best TCP send rate since the previous call.
 
         Each call starts a new measurement interval.
@@ -54,7 +61,7 @@ class NodeLoad:
             fastest connection to another node. ``sends`` is omitted if no such connection sent enough data.
         """
         before, self._cpu_wait = self._cpu_wait, cpu_wait_seconds()
-        load: dict[str, float] = {"delayed": round((self._cpu_wait - before) / steps, 4)}
+        load: LoadReport = {"delayed": round((self._cpu_wait - before) / steps, 4)}
 
         sent_before, self._send_stats = self._send_stats, dict(tcp_send_stats())
         speeds = []
@@ -62,7 +69,9 @@ class NodeLoad:
             earlier = sent_before.get(addresses, TcpSendStats(0, 0))
             if acked - earlier.bytes_acked >= MIN_SAMPLE_BYTES and busy > earlier.busy_us:
                 speeds.append(1e6 * (acked - earlier.bytes_acked) / (busy - earlier.busy_us))
-        return load | ({"sends": round(max(speeds))} if speeds else {})
+        if speeds:
+            load["sends"] = round(max(speeds))
+        return load
 
 
 def cpu_wait_seconds() -> float:

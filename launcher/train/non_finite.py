@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 import torch.distributed as dist
 
+from launcher.common.event_types import SkippedEvent
 from launcher.common.exit_causes import Cause, RankExit, format_reason
 from launcher.train.gradients import ShareCheck
 from launcher.train.non_finite_verdict import Action, GroupReport, RetryState, TryResult
@@ -113,4 +114,4 @@ class NonFiniteSteps:
         self.state.record_skip(step)
         if self._recorder.rank == 0:
             print(f"step {step + 1} was skipped because its gradient is not finite ({data})", flush=True)
-            self._recorder.record("skipped", step=step + 1, in_a_row=self.state.skipped_before(step + 1), data=data)
+            self._recorder.record(SkippedEvent(step=step + 1, in_a_row=self.state.skipped_before(step + 1), data=data))

@@ -14,6 +14,7 @@ from dataclasses import astuple, replace
 import torch
 import torch.distributed as dist
 
+from launcher.common.event_types import ComparisonEvent
 from launcher.common.exit_causes import Cause, RankExit, format_reason
 from launcher.train.injected_faults import WRONG_GRADIENTS
 from launcher.train.quorum import StepFailedError, gather_over_groups
@@ -113,7 +114,7 @@ class SdcCheck:
 
         self._history = replace(self._history, is_disabled=True)
         if self._recorder.rank == 0:
-            self._recorder.record("comparison", step=step, off=verdict.reason)
+            self._recorder.record(ComparisonEvent(step=step, off=verdict.reason))
             print(f"disabling GPU comparison for the rest of the run: {verdict.reason}", flush=True)
 
     # -- Collectives -----------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from pathlib import Path
 import torch
 
 from launcher.checkpoints.on_disk import SCHEDULE_KEY, SHORTFALL_KEY
+from launcher.common.event_types import BatchEvent, ResizeEvent
 from launcher.common.events import read_events
 from launcher.common.exit_causes import Cause, RankExit
 from launcher.data.batch_schedule import (
@@ -62,8 +63,8 @@ class ResizeReader:
         with contextlib.suppress(OSError):  # The size only affects the speed, and the next check reads it again.
             for path in self._pattern.parent.glob(self._pattern.name):
                 for event in read_events(path.read_bytes()):
-                    if event.kind == "resize":
-                        self._latest = max(self._latest, (round(1000 * event.t), int(event.get("replicas"))))
+                    if isinstance(event, ResizeEvent):
+                        self._latest = max(self._latest, (round(1000 * event.t), int(event.replicas)))
 
 
 class StepSizes:
@@ -153,7 +154,7 @@ class StepSizes:
 
         is_due = schedule is not self.committed or not self._is_reported or step % REPORT_INTERVAL_STEPS == 0
         if is_due and group < NUM_REPORTERS and self._recorder.rank == 0:
-            self._recorder.record("batch", schedule=str(schedule))
+            self._recorder.record(BatchEvent(schedule=str(schedule)))
         self._is_reported = True
 
     def on_step_committed(self, steps: int) -> None:

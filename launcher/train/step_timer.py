@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 
-from launcher.train.node_load import NodeLoad
+from launcher.train.node_load import LoadReport, NodeLoad
 
 T = TypeVar("T")
 
@@ -41,6 +41,12 @@ class StepTiming(NamedTuple):
     def seconds_per_micro_batch(self) -> float:
         """Mean compute time per micro-batch, or 0 if this rank computed none."""
         return self.seconds["compute"] / self.micro_batches if self.micro_batches else 0.0
+
+
+class StepReport(LoadReport, total=False):
+    """The timing fields of a ``weights`` event."""
+
+    seconds: dict[str, float]
 
 
 class StepTimer:
@@ -133,7 +139,7 @@ class StepTimer:
 
     # -- Reports for the monitor -----------------------------------------------------------------
 
-    def take_report(self) -> dict[str, Any]:
+    def take_report(self) -> StepReport:
         """Return and reset the mean phase durations and node load, or return {} if a report is not due yet.
 
         A report is due if there are new steps and `REPORT_INTERVAL_SECONDS` have passed since the previous one. The

@@ -14,10 +14,12 @@ They record nothing if the script was not started by the launcher.
 
 from __future__ import annotations
 
+import time
 from contextlib import AbstractContextManager
 
 import torch
 
+from launcher.common.event_types import Event, MetricsEvent, WeightsEvent
 from launcher.train.recorder import recorder
 from launcher.train.weight_hash import weight_hash
 
@@ -29,7 +31,7 @@ def weights(step: int, *models: torch.nn.Module) -> None:
     hashed. ``step`` must be the manager's step, which is the same in every group.
     """
     parameters = [weight for model in models for weight in model.parameters()]
-    recorder().record("weights", step=step, hash=weight_hash(parameters))
+    recorder().record(WeightsEvent(step=step, hash=weight_hash(parameters)))
 
 
 def metrics(step: int, **values: float) -> None:
@@ -41,7 +43,7 @@ def metrics(step: int, **values: float) -> None:
     reserved = ("t", "kind", "replica", "rank", "attempt", "host")  # Fields that every event has.
     fields = {name: value for name, value in values.items() if name not in reserved}
     if recorder().rank == 0:
-        recorder().record("metrics", step=step, **fields)
+        recorder().record(Event(t=time.time(), kind=MetricsEvent.KIND, fields={"step": step, **fields}))
 
 
 def busy(what: str) -> AbstractContextManager[None]:

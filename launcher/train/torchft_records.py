@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import time
 from functools import partial
 from typing import Any
 
+from launcher.common.event_types import CommitEvent, ErrorEvent, Event, QuorumEvent, RecordEvent
 from launcher.train.torchtitan_program import find_running_trainer
 
 #: Maps each torchft logger to the kind of event that its records become.
-LOGGERS = {"torchft_errors": "error", "torchft_quorums": "quorum", "torchft_commits": "commit"}
+LOGGERS = {"torchft_errors": ErrorEvent.KIND, "torchft_quorums": QuorumEvent.KIND, "torchft_commits": CommitEvent.KIND}
 #: Record attributes that are copied to the event.
 FIELDS = ("quorum_id", "step", "commit_result", "error", "uuid")
 
@@ -35,14 +36,14 @@ class StepOffset:
         if "step" not in fields:
             return fields
         # Only a commit gives a reliable offset: before it, the group may still have to heal.
-        if kind == "commit" and (trainer := find_running_trainer()):
+        if kind == CommitEvent.KIND and (trainer := find_running_trainer()):
             self._offset = trainer.completed_commits - fields["step"]
         return (
             {**fields, "step": fields["step"] + self._offset, "step_offset": self._offset} if self._offset else fields
         )
 
 
-def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> None:
+def forward_to_events(write: RecordEvent, *, is_first_rank: bool) -> None:
     """Send torchft's error, quorum and commit records to ``write`` as events, instead of to the text log.
 
     Errors are written on every rank, but quorums and commits only if ``is_first_rank``. This installs filters on the
@@ -56,7 +57,7 @@ def forward_to_events(write: Callable[..., None], *, is_first_rank: bool) -> Non
 
 
 def _emit_event(
-    write: Callable[..., None], kind: str, is_first_rank: bool, offset: StepOffset, record: logging.LogRecord
+    write: RecordEvent, kind: str, is_first_rank: bool, offset: StepOffset, record: logging.LogRecord
 ) -> bool:
     """Write a log record as an event if it is an error or this is the first rank, and return False to suppress it.
 
@@ -65,6 +66,6 @@ def _emit_event(
     fields: dict[str, Any] = {name: getattr(record, name) for name in FIELDS if hasattr(record, name)}
     if "commit_result" in fields:
         fields["committed"] = bool(fields.pop("commit_result"))
-    if kind == "error" or is_first_rank:  # All ranks of a group have the same quorums and commits.
-        write(kind, **offset.apply(kind, fields))
+    if kind == ErrorEvent.KIND or is_first_rank:  # All ranks of a group have the same quorums and commits.
+        write(Event(t=time.time(), kind=kind, fields=offset.apply(kind, fields)))
     return False

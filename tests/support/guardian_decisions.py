@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from launcher.lighthouse.log_parser import QuorumWait
+from launcher.common.event_types import QuorumWait
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.recovery.guardian_rules import required_actions

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from launcher.common.event_types import Event
 from tests.support.paths import REPOSITORY
 
 CONFIG = REPOSITORY / "configs" / "debug-cpu.toml"
@@ -18,8 +19,8 @@ def flushing_recorder(path: Path, *, replica: int = 0) -> Any:
     from launcher.train.recorder import Recorder
 
     class FlushingRecorder(Recorder):
-        def record(self, kind: str, **fields: Any) -> None:
-            super().record(kind, **fields)
+        def record(self, event: Event) -> None:
+            super().record(event)
             self.flush()
 
     return FlushingRecorder(str(path), replica=replica, rank=0, attempt=1)

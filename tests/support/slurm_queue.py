@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from launcher.common.event_types import LaunchEvent
 from launcher.common.launcher_log import record_event
 from launcher.monitor.state.requeues import FAILED_STATES
 from launcher.run import RunDir
@@ -28,7 +29,7 @@ def calls_of(fake_run: FakeRun, program: str) -> list[tuple[str, ...]]:
 @pytest.fixture
 def failed_run(run: RunDir, fake_run: FakeRun) -> RunDir:
     """A run whose only task has failed, and is about to be requeued by the guardian."""
-    record_event(run.events(0), "launch", replica=0, attempt=1)
+    record_event(run.events(0), LaunchEvent(), replica=0, attempt=1)
     set_task_states(fake_run, "FAILED")
     fake_run.on(*QUEUED_ARRAYS_QUERY)
     fake_run.on("squeue", "--all", "--me")

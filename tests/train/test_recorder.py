@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from launcher.common import events
+from launcher.common.event_types import BusyEvent, CommitEvent, LeaveEvent
 from launcher.train import appender, telemetry
 from launcher.train.recorder import Recorder
 
@@ -88,7 +89,7 @@ class TestRecorder:
         monkeypatch.setattr(events, "open", lambda path, mode, buffering: File(path, "a+"), raising=False)
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=0, rank=0, attempt=1)
-        recorder.record("commit", step=1)
+        recorder.record(CommitEvent(step=1))
         recorder.flush()
         assert [event.kind for event in events.read_events(path.read_bytes())] == ["commit"]
 
@@ -107,13 +108,13 @@ class TestRecorder:
         recorder = Recorder(str(path), replica=0, rank=0, attempt=1)
 
         for step in range(100):
-            recorder.record("commit", step=step)
+            recorder.record(CommitEvent(step=step))
             assert write_started.wait(60)
         assert not write_unblocked.is_set(), "record() waited for the write"
         assert not path.exists()
 
         write_allowed.set()
-        recorder.record("leave")
+        recorder.record(LeaveEvent())
         recorder.flush()
         steps = [json.loads(line).get("step") for line in path.read_text().splitlines()]
         assert steps == [*range(100), None]
@@ -122,13 +123,13 @@ class TestRecorder:
     def test_it_goes_on_after_its_file_was_renamed_or_removed(self, tmp_path: Path, moves: bool) -> None:
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=0, rank=0, attempt=1)
-        recorder.record("before")
+        recorder.record(BusyEvent(what="before"))
         recorder.flush()
         if moves:
             path.rename(tmp_path / "old")
         else:
             path.unlink()
-        recorder.record("after")
+        recorder.record(BusyEvent(what="after"))
         recorder.flush()
         assert "after" in path.read_text()
 
@@ -137,7 +138,7 @@ class TestRecorder:
         recorder = Recorder("events.jsonl", replica=0, rank=0, attempt=1)
         (tmp_path / "data").mkdir()
         monkeypatch.chdir(tmp_path / "data")
-        recorder.record("commit")
+        recorder.record(CommitEvent())
         recorder.flush()
         assert "commit" in (tmp_path / "events.jsonl").read_text()
 

@@ -11,6 +11,7 @@ import pytest
 
 from launcher.checkpoints import on_disk
 from launcher.common.errors import UsageError
+from launcher.common.event_types import ResizeEvent
 from launcher.common.events import read_events
 from launcher.common.exit_causes import RankExit
 from launcher.data.samples import TokenDataset
@@ -165,9 +166,9 @@ def test_scaling_down_restores_the_full_batch_without_a_new_quorum(monkeypatch: 
         return int(made._batches.size(step))
 
     assert size_at(0, is_new_quorum=True) == 6, "the second group is an extra one"
-    record_user_event(run.run, "resize", t=1.0, replicas=3)
+    record_user_event(run.run, ResizeEvent(t=1.0, replicas=3))
     assert size_at(1, is_new_quorum=True) == 4
-    record_user_event(run.run, "resize", t=2.0, replicas=2)
+    record_user_event(run.run, ResizeEvent(t=2.0, replicas=2))
     assert [size_at(2), size_at(step_sizes.RESIZE_CHECK_STEPS)] == [4, 6]
 
 
@@ -175,7 +176,7 @@ def test_a_stalled_file_system_does_not_block_a_quorum(monkeypatch: pytest.Monke
     from launcher.train import step_sizes
 
     run, recovered = submit("--training.dataset=a").run, threading.Event()
-    record_user_event(run, "resize", t=1.0, replicas=3)
+    record_user_event(run, ResizeEvent(t=1.0, replicas=3))
     monkeypatch.setenv("TFT_COMMAND_EVENTS", str(run.command_events_pattern))
     monkeypatch.setattr(step_sizes, "RESIZE_READ_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(step_sizes, "read_events", lambda data: recovered.wait(60) and read_events(data))

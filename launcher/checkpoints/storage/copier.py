@@ -25,7 +25,8 @@ from launcher.checkpoints.storage.remote_folder import RemoteFolder
 from launcher.checkpoints.storage.transfer import checkpoint_bytes, save_id
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import LAUNCHER, KitError, UsageError
-from launcher.common.events import Event, append_events
+from launcher.common.event_types import CopiedEvent, CopyingEvent, Event
+from launcher.common.events import append_events
 from launcher.common.files import read_json, write_atomic
 from launcher.common.import_paths import module_argv
 from launcher.common.locks import acquire_lock
@@ -164,14 +165,14 @@ class CheckpointUploader:
             done += count
             if time.monotonic() - reported_at >= REPORT_INTERVAL_SECONDS:
                 reported_at = time.monotonic()
-                self._emit("copying", step=step, part=round(done / size, 3))
+                self._emit(CopyingEvent(step=step, part=round(done / size, 3)))
                 self._echo(f"step {step}: {done / size:.0%} of {size / 1e9:.3g} GB")
 
         run_with_timeout(self._records.address, send, on_progress, TRANSFER_IDLE_TIMEOUT_SECONDS)
         self._records.record_upload(step, checkpoint)
 
         seconds = round(time.monotonic() - started_at, 1)
-        self._emit("copied", step=step, address=self._records.address, bytes=size, seconds=seconds)
+        self._emit(CopiedEvent(step=step, address=self._records.address, bytes=size, seconds=seconds))
         self._echo(f"uploaded step {step}: {size / 1e9:.3g} GB in {seconds:g} s")
 
     def _upload_run_files(self, storage: RemoteFolder) -> None:
@@ -206,13 +207,13 @@ class CheckpointUploader:
 
     def _report_failure(self, step: int, reason: str) -> None:
         """Emit a ``copying`` event with the reason for the failure, and print the reason."""
-        self._emit("copying", step=step, problem=reason)
+        self._emit(CopyingEvent(step=step, problem=reason))
         self._echo(f"could not upload step {step}: {reason}")
 
-    def _emit(self, kind: str, **fields: object) -> None:
+    def _emit(self, event: Event) -> None:
         """Append an event to this host's upload event file, dropping it if the write fails."""
         with absorb("store an upload event", OSError):  # The disk may be full.
-            append_events(self._events_path, Event(t=time.time(), kind=kind, fields=fields))
+            append_events(self._events_path, event)
 
 
 class UploadSupervisor:

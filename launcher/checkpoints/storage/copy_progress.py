@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 from launcher.common.errors import LAUNCHER
-from launcher.common.events import Event
+from launcher.common.event_types import CopiedEvent, CopyingEvent
 from launcher.run import Manifest
 
 #: Age at which a checkpoint that is not uploaded becomes overdue: normally, and if the latest upload failed.
@@ -46,19 +46,19 @@ class UploadProgress:
         if manifest.storage and not was_uploaded:
             self.pending[step] = t
 
-    def record_upload_event(self, manifest: Manifest, event: Event) -> None:
+    def record_upload_event(self, manifest: Manifest, event: CopyingEvent | CopiedEvent) -> None:
         """Update the status from an uploader event, ignoring completed uploads to other addresses.
 
         The event reports progress, completion or failure. A user can request uploads to other addresses manually.
         """
-        if event.kind == "copied":
-            if event.get("address") != manifest.storage:
+        if isinstance(event, CopiedEvent):
+            if event.address != manifest.storage:
                 return
-            step = int(event.get("step"))
+            step = int(event.step)
             self.uploaded[step] = event.t
             self.pending.pop(step, None)
         self.last_event_at = event.t
-        self.problem = event.get("problem", "")
+        self.problem = event.problem if isinstance(event, CopyingEvent) else ""
 
     def overdue_warning(self, manifest: Manifest, now: float) -> str:
         """Return a warning if a checkpoint has waited too long for its upload, or "" otherwise.

@@ -23,7 +23,8 @@ from typing import IO
 
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError
-from launcher.common.events import Event, append_events
+from launcher.common.event_types import OnAlertEvent
+from launcher.common.events import append_events
 from launcher.common.import_paths import module_argv
 from launcher.common.locks import Lock, acquire_lock
 from launcher.common.system import wait_until
@@ -149,7 +150,7 @@ class AlertHook:
     def _record_status(self, problem: str) -> None:
         """Try to append an ``on_alert`` event if the delivery error (empty after a success) has changed."""
         if problem != self._problem:
-            event = Event(t=round(time.time(), 3), kind="on_alert", fields={"problem": problem})
+            event = OnAlertEvent(t=round(time.time(), 3), problem=problem)
             with absorb("record the status of --on-alert", OSError):
                 append_events(self._run.guardian_events, event)
                 self._problem = problem

@@ -13,7 +13,8 @@ from itertools import chain
 from operator import attrgetter
 from pathlib import Path
 
-from launcher.common.events import Event, read_events
+from launcher.common.event_types import Event
+from launcher.common.events import read_events
 from launcher.lighthouse.log_parser import LighthouseLogParser
 from launcher.monitor.logs.line_reader import LineReader
 from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TextLogParser

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.errors import KitError
-from launcher.common.events import Event
+from launcher.common.event_types import Event, NodeEvent, QueuedEvent, SuspendedEvent, TaskEndedEvent
 from launcher.common.exit_causes import Cause
 from launcher.common.files import probe_disk_full
 from launcher.common.reservations import is_waiting_for_maintenance
@@ -96,7 +96,7 @@ def _requeue_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
         if group is None or not group.attempt or group.state in known:
             continue
         if job.state == "PENDING" and group.latest_attempt.launched_at < status.queried_at:
-            yield Event(t=status.queried_at, kind="queued", replica=job.task, fields={"reason": job.reason})
+            yield QueuedEvent(t=status.queried_at, replica=job.task, reason=job.reason)
 
 
 def _task_end_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
@@ -114,7 +114,7 @@ def _task_end_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
         if group is None or group.state is GroupState.DONE or group.latest_attempt.ended_before_array:
             continue
         if group.latest_attempt.task in ("", task.name) and group.latest_attempt.launched_at < status.queried_at:
-            yield Event(t=status.queried_at, kind="task_ended", replica=task.task)
+            yield TaskEndedEvent(t=status.queried_at, replica=task.task)
 
 
 def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
@@ -133,8 +133,13 @@ def _node_failure_events(state: RunState, status: ClusterStatus) -> Iterator[Eve
         was_cut_off = not bad_node.is_responding and incident.ended_at is None
         is_known = any(evidence.cause is Cause.NODE_UNREACHABLE for evidence in incident.evidence)
         if not incident.host or (was_cut_off and not is_known):
-            fields = {"host": bad_node.name, "state": bad_node.state, "silent": was_cut_off}
-            yield Event(t=status.queried_at, kind="node", replica=incident.replica, fields=fields)
+            yield NodeEvent(
+                t=status.queried_at,
+                replica=incident.replica,
+                host=bad_node.name,
+                state=bad_node.state,
+                silent=was_cut_off,
+            )
 
 
 def _suspension_events(state: RunState, status: ClusterStatus) -> Iterator[Event]:
@@ -143,4 +148,4 @@ def _suspension_events(state: RunState, status: ClusterStatus) -> Iterator[Event
     for job in suspended:
         incident = state.unresolved_incident(job.task)
         if incident is not None and incident.cause is not Cause.PREEMPTED:
-            yield Event(t=status.queried_at, kind="suspended", replica=job.task)
+            yield SuspendedEvent(t=status.queried_at, replica=job.task)

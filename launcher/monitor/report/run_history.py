@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.checkpoints.storage import copier
-from launcher.common.events import Event
+from launcher.common.event_types import Event, MetricsEvent, ValidationEvent
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.display.formatting import printable
 from launcher.monitor.logs.rank_logs import locate_rank_log, read_tail
@@ -159,13 +159,14 @@ class _HistoryRecorder:
         if state.step > latest_step:
             self.steps.append((event.t, state.step))
 
-        if event.kind == "metrics":
+        if isinstance(event, MetricsEvent) and event.loss is not None:
             with contextlib.suppress(TypeError, ValueError):  # A user's script can report arbitrary values.
-                self.losses[int(event.get("step"))] = float(event.get("loss"))
-                self.gradient_norms[int(event.get("step"))] = float(event.get("grad_norm"))
-        elif event.kind == "validation":
-            losses = self.validation.setdefault(str(event.get("dataset")), {})
-            losses[int(event.get("step"))] = float(event.get("loss"))
+                self.losses[int(event.step)] = float(event.loss)
+                if event.grad_norm is not None:
+                    self.gradient_norms[int(event.step)] = float(event.grad_norm)
+        elif isinstance(event, ValidationEvent):
+            losses = self.validation.setdefault(str(event.dataset), {})
+            losses[int(event.step)] = float(event.loss)
 
 
 def _activity_label(state: RunState, replica: int) -> str:

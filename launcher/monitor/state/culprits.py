@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Self
 
-from launcher.common.events import Event
+from launcher.common.event_types import BlameEvent, HangEvent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,16 +49,16 @@ class Culprit:
     """The stack traces of all ranks, starting with this one."""
 
     @classmethod
-    def from_event(cls, event: Event) -> Self:
+    def from_event(cls, event: BlameEvent) -> Self:
         """Build the culprit from a ``hang`` or ``held_up`` event, using -1 or an empty string for missing fields."""
         return cls(
-            text=event.get("text", ""),
-            rank=event.get("rank", -1),
-            node=event.get("node", ""),
-            gpu=event.get("gpu", -1),
-            line=event.get("line", ""),
-            is_slow=event.get("fault") == "SLOW",
-            stacks=parse_stacks(event.get("stacks", ())),
+            text=event.text,
+            rank=event.rank,
+            node=event.node,
+            gpu=event.gpu,
+            line=event.line,
+            is_slow=event.fault == "SLOW",
+            stacks=parse_stacks(event.stacks if isinstance(event, HangEvent) else ()),
         )
 
 

@@ -24,6 +24,8 @@ from operator import attrgetter
 from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
+from launcher.common.event_types import HeldUpEvent
+
 #: torch's name for the process group that contains all ranks.
 WORLD_GROUP = "0"
 #: Appended to a process group's name for NCCL collectives. On GPUs, the same group also has a gloo backend, and the two
@@ -217,20 +219,20 @@ class Blame:
             return f"{who} {where}"
         return f"{who} {self.description}" + (f"; {'they' if are_several else 'it'} {where}" if self.line else "")
 
-    def as_fields(self) -> dict[str, Any]:
-        """Return the fields of a ``hang`` or ``held_up`` event, with the node and GPU of the first faulty rank only."""
+    def as_event(self) -> HeldUpEvent:
+        """Return a ``held_up`` event, with the node and GPU of the first faulty rank only."""
         first = self.ranks[0]
-        return {
-            "fault": self.fault.name,
-            "rank": first.rank,
-            "ranks": [rank.rank for rank in self.ranks],
-            "node": first.node,
-            "gpu": first.gpu,
-            "collective": str(self.call) if self.call else "",
-            "line": str(self.line) if self.line else "",
-            "file": self.line.file if self.line else "",
-            "text": self.message,
-        }
+        return HeldUpEvent(
+            fault=self.fault.name,
+            rank=first.rank,
+            ranks=[rank.rank for rank in self.ranks],
+            node=first.node,
+            gpu=first.gpu,
+            collective=str(self.call) if self.call else "",
+            line=str(self.line) if self.line else "",
+            file=self.line.file if self.line else "",
+            text=self.message,
+        )
 
 
 def format_call(call: CollectiveCall) -> str:

@@ -7,10 +7,12 @@ import os
 import signal
 import time
 from collections.abc import Iterator, Sequence
+from typing import TypeVar
 
 import psutil
 
-from launcher.common.events import Event, read_events
+from launcher.common.event_types import Event, HealEvent, StartEvent
+from launcher.common.events import read_events
 from launcher.data.assets.debug import build_debug_corpus
 from launcher.jobs.cancel import cancel
 from launcher.jobs.local import start_local_run
@@ -26,6 +28,8 @@ GROUPS = (0, 1)
 #: More steps than any check trains.
 ENDLESS_STEPS = 100_000
 
+E = TypeVar("E", bound=Event)
+
 
 class ObservedRun:
     """A run in progress."""
@@ -40,13 +44,13 @@ class ObservedRun:
         self._watcher.poll()
         return self._watcher.state
 
-    def events(self, group: int, kind: str) -> list[Event]:
+    def events(self, group: int, event_type: type[E]) -> list[E]:
         """Return a group's events of one kind, from all attempts."""
-        return [event for event in read_events(self._run.events(group).read_bytes()) if event.kind == kind]
+        return [event for event in read_events(self._run.events(group).read_bytes()) if isinstance(event, event_type)]
 
     def rank_process(self, group: int) -> psutil.Process:
         """Return the rank of a group that started last."""
-        return psutil.Process(self.events(group, "start")[-1].get("pid"))
+        return psutil.Process(self.events(group, StartEvent)[-1].pid)
 
     def wait_for_steps(self, count: int) -> None:
         """Wait until training has started and both groups have committed ``count`` more steps."""
@@ -60,7 +64,7 @@ class ObservedRun:
         """Send a signal to a rank of group 1, and wait until that group has healed and trains again."""
         sent_at = time.time()
         self.rank_process(1).send_signal(signal_number)
-        self._context.wait_for(lambda: any(event.t > sent_at for event in self.events(1, "heal")), "the heal")
+        self._context.wait_for(lambda: any(event.t > sent_at for event in self.events(1, HealEvent)), "the heal")
         self.wait_for_steps(2)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 
 import psutil
 
+from launcher.common.event_types import HangEvent, HealEvent, MetricsEvent, NetworkEvent, StartEvent, WeightsEvent
 from launcher.common.system import background_thread, wait_until
 from launcher.tools.gpu_check.check_context import LLAMA_1B, LLAMA_94M, CheckContext, Problem
 from launcher.tools.gpu_check.machine import nvml_handle
@@ -44,9 +45,9 @@ def _train(context: CheckContext, label: str, trainer: str, *, overlap: str, kil
     with start_run(context, context.trainer_flags(model), min_step_seconds=0, trainer=trainer, overlap=overlap) as run:
         run.wait_for_steps(LOSS_STEP)
         seconds = run.poll().groups[0].step_seconds
-        loss = next(event.get("loss") for event in run.events(0, "metrics") if event.get("step") == LOSS_STEP)
+        loss = next(event.loss for event in run.events(0, MetricsEvent) if event.step == LOSS_STEP)
         yield f"- {label}, {model.name} model: {seconds:.2f} s per step, a loss of {loss:.3f} after step {LOSS_STEP}"
-        if reasons := {event.get("overlap_problem") for event in run.events(0, "network")} - {None, ""}:
+        if reasons := {event.overlap_problem for event in run.events(0, NetworkEvent)} - {""}:
             yield Problem(f"- **FAILED**: the run fell back from overlap: {'; '.join(sorted(reasons))}")
         if not kills_rank:
             return
@@ -92,7 +93,7 @@ def _wait_for_step_phases(context: CheckContext, run: ObservedRun) -> dict[str, 
     """Wait for a breakdown of the step time that excludes the first steps, and return the seconds of each phase."""
 
     def breakdowns() -> list[dict[str, float]]:
-        return [event.get("seconds") for event in run.events(0, "weights") if event.get("seconds")]
+        return [event.seconds for event in run.events(0, WeightsEvent) if event.seconds]
 
     earlier = len(breakdowns())
     context.wait_for(lambda: len(breakdowns()) > earlier + 1, "a breakdown of the step time")
@@ -170,7 +171,7 @@ def _compare_weights(context: CheckContext, extra_flags: Sequence[str]) -> tuple
         run.wait_for_steps(3)
         run.rank_process(1).kill()
         actual = _wait_for_fingerprint(context, run)
-        heals = [event for event in run.events(1, "heal") if event.get("attempt") > 1]
+        heals = [event for event in run.events(1, HealEvent) if (event.attempt or 0) > 1]
 
     rejoin = f"rejoined at step {heals[0].get('step')}" if heals else "did not rejoin in time"
     return actual == expected, (
@@ -196,13 +197,13 @@ def check_hang(context: CheckContext) -> Iterator[str]:
 
     with start_run(context, context.trainer_flags(LLAMA_94M), overlap="on") as run:
         run.wait_for_steps(2)
-        victim = run.events(1, "start")[-1]
-        os.kill(victim.get("pid"), HANG_IN_DATA)
-        context.wait_for(lambda: run.events(1, "hang"), "the report of the hang")
-        hang = run.events(1, "hang")[0]
+        victim = run.events(1, StartEvent)[-1]
+        os.kill(victim.pid, HANG_IN_DATA)
+        context.wait_for(lambda: run.events(1, HangEvent), "the report of the hang")
+        hang = run.events(1, HangEvent)[0]
 
-    text = f"- rank {victim.get('rank')} was made to hang, and the run"
-    if hang.get("rank") == victim.get("rank"):
-        yield f"{text} identified it: {hang.get('text')}"
+    text = f"- rank {victim.rank} was made to hang, and the run"
+    if hang.rank == victim.rank:
+        yield f"{text} identified it: {hang.text}"
     else:
-        yield Problem(f"{text} blamed a **DIFFERENT** rank: {hang.get('text')}")
+        yield Problem(f"{text} blamed a **DIFFERENT** rank: {hang.text}")

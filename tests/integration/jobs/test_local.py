@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.common.event_types import CancelEvent, LaunchEvent
 from launcher.common.launcher_log import record_event
 from launcher.common.locks import acquire_lock
 from launcher.common.system import process_identity
@@ -62,7 +63,7 @@ def states(run: RunDir) -> set[str]:
 
 def test_groups_are_started_again_as_slurm_requeues_them(run: RunDir) -> None:
     again = '[ -e "$ONCE" ] && echo again && exit 0; touch "$ONCE"; '
-    record_event(run.events(1), "launch", replica=1, attempt=1, nodes=["here"])
+    record_event(run.events(1), LaunchEvent(nodes=["here"]), replica=1, attempt=1)
     started = start(run, "echo here", again + "kill -9 $$", again + "exit 75", "exit 3; echo no")
     started.join()
 
@@ -78,15 +79,15 @@ def test_groups_are_started_again_as_slurm_requeues_them(run: RunDir) -> None:
 
 def test_a_launcher_that_is_always_killed_is_given_up(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "POLL_INTERVAL_SECONDS", 0.01)
-    record_event(run.events(0), "launch", replica=0, attempt=1, nodes=["here"])
+    record_event(run.events(0), LaunchEvent(nodes=["here"]), replica=0, attempt=1)
     start(run, "kill -9 $$").join()
     ends = [event["next"] for event in events(run, 0) if event["kind"] == "exit"]
     assert ends == ["requeued"] * MAX_REQUEUES + ["given up"]
 
 
 def test_a_launcher_that_is_killed_after_a_cancellation_is_not_restarted(run: RunDir) -> None:
-    record_event(run.events(0), "launch", replica=0, attempt=1, nodes=["here"])
-    runs.record_user_event(run, "cancel", by="user")
+    record_event(run.events(0), LaunchEvent(nodes=["here"]), replica=0, attempt=1)
+    runs.record_user_event(run, CancelEvent(by="user"))
     start(run, "echo started; kill -9 $$").join()
     assert run.log(0, "out").read_text() == "started\n"
 

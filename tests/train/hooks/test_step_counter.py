@@ -12,7 +12,7 @@ from launcher.train.hooks import step_counter
 from launcher.train.hooks.step_counter import StepCounter
 from launcher.train.hooks.torchft_manager import TorchftManagerHook
 
-ALONE = TorchftManagerHook(lambda kind, **fields: None, {})
+ALONE = TorchftManagerHook(lambda event: None, {})
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def counter(tmp_path: Path, recorded: list[dict[str, Any]]) -> Iterator[StepCoun
     before = optimizer._global_optimizer_post_hooks.copy()
     backward = torch.autograd.backward
     env = {"RANK": "0", "TFT_RANKS": str(tmp_path), "TFT_LOG": str(tmp_path / "0.log")}
-    found = StepCounter(lambda kind, **fields: recorded.append({"kind": kind, **fields}), env, ALONE)
+    found = StepCounter(lambda event: recorded.append({"kind": event.kind, **event.fields}), env, ALONE)
     found.on_torch_import(torch)
     yield found
     torch.autograd.backward = backward
@@ -142,7 +142,7 @@ def test_adam_knows_its_steps_also_after_a_checkpoint(counter: StepCounter, reco
     assert (counter.local_step, counter.global_step) == (3, 4)  # Adam has counted the empty one, too
 
     later = StepCounter(
-        lambda kind, **fields: recorded.append(fields),
+        lambda event: recorded.append(event.fields),
         {"RANK": "0", "TFT_RANKS": "/none", "TFT_LOG": "/none/0.log"},
         ALONE,
     )

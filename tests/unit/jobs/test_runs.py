@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import BlindError, UsageError
+from launcher.common.event_types import ExitEvent
 from launcher.common.exit_causes import Next
 from launcher.common.launcher_log import record_event
 from launcher.common.locks import acquire_lock
@@ -111,6 +112,6 @@ def test_a_run_that_is_about_to_start_again_is_active(failed_run: RunDir, fake_r
     outputs = Outputs(failed_run.path.parent.parent)
     assert runs.find_run_or_active(outputs, "", Slurm(fake_run)) == failed_run
 
-    record_event(failed_run.events(0), "exit", replica=0, attempt=1, code=1, may_pass=False, next=Next.NEVER.value)
+    record_event(failed_run.events(0), ExitEvent(code=1, may_pass=False, next=Next.NEVER.value), replica=0, attempt=1)
     with pytest.raises(UsageError, match="no run is active"):
         runs.find_run_or_active(outputs, "", Slurm(fake_run))

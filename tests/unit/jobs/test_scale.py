@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.common.event_types import LaunchEvent, MoveEvent
 from launcher.common.launcher_log import record_event
 from launcher.jobs import runs, scale
 from launcher.monitor.watcher import load_run_state
@@ -76,7 +77,7 @@ def test_a_new_group_does_not_wait_for_the_hour_at_which_the_run_has_begun(
     run.submission.write_text(json.dumps({**RECORD, "flags": ["--begin=22:00"]}))
     set_task_states(fake_run, "PENDING", "PENDING")
     scale.scale(run, 3, Slurm(fake_run), {}, print)
-    record_event(run.events(1), "launch", replica=1, attempt=1)
+    record_event(run.events(1), LaunchEvent(), replica=1, attempt=1)
     scale.scale(run, 3, Slurm(fake_run), {}, print)
     assert ["--begin=22:00" in call for call in calls_of(fake_run, "sbatch")] == [True, False]
 
@@ -111,8 +112,8 @@ def test_a_new_group_does_not_start_on_a_node_that_another_one_has_left(
     fake_run.on("sinfo", out=nodes)
     fake_run.on("scontrol", "show", "job", out="JobId=50 Reservation=(null)")
     for replica in (0, 1):
-        record_event(run.events(replica), "launch", replica=replica, attempt=1, nodes=[f"worker-{replica}"])
-    runs.record_user_event(run, "move", nodes=["worker-2"])
+        record_event(run.events(replica), LaunchEvent(nodes=[f"worker-{replica}"]), replica=replica, attempt=1)
+    runs.record_user_event(run, MoveEvent(nodes=["worker-2"]))
 
     scale.scale(run, 3, Slurm(fake_run), {}, print)
     flags = ["--partition=p", "--exclude=w7,worker-2", "--array=2"]

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from launcher.common import launcher_log
+from launcher.common.event_types import CommitEvent, ExitEvent, LaunchEvent
 from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.watcher import (
     FAST_POLL_INTERVAL_SECONDS,
@@ -124,9 +125,9 @@ def test_script_run_is_not_finished_if_last_group_fails_after_finished_marker(tm
     failure: dict[str, Any] = {"code": 1, "reason": "OSError: No space left on device", "next": "given up"}
     for replica, exit_fields in enumerate([failure, {"code": 0, "reason": "finished"}]):
         record = partial(launcher_log.record_event, run.events(replica), replica=replica, attempt=1, host="w0")
-        record("launch")
-        record("commit", step=9, committed=True)
-        record("exit", **exit_fields)
+        record(LaunchEvent())
+        record(CommitEvent(step=9, committed=True))
+        record(ExitEvent(**exit_fields))
 
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)

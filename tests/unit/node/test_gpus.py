@@ -6,6 +6,7 @@ import threading
 import types
 from typing import Any
 
+from launcher.common.event_types import Event
 from launcher.node import gpus
 from tests.support.nvml import Nvml, nvml
 
@@ -13,12 +14,12 @@ __all__ = ["nvml"]
 
 
 def test_what_the_gpus_do_reaches_the_one_who_watches(nvml: Nvml) -> None:
-    told: dict[tuple[str, int], dict[str, Any]] = {}
+    told: dict[tuple[str, int], object] = {}
     done = threading.Event()
 
-    def note(kind: str, **fields: Any) -> None:
-        told[kind, fields["gpu"]] = fields
-        if fields["gpu"] == 5:
+    def note(event: Event) -> None:
+        told[event.kind, event.fields["gpu"]] = event.fields
+        if event.fields["gpu"] == 5:
             done.set()
 
     with gpus.sample_in_background("cuda", note):
@@ -37,10 +38,10 @@ def test_an_error_of_a_gpu_is_told_though_it_ends_the_ranks_at_once(nvml: Nvml) 
             raise RuntimeError("timeout")
         return types.SimpleNamespace(eventData=errors.pop())
 
-    def note(kind: str, **fields: Any) -> None:
-        if kind == "xid":
-            told.append(fields["xid"])
-        elif fields["gpu"] == 5:
+    def note(event: Event) -> None:
+        if event.kind == "xid":
+            told.append(event.fields["xid"])
+        elif event.fields["gpu"] == 5:
             all_were_asked.set()
 
     nvml.nvmlEventSetWait_v2 = wait  # type: ignore[method-assign]

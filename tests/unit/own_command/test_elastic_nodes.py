@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 
 from launcher.common import launcher_log
+from launcher.common.event_types import GrowEvent
 from launcher.common.exit_causes import Cause, Next
 from launcher.node.task_context import TaskContext
 from launcher.own_command import elastic_nodes, saved_checkpoints
-from launcher.own_command.elastic_nodes import GROW_EVENT, GROW_RETRY_INTERVAL_SECONDS, free_nodes, may_grow
+from launcher.own_command.elastic_nodes import GROW_RETRY_INTERVAL_SECONDS, free_nodes, may_grow
 from launcher.recovery.restarts import FailureRecord, save_failure
 from launcher.run import RunDir
 from launcher.settings import Settings
@@ -53,7 +54,7 @@ def test_only_a_command_that_may_have_more_nodes_grows(place: TaskContext) -> No
 
 def test_it_does_not_grow_again_and_again_in_vain(place: TaskContext, monkeypatch: pytest.MonkeyPatch) -> None:
     """Slurm may have a reason to give it no more nodes."""
-    launcher_log.record_event(place.run.events(0), GROW_EVENT, replica=0, nodes=["w2"])
+    launcher_log.record_event(place.run.events(0), GrowEvent(nodes=["w2"]), replica=0)
     assert not may_grow(place)
     later = time.time() + GROW_RETRY_INTERVAL_SECONDS + 1
     monkeypatch.setattr(elastic_nodes.time, "time", lambda: later)
@@ -80,10 +81,10 @@ def test_it_leaves_after_its_next_checkpoint(place: TaskContext, monkeypatch: py
     monkeypatch.setattr(elastic_nodes, "POLL_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(saved_checkpoints, "latest_save", lambda *of: SaveRecord(step=next(steps)))
     monkeypatch.setattr(elastic_nodes.os, "kill", lambda pid, number: signals.append(number))
-    note: Callable[..., None] = lambda kind, **fields: told.append((kind, fields))  # noqa: E731
+    note: Callable[..., None] = lambda event: told.append((event.kind, event.fields))  # noqa: E731
     elastic_nodes.grow_when_nodes_free(place, 2, note, threading.Event())
     assert signals == [signal.SIGUSR1]
-    assert told == [(GROW_EVENT, {"nodes": ["w2"]})]
+    assert told == [("grow", {"nodes": ["w2"]})]
     assert list(steps) == []
 
 
@@ -96,7 +97,7 @@ def test_it_keeps_its_nodes_if_other_users_jobs_are_hidden(
     monkeypatch.setattr(elastic_nodes, "POLL_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(saved_checkpoints, "latest_save", lambda *of: SaveRecord(step=next(steps)))
     monkeypatch.setattr(elastic_nodes.os, "kill", lambda pid, number: signals.append(number))
-    elastic_nodes.grow_when_nodes_free(place, 2, lambda kind, **fields: None, threading.Event())
+    elastic_nodes.grow_when_nodes_free(place, 2, lambda event: None, threading.Event())
     assert signals == []
     assert "not growing to w2: a job hidden by PrivateData=jobs" in capsys.readouterr().out
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from launcher.lighthouse.log_parser import QuorumWait
+from launcher.common.event_types import QuorumWait
 from launcher.monitor.state.late_groups import (
     FIRST_STEP_TIMEOUT_SECONDS,
     GROUP_START_TIMEOUT_SECONDS,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from launcher.lighthouse.log_parser import QuorumWait
+from launcher.common.event_types import QuorumWait
 from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS
 from launcher.monitor.state.stalls import is_stalled
 from launcher.recovery.guardian_rules import GROUP_START_TIMEOUT_SECONDS

@@ -20,6 +20,15 @@ import pytest
 from launcher import mailbox
 from launcher.common import launcher_log
 from launcher.common.errors import BlindError, KitError
+from launcher.common.event_types import (
+    CommitEvent,
+    EndEvent,
+    LeaveEvent,
+    QuorumEvent,
+    ReadyEvent,
+    StartEvent,
+    WeightsEvent,
+)
 from launcher.common.events import Event, append_events
 from launcher.common.exit_causes import TIME_IS_UP, Cause, ExitInfo, Next
 from launcher.lighthouse.client import parse_url
@@ -285,7 +294,8 @@ def test_group_that_leaves_without_leave_event_is_requeued_not_finished(
 def test_repeated_crashes_lead_to_requeue_and_then_to_giving_up(
     run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:
-    launcher_log.record_event(run.events(0), "commit", replica=0, step=3, committed=True)  # Another group is training.
+    # Another group is training.
+    launcher_log.record_event(run.events(0), CommitEvent(step=3, committed=True), replica=0)
     assert run_launcher(crashes, crashes, TFT_RESTARTS="1") == REQUEUE_EXIT_CODE
     assert [e["next"] for e in group_events(run)] == ["restarted in place", "requeued"]
     assert fake_run.calls == [("scontrol", "requeue", "50_1")]
@@ -308,7 +318,7 @@ def fails_at_step(run: RunDir, step: int) -> Callable[[FakeRanks], list[Failure]
         attempt = mailbox.latest_attempt(run.lease_dir(1)) or 0
         for committed_step in range(4, step):
             launcher_log.record_event(
-                run.events(1), "commit", replica=1, attempt=attempt, step=committed_step, committed=True
+                run.events(1), CommitEvent(step=committed_step, committed=True), replica=1, attempt=attempt
             )
         return raises_import_error(ranks)
 
@@ -351,7 +361,7 @@ def test_environment_error_gives_up_group_after_one_attempt(
 def test_failing_group_is_requeued_if_other_groups_are_ready(
     run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:
-    launcher_log.record_event(run.events(0), "ready", replica=0)
+    launcher_log.record_event(run.events(0), ReadyEvent(), replica=0)
     assert (
         run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error)
         == REQUEUE_EXIT_CODE
@@ -360,7 +370,7 @@ def test_failing_group_is_requeued_if_other_groups_are_ready(
 
 
 def test_group_is_given_up_if_ready_groups_also_failed(run_launcher: Callable[..., int], run: RunDir) -> None:
-    launcher_log.record_event(run.events(0), "ready", replica=0)
+    launcher_log.record_event(run.events(0), ReadyEvent(), replica=0)
     failed = restarts.FailureRecord(t=time.time(), host="w0", cause=Cause.CRASH, step=0, newest=0, next=Next.HERE)
     mailbox.claim_next_attempt(run.lease_dir(0), "w0")
     restarts.save_failure(run.lease_dir(0), 1, failed)
@@ -407,9 +417,11 @@ def test_progressing_script_is_not_given_up_when_quorum_event_is_old(
     def fails_later(step: int) -> Callable[[FakeRanks], list[Failure]]:
         def poll(ranks: FakeRanks) -> list[Failure]:
             attempt = mailbox.latest_attempt(run.lease_dir(1))
-            launcher_log.record_event(run.events(1), "quorum", replica=1, attempt=attempt, step=step - 1)
-            launcher_log.record_event(run.events(1), "weights", replica=1, attempt=attempt, step=step, hash="0" * 200)
-            launcher_log.record_event(run.events(1), "commit", replica=1, attempt=attempt, step=step, committed=True)
+            launcher_log.record_event(run.events(1), QuorumEvent(step=step - 1), replica=1, attempt=attempt)
+            launcher_log.record_event(
+                run.events(1), WeightsEvent(step=step, hash="0" * 200), replica=1, attempt=attempt
+            )
+            launcher_log.record_event(run.events(1), CommitEvent(step=step, committed=True), replica=1, attempt=attempt)
             return raises_import_error(ranks)
 
         return poll
@@ -425,7 +437,7 @@ def test_script_failure_at_end_of_run_is_error_unless_another_group_got_further(
     """If another group completed more steps, that group has saved the result."""
 
     def fails_while_the_others_finish(ranks: FakeRanks) -> list[Failure]:
-        launcher_log.record_event(run.events(0), "commit", replica=0, step=peer_steps - 1, committed=True)
+        launcher_log.record_event(run.events(0), CommitEvent(step=peer_steps - 1, committed=True), replica=0)
         run.finished.write_text("{}")
         return fails_at_step(run, 9)(ranks)
 
@@ -521,7 +533,7 @@ def leaves_on_request(run: RunDir, trigger: Callable[[], None]) -> Callable[[Fak
         if not ranks.requests:
             trigger()
             return None
-        launcher_log.record_event(run.events(1), "leave", replica=1, attempt=1, step=7)
+        launcher_log.record_event(run.events(1), LeaveEvent(step=7), replica=1, attempt=1)
         return []
 
     return poll
@@ -561,7 +573,7 @@ def test_command_near_time_limit_leaves_after_next_checkpoint(
         if step == save_step:
             files = {str(checkpoint): checkpoint.stat().st_ino}
             SaveRecord(step=save_step, files=files).write(str(run.rank_log_dir(1, 1) / "0-7.saved"))
-        launcher_log.record_event(run.events(1), "commit", replica=1, attempt=1, step=step, committed=True)
+        launcher_log.record_event(run.events(1), CommitEvent(step=step, committed=True), replica=1, attempt=1)
         step += 1
         return None if step < 1000 else []
 
@@ -601,7 +613,7 @@ def test_rank_that_does_not_exit_is_reported_only_if_it_is_waiting(
         nonlocal poll_count
         poll_count += 1
         if poll_count == 1:
-            launcher_log.record_event(run.events(1), "end", replica=1, attempt=1, rank=0)
+            launcher_log.record_event(run.events(1), EndEvent(rank=0), replica=1, attempt=1)
         return [] if poll_count == 100 or group_events(run, "held_up") else None
 
     command = replace(MANIFEST, script="train.py", python=sys.executable, lighthouse="")
@@ -620,7 +632,7 @@ def test_script_that_exits_cleanly_on_leave_request_is_requeued_not_finished(
         if not ranks.requests:
             os.kill(os.getpid(), signal.SIGUSR1)
             return None
-        launcher_log.record_event(run.events(1), "end", replica=1, attempt=1, code=0)
+        launcher_log.record_event(run.events(1), EndEvent(code=0), replica=1, attempt=1)
         return []
 
     assert run_launcher(saves_and_exits, manifest=replace(MANIFEST, script="my_train.py")) == REQUEUE_EXIT_CODE
@@ -699,9 +711,9 @@ def test_crash_after_all_ranks_finish_script_does_not_restart_group(
 ) -> None:
     def crashes_at_exit(ranks: FakeRanks) -> list[Failure]:
         for rank in 0, 1:
-            launcher_log.record_event(run.events(1), "start", replica=1, attempt=1, rank=rank, pid=7)
+            launcher_log.record_event(run.events(1), StartEvent(rank=rank, pid=7), replica=1, attempt=1)
         for rank in finished_ranks:
-            launcher_log.record_event(run.events(1), "end", replica=1, attempt=1, rank=rank, code=0, threads=[])
+            launcher_log.record_event(run.events(1), EndEvent(rank=rank, code=0, threads=[]), replica=1, attempt=1)
         return [failure]
 
     def fails_fatally(ranks: FakeRanks) -> list[Failure]:

@@ -1,10 +1,11 @@
-"""Generate the CLI, settings and findings references from the code, and check that the manual is up to date.
+"""Generate the CLI, settings, findings and events references from the code, and check that the manual is up to date.
 
 Run this file with REWRITE_GOLDEN=1 to regenerate the pages. The text above each page's marker is preserved.
 """
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -12,10 +13,12 @@ from typing import Any
 import typer.main
 
 from launcher import cli
+from launcher.common import event_types
 from launcher.common.run_kind import describe_kinds
 from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS
 from launcher.options import CLUSTER_SETTINGS, COMMAND_SECTIONS, ClusterSettingsCommand, SettingsCommand
 from launcher.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
+from tests.support.event_fields import declared_fields
 from tests.support.finding_scenes import SNAPSHOT_BY_FINDING
 from tests.support.golden import assert_matches_golden
 from tests.support.paths import REPOSITORY
@@ -111,3 +114,18 @@ def test_findings_reference_matches_code() -> None:
     for name, kind in FINDING_KINDS.items():
         lines.append(format_row(f"`{name}`", kind.meaning, kind.training, kind.response.value, kind.action))
     check_page("findings.md", lines)
+
+
+def test_events_reference_matches_declared_types() -> None:
+    lines = []
+    for heading, kind in re.findall(r'^# -- (.+?) --|^class .*kind="(\w+)"', inspect.getsource(event_types), re.M):
+        if heading:
+            lines += ["", f"## {heading}", "", format_row("Kind", "Fields", "Meaning"), "|---|---|---|"]
+            continue
+        event_type = event_types.EVENT_TYPES[kind]
+        fields = declared_fields(event_type, except_from=event_types.GroupEvent)
+        required = ", ".join(f"`{name}`" for name, is_required in fields.items() if is_required)
+        optional = ", ".join(f"`{name}`" for name, is_required in fields.items() if not is_required)
+        names = f"{required} ({optional})".strip() if optional else required
+        lines.append(format_row(f"`{kind}`", names, format_help(event_type.__doc__ or "")))
+    check_page("events.md", lines)

@@ -180,7 +180,7 @@ def test_training_code_imports_only_allowed_control_plane_modules() -> None:
         *("common/startup", "common/exit_causes", "common/errors", "common/events", "common/files", "common/network"),
         *("common/secret", "common/transport", "common/output", "common/parent", "common/plan", "common/text_files"),
         *("common/infiniband", "common/launcher_log", "common/nvml", "common/presence", "common/torchft_adapter"),
-        *("common/import_paths", "preflight/user_modules", "preflight/config_type"),
+        *("common/event_types", "common/import_paths", "preflight/user_modules", "preflight/config_type"),
     }
     for path in (LAUNCHER / "train").rglob("*.py"):
         names = {str(other.relative_to(LAUNCHER).with_suffix("")) for other in imported_files(path)}

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
-from launcher.common.events import Event
+from launcher.common.event_types import (
+    AfterCheckpointEvent,
+    CancelEvent,
+    CopiedEvent,
+    CopyingEvent,
+    DrillEvent,
+    FinishedEvent,
+    MoveEvent,
+    OnAlertEvent,
+    ResizeEvent,
+)
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 
 
-def on_resize(state: RunState, event: Event) -> str:
+def on_resize(state: RunState, event: ResizeEvent) -> str:
     """Record that the run was resized to a new number of replica groups, and return a notice.
 
     Groups that return to the run become PENDING. Surplus groups, which exceed the new number, are flagged as having
@@ -16,7 +26,7 @@ def on_resize(state: RunState, event: Event) -> str:
     state.past_participation = state.participation_seconds(event.t)
     state.quorum_since = event.t if state.members else None
     size_before = state.size
-    state.target_group_count = event.get("replicas")
+    state.target_group_count = event.replicas
 
     for replica in range(state.target_group_count):
         state.get_or_add_group(replica).readmit(event.t)
@@ -34,41 +44,41 @@ def on_resize(state: RunState, event: Event) -> str:
     return f"the run was resized from {size_before} to {state.size} replica groups"
 
 
-def on_move(state: RunState, event: Event) -> str:
+def on_move(state: RunState, event: MoveEvent) -> str:
     """Add the nodes that a user asked the run to vacate to ``avoided_nodes``, and return a notice."""
-    nodes = event.get("nodes")
+    nodes = event.nodes
     state.avoided_nodes |= dict.fromkeys(nodes, event.t)
     return f"replica groups were asked to leave {', '.join(nodes)}"
 
 
-def on_drill(state: RunState, event: Event) -> str:
+def on_drill(state: RunState, event: DrillEvent) -> str:
     """Record whether an injected fault (a drill) will cause its target's next failure, and return a notice."""
-    if event.get("loses", True):  # Version 1.1 events lack this field.
+    if event.loses:
         state.pending_drills.add(event.replica)
     else:
         state.pending_drills.discard(event.replica)
     who = "the lighthouse" if event.replica is None else f"replica {event.replica}"
-    return f"drill on {who}: {event.get('does')}"
+    return f"drill on {who}: {event.does}"
 
 
-def on_cancel(state: RunState, event: Event) -> str:
+def on_cancel(state: RunState, event: CancelEvent) -> str:
     """Mark the run as cancelled and return the notice."""
     state.cancelled = True
-    who = f" by {event.get('by')}" if event.get("by") else ""
+    who = f" by {event.by}" if event.by else ""
     return f"the run was cancelled{who} at {state.step_unit} {state.step}"
 
 
-def on_checkpoint_hook_failure(state: RunState, event: Event) -> str:
+def on_checkpoint_hook_failure(state: RunState, event: AfterCheckpointEvent) -> str:
     """Return the notice for a failure of the user's ``--after-checkpoint`` command, without changing the state."""
-    return str(event.get("problem"))
+    return str(event.problem)
 
 
-def on_alert_hook_status(state: RunState, event: Event) -> None:
+def on_alert_hook_status(state: RunState, event: OnAlertEvent) -> None:
     """Record that the user's ``--on-alert`` command failed or works again."""
-    state.alert_problem = event.get("problem")
+    state.alert_problem = event.problem
 
 
-def on_finished(state: RunState, event: Event) -> str:
+def on_finished(state: RunState, event: FinishedEvent) -> str:
     """Mark all groups as DONE at the last step when a finished run's final events are missing, and return a notice."""
     state.step = max(state.step, state.last_step or 0)
     for group in state.groups.values():
@@ -78,6 +88,6 @@ def on_finished(state: RunState, event: Event) -> str:
     return "the run has finished (its final events are missing because their files were removed)"
 
 
-def on_upload_status(state: RunState, event: Event) -> None:
+def on_upload_status(state: RunState, event: CopyingEvent | CopiedEvent) -> None:
     """Record the progress or failure of a checkpoint upload, ignoring completed uploads to other storage addresses."""
     state.uploads.record_upload_event(state.manifest, event)

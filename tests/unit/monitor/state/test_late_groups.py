@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from launcher.lighthouse.log_parser import QuorumWait
+from launcher.common.event_types import QuorumWait
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.late_groups import (
     FIRST_STEP_TIMEOUT_SECONDS,

@@ -49,7 +49,7 @@ def test_rank_that_did_not_enter_collective_is_blamed() -> None:
     blame = find_culprit([waiting_rank(0), waiting_rank(1), sleeping_rank, waiting_rank(7)])
     assert blame is not None
     assert blame.message == "rank 5 on worker-3 did not enter all_gather 812; it is in my_loss.py:40"
-    assert blame.as_fields()["gpu"] == 1
+    assert blame.as_event().gpu == 1
 
 
 def test_rank_without_any_collective_calls_is_blamed_as_absent() -> None:
@@ -180,7 +180,7 @@ def test_no_single_rank_is_blamed_if_all_wait_for_another_replica_group() -> Non
     blame = find_culprit([waiting_rank(0, group=CROSS_REPLICA_PREFIX), waits_for_vote])
     assert blame is not None
     assert blame.message == "ranks 0-1 on w0 are waiting, but not for each other"
-    assert not blame.as_fields()["line"]
+    assert not blame.as_event().line
 
 
 def test_detect_hang_ignores_short_waits_and_waits_shared_by_all_ranks() -> None:

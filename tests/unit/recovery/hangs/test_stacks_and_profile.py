@@ -12,6 +12,7 @@ import pytest
 
 from launcher import mailbox
 from launcher.common.errors import BlindError, KitError
+from launcher.common.event_types import ExitEvent, LaunchEvent
 from launcher.common.launcher_log import record_event
 from launcher.common.system import wait_until
 from launcher.mailbox import RESPONSE_PREFIX, Mailbox
@@ -81,8 +82,8 @@ def test_request_stacks_reports_unresponsive_launcher(
 
 def test_request_stacks_does_not_wait_for_group_that_left(run: RunDir, start_launchers: Callable[..., None]) -> None:
     run.lease_dir(2).mkdir(parents=True)
-    record_event(run.events(2), "launch", replica=2, attempt=1, nodes=["w"])
-    record_event(run.events(2), "exit", replica=2, attempt=1, code=0, reason="left")
+    record_event(run.events(2), LaunchEvent(nodes=["w"]), replica=2, attempt=1)
+    record_event(run.events(2), ExitEvent(code=0, reason="left"), replica=2, attempt=1)
     start_launchers(_0=lambda request: [TRAINING_STACK])
     start = time.monotonic()
     assert len(list(stacks_and_profile.request_stacks(run, None, full=False))) == 1
