@@ -14,8 +14,9 @@ from pathlib import Path
 
 from launcher.common import parent
 from launcher.node.launch_spec import LaunchSpec
-from launcher.own_command.argv_and_env import HOOKS_VARIABLE, apptainer_env_prefix
+from launcher.own_command.argv_and_env import apptainer_env_prefix
 from launcher.own_command.command_parser import rank_launcher_index
+from launcher.train.hooks.hook_config import HOOKS_VARIABLE, read_hook_config
 from launcher.train.hooks.torchrun_agent import STANDBY_VARIABLE
 
 
@@ -26,7 +27,8 @@ class StandbyTorchrun:
         """Start the standby process. ``env`` is the environment of the current attempt's command."""
         self._argv = spec.flags
         self._env = env
-        hook_env = json.loads(env[HOOKS_VARIABLE]) | {STANDBY_VARIABLE: "1"}
+        hook_env = read_hook_config(env)
+        hook_env[STANDBY_VARIABLE] = "1"
         log = Path(spec.folder, f"spare-{spec.node}.log")
         self._process = spawn_command(
             spec.flags, {**env, HOOKS_VARIABLE: json.dumps(hook_env)}, log, stdin=subprocess.PIPE

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from launcher.common.import_paths import module_argv
+from launcher.common.rank_settings import rank_variables
 from launcher.settings import Settings
 
 #: The GPU type to assume if none is configured.
@@ -57,7 +58,7 @@ def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> Mod
     try:
         process = subprocess.run(
             [*command, f"--job.config_file={settings.config}", *flags, *extra_flags],
-            env={**settings.variables, **os.environ, "OMP_NUM_THREADS": "1", "TFT_SUMS": settings.sums},
+            env={**settings.variables, **os.environ, "OMP_NUM_THREADS": "1", **rank_variables(sums=settings.sums)},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -7,7 +7,14 @@ from collections.abc import Mapping, Sequence
 from launcher.common.errors import UsageError
 from launcher.common.launcher_log import log_error, log_line
 from launcher.common.network import free_port
-from launcher.node.launch_spec import TRAINER_MODULE, LaunchSpec, common_environment, trainer_flags, wandb_flags
+from launcher.node.launch_spec import (
+    TRAINER_MODULE,
+    LaunchSpec,
+    classic_identity,
+    common_environment,
+    trainer_flags,
+    wandb_flags,
+)
 from launcher.preflight import checks
 from launcher.preflight.checks import PreflightResult
 from launcher.replica_group.all_ranks import launch_ranks, poll_failures
@@ -47,19 +54,14 @@ def _build_launch_spec(
 ) -> LaunchSpec:
     """Return a spec for the built-in trainer on ``nodes`` with a free master port, and with torchft and uploads off."""
     folder = Outputs(settings.outputs).conventional_job(env["SLURM_JOB_ID"])
-    attempt = str(int(env.get("SLURM_RESTART_COUNT") or "0") + 1)
-    job_env = {
-        "REPLICA_GROUP_ID": "0",
-        "TFT_STORAGE": "",  # Nothing uploads these checkpoints, so the ranks delete old ones.
-        "TFT_ATTEMPT": attempt,
-        "TFT_EVENTS": str(folder / "classic.events.jsonl"),
-    }
+    attempt = int(env.get("SLURM_RESTART_COUNT") or "0") + 1
+    job_env = classic_identity(folder / "classic.events.jsonl", attempt)
     wandb = wandb_flags(env, training.file_values)
     return LaunchSpec(
         entry=TRAINER_MODULE,
         flags=trainer_flags(settings.config, folder, *wandb, *training.flags, "--fault_tolerance.no_enable"),
         env={**common_environment(env, settings, deterministic=training.deterministic), **job_env},
-        folder=str(folder / "ranks" / attempt),
+        folder=str(folder / "ranks" / str(attempt)),
         ranks=settings.local_world_size,
         master=f"{settings.node_address}:{free_port()}",
         nodes=nodes,

@@ -26,6 +26,7 @@ from launcher.common.event_types import BusyEvent
 from launcher.common.exit_causes import Cause, ExitInfo
 from launcher.common.files import exists_in_listing, write_atomic
 from launcher.common.launcher_log import record_event
+from launcher.common.rank_settings import RankSettings
 from launcher.common.system import wait_until
 from launcher.node import gpus, health_check
 from launcher.node.image import LOAD_TIMEOUT_SECONDS
@@ -230,24 +231,24 @@ class NodeAgent:
 
         If a hang may have caused a failure, the ranks' final snapshots are written to a file.
         """
-        env = spec.env
+        settings = RankSettings.from_env(spec.env)
         is_first = spec.node == 0
         # The environment of a user's command may lack REPLICA_GROUP_ID.
-        replica = env.get("TFT_REPLICA") or env["REPLICA_GROUP_ID"]
-        attempt, host = int(env["TFT_ATTEMPT"]), spec.nodes[spec.node]
-        emit = partial(record_event, Path(env["TFT_EVENTS"]), replica=int(replica), attempt=attempt, host=host)
+        replica = settings.command_replica or settings.replica
+        attempt, host = settings.attempt, spec.nodes[spec.node]
+        emit = partial(record_event, Path(settings.events_file), replica=int(replica), attempt=attempt, host=host)
 
         if spec.image and is_first:
             emit(BusyEvent(what=""))  # the image is loaded
         if not is_first:  # On the first node, the launcher runs the health check and samples the GPUs.
-            problem = health_check.check_node(env["TFT_DEVICE"], spec.ranks, skip_script=bool(spec.image))
+            problem = health_check.check_node(settings.device, spec.ranks, skip_script=bool(spec.image))
             if problem:
                 return [Failure.unhealthy_node(problem, node=spec.node_label)]
 
         ranks = create_node_ranks(spec)
         ranks.fork()
         self._ranks = ranks
-        with contextlib.nullcontext() if is_first else gpus.sample_in_background(env["TFT_DEVICE"], emit):
+        with contextlib.nullcontext() if is_first else gpus.sample_in_background(settings.device, emit):
             while (failures := ranks.failures(POLL_INTERVAL_SECONDS)) is None and not self._kill_requested:
                 pass
 

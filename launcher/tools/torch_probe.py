@@ -17,6 +17,8 @@ import time
 from datetime import timedelta
 from typing import Any
 
+from launcher.common.rank_settings import RankSettings
+
 #: Timeout for the rendezvous and for each all-reduce.
 PROCESS_GROUP_TIMEOUT = timedelta(minutes=3)
 #: All-reduce size in bytes for each backend, and the number of timed repetitions.
@@ -61,7 +63,7 @@ def measure_bandwidth(local_rank: int, backends: str, ranks: int, nodes: int, no
 
     world_size = nodes * ranks
     os.environ.update(RANK=str(node * ranks + local_rank), LOCAL_RANK=str(local_rank), WORLD_SIZE=str(world_size))
-    if interfaces := os.environ.get("TFT_INTERFACES"):
+    if interfaces := RankSettings.from_env().interfaces:
         names = interfaces.split(",")
         os.environ["GLOO_SOCKET_IFNAME"] = names[local_rank % len(names)]
     if "nccl" in backends:
@@ -99,8 +101,9 @@ def measure_heal(ranks: int, device: str) -> None:
     from launcher.train.rank import select_network_interface
 
     select_network_interface()
-    host = os.environ.get("TFT_NODE_ADDRESS") or advertised_host(os.environ.get("TFT_INTERFACE", ""))
-    transport = HealTransport(os.environ.get("TFT_RANK_ADDRESS") or host)
+    settings = RankSettings.from_env()
+    host = settings.node_address or advertised_host(settings.interface)
+    transport = HealTransport(settings.rank_address or host)
     rank, group = dist.get_rank(), dist.new_group(backend="gloo")
 
     def gather(value: Any) -> list[Any]:

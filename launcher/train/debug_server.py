@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
+from launcher.common.rank_settings import RankSettings
+
 #: Number of collectives that torch's Flight Recorder keeps. Dumping torchtitan's default of 20,000 takes a second.
 FLIGHT_RECORDER_SIZE = 500
 #: Variables that set this size. torch 2.7 and older support only the second. A value in either one is respected.
@@ -32,11 +34,12 @@ BACKGROUND_GROUP_DESC = "beside the training"
 
 
 @contextlib.contextmanager
-def serve_debug_requests(env: Mapping[str, str] = os.environ) -> Iterator[None]:
+def serve_debug_requests(env: Mapping[str, object] = os.environ) -> Iterator[None]:
     """Run the debug server during the context if TFT_SOCKETS is set. If it cannot start, log that and continue."""
-    path = os.path.join(env.get("TFT_SOCKETS", ""), env.get("RANK", ""))
+    sockets_dir = RankSettings.from_env(env).sockets_dir
+    path = os.path.join(sockets_dir, str(env.get("RANK", "")))
     server = None
-    if env.get("TFT_SOCKETS"):
+    if sockets_dir:
         try:
             server = start_server(path)
         except Exception as error:

@@ -12,9 +12,10 @@ import time
 import traceback
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from launcher.common.exit_causes import Cause, ExitInfo, is_oom_message
+from launcher.common.rank_settings import RankSettings
 
 #: Directory of the `launcher` package.
 PACKAGE_DIR = f"{Path(__file__).parents[1]}/"
@@ -29,7 +30,7 @@ TRANSIENT_ERROR_PATTERN = re.compile("CUDA|CUDNN|CUBLAS|cuDNN|cuBLAS|NCCL|HIP|gl
 #: report the real one.
 RAY_ACTOR_DIED_ERROR, UNKNOWN_SIGNAL = "ActorDiedError", signal.NSIG
 #: Key under which the hooks pass the node name to `write_error_file`.
-NODE_NAME_KEY = "TFT_NODE_NAME"
+NODE_NAME_KEY: Final = "TFT_NODE_NAME"
 
 
 class KilledChild(NamedTuple):
@@ -58,7 +59,7 @@ def record_failures() -> Iterator[None]:
         raise
 
 
-def write_error_file(error: BaseException, env: Mapping[str, str] = os.environ) -> None:
+def write_error_file(error: BaseException, env: Mapping[str, object] = os.environ) -> None:
     """Write the cause and message of ``error`` to ``<rank>.error`` for the launcher, ignoring write errors.
 
     The error's message is omitted if it has a numeric exit code. If torch could not be imported and LD_LIBRARY_PATH is
@@ -73,7 +74,7 @@ def write_error_file(error: BaseException, env: Mapping[str, str] = os.environ) 
         )
     fields = {"t": time.time(), "message": message, **classify_error(error).as_fields()}
     fields |= {"pid": os.getpid(), "child": find_killed_child(error).status, "node": env.get(NODE_NAME_KEY, "")}
-    path = os.path.join(env["TFT_RANKS"], f"{env['RANK']}.error")
+    path = os.path.join(RankSettings.from_env(env).log_dir, f"{env['RANK']}.error")
     with contextlib.suppress(OSError), open(path, "w") as file:
         json.dump(fields, file)
 

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from launcher.common import network
+from launcher.common.rank_settings import RankSettings
 
 #: A smaller state is received from the default address, because measuring the others would take longer than it saves.
 MIN_STATE_BYTES = 16 << 20
@@ -38,7 +39,8 @@ class Link(NamedTuple):
 
 def is_interface_chosen_by_user() -> bool:
     """Return True if the user has set ``interface``, ``interfaces`` or GLOO_SOCKET_IFNAME for this rank."""
-    if os.environ.get("TFT_INTERFACE") or os.environ.get("TFT_INTERFACES"):
+    settings = RankSettings.from_env()
+    if settings.interface or settings.interfaces:
         return True
     gloo_interface = os.environ.get("GLOO_SOCKET_IFNAME", "")
     return gloo_interface not in ("", network.gloo_interface_override(os.environ.get("SLURM_SUBMIT_HOST", "")))

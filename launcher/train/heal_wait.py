@@ -23,6 +23,7 @@ from torchft import Manager
 from launcher.common.event_types import OMITTED, BusyEvent, HealingEvent
 from launcher.common.exit_causes import Cause, RankExit
 from launcher.common.launcher_log import read_recent_events
+from launcher.common.rank_settings import RankSettings
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.heal_backoff import HealStreak, streak_from_events
 from launcher.train.healing import HealTransport
@@ -54,7 +55,7 @@ class HealWaiter:
         self._recorder = recorder
         self._stop_request = stop_request
         self._timeout = timeout
-        path = os.environ.get("TFT_EVENTS") if recorder.rank == 0 and recorder.attempt > 1 else None
+        path = RankSettings.from_env().events_file if recorder.rank == 0 and recorder.attempt > 1 else None
         self._streak = streak_from_events(read_recent_events(Path(path)) if path else ())
         self._polled_at: float | None = None
         """Monotonic time of the latest `poll_heal`, or None if this group is not healing."""

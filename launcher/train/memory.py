@@ -15,6 +15,7 @@ import psutil
 import torch
 
 from launcher.common.exit_causes import Cause, RankExit
+from launcher.common.rank_settings import RankSettings
 from launcher.data.step_layout import (
     OFFLOAD_THRESHOLD,
     max_subtrees_per_group,
@@ -151,7 +152,7 @@ def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, mic
     """
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE") or "1")
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or "1")
-    groups = int(os.environ.get("NUM_REPLICA_GROUPS") or "1")
+    groups = RankSettings.from_env().num_groups
 
     needs = estimate_host_memory(
         parameters,
@@ -161,7 +162,7 @@ def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, mic
         on_gpu=on_gpu,
         micro_batches=micro_batches,
         groups=groups,
-        sums=sum_dtype(os.environ.get("TFT_SUMS", "")),
+        sums=sum_dtype(RankSettings.from_env().sums),
     )
 
     needed = sum(needs.values())
@@ -211,7 +212,7 @@ def out_of_memory_error(problem: str, *flags: str) -> RankExit:
     ``flags`` follow. Use this for a shortage that would recur on any node.
     """
     scale_up = "more nodes per replica group (--nodes-per-replica)"
-    if os.environ.get("TFT_METHOD") == "ddp":  # With DDP, a group is always one GPU.
+    if RankSettings.from_env().method == "ddp":  # With DDP, a group is always one GPU.
         scale_up = "--method hsdp"
     advice = ", or ".join(filter(None, [scale_up, *flags]))
     return RankExit(f"error: {problem}; use {advice}", Cause.OUT_OF_MEMORY)

@@ -7,13 +7,13 @@ nothing extra. With LocalSGD and DiLoCo, each group applies the rules by itself.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 
 import torch.distributed as dist
 
 from launcher.common.event_types import SkippedEvent
 from launcher.common.exit_causes import Cause, RankExit, format_reason
+from launcher.common.rank_settings import RankSettings
 from launcher.train.gradients import ShareCheck
 from launcher.train.non_finite_verdict import Action, GroupReport, RetryState, TryResult
 from launcher.train.quorum import StepFailedError, gather_over_groups, max_over_ranks, run_or_fail_step
@@ -33,7 +33,7 @@ class NonFiniteSteps:
         self._recorder = recorder
         self._share_check = share_check
         self._cause = cause
-        self.state = RetryState(recorder.replica, int(os.environ["TFT_MAX_SKIPPED_STEPS"]))
+        self.state = RetryState(recorder.replica, RankSettings.from_env().max_skipped_steps)
         self._quorum_id = -1
         """ID of the quorum in which the groups last merged their histories."""
 

@@ -6,7 +6,6 @@ gradients differ, `launcher/train/sdc_verdict.py` decides what to do.
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, replace
@@ -16,6 +15,7 @@ import torch.distributed as dist
 
 from launcher.common.event_types import ComparisonEvent
 from launcher.common.exit_causes import Cause, RankExit, format_reason
+from launcher.common.rank_settings import RankSettings
 from launcher.train.injected_faults import WRONG_GRADIENTS
 from launcher.train.quorum import StepFailedError, gather_over_groups
 from launcher.train.recorder import Recorder
@@ -40,7 +40,7 @@ class SdcCheck:
         self._recorder = recorder
         # With nondeterministic kernels, even healthy GPUs produce different gradients.
         is_possible = is_deterministic or device.type == "cpu"
-        self._interval_steps = int(os.environ["TFT_COMPARE_EVERY"]) if is_possible else 0
+        self._interval_steps = RankSettings.from_env().compare_every if is_possible else 0
         """Step interval between comparisons, or 0 to disable them. Each comparison costs one micro-batch."""
         self._latest_check = -1, -1
         """Quorum ID and ``step // _interval_steps`` of the latest comparison."""

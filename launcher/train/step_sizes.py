@@ -7,7 +7,6 @@ heals and checkpoints carry it together with the weights that it produced.
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from launcher.checkpoints.on_disk import SCHEDULE_KEY, SHORTFALL_KEY
 from launcher.common.event_types import BatchEvent, ResizeEvent
 from launcher.common.events import read_events
 from launcher.common.exit_causes import Cause, RankExit
+from launcher.common.rank_settings import RankSettings
 from launcher.data.batch_schedule import (
     ELASTIC,
     MAX_ENTRIES,
@@ -46,7 +46,7 @@ class ResizeReader:
     """Reads the size that `launcher scale` last gave to a run, without blocking on the shared file system."""
 
     def __init__(self, groups: int) -> None:
-        self._pattern = Path(os.environ.get("TFT_COMMAND_EVENTS", ""))
+        self._pattern = Path(RankSettings.from_env().command_events_pattern)
         """Matches the event files of the user's commands. It has no name if no launcher started this rank."""
         self._latest = 0, groups
         self._thread: threading.Thread | None = None

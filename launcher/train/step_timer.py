@@ -12,13 +12,13 @@ has synchronized with the GPU anyway.
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import torch
 
+from launcher.common.rank_settings import RankSettings
 from launcher.train.node_load import LoadReport, NodeLoad
 
 T = TypeVar("T")
@@ -167,7 +167,7 @@ class StepThrottle:
 
     def __init__(self, share: float) -> None:
         """Read TFT_MIN_STEP_SECONDS. ``share`` is a group's number of micro-batches per step when no group is lost."""
-        self._seconds_per_micro_batch = float(os.environ.get("TFT_MIN_STEP_SECONDS") or "0") / share
+        self._seconds_per_micro_batch = RankSettings.from_env().min_step_seconds / share
         self._previous_end = -math.inf
 
     def sleep(self, computed: int) -> None:

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from launcher.own_command import interrupted_save, saved_checkpoints
-from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
+from launcher.own_command.argv_and_env import HOOKS_SITE_DIR
 from launcher.run import RunDir
+from launcher.train.hooks.hook_config import HOOKS_VARIABLE
 from launcher.train.hooks.saved_files import SaveRecord
 from launcher.train.hooks.script_saves import SaveTracker
 from tests.support.paths import REPOSITORY

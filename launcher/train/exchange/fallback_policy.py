@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections.abc import Callable
 
 from launcher.common import infiniband
 from launcher.common.exit_causes import Cause, RankExit, format_reason
+from launcher.common.rank_settings import RankSettings
 from launcher.common.transport import Fallbacks, Transport, has_passed_probation, has_reached_threshold
 
 
@@ -19,7 +19,7 @@ class FallbackPolicy:
         """Note the active network ports, and read the history that the launcher passed in ``TFT_FALLBACKS``."""
         self._safest = safest
         self._clock = clock
-        inherited = json.loads(os.environ.get("TFT_FALLBACKS") or "{}")
+        inherited = json.loads(RankSettings.from_env().fallbacks)
         self.history = Fallbacks.from_numbers(inherited.get("numbers", ()), inherited.get("t", 0.0))
         self._has_new_crash: bool = inherited.get("is_new", False)
         """True if this group's latest attempt caused a fallback that the other groups have not adopted yet."""

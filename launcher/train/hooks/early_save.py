@@ -14,10 +14,11 @@ import functools
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from launcher.train.hooks.hook_config import HookConfig
 from launcher.train.hooks.script_log import errors_logged
 from launcher.train.hooks.step_counter import StepCounter, default_store_and_size
 
@@ -34,7 +35,7 @@ POST_SAVE_WAIT_SECONDS = 20.0
 class EarlySave:
     """Makes all ranks save after the same step when the launcher requests a checkpoint, and reports the result."""
 
-    def __init__(self, env: Mapping[str, str], steps: StepCounter, finish_save: Callable[[], bool]) -> None:
+    def __init__(self, env: HookConfig, steps: StepCounter, finish_save: Callable[[], bool]) -> None:
         """Set up the state for early saves, which stay inactive until `on_torch_import`.
 
         Args:

@@ -14,18 +14,18 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from launcher.train.debug_server import serve_debug_requests, wait_for_server
+from launcher.train.hooks.hook_config import HookConfig
 
 #: Subdirectory of an attempt's ranks directory that contains one directory per remote node.
 NODES_DIR = "nodes"
 #: Suffix of the empty file ``<pid>.ended`` that marks a remote rank as exited.
 ENDED_SUFFIX = ".ended"
 #: Hook variable with the host name of the launcher's machine.
-LAUNCHER_HOSTNAME = "TFT_LAUNCHER_HOSTNAME"
+LAUNCHER_HOSTNAME: Final = "TFT_LAUNCHER_HOSTNAME"
 
 
 class RankRecord(NamedTuple):
@@ -54,7 +54,7 @@ def read_records(folder: Path) -> dict[int, RankRecord]:
     return dict(sorted(records.items()))
 
 
-def node_name(env: Mapping[str, str]) -> str:
+def node_name(env: HookConfig) -> str:
     """Return the name of the node on which this process runs.
 
     This is Slurm's node name, or else the launcher's node name. mpirun and ssh may copy the launcher's node name to
@@ -67,7 +67,7 @@ def node_name(env: Mapping[str, str]) -> str:
     return hostname.partition(".")[0] if is_copied else node
 
 
-def records_folder(env: Mapping[str, str]) -> str:
+def records_folder(env: HookConfig) -> str:
     """Return where this node's ranks register: the launcher's socket directory if visible, else a shared directory."""
     if os.path.isdir(env["TFT_SOCKETS"]):
         return env["TFT_SOCKETS"]

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from launcher.common.exit_causes import Cause, RankExit
 from launcher.train import failure
+from launcher.train.hooks.hook_config import HookConfig
 
 
 def log(text: str) -> None:
@@ -29,7 +30,7 @@ def errors_logged(task: str) -> Iterator[None]:
         log(f"cannot {task}: {error!r}")
 
 
-def abort_rank(problem: str, cause: Cause, env: Mapping[str, str]) -> None:
+def abort_rank(problem: str, cause: Cause, env: HookConfig) -> None:
     """Print ``problem``, write the rank's error file, and exit with code 1 without running any cleanup.
 
     An exception could be caught, or stop only one thread.

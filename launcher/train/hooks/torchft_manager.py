@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
 from typing import Any
 
 from launcher.common.event_types import RecordEvent
 from launcher.common.exit_causes import Cause
 from launcher.train import torchft_records
+from launcher.train.hooks.hook_config import HookConfig
 from launcher.train.hooks.script_log import abort_rank
 
 #: Hook variable that is set if the launcher runs the lighthouse. The monitor then identifies each replica group by the
@@ -22,7 +22,7 @@ class TorchftManagerHook:
     It also aborts the rank if the run has several replica groups but the script creates no ``Manager``.
     """
 
-    def __init__(self, record_event: RecordEvent, env: Mapping[str, str]) -> None:
+    def __init__(self, record_event: RecordEvent, env: HookConfig) -> None:
         """Read the number of replica groups; torchft is not patched until `on_torchft_import`."""
         self._record_event = record_event
         self._env = env

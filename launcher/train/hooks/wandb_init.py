@@ -14,7 +14,6 @@ from __future__ import annotations
 import atexit
 import functools
 import inspect
-import json
 import os
 import shlex
 import sys
@@ -23,6 +22,8 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common.files import create_once
+from launcher.common.rank_settings import RankSettings
+from launcher.train.hooks.hook_config import read_hook_config
 from launcher.train.hooks.script_log import errors_logged, log
 from launcher.wandb_run import (
     FAST_FLUSH_SETTINGS,
@@ -33,8 +34,6 @@ from launcher.wandb_run import (
     supported_settings,
 )
 
-#: Environment variable that holds the hooks' configuration as JSON.
-HOOKS_VARIABLE = "TFT_HOOKS"
 #: Options whose name in `wandb.Settings` differs from the argument of `wandb.init`.
 SETTING_NAMES = {"id": "run_id", "group": "run_group"}
 #: Options with which the user decides which W&B run is written.
@@ -45,16 +44,17 @@ FAILURE_UPLOAD_TIMEOUT_SECONDS = 10.0
 
 def create() -> WandbInit:
     """Create the hook for this process."""
-    return WandbInit({**os.environ, **json.loads(os.environ[HOOKS_VARIABLE])})
+    return WandbInit(read_hook_config(defaults=os.environ))
 
 
 class WandbInit:
     """Wraps ``wandb.init`` to group and resume a script's W&B runs, and to log offline if W&B is unreachable."""
 
-    def __init__(self, env: Mapping[str, str]) -> None:
-        self._run_dir = Path(env["TFT_EVENTS"]).parent
-        self._replica = env.get("TFT_REPLICA") or env["REPLICA_GROUP_ID"]
-        self._attempt = int(env["TFT_ATTEMPT"])
+    def __init__(self, env: Mapping[str, object]) -> None:
+        settings = RankSettings.from_env(env)
+        self._run_dir = Path(settings.events_file).parent
+        self._replica = settings.command_replica or str(settings.replica)
+        self._attempt = settings.attempt
         self._wandb: Any = None
         self._sync_dirs: set[str] = set()
         """Folders of the online runs that this process started."""

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from launcher.common.network import free_port
-from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
+from launcher.own_command.argv_and_env import HOOKS_SITE_DIR
 from launcher.own_command.standby_torchrun import StandbyTorchrun
+from launcher.train.hooks.hook_config import HOOKS_VARIABLE
 
 pytestmark = pytest.mark.torch
 

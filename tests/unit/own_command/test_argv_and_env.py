@@ -14,7 +14,8 @@ import pytest
 from launcher.node.launch_spec import LaunchSpec, build_launch_spec
 from launcher.node.task_context import TaskContext
 from launcher.own_command import argv_and_env
-from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
+from launcher.own_command.argv_and_env import HOOKS_SITE_DIR
+from launcher.train.hooks.hook_config import HOOKS_VARIABLE
 from tests.support.task_start import env, join_task
 
 __all__ = ["env", "join_task"]

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from launcher.own_command.argv_and_env import HOOKS_SITE_DIR, HOOKS_VARIABLE
+from launcher.own_command.argv_and_env import HOOKS_SITE_DIR
 from launcher.own_command.stop_signals import latest_stop_signal
+from launcher.train.hooks.hook_config import HOOKS_VARIABLE
 
 HANDLES = "import signal, sys; signal.signal({0:d}, lambda *_: sys.exit(99)); signal.raise_signal({0:d})"
 

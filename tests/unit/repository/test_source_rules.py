@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from launcher.settings import resolve_settings
+from launcher.common.rank_settings import RANK_SETTINGS, RANK_VARIABLES
+from launcher.settings import VARIABLES, resolve_settings
+from launcher.train.hooks.hook_config import HOOKS_VARIABLE, MAIN_PID_VARIABLE, HookConfig
 from tests.support.paths import REPOSITORY
 
 SCRIPTS = sorted([*REPOSITORY.glob("*.sh"), *REPOSITORY.glob("slurm/*.s*")])
@@ -181,6 +183,7 @@ def test_training_code_imports_only_allowed_control_plane_modules() -> None:
         *("common/secret", "common/transport", "common/output", "common/parent", "common/plan", "common/text_files"),
         *("common/infiniband", "common/launcher_log", "common/nvml", "common/presence", "common/torchft_adapter"),
         *("common/event_types", "common/import_paths", "preflight/user_modules", "preflight/config_type"),
+        "common/rank_settings",
     }
     for path in (LAUNCHER / "train").rglob("*.py"):
         names = {str(other.relative_to(LAUNCHER).with_suffix("")) for other in imported_files(path)}
@@ -190,6 +193,43 @@ def test_training_code_imports_only_allowed_control_plane_modules() -> None:
         assert others <= allowed | ({"preflight/titan_config"} if path.parent.name == "titan4" else set()), path.name
         if path.parent.name not in ("titan", "titan4"):
             assert not re.search(r"^\s*(from|import) torchtitan", path.read_text(), re.M), path.name
+
+
+def launcher_variables_in(path: Path) -> set[str]:
+    """Return the ``TFT_`` names that ``path`` contains as whole string literals or as keyword arguments."""
+    nodes = list(ast.walk(ast.parse(path.read_text())))
+    words = [node.value for node in nodes if isinstance(node, ast.Constant)]
+    words += [node.arg for node in nodes if isinstance(node, ast.keyword)]
+    return {word for word in words if isinstance(word, str) and re.fullmatch(r"TFT_\w+", word)}
+
+
+def test_rank_variables_are_named_only_where_they_are_declared() -> None:
+    """Other modules use `RankSettings`, `rank_variables` or the keys of `HookConfig`, all of which mypy checks."""
+    hook_keys, hook_variables = set(HookConfig.__annotations__), {HOOKS_VARIABLE, MAIN_PID_VARIABLE}
+    declared = {*RANK_VARIABLES.values(), *hook_keys, *hook_variables}
+    allowed_by_prefix = {
+        "common/rank_settings.py": declared,
+        "train/hooks/hook_config.py": hook_variables,
+        "train/hooks/site/": hook_keys | hook_variables,  # These files cannot import the launcher.
+        "train/hooks/": hook_keys | {"TFT_SAVE_NOW", "TFT_RESUMED_AT"},  # The hooks export these two to the script.
+        "train/failure.py": {"TFT_NODE_NAME"},
+        "train/": set(),
+        "own_command/argv_and_env.py": hook_keys,
+        "replica_group/in_job_script.py": {"TFT_JOB", *VARIABLES.values()},
+        "node/": set(),
+        "": set(VARIABLES.values()),  # The control plane also reads and sets the user's settings.
+    }
+    for path in (path for path in LAUNCHER.rglob("*.py") if "packaged" not in path.parts):
+        name = str(path.relative_to(LAUNCHER))
+        allowed = next(names for prefix, names in allowed_by_prefix.items() if name.startswith(prefix))
+        literals = launcher_variables_in(path)
+        assert (literals if name.startswith("train/") else literals & declared) <= allowed, name
+
+
+def test_rank_settings_use_the_variables_of_the_user_settings() -> None:
+    shared_names = RANK_VARIABLES.keys() & VARIABLES.keys()
+    assert shared_names >= set(RANK_SETTINGS)
+    assert {name: RANK_VARIABLES[name] for name in shared_names} == {name: VARIABLES[name] for name in shared_names}
 
 
 def test_launcher_commands_do_not_import_torch(tmp_path: Path) -> None:

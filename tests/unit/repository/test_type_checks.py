@@ -23,6 +23,9 @@ MISTAKES = {
     "model method": Mistake("train/loop.py", "self._model.discard_update()", "self._model.drop_update()"),
     "reducer method": Mistake("train/loop.py", "self._gradients.assign_gradients()", "self._gradients.assign()"),
     "config field": Mistake("train/loop.py", "self._config.training.steps", "self._config.training.max_steps"),
+    "rank setting read": Mistake("train/loop.py", "RankSettings.from_env().sums", "RankSettings.from_env().sum"),
+    "rank setting written": Mistake("node/launch_spec.py", "cancel_marker=str(", "cancel_file=str("),
+    "hook configuration key": Mistake("train/hooks/made_files.py", 'env["TFT_RANKS"]', 'env["TFT_RANK"]'),
     "missing argument": Mistake(
         "train/loop.py", "self._model.set_learning_rate(step)", "self._model.set_learning_rate()"
     ),
