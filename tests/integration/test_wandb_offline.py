@@ -1,4 +1,4 @@
-"""Runs in Weights & Biases, which is real, and offline: over a requeue, a second monitor, and an outage."""
+"""Tests of the real W&B client in offline mode: requeues, a second monitor and an outage."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ from tests.support.wandb_file import records
 
 
 @pytest.fixture(autouse=True)
-def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine, W&B needs long to start and to end."""
+def _long_close_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Allow for a busy machine, on which W&B starts and stops slowly."""
     monkeypatch.setattr("launcher.wandb_run.CLOSE_TIMEOUT_SECONDS", 60.0)
 
 
 @pytest.fixture
-def away(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The server of W&B does not answer."""
+def unreachable_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Point W&B at a local port that refuses connections."""
     held = socket.socket()
     held.bind(("127.0.0.1", 0))  # without `listen`, it refuses each connection
     for name, value in {
@@ -60,53 +60,55 @@ def run(tmp_path: Path) -> RunDir:
     return run
 
 
-def stored(run: RunDir) -> list[tuple[Any, list[dict[str, Any]]]]:
-    """Each start of a run in W&B, with its rows."""
-    wandb.teardown()  # its service writes all of it then, and the next test has another environment
-    found = []
+def offline_runs(run: RunDir) -> list[tuple[Any, list[dict[str, Any]]]]:
+    """Return the run record and the history rows of each offline W&B run."""
+    wandb.teardown()  # Flushes W&B's service, and lets the next test use another environment.
+    result = []
     for path in sorted((run.path / "wandb").glob("offline-run-*/*.wandb")):
-        every = list(records(path))
+        all_records = list(records(path))
         rows = [
             {(*item.nested_key, item.key)[0]: json.loads(item.value_json) for item in r.history.item}
-            for r in every
+            for r in all_records
             if r.HasField("history")
         ]
-        found.append((next(r.run for r in every if r.HasField("run")), rows))
-    return found
+        result.append((next(r.run for r in all_records if r.HasField("run")), rows))
+    return result
 
 
-@pytest.mark.parametrize("is_typed", [False, True], ids=["WANDB_MODE", "wandb offline"])
-def test_each_start_of_a_replica_group_has_a_run_of_its_own_on_the_disk(
-    run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_typed: bool
+@pytest.mark.parametrize("uses_command", [False, True], ids=["WANDB_MODE", "wandb offline"])
+def test_each_attempt_writes_separate_offline_wandb_run(
+    run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, uses_command: bool
 ) -> None:
-    said: list[str] = []
-    base = {} if is_typed else {"WANDB_MODE": "offline"}
+    messages: list[str] = []
+    base = {} if uses_command else {"WANDB_MODE": "offline"}
     monkeypatch.chdir(tmp_path)
-    if is_typed:
+    if uses_command:
         subprocess.run([Path(sys.executable).parent / "wandb", "offline"], check=True)
-    site = Settings.from_task_env(base)
+    settings = Settings.from_task_env(base)
     manifest = run.manifest()
-    place = TaskContext(site, run, manifest, 1, ("worker-1",), "50_1", Slurm())
-    env = build_launch_spec(place, 1, base, "http://l:1", "h:1").env
+    context = TaskContext(settings, run, manifest, 1, ("worker-1",), "50_1", Slurm())
+    env = build_launch_spec(context, 1, base, "http://l:1", "h:1").env
     for name in env:
         if name.startswith("WANDB_"):
             monkeypatch.setenv(name, env[name])
 
     for step, pause in (1, 1.0), (2, 0.0):
-        rank = WandbRun(said.append, str(run.path), config={"seed": 1})
+        rank = WandbRun(messages.append, str(run.path), config={"seed": 1})
         rank.log({"loss": 5.0}, step)
         rank.close()
-        time.sleep(pause)  # the id of each start has its time, in whole seconds
+        time.sleep(pause)  # The run ID contains the start time in whole seconds.
 
-    first, second = stored(run)
-    assert first[0].run_id != second[0].run_id, "or the second one may take the place of the first"
+    first, second = offline_runs(run)
+    assert first[0].run_id != second[0].run_id, "with equal IDs, the second run could overwrite the first"
     assert {start.run_id.rsplit("-", 2)[0] for start, _ in (first, second)} == {env["WANDB_RUN_ID"]}
     assert (first[0].run_group, first[0].display_name) == (run.name, f"{run.name} replica 1")
     assert [(row["_step"], row["loss"]) for _, (row,) in (first, second)] == [(1, 5.0), (2, 5.0)]
-    assert said == [f"W&B: upload with `wandb sync {run.path}/wandb/offline-run-*`"] * 2
+    assert messages == [f"W&B: upload with `wandb sync {run.path}/wandb/offline-run-*`"] * 2
 
 
-def test_a_key_from_a_file_of_windows_loses_no_data(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trailing_carriage_return_in_wandb_variables_loses_no_data(
+    run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
     monkeypatch.setenv("WANDB_API_KEY", "k" * 40 + "\r")
     monkeypatch.setenv("WANDB_PROJECT", "llama \r")
@@ -114,63 +116,61 @@ def test_a_key_from_a_file_of_windows_loses_no_data(run: RunDir, monkeypatch: py
     rank.log({"loss": 5.0}, 1)
     rank.close()
 
-    ((start, (row,)),) = stored(run)
+    ((start, (row,)),) = offline_runs(run)
     assert (start.project, row["loss"]) == ("llama", 5.0)
 
 
-def test_the_first_monitor_writes_a_run_beside_those_of_the_groups(
-    run: RunDir, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_first_monitor_writes_controller_run_to_wandb(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)
-    with open_exporters(run, "", print) as tell, open_exporters(run, "", print) as second:
-        for send in (tell, second):
+    with open_exporters(run, "", print) as first, open_exporters(run, "", print) as second:
+        for send in (first, second):
             send(watcher.state, [])
 
-    ((start, (row,)),) = stored(run)
+    ((start, (row,)),) = offline_runs(run)
     assert start.run_id.startswith(f"{run.name}-controller-{int(run.manifest().created)}-")
     assert (start.run_group, start.job_type) == (run.name, "controller")
     assert (row["tft/quorum_members"], row["tft/incidents"], row["tft/recoveries"]) == (2, 1, 1)
 
 
-@pytest.mark.usefixtures("away")
-def test_without_its_server_nobody_waits_and_the_data_stays_on_disk(
+@pytest.mark.usefixtures("unreachable_server")
+def test_unreachable_wandb_server_does_not_block_logging_and_data_stays_on_disk(
     run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WANDB_RUN_ID", "rank")
-    said: list[str] = []
+    messages: list[str] = []
     is_logged = threading.Event()
-    usual = wandb.init
+    original = wandb.init
 
     def init(**settings: Any) -> Any:
-        assert is_logged.wait(20), "the training waits for W&B"
-        return usual(**settings)
+        assert is_logged.wait(20), "training waited for W&B"
+        return original(**settings)
 
     monkeypatch.setattr(wandb, "init", init)
-    rank = WandbRun(said.append, str(run.path))
+    rank = WandbRun(messages.append, str(run.path))
     rank.log({"loss": 5.0}, 1)
     is_logged.set()
     rank.close()
 
-    assert "CommError" in said[0]
-    ((start, (row,)),) = stored(run)
+    assert "CommError" in messages[0]
+    ((start, (row,)),) = offline_runs(run)
     assert (start.run_id[:5], row["loss"]) == ("rank-", 5.0)
 
 
-@pytest.mark.usefixtures("away")
-def test_a_monitor_tries_again_to_reach_the_server(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else there would be no alerts until the end of a long run."""
+@pytest.mark.usefixtures("unreachable_server")
+def test_monitor_retries_connection_to_wandb(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, a long run would send no alerts after one failed connection."""
     monkeypatch.setattr("launcher.wandb_run.RECONNECT_BACKOFF_SECONDS", 0.0)
-    usual = WandbRun._reconnect
+    original = WandbRun._reconnect
 
-    def start_again(monitor: WandbRun) -> None:
+    def reconnect(monitor: WandbRun) -> None:
         monitor._backoff_seconds = 1000.0  # once is enough here
-        usual(monitor)
+        original(monitor)
 
-    monkeypatch.setattr(WandbRun, "_reconnect", start_again)
+    monkeypatch.setattr(WandbRun, "_reconnect", reconnect)
     monitor = WandbRun(lambda line: None, str(run.path), id="monitor")
     monitor.log({"step": 5}, 1)
     eventually(lambda: monitor._backoff_seconds >= 1000.0, 60, "the second attempt starts")
     monitor.close()
-    assert len({start.run_id for start, _ in stored(run)}) >= 2
+    assert len({start.run_id for start, _ in offline_runs(run)}) >= 2

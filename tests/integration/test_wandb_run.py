@@ -113,7 +113,7 @@ def received_steps(server: WandbServer) -> list[int]:
         (401, "", "check WANDB_API_KEY"),  # For a new run, the client's error lacks the status.
     ],
 )
-def test_rejection_is_reported_with_its_cause(
+def test_wandb_rejection_is_reported_with_its_cause(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch, status: int, resume: str, hint: str
 ) -> None:
     if not resume:
@@ -179,7 +179,7 @@ def test_sync_command_uploads_everything_after_an_outage_at_the_end(
 
 
 @pytest.mark.release
-def test_rows_survive_a_close_during_a_connection_attempt(
+def test_wandb_rows_survive_close_during_connection_attempt(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wandb_run, "CLOSE_TIMEOUT_SECONDS", 6.0)
@@ -213,7 +213,7 @@ def test_unsent_alert_does_not_block_the_exit(
     assert received_steps(server) == [*range(1, 61)]
 
 
-def test_repeated_steps_are_reported_once(server: WandbServer, run: RunDir) -> None:
+def test_wandb_logs_repeated_steps_once(server: WandbServer, run: RunDir) -> None:
     messages: list[str] = []
     for first, last in (1, 5), (3, 7):
         rank = WandbRun(messages.append, str(run.path))
@@ -236,13 +236,13 @@ def test_stop_button_cancels_the_run(server: WandbServer, run: RunDir) -> None:
     assert watcher.state.cancelled
 
 
-def test_hook_works_in_the_environment_of_a_torchft_script(
+def test_wandb_init_hook_works_in_environment_of_torchft_script(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
+    context = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
     monkeypatch.setattr(wandb, "init", wandb.init)  # This restores the original afterwards.
     monkeypatch.setenv("WANDB_FINISH_TIMEOUT", "60")
-    WandbInit(build_launch_spec(place, 1, {}, "", "h:1").env).on_import(wandb)
+    WandbInit(build_launch_spec(context, 1, {}, "", "h:1").env).on_import(wandb)
     with wandb.init() as started:
         started.settings.stop_fn()
     assert [*server.runs] == ["rank"]
@@ -312,8 +312,8 @@ def test_dashboard_finds_a_run_with_a_custom_group_and_tags(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     chosen = {"WANDB_RUN_GROUP": "ablation", "WANDB_TAGS": "small"}
-    place = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
-    for name, value in build_launch_spec(place, 1, chosen, "", "h:1").env.items():
+    context = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())
+    for name, value in build_launch_spec(context, 1, chosen, "", "h:1").env.items():
         if name.startswith("WANDB_"):
             monkeypatch.setenv(name, value)
     monkeypatch.setenv("WANDB_APP_URL", f"{server.url}/wandb")
@@ -337,7 +337,7 @@ def test_dashboard_of_all_runs_draws_the_latest_first(server: WandbServer) -> No
     assert (order["key"]["name"], order["ascending"]) == ("createdAt", False)
 
 
-def test_missing_client_is_reported_with_the_fix(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_wandb_client_is_reported_with_fix(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not wandb_run.missing_client_warning({"WANDB_API_KEY": API_KEY})
     monkeypatch.setitem(sys.modules, "wandb", None)
     assert not wandb_run.missing_client_warning({})
@@ -352,7 +352,7 @@ def test_missing_client_is_reported_with_the_fix(run: RunDir, monkeypatch: pytes
         dashboard.create_dashboard("", ENTITY, "", Outputs(Path("outputs")))
 
 
-def test_login_of_the_installed_client_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_login_of_installed_wandb_client_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from wandb.sdk.lib.wbauth import wbnetrc
 
     env = {"NETRC": str(tmp_path / "netrc"), "WANDB_CONFIG_DIR": str(tmp_path)}

@@ -1,4 +1,4 @@
-"""Checkpoints are copied to a server that speaks S3, and come back."""
+"""Tests of uploading checkpoints to an S3 server, and of downloading them."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ ADDRESS = f"s3://{BUCKET_NAME}/llama/tft-50"
 
 
 def save(run: RunDir, step: int, text: bytes = b"one", parts: int = 2) -> Path:
-    """Write a checkpoint as the trainer does. Another text is another save of that step."""
-    place = run.path / "checkpoint" / f"step-{step}"
-    place.mkdir(parents=True, exist_ok=True)
-    about = {}
+    """Write a checkpoint as the trainer does. A different ``text`` simulates another save of the same step."""
+    folder = run.path / "checkpoint" / f"step-{step}"
+    folder.mkdir(parents=True, exist_ok=True)
+    entries = {}
     for number in range(parts):
         name = f"__{number}_0.distcp"
-        (place / name).write_bytes(text * 1000)
-        about[f"model.{number}"] = SimpleNamespace(relative_path=name, offset=0, length=1000 * len(text))
-    said = SimpleNamespace(state_dict_metadata=dict.fromkeys(about), storage_data=about, save=text)
-    (place / ".metadata").write_bytes(pickle.dumps(said))
-    return place
+        (folder / name).write_bytes(text * 1000)
+        entries[f"model.{number}"] = SimpleNamespace(relative_path=name, offset=0, length=1000 * len(text))
+    metadata = SimpleNamespace(state_dict_metadata=dict.fromkeys(entries), storage_data=entries, save=text)
+    (folder / ".metadata").write_bytes(pickle.dumps(metadata))
+    return folder
 
 
 @pytest.fixture
@@ -53,8 +53,8 @@ def run(tmp_path: Path) -> RunDir:
     return run
 
 
-def whole(bucket: Bucket) -> list[str]:
-    """Steps whose checkpoint looks whole."""
+def complete_steps(bucket: Bucket) -> list[str]:
+    """Return the names of the checkpoints in the bucket that appear complete."""
     names = [name.split("/") for name in bucket.files() if name.endswith("/.metadata")]
     return sorted(step for *_, step, _ in names)
 
@@ -63,12 +63,12 @@ def on_disk(run: RunDir) -> list[str]:
     return sorted(path.name for path in (run.path / "checkpoint").iterdir())
 
 
-def test_old_checkpoints_leave_the_disk_when_the_bucket_has_them(bucket: Bucket, run: RunDir) -> None:
+def test_old_checkpoints_are_deleted_locally_only_after_upload(bucket: Bucket, run: RunDir) -> None:
     for step in 5, 10, 15:
         save(run, step)
     bucket.write_error = "QuotaExceeded"
     assert not CheckpointUploader(run, ADDRESS).run()
-    assert on_disk(run) == ["step-10", "step-15", "step-5"], "none has left before its copy is there"
+    assert on_disk(run) == ["step-10", "step-15", "step-5"], "no checkpoint should be deleted before it is uploaded"
     (event,) = [json.loads(line) for line in next(run.path.glob("copies.*.jsonl")).read_text().splitlines()]
     assert (event["kind"], event["step"]) == ("copying", 5)
     assert event["problem"] == "no room is left (QuotaExceeded)"
@@ -76,11 +76,11 @@ def test_old_checkpoints_leave_the_disk_when_the_bucket_has_them(bucket: Bucket,
     bucket.write_error = ""
     assert CheckpointUploader(run, ADDRESS).run()
     assert on_disk(run) == ["step-10", "step-15"]
-    assert whole(bucket) == ["step-10", "step-15", "step-5"]
+    assert complete_steps(bucket) == ["step-10", "step-15", "step-5"]
     assert "llama/tft-50/run.json" in bucket.files()
 
 
-def test_a_copy_that_was_cut_does_not_look_whole_and_goes_on(bucket: Bucket, run: RunDir) -> None:
+def test_interrupted_upload_appears_incomplete_and_resumes(bucket: Bucket, run: RunDir) -> None:
     checkpoint = save(run, 5, parts=4)
     storage = RemoteFolder(ADDRESS)
     sent: list[str] = []
@@ -92,65 +92,67 @@ def test_a_copy_that_was_cut_does_not_look_whole_and_goes_on(bucket: Bucket, run
 
     with pytest.raises(RuntimeError, match="killed"):
         transfer.upload_checkpoint(checkpoint, storage, "checkpoint/step-5", on_progress)
-    assert whole(bucket) == []
+    assert complete_steps(bucket) == []
     parts = {name for name in bucket.files() if name.endswith("distcp")}
     assert len(parts) == 2
 
     written: list[str] = []
     bucket.after_request = lambda method, path: written.append(path) if method == "PUT" else None
     transfer.upload_checkpoint(checkpoint, storage, "checkpoint/step-5", lambda count: None)
-    assert whole(bucket) == ["step-5"]
-    assert len(written) == 3, "two parts, and last of all what makes it whole"
+    assert complete_steps(bucket) == ["step-5"]
+    assert len(written) == 3, "expected the two remaining shards, and then .metadata"
     assert written[-1].endswith("/.metadata")
 
 
-def test_a_checkpoint_comes_back_as_it_was(
+def test_download_restores_uploaded_checkpoint_and_resumes(
     bucket: Bucket, run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checkpoint = save(run, 5)
     target = tmp_path / "here"
-    told: list[int] = []
+    progress: list[int] = []
     for address in ADDRESS, f"file://{tmp_path}/archive":
         storage = RemoteFolder(address)
-        transfer.upload_checkpoint(checkpoint, storage, "checkpoint/step-5", told.append)
+        transfer.upload_checkpoint(checkpoint, storage, "checkpoint/step-5", progress.append)
         monkeypatch.setattr(remote_folder, "BLOCK_BYTES", 700)
-        there = RemoteFolder(f"{address}/checkpoint/step-5")
+        remote = RemoteFolder(f"{address}/checkpoint/step-5")
         (target / "of another save").mkdir(parents=True, exist_ok=True)
-        transfer.download_files(there, target, told.append)
+        transfer.download_files(remote, target, progress.append)
         assert {path.name for path in target.iterdir()} > {path.name for path in checkpoint.iterdir()}
         assert all((target / path.name).read_bytes() == path.read_bytes() for path in checkpoint.iterdir())
-        assert sum(told) >= 2 * 2 * 3000
-        told.clear()
+        assert sum(progress) >= 2 * 2 * 3000
+        progress.clear()
 
         (target / "__1_0.distcp").unlink()
         (target / ".metadata").unlink()
-        transfer.download_files(there, target, told.append)
-        assert told[0] > 3000, "what is here already"
+        transfer.download_files(remote, target, progress.append)
+        assert progress[0] > 3000, "progress should start with the bytes that are already downloaded"
         assert checkpoint_problem(target) == ""
-        told.clear()
+        progress.clear()
         shutil.rmtree(target)
 
 
-def test_another_save_of_the_same_step_takes_the_place_of_the_first(bucket: Bucket, run: RunDir) -> None:
-    """All replica groups were lost, the newest checkpoint was damaged, and the run has trained that step again."""
+def test_upload_replaces_earlier_save_of_same_step(bucket: Bucket, run: RunDir) -> None:
+    """All replica groups were lost, the latest checkpoint was corrupt, and the run has trained that step again."""
     storage = RemoteFolder(ADDRESS)
     transfer.upload_checkpoint(save(run, 5, b"one"), storage, "checkpoint/step-5", lambda count: None)
     assert UploadRecords(run, ADDRESS).pending_checkpoints()
     other = save(run, 5, b"two")
 
-    was_whole = []
+    complete_at_request = []
 
-    def look(method: str, path: str) -> None:
+    def record(method: str, path: str) -> None:
         if method == "DELETE" or (method == "PUT" and path.endswith("distcp")):
-            was_whole.append(whole(bucket))
+            complete_at_request.append(complete_steps(bucket))
 
-    bucket.after_request = look
+    bucket.after_request = record
     transfer.upload_checkpoint(other, storage, "checkpoint/step-5", lambda count: None)
-    assert was_whole == [[]] * 6, "two parts are written when all four objects are removed"
+    assert complete_at_request == [[]] * 6, (
+        "the two shards should be written only after all four old objects are deleted"
+    )
     assert storage.read("checkpoint/step-5/__0_0.distcp") == b"two" * 1000
 
 
-def test_a_run_is_refused_whose_bucket_does_not_take_its_checkpoints(bucket: Bucket) -> None:
+def test_storage_check_rejects_missing_bucket_and_used_address(bucket: Bucket) -> None:
     access.check_writable(f"s3://{BUCKET_NAME}/llama")
     assert not bucket.files(), "the probe object is deleted"
     with pytest.raises(UsageError, match=r"s3://nobody/llama: .*bucket does not exist"):
@@ -161,50 +163,50 @@ def test_a_run_is_refused_whose_bucket_does_not_take_its_checkpoints(bucket: Buc
         access.require_unused_address(ADDRESS)
 
 
-def test_a_run_is_refused_that_may_not_list_its_bucket(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = bucket._app
+def test_storage_check_rejects_bucket_without_list_permission(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = bucket._app
 
-    def refuse(environment: dict[str, Any], start: Any) -> Any:
+    def reject(environment: dict[str, Any], start: Any) -> Any:
         if "list-type=2" not in environment["QUERY_STRING"]:
-            return answer(environment, start)
+            return app(environment, start)
         start("403 Forbidden", [("Content-Type", "application/xml")])
         return [b"<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"]
 
-    monkeypatch.setattr(bucket, "_app", refuse)
+    monkeypatch.setattr(bucket, "_app", reject)
     with pytest.raises(UsageError, match=f"s3://{BUCKET_NAME}/llama: Access Denied"):
         access.check_writable(f"s3://{BUCKET_NAME}/llama")
 
 
-def test_servers_that_are_not_amazons_get_no_checksums(
+def test_upload_to_non_aws_server_sends_no_checksum_headers(
     bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some refuse them."""
-    answer = bucket._app
+    """Some servers reject these headers."""
+    app = bucket._app
     headers: list[set[str]] = []
 
-    def look(environment: dict[str, Any], start: Any) -> Any:
+    def record(environment: dict[str, Any], start: Any) -> Any:
         if environment["REQUEST_METHOD"] == "PUT":
             headers.append({name for name in environment if re.search("CHECKSUM|TRAILER", name)})
-        return answer(environment, start)
+        return app(environment, start)
 
-    monkeypatch.setattr(bucket, "_app", look)
+    monkeypatch.setattr(bucket, "_app", record)
     transfer.upload_checkpoint(save(run, 5), RemoteFolder(ADDRESS), "checkpoint/step-5", lambda count: None)
-    assert headers == [set()] * 4, "two parts, the mark of the save, and .metadata"
+    assert headers == [set()] * 4, "expected two shards, the save's marker and .metadata"
 
 
-@pytest.mark.parametrize(("style", "place"), [("path", "/lake/run.json"), ("virtual", "/run.json")])
-def test_a_server_behind_a_proxy_gets_the_bucket_where_it_wants_it(
-    style: str, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("style", "path"), [("path", "/lake/run.json"), ("virtual", "/run.json")])
+def test_s3_client_uses_proxy_and_addressing_style_of_aws_profile(
+    style: str, path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Amazon's tools are told so in their file, which also has the address and the credentials."""
-    asked: list[dict[str, str]] = []
+    """The AWS config file also provides the endpoint and the credentials."""
+    requests: list[dict[str, str]] = []
 
-    def answer(environment: dict[str, Any], start: Any) -> list[bytes]:
-        asked.append(environment)
+    def respond(environment: dict[str, Any], start: Any) -> list[bytes]:
+        requests.append(environment)
         start("200 OK", [("Content-Length", "2"), ("Last-Modified", "Tue, 22 Dec 2026 12:00:00 GMT"), ("ETag", "1")])
         return [b"{}"]
 
-    server = make_server("127.0.0.1", 0, answer)
+    server = make_server("127.0.0.1", 0, respond)
     threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
     monkeypatch.delenv("AWS_ENDPOINT_URL", raising=False)
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
@@ -218,17 +220,17 @@ def test_a_server_behind_a_proxy_gets_the_bucket_where_it_wants_it(
     )
     assert RemoteFolder(f"s3://{BUCKET_NAME}").read("run.json") == b"{}"
     server.shutdown()
-    (said,) = asked
-    assert said["PATH_INFO"] == place
-    assert said["HTTP_HOST"].startswith("lake." if style == "virtual" else "localhost")
-    assert "Credential=known/" in said["HTTP_AUTHORIZATION"]
+    (request,) = requests
+    assert request["PATH_INFO"] == path
+    assert request["HTTP_HOST"].startswith("lake." if style == "virtual" else "localhost")
+    assert "Credential=known/" in request["HTTP_AUTHORIZATION"]
 
 
-def test_checkpoints_are_found_at_google(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_latest_complete_checkpoint_is_found_in_google_cloud_storage(monkeypatch: pytest.MonkeyPatch) -> None:
     names = ["run.json", "checkpoint/step-5/.metadata", "checkpoint/step-5/__0_0.distcp", "checkpoint/step-10/a"]
 
-    def answer(environment: dict[str, Any], start: Any) -> list[bytes]:
-        """A list as Google's server gives it."""
+    def respond(environment: dict[str, Any], start: Any) -> list[bytes]:
+        """Respond with a listing in the format of Google Cloud Storage."""
         prefix = parse_qs(environment["QUERY_STRING"])["prefix"][0]
         below = [name.partition("/") for name in (f"llama/{name}".removeprefix(prefix) for name in names)]
         below = [(name, slash) for name, slash, _ in below if name != "llama"]
@@ -244,7 +246,7 @@ def test_checkpoints_are_found_at_google(monkeypatch: pytest.MonkeyPatch) -> Non
         start("200 OK", [("Content-Type", "application/xml")])
         return [f"<ListBucketResult>{files}{folders}</ListBucketResult>".encode()]
 
-    server = make_server("127.0.0.1", 0, answer)
+    server = make_server("127.0.0.1", 0, respond)
     threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
     key = {"gcs_base_url": f"http://127.0.0.1:{server.port}", "disable_oauth": True}
     key |= dict.fromkeys(("client_email", "private_key", "private_key_id"), "")
@@ -256,134 +258,134 @@ def test_checkpoints_are_found_at_google(monkeypatch: pytest.MonkeyPatch) -> Non
     server.shutdown()
 
 
-def test_a_bucket_that_replaces_no_object_can_be_used_twice() -> None:
-    """Google's do so while a retention policy holds, and for users who may not delete."""
-    there: dict[str, bytes] = {}
+def test_access_probe_is_repeatable_on_bucket_without_delete_permission() -> None:
+    """Google's buckets behave this way under a retention policy, and for users who may not delete."""
+    objects: dict[str, bytes] = {}
 
     def write(name: str, content: bytes) -> None:
-        if name in there or len(there) == 2:
+        if name in objects or len(objects) == 2:
             raise PermissionError("storage.objects.delete")
-        there[name] = content
+        objects[name] = content
 
     def remove(name: str) -> None:
         raise PermissionError("storage.objects.delete")
 
-    stand_in = SimpleNamespace(list=lambda name="": there, write=write, read=there.__getitem__, remove=remove)
-    access.probe_access(stand_in, print)  # type: ignore[arg-type]
-    access.probe_access(stand_in, print)  # type: ignore[arg-type]
+    fake_storage = SimpleNamespace(list=lambda name="": objects, write=write, read=objects.__getitem__, remove=remove)
+    access.probe_access(fake_storage, print)  # type: ignore[arg-type]
+    access.probe_access(fake_storage, print)  # type: ignore[arg-type]
     with pytest.raises(PermissionError):
-        access.probe_access(stand_in, print)  # type: ignore[arg-type]
+        access.probe_access(fake_storage, print)  # type: ignore[arg-type]
 
 
-def test_a_file_of_azure_is_the_same_after_it_was_read() -> None:
-    about = {"name": "a", "etag": "1", "last_accessed_on": 1}
+def test_azure_file_version_ignores_access_time() -> None:
+    info = {"name": "a", "etag": "1", "last_accessed_on": 1}
     azure = RemoteFolder("memory://lake")
-    azure._fs = SimpleNamespace(info=lambda path: about)
+    azure._fs = SimpleNamespace(info=lambda path: info)
     before = azure.version("a")
-    about["last_accessed_on"] = 2
+    info["last_accessed_on"] = 2
     assert azure.version("a") == before
-    about["etag"] = "2"
+    info["etag"] = "2"
     assert azure.version("a") != before
 
 
-def test_a_slow_bucket_is_waited_for_but_not_for_ever(bucket: Bucket) -> None:
+def test_storage_tolerates_slow_bucket_until_idle_timeout(bucket: Bucket) -> None:
     bucket.write_delay = 4.0  # pyarrow would give up after three
     access.check_writable(f"s3://{BUCKET_NAME}/llama")
     with pytest.raises(StorageError, match="no response"):
         access.run_with_timeout(f"s3://{BUCKET_NAME}/llama", access.probe_access, idle_timeout=1.0)
 
 
-def test_a_copy_that_hangs_is_given_up(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_upload_times_out(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copier, "TRANSFER_IDLE_TIMEOUT_SECONDS", 0.3)
     bucket.write_delay = 1.0
     save(run, 5)
-    told: list[str] = []
-    assert not CheckpointUploader(run, ADDRESS, told.append).run()
-    assert told == ["could not upload step 5: no response for 0.3 s"]
+    messages: list[str] = []
+    assert not CheckpointUploader(run, ADDRESS, messages.append).run()
+    assert messages == ["could not upload step 5: no response for 0.3 s"]
 
 
-def test_keys_that_have_ended_make_room_for_new_ones(
+def test_upload_reloads_credentials_after_token_expires(
     bucket: Bucket, run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A single sign-on gives keys for some hours. New ones are in the files of Amazon's tools."""
-    answer = bucket._app
+    """Single sign-on issues keys for a few hours. The renewed keys are in the AWS credentials file."""
+    app = bucket._app
 
-    def refuse(environment: dict[str, Any], start: Any) -> Any:
+    def reject(environment: dict[str, Any], start: Any) -> Any:
         if environment.get("HTTP_X_AMZ_SECURITY_TOKEN") != "old":
-            return answer(environment, start)
+            return app(environment, start)
         start("403 Forbidden", [("Content-Type", "application/xml")])
         return [b"<Error><Code>ExpiredToken</Code><Message>The token has expired</Message></Error>"]
 
-    monkeypatch.setattr(bucket, "_app", refuse)
+    monkeypatch.setattr(bucket, "_app", reject)
     (tmp_path / "credentials").write_text("[default]\naws_access_key_id = new\naws_secret_access_key = new-secret\n")
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
     monkeypatch.setenv("AWS_SESSION_TOKEN", "old")
     save(run, 5)
 
-    copies = CheckpointUploader(run, ADDRESS)
-    assert not copies.run()
-    assert copies.run()
-    assert whole(bucket) == ["step-5"]
+    uploader = CheckpointUploader(run, ADDRESS)
+    assert not uploader.run()
+    assert uploader.run()
+    assert complete_steps(bucket) == ["step-5"]
 
 
-def test_the_guardian_has_the_checkpoints_copied(run: RunDir, tmp_path: Path) -> None:
-    """Two guardians do no harm, on two machines."""
+def test_upload_supervisors_upload_all_checkpoints_concurrently(run: RunDir, tmp_path: Path) -> None:
+    """Two guardians on different machines may upload at the same time."""
     address = f"file://{tmp_path}/archive/tft-50"
     run.manifest_path.unlink()
     run.create(replace(MANIFEST, storage=address, keep_latest=1))
-    keepers = UploadSupervisor(run), UploadSupervisor(run)
+    supervisors = UploadSupervisor(run), UploadSupervisor(run)
     for step in 5, 10:
         save(run, step)
-    for keeper in keepers:
-        keeper.start_if_needed([5, 10])
-    for keeper in keepers:
-        keeper.wait_for_uploads()
+    for supervisor in supervisors:
+        supervisor.start_if_needed([5, 10])
+    for supervisor in supervisors:
+        supervisor.wait_for_uploads()
 
     assert on_disk(run) == ["step-10"]
 
     save(run, 15)
-    keepers[0].wait_for_uploads()
-    assert uploaded_steps(run) == {address: [5, 10, 15]}, "the last one, of which the guardian has not heard"
+    supervisors[0].wait_for_uploads()
+    assert uploaded_steps(run) == {address: [5, 10, 15]}, (
+        "the last checkpoint should be uploaded without being announced"
+    )
     assert checkpoint_problem(tmp_path / "archive/tft-50/checkpoint/step-5") == ""
 
 
-def test_a_copy_that_is_not_complete_is_passed_over(bucket: Bucket, run: RunDir, tmp_path: Path) -> None:
+def test_download_run_skips_incomplete_upload(bucket: Bucket, run: RunDir, tmp_path: Path) -> None:
     for step in 5, 10:
         transfer.upload_checkpoint(
             save(run, step), RemoteFolder(ADDRESS), f"checkpoint/step-{step}", lambda count: None
         )
     RemoteFolder(ADDRESS).remove("checkpoint/step-10/.metadata")
     outputs = Outputs(tmp_path / "outputs")
-    told: list[str] = []
+    messages: list[str] = []
 
     with pytest.raises(UsageError, match=f"{ADDRESS} is not a run: it contains checkpoint"):
-        download.download_run(outputs, ADDRESS, told.append)
+        download.download_run(outputs, ADDRESS, messages.append)
 
     RemoteFolder(ADDRESS).write("run.json", run.manifest_path.read_bytes())
-    there, step = download.download_run(outputs, ADDRESS, told.append)
-    assert told[0] == f"the upload of step 10 to {ADDRESS} is incomplete"
-    assert (there.manifest(), step, on_disk(there)) == (run.manifest(), 5, [".step-5.lock", "step-5"])
+    downloaded, step = download.download_run(outputs, ADDRESS, messages.append)
+    assert messages[0] == f"the upload of step 10 to {ADDRESS} is incomplete"
+    assert (downloaded.manifest(), step, on_disk(downloaded)) == (run.manifest(), 5, [".step-5.lock", "step-5"])
 
 
 @pytest.mark.parametrize(
     "address", ["s3://AKIA:hush@lake/llama", "s3://hush@lake/llama", "s3://lake/llama?token=hush", "hush", "s3://"]
 )
-def test_an_address_with_a_password_is_refused_and_not_shown(address: str) -> None:
+def test_storage_address_with_credentials_is_rejected_and_not_shown(address: str) -> None:
     for use in lambda: resolve_settings({"storage": address}, {}), lambda: download.validate_address(address):
-        with pytest.raises(UsageError, match="s3://BUCKET/FOLDER") as refused:
+        with pytest.raises(UsageError, match="s3://BUCKET/FOLDER") as error:
             use()
-        assert "hush" not in str(refused.value)
+        assert "hush" not in str(error.value)
 
 
-def test_no_secret_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_error_message_redacts_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MY_SECRET", "hush-hush")
     error = OSError("GET /lake?X-Amz-Signature=abc123&x=1 by hush-hush: refused")
     assert format_storage_error(error) == "GET /lake?X-Amz-Signature=…&x=1 by …: refused"
 
 
-def test_a_failed_upload_of_the_config_file_is_retried(
-    bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_upload_of_config_file_is_retried(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     run.config.write_text("[training]\n")
     save(run, 5)
     write = RemoteFolder.write

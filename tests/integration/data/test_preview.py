@@ -1,4 +1,4 @@
-"""What a person sees of a dataset: how its texts come back from their tokens."""
+"""Tests of the dataset preview, which decodes sample documents for the user."""
 
 from __future__ import annotations
 
@@ -20,60 +20,65 @@ STORY = 'def greet(name):\n\tprint("Hello, Zürich")\nENDS HERE in 北京'
 
 @pytest.fixture(autouse=True)
 def _in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(convert, "worker_pool", ThreadPoolExecutor)  # processes take a second each time
+    # Starting processes would take a second for each import.
+    monkeypatch.setattr(convert, "worker_pool", ThreadPoolExecutor)
 
 
-def keeps_all(folder: Path) -> Path:
+def lossless_tokenizer(folder: Path) -> Path:
     tokenizer_training.train_tokenizer([STORY], 300, folder)
     return folder
 
 
-def like_bert(folder: Path) -> Path:
-    """It writes words in small letters, with a space between them, and does not know Chinese."""
-    made = Tokenizer(models.WordPiece(unk_token="[UNK]"))
-    made.normalizer = normalizers.BertNormalizer()
-    made.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
-    made.decoder = decoders.WordPiece()
-    made.train_from_iterator([STORY.replace("北京", "")], trainers.WordPieceTrainer(special_tokens=["[UNK]", "[SEP]"]))
+def bert_tokenizer(folder: Path) -> Path:
+    """Train a tokenizer that lowercases text, normalizes whitespace and has no Chinese characters."""
+    tokenizer = Tokenizer(models.WordPiece(unk_token="[UNK]"))
+    tokenizer.normalizer = normalizers.BertNormalizer()
+    tokenizer.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
+    tokenizer.decoder = decoders.WordPiece()
+    tokenizer.train_from_iterator(
+        [STORY.replace("北京", "")], trainers.WordPieceTrainer(special_tokens=["[UNK]", "[SEP]"])
+    )
     folder.mkdir()
-    made.save(str(folder / "tokenizer.json"))
+    tokenizer.save(str(folder / "tokenizer.json"))
     (folder / "tokenizer_config.json").write_text(json.dumps({"eos_token": "[SEP]"}))
     return folder
 
 
-def shown(tmp_path: Path, tokenizer: Path, *texts: str) -> list[str]:
+def import_and_preview(tmp_path: Path, tokenizer: Path, *texts: str) -> list[str]:
     (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps({'text': text})}\n" for text in texts))
     return [*preview.preview_lines(command.import_text(tmp_path, "mine", [tmp_path / "a.jsonl"], tokenizer, print))]
 
 
-def test_texts_are_shown_as_their_tokens_say_them(tmp_path: Path) -> None:
-    title, story, literal, long, legend, of_escapes = shown(
-        tmp_path, keeps_all(tmp_path / "t"), STORY, r"a\nb<|end|>", "x " * 999
+def test_preview_shows_decoded_documents_with_visible_special_tokens(tmp_path: Path) -> None:
+    title, story, literal, long, legend, escape_hint = import_and_preview(
+        tmp_path, lossless_tokenizer(tmp_path / "t"), STORY, r"a\nb<|end|>", "x " * 999
     )
     assert re.match(r"mine has 3 documents with [\d,]+ tokens, 6\d\d each on average\. The model reads:", title)
     line = 'def greet(name):↵⇥print("Hello, Zürich")↵ENDS HERE in 北京'
     assert story.strip() == f"«<|begin|>»{line}«<|end|>»"
-    assert literal.strip() == r"«<|begin|>»a\nb<|end|>«<|end|>»", "what looks like a line end or a token, and is none"
+    assert literal.strip() == r"«<|begin|>»a\nb<|end|>«<|end|>»", (
+        "literal escapes and token names should be distinguishable from real ones"
+    )
     assert long.strip() == f"«<|begin|>»{'x ' * 74}x…«<|end|>»"
     assert "a newline" in legend
-    assert "with --unescape" in of_escapes
+    assert "with --unescape" in escape_hint
 
 
-def test_records_that_are_written_as_texts_are_named(tmp_path: Path) -> None:
-    tokenizer = keeps_all(tmp_path / "t")
+def test_preview_warns_about_serialized_records(tmp_path: Path) -> None:
+    tokenizer = lossless_tokenizer(tmp_path / "t")
     chat = [{"role": "user", "content": "Hi"}]
-    assert "--field NAME.PART" in shown(tmp_path, tokenizer, json.dumps(chat), str(chat[0]))[-1]
-    assert "--field" not in shown(tmp_path, tokenizer, json.dumps(chat), "a text")[-1]
+    assert "--field NAME.PART" in import_and_preview(tmp_path, tokenizer, json.dumps(chat), str(chat[0]))[-1]
+    assert "--field" not in import_and_preview(tmp_path, tokenizer, json.dumps(chat), "a text")[-1]
 
 
-def test_what_a_tokenizer_cannot_write_is_named(tmp_path: Path) -> None:
-    *_, last = shown(tmp_path, like_bert(tmp_path / "t"), STORY)
+def test_preview_lists_what_tokenizer_does_not_preserve(tmp_path: Path) -> None:
+    *_, last = import_and_preview(tmp_path, bert_tokenizer(tmp_path / "t"), STORY)
     assert "does not preserve capital letters, newlines, tabs, repeated spaces, accents, non-Latin scripts; if" in last
 
 
-def test_texts_that_are_there_twice_are_named(tmp_path: Path) -> None:
-    tokenizer = keeps_all(tmp_path / "t")
-    *_, last = shown(tmp_path, tokenizer, STORY, "one", STORY)
+def test_preview_warns_about_duplicate_documents(tmp_path: Path) -> None:
+    tokenizer = lossless_tokenizer(tmp_path / "t")
+    *_, last = import_and_preview(tmp_path, tokenizer, STORY, "one", STORY)
     assert last.startswith("of 2 sampled documents, 2 occur more than once (for example, in a and a),")
 
     copy = tmp_path / "copy of a.txt"
@@ -85,8 +90,8 @@ def test_texts_that_are_there_twice_are_named(tmp_path: Path) -> None:
     assert last.startswith("copy of a has the same text as b, so the model reads it twice")
 
 
-def test_the_command_text_shows_a_dataset_again(tmp_path: Path) -> None:
-    said = shown(tmp_path, keeps_all(tmp_path / "t"), "one", "two")
+def test_text_command_prints_preview_of_existing_dataset(tmp_path: Path) -> None:
+    expected = import_and_preview(tmp_path, lossless_tokenizer(tmp_path / "t"), "one", "two")
     for name in ("mine", str(tmp_path / "assets" / "mine")):
-        done = CliRunner().invoke(app, ["text", name, "--outputs", str(tmp_path)])
-        assert done.stdout.splitlines() == said
+        result = CliRunner().invoke(app, ["text", name, "--outputs", str(tmp_path)])
+        assert result.stdout.splitlines() == expected

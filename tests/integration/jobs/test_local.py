@@ -1,4 +1,4 @@
-"""Runs without Slurm, with small programs as replica groups."""
+"""Tests of local runs without Slurm, with small shell programs as replica groups."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ def run(hostile_dir: Path) -> RunDir:
     return run
 
 
-def start(run: RunDir, *texts: str) -> Thread:
-    """Start a run whose replica groups are texts of the shell."""
+def start(run: RunDir, *scripts: str) -> Thread:
+    """Start a run with one replica group for each shell script in ``scripts``, and return the supervising thread."""
     held = contextlib.ExitStack()
     lock = acquire_lock(run.local_lock)
     assert lock is not None
     held.enter_context(lock)
     environments = [
-        {"PATH": os.environ["PATH"], "TEXT": text, "ONCE": str(run.path / f"once-{replica}")}
-        for replica, text in enumerate(texts)
+        {"PATH": os.environ["PATH"], "TEXT": script, "ONCE": str(run.path / f"once-{replica}")}
+        for replica, script in enumerate(scripts)
     ]
     thread = Thread(target=local.supervise_groups, args=(run, ["/bin/sh", "-c", 'eval "$TEXT"'], environments, held))
     thread.start()
@@ -61,11 +61,11 @@ def states(run: RunDir) -> set[str]:
     return {job.state for job in Slurm(FakeRun()).tasks(run)}
 
 
-def test_groups_are_started_again_as_slurm_requeues_them(run: RunDir) -> None:
+def test_local_groups_restart_after_kill_or_requeue_exit_code(run: RunDir) -> None:
     again = '[ -e "$ONCE" ] && echo again && exit 0; touch "$ONCE"; '
     record_event(run.events(1), LaunchEvent(nodes=["here"]), replica=1, attempt=1)
-    started = start(run, "echo here", again + "kill -9 $$", again + "exit 75", "exit 3; echo no")
-    started.join()
+    supervisor = start(run, "echo here", again + "kill -9 $$", again + "exit 75", "exit 3; echo no")
+    supervisor.join()
 
     outputs = [run.log(replica, "out").read_text() for replica in range(4)]
     assert outputs == ["here\n", "again\n", "again\n", ""]
@@ -77,25 +77,25 @@ def test_groups_are_started_again_as_slurm_requeues_them(run: RunDir) -> None:
     assert states(run) == {"COMPLETED"}
 
 
-def test_a_launcher_that_is_always_killed_is_given_up(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeatedly_killed_local_launcher_is_given_up(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "POLL_INTERVAL_SECONDS", 0.01)
     record_event(run.events(0), LaunchEvent(nodes=["here"]), replica=0, attempt=1)
     start(run, "kill -9 $$").join()
-    ends = [event["next"] for event in events(run, 0) if event["kind"] == "exit"]
-    assert ends == ["requeued"] * MAX_REQUEUES + ["given up"]
+    next_actions = [event["next"] for event in events(run, 0) if event["kind"] == "exit"]
+    assert next_actions == ["requeued"] * MAX_REQUEUES + ["given up"]
 
 
-def test_a_launcher_that_is_killed_after_a_cancellation_is_not_restarted(run: RunDir) -> None:
+def test_local_launcher_killed_after_cancel_is_not_restarted(run: RunDir) -> None:
     record_event(run.events(0), LaunchEvent(nodes=["here"]), replica=0, attempt=1)
     runs.record_user_event(run, CancelEvent(by="user"))
     start(run, "echo started; kill -9 $$").join()
     assert run.log(0, "out").read_text() == "started\n"
 
 
-def test_a_cancelled_run_ends_though_a_group_does_not_want_to(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_kills_local_group_that_ignores_sigterm(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "KILL_TIMEOUT_SECONDS", 0.2)
     stubborn = "trap '' TERM; touch \"$ONCE\"; while :; do sleep 0.05; done"
-    started = start(run, "exec sleep 60", stubborn)
+    supervisor = start(run, "exec sleep 60", stubborn)
     while not (run.path / "once-1").exists():
         time.sleep(0.01)
 
@@ -105,13 +105,13 @@ def test_a_cancelled_run_ends_though_a_group_does_not_want_to(run: RunDir, monke
         scale.scale(run, 3, Slurm(FakeRun()), {}, print)
 
     cancel(run, Slurm(FakeRun()), print, now=True)
-    started.join()
+    supervisor.join()
 
     assert states(run) == {"CANCELLED"}
     assert [path for path in run.path.glob("*.jsonl") if '"cancel"' in path.read_text()]
 
 
-def test_nothing_survives_the_process_that_was_started(run: RunDir) -> None:
+def test_local_groups_exit_when_supervisor_is_killed(run: RunDir) -> None:
     code = (
         "import contextlib, pathlib, sys; from launcher.jobs.local import RunDir, supervise_groups\n"
         "folder, undo = RunDir(pathlib.Path(sys.argv[1])), contextlib.ExitStack()\n"
@@ -135,7 +135,7 @@ def test_nothing_survives_the_process_that_was_started(run: RunDir) -> None:
         time.sleep(0.05)
 
 
-def test_a_machine_is_shared_by_the_groups() -> None:
+def test_local_run_divides_gpus_among_groups() -> None:
     settings = resolve_settings({"replicas": 2}, {})
     shared, gpus = resolve_local_settings(settings, {"CUDA_VISIBLE_DEVICES": "0,2,4,6,GPU-x"})
     assert (shared.local_world_size, shared.interface, shared.node_address) == (2, "lo", "127.0.0.1")
@@ -143,7 +143,7 @@ def test_a_machine_is_shared_by_the_groups() -> None:
     assert resolve_local_settings(resolve_settings({"replicas": 9, "device": "cpu"}, {}), {})[0].local_world_size == 2
 
 
-def test_more_groups_than_gpus_are_refused() -> None:
+def test_local_run_with_too_few_gpus_is_rejected() -> None:
     with pytest.raises(UsageError, match="3 replica groups of 2 ranks need 6 GPUs"):
         resolve_local_settings(
             resolve_settings({"replicas": 3, "ranks_per_node": 2}, {}), {"CUDA_VISIBLE_DEVICES": "0,1,2,3"}

@@ -1,4 +1,4 @@
-"""A torchrun that waits with its imports done takes over the next start."""
+"""A standby torchrun, which has already done its imports, takes over the next attempt."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from launcher.train.hooks.hook_config import HOOKS_VARIABLE
 pytestmark = pytest.mark.torch
 
 
-def test_it_starts_the_ranks_with_what_is_new(tmp_path: Path) -> None:
+def test_standby_torchrun_starts_ranks_with_new_environment_and_resume_flags(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("import os, sys; print(sys.argv[1:], os.environ['TRY'])")
-    words = [f"{os.path.dirname(sys.executable)}/torchrun", "--nproc-per-node=2", f"{tmp_path}/train.py", "--lr=1"]
-    start = SimpleNamespace(flags=words, folder=str(tmp_path), node=0, resume_flags=[])
+    argv = [f"{os.path.dirname(sys.executable)}/torchrun", "--nproc-per-node=2", f"{tmp_path}/train.py", "--lr=1"]
+    spec = SimpleNamespace(flags=argv, folder=str(tmp_path), node=0, resume_flags=[])
 
     def env(number: int) -> dict[str, str]:
         names = ("TFT_RANKS", "TFT_SOCKETS")
@@ -44,15 +44,15 @@ def test_it_starts_the_ranks_with_what_is_new(tmp_path: Path) -> None:
             "TRY": str(number),
         }
 
-    spare = StandbyTorchrun(start, env(1))  # type: ignore[arg-type]
-    start.resume_flags = ["--resume"]
+    standby = StandbyTorchrun(spec, env(1))  # type: ignore[arg-type]
+    spec.resume_flags = ["--resume"]
     log = tmp_path / "2.log"
-    process = spare.activate(start, env(2), log)  # type: ignore[arg-type]
+    process = standby.activate(spec, env(2), log)  # type: ignore[arg-type]
     assert process is not None
     assert process.wait(100) == 0, log.read_text()
     assert log.read_text().splitlines().count("['--lr=1', '--resume'] 2") == 2
 
-    spare = StandbyTorchrun(start, env(3))  # type: ignore[arg-type]
-    start.flags = [*words, "--another"]
-    assert spare.activate(start, env(4), log) is None  # type: ignore[arg-type]
-    assert spare._process.wait(100) == 0, "it ends when nobody needs it"
+    standby = StandbyTorchrun(spec, env(3))  # type: ignore[arg-type]
+    spec.flags = [*argv, "--another"]
+    assert standby.activate(spec, env(4), log) is None  # type: ignore[arg-type]
+    assert standby._process.wait(100) == 0, "an unused standby should exit"

@@ -68,7 +68,7 @@ def assert_both_clients_work() -> None:
     assert client.get_object(Bucket=BUCKET_NAME, Key="team/llama/from-launcher")["Body"].read() == b"two"
 
 
-def test_virtual_addressing_with_the_s3_endpoint_variable(
+def test_s3_supports_virtual_addressing_with_endpoint_variable(
     bucket: Bucket, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def lacks_bucket_in_host(request: Request) -> bool:
@@ -84,21 +84,21 @@ def test_virtual_addressing_with_the_s3_endpoint_variable(
     assert_both_clients_work()
 
 
-def test_region_from_the_config_file(bucket: Bucket, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_uses_region_from_config_file(bucket: Bucket, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     reject(bucket, lambda request: "/eu-north1/" not in request["HTTP_AUTHORIZATION"])
     config.write_text("[default]\nregion = eu-north1\n")
     monkeypatch.delenv("AWS_DEFAULT_REGION")
     assert_both_clients_work()
 
 
-def test_region_from_the_variable_of_the_aws_cli(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_uses_region_from_aws_region_variable(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     reject(bucket, lambda request: "/eu-north1/" not in request["HTTP_AUTHORIZATION"])
     monkeypatch.setenv("AWS_REGION", "eu-north1")
     RemoteFolder(ADDRESS).write("file", b"one")
     assert RemoteFolder(ADDRESS).read("file") == b"one"
 
 
-def test_bucket_in_another_region(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_follows_redirect_to_region_of_bucket(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     app = bucket._app
 
     def redirect(request: Request, start: Any) -> Any:
@@ -113,7 +113,7 @@ def test_bucket_in_another_region(bucket: Bucket, monkeypatch: pytest.MonkeyPatc
     assert_both_clients_work()
 
 
-def test_credentials_limited_to_one_prefix(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_works_with_credentials_limited_to_one_prefix(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     def is_outside_prefix(request: Request) -> bool:
         prefix = parse_qs(request["QUERY_STRING"]).get("prefix", [""])[0]
         return not (request["PATH_INFO"].startswith(f"/{BUCKET_NAME}/team/") or prefix.startswith("team/"))
@@ -138,14 +138,14 @@ def certificate(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     server.server_close()
 
 
-def test_private_ca_bundle(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_trusts_aws_ca_bundle(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UsageError, match="CERTIFICATE_VERIFY_FAILED"):
         access.check_writable(ADDRESS)
     monkeypatch.setenv("AWS_CA_BUNDLE", certificate)
     assert_both_clients_work()
 
 
-def test_private_ca_in_the_system_store(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_trusts_private_ca_in_system_store(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", certificate)
     RemoteFolder(ADDRESS).write("file", b"one")
     assert RemoteFolder(ADDRESS).read("file") == b"one"
@@ -182,7 +182,7 @@ def large_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("requires_md5", [False, True])
-def test_multipart_round_trip(bucket: Bucket, large_file: Path, requires_md5: bool) -> None:
+def test_s3_multipart_upload_and_download_preserve_file(bucket: Bucket, large_file: Path, requires_md5: bool) -> None:
     def lacks_checksum(request: Request) -> bool:
         body = request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
         request["wsgi.input"] = io.BytesIO(body)
@@ -217,7 +217,7 @@ def test_truncated_download_is_retried(bucket: Bucket) -> None:
     assert RemoteFolder(ADDRESS).read("file") == b"complete"
 
 
-def test_listing_spans_pages(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_listing_spans_pages(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MOTO_S3_DEFAULT_MAX_KEYS", "2")
     storage = RemoteFolder(ADDRESS)
     for name in "a", "b", "c/d", "e", "f":

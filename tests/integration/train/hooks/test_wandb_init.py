@@ -89,7 +89,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 
 @pytest.mark.timeout(200)
-def test_restart_continues_the_curve(shell: Shell) -> None:
+def test_restart_continues_same_wandb_run(shell: Shell) -> None:
     shell.run("""
         assert "WANDB_SERVICE" not in os.environ, "the monitor's W&B session must stay private"
         run = wandb.init(None, "mine", name=f"run-{time.time()}", resume="allow", settings=wandb.Settings(quiet=True))
@@ -105,14 +105,14 @@ def test_restart_continues_the_curve(shell: Shell) -> None:
 
 
 @pytest.mark.release
-def test_ranks_never_share_a_run(shell: Shell) -> None:
+def test_ranks_never_share_wandb_run(shell: Shell) -> None:
     both = f"RANK=0 {sys.executable} train.py & RANK=1 {sys.executable} train.py; code=$?; wait; exit $code"
     shell.run("train(wandb.init())", "bash", "-c", both)
     assert (shell.curves(), shell.groups()) == ([ALL_STEPS] * 2, {shell.name})
 
 
 @pytest.mark.release
-def test_script_with_several_runs_is_only_grouped(shell: Shell) -> None:
+def test_several_wandb_runs_of_script_are_grouped_but_not_resumed(shell: Shell) -> None:
     shell.run("""
         if not is_restart:
             with wandb.init() as run:
@@ -134,14 +134,14 @@ def test_script_with_several_runs_is_only_grouped(shell: Shell) -> None:
     ],
     ids=["arguments", "settings", "setup", "variables", "another project"],
 )
-def test_choices_of_the_user_win(shell: Shell, call: str) -> None:
+def test_users_wandb_settings_override_launcher_defaults(shell: Shell, call: str) -> None:
     shell.run(f"{call}; train(wandb.run)")
     assert (shell.curves(), shell.groups()) == ([FIRST_STEPS, LAST_STEPS], {"mine"})
 
 
 @pytest.mark.release
 @pytest.mark.timeout(200)
-def test_outage_does_not_prevent_a_restart(shell: Shell) -> None:
+def test_wandb_outage_does_not_prevent_restart(shell: Shell) -> None:
     shell.start("""
         run = wandb.init(settings={"init_timeout": 3 if is_restart else 60})
         wait_for("outage")
@@ -173,7 +173,7 @@ def test_stop_button_ends_the_command_without_a_restart(shell: Shell) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(200)
-def test_command_that_is_given_up_shows_as_failed(shell: Shell) -> None:
+def test_abandoned_command_shows_as_failed_in_wandb(shell: Shell) -> None:
     shell.start("1 / 0", "bash", "-c", "exit 3")
     assert shell.wait() == 3
     (monitor,) = shell.server.runs_of_type("controller")
