@@ -1,8 +1,7 @@
-"""What tests on a CPU need of torchtitan's models. The trainer imports this with ``--experimental.custom_import``.
+"""Adapts torchtitan's models for CPU tests. The trainer imports this module with ``--experimental.custom_import``.
 
-- A small model with experts.
-- Context parallelism: torch 2.13 has no rule for its attention on a CPU. Here the ranks gather all keys and values. All
-  else is that of torchtitan.
+It adds a small mixture-of-experts model. It also replaces the attention of context parallelism, which torch 2.13 does
+not implement on CPU, with one in which the ranks gather all keys and values.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from torchtitan.models.llama4 import llama4_args
 from torchtitan.models.moe import MoEArgs
 
 
-def places(rank: int, ranks: int, length: int) -> torch.Tensor:
-    """Which tokens a rank has: a part from the beginning of the text, and one from its end."""
+def token_positions(rank: int, ranks: int, length: int) -> torch.Tensor:
+    """Return the positions of a rank's tokens: one chunk from the start of the sequence and one from its end."""
     parts = torch.arange(length).chunk(2 * ranks)
     return torch.cat([parts[rank], parts[-1 - rank]])
 
@@ -33,9 +32,9 @@ def attention(
     assert is_causal
     rank, ranks, length = mesh.get_local_rank(), mesh.size(), q.shape[2] * mesh.size()
     keys, values = (all_gather_single_autograd(each.contiguous(), 2, mesh.get_group()) for each in (k, v))
-    every = torch.cat([places(each, ranks, length) for each in range(ranks)])
-    sees = places(rank, ranks, length)[:, None] >= every[None, :]
-    return scaled_dot_product_attention(q, keys, values, attn_mask=sees, **options)
+    all_positions = torch.cat([token_positions(each, ranks, length) for each in range(ranks)])
+    mask = token_positions(rank, ranks, length)[:, None] >= all_positions[None, :]
+    return scaled_dot_product_attention(q, keys, values, attn_mask=mask, **options)
 
 
 def apply(modules: Sequence[nn.Module], mesh: Any, kind: str) -> None:
@@ -45,5 +44,5 @@ def apply(modules: Sequence[nn.Module], mesh: Any, kind: str) -> None:
 
 
 parallelize.apply_cp_to_attention_module = apply
-small = {"dim": 32, "n_layers": 2, "n_heads": 4, "moe_args": MoEArgs(num_experts=4)}
-llama4_args["debugmodel"] = dataclasses.replace(llama4_args["debugmodel"], **small)
+small_sizes = {"dim": 32, "n_layers": 2, "n_heads": 4, "moe_args": MoEArgs(num_experts=4)}
+llama4_args["debugmodel"] = dataclasses.replace(llama4_args["debugmodel"], **small_sizes)

@@ -1,4 +1,4 @@
-"""The trainer continues a run as its submission has planned."""
+"""The trainer resumes a run as planned at submission."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def start(run: Submitted) -> Any:
 @pytest.fixture
 def workspace(one_rank: None, trainer: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     resumes.set_up(tmp_path, monkeypatch)
-    monkeypatch.setattr(checks, "run_model_check", lambda *details: ModelCheckResult())
+    monkeypatch.setattr(checks, "run_model_check", lambda *args: ModelCheckResult())
     text = CONFIG.read_text().replace("./outputs/assets/debug/tokenizer", "tokenizer")
     Path("c.toml").write_text(text.replace("seq_len = 128", "seq_len = 16"))
 
 
 @pytest.mark.usefixtures("workspace")
-def test_a_chain_of_resumes_has_the_weights_of_an_uninterrupted_run(tmp_path: Path) -> None:
+def test_chain_of_resumes_matches_uninterrupted_run(tmp_path: Path) -> None:
     rng = random.Random(0)
     flags = ("--checkpoint.enable", "--lr_scheduler.total_steps=12", "--training.dataset=a=1,b=2")
     uninterrupted = submit(*flags, "--training.steps=12")
@@ -61,15 +61,17 @@ def test_a_chain_of_resumes_has_the_weights_of_an_uninterrupted_run(tmp_path: Pa
 
 
 @pytest.mark.usefixtures("workspace")
-def test_a_new_phase_keeps_the_state_unless_the_data_changes_in_the_queue() -> None:
+def test_new_data_phase_keeps_state_and_rejects_data_changed_while_queued() -> None:
     first = submit("--checkpoint.enable", "--training.dataset=a", f"--training.steps={STEPS}")
     trained = start(first)
     trained.run()
     second = submit("--training.steps=6", "--training.seq_len=32", "--training.global_batch_size=4", resume=first.name)
     resumed = start(second)
     assert resumed._manager.current_step() == STEPS
-    for mine, theirs in zip(resumed._model.state(), trained._model.state(), strict=True):
-        assert mine.shape != theirs.shape or mine.equal(theirs), "only the rotary embeddings depend on seq_len"
+    for resumed_tensor, trained_tensor in zip(resumed._model.state(), trained._model.state(), strict=True):
+        assert resumed_tensor.shape != trained_tensor.shape or resumed_tensor.equal(trained_tensor), (
+            "only the rotary embeddings depend on seq_len"
+        )
 
     write_tokens(Path("outputs/assets/a/more"), range(100))
     with pytest.raises(SystemExit, match="was saved with different training data"):
@@ -84,7 +86,7 @@ def test_a_new_phase_keeps_the_state_unless_the_data_changes_in_the_queue() -> N
         ("--model.name=qwen3", "--model.flavor=debugmodel"),
     ],
 )
-def test_the_model_check_reports_the_weights_that_a_checkpoint_has(trainer: Make, flags: tuple[str, ...]) -> None:
+def test_model_check_reports_tensor_shapes_of_checkpoint(trainer: Make, flags: tuple[str, ...]) -> None:
     from launcher.train import titan
     from launcher.train.titan.model_rules import check_model
 
@@ -93,15 +95,15 @@ def test_the_model_check_reports_the_weights_that_a_checkpoint_has(trainer: Make
     assert check_model(arguments, gpu="")["tensors"] == saved
 
 
-def test_the_contents_of_a_checkpoint_are_read_without_torch(trainer: Make, tmp_path: Path) -> None:
-    made = trainer("--checkpoint.enable")
-    made.run()
+def test_read_contents_returns_step_digest_and_shapes_of_checkpoint(trainer: Make, tmp_path: Path) -> None:
+    instance = trainer("--checkpoint.enable")
+    instance.run()
     contents = on_disk.read_contents((tmp_path / "run" / "checkpoint" / f"step-{STEPS}").rename(tmp_path / "best"))
-    assert (contents.step, contents.data_digest) == (STEPS, made._batches.digest)
+    assert (contents.step, contents.data_digest) == (STEPS, instance._batches.digest)
     assert contents.tensors["model.tok_embeddings.weight"] == (2048, 64)
 
 
-def test_the_announced_learning_rate_is_that_of_torchtitan() -> None:
+def test_announced_learning_rate_matches_torchtitan() -> None:
     import torch
     from torchtitan.components.lr_scheduler import build_lr_schedulers
     from torchtitan.config import LRScheduler

@@ -15,7 +15,7 @@ from launcher.train.debug_server import handle_profile_request
 pytestmark = pytest.mark.torch
 
 
-def test_a_failed_export_closes_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_profile_export_closes_directory_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(path: str) -> None:
         raise OSError("the disk is full")
 

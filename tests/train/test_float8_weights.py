@@ -1,5 +1,6 @@
-"""A weight that FSDP gathers in float8 is a wrapper without memory. What is saved, loaded, sent and exported is the
-weight."""
+"""FSDP's float8 all-gather wraps each weight in a tensor without storage. Saving, loading, healing and exporting must
+use the wrapped weight.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from tests.support.rank_processes import run_on_ranks
 from tests.support.short_training import CONFIG
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.timeout(200)]
-#: torchtitan's fast recipe for H100. `emulate` is for machines without such a GPU, and forbids to compile.
+#: torchtitan's fast recipe for H100. `emulate` runs it without such a GPU, and rules out compilation.
 FLOAT8 = [
     "--model.converters=quantize.linear.float8",
     *(
@@ -27,19 +28,18 @@ FLOAT8 = [
 SMALL = ["--model.sizes.dim=32", "--model.sizes.n_heads=4", "--model.sizes.n_layers=2", "--training.seq_len=16"]
 
 
-def test_the_weights_stay_the_same_on_all_ways(tmp_path: Path) -> None:
-    for found in run_on_ranks(2, partial(ways, tmp_path)):
-        assert found["wrapped"], "torchao wraps them no more: `local` need not know it"
-        assert found["trained"] != found["new"]
-        assert found["loaded"] == found["healed"] == found["trained"]
-        assert found["exported"]
+def test_float8_weights_survive_save_load_heal_and_export(tmp_path: Path) -> None:
+    for results in run_on_ranks(2, partial(train_and_transfer_weights, tmp_path)):
+        assert results["wrapped"], "torchao no longer wraps the weights, so `local_shard` need not unwrap them"
+        assert results["trained"] != results["new"]
+        assert results["loaded"] == results["healed"] == results["trained"]
+        assert results["exported"]
 
 
-def ways(folder: Path, rank: int) -> dict[str, Any]:
-    """Train on one of two ranks. Then save, load, heal and export.
+def train_and_transfer_weights(folder: Path, rank: int) -> dict[str, Any]:
+    """Train on one of two ranks, and then save, load, heal and export.
 
-    Returns:
-        The hash of the weights, and the loss of the same text, after each.
+    Return the weight hash and the loss on fixed samples after each operation.
     """
     os.environ.update(Settings().rank_env(), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     import torch
@@ -54,24 +54,24 @@ def ways(folder: Path, rank: int) -> dict[str, Any]:
         flags = [f"--job.config_file={CONFIG}", f"--debug.seed={seed}", *SMALL, *FLOAT8]
         return titan.TitanModel(titan.load_config(flags), rank)
 
-    def state(one: Any) -> tuple[str, float]:
-        return weight_hash(map(local_shard, one.parameters())), one.evaluate(samples).item()
+    def state(instance: Any) -> tuple[str, float]:
+        return weight_hash(map(local_shard, instance.parameters())), instance.evaluate(samples).item()
 
     samples = torch.arange(34).view(2, 17)
     first, second, third = map(model, (1, 2, 2))
-    found: dict[str, Any] = {"new": state(second)}
+    results: dict[str, Any] = {"new": state(second)}
 
     first.set_learning_rate(1000)
     first.forward_backward(samples, 1)
     first.optimizer.step()
-    found["trained"] = state(first)
-    found["wrapped"] = any(local_shard(weight) is not weight.to_local() for weight in first.parameters())
+    results["trained"] = state(first)
+    results["wrapped"] = any(local_shard(weight) is not weight.to_local() for weight in first.parameters())
 
     checkpoints = AsyncCheckpointer(folder, 1, first.named_state(0, 0))
     checkpoints.save(1, first.named_state(1, 0), is_last=True)
     checkpoints.wait(60)
     second.load(folder / "step-1")
-    found["loaded"] = state(second)
+    results["loaded"] = state(second)
 
     sent = Membership._state_for_heal(
         SimpleNamespace(_model=first, _recorder=SimpleNamespace(replica=0), _settings_digest="")
@@ -79,9 +79,9 @@ def ways(folder: Path, rank: int) -> dict[str, Any]:
     with torch.no_grad():
         Membership._copy_state(SimpleNamespace(_model=third), sent)  # type: ignore[arg-type]
     third.on_weights_changed()
-    found["healed"] = state(third)
+    results["healed"] = state(third)
 
     exported, _ = titan.convert_to_hf(first.config, folder / "step-1")
-    of_rank = exported["model.layers.0.mlp.down_proj.weight"].chunk(2)[rank]
-    found["exported"] = of_rank.equal(local_shard(first.module.layers["0"].feed_forward.w2.weight.detach()))
-    return found
+    rank_shard = exported["model.layers.0.mlp.down_proj.weight"].chunk(2)[rank]
+    results["exported"] = rank_shard.equal(local_shard(first.module.layers["0"].feed_forward.w2.weight.detach()))
+    return results

@@ -1,4 +1,4 @@
-"""The norm of the gradients is that of torchtitan, and the same wherever their parts are, bit for bit."""
+"""The gradient norm matches torchtitan's, and is bitwise identical for any assignment of shards to ranks."""
 
 from __future__ import annotations
 
@@ -9,45 +9,45 @@ import pytest
 from tests.support.rank_processes import run_on_ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
-RANKS, MOST = 4, 1.0
-#: With these gradients, the norm of torchtitan depends on the order.
+RANKS, MAX_NORM = 4, 1.0
+#: With this seed, torchtitan's norm depends on the order of the shards.
 SEED = 6
-#: Which rank has which part. On another node, NCCL may add the parts in another order.
+#: Assignments of shards to ranks. On another node, NCCL may add the shards in a different order.
 ORDERS = [0, 1, 2, 3], [2, 0, 3, 1], [3, 1, 0, 2]
 
 
-def parameters(*cuts: tuple[Any, Any]) -> list[Any]:
-    """One for each mesh and placement, with a gradient."""
+def parameters(*shardings: tuple[Any, Any]) -> list[Any]:
+    """Return a parameter with a gradient for each pair of mesh and placement."""
     import torch
     from torch import nn
     from torch.distributed.tensor import distribute_tensor
 
-    made, chance = [], torch.Generator().manual_seed(SEED)
-    for mesh, placement in cuts:
-        whole = torch.randn(37, 6, generator=chance)
-        made.append(nn.Parameter(distribute_tensor(whole, mesh, placement, src_data_rank=None)))
-        made[-1].grad = distribute_tensor(whole, mesh, placement, src_data_rank=None)
-    return made
+    result, rng = [], torch.Generator().manual_seed(SEED)
+    for mesh, placement in shardings:
+        tensor = torch.randn(37, 6, generator=rng)
+        result.append(nn.Parameter(distribute_tensor(tensor, mesh, placement, src_data_rank=None)))
+        result[-1].grad = distribute_tensor(tensor, mesh, placement, src_data_rank=None)
+    return result
 
 
-def clip(parameters: list[Any], most: float) -> float:
-    """As a step does it. Returns the norm before."""
+def clip(parameters: list[Any], max_norm: float) -> float:
+    """Clip the gradients as a training step does, and return the norm before clipping."""
     from torch import distributed
 
     from launcher.train import gradient_clipping
     from launcher.train.step_messages import one_hot_slot
 
-    own_part = gradient_clipping.local_squared_norm(parameters)
-    parts = own_part.new_tensor(
-        one_hot_slot(own_part.item(), distributed.get_rank(), size=distributed.get_world_size())
+    local_norm = gradient_clipping.local_squared_norm(parameters)
+    parts = local_norm.new_tensor(
+        one_hot_slot(local_norm.item(), distributed.get_rank(), size=distributed.get_world_size())
     )
     distributed.all_reduce(parts)
-    length: float = gradient_clipping.clip_gradients(parameters, most, parts.tolist())
-    return length
+    norm: float = gradient_clipping.clip_gradients(parameters, max_norm, parts.tolist())
+    return norm
 
 
 def norms(rank: int) -> set[float]:
-    """Of the same gradients, in several orders. The first one is compared with that of torchtitan."""
+    """Compare the norm with torchtitan's, and return the norms of the same gradients in several shard orders."""
     import torch
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.tensor import Replicate, Shard
@@ -55,32 +55,32 @@ def norms(rank: int) -> set[float]:
 
     dense = DeviceMesh("cpu", [[0, 1], [2, 3]], mesh_dim_names=("fsdp", "tp"))
     experts = DeviceMesh("cpu", [[0, 1], [2, 3]], mesh_dim_names=("efsdp", "ep"))
-    cuts = (
+    shardings = (
         (dense, (Shard(0), Shard(1))),
         (dense, (Shard(0), Replicate())),
         (dense, (Replicate(), Shard(0))),
         (experts, (Shard(1), Shard(0))),
     )
 
-    ours, theirs = parameters(*cuts), parameters(*cuts)
-    found = clip(ours, MOST)
-    expected = utils.clip_grad_norm_(theirs, MOST, foreach=True, ep_enabled=True)
-    assert found == pytest.approx(expected.item(), rel=1e-6)
-    for one, other in zip(ours, theirs, strict=True):
-        torch.testing.assert_close(one.grad.to_local(), other.grad.to_local())
+    ours, theirs = parameters(*shardings), parameters(*shardings)
+    norm = clip(ours, MAX_NORM)
+    expected = utils.clip_grad_norm_(theirs, MAX_NORM, foreach=True, ep_enabled=True)
+    assert norm == pytest.approx(expected.item(), rel=1e-6)
+    for actual, reference in zip(ours, theirs, strict=True):
+        torch.testing.assert_close(actual.grad.to_local(), reference.grad.to_local())
 
-    different = set()
+    distinct_norms = set()
     for order in ORDERS:
         mesh = DeviceMesh("cpu", order)
-        different.add(clip(parameters((mesh, (Shard(0),)), (mesh, (Shard(1),))), MOST))
-    return different
+        distinct_norms.add(clip(parameters((mesh, (Shard(0),)), (mesh, (Shard(1),))), MAX_NORM))
+    return distinct_norms
 
 
-def test_the_norm_does_not_depend_on_which_rank_has_which_part() -> None:
+def test_gradient_norm_is_independent_of_shard_assignment() -> None:
     assert len(set.union(*run_on_ranks(RANKS, norms))) == 1
 
 
-def test_small_gradients_stay_as_they_are(one_rank: None) -> None:
+def test_clipping_scales_only_gradients_above_max_norm(one_rank: None) -> None:
     import torch
     from torch import nn
 

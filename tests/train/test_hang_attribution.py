@@ -1,4 +1,4 @@
-"""Real ranks that hang: who is to blame, and where."""
+"""Tests of finding the rank, and the line, that causes a hang of real ranks."""
 
 from __future__ import annotations
 
@@ -27,42 +27,42 @@ RANKS = 4
 
 
 @contextlib.contextmanager
-def training(folder: Path, script: str, ranks: int = RANKS) -> Iterator[list[NodeRanks]]:
-    """Ranks that run a script."""
+def run_ranks(folder: Path, script: str, ranks: int = RANKS) -> Iterator[list[NodeRanks]]:
+    """Start ranks that run ``script``, and yield their nodes."""
     path = folder / "my_train.py"
     path.write_text(textwrap.dedent(script))
     env = {**os.environ, "TFT_DEVICE": "cpu", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(REPOSITORY)}
     master = f"127.0.0.1:{free_port()}"
-    start = LaunchSpec(
+    spec = LaunchSpec(
         entry=SCRIPT_MODULE, flags=[str(path)], env=env, folder=str(folder), ranks=ranks, master=master, nodes=["w0"]
     )
     before = dict(os.environ)
-    with launch_ranks(start) as parts:
-        assert os.environ == before, "what the ranks need is not for the health check of the next start"
-        yield parts
+    with launch_ranks(spec) as nodes:
+        assert os.environ == before, "the ranks' variables must not leak into the next attempt's health check"
+        yield nodes
 
 
-def blamed(folder: Path, script: str, says: str) -> str:
-    """Who is to blame, once the ranks hang.
+def culprit_message(folder: Path, script: str, expected: str) -> str:
+    """Run ``script`` until its ranks hang, and return the message that identifies the culprit.
 
-    Args:
-        says: the answer that is expected then, without the line. Before, the ranks may wait for one that is only slow.
+    ``expected`` is the message to wait for, without the source line. Until it appears, the ranks may be waiting for one
+    that is only slow.
     """
-    with training(folder, script) as parts:
+    with run_ranks(folder, script) as nodes:
 
         def ranks_hang() -> bool:
-            found = blamed_rank.find_culprit(inspect_all_ranks(parts, with_stacks=False))
-            return found is not None and found.message == says
+            culprit = blamed_rank.find_culprit(inspect_all_ranks(nodes, with_stacks=False))
+            return culprit is not None and culprit.message == expected
 
         wait_until(ranks_hang, 90)
-        found = blamed_rank.find_culprit(inspect_all_ranks(parts, is_last=True))
-    assert found is not None
-    assert "my_train.py" in (folder / f"stacks.{found.ranks[0].rank}.txt").read_text()
-    return found.message
+        culprit = blamed_rank.find_culprit(inspect_all_ranks(nodes, is_last=True))
+    assert culprit is not None
+    assert "my_train.py" in (folder / f"stacks.{culprit.ranks[0].rank}.txt").read_text()
+    return culprit.message
 
 
-def test_a_rank_that_hangs_in_c_and_holds_the_gil_is_named(tmp_path: Path) -> None:
-    """It cannot run a line of Python, and all the same its line is known."""
+def test_find_culprit_locates_rank_that_hangs_in_c_with_gil(tmp_path: Path) -> None:
+    """The rank cannot run Python code, but its source line is still reported."""
     script = """\
     import ctypes, torch, torch.distributed as dist
     dist.init_process_group("gloo")
@@ -71,18 +71,18 @@ def test_a_rank_that_hangs_in_c_and_holds_the_gil_is_named(tmp_path: Path) -> No
             ctypes.PyDLL(None).sleep(600)
         dist.all_reduce(torch.ones(4))
     """
-    says = "rank 2 on w0 did not enter all_reduce 6"
-    assert blamed(tmp_path, script, says) == f"{says}; it is in my_train.py:5"
+    expected = "rank 2 on w0 did not enter all_reduce 6"
+    assert culprit_message(tmp_path, script, expected) == f"{expected}; it is in my_train.py:5"
 
 
-def test_a_profile_is_written_whatever_the_folder_is_called(tmp_path: Path, hostile_dir: Path) -> None:
-    with training(tmp_path, "import time; time.sleep(600)", ranks=1) as parts:
+def test_profile_is_written_to_directory_with_special_characters(tmp_path: Path, hostile_dir: Path) -> None:
+    with run_ranks(tmp_path, "import time; time.sleep(600)", ranks=1) as nodes:
         path = hostile_dir / "profile.json"
-        assert wait_until(lambda: not profile_rank(parts, 0, 0.1, str(path)), 90)
+        assert wait_until(lambda: not profile_rank(nodes, 0, 0.1, str(path)), 90)
     assert json.loads(path.read_text())["traceEvents"]
 
 
-def test_a_rank_that_calls_another_collective_is_named(tmp_path: Path) -> None:
+def test_find_culprit_names_rank_in_mismatched_collective(tmp_path: Path) -> None:
     script = """\
     import torch, torch.distributed as dist
     dist.init_process_group("gloo")
@@ -92,12 +92,12 @@ def test_a_rank_that_calls_another_collective_is_named(tmp_path: Path) -> None:
         dist.barrier()
     dist.all_reduce(torch.ones(4))
     """
-    says = "rank 1 on w0 entered broadcast 2 of Float[4] while the others entered all_reduce 2 of Float[4]"
-    assert blamed(tmp_path, script, says).startswith(says)
+    expected = "rank 1 on w0 entered broadcast 2 of Float[4] while the others entered all_reduce 2 of Float[4]"
+    assert culprit_message(tmp_path, script, expected).startswith(expected)
 
 
-def test_the_others_may_reach_their_time_limit_first(tmp_path: Path) -> None:
-    """They fail, and the rank to blame still runs. (The limit is short only when all have met: one may be slow.)"""
+def test_find_culprit_names_hung_rank_after_others_time_out(tmp_path: Path) -> None:
+    """The timeout is shortened only after the first collective, because a rank may start slowly."""
     script = """\
     import time, torch, torch.distributed as dist
     from datetime import timedelta
@@ -109,20 +109,20 @@ def test_the_others_may_reach_their_time_limit_first(tmp_path: Path) -> None:
     dist.all_reduce(torch.ones(4))
     """
 
-    with training(tmp_path, script) as parts:
-        assert wait_until(lambda: len(poll_failures(parts, 0.0) or ()) == RANKS - 1, 90)
-        failures = poll_failures(parts, 0.0)
-        found = blamed_rank.find_culprit(inspect_all_ranks(parts, is_last=True))
+    with run_ranks(tmp_path, script) as nodes:
+        assert wait_until(lambda: len(poll_failures(nodes, 0.0) or ()) == RANKS - 1, 90)
+        failures = poll_failures(nodes, 0.0)
+        culprit = blamed_rank.find_culprit(inspect_all_ranks(nodes, is_last=True))
 
-    # The first one that reaches its limit ends its connections, so that others may fail without having reached theirs.
+    # The first rank to time out closes its connections, so others may fail before their own timeout.
     assert failures
     assert Cause.HANG in {failure.ending.cause for failure in failures}, failures
-    assert found is not None
-    assert found.message == "rank 3 on w0 is in my_train.py:7"
+    assert culprit is not None
+    assert culprit.message == "rank 3 on w0 is in my_train.py:7"
 
 
-def test_ranks_that_torch_aborts_because_they_wait_in_nccl_are_not_to_blame(tmp_path: Path) -> None:
-    """With gloo they would raise an exception."""
+def test_find_culprit_ignores_ranks_aborted_by_nccl_watchdog(tmp_path: Path) -> None:
+    """With gloo, the waiting ranks would raise an exception instead."""
     script = """\
     import os, pathlib, time
     hangs = pathlib.Path(__file__).with_name("hangs")
@@ -136,21 +136,19 @@ def test_ranks_that_torch_aborts_because_they_wait_in_nccl_are_not_to_blame(tmp_
     os.abort()
     """
 
-    with training(tmp_path, script) as parts:
-        assert wait_until(lambda: len(poll_failures(parts, 0.0) or ()) == RANKS - 1, 90)
-        failures = poll_failures(parts, 0.0)
-        found = blamed_rank.find_culprit(inspect_all_ranks(parts, is_last=True))
+    with run_ranks(tmp_path, script) as nodes:
+        assert wait_until(lambda: len(poll_failures(nodes, 0.0) or ()) == RANKS - 1, 90)
+        failures = poll_failures(nodes, 0.0)
+        culprit = blamed_rank.find_culprit(inspect_all_ranks(nodes, is_last=True))
 
     assert failures
     assert {failure.ending.cause for failure in failures} == {Cause.HANG}, failures
-    assert found is not None
-    assert found.message == "rank 3 on w0 is in my_train.py:5"
+    assert culprit is not None
+    assert culprit.message == "rank 3 on w0 is in my_train.py:5"
 
 
-def test_who_waits_for_another_rank_is_not_to_blame_in_whatever_call(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Rank 7 sleeps. All others wait, and torch records only one of these calls."""
+def test_find_culprit_ignores_ranks_in_any_waiting_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rank 7 sleeps. All other ranks wait, but torch's Flight Recorder sees only one of their calls."""
     script = """\
     import time, torch, torch.distributed as dist
     from datetime import timedelta
@@ -177,29 +175,31 @@ def test_who_waits_for_another_rank_is_not_to_blame_in_whatever_call(
         case 6: next(iter(DataLoader([0], num_workers=1, worker_init_fn=read)))
         case 7: read()
     """
-    found: dict[tuple[int, ...], str] = {}
+    culprits: dict[tuple[int, ...], str] = {}
 
-    def all_are_there() -> bool:
-        """Ask for each of them as if there were no others."""
-        *others, sleeps = inspect_all_ranks(parts)
+    def rank_7_is_culprit() -> bool:
+        """Find the culprit for each waiting rank separately, and for all of them together."""
+        *others, sleeping = inspect_all_ranks(nodes)
         for waiting in (*([rank] for rank in others), others):
-            blame = blamed_rank.find_culprit([*waiting, sleeps])
-            assert blame is not None
-            found[tuple(rank.rank for rank in waiting)] = str(([rank.rank for rank in blame.ranks], str(blame.line)))
-        return set(found.values()) == {"([7], 'my_train.py:7')"}
+            culprit = blamed_rank.find_culprit([*waiting, sleeping])
+            assert culprit is not None
+            culprits[tuple(rank.rank for rank in waiting)] = str(
+                ([rank.rank for rank in culprit.ranks], str(culprit.line))
+            )
+        return set(culprits.values()) == {"([7], 'my_train.py:7')"}
 
     with lighthouse(join_timeout_ms=100) as address:
         monkeypatch.setenv("TORCHFT_LIGHTHOUSE", address)
-        with training(tmp_path, script, ranks=8) as parts:
-            assert wait_until(all_are_there, 90), found
+        with run_ranks(tmp_path, script, ranks=8) as nodes:
+            assert wait_until(rank_7_is_culprit, 90), culprits
 
-            # The data loader of rank 6 waits for a process of its own. So ranks 0 to 4 wait for rank 6.
-            def rank_6_is_to_blame() -> bool:
-                *others, _, loads, _ = inspect_all_ranks(parts)
-                blames = [blamed_rank.find_culprit([waits, loads]) for waits in others]
-                return all(blame is not None and blame.ranks == [loads] for blame in blames)
+            # The data loader of rank 6 waits for its worker process, so ranks 0 to 4 wait for rank 6.
+            def rank_6_is_culprit() -> bool:
+                *others, _, loading, _ = inspect_all_ranks(nodes)
+                results = [blamed_rank.find_culprit([waiting_rank, loading]) for waiting_rank in others]
+                return all(culprit is not None and culprit.ranks == [loading] for culprit in results)
 
-            assert wait_until(rank_6_is_to_blame, 30)
+            assert wait_until(rank_6_is_culprit, 30)
 
 
 @pytest.mark.parametrize(
@@ -211,8 +211,8 @@ def test_who_waits_for_another_rank_is_not_to_blame_in_whatever_call(
     ],
     ids=["torch 2.10", "torch 2.8", "torch 2.4"],
 )
-def test_a_rank_that_ends_at_once_does_end(tmp_path: Path, missing: Sequence[str], size: str) -> None:
-    """The server that answers for it may not have begun."""
+def test_debug_server_does_not_block_immediate_exit(tmp_path: Path, missing: Sequence[str], size: str) -> None:
+    """The server may not have started when the rank exits."""
     code = f"""\
     import os
     from launcher.train.debug_server import serve_debug_requests
@@ -225,12 +225,13 @@ def test_a_rank_that_ends_at_once_does_end(tmp_path: Path, missing: Sequence[str
     environment = {**os.environ, "TFT_SOCKETS": str(tmp_path), "RANK": "0"}
     command = [sys.executable, "-c", textwrap.dedent(code)]
     subprocess.run(command, cwd=REPOSITORY, env=environment, check=True, timeout=60)
-    assert (tmp_path / "0").is_socket(), "it has answered"
+    assert (tmp_path / "0").is_socket(), "the debug server did not create its socket"
 
 
-def test_a_question_about_nccl_takes_no_memory_of_another_rank(tmp_path: Path) -> None:
-    """torch answers it in a thread of its own, and CUDA gives each new thread GPU 0. A build for CPUs has no such
-    answer, so there is another one here."""
+def test_nccl_recorder_query_selects_gpu_of_rank(tmp_path: Path) -> None:
+    """torch handles the query in a new thread, for which CUDA selects GPU 0. CPU builds lack the handler, so the test
+    registers one.
+    """
     code = """\
     import torch
     from pathlib import Path

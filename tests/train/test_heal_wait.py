@@ -98,9 +98,9 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 @pytest.fixture
 def groups(address: str, tmp_path: Path) -> Iterator[list[Group]]:
-    made = [Group(number, address, tmp_path) for number in range(2)]
-    yield made
-    for group in made:
+    pair = [Group(number, address, tmp_path) for number in range(2)]
+    yield pair
+    for group in pair:
         group.gloo.abort(errored=False)
         group.manager.shutdown(wait=False)
 

@@ -1,4 +1,4 @@
-"""How a replica group sends its state to another one."""
+"""Tests of the transport that sends a replica group's state to a healing group."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ from tests.support.quorum import ONLY_RANK, FakeManager, FakePeers, lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
-#: torchft's own time limit, which this transport does not use.
-NOW = timedelta(seconds=20)
-#: More than what the connections themselves can hold.
+#: The timeout that torchft passes, which this transport ignores.
+TORCHFT_TIMEOUT = timedelta(seconds=20)
+#: More bytes than the socket buffers can hold.
 LARGE = 64 << 20
-#: Seconds within which a sender must go on, also on a busy machine. If it waited for its receiver, it would do so for
-#: `transfer.SILENCE`.
-SOON = 5.0
+#: The time within which a sender must continue, even on a busy machine. A sender that waited for its receiver would
+#: block until its idle timeout.
+MAX_BLOCKED_SECONDS = 5.0
 
 
 @pytest.fixture
-def made() -> Iterator[Callable[..., HealTransport]]:
+def make_transport() -> Iterator[Callable[..., HealTransport]]:
     transports: list[HealTransport] = []
 
-    def make(*details: Any, **more: Any) -> HealTransport:
-        transports.append(HealTransport(*details, **more))
+    def make(*args: Any, **kwargs: Any) -> HealTransport:
+        transports.append(HealTransport(*args, **kwargs))
         return transports[-1]
 
     yield make
@@ -58,13 +58,13 @@ def made() -> Iterator[Callable[..., HealTransport]]:
 
 
 @pytest.fixture
-def sender(made: Callable[..., HealTransport]) -> HealTransport:
-    return made("127.0.0.1")
+def sender(make_transport: Callable[..., HealTransport]) -> HealTransport:
+    return make_transport("127.0.0.1")
 
 
 @pytest.fixture
-def receiver(made: Callable[..., HealTransport]) -> HealTransport:
-    return made("127.0.0.1")
+def receiver(make_transport: Callable[..., HealTransport]) -> HealTransport:
+    return make_transport("127.0.0.1")
 
 
 def state(value: float = 1.0, size: int = 10) -> dict[str, Any]:
@@ -72,20 +72,22 @@ def state(value: float = 1.0, size: int = 10) -> dict[str, Any]:
 
 
 def receive(receiver: HealTransport, sender: HealTransport, step: int) -> Any:
-    return receiver.recv_checkpoint(0, sender.metadata(), step, NOW)
+    return receiver.recv_checkpoint(0, sender.metadata(), step, TORCHFT_TIMEOUT)
 
 
-def test_the_address_is_the_chosen_one(made: Callable[..., HealTransport]) -> None:
-    assert made("10.1.2.3").metadata().startswith(f"{SCHEME}10.1.2.3:")
+def test_heal_transport_advertises_given_address(make_transport: Callable[..., HealTransport]) -> None:
+    assert make_transport("10.1.2.3").metadata().startswith(f"{SCHEME}10.1.2.3:")
 
 
-def test_a_node_without_ipv6_says_so(made: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heal_transport_reports_disabled_ipv6(
+    make_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(healing, "has_ipv6", lambda: False)
     with pytest.raises(SystemExit, match=r"ipv6\.disable=1"):
-        made("127.0.0.1")
+        make_transport("127.0.0.1")
 
 
-def test_a_state_arrives_as_it_was(
+def test_heal_transfers_tensors_and_values_unchanged(
     sender: HealTransport, receiver: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(healing, "CHUNK_BYTES", 1000)
@@ -98,40 +100,42 @@ def test_a_state_arrives_as_it_was(
         torch.arange(5.0).to(torch.complex64),
         torch.arange(999, dtype=torch.uint8),
     ]
-    sender.send_checkpoint([1], 5, {"user": {"shards": tensors, "settings": -(1 << 62)}, "torchft": {"step": 5}}, NOW)
+    sender.send_checkpoint(
+        [1], 5, {"user": {"shards": tensors, "settings": -(1 << 62)}, "torchft": {"step": 5}}, TORCHFT_TIMEOUT
+    )
 
-    found = receive(receiver, sender, 5)
+    received = receive(receiver, sender, 5)
 
-    assert found["torchft"] == {"step": 5}
-    assert found["user"]["settings"] == -(1 << 62)
-    for theirs, mine in zip(found["user"]["shards"], tensors, strict=True):
-        assert theirs.dtype == mine.dtype
-        assert theirs.equal(mine)
-
-
-def damaged(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
-    """So many transfers change one bit."""
-    read, left = StateOffer.read_chunk, [True] * times
-
-    def damage(offer: StateOffer, piece: torch.Tensor, buffer: torch.Tensor) -> torch.Tensor:
-        found = read(offer, piece, buffer).clone()
-        if left:
-            found[5] ^= left.pop()
-        return found
-
-    monkeypatch.setattr(StateOffer, "read_chunk", damage)
+    assert received["torchft"] == {"step": 5}
+    assert received["user"]["settings"] == -(1 << 62)
+    for actual, expected in zip(received["user"]["shards"], tensors, strict=True):
+        assert actual.dtype == expected.dtype
+        assert actual.equal(expected)
 
 
-def test_a_state_that_was_damaged_on_its_way_is_not_taken(
-    made: Callable[..., HealTransport], sender: HealTransport, monkeypatch: pytest.MonkeyPatch
+def corrupt_transfers(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
+    """Flip one bit in each of the next ``times`` transfers."""
+    read, remaining = StateOffer.read_chunk, [True] * times
+
+    def corrupt(offer: StateOffer, piece: torch.Tensor, buffer: torch.Tensor) -> torch.Tensor:
+        chunk = read(offer, piece, buffer).clone()
+        if remaining:
+            chunk[5] ^= remaining.pop()
+        return chunk
+
+    monkeypatch.setattr(StateOffer, "read_chunk", corrupt)
+
+
+def test_corrupted_heal_is_rejected_and_can_be_retried(
+    make_transport: Callable[..., HealTransport], sender: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[str] = []
-    receiver = made("127.0.0.1", on_corruption=told.append)
-    damaged(monkeypatch, times=1)
-    sender.send_checkpoint([1], 5, state(7.0), NOW)
-    with pytest.raises(ConnectionError):  # torchft takes part in the next quorum
+    reports: list[str] = []
+    receiver = make_transport("127.0.0.1", on_corruption=reports.append)
+    corrupt_transfers(monkeypatch, times=1)
+    sender.send_checkpoint([1], 5, state(7.0), TORCHFT_TIMEOUT)
+    with pytest.raises(ConnectionError):  # torchft then joins the next quorum.
         receive(receiver, sender, 5)
-    assert len(told) == 1
+    assert len(reports) == 1
     assert receive(receiver, sender, 5)["shards"][0].equal(torch.full((10,), 7.0))
 
 
@@ -147,7 +151,7 @@ def test_corruption_that_cancels_out_under_xor_is_detected(
         return torch.zeros_like(chunk) if fault == "zeroed" else second if chunk.equal(first) else first
 
     monkeypatch.setattr(StateOffer, "read_chunk", corrupt)
-    sender.send_checkpoint([1], 5, {"shards": [tensor]}, NOW)
+    sender.send_checkpoint([1], 5, {"shards": [tensor]}, TORCHFT_TIMEOUT)
     with pytest.raises(ConnectionError, match="corrupted"):
         receive(receiver, sender, 5)
 
@@ -163,11 +167,11 @@ def test_checksum_covers_every_byte_at_any_alignment(size: int) -> None:
         assert healing.chunk_checksum(changed) != expected
 
 
-def test_a_group_that_never_gets_a_whole_state_ends_and_the_others_need_not_wait_for_it(
+def test_joiner_exits_after_repeated_corrupted_heals(
     receiver: HealTransport, sender: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    damaged(monkeypatch, times=healing.MAX_CONSECUTIVE_FAILURES)
-    sender.send_checkpoint([1], 5, state(), NOW)
+    corrupt_transfers(monkeypatch, times=healing.MAX_CONSECUTIVE_FAILURES)
+    sender.send_checkpoint([1], 5, state(), TORCHFT_TIMEOUT)
     for _ in range(healing.MAX_CONSECUTIVE_FAILURES):
         with pytest.raises(ConnectionError, match="corrupted"):
             receive(receiver, sender, 5)
@@ -175,158 +179,159 @@ def test_a_group_that_never_gets_a_whole_state_ends_and_the_others_need_not_wait
         receive(receiver, sender, 5)
 
 
-def test_all_streams_carry_a_part_at_the_same_time(
+def test_heal_streams_run_concurrently(
     sender: HealTransport, receiver: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(healing, "CHUNK_BYTES", 1000)
-    together = threading.Barrier(NUM_STREAMS, timeout=10)
+    barrier = threading.Barrier(NUM_STREAMS, timeout=10)
     read = StateOffer.read_chunk
 
-    def meet(*details: Any) -> torch.Tensor:
-        together.wait()  # a stream that begins after another one has ended would wait for ever
-        return read(*details)
+    def read_after_barrier(*args: Any) -> torch.Tensor:
+        barrier.wait()  # Streams that ran one after another would time out here.
+        return read(*args)
 
-    monkeypatch.setattr(StateOffer, "read_chunk", meet)
-    sender.send_checkpoint([1], 5, state(size=1000 * NUM_STREAMS // 4), NOW)
+    monkeypatch.setattr(StateOffer, "read_chunk", read_after_barrier)
+    sender.send_checkpoint([1], 5, state(size=1000 * NUM_STREAMS // 4), TORCHFT_TIMEOUT)
     assert receive(receiver, sender, 5)["shards"][0].equal(torch.ones(1000 * NUM_STREAMS // 4))
 
 
-def test_a_receiver_that_asks_too_early_waits(sender: HealTransport, receiver: HealTransport) -> None:
-    sender.send_checkpoint([1], 5, state(1.0), NOW)
+def test_heal_receiver_waits_for_offer_of_requested_step(sender: HealTransport, receiver: HealTransport) -> None:
+    sender.send_checkpoint([1], 5, state(1.0), TORCHFT_TIMEOUT)
     sender.disallow_checkpoint()
-    later = threading.Timer(0.5, sender.send_checkpoint, ([1], 6, state(2.0), NOW))
+    later = threading.Timer(0.5, sender.send_checkpoint, ([1], 6, state(2.0), TORCHFT_TIMEOUT))
     later.start()
-    found = receive(receiver, sender, 6)
+    received = receive(receiver, sender, 6)
     later.join()
-    assert found["shards"][0][0] == 2.0, "the state of the step that it asked for"
+    assert received["shards"][0][0] == 2.0, "expected the state of the requested step"
 
 
-def test_a_receiver_gives_up_when_the_sender_has_gone_on(
+def test_heal_receiver_gives_up_after_offer_is_withdrawn(
     sender: HealTransport, receiver: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(healing, "OFFER_TIMEOUT_SECONDS", 0.2)
-    sender.send_checkpoint([1], 5, state(), NOW)
-    sender.disallow_checkpoint()  # another group was lost: the step is repeated without the receiver
+    sender.send_checkpoint([1], 5, state(), TORCHFT_TIMEOUT)
+    sender.disallow_checkpoint()  # Another group was lost, so the step is repeated without the receiver.
     with pytest.raises(ConnectionError):
         receive(receiver, sender, 5)
 
 
-def test_a_transfer_that_was_cut_is_no_state(
+def test_truncated_heal_is_rejected(
     sender: HealTransport, receiver: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    goes_on(sender, monkeypatch)
-    sender.send_checkpoint([1], 5, state(size=2 * LARGE), NOW)
+    withdraw_offer_mid_transfer(sender, monkeypatch)
+    sender.send_checkpoint([1], 5, state(size=2 * LARGE), TORCHFT_TIMEOUT)
     with pytest.raises(ConnectionError):
         receive(receiver, sender, 5)
 
 
-def test_a_state_that_changes_during_the_last_chunk_is_aborted_rather_than_corrupt(
+def test_state_change_during_last_chunk_aborts_heal(
     sender: HealTransport, receiver: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     weights, read = torch.ones(10), StateOffer.read_chunk
 
-    def read_then_train(*details: Any) -> torch.Tensor:
-        chunk = read(*details)
+    def read_then_train(*args: Any) -> torch.Tensor:
+        chunk = read(*args)
         sender.disallow_checkpoint()
         weights.add_(1)
         return chunk
 
     monkeypatch.setattr(StateOffer, "read_chunk", read_then_train)
     monkeypatch.setattr(healing, "NUM_STREAMS", 1)
-    sender.send_checkpoint([1], 5, {"shards": [weights]}, NOW)
+    sender.send_checkpoint([1], 5, {"shards": [weights]}, TORCHFT_TIMEOUT)
     with pytest.raises(ConnectionError, match="aborted"):
         receive(receiver, sender, 5)
 
 
-def goes_on(sender: HealTransport, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It changes its state when a part has been sent."""
+def withdraw_offer_mid_transfer(sender: HealTransport, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the sender withdraw its state after it has sent some chunks."""
     read = StateOffer.read_chunk
-    done: list[str] = []
+    chunks_read: list[str] = []
 
-    def go_on(*details: Any) -> torch.Tensor:
-        if len(done) > NUM_STREAMS:
+    def read_and_withdraw(*args: Any) -> torch.Tensor:
+        if len(chunks_read) > NUM_STREAMS:
             sender.disallow_checkpoint()
-        done.append("a piece")
-        return read(*details)
+        chunks_read.append("a piece")
+        return read(*args)
 
-    monkeypatch.setattr(StateOffer, "read_chunk", go_on)
+    monkeypatch.setattr(StateOffer, "read_chunk", read_and_withdraw)
 
 
-def test_a_sender_that_says_nothing_is_lost(
+def test_heal_times_out_on_silent_sender(
     receiver: HealTransport, sender: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(healing, "IDLE_TIMEOUT_SECONDS", 0.3)
     stopped = threading.Event()
-    monkeypatch.setattr(sender, "serve_request", lambda *details: stopped.wait(20))
+    monkeypatch.setattr(sender, "serve_request", lambda *args: stopped.wait(20))
     with pytest.raises(TimeoutError):
         receive(receiver, sender, 5)
     stopped.set()
 
 
-def slowly(sender: HealTransport) -> tuple[float, bytes]:
-    """A receiver does not read until the sender has changed its state.
+def receive_slowly(sender: HealTransport) -> tuple[float, bytes]:
+    """Delay reading a stream until the sender has changed its state.
 
-    Returns:
-        Seconds for which the sender had to wait for it, and what the receiver gets in one stream.
+    Return how many seconds the sender was blocked, and the bytes that the stream delivered.
     """
     tensor = torch.ones(LARGE, dtype=torch.uint8)
-    sender.send_checkpoint([1], 5, {"shards": [tensor]}, NOW)
+    sender.send_checkpoint([1], 5, {"shards": [tensor]}, TORCHFT_TIMEOUT)
     address = ("127.0.0.1", int(sender.metadata().rpartition(":")[2]))
 
     with healing.send_request(address, "5") as connection:
         name, *_ = torch.load(io.BytesIO(connection.makefile("rb").read()))
     with healing.send_request(address, f"{name} 0") as slow:
-        found = slow.recv(10, socket.MSG_WAITALL)
+        received = slow.recv(10, socket.MSG_WAITALL)
 
-        began = time.monotonic()
+        started = time.monotonic()
         sender.disallow_checkpoint()
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started
         tensor.fill_(2)
         while part := slow.recv(1 << 20):
-            found += part
-    return seconds, found
+            received += part
+    return seconds, received
 
 
-def test_a_slow_receiver_does_not_hold_up_the_sender(sender: HealTransport) -> None:
-    seconds, found = slowly(sender)
-    assert seconds < SOON
-    assert len(found) < LARGE // NUM_STREAMS, "the rest has changed"
-    assert set(found) <= {1, 2}, "no digest follows, so the receiver rejects the stream"
+def test_slow_heal_receiver_does_not_block_sender(sender: HealTransport) -> None:
+    seconds, received = receive_slowly(sender)
+    assert seconds < MAX_BLOCKED_SECONDS
+    assert len(received) < LARGE // NUM_STREAMS, "the stream should end when the state changes"
+    assert set(received) <= {1, 2}, "no digest follows, so the receiver rejects the stream"
 
 
 @pytest.mark.parametrize("address", ["http://127.0.0.1:1/checkpoint/", "tft0://127.0.0.1:1"])
-def test_a_group_with_new_code_does_not_join_old_ones(receiver: HealTransport, address: str) -> None:
+def test_heal_rejects_sender_of_different_launcher_version(receiver: HealTransport, address: str) -> None:
     with pytest.raises(SystemExit, match="different launcher version"):
-        receiver.recv_checkpoint(0, address, 5, NOW)
+        receiver.recv_checkpoint(0, address, 5, TORCHFT_TIMEOUT)
 
 
-def test_a_state_that_a_gpu_has_no_room_for_goes_to_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heal_buffer_falls_back_to_host_when_gpu_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     empty = torch.empty
 
-    def full(shape: Any, **more: Any) -> torch.Tensor:
-        if more.get("device") == torch.device("cuda"):
+    def full(shape: Any, **kwargs: Any) -> torch.Tensor:
+        if kwargs.get("device") == torch.device("cuda"):
             raise torch.OutOfMemoryError
-        return empty(shape, **more)
+        return empty(shape, **kwargs)
 
     monkeypatch.setattr(torch, "empty", full)
     assert healing.allocate_like(empty(2, 3), torch.device("cuda")).shape == (2, 3)
 
 
-def test_a_large_state_has_more_time() -> None:
+def test_heal_timeout_grows_with_state_size() -> None:
     large = torch.empty(int(MIN_BYTES_PER_SECOND) * 100, dtype=torch.int8, device="meta")
     assert transfer_timeout([large, large]).total_seconds() == BASE_TIMEOUT_SECONDS + 200
 
 
-def test_torchfts_manager_heals_a_group(made: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torchft_manager_heals_through_heal_transport(
+    make_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     weights = [torch.full((1000,), 7.0), torch.zeros(1000)]
-    together = threading.Barrier(2, timeout=60)
+    barrier = threading.Barrier(2, timeout=60)
 
     def group(number: int) -> int:
         """Group 0 has done three steps, and group 1 is new."""
         store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         manager = FailFastManager(
-            pg=WatchedGlooGroup(NOW),
+            pg=WatchedGlooGroup(TORCHFT_TIMEOUT),
             load_state_dict=lambda state: weights[number].copy_(state["weights"]),
             state_dict=lambda: {"weights": weights[number]},
             min_replica_size=2,
@@ -334,15 +339,15 @@ def test_torchfts_manager_heals_a_group(made: Callable[..., HealTransport], monk
             store_port=store.port,
             lighthouse_addr=address,
             replica_id=f"replica_{number}",
-            checkpoint_transport=made("127.0.0.1"),
+            checkpoint_transport=make_transport("127.0.0.1"),
         )
 
         manager.load_state_dict({"step": 3 * (1 - number), "batches_committed": 0})
         manager.start_quorum()
-        together.wait()
+        barrier.wait()
         assert manager.errored() is None
         assert manager.should_commit()
-        together.wait()
+        barrier.wait()
         manager.shutdown(wait=False)
         return int(manager.current_step())
 
@@ -351,29 +356,29 @@ def test_torchfts_manager_heals_a_group(made: Callable[..., HealTransport], monk
     assert weights[1].equal(torch.full((1000,), 7.0))
 
 
-def test_a_state_goes_only_to_who_knows_the_secret(
-    made: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_heal_requires_run_secret(
+    make_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def knowing(secret: str) -> HealTransport:
+    def transport_with_secret(secret: str) -> HealTransport:
         (tmp_path / "secret").write_text(secret)
         monkeypatch.setenv("TFT_SECRET", str(tmp_path / "secret"))
-        return made("127.0.0.1")
+        return make_transport("127.0.0.1")
 
-    sender, knows, other = map(knowing, ("s", "s", "x"))
+    sender, authorized, unauthorized = map(transport_with_secret, ("s", "s", "x"))
     monkeypatch.delenv("TFT_SECRET")
-    sender.send_checkpoint([1], 5, state(), NOW)
-    assert receive(knows, sender, 5)["replica"] == 3
+    sender.send_checkpoint([1], 5, state(), TORCHFT_TIMEOUT)
+    assert receive(authorized, sender, 5)["replica"] == 3
     with pytest.raises(ConnectionError):
-        receive(other, sender, 5)
+        receive(unauthorized, sender, 5)
     with socket.create_connection(sender.address, 30) as stranger:
         stranger.sendall(b"5\n" + bytes(100))
         assert sender._offer is not None
-        heard = stranger.makefile("rb").read(1000)
-    assert len(heard) == 2 * NONCE_BYTES, "a number and a proof, and no state"
+        response = stranger.makefile("rb").read(1000)
+    assert len(response) == 2 * NONCE_BYTES, "expected only a nonce and a proof, without any state"
 
 
 @pytest.fixture
-def transfer() -> Iterator[Callable[..., HealTransport]]:
+def make_local_transport() -> Iterator[Callable[..., HealTransport]]:
     transfers: list[HealTransport] = []
 
     def make(**options: Any) -> HealTransport:
@@ -388,20 +393,20 @@ def transfer() -> Iterator[Callable[..., HealTransport]]:
 @pytest.mark.parametrize(
     "own", [[torch.zeros(3, 4).t()], [torch.zeros(12)], [torch.zeros(4, 3, dtype=torch.int32)], [torch.zeros(4, 3)] * 2]
 )
-def test_tensors_with_another_layout_are_not_overwritten(
-    transfer: Callable[..., HealTransport], own: list[torch.Tensor]
+def test_heal_does_not_overwrite_tensors_with_different_layout(
+    make_local_transport: Callable[..., HealTransport], own: list[torch.Tensor]
 ) -> None:
-    sender, receiver = transfer(), transfer(disposable_state=lambda: own)
-    sender.send_checkpoint([1], 5, [torch.ones(4, 3)], NOW)
+    sender, receiver = make_local_transport(), make_local_transport(disposable_state=lambda: own)
+    sender.send_checkpoint([1], 5, [torch.ones(4, 3)], TORCHFT_TIMEOUT)
     assert receive(receiver, sender, 5)[0].equal(torch.ones(4, 3))
     assert not any(tensor.any() for tensor in own)
 
 
 @pytest.fixture
-def joiner(one_rank: None, trainer: Callable[..., Any], transfer: Callable[..., HealTransport]) -> Any:
+def joiner(one_rank: None, trainer: Callable[..., Any], make_local_transport: Callable[..., HealTransport]) -> Any:
     """Return the membership of a group that has just started."""
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(2))
-    membership._heal_transport = transfer(disposable_state=membership._disposable_state)
+    membership._heal_transport = make_local_transport(disposable_state=membership._disposable_state)
     return membership
 
 
@@ -411,12 +416,12 @@ def shards(membership: Any) -> list[torch.Tensor]:
 
 def offer(joiner: Any, sender: HealTransport) -> list[torch.Tensor]:
     offered = [torch.full_like(shard, 3) for shard in shards(joiner)]
-    sender.send_checkpoint([1], 5, {**joiner._state_for_heal(), "shards": offered}, NOW)
+    sender.send_checkpoint([1], 5, {**joiner._state_for_heal(), "shards": offered}, TORCHFT_TIMEOUT)
     return offered
 
 
-def test_a_joiner_receives_into_its_own_tensors(joiner: Any, transfer: Callable[..., HealTransport]) -> None:
-    sender = transfer()
+def test_joiner_receives_state_in_place(joiner: Any, make_local_transport: Callable[..., HealTransport]) -> None:
+    sender = make_local_transport()
     offered = offer(joiner, sender)
     received = receive(joiner._heal_transport, sender, 5)
     assert [each.data_ptr() for each in received["shards"]] == [each.data_ptr() for each in shards(joiner)]
@@ -425,13 +430,13 @@ def test_a_joiner_receives_into_its_own_tensors(joiner: Any, transfer: Callable[
 
 
 @pytest.mark.parametrize("state", ["checkpoint", "trained"])
-def test_a_valid_state_survives_a_failed_heal(
-    joiner: Any, transfer: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch, state: str
+def test_valid_state_survives_failed_heal(
+    joiner: Any, make_local_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
     joiner.manager.load_state_dict({"step": 2 if state == "checkpoint" else 0})
     joiner.has_trained = state == "trained"
     before = [shard.clone() for shard in shards(joiner)]
-    sender = transfer()
+    sender = make_local_transport()
     offer(joiner, sender)
     monkeypatch.setattr(
         "launcher.train.healing.StateOffer.read_chunk", lambda offer, piece, buffer: torch.zeros_like(piece)
@@ -442,10 +447,10 @@ def test_a_valid_state_survives_a_failed_heal(
     joiner._require_all_healed()
 
 
-def test_a_partial_state_is_neither_trained_nor_saved(
-    joiner: Any, transfer: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch
+def test_partially_healed_state_is_neither_trained_nor_saved(
+    joiner: Any, make_local_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sender = transfer()
+    sender = make_local_transport()
     offered = offer(joiner, sender)
     with monkeypatch.context() as patch:
         patch.setattr("launcher.train.healing.StateOffer.read_chunk", lambda offer, piece, buffer: piece[:0])

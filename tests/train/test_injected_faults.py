@@ -1,4 +1,4 @@
-"""What each drill does to a rank of the real trainer. `tests/e2e/test_drills.py` has whole drills."""
+"""The effect of each injected fault on a rank of the real trainer. `tests/e2e/test_drills.py` tests complete drills."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from tests.support.data_files import write_tokens
 from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.torch
-#: Seconds for what a drill does to be seen.
-PATIENCE = 60.0
+#: How long to wait for a fault to take effect.
+TIMEOUT_SECONDS = 60.0
 FLAGS = (
     "--fault_tolerance.no_enable",
     "--training.steps=100000",
@@ -41,13 +41,13 @@ class Training:
     def __init__(self, folder: Path, parts: list[NodeRanks]) -> None:
         self._events = folder / "events.jsonl"
         self.parts = parts
-        self.trains_on()
+        self.wait_for_steps()
 
-    def trains_on(self) -> None:
-        """Wait for some more steps."""
+    def wait_for_steps(self) -> None:
+        """Wait until the group has trained two more steps."""
         before = self._steps()
-        assert wait_until(lambda: self._steps() > before + 1 or poll_failures(self.parts, 0.0), PATIENCE)
-        assert poll_failures(self.parts, 0.0) is None, "the ranks have ended"
+        assert wait_until(lambda: self._steps() > before + 1 or poll_failures(self.parts, 0.0), TIMEOUT_SECONDS)
+        assert poll_failures(self.parts, 0.0) is None, "the ranks exited"
 
     def send(self, number: int, rank: int = 1) -> None:
         os.kill(self.pid(rank), number)
@@ -57,13 +57,13 @@ class Training:
         return next(event.get("pid") for event in events if (event.kind, event.get("rank")) == ("start", rank))
 
     def is_in(self, *functions: str) -> bool:
-        """Whether rank 1 is in these functions at any of many looks."""
+        """Wait until the stack of rank 1 contains all ``functions``, and return whether it did."""
 
-        def found() -> bool:
+        def stack_matches() -> bool:
             text = next(rank.stacks for rank in inspect_all_ranks(self.parts) if rank.rank == 1)
             return all(f" in {name}\n" in text for name in functions)
 
-        return wait_until(found, PATIENCE, interval=0.05)
+        return wait_until(stack_matches, TIMEOUT_SECONDS, interval=0.05)
 
     def _steps(self) -> int:
         events = read_events(self._events.read_bytes()) if self._events.exists() else ()
@@ -75,7 +75,7 @@ def training(folder: Path) -> Iterator[Training]:
     write_tokens(folder / "data" / "tokens", [n * n % 2048 for n in range(5000)])
     (folder / "run").mkdir()
     flags = (*FLAGS, f"--training.dataset_path={folder / 'data'}")
-    own = {
+    rank_env = {
         **Settings(compare_every=0).rank_env(),
         "TFT_DEVICE": "cpu",
         "TFT_EVENTS": str(folder / "events.jsonl"),
@@ -84,7 +84,7 @@ def training(folder: Path) -> Iterator[Training]:
     start = LaunchSpec(
         entry=TRAINER_MODULE,
         flags=trainer_flags(REPOSITORY / "configs" / "debug-cpu.toml", folder / "run", *flags),
-        env={**os.environ, **own},
+        env={**os.environ, **rank_env},
         folder=str(folder),
         ranks=2,
         master=f"127.0.0.1:{free_port()}",
@@ -94,7 +94,7 @@ def training(folder: Path) -> Iterator[Training]:
         yield Training(folder, parts)
 
 
-def test_a_rank_is_slow_and_hangs_where_the_drill_says(tmp_path: Path) -> None:
+def test_injected_slowdowns_and_hang_occur_in_expected_functions(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         for number, function in (
             (injected_faults.SLOW, "_compute_share"),
@@ -104,33 +104,33 @@ def test_a_rank_is_slow_and_hangs_where_the_drill_says(tmp_path: Path) -> None:
             ranks.send(number)
             assert ranks.is_in("_sleep", function), function
             ranks.send(injected_faults.END_SLOWDOWNS)
-            ranks.trains_on()
+            ranks.wait_for_steps()
 
         ranks.send(injected_faults.CPU_CONTENTION)
         rank = psutil.Process(ranks.pid(1))
-        assert wait_until(lambda: len(rank.children()) == injected_faults.NUM_CPU_HOGS, PATIENCE)
+        assert wait_until(lambda: len(rank.children()) == injected_faults.NUM_CPU_HOGS, TIMEOUT_SECONDS)
         ranks.send(injected_faults.END_SLOWDOWNS)
-        assert wait_until(lambda: not rank.children(), PATIENCE)
-        ranks.trains_on()
+        assert wait_until(lambda: not rank.children(), TIMEOUT_SECONDS)
+        ranks.wait_for_steps()
 
         ranks.send(injected_faults.HANG_IN_DATA)
         assert ranks.is_in("hang", "iter_step")
 
 
-def test_a_rank_that_leaves_out_a_collective_is_named(tmp_path: Path) -> None:
+def test_injected_skipped_collective_is_attributed_to_rank(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         ranks.send(injected_faults.SKIP_COLLECTIVE)
 
         def is_named() -> bool:
-            found = blamed_rank.find_culprit(inspect_all_ranks(ranks.parts))
-            return found is not None and found.message.startswith("rank 1 on w0 entered all_gather")
+            culprit = blamed_rank.find_culprit(inspect_all_ranks(ranks.parts))
+            return culprit is not None and culprit.message.startswith("rank 1 on w0 entered all_gather")
 
-        assert wait_until(is_named, PATIENCE)
+        assert wait_until(is_named, TIMEOUT_SECONDS)
 
 
-def test_a_rank_without_memory_says_so(tmp_path: Path) -> None:
+def test_injected_oom_is_reported_as_out_of_memory(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         ranks.send(injected_faults.OUT_OF_MEMORY)
-        assert wait_until(lambda: bool(poll_failures(ranks.parts, 0.0)), PATIENCE)
+        assert wait_until(lambda: bool(poll_failures(ranks.parts, 0.0)), TIMEOUT_SECONDS)
         (cause, *_) = poll_failures(ranks.parts, 0.0) or ()
         assert cause.ending.cause is Cause.OUT_OF_MEMORY

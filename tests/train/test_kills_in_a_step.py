@@ -38,12 +38,12 @@ GROUPS, VICTIM = 3, 1
 @pytest.mark.timeout(600)
 def test_kills_at_eight_points_leave_the_weights_of_a_run_without_failures(tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "tests.train.test_kills_in_a_step", str(tmp_path)]
-    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    assert not done.returncode, done.stdout[-3000:] + done.stderr[-3000:]
+    result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert not result.returncode, result.stdout[-3000:] + result.stderr[-3000:]
 
-    found, expected = weights(tmp_path / "kills"), weights(tmp_path / "reference")
-    assert len(found) > RANKS * len(KILL_POINTS)
-    assert found == {place: expected[place] for place in found}
+    actual, expected = weights(tmp_path / "kills"), weights(tmp_path / "reference")
+    assert len(actual) > RANKS * len(KILL_POINTS)
+    assert actual == {key: expected[key] for key in actual}
     events = map(json.loads, (tmp_path / "kills" / f"{VICTIM}.jsonl").read_text().splitlines())
     assert {event["attempt"] for event in events if event["kind"] == "heal"} >= {len(KILL_POINTS) + 1}
 

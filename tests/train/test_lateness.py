@@ -105,17 +105,17 @@ class Cluster:
         return late
 
 
-def harmless_delays(cluster: Cluster, reason: str, chance: random.Random) -> dict[int, float]:
+def harmless_delays(cluster: Cluster, reason: str, rng: random.Random) -> dict[int, float]:
     """Start something harmless in one rank of a random group, and return each group's delay."""
-    group, seconds = chance.randrange(len(cluster.groups)), chance.uniform(10, 40)
-    rank = chance.choice(cluster.groups[group])
+    group, seconds = rng.randrange(len(cluster.groups)), rng.uniform(10, 40)
+    rank = rng.choice(cluster.groups[group])
     match reason:
         case "none":
             return {}
         case "short stall":
-            return {group: chance.uniform(0, 0.9 * DROP_OUT_TIMEOUT_SECONDS)}
+            return {group: rng.uniform(0, 0.9 * DROP_OUT_TIMEOUT_SECONDS)}
         case "stall of all groups":
-            return {number: seconds * chance.uniform(1, 1.8) for number in range(len(cluster.groups))}
+            return {number: seconds * rng.uniform(1, 1.8) for number in range(len(cluster.groups))}
         case "compilation":
             rank.watch.on_compile()
         case "heal":
@@ -126,22 +126,22 @@ def harmless_delays(cluster: Cluster, reason: str, chance: random.Random) -> dic
     return {group: seconds}
 
 
-def test_random_histories_drop_only_the_late_groups() -> None:
+def test_lateness_watch_drops_only_late_groups_in_random_histories() -> None:
     seen = Counter[str]()
     for seed in range(30):
-        chance = random.Random(seed)
-        cluster = Cluster(chance.randint(2, 4), chance.randint(1, 3), chance.choice([0.2, 0.2, 1.0, 3.0]))
+        rng = random.Random(seed)
+        cluster = Cluster(rng.randint(2, 4), rng.randint(1, 3), rng.choice([0.2, 0.2, 1.0, 3.0]))
         assert not cluster.step({})
-        for reason in chance.choices(HARMLESS, k=6):
+        for reason in rng.choices(HARMLESS, k=6):
             seen[reason] += 1
-            assert not cluster.step(harmless_delays(cluster, reason, chance)), f"seed {seed}: {reason}"
+            assert not cluster.step(harmless_delays(cluster, reason, rng)), f"seed {seed}: {reason}"
 
         cluster.now += 3600  # Earlier delays no longer extend the timeout.
         for _ in range(9):
             assert not cluster.step({})
-        late = chance.sample(range(len(cluster.groups)), chance.randint(1, len(cluster.groups) - 1))
+        late = rng.sample(range(len(cluster.groups)), rng.randint(1, len(cluster.groups) - 1))
         if len(cluster.groups[0]) > 1:
-            chance.choice(cluster.groups[late[0]]).holds_gil = chance.random() < 0.5
+            rng.choice(cluster.groups[late[0]]).holds_gil = rng.random() < 0.5
         timeout = max(DROP_OUT_TIMEOUT_SECONDS, DROP_OUT_TIMEOUT_STEPS * cluster.step_seconds)
         assert cluster.step(dict.fromkeys(late, 1.1 * timeout + 1)) == set(late), f"seed {seed}"
     assert seen.keys() == set(HARMLESS)
@@ -171,7 +171,7 @@ def test_second_step_of_a_new_group_allows_for_long_steps() -> None:
 
 
 @pytest.mark.filterwarnings("default")
-def test_torch_reports_each_compilation() -> None:
+def test_torch_compilation_causes_no_drop_out() -> None:
     cluster = Cluster(2, 1, 0.2)
     watch = cluster.groups[1][0].watch
     watch.start()

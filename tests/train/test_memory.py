@@ -1,4 +1,4 @@
-"""A model that does not fit is refused at its start, with words on what to change."""
+"""Tests of memory estimates, and of the advice for a model that does not fit."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def config(
     )
 
 
-def test_the_memory_that_a_node_needs_is_known() -> None:
+def test_host_memory_estimate_depends_on_nodes_device_and_method() -> None:
     from launcher.train import memory
 
-    one = memory.estimate_host_memory(LLAMA_8B, config(), ranks=8, nodes=1, on_gpu=True)
-    assert sum(one.values()) / GIB == pytest.approx(98, abs=1)
+    one_node = memory.estimate_host_memory(LLAMA_8B, config(), ranks=8, nodes=1, on_gpu=True)
+    assert sum(one_node.values()) / GIB == pytest.approx(98, abs=1)
 
-    half = memory.estimate_host_memory(LLAMA_8B, config(), ranks=8, nodes=2, on_gpu=True)
-    assert half["checkpoint staging"] == one["checkpoint staging"] / 2
+    two_nodes = memory.estimate_host_memory(LLAMA_8B, config(), ranks=8, nodes=2, on_gpu=True)
+    assert two_nodes["checkpoint staging"] == one_node["checkpoint staging"] / 2
 
     on_cpu = memory.estimate_host_memory(LLAMA_8B, config(saves=False), ranks=8, nodes=1, on_gpu=False)
     assert on_cpu["training state"] / LLAMA_8B == 28
@@ -57,11 +57,11 @@ def test_the_memory_that_a_node_needs_is_known() -> None:
     assert (diloco - local_sgd) / LLAMA_8B == 8
 
 
-def test_the_documents_say_what_a_node_needs() -> None:
+def test_documented_host_memory_matches_estimate() -> None:
     from launcher.train import memory
 
     def needed(groups: int) -> int:
-        """GB, as the documents round them."""
+        """Return the estimate in GB, rounded as in the documentation."""
         needs = memory.estimate_host_memory(
             LLAMA_8B, config(), ranks=8, nodes=1, on_gpu=True, micro_batches=8, groups=groups
         )
@@ -73,33 +73,38 @@ def test_the_documents_say_what_a_node_needs() -> None:
     assert "140 GB" in text
 
 
-def test_only_what_is_used_counts() -> None:
-    """A node with enough memory must not be refused."""
+def test_host_memory_estimate_counts_only_buffers_in_use() -> None:
+    """A node with enough memory must not be rejected."""
     from launcher.train import memory
     from launcher.train.gradients import sum_dtype
 
-    def needs(part: str, *, sums: str = "exact", count: int = 8, **said: Any) -> float:
-        found = memory.estimate_host_memory(
-            1 << 33, config(**said), ranks=8, nodes=1, on_gpu=True, micro_batches=count, groups=3, sums=sum_dtype(sums)
+    def needs(part: str, *, sums: str = "exact", count: int = 8, **options: Any) -> float:
+        estimate = memory.estimate_host_memory(
+            1 << 33,
+            config(**options),
+            ranks=8,
+            nodes=1,
+            on_gpu=True,
+            micro_batches=count,
+            groups=3,
+            sums=sum_dtype(sums),
         )
-        return found[part] / (1 << 33)
+        return estimate[part] / (1 << 33)
 
     exchange = "gradient exchange"
-    assert needs(exchange) == 4, (
-        "two of the three groups have two parts: one waits for the other one, and both travel then"
-    )
+    assert needs(exchange) == 4, "two of the three groups have two parts, which are sent together"
     assert needs(exchange, sums="bfloat16") == 2
-    assert needs(exchange, sums="float8") == 2, "pinned memory has a power of two"
-    assert needs("sums of 8 or more micro-batches", sums="float8", count=16) == 2, "they wait as bfloat16"
-    assert needs(exchange, method="diloco") == 8, "the groups share no step"
+    assert needs(exchange, sums="float8") == 2, "pinned memory is rounded up to a power of two"
+    assert needs("sums of 8 or more micro-batches", sums="float8", count=16) == 2, "partial sums are stored as bfloat16"
+    assert needs(exchange, method="diloco") == 8, "DiLoCo groups do not share steps"
     with pytest.raises(KeyError):
         needs(exchange, method="diloco", transport="nccl")
     assert needs("checkpoint staging") == 12
     assert needs("checkpoint staging", dtype="bfloat16") == 6
 
 
-def test_pinned_memory_counts_as_torch_takes_it() -> None:
-    """Each rank has gradients of 4.5 GiB, and torch takes 8 for them."""
+def test_host_memory_estimate_rounds_pinned_memory_to_power_of_two() -> None:
+    """Each rank has 4.5 GiB of gradients, for which torch allocates 8 GiB."""
     from launcher.train import memory
 
     def exchange(on_gpu: bool) -> float:
@@ -112,8 +117,8 @@ def test_pinned_memory_counts_as_torch_takes_it() -> None:
     assert exchange(on_gpu=False) == 8 * 4.5
 
 
-def test_sums_that_wait_in_host_memory_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The largest steps need most: with 64 micro-batches, there are sums of 8, 16 and 32 of them."""
+def test_host_memory_estimate_includes_partial_sums(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Larger steps need more memory: 64 micro-batches have partial sums of 8, 16 and 32."""
     import torch
     from torch import nn
 
@@ -121,59 +126,59 @@ def test_sums_that_wait_in_host_memory_count(monkeypatch: pytest.MonkeyPatch) ->
 
     def needed(micro_batches: int, groups: int) -> float:
         parameters = 1 << 33
-        each = memory.estimate_host_memory(
+        estimate = memory.estimate_host_memory(
             parameters, config(saves=False), ranks=8, nodes=1, on_gpu=True, micro_batches=micro_batches, groups=groups
         )
-        return (sum(each.values()) - each["processes"]) / parameters
+        return (sum(estimate.values()) - estimate["processes"]) / parameters
 
     assert [needed(count, 2) for count in (8, 16, 32, 64)] == [0, 4, 8, 12]
     assert needed(8, 3) == 4, "two of the three groups have two parts"
 
     weight = nn.Parameter(torch.zeros(100))
-    made = []
-    usual = gradients.allocate_host_buffers
+    allocations = []
+    original = gradients.allocate_host_buffers
 
     def count(like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        made.append(like)
-        return usual(like)
+        allocations.append(like)
+        return original(like)
 
     monkeypatch.setattr(gradients, "allocate_host_buffers", count)
     exchange: Any = types.SimpleNamespace(warm_up=lambda *_: None)
     gradients.GradientSum([weight], 64, exchange).warm_up(1)
-    assert 4 * len(made) == needed(64, 1) - needed(8, 1)
+    assert 4 * len(allocations) == needed(64, 1) - needed(8, 1)
 
 
-def test_a_node_with_too_little_memory_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_with_too_little_host_memory_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train import memory
 
     monkeypatch.setattr(memory, "host_memory_limit", lambda: 64 * GIB)
     monkeypatch.setitem(os.environ, "LOCAL_WORLD_SIZE", "8")
     with pytest.raises(
         SystemExit, match=r"needs 98 GiB .* has 64 GiB; .*--nodes-per-replica.*--checkpoint.no-enable"
-    ) as end:
+    ) as exit_info:
         memory.require_host_memory(LLAMA_8B, config(), on_gpu=True, micro_batches=8)
-    assert end.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
+    assert exit_info.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
     memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=8)
     with pytest.raises(SystemExit, match=r"sums of 8 or more micro-batches 96.*larger --training.local_batch_size"):
         memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=64)
 
 
-def test_a_job_may_have_a_part_of_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_memory_limit_respects_job_rlimit(monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train import memory
 
-    def given(limit: int) -> int:
+    def limit_with_rlimit(limit: int) -> int:
         monkeypatch.setattr(resource, "getrlimit", lambda kind: (limit, limit))
         return memory.host_memory_limit()
 
-    whole = given(resource.RLIM_INFINITY)
-    assert whole > GIB
-    assert given(2 * whole) == whole
-    assert given(GIB // 2) == GIB // 2
+    total = limit_with_rlimit(resource.RLIM_INFINITY)
+    assert total > GIB
+    assert limit_with_rlimit(2 * total) == total
+    assert limit_with_rlimit(GIB // 2) == GIB // 2
 
 
-def test_the_memory_of_another_job_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With --mem=0, Slurm leaves the variable as it was where `sbatch` was typed."""
+def test_host_memory_limit_ignores_inherited_slurm_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With --mem=0, the job inherits the variable from the shell that ran `sbatch`."""
     from launcher.train import memory
 
     monkeypatch.setenv("SLURM_MEM_PER_NODE", "16")
@@ -181,7 +186,7 @@ def test_the_memory_of_another_job_does_not_count(monkeypatch: pytest.MonkeyPatc
     assert memory.host_memory_limit() > GIB
 
 
-def test_a_model_that_is_too_large_for_its_gpu_says_what_to_do() -> None:
+def test_gpu_oom_message_gives_advice() -> None:
     import torch
 
     from launcher.train import memory
@@ -189,13 +194,13 @@ def test_a_model_that_is_too_large_for_its_gpu_says_what_to_do() -> None:
     advice = (
         r"does not fit in GPU memory.*; use more nodes .*activation_checkpoint.mode=full, or a smaller .*batch_size$"
     )
-    with pytest.raises(SystemExit, match=advice) as end, memory.explain_gpu_oom(config(rows=2)):
+    with pytest.raises(SystemExit, match=advice) as exit_info, memory.explain_gpu_oom(config(rows=2)):
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
-    assert end.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
+    assert exit_info.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
 
-def test_method_ddp_has_no_more_nodes_for_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`submit` refuses --nodes-per-replica there."""
+def test_gpu_oom_advice_for_ddp_suggests_hsdp_instead_of_more_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`submit` rejects --nodes-per-replica with this method."""
     import torch
 
     from launcher.train import memory
@@ -206,8 +211,8 @@ def test_method_ddp_has_no_more_nodes_for_a_group(monkeypatch: pytest.MonkeyPatc
         raise torch.OutOfMemoryError
 
 
-def test_a_step_without_enough_memory_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first micro-batch has fitted. Then NCCL has connected the replica groups, and has taken memory for it."""
+def test_gpu_oom_during_training_step_gives_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first micro-batch fits, but NCCL allocates more memory when it connects the replica groups."""
     import torch
 
     from launcher.train import trainer
@@ -219,7 +224,7 @@ def test_a_step_without_enough_memory_says_what_to_do(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(Trainer, "__init__", lambda *details: None)
     monkeypatch.setattr(Trainer, "run", run)
-    monkeypatch.setattr(Recorder, "attach_to_torchft", lambda self: None)  # other tests have recorders of their own
+    monkeypatch.setattr(Recorder, "attach_to_torchft", lambda self: None)  # Other tests attach their own recorders.
     monkeypatch.setattr(trainer, "load_torchtitan", lambda: None)
 
     monkeypatch.setattr("sys.argv", ["trainer", f"--job.config_file={CONFIG}"])

@@ -1,4 +1,4 @@
-"""A configuration that torchtitan cannot train is refused before a run starts, in words that say what to do."""
+"""The model check rejects a configuration that torchtitan cannot train before the run starts, and explains the fix."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ DILOCO = ("--job.custom_config_module=torchtitan.components.ft.config", "--fault
 
 
 @pytest.fixture
-def found(cpu: None) -> Iterator[Callable[..., dict[str, Any]]]:
-    """What a rank of eight finds."""
+def check_on_8_ranks(cpu: None) -> Iterator[Callable[..., dict[str, Any]]]:
+    """Provide a function that runs the model check as one of eight ranks."""
     import torch.distributed as dist
 
     from launcher.train.titan.model_rules import check_model
 
     dist.init_process_group("fake", rank=0, world_size=8)
 
-    def find(*flags: str, config: str = "llama3.1-8b.toml", gpu: str = "h100") -> dict[str, Any]:
+    def check(*flags: str, config: str = "llama3.1-8b.toml", gpu: str = "h100") -> dict[str, Any]:
         file = f"--job.config_file={REPOSITORY / 'configs' / config}"
         return check_model([file, "--debug.seed=0", *flags], gpu=gpu)
 
-    yield find
+    yield check
     dist.destroy_process_group()
 
 
@@ -50,33 +50,39 @@ def found(cpu: None) -> Iterator[Callable[..., dict[str, Any]]]:
     ],
     ids=lambda flags: " ".join(flags) or "usual",
 )
-def test_what_works_is_taken(found: Callable[..., Any], flags: tuple[str, ...]) -> None:
-    assert found(*flags)["problems"] == []
+def test_model_check_accepts_valid_configurations(check_on_8_ranks: Callable[..., Any], flags: tuple[str, ...]) -> None:
+    assert check_on_8_ranks(*flags)["problems"] == []
 
 
-def test_a_usual_speed_is_told(found: Callable[..., Any]) -> None:
-    assert 5000 < found()["speed"] < 7000, "of Llama 3.1 8B on an H100"
-    assert found(gpu="")["speed"] == 0
+def test_model_check_estimates_throughput(check_on_8_ranks: Callable[..., Any]) -> None:
+    assert 5000 < check_on_8_ranks()["speed"] < 7000, "expected the throughput of Llama 3.1 8B on an H100"
+    assert check_on_8_ranks(gpu="")["speed"] == 0
 
 
-def test_the_memory_of_a_gpu_is_near_what_was_measured_on_h100(found: Callable[..., Any]) -> None:
-    """torchtitan's developers have published 82.4 GiB for this. Their figure leaves out what CUDA and NCCL take."""
+def test_gpu_memory_estimate_is_close_to_published_h100_measurement(check_on_8_ranks: Callable[..., Any]) -> None:
+    """torchtitan's developers published 82.4 GiB for this configuration, excluding the memory of CUDA and NCCL."""
     from launcher.train.memory import GPU_LIBRARY_BYTES
 
     published = ("--training.local_batch_size=2", "--training.global_batch_size=16")
-    assert (found(*published)["gpu_memory"] - GPU_LIBRARY_BYTES) / 2**30 == pytest.approx(82.4, rel=0.03)
-    assert found("--activation_checkpoint.mode=full")["gpu_memory"] < found()["gpu_memory"] < 79 * 2**30
-    assert found(TENSOR)["gpu_memory"] == found(gpu="")["gpu_memory"] == 0, "that is not known"
+    assert (check_on_8_ranks(*published)["gpu_memory"] - GPU_LIBRARY_BYTES) / 2**30 == pytest.approx(82.4, rel=0.03)
+    assert (
+        check_on_8_ranks("--activation_checkpoint.mode=full")["gpu_memory"]
+        < check_on_8_ranks()["gpu_memory"]
+        < 79 * 2**30
+    )
+    assert check_on_8_ranks(TENSOR)["gpu_memory"] == check_on_8_ranks(gpu="")["gpu_memory"] == 0, (
+        "there should be no estimate for these cases"
+    )
 
 
-def test_the_vocabulary_of_the_model_is_told(found: Callable[..., Any]) -> None:
-    assert found()["vocabulary"] == 128_256
-    assert found(*SMALL_LLAMA)["vocabulary"] == 2048
-    assert found(*SMALL_LLAMA, "--model.sizes.vocab_size=500")["vocabulary"] == 500
+def test_model_check_reports_vocabulary_size(check_on_8_ranks: Callable[..., Any]) -> None:
+    assert check_on_8_ranks()["vocabulary"] == 128_256
+    assert check_on_8_ranks(*SMALL_LLAMA)["vocabulary"] == 2048
+    assert check_on_8_ranks(*SMALL_LLAMA, "--model.sizes.vocab_size=500")["vocabulary"] == 500
 
 
 @pytest.mark.parametrize(
-    ("flags", "words"),
+    ("flags", "message"),
     [
         (("--model.name=moe",), "unknown model.name 'moe'; choose one of deepseek_v3, "),
         (("--model.flavor=9B",), "unknown model.flavor '9B' for llama3; choose one of 405B, "),
@@ -107,27 +113,31 @@ def test_the_vocabulary_of_the_model_is_told(found: Callable[..., Any]) -> None:
         ((*DILOCO, "--model.sizes.tied_embeddings", "--fault_tolerance.num_fragments=2"), "must be in one fragment"),
     ],
 )
-def test_what_cannot_work_says_why_on_one_line(found: Callable[..., Any], flags: tuple[str, ...], words: str) -> None:
-    (problem,) = found(*flags)["problems"]
-    assert words in problem
+def test_model_check_explains_invalid_configuration_in_one_line(
+    check_on_8_ranks: Callable[..., Any], flags: tuple[str, ...], message: str
+) -> None:
+    (problem,) = check_on_8_ranks(*flags)["problems"]
+    assert message in problem
     assert "\n" not in problem
 
 
-def test_each_part_of_the_model_belongs_to_one_fragment(found: Callable[..., Any], tmp_path: Path) -> None:
-    """The groups would never exchange what no fragment names."""
+def test_model_check_requires_each_module_in_exactly_one_fragment(
+    check_on_8_ranks: Callable[..., Any], tmp_path: Path
+) -> None:
+    """The groups would never synchronize a module that is in no fragment."""
     config = tmp_path / "c.toml"
     config.write_text(
         '[model]\nflavor = "debugmodel"\n[fault_tolerance]\nsemi_sync_method = "diloco"\n'
         'module_fqns_per_model_fragment = [["tok_embeddings", "layers.0"], ["norm", "output"]]\n'
     )
-    (problem,) = found(DILOCO[0], config=str(config))["problems"]
+    (problem,) = check_on_8_ranks(DILOCO[0], config=str(config))["problems"]
     assert "must list each module of the model exactly once; check layers.1, layers.2" in problem
 
 
-def test_some_models_need_gpus(found: Callable[..., Any]) -> None:
+def test_model_check_rejects_gpu_only_features_on_cpu(check_on_8_ranks: Callable[..., Any]) -> None:
     for flags in (["--model.flavor=debugmodel_flex_attn"], ["--parallelism.context_parallel_degree=2"]):
-        assert found(*flags)["problems"] == []
-        (problem,) = found(*flags, gpu="")["problems"]
+        assert check_on_8_ranks(*flags)["problems"] == []
+        (problem,) = check_on_8_ranks(*flags, gpu="")["problems"]
         assert "on CPU" in problem
 
 
@@ -141,23 +151,25 @@ def test_some_models_need_gpus(found: Callable[..., Any]) -> None:
         ),
     ],
 )
-def test_the_ready_files_fit_the_published_models(
-    found: Callable[..., Any], tmp_path: Path, config: str, change: dict[str, Any]
+def test_bundled_configs_match_published_models(
+    check_on_8_ranks: Callable[..., Any], tmp_path: Path, config: str, change: dict[str, Any]
 ) -> None:
     write_model(tmp_path, {**LLAMA_1B_CONFIG, **change})
     weights = f"--checkpoint.initial_load_path={tmp_path}"
-    assert found(weights, config=config)["problems"] == []
+    assert check_on_8_ranks(weights, config=config)["problems"] == []
 
-    (problem,) = found(weights, "--model.sizes.n_layers=5", config=config)["problems"]
+    (problem,) = check_on_8_ranks(weights, "--model.sizes.n_layers=5", config=config)["problems"]
     assert "set these values under [model.sizes]: n_layers = " in problem
 
 
-def test_whether_a_module_could_be_loaded_is_told(found: Callable[..., dict[str, Any]]) -> None:
-    assert not found("--experimental.custom_import=only_on_nodes")["is_loaded"]
-    assert found("--model.flavor=9B")["is_loaded"]
+def test_model_check_reports_whether_custom_import_loaded(check_on_8_ranks: Callable[..., dict[str, Any]]) -> None:
+    assert not check_on_8_ranks("--experimental.custom_import=only_on_nodes")["is_loaded"]
+    assert check_on_8_ranks("--model.flavor=9B")["is_loaded"]
 
 
-def test_a_process_beside_the_launcher_does_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_check_subprocess_reports_problems_and_missing_torch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     settings = resolve_settings({"config": str(REPOSITORY / "configs" / "debug-cpu.toml"), "device": "cpu"}, {})
     (problem,) = torchtitan_check.run_model_check(settings, ["--model.flavor=9B"], 2).problems
     assert "choose one of" in problem

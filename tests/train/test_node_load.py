@@ -1,4 +1,4 @@
-"""What slows a rank down from outside."""
+"""Tests of measuring external causes of a slow rank."""
 
 from __future__ import annotations
 
@@ -16,47 +16,49 @@ from launcher.train.node_load import NodeLoad
 pytestmark = pytest.mark.torch
 
 
-def be_busy(processor: int, seconds: float) -> None:
-    os.sched_setaffinity(0, {processor})
+def spin_on_cpu(cpu: int, seconds: float) -> None:
+    os.sched_setaffinity(0, {cpu})
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         pass
 
 
-def test_it_is_known_for_how_long_others_had_the_processor() -> None:
+def test_node_load_reports_cpu_wait_time() -> None:
     before = os.sched_getaffinity(0)
-    processor = min(before)
-    others = [multiprocessing.get_context("fork").Process(target=be_busy, args=(processor, 0.6)) for _ in range(2)]
-    around = NodeLoad()
-    began = time.monotonic()
+    cpu = min(before)
+    others = [multiprocessing.get_context("fork").Process(target=spin_on_cpu, args=(cpu, 0.6)) for _ in range(2)]
+    load = NodeLoad()
+    started = time.monotonic()
     try:
         for other in others:
             other.start()
-        be_busy(processor, 0.5)
+        spin_on_cpu(cpu, 0.5)
     finally:
         os.sched_setaffinity(0, before)
-    assert 0.02 < around.take_report(5)["delayed"] < (time.monotonic() - began) / 5, "of each of five steps"
+    assert 0.02 < load.take_report(5)["delayed"] < (time.monotonic() - started) / 5, (
+        "the delay should be averaged over five steps"
+    )
     for other in others:
         other.join()
 
 
-def test_the_speed_of_connections_to_other_nodes_is_known() -> None:
-    around = NodeLoad()
-    with socket.create_server(("127.0.0.1", 0)) as door:
+def test_node_load_reports_send_rate_only_to_other_nodes() -> None:
+    load = NodeLoad()
+    with socket.create_server(("127.0.0.1", 0)) as server:
         for source, is_other_node in (("127.0.0.1", False), ("127.0.0.2", True)):
-            one = socket.create_connection(door.getsockname(), source_address=(source, 0))
-            other = door.accept()[0]
-            with one, other:
+            client = socket.create_connection(server.getsockname(), source_address=(source, 0))
+            peer = server.accept()[0]
+            with client, peer:
                 data = bytes(64 * node_load.MIN_SAMPLE_BYTES)
-                sender = threading.Thread(target=one.sendall, args=(data,))
+                sender = threading.Thread(target=client.sendall, args=(data,))
                 sender.start()
-                left = len(data)
-                while left:
-                    left -= len(other.recv(node_load.MIN_SAMPLE_BYTES))
+                remaining = len(data)
+                while remaining:
+                    remaining -= len(peer.recv(node_load.MIN_SAMPLE_BYTES))
                 sender.join()
-                assert one.fileno() > 0, "still ours"
+                assert client.fileno() > 0, "the socket was closed"
 
-                found = around.take_report(1)
-                assert ("sends" in found) is is_other_node
-                assert found.get("sends", 1e8) > 1e6
-                assert "sends" not in around.take_report(1), "nothing more was sent"
+                report = load.take_report(1)
+                assert ("sends" in report) is is_other_node
+                assert report.get("sends", 1e8) > 1e6
+                assert "sends" not in load.take_report(1), "nothing more was sent"

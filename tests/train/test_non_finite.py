@@ -22,13 +22,13 @@ def poisoned(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> Make:
 
     def make(bad_steps: set[int], *flags: str, limit: int = 1, **options: Any) -> Any:
         monkeypatch.setenv("TFT_MAX_SKIPPED_STEPS", str(limit))
-        made = trainer(*flags, **options)
-        made._model.module.norm.register_forward_hook(
+        instance = trainer(*flags, **options)
+        instance._model.module.norm.register_forward_hook(
             lambda _module, _inputs, output: (
-                output * float("nan" if made._manager.current_step() + 1 in bad_steps else 1)
+                output * float("nan" if instance._manager.current_step() + 1 in bad_steps else 1)
             )
         )
-        return made
+        return instance
 
     return make
 
@@ -39,15 +39,15 @@ def recorded(folder: Path, kind: str, field: str, name: str = "run") -> dict[int
 
 
 @pytest.mark.parametrize("uses_torchtitan", [False, True])
-def test_a_skipped_step_leaves_the_weights_unchanged(poisoned: Make, tmp_path: Path, uses_torchtitan: bool) -> None:
+def test_skipped_step_leaves_weights_unchanged(poisoned: Make, tmp_path: Path, uses_torchtitan: bool) -> None:
     from launcher.train.torchtitan_trainer import TorchtitanTrainer
 
-    made = poisoned({2, 4}, kind=TorchtitanTrainer if uses_torchtitan else None)
-    made.run()
+    instance = poisoned({2, 4}, kind=TorchtitanTrainer if uses_torchtitan else None)
+    instance.run()
 
     weights = recorded(tmp_path, "weights", "hash")
     assert weights[1] == weights[2] != weights[3] == weights[4]
-    assert all(tensor.isfinite().all() for tensor in made._model.state())
+    assert all(tensor.isfinite().all() for tensor in instance._model.state())
     assert recorded(tmp_path, "skipped", "in_a_row") == {2: 1, 4: 1}
     assert recorded(tmp_path, "skipped", "data")[2] == f"samples 7 to 12 of the run, from {tmp_path / 'data'}"
     assert list(recorded(tmp_path, "metrics", "loss")) == [1, 3]
@@ -57,13 +57,13 @@ def test_a_skipped_step_leaves_the_weights_unchanged(poisoned: Make, tmp_path: P
     ("limit", "message"),
     [(0, r"step 2 is infinite.*submit with --max-skipped-steps N"), (2, r"step 4 is infinite.*The 2 preceding")],
 )
-def test_the_run_stops_beyond_the_limit(poisoned: Make, limit: int, message: str) -> None:
+def test_run_stops_beyond_max_skipped_steps(poisoned: Make, limit: int, message: str) -> None:
     with pytest.raises(SystemExit, match=message):
         poisoned({2, 3, 4}, limit=limit).run()
 
 
 @pytest.mark.parametrize("sums", ["exact", "float8"])
-def test_the_weights_do_not_depend_on_groups_or_a_resume(
+def test_weights_after_skipped_step_are_independent_of_groups_and_resume(
     poisoned: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sums: str
 ) -> None:
     monkeypatch.setenv("TFT_SUMS", sums)
@@ -84,7 +84,7 @@ def saved_steps(folder: Path) -> list[int]:
     return sorted(step for step, _ in list_checkpoints(folder / "run/checkpoint"))
 
 
-def test_a_run_that_stops_saves_its_last_step_and_keeps_older_checkpoints(poisoned: Make, tmp_path: Path) -> None:
+def test_diverged_run_saves_last_good_step_and_keeps_older_checkpoints(poisoned: Make, tmp_path: Path) -> None:
     poisoned({4}, name="skipping").run()
     flags = "--checkpoint.enable", "--checkpoint.interval=2", "--checkpoint.keep_latest_k=1"
     with pytest.raises(SystemExit, match=r"step 4 is infinite.*also test the GPUs of \w+"):
@@ -96,43 +96,43 @@ def test_a_run_that_stops_saves_its_last_step_and_keeps_older_checkpoints(poison
     assert recorded(tmp_path, "weights", "hash", "resumed") == {4: recorded(tmp_path, "weights", "hash", "skipping")[4]}
 
 
-def test_weights_that_are_not_finite_are_not_saved(trainer: Make, tmp_path: Path) -> None:
-    made = trainer("--checkpoint.enable")
-    weight = next(made._model.parameters()).detach()
-    made._model.optimizer.optimizers[0].register_step_post_hook(lambda *_: weight.fill_(float("nan")))
+def test_non_finite_weights_are_not_saved(trainer: Make, tmp_path: Path) -> None:
+    instance = trainer("--checkpoint.enable")
+    weight = next(instance._model.parameters()).detach()
+    instance._model.optimizer.optimizers[0].register_step_post_hook(lambda *_: weight.fill_(float("nan")))
     with pytest.raises(SystemExit, match="step 2 is infinite"):
-        made.run()
+        instance.run()
     assert saved_steps(tmp_path) == []
 
 
-def test_only_a_retry_checks_a_groups_own_share(poisoned: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_share_check_runs_only_when_non_finite_step_is_retried(poisoned: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train.gradients import ShareCheck
 
-    made, checked_steps = poisoned({3}), set()
-    made._membership.manager = two_group_manager(made)
+    instance, checked_steps = poisoned({3}), set()
+    instance._membership.manager = two_group_manager(instance)
     original = ShareCheck.add
 
     def add(check: ShareCheck, gradient: Any) -> None:
         original(check, gradient)
         if check._flags:
-            checked_steps.add(made._manager.current_step() + 1)
+            checked_steps.add(instance._manager.current_step() + 1)
 
     monkeypatch.setattr(ShareCheck, "add", add)
-    made.run()
+    instance.run()
     assert checked_steps == {3}
 
 
-def with_faults(made: Any, replica: int, *, bad_data: int = 0, bad_gpu: int = 0) -> Any:
+def with_faults(instance: Any, replica: int, *, bad_data: int = 0, bad_gpu: int = 0) -> Any:
     """Make the first micro-batch of step ``bad_data`` NaN, and all micro-batches from step ``bad_gpu`` on, if given."""
 
     def scale(_module: Any, _inputs: Any, output: Any) -> Any:
-        step, sums = made._manager.current_step() + 1, made._gradients
+        step, sums = instance._manager.current_step() + 1, instance._gradients
         is_first = sums._parts[sums._part_index].first + sums._index_in_part == 0
         return output * float("nan" if (step == bad_data and is_first) or 0 < bad_gpu <= step else 1)
 
-    made._non_finite.state._replica = made._recorder.replica = replica
-    made._model.module.norm.register_forward_hook(scale)
-    return made
+    instance._non_finite.state._replica = instance._recorder.replica = replica
+    instance._model.module.norm.register_forward_hook(scale)
+    return instance
 
 
 @pytest.mark.parametrize(("groups", "micro_batches", "faulty"), [(2, 3, 1), (3, 2, 0)])

@@ -1,4 +1,4 @@
-"""FSDP adds gradients in the order of the ranks, if it is asked to."""
+"""The ordered reduce-scatter makes FSDP add gradients in rank order."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.fil
 ROWS = 100
 
 
-def has_their_order(rank: int) -> tuple[bool, bool]:
-    """Whether the gradient is the sum in the order of the ranks, with this and without."""
+def sums_in_rank_order(rank: int) -> tuple[bool, bool]:
+    """Return whether the gradient equals the sum in rank order, with the ordered and with the default
+    reduce-scatter.
+    """
     import torch
     import torch.distributed as dist
     from torch import nn
@@ -20,14 +22,14 @@ def has_their_order(rank: int) -> tuple[bool, bool]:
 
     from launcher.train.ordered_fsdp import use_ordered_reduce_scatter
 
-    def samples(of_rank: int) -> torch.Tensor:
-        return torch.randn(7, ROWS, generator=torch.Generator().manual_seed(of_rank))
+    def samples(source_rank: int) -> torch.Tensor:
+        return torch.randn(7, ROWS, generator=torch.Generator().manual_seed(source_rank))
 
-    def gradient(module: nn.Linear, of_rank: int) -> torch.Tensor:
-        module(samples(of_rank)).square().sum().backward()
+    def gradient(module: nn.Linear, source_rank: int) -> torch.Tensor:
+        module(samples(source_rank)).square().sum().backward()
         assert module.weight.grad is not None
-        found, module.weight.grad = module.weight.grad, None
-        return found
+        result, module.weight.grad = module.weight.grad, None
+        return result
 
     ranks = dist.get_world_size()
     torch.manual_seed(0)
@@ -39,16 +41,18 @@ def has_their_order(rank: int) -> tuple[bool, bool]:
     fully_shard(module, mesh=init_device_mesh("cpu", (ranks,)))
     module.set_gradient_divide_factor(1.0)  # as torchtitan
     module.set_force_sum_reduction_for_comms(True)  # as gloo needs it
-    usual = gradient(module, rank).full_tensor()
+    default = gradient(module, rank).full_tensor()
     use_ordered_reduce_scatter(module)
     ordered = gradient(module, rank).full_tensor()
 
-    torch.testing.assert_close(usual, total)
-    return bool(ordered.equal(total)), bool(usual.equal(total))
+    torch.testing.assert_close(default, total)
+    return bool(ordered.equal(total)), bool(default.equal(total))
 
 
 @pytest.mark.parametrize("ranks", [2, 4])
-def test_the_sum_has_the_order_of_the_ranks(ranks: int) -> None:
-    said = run_on_ranks(ranks, has_their_order)
-    assert all(ordered for ordered, _ in said)
-    assert all(usual for _, usual in said) == (ranks == 2), "gloo adds in this order, too: this test shows nothing"
+def test_ordered_reduce_scatter_sums_in_rank_order(ranks: int) -> None:
+    results = run_on_ranks(ranks, sums_in_rank_order)
+    assert all(ordered for ordered, _ in results)
+    assert all(default for _, default in results) == (ranks == 2), (
+        "gloo also adds in rank order, so this test proves nothing"
+    )

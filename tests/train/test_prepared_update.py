@@ -73,9 +73,11 @@ def train(make: MakeOptimizer, *, prepares: bool) -> tuple[list[object], int]:
 @pytest.mark.parametrize(
     "make", [FUSED_ADAMW, partial(Adam, fused=True, weight_decay=0.1), partial(FUSED_ADAMW, maximize=True)]
 )
-def test_prepared_steps_give_the_bits_of_ordinary_steps(make: MakeOptimizer) -> None:
+def test_prepared_optimizer_step_is_bitwise_identical_to_ordinary_step(make: MakeOptimizer) -> None:
     expected, _ = train(make, prepares=False)
-    assert train(make, prepares=True) == (expected, STEPS - 1), "only the first step, which creates the state, is not"
+    assert train(make, prepares=True) == (expected, STEPS - 1), (
+        "all steps should be prepared except the first, which creates the state"
+    )
 
 
 class CustomAdamW(AdamW):
@@ -91,7 +93,7 @@ class CustomAdamW(AdamW):
         partial(SGD, momentum=0.9),
     ],
 )
-def test_other_optimizers_take_their_ordinary_step(make: MakeOptimizer) -> None:
+def test_unsupported_optimizers_use_ordinary_step(make: MakeOptimizer) -> None:
     assert train(make, prepares=True) == train(make, prepares=False)
 
 
@@ -100,7 +102,7 @@ def reject_arguments(*arguments: object, **options: object) -> None:
 
 
 @pytest.mark.parametrize("change", ["missing", "other parameters", "other result"])
-def test_a_changed_kernel_falls_back_to_the_ordinary_step(
+def test_changed_fused_kernel_falls_back_to_ordinary_step(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], change: str
 ) -> None:
     expected = train(FUSED_ADAMW, prepares=False)
@@ -120,7 +122,7 @@ def test_a_changed_kernel_falls_back_to_the_ordinary_step(
     assert capsys.readouterr().out.count("cannot be prepared") == 1, "the check runs once, not in each step"
 
 
-def test_an_update_that_is_discarded_before_the_step_changes_nothing() -> None:
+def test_discarded_prepared_update_changes_nothing() -> None:
     results = []
     for fails_once in (False, True):
         parameters, optimizer = build(FUSED_ADAMW)
@@ -133,7 +135,7 @@ def test_an_update_that_is_discarded_before_the_step_changes_nothing() -> None:
     assert results[0] == results[1]
 
 
-def test_a_prepared_step_runs_the_hooks_and_dispatches_no_dtensor_operation() -> None:
+def test_prepared_step_runs_hooks_without_dtensor_dispatch() -> None:
     parameters, optimizer = build(FUSED_ADAMW)
     set_gradients(parameters)
     optimizer.step()
@@ -153,7 +155,7 @@ def test_a_prepared_step_runs_the_hooks_and_dispatches_no_dtensor_operation() ->
     assert [len(group["params"]) for group in optimizer.param_groups] == [2, 2]
 
 
-def test_a_gradient_that_is_sharded_differently_is_not_prepared() -> None:
+def test_update_is_not_prepared_if_gradient_is_sharded_differently() -> None:
     parameters, optimizer = build(FUSED_ADAMW)
     set_gradients(parameters)
     optimizer.step()

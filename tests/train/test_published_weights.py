@@ -1,4 +1,4 @@
-"""Training begins with published weights, and the model computes as before."""
+"""Tests of training from published Hugging Face weights, and of exporting the result."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def publish(folder: Path, *, tied: bool, **options: Any) -> Any:
 @pytest.mark.parametrize(
     ("tied", "options"), [(False, {"max_shard_size": "200KB"}), (True, {})], ids=["several-files", "tied"]
 )
-def test_the_first_loss_is_that_of_transformers(
+def test_loaded_and_exported_weights_match_transformers(
     trainer: Make, tmp_path: Path, tied: bool, options: dict[str, Any]
 ) -> None:
     import torch
@@ -51,40 +51,40 @@ def test_the_first_loss_is_that_of_transformers(
 
     from launcher.train.export import export_model
 
-    theirs = publish(tmp_path / "model", tied=tied, **options)
+    reference = publish(tmp_path / "model", tied=tied, **options)
     assert (len([*(tmp_path / "model").glob("*.safetensors")]) > 1) != tied
     more = ["--model.sizes.tied_embeddings"] if tied else []
-    begins = f"--checkpoint.initial_load_path={tmp_path / 'model'}"
+    load_flag = f"--checkpoint.initial_load_path={tmp_path / 'model'}"
     rope = ["--model.sizes.rope_theta=10000", "--model.sizes.rope_factor=1"]
-    made = trainer(*FLAGS, *rope, *more, begins, "--checkpoint.enable")
-    samples = torch.from_numpy(made._batches._samples.batch(0, 6))
+    instance = trainer(*FLAGS, *rope, *more, load_flag, "--checkpoint.enable")
+    samples = torch.from_numpy(instance._batches._samples.batch(0, 6))
     with torch.no_grad():
-        loss = theirs(samples, labels=samples).loss.item()
-    made.run()
+        loss = reference(samples, labels=samples).loss.item()
+    instance.run()
 
     assert hashes_and_losses(tmp_path)[1][1] == pytest.approx(loss, abs=1e-5)
-    assert loss > 8, "the weights are large, so that it matters"
+    assert loss > 8, "the weights must be large enough to affect the loss"
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    export_model(made._config, saved, tmp_path / "half", ExportDefaults(), "bfloat16")
+    export_model(instance._config, saved, tmp_path / "half", ExportDefaults(), "bfloat16")
     assert (
         hf_model.read_tensor_entries(tmp_path / "half").keys()
         == hf_model.read_tensor_entries(tmp_path / "model").keys()
     )
-    half, whole = (sum(file.stat().st_size for file in (tmp_path / name).glob("*.safe*")) for name in ("half", "model"))
-    assert half == pytest.approx(whole / 2, rel=0.05)
+    half, full = (sum(file.stat().st_size for file in (tmp_path / name).glob("*.safe*")) for name in ("half", "model"))
+    assert half == pytest.approx(full / 2, rel=0.05)
 
-    export_model(made._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
+    export_model(instance._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
     assert model.config.tie_word_embeddings is tied
-    assert model.config.max_position_embeddings == theirs.config.max_position_embeddings
+    assert model.config.max_position_embeddings == reference.config.max_position_embeddings
     with torch.no_grad():
-        difference = made._model.module(samples[:, :-1]) - model(samples[:, :-1]).logits
+        difference = instance._model.module(samples[:, :-1]) - model(samples[:, :-1]).logits
     assert difference.abs().max() < 1e-4
 
 
-def test_a_last_layer_of_its_own_is_kept(trainer: Make, tmp_path: Path) -> None:
-    """Also if ``config.json`` says that there is none: transformers does the same."""
+def test_separate_output_layer_is_kept_despite_tied_config(trainer: Make, tmp_path: Path) -> None:
+    """transformers also keeps the layer when ``config.json`` declares tied embeddings."""
     import torch
     from transformers import AutoModelForCausalLM
 
@@ -92,36 +92,38 @@ def test_a_last_layer_of_its_own_is_kept(trainer: Make, tmp_path: Path) -> None:
 
     folder = tmp_path / "model"
     publish(folder, tied=False)
-    said = json.loads((folder / "config.json").read_text())
-    (folder / "config.json").write_text(json.dumps({**said, "tie_word_embeddings": True, "pad_token_id": 6}))
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps({**config, "tie_word_embeddings": True, "pad_token_id": 6}))
     (folder / "generation_config.json").write_text('{"eos_token_id": [5, 7], "temperature": 0.6, "do_sample": true}')
-    theirs = AutoModelForCausalLM.from_pretrained(folder)
-    assert not theirs.lm_head.weight.equal(theirs.model.embed_tokens.weight)
+    reference = AutoModelForCausalLM.from_pretrained(folder)
+    assert not reference.lm_head.weight.equal(reference.model.embed_tokens.weight)
 
     rope = ["--model.sizes.rope_theta=10000", "--model.sizes.rope_factor=1"]
     flags = [*FLAGS, *rope, "--model.sizes.tied_embeddings", "--checkpoint.enable", "--optimizer.lr=1e-30"]
-    said_of_it: list[str] = []
-    begun = resolve_run_settings({"config": CONFIG, "flags": flags}, {}, "", weights=folder, echo=said_of_it.append)
-    assert "the output layer in" in said_of_it[0]
-    made = trainer(*begun.flags)
-    made.run()
+    messages: list[str] = []
+    settings = resolve_run_settings({"config": CONFIG, "flags": flags}, {}, "", weights=folder, echo=messages.append)
+    assert "the output layer in" in messages[0]
+    instance = trainer(*settings.flags)
+    instance.run()
 
     saved = tmp_path / "run" / "checkpoint" / f"step-{STEPS}"
-    export_model(made._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
+    export_model(instance._config, saved, tmp_path / "export", ExportDefaults.from_model(tmp_path / "model"))
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "export")
     assert model.config.pad_token_id == model.generation_config.pad_token_id == 6
     samples = torch.arange(60).view(3, 20)
     with torch.no_grad():
-        assert (theirs(samples).logits - model(samples).logits).abs().max() < 1e-4
-    writes = model.generation_config
-    assert (writes.eos_token_id[:2], writes.temperature) == ([5, 7], 0.6), "it stops as before"
+        assert (reference(samples).logits - model(samples).logits).abs().max() < 1e-4
+    generation = model.generation_config
+    assert (generation.eos_token_id[:2], generation.temperature) == ([5, 7], 0.6), (
+        "the generation settings should be preserved"
+    )
 
-    further = resolve_run_settings({"config": CONFIG, "flags": flags}, {}, "", weights=saved)
-    assert further.flags[-1] == "--model.sizes.no_tied_embeddings"
+    resumed = resolve_run_settings({"config": CONFIG, "flags": flags}, {}, "", weights=saved)
+    assert resumed.flags[-1] == "--model.sizes.no_tied_embeddings"
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
-def test_an_export_in_half_the_size_keeps_small_changes(dtype: str) -> None:
+def test_stochastic_rounding_preserves_small_updates(dtype: str) -> None:
     import numpy as np
     import torch
 
@@ -131,7 +133,7 @@ def test_an_export_in_half_the_size_keeps_small_changes(dtype: str) -> None:
         return stochastic_round(values, getattr(torch, dtype), np.random.default_rng(0)).float()
 
     published = torch.tensor([1.0, -0.75, 3e-3, 0.0, torch.inf]).to(getattr(torch, dtype)).float().repeat(20_000, 1)
-    assert exported(published).equal(published), "what was not trained stays"
+    assert exported(published).equal(published), "unchanged weights should be exported exactly"
     change = torch.tensor([1e-4, 1e-4, -1e-7, 0, 0])
     trained = exported(published + change)
     assert trained.equal(exported(published + change))
@@ -142,8 +144,8 @@ def test_an_export_in_half_the_size_keeps_small_changes(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
-def test_weights_are_read_and_not_mapped(tmp_path: Path, dtype: str) -> None:
-    """Over a network, a file that is mapped into memory is read a few pages at a time."""
+def test_read_weight_does_not_memory_map_file(tmp_path: Path, dtype: str) -> None:
+    """A network file system reads a memory-mapped file only a few pages at a time."""
     import torch
     from safetensors.torch import save_file
 
@@ -151,14 +153,14 @@ def test_weights_are_read_and_not_mapped(tmp_path: Path, dtype: str) -> None:
 
     weight = torch.arange(6).to(getattr(torch, dtype)).view(2, 3)
     save_file({hf_model.LM_HEAD_KEY: torch.ones(3), hf_model.EMBEDDINGS_KEY: weight}, tmp_path / "model.safetensors")
-    found = read_weight(hf_model.read_tensor_entries(tmp_path)[hf_model.EMBEDDINGS_KEY])
-    assert found.dtype == weight.dtype
-    assert found.equal(weight)
+    loaded = read_weight(hf_model.read_tensor_entries(tmp_path)[hf_model.EMBEDDINGS_KEY])
+    assert loaded.dtype == weight.dtype
+    assert loaded.equal(weight)
     assert str(tmp_path) not in Path("/proc/self/maps").read_text()
 
 
-def test_what_torchtitan_calculates_is_left_out(tmp_path: Path) -> None:
-    """Llama 2 has the frequencies of its positions in its files."""
+def test_load_hf_weights_ignores_rotary_frequencies(tmp_path: Path) -> None:
+    """Llama 2's files contain these frequencies, which torchtitan computes itself."""
     import torch
     from safetensors.torch import save_file
     from torchtitan.models.llama3.model.args import TransformerModelArgs
@@ -181,16 +183,15 @@ def test_what_torchtitan_calculates_is_left_out(tmp_path: Path) -> None:
     [([1, 7], [1, 7]), (7, [7, 1]), (1, 1), (None, 1)],
     ids=["chat", "turn", "base", "none"],
 )
-def test_a_chat_model_that_is_trained_further_still_stops(tmp_path: Path, published_stops: Any, expected: Any) -> None:
+def test_export_keeps_published_stop_tokens(tmp_path: Path, published_stops: Any, expected: Any) -> None:
     from launcher.train.export import eos_token_ids
 
     (tmp_path / "config.json").write_text(json.dumps({"eos_token_id": published_stops}))
     assert eos_token_ids(ExportDefaults.from_model(tmp_path).eos_token_ids, 1) == expected
 
 
-def test_all_files_of_a_tokenizer_are_exported(tmp_path: Path) -> None:
-    """transformers saves the template for chats in a file of its own, and Ollama reads the older files, if there are
-    such."""
+def test_export_copies_all_tokenizer_files(tmp_path: Path) -> None:
+    """transformers saves the chat template in a separate file, and Ollama reads the legacy files if they exist."""
     from launcher.train.export import copy_tokenizer
 
     names = {"tokenizer.json", "tokenizer_config.json", "chat_template.jinja", "tokenizer.model", "added_tokens.json"}
@@ -202,12 +203,14 @@ def test_all_files_of_a_tokenizer_are_exported(tmp_path: Path) -> None:
     copy_tokenizer(tmp_path, tmp_path / "export")
     assert {path.name for path in (tmp_path / "export").iterdir()} == names
     written = json.loads((tmp_path / "export" / "tokenizer.json").read_text())
-    assert written == {"model": {"type": "BPE", "dropout": None}}, "else each prompt gets other tokens each time"
+    assert written == {"model": {"type": "BPE", "dropout": None}}, (
+        "dropout would tokenize a prompt differently each time"
+    )
 
 
 @pytest.mark.parametrize("adds", [True, False])
-def test_an_export_says_whether_a_prompt_begins_with_a_token(tmp_path: Path, adds: bool) -> None:
-    """Ollama asks only that, and not what the tokenizer does."""
+def test_export_sets_add_bos_token_if_tokenizer_adds_bos(tmp_path: Path, adds: bool) -> None:
+    """Ollama reads only this key, and ignores the tokenizer's post-processor."""
     from tokenizers import Tokenizer, models, processors
 
     from launcher.train.export import write_tokenizer_config
@@ -220,8 +223,8 @@ def test_an_export_says_whether_a_prompt_begins_with_a_token(tmp_path: Path, add
     assert ("add_bos_token" in json.loads((tmp_path / "tokenizer_config.json").read_text())) is adds
 
 
-def test_one_token_may_begin_and_end_a_text(tmp_path: Path) -> None:
-    """torchtitan alone knows no end then. If it does, the work-around in `titan.config.tokenizer` can go."""
+def test_tokenizer_supports_same_token_for_bos_and_eos(tmp_path: Path) -> None:
+    """torchtitan finds no EOS token in this case. Once it does, the workaround in `build_tokenizer` can be removed."""
     from tokenizers import Tokenizer, models
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
@@ -236,8 +239,8 @@ def test_one_token_may_begin_and_end_a_text(tmp_path: Path) -> None:
     assert (titan.build_tokenizer(config).bos_id, titan.build_tokenizer(config).eos_id) == (1, 1)
 
 
-@pytest.mark.parametrize("is_kept", [True, False])
-def test_embeddings_stay_tied_when_they_are_sharded(trainer: Make, is_kept: bool) -> None:
+@pytest.mark.parametrize("has_workaround", [True, False])
+def test_embeddings_stay_tied_after_sharding(trainer: Make, has_workaround: bool) -> None:
     """torchtitan unties the output layer. Once it stops doing that, `keep_embeddings_tied` can be removed."""
     import torch
     import torch.distributed as dist
@@ -246,22 +249,28 @@ def test_embeddings_stay_tied_when_they_are_sharded(trainer: Make, is_kept: bool
 
     from launcher.train import llama
 
-    made = trainer("--model.sizes.tied_embeddings")
-    samples = torch.from_numpy(made._batches._samples.batch(0, 2))
-    made._gradients.start_local_step()
-    made._model.forward_backward(samples, 100)  # here the gradients are taken away at once, and summed
-    module = made._model.module
-    around = llama.keep_embeddings_tied(parallelize.parallelize_llama, module) if is_kept else contextlib.nullcontext()
+    instance = trainer("--model.sizes.tied_embeddings")
+    samples = torch.from_numpy(instance._batches._samples.batch(0, 2))
+    instance._gradients.start_local_step()
+    instance._model.forward_backward(samples, 100)  # The trainer removes and sums the gradients immediately.
+    module = instance._model.module
+    context = (
+        llama.keep_embeddings_tied(parallelize.parallelize_llama, module)
+        if has_workaround
+        else contextlib.nullcontext()
+    )
 
-    with around:
+    with context:
         mesh = dist.init_device_mesh("cpu", (1,))
         parallelize.apply_fsdp(module, mesh, torch.float32, torch.float32, pp_enabled=False)
 
-    assert (module.output.weight is module.tok_embeddings.weight) is is_kept
+    assert (module.output.weight is module.tok_embeddings.weight) is has_workaround
     for part in module.modules():
         if isinstance(part, FSDPModule):
             part.set_force_sum_reduction_for_comms(True)
 
-    if is_kept:
+    if has_workaround:
         module(samples[:, :-1]).logsumexp(-1).sum().backward()
-        assert module.output.weight.grad.full_tensor().abs().sum(1).count_nonzero() == 2048, "of the last layer"
+        assert module.output.weight.grad.full_tensor().abs().sum(1).count_nonzero() == 2048, (
+            "the gradient should include the output layer's"
+        )

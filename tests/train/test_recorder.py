@@ -1,4 +1,4 @@
-"""What a rank records: events, and hashes of its weights; and the device that it may use."""
+"""Tests of a rank's event recorder and its asynchronous writer."""
 
 from __future__ import annotations
 
@@ -24,30 +24,30 @@ from launcher.train.recorder import Recorder
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 
-def test_a_disk_that_hangs_holds_up_nobody_who_logs(monkeypatch: pytest.MonkeyPatch) -> None:
-    hangs = threading.Event()
+def test_async_logging_does_not_block_on_hanging_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    unblocked = threading.Event()
     written: list[str] = []
 
     class File(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            assert hangs.wait(60)
+            assert unblocked.wait(60)
             written.append(record.getMessage())
 
     monkeypatch.setattr(logging.getLogger(), "handlers", [File()])
-    at_the_end: list[Callable[[], None]] = []
-    monkeypatch.setattr("atexit.register", at_the_end.append)
+    exit_handlers: list[Callable[[], None]] = []
+    monkeypatch.setattr("atexit.register", exit_handlers.append)
     appender.enable_async_logging()
 
     logging.getLogger("torchft.manager").warning("step %d", 3)
     assert not written
-    hangs.set()
-    (wait,) = at_the_end
+    unblocked.set()
+    (wait,) = exit_handlers
     wait()
     assert written == ["step 3"]
 
 
 class TestRecorder:
-    def test_events_wait_for_room_on_a_full_disk(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_events_are_retried_until_disk_has_space(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(appender, "RETRY_INTERVAL_SECONDS", 0.01)
         path = tmp_path / "events.jsonl"
         path.symlink_to("/dev/full")
@@ -60,7 +60,7 @@ class TestRecorder:
         file.flush()
         assert path.read_text() == "0\n1\n2\n"
 
-    def test_events_go_where_the_run_is_after_it_was_renamed(self, tmp_path: Path) -> None:
+    def test_events_follow_renamed_run_directory(self, tmp_path: Path) -> None:
         (tmp_path / "run").mkdir()
         file = appender.AsyncAppender(str(tmp_path / "run" / "events.jsonl"))
         (tmp_path / "run").rename(tmp_path / "renamed")
@@ -69,19 +69,19 @@ class TestRecorder:
         assert (tmp_path / "renamed" / "events.jsonl").read_text() == "1\n"
 
     @pytest.mark.parametrize("when", ["write", "close"])
-    def test_a_disk_may_refuse_in_the_middle_of_a_line_or_only_at_the_end(
+    def test_event_survives_short_write_or_error_on_close(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str
     ) -> None:
-        """NFS says only when a file is closed that it has no room."""
-        refusals = [when]
+        """NFS reports a full disk only when the file is closed."""
+        failures = [when]
 
         class File(io.FileIO):
             def write(self, data: Any) -> int:
-                return super().write(data[:10] if refusals == ["write"] and refusals.pop() else data)
+                return super().write(data[:10] if failures == ["write"] and failures.pop() else data)
 
             def close(self) -> None:
                 super().close()
-                if refusals == ["close"] and refusals.pop():
+                if failures == ["close"] and failures.pop():
                     os.truncate(path, 0)
                     raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
@@ -120,7 +120,7 @@ class TestRecorder:
         assert steps == [*range(100), None]
 
     @pytest.mark.parametrize("moves", [True, False])
-    def test_it_goes_on_after_its_file_was_renamed_or_removed(self, tmp_path: Path, moves: bool) -> None:
+    def test_recorder_recreates_renamed_or_removed_file(self, tmp_path: Path, moves: bool) -> None:
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=0, rank=0, attempt=1)
         recorder.record(BusyEvent(what="before"))
@@ -133,7 +133,7 @@ class TestRecorder:
         recorder.flush()
         assert "after" in path.read_text()
 
-    def test_a_script_may_change_its_folder(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_recorder_is_unaffected_by_chdir(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(tmp_path)
         recorder = Recorder("events.jsonl", replica=0, rank=0, attempt=1)
         (tmp_path / "data").mkdir()
@@ -142,7 +142,9 @@ class TestRecorder:
         recorder.flush()
         assert "commit" in (tmp_path / "events.jsonl").read_text()
 
-    def test_a_script_tells_that_it_is_busy(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_telemetry_busy_records_start_and_end_despite_exception(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=3, rank=0, attempt=2)
         monkeypatch.setattr(telemetry, "recorder", lambda: recorder)
@@ -152,12 +154,12 @@ class TestRecorder:
         events = [json.loads(line) for line in path.read_text().splitlines()]
         assert [(event["kind"], event["what"]) for event in events] == [("busy", "checkpoint"), ("busy", "")]
 
-    def test_scripts_of_earlier_versions_find_these_functions(self) -> None:
+    def test_tell_module_remains_alias_of_telemetry(self) -> None:
         from launcher.train import tell
 
         assert (tell.busy, tell.metrics, tell.weights) == (telemetry.busy, telemetry.metrics, telemetry.weights)
 
-    def test_torchfts_records_become_events(self, tmp_path: Path) -> None:
+    def test_torchft_log_records_become_events(self, tmp_path: Path) -> None:
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=3, rank=0, attempt=2)
         recorder.attach_to_torchft()

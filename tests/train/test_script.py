@@ -1,4 +1,4 @@
-"""A script of the user's own under the agent, beside a real lighthouse: what it gets, what is told of it."""
+"""Tests of a user's torchft script with a real lighthouse: what the launcher provides, and which events it records."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.quorum import lighthouse
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default"), pytest.mark.timeout(240)]
 
-#: A group that trains alone; its logging leaves torchft's loggers disabled, its name says nothing.
+#: A group that trains alone. It disables torchft's loggers, and its replica ID has no group number.
 TRAINING = """
 import logging.config, sys
 import torch
@@ -47,7 +47,7 @@ print("sends along", *manager._manager_state_dict()["user"])
 sys.exit(0)
 """
 
-#: A group that is about to train by itself between two syncs.
+#: A DiLoCo group that is about to start its local steps.
 DILOCO = """
 import torch
 from torchft import Manager, ProcessGroupGloo
@@ -66,7 +66,7 @@ print("groups of", ProcessGroupNCCL.__module__, groups.ProcessGroupNCCL is Proce
 """
 
 
-def test_a_rank_stays_near_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_is_bound_to_numa_node_of_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     from torch.numa import binding
 
     bound: list[Any] = []
@@ -78,13 +78,12 @@ def test_a_rank_stays_near_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def address() -> Iterator[str]:
-    """Of a lighthouse."""
+def lighthouse_address() -> Iterator[str]:
     with lighthouse(join_timeout_ms=100) as address:
         yield address
 
 
-#: Stands in for the launcher: starts the ranks, again and again until they end well or for the last time.
+#: A minimal launcher that restarts the ranks until they succeed or the attempts are used up.
 LAUNCHER = """
 import os, sys
 from launcher.replica_group.all_ranks import launch_ranks, poll_failures
@@ -111,15 +110,15 @@ class Group:
         self.ranks = folder / "ranks" / "1"
         self.script = folder / "my train.py"
         self.script.write_text(textwrap.dedent(text))
-        words = [str(self.ranks.parent), str(starts), str(self.script), "--n"]
-        self.argv = [sys.executable, "-c", LAUNCHER, *words]
+        args = [str(self.ranks.parent), str(starts), str(self.script), "--n"]
+        self.argv = [sys.executable, "-c", LAUNCHER, *args]
         self.env = {
             **{name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ},
             "TFT_DEVICE": "cpu",
             "TFT_EVENTS": str(self.events_file),
             "REPLICA_GROUP_ID": "1",
             "OMP_NUM_THREADS": "1",
-            "TORCH_CPP_LOG_LEVEL": "ERROR",  # it warns if an address has no name
+            "TORCH_CPP_LOG_LEVEL": "ERROR",  # torch warns about addresses without a host name.
             **env,
         }
 
@@ -132,8 +131,8 @@ class Group:
         return list(map(json.loads, self.events_file.read_text().splitlines()))
 
 
-def test_what_a_script_forks_ends_as_usual(tmp_path: Path) -> None:
-    """A pool ends its workers by SIGTERM. They are not the rank, which leaves the run then."""
+def test_forked_child_of_script_is_terminated_by_sigterm(tmp_path: Path) -> None:
+    """A pool stops its workers with SIGTERM. Only the rank itself treats that signal as a request to leave."""
     script = """if True:
         import multiprocessing, signal, time
         signal.signal(signal.SIGTERM, (lambda before: lambda *told: before(*told))(signal.getsignal(signal.SIGTERM)))
@@ -145,16 +144,16 @@ def test_what_a_script_forks_ends_as_usual(tmp_path: Path) -> None:
         print("ended by", child.exitcode)
     """
     group = Group(tmp_path, script)
-    done = group.run()
-    assert "ended by -15" in done.stdout, done.stderr
+    result = group.run()
+    assert "ended by -15" in result.stdout, result.stderr
     assert "leave" not in [event["kind"] for event in group.events()]
 
 
-def test_a_script_is_followed_like_the_trainer(address: str, tmp_path: Path) -> None:
-    group = Group(tmp_path, TRAINING, TORCHFT_LIGHTHOUSE=address, TFT_MIN_STEP_SECONDS="0.3")
+def test_script_records_same_events_as_built_in_trainer(lighthouse_address: str, tmp_path: Path) -> None:
+    group = Group(tmp_path, TRAINING, TORCHFT_LIGHTHOUSE=lighthouse_address, TFT_MIN_STEP_SECONDS="0.3")
 
-    done = group.run()
-    assert done.returncode == 0, done.stderr
+    result = group.run()
+    assert result.returncode == 0, result.stderr
 
     events = group.events()
     kinds = [event["kind"] for event in events]
@@ -165,11 +164,11 @@ def test_a_script_is_followed_like_the_trainer(address: str, tmp_path: Path) -> 
     commits = [event for event in events if event["kind"] == "commit"]
     assert [(event["step"], event["committed"]) for event in commits] == [(0, True), (1, True), (2, True)]
     # The second step begins after the first commit, and ends before the third one.
-    assert commits[2]["t"] - commits[0]["t"] >= 0.29, "a step lasts as long as it is told to"
-    assert "in the quorum as replica_1:" in done.stdout
-    assert "sends along default tft" in done.stdout  # whoever heals learns from whom
+    assert commits[2]["t"] - commits[0]["t"] >= 0.29, "a step should last at least TFT_MIN_STEP_SECONDS"
+    assert "in the quorum as replica_1:" in result.stdout
+    assert "sends along default tft" in result.stdout  # Lets a healing group identify its source.
 
-    # To leave the quorum is no loss any more when it has said that it is done.
+    # After the end event, leaving the quorum does not count as a failure.
     state = RunState(2)
     for line in group.events_file.read_bytes().splitlines():
         event = parse_event(line)
@@ -178,22 +177,24 @@ def test_a_script_is_followed_like_the_trainer(address: str, tmp_path: Path) -> 
     assert state.groups[1].latest_attempt.ended_cleanly
 
 
-def test_what_a_script_with_diloco_gets_from_this_kit(address: str, tmp_path: Path) -> None:
+def test_diloco_script_gets_heal_state_address_and_nccl_workarounds(lighthouse_address: str, tmp_path: Path) -> None:
     from torchft.checkpointing import HTTPTransport
 
-    done = Group(tmp_path, DILOCO, TORCHFT_LIGHTHOUSE=address, GLOO_SOCKET_IFNAME="lo").run()
-    assert done.returncode == 0, done.stderr
-    # A group that heals without the global weights would spoil what all groups learn at their next sync.
-    assert "sends along default tft StreamingDiLoCoFragment_0" in done.stdout
-    # Its state takes the network of the gradients.
-    assert re.search(r"^from http://127\.0\.0\.1:\d+/checkpoint/$", done.stdout, re.MULTILINE), done.stderr
-    assert "host" not in str(inspect.signature(HTTPTransport)), "torchft can be told the address now"
-    # The NCCL groups of torchft leave a timer behind if a sum fails, which ends the connections of later quorums.
-    assert "groups of launcher.train.exchange.nccl True" in done.stdout
+    result = Group(tmp_path, DILOCO, TORCHFT_LIGHTHOUSE=lighthouse_address, GLOO_SOCKET_IFNAME="lo").run()
+    assert result.returncode == 0, result.stderr
+    # A group that healed without the global weights would corrupt the next sync of all groups.
+    assert "sends along default tft StreamingDiLoCoFragment_0" in result.stdout
+    # The heal uses the same network as the gradients.
+    assert re.search(r"^from http://127\.0\.0\.1:\d+/checkpoint/$", result.stdout, re.MULTILINE), result.stderr
+    assert "host" not in str(inspect.signature(HTTPTransport)), (
+        "torchft now accepts the address, so the workaround can be removed"
+    )
+    # After a failed all-reduce, torchft's NCCL groups leave a timer that aborts later quorums.
+    assert "groups of launcher.train.exchange.nccl True" in result.stdout
 
 
-def test_a_group_of_which_only_some_ranks_have_healed_ends() -> None:
-    """torchft takes the step of one rank for that of all. The others would train on with their old weights."""
+def test_script_group_fails_if_only_some_ranks_healed() -> None:
+    """torchft assumes that all ranks are at one rank's step, so the others would continue with stale weights."""
     from torch.distributed import HashStore
 
     from launcher.train.script import ScriptManager
@@ -219,7 +220,7 @@ def test_a_group_of_which_only_some_ranks_have_healed_ends() -> None:
         rank_at(0, number=2)._agree_on_leaving()
 
 
-ENDINGS = {
+EXIT_REASONS = {
     "raise ValueError(f'no data in {sys.argv[1]}')": "1: ValueError: no data in --n",
     "try: import nosuch\nexcept ImportError: raise KeyError('chained')": (
         "1: KeyError: 'chained' (after ModuleNotFoundError: No module named 'nosuch')"
@@ -229,42 +230,42 @@ ENDINGS = {
 }
 
 
-def test_why_a_script_ends_reaches_the_launcher(tmp_path: Path) -> None:
-    text = f"import os, sys\nexec({list(ENDINGS)}[int(os.environ['TFT_ATTEMPT']) - 1])"
-    group = Group(tmp_path, text, starts=len(ENDINGS))
-    done = group.run()
-    assert done.returncode == 1
-    assert re.findall(r"exited with code (.*)", done.stderr) == list(ENDINGS.values())
-    for attempt, says in enumerate(ENDINGS.values(), 1):
-        assert says[3:].partition(" (after")[0] in (group.ranks.with_name(str(attempt)) / "0.log").read_text()
-    assert [event["kind"] for event in group.events()] == ["start"] * len(ENDINGS)
+def test_script_exit_reason_reaches_launcher(tmp_path: Path) -> None:
+    text = f"import os, sys\nexec({list(EXIT_REASONS)}[int(os.environ['TFT_ATTEMPT']) - 1])"
+    group = Group(tmp_path, text, starts=len(EXIT_REASONS))
+    result = group.run()
+    assert result.returncode == 1
+    assert re.findall(r"exited with code (.*)", result.stderr) == list(EXIT_REASONS.values())
+    for attempt, reason in enumerate(EXIT_REASONS.values(), 1):
+        assert reason[3:].partition(" (after")[0] in (group.ranks.with_name(str(attempt)) / "0.log").read_text()
+    assert [event["kind"] for event in group.events()] == ["start"] * len(EXIT_REASONS)
 
 
-def test_a_torch_that_cannot_be_imported_is_told(tmp_path: Path) -> None:
+def test_torch_import_error_is_reported(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('no libcudart.so')")
-    done = Group(tmp_path, "", PYTHONPATH=str(tmp_path)).run()
-    assert done.stderr.endswith("exited with code 1: ImportError: no libcudart.so\n")
+    result = Group(tmp_path, "", PYTHONPATH=str(tmp_path)).run()
+    assert result.stderr.endswith("exited with code 1: ImportError: no libcudart.so\n")
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-def test_a_group_that_comes_after_the_end_leaves(address: str, tmp_path: Path, steps: int) -> None:
-    """Also when its peers finish between its first question and the quorum, of itself alone."""
+def test_script_group_leaves_once_run_has_finished(lighthouse_address: str, tmp_path: Path, steps: int) -> None:
+    """The other groups may also finish between this group's first check and its quorum."""
     finish = f"    if manager.current_step() == {steps}: open({str(tmp_path / 'finished')!r}, 'w')\n"
     group = Group(
         tmp_path,
         TRAINING.replace("    manager.start_quorum()", f"{finish}    manager.start_quorum()"),
-        TORCHFT_LIGHTHOUSE=address,
+        TORCHFT_LIGHTHOUSE=lighthouse_address,
         TFT_ATTEMPT="2",
         TFT_FINISHED=str(tmp_path / "finished"),
     )
 
-    done = group.run()
-    assert done.returncode == 0, done.stderr
+    result = group.run()
+    assert result.returncode == 0, result.stderr
     assert "leave" in [event["kind"] for event in group.events()]
     assert len([event for event in group.events() if event["kind"] == "commit"]) == steps
 
 
-def test_a_restart_finds_the_imports_done_and_nothing_of_the_scripts_own(tmp_path: Path) -> None:
+def test_restart_reuses_preloaded_packages_but_reimports_user_modules(tmp_path: Path) -> None:
     (tmp_path / "beside.py").write_text("import os\nattempt = os.environ['TFT_ATTEMPT']\n")
     (tmp_path / "yaml.py").write_text("of = 'mine'\n")  # hides a package
     group = Group(
@@ -283,17 +284,17 @@ def test_a_restart_finds_the_imports_done_and_nothing_of_the_scripts_own(tmp_pat
         starts=2,
     )
 
-    done = group.run()
-    assert done.returncode == 0, done.stderr
-    (first, one), (second, other) = re.findall(r"^(\[.*?\]) (.*)", done.stdout, re.MULTILINE)
-    assert (one, other) == ("torchft 1 mine", "torchft 2 mine")
-    (parent, number), (same, another) = json.loads(first), json.loads(second)
-    assert parent == same, "both are forked from one process"
-    assert number != another
-    assert done.stdout.count("the end") == 2
+    result = group.run()
+    assert result.returncode == 0, result.stderr
+    (first, first_output), (second, second_output) = re.findall(r"^(\[.*?\]) (.*)", result.stdout, re.MULTILINE)
+    assert (first_output, second_output) == ("torchft 1 mine", "torchft 2 mine")
+    (parent, number), (second_parent, second_number) = json.loads(first), json.loads(second)
+    assert parent == second_parent, "both are forked from one process"
+    assert number != second_number
+    assert result.stdout.count("the end") == 2
 
 
-def test_an_import_that_takes_a_cuda_context_costs_a_start_without_them(tmp_path: Path) -> None:
+def test_rank_starts_without_fork_server_if_preload_initializes_cuda(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\n"
         "if 'forkserver' in str(sys.orig_argv):\n"
@@ -301,11 +302,11 @@ def test_an_import_that_takes_a_cuda_context_costs_a_start_without_them(tmp_path
         "    torch.cuda._is_in_bad_fork = lambda: True\n"
     )
     text = "import sys; print('forkserver' in str(sys.orig_argv), sys.argv[1])"
-    done = Group(tmp_path, text, PYTHONPATH=str(tmp_path)).run()
-    assert done.stdout == "False --n\n", done.stderr
+    result = Group(tmp_path, text, PYTHONPATH=str(tmp_path)).run()
+    assert result.stdout == "False --n\n", result.stderr
 
 
-def test_a_script_hangs_for_a_drill_shows_its_stacks_and_ends_with_its_launcher(tmp_path: Path) -> None:
+def test_hung_script_dumps_stacks_and_exits_with_launcher(tmp_path: Path) -> None:
     group = Group(tmp_path, "import time\nwhile True: time.sleep(0.1)")
     log = (tmp_path / "log").open("w")
     with log, subprocess.Popen(group.argv, cwd=REPOSITORY, env=group.env, stdout=log) as launcher:
@@ -328,5 +329,5 @@ def test_a_script_hangs_for_a_drill_shows_its_stacks_and_ends_with_its_launcher(
 
     deadline = time.monotonic() + 10
     while process_identity(start["pid"]):
-        assert time.monotonic() < deadline, "a rank outlives its launcher"
+        assert time.monotonic() < deadline, "a rank outlived its launcher"
         time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""Silent data corruption is found, and healthy GPUs are left alone."""
+"""The comparison of gradients detects silent data corruption, and does not blame healthy GPUs."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from tests.support.quorum import FakeManager
 from tests.support.short_training import flushing_recorder
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
-RIGHT = 7
+CORRECT_DIGEST = 7
 
 
 class ThreeGroups(FakeManager):
-    """This group is the second. The others stand for themselves: ``gradients`` are what they compute."""
+    """The manager of the second of three groups. ``gradients`` return the other groups' gradient digests."""
 
     def __init__(self, *gradients: Callable[[], int]) -> None:
         super().__init__(3, rank=1)
-        self._others = gradients or (lambda: RIGHT, lambda: RIGHT)
+        self._others = gradients or (lambda: CORRECT_DIGEST, lambda: CORRECT_DIGEST)
         self.past = -1, 0
-        """What the others know: the group that has moved, and whether the comparison is off."""
+        """The other groups' history: which group has moved, and whether the comparison is disabled."""
         self.comparisons = 0
 
     def add_others(self, total: Any, operation: Any) -> None:
@@ -38,12 +38,12 @@ class ThreeGroups(FakeManager):
             total[replica] = gradient() if is_comparison else torch.tensor([replica, 0, is_off, moved, -1])
 
 
-def right(step: int, is_wrong: bool) -> int:
-    return RIGHT + is_wrong
+def compute_digest(step: int, is_wrong: bool) -> int:
+    return CORRECT_DIGEST + is_wrong
 
 
 @pytest.fixture
-def comparison(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
+def sdc_check(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
     import torch
 
     from launcher.train.injected_faults import WRONG_GRADIENTS
@@ -55,75 +55,78 @@ def comparison(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]
     signal.signal(WRONG_GRADIENTS, before)
 
 
-def test_a_comparison_is_made_every_some_steps_and_in_a_new_quorum(comparison: Any) -> None:
-    manager, made = ThreeGroups(), []
+def test_sdc_check_runs_at_interval_and_in_new_quorum(sdc_check: Any) -> None:
+    manager, compared = ThreeGroups(), []
     for quorum, step in (1, 0), (1, 3), (1, 4), (1, 5), (2, 5), (2, 6):
         manager.quorum_id, before = quorum, manager.comparisons
-        comparison.run_if_due(manager, step, right)
-        made.append(manager.comparisons > before)
-    assert made == [True, False, True, False, True, False]
+        sdc_check.run_if_due(manager, step, compute_digest)
+        compared.append(manager.comparisons > before)
+    assert compared == [True, False, True, False, True, False]
     assert manager.error is None
 
 
-def test_the_step_is_repeated_without_the_group_that_is_wrong(comparison: Any) -> None:
+def test_sdc_check_fails_step_and_exits_outvoted_group(sdc_check: Any) -> None:
     from launcher.train.injected_faults import WRONG_GRADIENTS
     from launcher.train.quorum import StepFailedError
 
-    manager = ThreeGroups(lambda: RIGHT, lambda: RIGHT + 1)
-    with pytest.raises(StepFailedError):  # it would be computed in vain
-        comparison.run_if_due(manager, 0, right)
+    manager = ThreeGroups(lambda: CORRECT_DIGEST, lambda: CORRECT_DIGEST + 1)
+    with pytest.raises(StepFailedError):  # Computing the step would be wasted.
+        sdc_check.run_if_due(manager, 0, compute_digest)
     assert "replica group 2 computed different gradients than most groups (step 1)" in str(manager.error)
     signal.raise_signal(WRONG_GRADIENTS)
     with pytest.raises(SystemExit, match=r"^unfit node: replica group 1 computed different gradients than most groups"):
-        comparison.run_if_due(ThreeGroups(), 4, right)
+        sdc_check.run_if_due(ThreeGroups(), 4, compute_digest)
 
 
-def test_groups_whose_gradients_differ_each_time_train_on_and_say_why(comparison: Any, tmp_path: Path) -> None:
+def test_sdc_check_disables_itself_for_nondeterministic_gradients(sdc_check: Any, tmp_path: Path) -> None:
     numbers = count()
     manager = ThreeGroups(lambda: next(numbers), lambda: next(numbers))
-    comparison.run_if_due(manager, 0, lambda *_: next(numbers))
-    comparison.run_if_due(manager, 4, lambda *_: pytest.fail("nothing is compared any more"))
+    sdc_check.run_if_due(manager, 0, lambda *_: next(numbers))
+    sdc_check.run_if_due(manager, 4, lambda *_: pytest.fail("nothing is compared any more"))
 
     assert manager.error is None
-    (told,) = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
-    assert told["kind"] == "comparison"
-    assert told["off"].startswith("replica groups 0, 1 and 2 computed different gradients")
+    (event,) = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
+    assert event["kind"] == "comparison"
+    assert event["off"].startswith("replica groups 0, 1 and 2 computed different gradients")
 
 
-def test_a_group_that_starts_again_learns_what_the_others_know(comparison: Any) -> None:
-    manager = ThreeGroups(lambda: RIGHT, lambda: RIGHT + 1)
+def test_restarted_group_adopts_sdc_history_of_others(sdc_check: Any) -> None:
+    manager = ThreeGroups(lambda: CORRECT_DIGEST, lambda: CORRECT_DIGEST + 1)
     manager.past = 2, 0
-    comparison.run_if_due(manager, 0, right)
+    sdc_check.run_if_due(manager, 0, compute_digest)
     assert manager.error is None, "group 2 has moved before, and does not move again"
     off = ThreeGroups()
     off.past, off.quorum_id = (-1, 1), 2
-    comparison.run_if_due(off, 0, lambda *_: pytest.fail("nothing is compared any more"))
+    sdc_check.run_if_due(off, 0, lambda *_: pytest.fail("nothing is compared any more"))
 
 
-def test_a_group_that_agrees_on_another_node_may_be_wrong_again_later(comparison: Any) -> None:
+def test_sdc_history_is_cleared_when_moved_group_agrees(sdc_check: Any) -> None:
     manager = ThreeGroups()
     manager.past = 2, 0
-    comparison.run_if_due(manager, 0, right)
-    assert comparison._history.moved_replica == -1
+    sdc_check.run_if_due(manager, 0, compute_digest)
+    assert sdc_check._history.moved_replica == -1
 
 
-def test_all_ranks_go_on_in_the_same_way_if_one_cannot_reach_the_others(comparison: Any) -> None:
+def test_sdc_check_is_retried_after_connection_error(sdc_check: Any) -> None:
     from launcher.train.quorum import StepFailedError
 
     manager = ThreeGroups()
     manager.error = OSError("no route")
     with pytest.raises(StepFailedError):
-        comparison.run_if_due(manager, 0, lambda *_: pytest.fail("the other ranks would wait for this one"))
+        sdc_check.run_if_due(manager, 0, lambda *_: pytest.fail("the other ranks would wait for this one"))
     manager.error = None
-    comparison.run_if_due(manager, 0, right)
-    assert manager.comparisons == 1, "it is tried again"
+    sdc_check.run_if_due(manager, 0, compute_digest)
+    assert manager.comparisons == 1, "the comparison should be retried"
 
 
-def test_gpus_are_compared_only_if_their_kernels_are_deterministic(comparison: Any) -> None:
+def test_sdc_check_on_gpu_requires_deterministic_kernels(sdc_check: Any) -> None:
     import torch
 
     from launcher.train.sdc_check import SdcCheck
 
-    device, recorder = torch.device("cuda"), comparison._recorder
-    found = [SdcCheck(device, recorder, is_deterministic=known)._interval_steps for known in (False, True)]
-    assert found == [0, 4]
+    device, recorder = torch.device("cuda"), sdc_check._recorder
+    intervals = [
+        SdcCheck(device, recorder, is_deterministic=is_deterministic)._interval_steps
+        for is_deterministic in (False, True)
+    ]
+    assert intervals == [0, 4]

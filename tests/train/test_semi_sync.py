@@ -1,4 +1,4 @@
-"""LocalSGD and DiLoCo among groups that come and go, beside what torchft does by itself."""
+"""Tests of LocalSGD and DiLoCo with groups that join and leave, compared with torchft's own behavior."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.fil
 Make = Callable[..., Any]
 
 
-def told(folder: Path) -> dict[str, list[tuple[int, Any]]]:
-    """What a run has told since the last time, by kind: the step, and a loss or a hash."""
+def take_events(folder: Path) -> dict[str, list[tuple[int, Any]]]:
+    """Return each event's step and its loss or hash, by event kind, and clear the log."""
     log = folder / "run.jsonl"
-    found = defaultdict(list)
+    by_kind = defaultdict(list)
     for event in map(json.loads, log.read_text().splitlines()):
         if value := event.get("loss") or event.get("hash"):
-            found[event["kind"]].append((event["step"], value))
+            by_kind[event["kind"]].append((event["step"], value))
     log.write_text("")
-    return found
+    return by_kind
 
 
 class Peers(FakeManager):
-    """In a quorum with groups that sync, too. The first ``failures`` syncs fail."""
+    """A manager whose quorum contains other syncing groups. The first ``failures`` syncs fail."""
 
     def __init__(self, *, failures: int = 0) -> None:
         super().__init__()
         self._failures = failures
         self.mean: float | None = None
-        """What the others have made of all weights."""
+        """The value of every weight after averaging with the other groups."""
         self.on_quorum: Callable[[], object] = lambda: None
 
     def start_quorum(self) -> None:
@@ -59,7 +59,7 @@ class Peers(FakeManager):
 
 
 def local_sgd(manager: Any, every: int = 4) -> tuple[Any, Callable[[], None]]:
-    """(the method, a function that trains one step)."""
+    """Return a LocalSGD instance, and a function that trains one step."""
     import torch
     from torchft.local_sgd import LocalSGD
 
@@ -69,14 +69,14 @@ def local_sgd(manager: Any, every: int = 4) -> tuple[Any, Callable[[], None]]:
     return method, lambda: _step(model, optimizer)
 
 
-def diloco(manager: Any, every: int = 8, fragments: int = 2, **more: Any) -> tuple[Any, Callable[[], None]]:
+def diloco(manager: Any, every: int = 8, fragments: int = 2, **kwargs: Any) -> tuple[Any, Callable[[], None]]:
     import torch
     from torchft.local_sgd import DiLoCo
 
     model = torch.nn.Sequential(*(torch.nn.Linear(2, 2, bias=False) for _ in range(fragments)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9) for part in model]
-    method = DiLoCo(manager, list(model), optimizer, outer, every, **more)
+    method = DiLoCo(manager, list(model), optimizer, outer, every, **kwargs)
     method._model = model
     return method, lambda: _step(model, optimizer)
 
@@ -89,8 +89,8 @@ def _step(model: Any, optimizer: Any) -> None:
     optimizer.zero_grad()
 
 
-def syncs_of(method: Any) -> Any:
-    """The kit's view of a method."""
+def synchronizer_for(method: Any) -> Any:
+    """Wrap a LocalSGD or DiLoCo instance in the launcher's `WeightSynchronizer`."""
     from launcher.train.semi_sync import WeightSynchronizer
 
     named = {f"model.{name}": weight for name, weight in method._model.named_parameters()}
@@ -99,65 +99,65 @@ def syncs_of(method: Any) -> Any:
 
 
 class TestSyncs:
-    """When a group syncs, and what all groups have in common then."""
+    """The sync schedule, and the global weights after a sync."""
 
-    def test_upstream_a_group_that_joins_trains_a_period_for_nothing(self) -> None:
+    def test_upstream_local_sgd_joiner_trains_full_period_before_first_quorum(self) -> None:
         manager = Peers()
         method, train = local_sgd(manager)
         with method:
             for _ in range(3):
                 train()
-            assert manager.calls == [], "if it meets the others at once, torchft can decide when to sync"
+            assert manager.calls == [], "if torchft requests a quorum immediately, it can schedule the syncs itself"
             train()
         assert manager.calls == ["quorum", "commit"]
 
     @pytest.mark.parametrize("make", [local_sgd, diloco])
-    def test_a_group_that_joins_takes_part_in_the_sync_of_the_others(self, make: Any) -> None:
+    def test_joiner_takes_part_in_current_sync(self, make: Any) -> None:
         manager = Peers()
-        syncs = syncs_of(make(manager)[0])
+        syncs = synchronizer_for(make(manager)[0])
         syncs.start_sync()
         assert syncs.advance(4)
         assert manager.calls == ["commit"]
         assert [syncs.advance(step) for step in range(5, 9)] == [False, False, False, True]
         assert manager.calls == ["commit", "quorum", "commit"]
 
-    def test_in_an_overlapped_sync_it_takes_the_result_with_them(self) -> None:
-        """They have sent a fragment, and take it after two more steps."""
+    def test_joiner_applies_delayed_sync_at_same_step_as_others(self) -> None:
+        """The other groups have sent a fragment, and apply the result two steps later."""
         manager = Peers()
-        syncs = syncs_of(diloco(manager, fragment_sync_delay=2)[0])
+        syncs = synchronizer_for(diloco(manager, fragment_sync_delay=2)[0])
         syncs.start_sync()
         assert [syncs.advance(step) for step in range(2, 9)] == [False, False, True, False, False, False, True]
         assert manager.calls == ["commit", "quorum", "commit"]
 
     @pytest.mark.parametrize(("delay", "done"), [(0, 8), (0, 11), (1, 10), (1, 11), (2, 9), (2, 11)])
-    def test_syncs_are_at_the_same_steps_after_a_checkpoint_between_two_of_them(self, delay: int, done: int) -> None:
-        """Otherwise what is learnt after the last sync would be lost. A fragment must be sent before it is taken."""
+    def test_sync_schedule_is_kept_after_resume_between_syncs(self, delay: int, done: int) -> None:
+        """Otherwise, the steps after the last sync would be lost. A fragment must be sent before it is applied."""
         manager = Peers()
-        syncs = syncs_of(diloco(manager, fragment_sync_delay=delay)[0])
+        syncs = synchronizer_for(diloco(manager, fragment_sync_delay=delay)[0])
         assert [step for step in range(done + 1, 17) if syncs.advance(step)] == [
             step for step in (12, 16) if step > done
         ]
         assert manager.calls == ["quorum", "commit"] * (2 if done < 12 else 1)
 
-    def test_the_weights_in_common_of_local_sgd_are_the_models(self) -> None:
+    def test_global_weights_of_local_sgd_are_model_parameters(self) -> None:
         method, _ = local_sgd(Peers())
-        found = syncs_of(method).global_weight_tensors()
-        assert [id(weight) for weight in found] == [id(weight) for weight in method._model.parameters()]
+        weights = synchronizer_for(method).global_weight_tensors()
+        assert [id(weight) for weight in weights] == [id(weight) for weight in method._model.parameters()]
 
-    def test_those_of_diloco_are_beside_what_a_group_has_learnt_by_itself(self) -> None:
-        """Its own weights differ, of the other fragment and with alpha also of this one."""
+    def test_global_weights_of_diloco_are_independent_of_local_weights(self) -> None:
+        """Local weights differ in the fragment that was not synced and, with alpha, also in the synced fragment."""
         import torch
 
         from launcher.train.weight_hash import weight_hash
 
         hashes = []
-        own = []
-        for learns in (1.0, 2.0):
+        local_hashes = []
+        for lr_factor in (1.0, 2.0):
             torch.manual_seed(0)
             manager = Peers()
             method, train = diloco(manager, fragment_update_alpha=0.5)
-            syncs = syncs_of(method)
-            method._local_optimizer.param_groups[0]["lr"] *= learns
+            syncs = synchronizer_for(method)
+            method._local_optimizer.param_groups[0]["lr"] *= lr_factor
             manager.mean = 0.5
 
             for step in range(1, 5):
@@ -169,11 +169,11 @@ class TestSyncs:
                 assert all(map(torch.equal, syncs.global_weight_tensors(), method._model.parameters()))
                 hashes.append(weight_hash(syncs.global_weight_tensors()))
 
-            own.append(weight_hash(method._model.parameters()))
+            local_hashes.append(weight_hash(method._model.parameters()))
             assert all(map(torch.equal, before, method._model.parameters()))
 
         assert hashes[0] == hashes[1]
-        assert own[0] != own[1]
+        assert local_hashes[0] != local_hashes[1]
 
 
 LOCAL_SGD = ("--fault_tolerance.semi_sync_method=local_sgd", "--fault_tolerance.sync_steps=2")
@@ -184,40 +184,40 @@ SAVES = ("--checkpoint.enable", "--checkpoint.interval=2")
 
 @pytest.mark.usefixtures("one_rank")
 class TestTrainer:
-    """Short runs of one rank, with stand-ins for the other groups."""
+    """Short runs of one rank, with fakes for the other groups."""
 
     @pytest.fixture
     def group(self, trainer: Make, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-        """Makes the trainer of a replica group."""
+        """Provide a function that creates the trainer of a replica group."""
         from launcher.train.semi_sync import SemiSyncMembership, SemiSyncTrainer
 
         def group(*flags: str, name: str = "run", manager: FakeManager | None = None) -> Any:
             monkeypatch.setattr(SemiSyncMembership, "_create_manager", lambda self: manager or Peers())
             enabled = ("--fault_tolerance.enable", "--fault_tolerance.group_size=1")
-            made = trainer(*enabled, *flags, name=name, kind=SemiSyncTrainer)
-            made._membership._process_group = FakePeers()
-            return made
+            instance = trainer(*enabled, *flags, name=name, kind=SemiSyncTrainer)
+            instance._membership._process_group = FakePeers()
+            return instance
 
         return group
 
     @pytest.mark.parametrize("method", [LOCAL_SGD, DILOCO])
-    def test_a_run_goes_on_from_its_checkpoint_as_if_nothing_had_happened(
+    def test_resumed_semi_sync_training_matches_uninterrupted_training(
         self, group: Make, tmp_path: Path, method: tuple[str, ...]
     ) -> None:
-        """With one group. Of several, each goes on with the optimizer of the one that has saved."""
+        """This holds for one group. With several, all resume with the optimizer state of the group that saved."""
         group(*method, *SAVES).run()
 
-        before = told(tmp_path)
+        before = take_events(tmp_path)
         last = tmp_path / "run" / "checkpoint" / "step-4"
         last.rename(last.with_name("lost"))
         group(*method, *SAVES).run()
 
-        after = told(tmp_path)
+        after = take_events(tmp_path)
         assert after["metrics"] == before["metrics"][2:]
         assert after["weights"] == before["weights"][1:]
         assert last.is_dir()
 
-    def test_a_checkpoint_has_the_global_weights_and_validation_uses_them(self, group: Make, tmp_path: Path) -> None:
+    def test_checkpoint_and_validation_use_global_weights(self, group: Make, tmp_path: Path) -> None:
         import torch
 
         from launcher.train.checkpoint import load
@@ -225,75 +225,73 @@ class TestTrainer:
 
         sizes = ("--validation.seq_len=16", "--validation.local_batch_size=2", "--validation.freq=4")
         validates = ("--validation.enable", f"--validation.dataset={tmp_path}/data", "--validation.steps=1", *sizes)
-        made = group(*STREAMING, *SAVES, *validates)
-        made.run()
+        instance = group(*STREAMING, *SAVES, *validates)
+        instance.run()
 
-        (samples,) = made._validation._sets.values()
-        weights = list(made._model.module.parameters())
-        own = [weight.detach().clone() for weight in weights]
-        with made._synchronizer.use_global_weights():
-            common = [weight.detach().clone() for weight in weights]
-            loss = made._model.evaluate(torch.from_numpy(samples.batch(0, 2))).item() / 32
+        (samples,) = instance._validation._sets.values()
+        weights = list(instance._model.module.parameters())
+        local_weights = [weight.detach().clone() for weight in weights]
+        with instance._synchronizer.use_global_weights():
+            global_weights = [weight.detach().clone() for weight in weights]
+            loss = instance._model.evaluate(torch.from_numpy(samples.batch(0, 2))).item() / 32
             fingerprint = weight_hash(weights)
 
-        load(made._model.named_state(0, 0), tmp_path / "run" / "checkpoint" / "step-4")
-        assert all(map(torch.equal, common, weights))
-        assert not all(map(torch.equal, common, own))
+        load(instance._model.named_state(0, 0), tmp_path / "run" / "checkpoint" / "step-4")
+        assert all(map(torch.equal, global_weights, weights))
+        assert not all(map(torch.equal, global_weights, local_weights))
 
-        found = told(tmp_path)
-        assert found["validation"] == [(4, pytest.approx(loss))]
-        assert found["weights"][-1][1] == fingerprint
+        events = take_events(tmp_path)
+        assert events["validation"] == [(4, pytest.approx(loss))]
+        assert events["weights"][-1][1] == fingerprint
 
-    def test_a_training_goes_on_with_another_method_and_more_groups(
-        self, trainer: Make, group: Make, tmp_path: Path
-    ) -> None:
-        """And with syncs at the usual steps, so that the last step ends with one."""
+    def test_resume_can_change_method_and_group_count(self, trainer: Make, group: Make, tmp_path: Path) -> None:
+        """Syncs stay at the regular steps, so that the last step ends with a sync."""
         trainer(*SAVES, "--training.steps=1").run()
         manager = Peers()
-        made = group(*DILOCO, *SAVES, "--fault_tolerance.group_size=2", manager=manager)
-        made.run()
+        instance = group(*DILOCO, *SAVES, "--fault_tolerance.group_size=2", manager=manager)
+        instance.run()
         assert manager.calls == ["quorum", "quorum", "commit", "quorum", "commit", "quorum", "commit"]
-        assert [step for step, _ in told(tmp_path)["metrics"]] == [1, 2, 3, 4]
+        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [1, 2, 3, 4]
 
         trainer(*SAVES, "--training.steps=5").run()
-        assert [step for step, _ in told(tmp_path)["metrics"]] == [5]
+        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [5]
 
-    def test_a_run_that_goes_on_too_late_for_its_last_sync_syncs_after_its_last_step(
+    def test_run_resumed_too_late_for_delayed_sync_syncs_after_last_step(
         self, trainer: Make, group: Make, tmp_path: Path
     ) -> None:
-        """The others send a fragment two steps before they take it."""
+        """A fragment is normally sent two steps before it is applied."""
         trainer(*SAVES, "--training.steps=3").run()
-        told(tmp_path)
+        take_events(tmp_path)
         manager = Peers()
         late = ("--fault_tolerance.sync_steps=4", "--fault_tolerance.fragment_sync_delay=2")
         group(*DILOCO, *late, *SAVES, manager=manager).run()
 
-        assert [step for step, _ in told(tmp_path)["metrics"]] == [4]
+        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [4]
         assert manager.calls[-2:] == ["quorum", "commit"]
         assert (tmp_path / "run" / "checkpoint" / "step-4").is_dir()
 
-    def test_if_the_last_sync_fails_its_steps_are_repeated(self, group: Make, tmp_path: Path) -> None:
+    def test_steps_are_repeated_if_last_sync_fails(self, group: Make, tmp_path: Path) -> None:
         manager = Peers()
-        made = group(*DILOCO, *SAVES, manager=manager)
+        instance = group(*DILOCO, *SAVES, manager=manager)
 
         def fail_once() -> None:
             if manager.current_step() == 2 and manager.calls.count("failed") == 0:
                 manager._failures = 1
 
         manager.on_quorum = fail_once
-        made.run()
-        assert [step for step, _ in told(tmp_path)["metrics"]] == [1, 2, 3, 4, 3, 4]
+        instance.run()
+        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [1, 2, 3, 4, 3, 4]
         assert (tmp_path / "run" / "checkpoint" / "step-4").is_dir()
 
-    def test_an_infinite_gradient_is_no_reason_to_give_up_the_run(self, group: Make) -> None:
-        """The other groups do not have it. This one may go on with their weights."""
+    def test_infinite_gradient_in_semi_sync_fails_only_its_group(self, group: Make) -> None:
+        """The other groups are unaffected, so this group can restart with their weights."""
         import torch
 
-        made = group(*LOCAL_SGD)
+        instance = group(*LOCAL_SGD)
         with torch.no_grad():
-            next(made._model.module.parameters())[:] = float("inf")
+            next(instance._model.module.parameters())[:] = float("inf")
         with pytest.raises(SystemExit, match="a gradient of step 1 is infinite") as end:
-            made.run()
+            instance.run()
         assert end.value.exit_info.cause is Cause.NOT_FINITE  # type: ignore[attr-defined]
 
     @pytest.mark.parametrize(
@@ -301,50 +299,50 @@ class TestTrainer:
         [(LOCAL_SGD, 1), (DILOCO, 1), ((*DILOCO, "--fault_tolerance.num_fragments=2"), 2)],
         ids=["local-sgd", "diloco", "fragments"],
     )
-    def test_groups_of_a_cancelled_run_sync_the_whole_model_and_the_first_saves(
+    def test_cancelled_run_syncs_all_fragments_and_saves(
         self, group: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: tuple[str, ...], syncs: int
     ) -> None:
-        """Or all that they have learnt since the newest checkpoint would be lost."""
+        """Otherwise, all training since the latest checkpoint would be lost."""
         monkeypatch.setenv("TFT_ENDING", str(tmp_path / "ending"))
         (tmp_path / "ending").touch()
         manager = Peers()
         steps = ("--training.steps=8", "--fault_tolerance.sync_steps=8")
-        made = group(*method, *steps, "--checkpoint.enable", manager=manager)
-        made._model.optimizer.register_step_post_hook(lambda *_: signal.raise_signal(signal.SIGTERM))
+        instance = group(*method, *steps, "--checkpoint.enable", manager=manager)
+        instance._model.optimizer.register_step_post_hook(lambda *_: signal.raise_signal(signal.SIGTERM))
         manager.groups = 2
 
-        made.run()
+        instance.run()
 
         assert [path.name for path in (tmp_path / "run" / "checkpoint").iterdir()] == ["step-2"]
         assert manager.calls == ["quorum", "commit", *syncs * ["quorum", "commit"]]
 
-    def test_a_group_does_not_leave_while_a_fragment_is_on_its_way(self, group: Make) -> None:
-        """The others would lose what they have learnt for it."""
+    def test_group_does_not_leave_during_delayed_sync(self, group: Make) -> None:
+        """The other groups would lose their updates of that fragment."""
         manager = Peers()
         delayed = ("--fault_tolerance.sync_steps=4", "--fault_tolerance.fragment_sync_delay=2")
-        made = group(*DILOCO, *delayed, manager=manager)
+        instance = group(*DILOCO, *delayed, manager=manager)
         manager.groups = 2
 
         def leave_when_it_is_sent(*_: object) -> None:
-            if made._manager.current_step() == 2:
+            if instance._manager.current_step() == 2:
                 signal.raise_signal(signal.SIGTERM)
 
-        made._model.optimizer.register_step_post_hook(leave_when_it_is_sent)
-        made.run()
+        instance._model.optimizer.register_step_post_hook(leave_when_it_is_sent)
+        instance.run()
         assert manager.calls[-2:] == ["quorum", "commit"]
-        assert made._manager.current_step() == 4
+        assert instance._manager.current_step() == 4
 
     @pytest.mark.parametrize("method", [LOCAL_SGD, DILOCO])
-    def test_before_each_sync_the_guardian_learns_how_long_it_may_take(
-        self, group: Make, tmp_path: Path, method: tuple[str, ...]
-    ) -> None:
-        """Over a slow network, that is minutes. It would restart all groups if a new one waits for them meanwhile."""
+    def test_each_sync_is_reported_as_busy(self, group: Make, tmp_path: Path, method: tuple[str, ...]) -> None:
+        """A sync can take minutes on a slow network. The guardian would restart all groups if a joiner waited
+        meanwhile.
+        """
         group(*method).run()
         events = map(json.loads, (tmp_path / "run.jsonl").read_text().splitlines())
         kinds = [event["what"] if event["kind"] == "busy" else event["kind"] for event in events]
         assert [kind for kind in kinds if kind in ("sync", "weights")] == ["sync", "sync", "weights"] * 2
 
-    def test_a_group_that_heals_has_all_that_the_others_know(self, group: Make, tmp_path: Path) -> None:
+    def test_healed_group_gets_full_state_and_joins_current_sync(self, group: Make, tmp_path: Path) -> None:
         """And it takes part in the sync that they have just begun."""
         import torch
 
@@ -371,46 +369,52 @@ class TestTrainer:
         assert healed.calls == ["quorum", "commit", "quorum", "commit"]
         assert all(map(torch.equal, sender._model.state(), receiver._model.state()))
 
-    def test_all_that_a_heal_has_brought_is_freed(self, group: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-        """On a GPU, NCCL needs the memory. torch keeps that of tensors which are freed after its cache was emptied."""
+    def test_received_heal_tensors_are_freed_before_cache_is_emptied(
+        self, group: Make, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """On a GPU, NCCL needs the memory, but torch keeps that of tensors freed after its cache was emptied."""
         import torch
 
-        made = group(*DILOCO, manager=Peers())
-        state = made._membership._state_for_heal()
+        instance = group(*DILOCO, manager=Peers())
+        state = instance._membership._state_for_heal()
         received = [tensor.clone() for tensor in state["shards"]]
         alive = [weakref.ref(tensor) for tensor in received]
         assert alive
         state["shards"] = received
         del received
 
-        left: list[int] = []
-        monkeypatch.setattr(made._model, "device", torch.device("cuda"))
+        remaining: list[int] = []
+        monkeypatch.setattr(instance._model, "device", torch.device("cuda"))
         monkeypatch.setattr(torch.accelerator, "synchronize", lambda: None)
         monkeypatch.setattr(
-            torch.accelerator, "empty_cache", lambda: left.append(sum(one() is not None for one in alive))
+            torch.accelerator,
+            "empty_cache",
+            lambda: remaining.append(sum(reference() is not None for reference in alive)),
         )
-        made._membership._load_healed_state(state)
-        assert left == [0]
+        instance._membership._load_healed_state(state)
+        assert remaining == [0]
 
-    def test_of_groups_that_have_read_other_checkpoints_one_heals_from_the_other(
+    def test_group_with_older_checkpoint_heals_from_group_with_newer(
         self, group: Make, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """torchft lets a group heal that has made fewer syncs. Here there is one after each second step."""
+        """torchft heals the group that has fewer syncs. Here, a sync follows every second step."""
         behind, ahead = Peers(), Peers()
-        late, made = (group(*LOCAL_SGD, name=name, manager=manager) for name, manager in (("a", behind), ("b", ahead)))
-        for trainer, step in ((late, 2), (made, 3)):
+        late, instance = (
+            group(*LOCAL_SGD, name=name, manager=manager) for name, manager in (("a", behind), ("b", ahead))
+        )
+        for trainer, step in ((late, 2), (instance, 3)):
             monkeypatch.setattr(trainer._saves, "load", lambda step=step: step)
-            assert not trainer._try_join_quorum(), "it asks for another quorum"
+            assert not trainer._try_join_quorum(), "the group should request another quorum"
         assert behind.current_step() == 1
         assert ahead.current_step() == 2
 
-        late._membership._load_healed_state(made._membership._state_for_heal())
-        assert late._manager.current_step() == 3, "its first sync is that of the others"
+        late._membership._load_healed_state(instance._membership._state_for_heal())
+        assert late._manager.current_step() == 3, "the healed group should continue at the other group's step"
 
 
 @pytest.mark.usefixtures("one_rank")
-def test_the_transfer_takes_no_sharded_state_of_diloco() -> None:
-    """If it does, `TrainerManager.register_state_dict_fn` may go."""
+def test_heal_transport_cannot_read_sharded_diloco_state() -> None:
+    """Once it can, `TrainerManager.register_state_dict_fn` can be removed."""
     import torch
     import torch.distributed as dist
     from torch.distributed.fsdp import fully_shard
@@ -429,46 +433,46 @@ def test_the_transfer_takes_no_sharded_state_of_diloco() -> None:
         offer.read_chunk(offer.content[0], torch.empty(100, dtype=torch.uint8)).numpy()
 
 
-class TestPatience:
-    """Why the lighthouse of a semi-sync run waits so long for groups that live."""
+class TestJoinTimeout:
+    """The reason for the long join timeout of a semi-sync run's lighthouse."""
 
     def quorum(self, join_timeout_ms: int) -> list[str]:
-        """Who is in the quorum when a group has waited to join, and one is a little slower."""
+        """Return the quorum's members when one group has been waiting to join and another is slightly late."""
         import contextlib
         import threading
         from datetime import timedelta
 
         from torchft.coordination import LighthouseClient
 
-        found: dict[str, list[str]] = {}
+        members: dict[str, list[str]] = {}
 
         def client() -> Any:
             return LighthouseClient(address, connect_timeout=timedelta(seconds=5))
 
-        def ask(name: str) -> None:
-            limit = timedelta(seconds=1 if name == "slow" else 20)  # the slow one comes last, or waits in vain
+        def request_quorum(name: str) -> None:
+            limit = timedelta(seconds=1 if name == "slow" else 20)  # The slow group arrives last, or times out.
             with contextlib.suppress(TimeoutError, RuntimeError):
                 quorum = client().quorum(name, limit, address="x", store_address="y")
-                found[name] = sorted(member.replica_id for member in quorum.participants)
+                members[name] = sorted(member.replica_id for member in quorum.participants)
 
-        patience = {"join_timeout_ms": join_timeout_ms, "heartbeat_timeout_ms": 20_000, "quorum_tick_ms": 20}
-        with lighthouse(**patience) as address:
-            heart = client()
-            asking = {}
+        timeouts = {"join_timeout_ms": join_timeout_ms, "heartbeat_timeout_ms": 20_000, "quorum_tick_ms": 20}
+        with lighthouse(**timeouts) as address:
+            heartbeat_client = client()
+            threads = {}
             for names, pause in ((["new"], 2.0), (["a", "b"], 1.5), (["slow"], 0.0)):
                 for name in ("new", "a", "b", "slow"):
-                    heart.heartbeat(name)
+                    heartbeat_client.heartbeat(name)
                 for name in names:
-                    asking[name] = threading.Thread(target=ask, args=(name,))
-                    asking[name].start()
-                wait_until(lambda: "a" in found, pause)
+                    threads[name] = threading.Thread(target=request_quorum, args=(name,))
+                    threads[name].start()
+                wait_until(lambda: "a" in members, pause)
 
-            for thread in asking.values():
+            for thread in threads.values():
                 thread.join(20)
-            return found["a"]
+            return members["a"]
 
-    def test_a_group_that_waits_to_join_uses_up_the_patience_for_slower_ones(self) -> None:
+    def test_waiting_joiner_uses_up_join_timeout_for_slower_groups(self) -> None:
         with ThreadPoolExecutor() as pool:
             short, long = pool.map(self.quorum, (2000, 60_000))
-        assert short == ["a", "b", "new"], "the slow one comes less than 2 s after the others, and is left out"
+        assert short == ["a", "b", "new"], "the slow group is excluded, although it is less than 2 s behind the others"
         assert long == ["a", "b", "new", "slow"]

@@ -34,8 +34,8 @@ def test_joiner_backs_off_and_then_completes_a_slow_heal(tmp_path: Path) -> None
     from tests.train.slow_heals import SLOW_HEAL_SECONDS
 
     argv = [sys.executable, "-m", __name__, str(tmp_path)]
-    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    assert not done.returncode, done.stdout[-3000:] + done.stderr[-3000:]
+    result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert not result.returncode, result.stdout[-3000:] + result.stderr[-3000:]
 
     survivor, joiner = (rank_0_events(tmp_path / f"{number}.jsonl") for number in range(2))
     heals = [event for event in joiner if event.kind == "healing"]

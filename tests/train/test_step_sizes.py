@@ -51,7 +51,7 @@ def train(run: Submitted) -> dict[int, tuple[str, float]]:
     return hashes_and_losses(run.run.path, run.run.events(0).stem)
 
 
-def test_resumes_and_replays_have_the_weights_of_the_uninterrupted_run() -> None:
+def test_resume_and_replay_of_batch_schedule_match_uninterrupted_run() -> None:
     original = submit(*FLAGS, "--training.steps=8", batch_schedule=SIZES)
     expected = train(original)
     assert train(submit(replay=original.name)) == expected
@@ -72,7 +72,7 @@ def test_resumes_and_replays_have_the_weights_of_the_uninterrupted_run() -> None
         _sample_positions(resumed.run, resumed.run.manifest(), resumed.phase, 3)
 
 
-def test_a_chain_of_phases_and_policies_reads_each_sample_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chain_of_resumes_with_different_schedules_reads_each_sample_once(monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train.micro_batches import MicroBatchLoader
 
     read: list[list[int]] = []
@@ -104,7 +104,7 @@ def test_a_chain_of_phases_and_policies_reads_each_sample_once(monkeypatch: pyte
     assert read == TokenDataset("outputs/assets/a", 16, 42).batch(0, 10 + 10 + 3 + 4 + 4 + 4).tolist()
 
 
-def test_a_restart_continues_the_schedule_and_other_runs_need_a_submission(trainer: Callable[..., Any]) -> None:
+def test_restart_continues_batch_schedule_but_plain_checkpoint_load_is_rejected(trainer: Callable[..., Any]) -> None:
     run = submit(*FLAGS, "--training.steps=8", batch_schedule=SIZES)
     expected = train(run)
     (run.run.checkpoints / "step-8").rename("final")
@@ -156,14 +156,14 @@ def test_scaling_down_restores_the_full_batch_without_a_new_quorum(monkeypatch: 
     run = submit("--training.dataset=a", batch_schedule="elastic")
     monkeypatch.setenv("TFT_COMMAND_EVENTS", str(run.run.command_events_pattern))
     assert "bit-reproducible with `--replay`" in run.text
-    made, peers = start(run), Peers(2)
+    instance, peers = start(run), Peers(2)
 
     def size_at(step: int, *, is_new_quorum: bool = False) -> int:
         peers.step = step
-        made._sizes.confirm_if_due(peers, is_new_quorum=is_new_quorum)
-        made._sizes.start_step(step, 2, 0)
-        made._sizes.on_step_committed(step + 1)
-        return int(made._batches.size(step))
+        instance._sizes.confirm_if_due(peers, is_new_quorum=is_new_quorum)
+        instance._sizes.start_step(step, 2, 0)
+        instance._sizes.on_step_committed(step + 1)
+        return int(instance._batches.size(step))
 
     assert size_at(0, is_new_quorum=True) == 6, "the second group is an extra one"
     record_user_event(run.run, ResizeEvent(t=1.0, replicas=3))
@@ -172,7 +172,7 @@ def test_scaling_down_restores_the_full_batch_without_a_new_quorum(monkeypatch: 
     assert [size_at(2), size_at(step_sizes.RESIZE_CHECK_STEPS)] == [4, 6]
 
 
-def test_a_stalled_file_system_does_not_block_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_file_system_does_not_block_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train import step_sizes
 
     run, recovered = submit("--training.dataset=a").run, threading.Event()

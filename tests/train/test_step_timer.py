@@ -1,4 +1,4 @@
-"""Each part of a step is told under its own name."""
+"""Tests of attributing a step's time to its phases."""
 
 from __future__ import annotations
 
@@ -13,43 +13,43 @@ from launcher.train.step_timer import StepTimer
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 
-def test_the_time_of_a_step_is_divided(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_timer_attributes_time_to_each_phase(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
 
-    def read_the_time() -> float:
+    def clock() -> float:
         return now
 
-    def passes(seconds: float) -> None:
+    def advance(seconds: float) -> None:
         nonlocal now
         now += seconds
 
-    def from_disk() -> Iterator[int]:
+    def read_batches() -> Iterator[int]:
         for number in range(2):
-            passes(1.0)
+            advance(1.0)
             yield number
 
-    monkeypatch.setattr(step_timer, "time", SimpleNamespace(perf_counter=read_the_time, monotonic=read_the_time))
-    measured = StepTimer()
+    monkeypatch.setattr(step_timer, "time", SimpleNamespace(perf_counter=clock, monotonic=clock))
+    timer = StepTimer()
     for step in range(3):
-        began = now
-        passes(4.0)  # a checkpoint
-        measured.add_elapsed("save", began)
-        passes(0.5)  # the optimizer
+        started = now
+        advance(4.0)  # a checkpoint
+        timer.add_elapsed("save", started)
+        advance(0.5)  # the optimizer
 
-        measured.start_compute()
-        for _ in measured.time_reads(from_disk()):
-            passes(10.0)
-        measured.end_compute(2)
-        passes(5.0)  # the slowest group comes 3 s later, and then all exchange their gradients
-        measured.end_reduce()
-        ready = measured.measure_ready_us()
-        passes(0.25)
-        measured.end_step([ready - 7_000_000, ready, ready + 3_000_000])
+        timer.start_compute()
+        for _ in timer.time_reads(read_batches()):
+            advance(10.0)
+        timer.end_compute(2)
+        advance(5.0)  # The slowest group arrives 3 s later, and then all exchange their gradients.
+        timer.end_reduce()
+        ready = timer.measure_ready_us()
+        advance(0.25)
+        timer.end_step([ready - 7_000_000, ready, ready + 3_000_000])
 
         expected = {"read": 2.0, "compute": 20.0, "exchange": 2.25, "wait": 3.0, "save": 4.0, "other": 0.5}
-        assert measured.latest.seconds == pytest.approx(expected)
+        assert timer.latest.seconds == pytest.approx(expected)
         if step != 1:
-            assert measured.take_report()["seconds"] == pytest.approx(expected), (
-                "the mean of the steps since the last time"
+            assert timer.take_report()["seconds"] == pytest.approx(expected), (
+                "expected the mean of the steps since the previous report"
             )
-            assert measured.take_report() == {}, "a moment later"
+            assert timer.take_report() == {}, "a report without new steps should be empty"

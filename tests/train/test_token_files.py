@@ -1,4 +1,4 @@
-"""Token files, as the ranks find them, and as torchtitan would write them."""
+"""Tests of how ranks find token files, and of the files' agreement with torchtitan's tokenizer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 
 def first_sample(folder: str, rank: int) -> object:
-    """What a rank reads, or why it cannot. Only the first rank may look for the files."""
+    """Return the first sample that a rank reads, or its error message. Only rank 0 may list the files."""
     from launcher.train import micro_batches
 
     if rank != 0:
@@ -29,7 +29,7 @@ def first_sample(folder: str, rank: int) -> object:
 
 
 @pytest.mark.usefixtures("cpu")
-def test_one_rank_looks_for_the_files_and_tells_the_others(tmp_path: Path) -> None:
+def test_only_rank_0_lists_token_files_and_broadcasts_result(tmp_path: Path) -> None:
     write_tokens(tmp_path / "a", range(10))
     assert run_on_ranks(2, partial(first_sample, str(tmp_path))) == [[[0, 1, 2, 3, 4]]] * 2
 
@@ -38,8 +38,8 @@ def test_one_rank_looks_for_the_files_and_tells_the_others(tmp_path: Path) -> No
     assert "no token files" in first
 
 
-def test_documents_have_the_tokens_that_torchtitan_gives_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where the tokenizer adds the first token by itself, as that of Llama 3.1 does."""
+def test_document_tokens_match_torchtitan_tokenizer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also covers a tokenizer that adds the BOS token itself, as Llama 3.1's does."""
     monkeypatch.setattr(debug, "CORPUS_CHARS", debug.CORPUS_CHARS // 10)
     from tokenizers import Tokenizer, processors
 
@@ -48,20 +48,20 @@ def test_documents_have_the_tokens_that_torchtitan_gives_them(tmp_path: Path, mo
     prepare_device("cpu")
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-    place = debug.build_debug_corpus(tmp_path) / "tokenizer"
+    tokenizer_dir = debug.build_debug_corpus(tmp_path) / "tokenizer"
 
     def compare() -> None:
         texts = ["import os\n", "", "naïve <|end|> text"]
-        file = TokenFileWriter(tmp_path / "x", DocumentEncoder(place, parse_special_tokens=True))
+        file = TokenFileWriter(tmp_path / "x", DocumentEncoder(tokenizer_dir, parse_special_tokens=True))
         count = file.write((text, True) for text in texts)
         file.close()
-        ours = TokenDataset(str(tmp_path / "x"), count - 1, None).batch(0, 1)[0].tolist()
-        theirs = HuggingFaceTokenizer(str(place))
-        encoded = [theirs.encode(text, add_bos=True, add_eos=True) for text in texts]
-        assert ours == [token for one in encoded for token in one]
+        actual = TokenDataset(str(tmp_path / "x"), count - 1, None).batch(0, 1)[0].tolist()
+        reference = HuggingFaceTokenizer(str(tokenizer_dir))
+        encoded = [reference.encode(text, add_bos=True, add_eos=True) for text in texts]
+        assert actual == [token for ids in encoded for token in ids]
 
     compare()
-    tokenizer = Tokenizer.from_file(str(place / "tokenizer.json"))
+    tokenizer = Tokenizer.from_file(str(tokenizer_dir / "tokenizer.json"))
     tokenizer.post_processor = processors.TemplateProcessing(single="<|begin|> $A", special_tokens=[("<|begin|>", 0)])
-    tokenizer.save(str(place / "tokenizer.json"))
+    tokenizer.save(str(tokenizer_dir / "tokenizer.json"))
     compare()

@@ -15,66 +15,66 @@ pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mar
 
 
 @pytest.fixture
-def own(trainer: Callable[..., Any]) -> Callable[..., Any]:
-    """Makes trainers of short runs whose steps torchtitan's own trainer computes."""
+def titan_trainer(trainer: Callable[..., Any]) -> Callable[..., Any]:
+    """Provide a function that creates a trainer whose steps are computed by torchtitan's own trainer."""
     from launcher.train.trainer import skip_compile_on_cpu, stub_unused_packages
 
     with stub_unused_packages(), skip_compile_on_cpu():
         from launcher.train.torchtitan_trainer import TorchtitanTrainer
 
-    return lambda *flags, **more: trainer(*flags, kind=TorchtitanTrainer, **more)
+    return lambda *flags, **kwargs: trainer(*flags, kind=TorchtitanTrainer, **kwargs)
 
 
 @pytest.mark.parametrize("model", ["--model.sizes.no_tied_embeddings", "--model.sizes.tied_embeddings"])
-def test_both_trainers_learn_the_same_and_continue_from_each_others_checkpoints(
-    trainer: Callable[..., Any], own: Callable[..., Any], tmp_path: Path, model: str
+def test_both_trainers_give_same_losses_and_load_each_others_checkpoints(
+    trainer: Callable[..., Any], titan_trainer: Callable[..., Any], tmp_path: Path, model: str
 ) -> None:
     saves = ("--checkpoint.enable", "--checkpoint.interval=2", model)
     trainer(*saves).run()
-    own(*saves, name="own").run()
+    titan_trainer(*saves, name="own").run()
     losses = [[loss for _, loss in hashes_and_losses(tmp_path, name).values()] for name in ("run", "own")]
     assert losses[1] == pytest.approx(losses[0], abs=1e-5)
 
-    for make, saver in (own, "run"), (trainer, "own"):
+    for make, saver in (titan_trainer, "run"), (trainer, "own"):
         load = f"--checkpoint.initial_load_path={tmp_path / saver}/checkpoint/step-2"
-        following = make(load, "--checkpoint.no_initial_load_model_only", model, name=f"after {saver}")
-        assert following._manager.current_step() == 2
-        following.run()
+        resumed = make(load, "--checkpoint.no_initial_load_model_only", model, name=f"after {saver}")
+        assert resumed._manager.current_step() == 2
+        resumed.run()
         after = [loss for _, loss in hashes_and_losses(tmp_path, f"after {saver}").values()]
         assert after == pytest.approx(losses[0][2:], abs=1e-5)
         assert len(after) == STEPS - 2
 
 
-def test_a_step_that_fails_is_repeated(own: Callable[..., Any], tmp_path: Path) -> None:
-    own(name="usual").run()
-    made = own("--training.gc_freq=2")
+def test_torchtitan_trainer_repeats_failed_step(titan_trainer: Callable[..., Any], tmp_path: Path) -> None:
+    titan_trainer(name="usual").run()
+    instance = titan_trainer("--training.gc_freq=2")
     reasons: list[str] = []
-    made._model._trainer.gc_handler.collect = reasons.append
-    manager = made._manager
-    counts, failures = manager.should_commit, [1, 3]
+    instance._model._trainer.gc_handler.collect = reasons.append
+    manager = instance._manager
+    original, failures = manager.should_commit, [1, 3]
 
     def should_commit() -> bool:
         if failures and manager.current_step() == failures[0]:
             failures.pop(0)
             manager.report_error(ConnectionError())
-        return counts()
+        return original()
 
     manager.should_commit = should_commit
-    made.run()
+    instance.run()
     assert not failures
     assert hashes_and_losses(tmp_path) == hashes_and_losses(tmp_path, "usual")
     assert reasons, "torchtitan has switched off Python's own garbage collection"
 
 
 @pytest.fixture
-def saved(own: Callable[..., Any], tmp_path: Path) -> Path:
-    """A checkpoint as torchtitan saves it without this kit, after two steps."""
+def upstream_checkpoint(titan_trainer: Callable[..., Any], tmp_path: Path) -> Path:
+    """Return a checkpoint of step 2 that torchtitan saved without the launcher."""
     from torchtitan.components.checkpoint import CheckpointManager
     from torchtitan.config.job_config import Checkpoint
 
-    made = own("--training.steps=2", "--lr_scheduler.total_steps=4", name="saved")
-    made.run()
-    titan = made._model._trainer
+    instance = titan_trainer("--training.steps=2", "--lr_scheduler.total_steps=4", name="saved")
+    instance.run()
+    titan = instance._model._trainer
     titan.step = 2
     manager = CheckpointManager(
         dataloader=None,
@@ -90,15 +90,19 @@ def saved(own: Callable[..., Any], tmp_path: Path) -> Path:
     return tmp_path / "titan" / "checkpoint" / "step-2"
 
 
-@pytest.mark.parametrize("kit", [True, False])
-def test_a_training_of_torchtitan_goes_on_with_its_optimizer(
-    trainer: Callable[..., Any], own: Callable[..., Any], saved: Path, tmp_path: Path, kit: bool
+@pytest.mark.parametrize("uses_built_in_trainer", [True, False])
+def test_upstream_torchtitan_checkpoint_resumes_with_optimizer_state(
+    trainer: Callable[..., Any],
+    titan_trainer: Callable[..., Any],
+    upstream_checkpoint: Path,
+    tmp_path: Path,
+    uses_built_in_trainer: bool,
 ) -> None:
-    assert is_torchtitan_checkpoint(saved)
-    own(name="whole").run()
-    load = f"--checkpoint.initial_load_path={saved}"
-    following = (trainer if kit else own)(load, "--checkpoint.no_initial_load_model_only")
-    assert following._manager.current_step() == 2
-    following.run()
+    assert is_torchtitan_checkpoint(upstream_checkpoint)
+    titan_trainer(name="whole").run()
+    load = f"--checkpoint.initial_load_path={upstream_checkpoint}"
+    resumed = (trainer if uses_built_in_trainer else titan_trainer)(load, "--checkpoint.no_initial_load_model_only")
+    assert resumed._manager.current_step() == 2
+    resumed.run()
     losses = [[loss for _, loss in hashes_and_losses(tmp_path, name).values()] for name in ("run", "whole")]
     assert losses[0] == pytest.approx(losses[1][2:], abs=1e-5)

@@ -26,44 +26,44 @@ from launcher.train.trainer import (
 from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
-#: GPUs for which torch is built.
+#: The GPU architectures that each torch build supports.
 CUDA_12 = "sm_50 sm_60 sm_70 sm_75 sm_80 sm_86 sm_90"
 CUDA_13 = "sm_75 sm_80 sm_86 sm_90 sm_100 sm_120 compute_120"
 
 
-def test_the_trainer_says_what_to_do_if_somebody_starts_it_by_hand() -> None:
-    """The documents of torchtitan start theirs with torchrun."""
+def test_trainer_started_directly_suggests_launcher_submit() -> None:
+    """torchtitan's documentation starts its trainer with torchrun."""
     argv = [sys.executable, "-m", "launcher.train.trainer", "--job.config_file=c.toml"]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 1
-    assert "launcher submit FILE.toml --replicas 2" in done.stderr
+    result = subprocess.run(argv, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 1
+    assert "launcher submit FILE.toml --replicas 2" in result.stderr
 
 
 class TestDevice:
-    def test_a_profile_takes_no_memory_of_another_rank(self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-        """It is made in a thread of its own, and CUDA gives each new thread GPU 0."""
-        did: list[object] = []
+    def test_profile_request_selects_gpu_of_rank(self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+        """The profile is taken in a new thread, for which CUDA selects GPU 0."""
+        calls: list[object] = []
         monkeypatch.setenv("LOCAL_RANK", "3")
         monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
         monkeypatch.setattr(torch.accelerator, "device_count", lambda: 8)
-        monkeypatch.setattr(torch.accelerator, "set_device_index", did.append)
+        monkeypatch.setattr(torch.accelerator, "set_device_index", calls.append)
 
-        notes = SimpleNamespace(export_chrome_trace=did.append)
-        monkeypatch.setattr(torch.profiler, "profile", lambda **options: contextlib.nullcontext(notes))
+        profiler = SimpleNamespace(export_chrome_trace=calls.append)
+        monkeypatch.setattr(torch.profiler, "profile", lambda **options: contextlib.nullcontext(profiler))
         request = SimpleNamespace(get_param={"seconds": "0", "path": str(tmp_path / "x.json")}.get)
         handle_profile_request(request, SimpleNamespace(set_content=lambda *_: None, set_status=lambda _: None))
-        gpu, path = did
+        gpu, path = calls
         assert gpu == 3
         assert str(path).endswith("/x.json")
 
-    def test_a_node_without_its_gpus_does_not_train_on_cpu(self) -> None:
+    def test_missing_gpu_does_not_fall_back_to_cpu(self) -> None:
         if torch.cuda.is_available():
             pytest.skip("this machine has a GPU")
         with pytest.raises(SystemExit, match="TFT_DEVICE=cpu"):
             prepare_device("cuda")
 
     @pytest.mark.parametrize(
-        ("built_for", "capability", "fits"),
+        ("built_for", "capability", "is_supported"),
         [
             (CUDA_12, (9, 0), True),
             (CUDA_12, (8, 9), True),
@@ -75,51 +75,55 @@ class TestDevice:
             (CUDA_13, (13, 0), True),
         ],
     )
-    def test_a_gpu_for_which_torch_was_not_built_is_refused(
-        self, built_for: str, capability: tuple[int, int], fits: bool, monkeypatch: pytest.MonkeyPatch
+    def test_gpu_unsupported_by_torch_build_is_rejected(
+        self, built_for: str, capability: tuple[int, int], is_supported: bool, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(torch.cuda, "get_arch_list", built_for.split)
         monkeypatch.setattr(torch.cuda, "get_device_capability", lambda gpu: capability)
         monkeypatch.setattr(torch.cuda, "get_device_name", lambda gpu: "NVIDIA B200")
-        with contextlib.nullcontext() if fits else pytest.raises(SystemExit, match="not support NVIDIA B200; install"):
+        with (
+            contextlib.nullcontext()
+            if is_supported
+            else pytest.raises(SystemExit, match="not support NVIDIA B200; install")
+        ):
             require_supported_gpu(3)
 
-    @pytest.mark.parametrize(("driver", "fits"), [(12020, False), (13000, True), (13010, True)])
-    def test_a_driver_that_is_too_old_for_torch_is_named(
-        self, driver: int, fits: bool, monkeypatch: pytest.MonkeyPatch
+    @pytest.mark.parametrize(("driver", "is_supported"), [(12020, False), (13000, True), (13010, True)])
+    def test_driver_too_old_for_torch_is_rejected(
+        self, driver: int, is_supported: bool, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
         monkeypatch.setattr(pynvml, "nvmlSystemGetCudaDriverVersion_v2", lambda: driver)
-        why = "supports CUDA 12.2, but torch requires 13.0; run `make setup TORCH_CUDA=cu126`"
-        with contextlib.nullcontext() if fits else pytest.raises(RankExit, match=why):
+        message = "supports CUDA 12.2, but torch requires 13.0; run `make setup TORCH_CUDA=cu126`"
+        with contextlib.nullcontext() if is_supported else pytest.raises(RankExit, match=message):
             require_driver("13.0")
 
-    def test_a_hung_driver_makes_the_node_unfit(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_hung_driver_marks_node_unhealthy(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("launcher.common.nvml.is_driver_hung", lambda: True)
         with pytest.raises(RankExit, match="unfit node: the NVIDIA driver did not respond in time"):
             require_driver("13.0")
 
-    def test_who_trains_on_a_cpu_sees_no_gpu(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_cpu_training_hides_gpus(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
         prepare_device("cpu")
         assert os.environ["CUDA_VISIBLE_DEVICES"] == ""
 
-    def test_nothing_is_compiled_on_a_cpu_while_torchtitan_is_imported(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_skip_compile_on_cpu_disables_torch_compile_temporarily(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("TFT_DEVICE", "cpu")
-        compiles = torch.compile
+        original = torch.compile
         with skip_compile_on_cpu():
             assert torch.compile(len, mode="max-autotune") is len
-        assert torch.compile is compiles
+        assert torch.compile is original
 
 
-def test_a_rank_whose_log_is_on_a_full_disk_trains_on(tmp_path: Path) -> None:
+def test_rank_survives_log_on_full_disk(tmp_path: Path) -> None:
     (tmp_path / "prints.py").write_text("def main():\n    print('the last step is done', flush=True)\n")
     program = "from launcher.train import rank; rank.run('prints', [])"
-    alone = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
-    env = {**os.environ, **alone, "TFT_RANKS": str(tmp_path), "PYTHONPATH": f"{tmp_path}:{REPOSITORY}"}
+    single_rank = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    env = {**os.environ, **single_rank, "TFT_RANKS": str(tmp_path), "PYTHONPATH": f"{tmp_path}:{REPOSITORY}"}
     with open("/dev/full", "w") as full:
-        ended = subprocess.run([sys.executable, "-c", program], env=env, stdout=full, timeout=100, check=False)
-    assert ended.returncode == 0
+        result = subprocess.run([sys.executable, "-c", program], env=env, stdout=full, timeout=100, check=False)
+    assert result.returncode == 0
 
 
 def test_module_stubs_are_removed_after_a_failed_import() -> None:

@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 
 class TestWeightHash:
-    def test_any_single_weight_changes_it(self) -> None:
+    def test_weight_hash_changes_with_any_single_weight(self) -> None:
         torch.manual_seed(0)
         model = torch.nn.Linear(64, 64)
         before = weight_hash(model.parameters())

@@ -1,4 +1,4 @@
-"""What replica groups send each other: real processes, connected by gloo."""
+"""Tests of the gradient all-reduce between replica groups, over real gloo connections."""
 
 from __future__ import annotations
 
@@ -46,84 +46,88 @@ def values(micro_batch: int, length: int) -> torch.Tensor:
     return torch.randn(length, generator=torch.Generator().manual_seed(100 * micro_batch + length))
 
 
-def part_of(part: reduction_tree.Subtree, count: int, length: int, *, packs: bool = False) -> torch.Tensor:
-    """A part of the tree, by its definition."""
+def subtree_sum(part: reduction_tree.Subtree, count: int, length: int, *, packs: bool = False) -> torch.Tensor:
+    """Compute the sum of a subtree recursively, as a reference."""
     first, size = part
     if size == 1:
         return pack(values(first, length)) if packs else values(first, length)
-    left = part_of(reduction_tree.Subtree(first, size // 2), count, length, packs=packs)
+    left = subtree_sum(reduction_tree.Subtree(first, size // 2), count, length, packs=packs)
     middle = first + size // 2
     if middle >= count:
         return left
-    right = part_of(reduction_tree.Subtree(middle, size // 2), count, length, packs=packs)
+    right = subtree_sum(reduction_tree.Subtree(middle, size // 2), count, length, packs=packs)
     return pack(unpack(left) + unpack(right)) if packs else left + right
 
 
-def sums(members: Any, rank: int, kind: str, layout: reduction_tree.StepLayout) -> tuple[list[list[str]], list[int]]:
-    """The hashes of the totals that a group gets, in several steps, and what it adds to the balance of each."""
+def run_steps(
+    members: Any, rank: int, kind: str, layout: reduction_tree.StepLayout
+) -> tuple[list[list[str]], list[int]]:
+    """Return the hashes of a group's totals, and the group's checksum, for each of `STEPS`."""
     exchange = exchange_over(kind, members)
-    found = []
-    bit_balances = []
+    hashes = []
+    checksums = []
     for packs in STEPS:
         totals = [torch.full((length,), torch.nan) for length in LENGTHS]
         totals = [pack(total) for total in totals] if packs else totals
         exchange.start_step(layout, rank, totals)
         for number, part in enumerate(layout.parts[rank]):
             for bucket, total in enumerate(totals):
-                sent = part_of(part, layout.count, LENGTHS[bucket], packs=packs)
+                sent = subtree_sum(part, layout.count, LENGTHS[bucket], packs=packs)
                 if number == len(layout.parts[rank]) - 1:
                     sent = total.copy_(sent)
                 exchange.send(bucket, sent)
         exchange.finish()
-        found.append([weight_hash([total]) for total in totals])
-        bit_balances.append(int(exchange.checksum))
-    return found, bit_balances
+        hashes.append([weight_hash([total]) for total in totals])
+        checksums.append(int(exchange.checksum))
+    return hashes, checksums
 
 
 @pytest.mark.parametrize("kind", ["tcp", "nccl", "overlapping"])
 @pytest.mark.parametrize(("groups", "count"), [(2, 8), (3, 8), (4, 3), (5, 8), (8, 8)])
-def test_all_groups_get_the_same_sum(kind: str, groups: int, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of three groups, two have two parts. Some of four or five groups have none."""
+def test_allreduce_gives_all_groups_identical_sum(
+    kind: str, groups: int, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With three groups, two have two parts. With four or five groups, some have none."""
     monkeypatch.setattr(allreduce, "TCP_CHUNK_BYTES", 120_000)
     monkeypatch.setattr(allreduce, "MIN_MESSAGE_BYTES", 1)
     store = HashStore()
     layout = reduction_tree.plan_layout(count, groups)
 
     def take_part(rank: int) -> tuple[list[list[str]], list[int]]:
-        made = ProcessGroupGloo(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
-        made._pg = made._create_pg(store, rank, groups)
-        return sums(made, rank, kind, layout)
+        group = ProcessGroupGloo(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
+        group._pg = group._create_pg(store, rank, groups)
+        return run_steps(group, rank, kind, layout)
 
-    whole = reduction_tree.Subtree(0, 1 << (count - 1).bit_length())
-    expected = [[weight_hash([part_of(whole, count, length, packs=packs)]) for length in LENGTHS] for packs in STEPS]
+    root = reduction_tree.Subtree(0, 1 << (count - 1).bit_length())
+    expected = [[weight_hash([subtree_sum(root, count, length, packs=packs)]) for length in LENGTHS] for packs in STEPS]
     with ThreadPoolExecutor(groups) as pool:
-        found, bit_balances = zip(*pool.map(take_part, range(groups)), strict=True)
-    assert list(found) == groups * [expected]
-    assert [sum(step) % 2**64 for step in zip(*bit_balances, strict=True)] == [0, 0, 0]
+        hashes, checksums = zip(*pool.map(take_part, range(groups)), strict=True)
+    assert list(hashes) == groups * [expected]
+    assert [sum(step) % 2**64 for step in zip(*checksums, strict=True)] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("message", [0, 1])
-def test_one_wrong_bit_is_seen_by_all(message: int) -> None:
-    """In a part that arrives, or in the sum that comes back."""
+def test_allreduce_checksum_detects_single_flipped_bit(message: int) -> None:
+    """The bit is flipped in a received part or in the received sum."""
     store = HashStore()
 
     def take_part(rank: int) -> int:
         group = ProcessGroupGloo(timedelta(seconds=MESSAGE_TIMEOUT_SECONDS))
         group._pg = group._create_pg(store, rank, 2)
         exchange = exchange_over("nccl", group)
-        swap = exchange._all_to_all
+        original = exchange._all_to_all
         messages: list[torch.Tensor] = []
 
-        def damaged(arriving: torch.Tensor, *details: Any) -> Any:
+        def corrupt(arriving: torch.Tensor, *args: Any) -> Any:
             """Rank 1 has a bad network card."""
-            work = swap(arriving, *details)
+            work = original(arriving, *args)
             messages.append(arriving)
             if rank == 1 and len(messages) == message + 1:
                 work.wait()
                 arriving.view(torch.uint8).flatten()[9] ^= 4
             return work
 
-        exchange._all_to_all = damaged  # type: ignore[method-assign]
+        exchange._all_to_all = corrupt  # type: ignore[method-assign]
         total = torch.arange(40.0)
         exchange.start_step(reduction_tree.plan_layout(2, 2), rank, [total])
         exchange.send(0, total)
@@ -134,12 +138,12 @@ def test_one_wrong_bit_is_seen_by_all(message: int) -> None:
         assert sum(pool.map(take_part, range(2))) % 2**64
 
 
-class Calls:
-    """A process group that only notes what it is called with."""
+class RecordingGroup:
+    """A process group that only records its calls."""
 
     def __init__(self) -> None:
         self.sent: list[int] = []
-        """Elements of each bucket, whose parts travel first, and then its sum."""
+        """The size of each message. A bucket's parts are sent first, and then its sum."""
         self.is_lost = False
 
     def alltoall_base(self, arriving: torch.Tensor, outgoing: torch.Tensor, *sizes: Any) -> Any:
@@ -153,18 +157,18 @@ class Calls:
     def wait(self) -> None: ...
 
 
-class Device:
-    """A stream of a GPU that is behind: nothing is done until somebody waits for it."""
+class LaggingStream:
+    """A GPU stream that completes work only when the host waits for it."""
 
     def __init__(self) -> None:
         self.queued = 0
-        self.most = 0
+        self.max_queued = 0
 
     def wait_event(self, event: Any) -> None: ...
 
     def record_event(self) -> Any:
         self.queued += 1
-        self.most = max(self.most, self.queued)
+        self.max_queued = max(self.max_queued, self.queued)
         return SimpleNamespace(synchronize=self.do_one)
 
     def do_one(self) -> None:
@@ -174,50 +178,50 @@ class Device:
         self.queued = 0
 
 
-def over_calls(lengths: list[int], groups: int = 2) -> tuple[Calls, TreeAllReduce, list[torch.Tensor]]:
-    """An exchange that sends each bucket as soon as it is complete."""
-    group = Calls()
+def recording_exchange(lengths: list[int], groups: int = 2) -> tuple[RecordingGroup, TreeAllReduce, list[torch.Tensor]]:
+    """Return a recording group, an exchange over it that sends each bucket once it is complete, and the buckets."""
+    group = RecordingGroup()
     exchange = exchange_over("overlapping", group)
     totals = [torch.zeros(length) for length in lengths]
     exchange.start_step(reduction_tree.plan_layout(groups, groups), 0, totals)
     return group, exchange, totals
 
 
-def test_buckets_are_sent_in_the_same_order_everywhere() -> None:
-    """The ranks of a group may complete them in another order. Collectives in another order would wait for ever."""
-    group, exchange, totals = over_calls([16, 32, 48, 64])
+def test_buckets_are_sent_in_fixed_order() -> None:
+    """Ranks may complete their buckets in different orders, and mismatched collectives would deadlock."""
+    group, exchange, totals = recording_exchange([16, 32, 48, 64])
     for bucket, sent in ((1, []), (0, [16, 32, 16]), (3, [16, 32, 16]), (2, [16, 32, 16, 48, 32, 64, 48])):
         exchange.send(bucket, totals[bucket])
         assert group.sent == sent
     exchange.finish()
-    assert group.sent == [16, 32, 16, 48, 32, 64, 48, 64], "while one is added, the next one travels"
+    assert group.sent == [16, 32, 16, 48, 32, 64, 48, 64], "the next bucket should be sent while one is being added"
 
-    group, exchange, totals = over_calls([16, 32])
+    group, exchange, totals = recording_exchange([16, 32])
     exchange.overlaps = False
     for bucket, total in enumerate(totals):
         exchange.send(bucket, total)
-    assert not group.sent, "the backward pass has not ended"
+    assert not group.sent, "without overlap, nothing is sent during the backward pass"
     exchange.finish()
     assert group.sent == [16, 32, 16, 32]
 
 
-def test_a_lost_group_does_not_end_the_backward_pass() -> None:
-    """The other ranks of this replica group are still in it, and would wait for this one."""
-    group, exchange, totals = over_calls([16, 32, 48])
+def test_exchange_error_is_deferred_until_after_backward_pass() -> None:
+    """The group's other ranks are still in the backward pass, and would wait for this rank."""
+    group, exchange, totals = recording_exchange([16, 32, 48])
     exchange.send(0, totals[0])
     group.is_lost = True
     exchange.send(1, totals[1])
     group.is_lost = False
     exchange.send(2, totals[2])
-    assert group.sent == [16], "nothing is sent out of its order"
+    assert group.sent == [16], "no bucket should be sent out of order"
     with pytest.raises(RuntimeError, match="not initialized"):
         exchange.finish()
 
 
-def test_the_queue_of_a_gpu_is_never_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a group is lost while it is, nobody can end the sums: who waits for room may keep Python's lock."""
-    group, exchange, totals = over_calls([10] * 50)
-    device: Any = Device()
+def test_allreduce_limits_work_queued_on_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread that blocks on a full queue may hold the GIL, which would prevent an abort when a group is lost."""
+    group, exchange, totals = recording_exchange([10] * 50)
+    device: Any = LaggingStream()
     exchange._stream = device
     training_stream = SimpleNamespace(record_event=lambda: None, wait_event=lambda event: None)
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda: training_stream)
@@ -225,14 +229,14 @@ def test_the_queue_of_a_gpu_is_never_full(monkeypatch: pytest.MonkeyPatch) -> No
         exchange.send(bucket, total)
     exchange.finish()
     assert len(group.sent) == 2 * 50
-    assert device.most <= allreduce.MAX_QUEUED_CHUNKS + 2
+    assert device.max_queued <= allreduce.MAX_QUEUED_CHUNKS + 2
 
 
 # -- losses ---------------------------------------------------------------------------------------
 
 
-class Silent:
-    """A process group that tells nothing of lost members until it is aborted, as NCCL."""
+class SilentGroup:
+    """A process group that, like NCCL, does not detect lost members until it is aborted."""
 
     def __init__(self, members: WatchedGlooGroup) -> None:
         self._members = members
@@ -245,7 +249,7 @@ class Silent:
     def errored(self) -> Exception | None:
         return self._error
 
-    def alltoall_base(self, *details: Any) -> Any:
+    def alltoall_base(self, *args: Any) -> Any:
         return self
 
     def wait(self) -> None:
@@ -253,43 +257,43 @@ class Silent:
             time.sleep(0.01)
 
 
-def exchanges_until_it_fails(line: Connection, store: str, rank: int, world: int, kind: str) -> None:
+def exchange_until_failure(pipe: Connection, store: str, rank: int, world: int, kind: str) -> None:
     members = join_gloo_group(store, rank, world)
-    exchange = exchange_over(kind, Silent(members) if kind == "nccl" else members)
+    exchange = exchange_over(kind, SilentGroup(members) if kind == "nccl" else members)
     layout = reduction_tree.plan_layout(world, world)
     total = torch.ones(100_000)
-    line.send(os.getpid())
+    pipe.send(os.getpid())
     if rank == 0:
-        time.sleep(600)  # this one will be lost: it does not take part
+        time.sleep(600)  # Member 0 does not take part, and will be killed.
 
     exchange.start_step(layout, rank, [total])
     exchange.send(0, total)
-    line.send("has begun")
+    pipe.send("has begun")
     try:
         exchange.finish()
     except Exception as error:
-        line.send((time.time(), str(error)))
-    time.sleep(600)  # it lives, and waits for another quorum
+        pipe.send((time.time(), str(error)))
+    time.sleep(600)  # Stay alive, as if waiting for the next quorum.
 
 
 @pytest.mark.parametrize("kind", ["tcp", "nccl"])
-def test_a_lost_member_ends_the_exchange_of_all_others_at_once(kind: str) -> None:
-    with member_processes(4, exchanges_until_it_fails, kind) as lines:
-        pids = [receive_result(line) for line in lines]
-        assert [receive_result(line) for line in lines[1:]] == ["has begun"] * 3
+def test_lost_member_promptly_fails_exchange_of_all_others(kind: str) -> None:
+    with member_processes(4, exchange_until_failure, kind) as pipes:
+        pids = [receive_result(pipe) for pipe in pipes]
+        assert [receive_result(pipe) for pipe in pipes[1:]] == ["has begun"] * 3
         time.sleep(0.3)
-        assert not any(line.poll() for line in lines[1:]), "they wait for the first one"
+        assert not any(pipe.poll() for pipe in pipes[1:]), "the other members should wait for member 0"
         lost = time.time()
         os.kill(pids[0], signal.SIGKILL)
-        seconds = [receive_result(line, MESSAGE_TIMEOUT_SECONDS)[0] - lost for line in lines[1:]]
+        seconds = [receive_result(pipe, MESSAGE_TIMEOUT_SECONDS)[0] - lost for pipe in pipes[1:]]
         assert max(seconds) < MESSAGE_TIMEOUT_SECONDS / 3
 
 
-def sends_half_a_message(line: Connection, store: str, rank: int, world: int, kind: str) -> None:
+def send_partial_message(pipe: Connection, store: str, rank: int, world: int, kind: str) -> None:
     members = join_gloo_group(store, rank, world)
     if kind == "upstream":
         members._wrap_work = lambda work, opts: work  # type: ignore[method-assign]
-    if rank == 0:  # it reads as good as nothing
+    if rank == 0:  # Member 0 reads almost nothing.
         for connection in members._connections:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
 
@@ -298,24 +302,24 @@ def sends_half_a_message(line: Connection, store: str, rank: int, world: int, ki
     length = 1 << 20
     sizes = [0, length] if rank == 0 else [length, 0]
     work = members.alltoall_base(torch.empty(length), torch.empty(length), sizes, sizes, options)
-    while rank == 1 and not any(unsent(connection) > 4096 for connection in members._connections):
+    while rank == 1 and not any(unsent_bytes(connection) > 4096 for connection in members._connections):
         time.sleep(0.01)
-    line.send(os.getpid())
+    pipe.send(os.getpid())
     with pytest.raises(RuntimeError):
         work.wait()
     members.abort()
-    line.send(time.time())
-    time.sleep(600)  # it lives, and waits for another quorum
+    pipe.send(time.time())
+    time.sleep(600)  # Stay alive, as if waiting for the next quorum.
 
 
-def unsent(connection: socket.socket) -> int:
-    """Bytes that wait in the kernel."""
+def unsent_bytes(connection: socket.socket) -> int:
+    """Return the number of bytes in the socket's send queue."""
     return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
 
-def test_half_a_message_is_not_waited_for() -> None:
+def test_partial_message_to_lost_member_fails_promptly() -> None:
     def seconds(kind: str) -> float:
-        with member_processes(2, sends_half_a_message, kind) as (first, second):
+        with member_processes(2, send_partial_message, kind) as (first, second):
             receive_result(second)
             lost = time.time()
             os.kill(receive_result(first), signal.SIGKILL)
@@ -324,27 +328,27 @@ def test_half_a_message_is_not_waited_for() -> None:
     with ThreadPoolExecutor() as pool:
         ours, upstream = pool.map(seconds, ["ours", "upstream"])
     assert ours < MESSAGE_TIMEOUT_SECONDS / 4
-    assert upstream > MESSAGE_TIMEOUT_SECONDS / 4, "gloo notices this by itself now"
+    assert upstream > MESSAGE_TIMEOUT_SECONDS / 4, "gloo now detects the loss itself"
 
 
-def says_when_it_loses_one(line: Connection, store: str, rank: int, world: int) -> None:
+def report_peer_loss(pipe: Connection, store: str, rank: int, world: int) -> None:
     members = join_gloo_group(store, rank, world)
-    members.on_peer_lost.append(lambda: line.send(time.time()))
-    line.send("there")
-    members.abort(errored=line.recv())
-    line.send("left")
+    members.on_peer_lost.append(lambda: pipe.send(time.time()))
+    pipe.send("there")
+    members.abort(errored=pipe.recv())
+    pipe.send("left")
     time.sleep(600)
 
 
-def test_who_leaves_between_two_steps_is_not_lost() -> None:
-    with member_processes(3, says_when_it_loses_one) as lines:
-        assert [receive_result(line) for line in lines] == ["there"] * 3
+def test_graceful_leave_is_not_reported_as_lost_member() -> None:
+    with member_processes(3, report_peer_loss) as pipes:
+        assert [receive_result(pipe) for pipe in pipes] == ["there"] * 3
 
-        lines[0].send(False)
-        assert receive_result(lines[0]) == "left"
+        pipes[0].send(False)
+        assert receive_result(pipes[0]) == "left"
 
         time.sleep(0.3)
-        began = time.time()
-        lines[1].send(True)
-        assert receive_result(lines[1]) == "left"
-        assert receive_result(lines[2]) > began, "it has lost the second one, which has left after a failure"
+        started = time.time()
+        pipes[1].send(True)
+        assert receive_result(pipes[1]) == "left"
+        assert receive_result(pipes[2]) > started, "only member 1, which left after a failure, should count as lost"

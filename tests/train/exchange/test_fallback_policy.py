@@ -80,7 +80,7 @@ class Run:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_histories_keep_the_invariants(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_transport_fallback_keeps_invariants_in_random_histories(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     choices = random.Random(seed)
     run = Run(3, monkeypatch)
     corrupt = 0
@@ -107,7 +107,7 @@ def test_random_histories_keep_the_invariants(monkeypatch: pytest.MonkeyPatch, s
     assert set(run.negotiate()) == {corrupt + 1}, "only corruption is permanent"
 
 
-def test_a_transport_that_never_works_is_retried_ever_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_transport_is_retried_with_growing_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run(2, monkeypatch)
     failures = 0
     for _ in range(7 * 24 * 6):  # A week, in ticks of ten minutes.
@@ -120,7 +120,7 @@ def test_a_transport_that_never_works_is_retried_ever_less_often(monkeypatch: py
     assert 10 <= failures <= 16
 
 
-def test_the_return_of_a_crashed_group_does_not_shorten_its_own_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejoin_of_crashed_group_does_not_shorten_transport_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run(3, monkeypatch)
     run.negotiate()
     run.start(1, Fallbacks().after_failure(OVERLAP, run.now, CRASH_LEVELS))
@@ -129,7 +129,7 @@ def test_the_return_of_a_crashed_group_does_not_shorten_its_own_backoff(monkeypa
     assert run.negotiate() == [NCCL] * 3
 
 
-def test_a_group_that_lost_a_port_moves_and_overlap_is_not_blamed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_that_lost_infiniband_port_moves_without_transport_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run(2, monkeypatch)
     run.negotiate()
     run.lost_ports = {1}

@@ -1,4 +1,4 @@
-"""A script saves before it leaves its node: all ranks after the same step, however late one of them hears of it."""
+"""Tests of the save that a script makes before it leaves its node. All ranks must save after the same step."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from launcher.train.hooks import early_save
 from launcher.train.hooks.early_save import NOT_SAVED_FILE, REQUEST_FILE, SAVED_FILE, EarlySave
 
 
-class Store:
-    """In place of that of torch."""
+class FakeStore:
+    """An in-memory replacement for torch's store."""
 
     def __init__(self) -> None:
-        self.said: dict[str, Any] = {}
+        self.values: dict[str, Any] = {}
 
     def set(self, name: str, text: str) -> None:
-        self.said[name] = text.encode()
+        self.values[name] = text.encode()
 
     def get(self, name: str) -> bytes:
-        return bytes(self.said[name])
+        return bytes(self.values[name])
 
     def check(self, names: list[str]) -> bool:
-        return all(name in self.said for name in names)
+        return all(name in self.values for name in names)
 
     def add(self, name: str, number: int) -> int:
-        self.said[name] = int(self.said.get(name, 0)) + number
-        return int(self.said[name])
+        self.values[name] = int(self.values.get(name, 0)) + number
+        return int(self.values[name])
 
 
 class Rank:
-    """A script that saves when it is told to."""
+    """A rank of a script that saves on request."""
 
     def __init__(self, folder: Path, number: int, *, saves: bool = True) -> None:
         local = folder / f"node{number}"
@@ -59,8 +59,10 @@ def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("late", [0, 6])
-def test_all_ranks_save_after_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, late: int) -> None:
-    store = Store()
+def test_early_save_happens_after_same_step_on_all_ranks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, late: int
+) -> None:
+    store = FakeStore()
     monkeypatch.setattr(early_save, "default_store_and_size", lambda: (store, 3))
     ranks = [Rank(tmp_path, number) for number in range(3)]
     ranks[0].early._is_requested = True
@@ -71,44 +73,46 @@ def test_all_ranks_save_after_the_same_step(tmp_path: Path, monkeypatch: pytest.
 
     (first,) = ranks[0].saved
     assert [rank.saved for rank in ranks] == [[first]] * 3
-    assert (first > 1 + early_save.STEPS_AHEAD) is bool(late), "the first try fails if one has not heard of it"
+    assert (first > 1 + early_save.STEPS_AHEAD) is bool(late), (
+        "the first try should fail if a rank receives the request late"
+    )
     assert (tmp_path / SAVED_FILE).exists()
 
 
-def test_a_script_that_does_not_save_says_so_at_once(tmp_path: Path) -> None:
-    alone = Rank(tmp_path, 0, saves=False)
-    alone.early._is_requested = True
+def test_ignored_early_save_request_is_reported_promptly(tmp_path: Path) -> None:
+    rank = Rank(tmp_path, 0, saves=False)
+    rank.early._is_requested = True
     for _ in range(3):
-        alone.step()
-    assert alone.saved == [2]
+        rank.step()
+    assert rank.saved == [2]
     assert (tmp_path / NOT_SAVED_FILE).exists()
 
 
-def test_the_first_rank_hears_the_wish_of_the_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_0_detects_early_save_request_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     monkeypatch.setattr(early_save, "POLL_INTERVAL_SECONDS", 0.01)
-    alone = Rank(tmp_path, 0)
+    rank = Rank(tmp_path, 0)
     (tmp_path / REQUEST_FILE).touch()
-    alone.early._wait_for_request()
-    assert alone.early._is_requested
+    rank.early._wait_for_request()
+    assert rank.early._is_requested
 
 
-def test_the_trainer_of_transformers_saves_by_itself(tmp_path: Path) -> None:
-    alone = Rank(tmp_path, 0)
+def test_early_save_triggers_save_in_transformers_trainer(tmp_path: Path) -> None:
+    rank = Rank(tmp_path, 0)
     handler = type("CallbackHandler", (), {"on_step_end": lambda self, args, state, control: control})
-    alone.early.on_transformers_import(SimpleNamespace(CallbackHandler=handler))
+    rank.early.on_transformers_import(SimpleNamespace(CallbackHandler=handler))
 
-    def asked(strategy: str) -> bool:
+    def should_save(strategy: str) -> bool:
         control = SimpleNamespace(should_save=False)
         return bool(handler().on_step_end(SimpleNamespace(save_strategy=strategy), None, control).should_save)
 
-    assert not asked("steps")
-    alone.early.is_due = True
-    assert asked("steps")
-    assert not asked("no")
+    assert not should_save("steps")
+    rank.early.is_due = True
+    assert should_save("steps")
+    assert not should_save("no")
 
 
-def test_a_failure_to_report_the_save_does_not_reach_the_script(tmp_path: Path, capsys) -> None:
+def test_early_save_report_error_does_not_reach_script(tmp_path: Path, capsys) -> None:
     rank = Rank(tmp_path, 0)
     (tmp_path / SAVED_FILE).mkdir()
     rank.early.is_due = True

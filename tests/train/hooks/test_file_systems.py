@@ -47,7 +47,7 @@ def save(step):
 
 @pytest.fixture
 def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The launcher's waits for the other nodes' caches, which take no time."""
+    """Skip the launcher's waits for other nodes' caches, and return their durations."""
     seconds: list[float] = []
     monkeypatch.setattr(interrupted_save.time, "sleep", seconds.append)
     return seconds

@@ -1,4 +1,4 @@
-"""What a script has saved stays: a start finds the old files or the new ones, and never half of one, nor a mixture."""
+"""After an interrupted save, the next attempt finds the old checkpoint or the new one, never a partial or mixed one."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def script(tmp_path: Path) -> HookedScript:
 
 
 SAVES = {
-    "over the only file": "torch.save(Half(step), 'model.pt')",
-    "to a file that is open": """
+    "overwrite": "torch.save(Half(step), 'model.pt')",
+    "open file": """
     with open("model.pt", "wb") as file:
         torch.save(Half(step), file)""",
-    "through memory": """
+    "memory buffer": """
     memory = io.BytesIO()
     torch.save({"weight": torch.Weight(step)}, memory)
     with open("model.pt", "wb") as file:
@@ -42,18 +42,18 @@ SAVES = {
         file.flush()
         dies(step)
         file.write(memory.getvalue()[100:])""",
-    "after it has deleted the old one": """
+    "delete first": """
     if os.path.exists("model.pt"):
         os.remove("model.pt")
     torch.save(Half(step), "model.pt")""",
-    "beside it, and renames that": """
+    "temporary file, killed before rename": """
     torch.save(Half(step), "new.pt")
     os.replace("new.pt", "model.pt")""",
-    "beside it, and has renamed that": """
+    "temporary file, killed after rename": """
     torch.save({"weight": torch.Weight(2)}, "new.pt")
     os.replace("new.pt", "model.pt")
     dies(step)""",
-    "from another disk": """
+    "copy": """
     torch.save({"weight": torch.Weight(step)}, "fast.pt")
     shutil.copy("fast.pt", "model.pt")
     os.truncate("model.pt", 100 if step == 4 else os.path.getsize("fast.pt"))
@@ -62,12 +62,12 @@ SAVES = {
 
 
 @pytest.mark.parametrize("how", SAVES)
-def test_a_rank_that_is_killed_while_it_saves_leaves_the_checkpoint_before(script: HookedScript, how: str) -> None:
+def test_kill_during_save_restores_previous_checkpoint(script: HookedScript, how: str) -> None:
     code = f"def save(step):\n    {SAVES[how].strip()}\n{TRAINING_LOOP}"
     assert script.start(code) == -9, script.output
     script.resolve_open_saves()
     assert script.step_of("model.pt") == 2
-    if how == "over the only file":
+    if how == "overwrite":
         assert script.start("print('next')") == 0
 
 
@@ -85,7 +85,7 @@ def save(step):
 """
 
 
-def test_a_half_written_folder_is_set_aside(script: HookedScript) -> None:
+def test_partial_checkpoint_directory_is_moved_aside(script: HookedScript) -> None:
     assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     assert sorted(os.listdir(script.folder / "out")) == ["checkpoint-2", "checkpoint-4"]
     script.resolve_open_saves()
@@ -93,11 +93,11 @@ def test_a_half_written_folder_is_set_aside(script: HookedScript) -> None:
     assert sorted(os.listdir(script.folder / "out/checkpoint-2")) == ["model.pt", "optimizer.pt", "state.json"]
     assert script.step_of("out/checkpoint-2/optimizer.pt") == 2
     aside = f"{script.run.path}/kept/incomplete/1{script.folder}/out/checkpoint-4"
-    assert sorted(os.listdir(aside)) == ["model.pt", "state.json"], "nothing that the script has written is deleted"
+    assert sorted(os.listdir(aside)) == ["model.pt", "state.json"], "nothing that the script wrote should be deleted"
 
 
-def test_a_checkpoint_lacks_the_part_of_a_rank(script: HookedScript) -> None:
-    """Each rank writes its own file, and one was killed before."""
+def test_checkpoint_without_shard_of_one_rank_is_rolled_back(script: HookedScript) -> None:
+    """Each rank writes its own file, and one rank was killed before writing."""
     code = """
 def save(step):
     os.makedirs(f"out/{step}")
@@ -111,17 +111,17 @@ def save(step):
     assert os.listdir(script.folder / "out") == ["2"]
 
 
-def test_a_rank_may_be_in_its_next_step_while_another_one_saves(script: HookedScript) -> None:
-    """It has made the folder, and its part is complete."""
+def test_save_is_rolled_back_if_one_rank_finished_and_another_did_not(script: HookedScript) -> None:
+    """The faster rank has created the directory, completed its shard and started its next step."""
     code = """
 def save(step):
     os.makedirs(f"{step}")
     torch.save({"weight": torch.Weight(step)}, f"{step}/rank1.pt")
 """
     assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
-    half = script.folder / "4/rank0.pt"
-    half.write_bytes((script.folder / "4/rank1.pt").read_bytes()[:100])
-    SaveRecord(step=4, at=4, new=[str(half.parent)]).write(script.run.rank_log_dir(0, 1) / "0-7.saving")
+    partial = script.folder / "4/rank0.pt"
+    partial.write_bytes((script.folder / "4/rank1.pt").read_bytes()[:100])
+    SaveRecord(step=4, at=4, new=[str(partial.parent)]).write(script.run.rank_log_dir(0, 1) / "0-7.saving")
 
     assert (script.latest_save().step, script.latest_save().checkpoint) == (2, str(script.folder / "2/rank1.pt"))
     script.resolve_open_saves()
@@ -129,7 +129,7 @@ def save(step):
 
 
 MIXTURES = {
-    # Each has its files at step 2. At step 4, it is killed in the last line. What must be there then:
+    # Each script saves completely at step 2 and is killed at step 4. The dict has each file's expected step.
     "two parts of one checkpoint": (
         """
     torch.save({"weight": torch.Weight(step)}, "model.pt")
@@ -151,13 +151,13 @@ MIXTURES = {
         dies(step)""",
         {"model.pt": 2, "optimizer.pt": 2},
     ),
-    "in the best one, after a whole checkpoint": (
+    "in the best model, after a complete checkpoint": (
         f"""
     torch.save({FULL_STATE}, "last.pt")
     torch.save(Half(step), "best.pt")""",
         {"last.pt": 4, "best.pt": 2},
     ),
-    "in the validation after a whole checkpoint": (
+    "in the validation after a complete checkpoint": (
         f"""
     torch.save({FULL_STATE}, "last.pt")
     dies(step)
@@ -174,16 +174,16 @@ MIXTURES = {
 
 
 @pytest.mark.parametrize("how", MIXTURES)
-def test_no_start_finds_a_mixture_of_two_steps(script: HookedScript, how: str) -> None:
-    """Each part would load without an error."""
+def test_rollback_never_leaves_files_of_two_different_steps(script: HookedScript, how: str) -> None:
+    """Each file of a mixed checkpoint would load without an error."""
     code, steps = MIXTURES[how]
     assert script.start(f"def save(step):{code}\n{TRAINING_LOOP}") == -9, script.output
     script.resolve_open_saves()
-    there = {path.name for path in script.folder.glob("*.pt")}
-    assert {name: script.step_of(name) for name in there if name != "new.pt"} == steps
+    present = {path.name for path in script.folder.glob("*.pt")}
+    assert {name: script.step_of(name) for name in present if name != "new.pt"} == steps
 
 
-def test_the_first_save_of_a_run_may_go_back_to_a_checkpoint_of_an_earlier_run(script: HookedScript) -> None:
+def test_interrupted_first_save_restores_checkpoint_of_earlier_run(script: HookedScript) -> None:
     code, steps = MIXTURES["before the second part"]
     assert script.start(f"def save(step):{code}\n{TRAINING_LOOP.replace('== 4', '== 9')}") == 0, script.output
     script.finalize_saves(has_finished=True)
@@ -197,7 +197,7 @@ def test_the_first_save_of_a_run_may_go_back_to_a_checkpoint_of_an_earlier_run(s
     assert {name: (script.folder / name).read_bytes() for name in steps} == old
 
 
-def test_a_complete_best_model_stays_if_the_next_file_is_interrupted(script: HookedScript) -> None:
+def test_complete_best_model_is_kept_if_next_file_is_interrupted(script: HookedScript) -> None:
     code = f"""
 def save(step):
     if step == 2:
@@ -212,8 +212,8 @@ def save(step):
     assert (script.step_of("best.pt"), script.step_of("last.pt")) == (4, 2)
 
 
-def test_a_rank_that_hangs_does_not_keep_a_save_open(script: HookedScript, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may hold the lock of Python, so that no thread of it can say that the save is over."""
+def test_launcher_commits_idle_save_of_hung_rank(script: HookedScript, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A hung rank may hold the GIL, so none of its threads can mark the save as complete."""
     assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     monkeypatch.setattr(saved_checkpoints, "SAVE_IDLE_SECONDS", -1.0)
     saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 1)
@@ -223,8 +223,8 @@ def test_a_rank_that_hangs_does_not_keep_a_save_open(script: HookedScript, monke
 
 
 @pytest.mark.parametrize("line", ["tempfile.TemporaryFile(dir='.').close()", "open('model.pt', 'xb')"])
-def test_a_start_that_only_reads_a_checkpoint_leaves_it(script: HookedScript, line: str) -> None:
-    """A temporary file without a name is opened by the path of its folder."""
+def test_attempt_that_only_reads_checkpoint_leaves_it_in_place(script: HookedScript, line: str) -> None:
+    """An unnamed temporary file is opened by the path of its directory."""
     code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0, script.output
     reads = f"import contextlib, tempfile, torch\nwith contextlib.suppress(FileExistsError):\n    {line}\n"
@@ -232,8 +232,8 @@ def test_a_start_that_only_reads_a_checkpoint_leaves_it(script: HookedScript, li
     assert script.step_of("model.pt") == 4
 
 
-def test_the_only_checkpoint_that_is_left_stays(script: HookedScript) -> None:
-    """A shell command has deleted the one before, and nobody has it any more."""
+def test_new_checkpoint_is_kept_if_previous_one_has_no_backup(script: HookedScript) -> None:
+    """A shell command deleted the previous checkpoint, so it cannot be restored."""
     code = """
 def save(step):
     torch.save({"weight": torch.Weight(step)}, f"{step}.pt")
@@ -246,8 +246,8 @@ def save(step):
     assert script.step_of("4.pt") == 4
 
 
-def test_the_very_first_checkpoint_stays(script: HookedScript) -> None:
-    """A file may name it already, and the next start would look for it in vain."""
+def test_first_checkpoint_is_not_rolled_back(script: HookedScript) -> None:
+    """A pointer file may already name the checkpoint, and the next attempt would fail to find it."""
     code = """
 def save(step):
     torch.save({"weight": torch.Weight(step)}, f"{step}.pt")
@@ -259,8 +259,8 @@ def save(step):
     assert script.step_of((script.folder / "latest").read_text()) == 2
 
 
-def test_after_the_last_start_only_what_is_half_written_moves(script: HookedScript) -> None:
-    """Somebody has cancelled the run right after a save."""
+def test_finalize_saves_keeps_complete_open_save(script: HookedScript) -> None:
+    """The run was cancelled right after a save."""
     assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     script.finalize_saves()
     assert "checkpoint-4" in os.listdir(script.folder / "out")
@@ -269,7 +269,7 @@ def test_after_the_last_start_only_what_is_half_written_moves(script: HookedScri
 
 
 @pytest.mark.parametrize("how", ["torch.save(Half(step), 'last.pt')", "open('last.pt', 'wb').write(b'PK')"])
-def test_after_the_last_start_a_half_written_file_is_the_one_before(script: HookedScript, how: str) -> None:
+def test_finalize_saves_replaces_partial_file_with_backup(script: HookedScript, how: str) -> None:
     code = f"""
 def save(step):
     if step == 2:
@@ -282,7 +282,7 @@ def save(step):
     assert script.step_of("last.pt") == 2
 
 
-def test_what_is_moved_away_has_an_alert(script: HookedScript) -> None:
+def test_moving_incomplete_checkpoint_records_alert(script: HookedScript) -> None:
     assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     interrupted_save.prepare_attempt(script.run, 0, 2)
     (event,) = [event for event in read_events(script.run.events(0).read_bytes()) if event.kind == "incomplete"]
@@ -291,8 +291,8 @@ def test_what_is_moved_away_has_an_alert(script: HookedScript) -> None:
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_run_that_ends_well_keeps_all_that_it_has_written(script: HookedScript, is_killed: bool) -> None:
-    """Behind a pipe, it may also end well if a rank was killed."""
+def test_successful_run_keeps_all_files_it_wrote(script: HookedScript, is_killed: bool) -> None:
+    """In a shell pipeline, a command can succeed even though a rank was killed."""
     code = """
 def save(step):
     torch.save({"weight": torch.Weight(step)}, "state.pt")
@@ -303,11 +303,11 @@ def save(step):
     script.finalize_saves(has_finished=True)
     assert script.step_of("model.pt") == 6
     assert (script.latest_save().step, script.latest_save().checkpoint) == (5, str(script.folder / "model.pt"))
-    assert (script.folder / "state.pt").exists() is is_killed, "what the script has deleted stays so"
+    assert (script.folder / "state.pt").exists() is is_killed, "a file that the script deleted should stay deleted"
     assert not (script.run.path / "kept").exists()
 
 
-def test_a_link_to_the_newest_checkpoint_goes_back_with_it(script: HookedScript) -> None:
+def test_symlink_to_latest_checkpoint_is_rolled_back_with_checkpoint(script: HookedScript) -> None:
     code = """
 def save(step):
     os.mkdir(f"{step}")
@@ -322,20 +322,20 @@ def save(step):
     assert script.step_of("latest/model.pt") == 2
 
 
-def test_second_names_go_when_a_save_is_over(script: HookedScript) -> None:
+def test_backup_hard_links_are_removed_after_save_completes(script: HookedScript) -> None:
     code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0, script.output
     assert script.bytes_on_disk() > 2 * 4000
     saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 1)
-    assert script.bytes_on_disk() < 2 * 4000, "that of step 2 is gone"
+    assert script.bytes_on_disk() < 2 * 4000, "the backup of step 2 should be gone"
     (script.folder / "model.pt").unlink()
     script.resolve_open_saves()
-    assert not (script.folder / "model.pt").exists(), "what somebody deletes stays so"
+    assert not (script.folder / "model.pt").exists(), "a file that the user deleted should stay deleted"
 
 
 @pytest.mark.parametrize("tries", [1, 2])
-def test_a_save_that_fails_is_never_taken_for_a_checkpoint(script: HookedScript, tries: int) -> None:
-    """Unless the script tries again, and that works."""
+def test_failed_save_is_not_recorded_as_checkpoint(script: HookedScript, tries: int) -> None:
+    """A successful retry by the script is recorded."""
     code = f"""
 def save(step):
     for value in ([lambda: 0, step][:{tries}] if step == 4 else [step]):
@@ -345,13 +345,13 @@ def save(step):
             pass
 """
     assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
-    assert script.step_of("model.pt") == 2 * tries, "at once"
+    assert script.step_of("model.pt") == 2 * tries, "the backup should be restored immediately"
     assert script.latest_save().step == 2 * tries
 
 
-def test_without_hard_links_the_old_file_stays_until_the_new_one_is_whole(script: HookedScript) -> None:
-    none = "import os\ndef refuse(*args, **more): raise PermissionError\nos.link = refuse\n"
-    assert script.start(f"{none}def save(step): torch.save(Half(step), 'model.pt')\n{TRAINING_LOOP}") == -9, (
+def test_old_checkpoint_survives_kill_without_hard_link_support(script: HookedScript) -> None:
+    no_links = "import os\ndef refuse(*args, **more): raise PermissionError\nos.link = refuse\n"
+    assert script.start(f"{no_links}def save(step): torch.save(Half(step), 'model.pt')\n{TRAINING_LOOP}") == -9, (
         script.output
     )
     script.resolve_open_saves()
@@ -359,8 +359,8 @@ def test_without_hard_links_the_old_file_stays_until_the_new_one_is_whole(script
     assert script.latest_save().step == 2
 
 
-def test_a_quota_with_room_for_one_checkpoint(script: HookedScript) -> None:
-    """Nobody can ask for the rest of it: the save fails."""
+def test_save_succeeds_with_quota_for_only_one_checkpoint(script: HookedScript) -> None:
+    """The remaining quota cannot be queried, so the first try fails."""
     full = "if '.launcher-' in str(to) and os.path.exists('model.pt'): raise OSError(122, 'Disk quota exceeded')"
     (script.folder / "torch.py").write_text(
         FAKE_TORCH.replace("def save(what, to):", f"def save(what, to):\n    {full}")
@@ -374,19 +374,21 @@ def save(step):
     assert script.step_of("model.pt") == 4
 
 
-# -- a start that does not resume ------------------------------------------------------------------
+# -- Attempts that do not resume ---------------------------------------------------------------------
 
-ANEW = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
+FROM_SCRATCH = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
 
 
-def test_a_start_from_scratch_destroys_nothing(script: HookedScript) -> None:
-    """It may train another model, so it goes on. The old checkpoint stays until it has trained as far."""
-    assert script.start(ANEW) == 0
-    assert script.start(ANEW.replace("(2, 4)", "(1, 2)")) == 0, script.output
+def test_attempt_that_starts_from_scratch_keeps_old_checkpoint(script: HookedScript) -> None:
+    """The attempt may train another model, so it continues. The old checkpoint stays until the attempt reaches its
+    step.
+    """
+    assert script.start(FROM_SCRATCH) == 0
+    assert script.start(FROM_SCRATCH.replace("(2, 4)", "(1, 2)")) == 0, script.output
     assert script.step_of("model.pt") == 2
-    (anew,) = [event for event in read_events((script.folder / "events.jsonl").read_bytes()) if event.kind == "anew"]
-    assert (anew.get("step"), anew.get("checkpoint")) == (4, str(script.folder / "model.pt"))
-    assert script.step_of(anew.get("kept")) == 4
+    (alert,) = [event for event in read_events((script.folder / "events.jsonl").read_bytes()) if event.kind == "anew"]
+    assert (alert.get("step"), alert.get("checkpoint")) == (4, str(script.folder / "model.pt"))
+    assert script.step_of(alert.get("kept")) == 4
 
     saved_checkpoints.commit_idle_and_prune_backups(script.run, 0, 2)
     assert script.latest_save().step == 4
@@ -394,8 +396,10 @@ def test_a_start_from_scratch_destroys_nothing(script: HookedScript) -> None:
     script.finalize_saves(has_finished=True)
     assert script.step_of(script.latest_save().checkpoint) == 4
 
-    assert script.start(ANEW) == 0, script.output
-    assert script.latest_save().checkpoint == str(script.folder / "model.pt"), "it has trained as far"
+    assert script.start(FROM_SCRATCH) == 0, script.output
+    assert script.latest_save().checkpoint == str(script.folder / "model.pt"), (
+        "the new attempt has reached the old checkpoint's step"
+    )
     script.finalize_saves(has_finished=True)
     assert not (script.run.path / "kept").exists()
 
@@ -408,35 +412,35 @@ LOADS = {
 
 
 @pytest.mark.parametrize("how", LOADS)
-def test_a_script_that_resumes_goes_on_counting(script: HookedScript, how: str) -> None:
-    """Its optimizer does not count its steps."""
-    assert script.start(ANEW) == 0
-    assert script.start(f"import torch\n{LOADS[how]}\n{ANEW}") == 0, script.output
+def test_step_count_continues_after_script_loads_checkpoint(script: HookedScript, how: str) -> None:
+    """The script's optimizer does not count its steps."""
+    assert script.start(FROM_SCRATCH) == 0
+    assert script.start(f"import torch\n{LOADS[how]}\n{FROM_SCRATCH}") == 0, script.output
     events = [*read_events((script.folder / "events.jsonl").read_bytes())]
     assert "anew" not in [event.kind for event in events]
     assert [event.get("step") for event in events if event.kind == "commit"] == [*range(5), *range(4, 9)]
 
 
-def test_a_checkpoint_of_another_run_has_an_alert(script: HookedScript) -> None:
-    """Its number may be higher, so that the script takes it for the newest one."""
+def test_loading_checkpoint_of_another_run_records_alert(script: HookedScript) -> None:
+    """That checkpoint may have a higher number, so the script takes it for the latest."""
     code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, f'step-{{step:03}}.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0
     foreign = script.folder / "step-030.pt"
     foreign.write_bytes((script.folder / "step-004.pt").read_bytes())
     os.utime(foreign, (0, 0))
     assert script.start("import torch\ntorch.load('step-030.pt')") == 0, script.output
-    over = threading.Event()
-    over.set()
-    saved_checkpoints.watch_saves(script.run, 0, 2, over)
-    (anew,) = [event for event in read_events(script.run.events(0).read_bytes()) if event.kind == "anew"]
-    assert (anew.get("loaded"), anew.get("checkpoint")) == (str(foreign), str(script.folder / "step-004.pt"))
+    stop = threading.Event()
+    stop.set()
+    saved_checkpoints.watch_saves(script.run, 0, 2, stop)
+    (alert,) = [event for event in read_events(script.run.events(0).read_bytes()) if event.kind == "anew"]
+    assert (alert.get("loaded"), alert.get("checkpoint")) == (str(foreign), str(script.folder / "step-004.pt"))
 
 
-# -- what a checkpoint is ----------------------------------------------------------------------------
+# -- Checkpoint detection ----------------------------------------------------------------------------
 
 
-def test_an_export_is_no_checkpoint(script: HookedScript) -> None:
-    """Nothing can resume from weights alone, if there is the state of an optimizer."""
+def test_weights_only_export_is_not_recorded_as_checkpoint(script: HookedScript) -> None:
+    """A script that saves optimizer state cannot resume from weights alone."""
     code = f"""
 def save(step):
     if step == 2:
@@ -448,7 +452,7 @@ def save(step):
     assert (script.latest_save().step, script.latest_save().checkpoint) == (2, str(script.folder / "last.pt"))
 
 
-def test_figures_and_wrong_calls_are_no_checkpoint(script: HookedScript) -> None:
+def test_metrics_file_and_invalid_save_call_are_not_recorded_as_checkpoint(script: HookedScript) -> None:
     code = """
 def save(step):
     torch.save({"loss": [7.5]}, "figures.pt")
@@ -457,27 +461,27 @@ def save(step):
     except TypeError as error:
         print(error)
 """
-    figures = FAKE_TORCH.replace('(what["weight"].value, bytes(4000))', "0")
-    (script.folder / "torch.py").write_text(figures)
+    torch_source = FAKE_TORCH.replace('(what["weight"].value, bytes(4000))', "0")
+    (script.folder / "torch.py").write_text(torch_source)
     assert script.start(f"{code}{TRAINING_LOOP}") == 0, script.output
     assert "missing 1 required positional argument: 'to'" in script.output
     assert script.latest_save() == SaveRecord()
 
 
 #: An archive without a file in it.
-WHOLE = b"PK\5\6" + bytes(18)
+EMPTY_ARCHIVE = b"PK\5\6" + bytes(18)
 
 
 @pytest.mark.parametrize("error", [None, OSError("the disk is full")])
-def test_a_checkpoint_counts_when_it_is_written(tmp_path: Path, error: OSError | None) -> None:
-    """Another thread may write it. `save_state_dict` is that of older versions of accelerate."""
+def test_async_checkpoint_is_recorded_only_after_successful_write(tmp_path: Path, error: OSError | None) -> None:
+    """Another thread may write the checkpoint. Older versions of accelerate call `save_state_dict`."""
     written = Future[None]()
     saves = save_tracker_after_one_step(tmp_path)
     module = SimpleNamespace(save_state_dict=lambda state: written)
     saves.on_dcp_import(module)
     module.save_state_dict({})
     saves._on_change([str(tmp_path / "weights")])
-    (tmp_path / "weights").write_bytes(WHOLE)
+    (tmp_path / "weights").write_bytes(EMPTY_ARCHIVE)
     saves._on_step()
     ranks = tmp_path / "ranks/0.1"
     assert not [*ranks.glob(f"*{SAVED_SUFFIX}")]
@@ -488,32 +492,34 @@ def test_a_checkpoint_counts_when_it_is_written(tmp_path: Path, error: OSError |
     ] * (not error)
 
 
-def test_a_process_that_writes_for_a_rank_notes_no_tensor(tmp_path: Path) -> None:
-    """Megatron forks some, and each calls `torch.save` for each tensor. The rank notes the folder."""
+def test_forked_checkpoint_writer_updates_no_save_record(tmp_path: Path) -> None:
+    """Megatron forks writers that call `torch.save` for each tensor. Only the rank records the directory."""
     saves = save_tracker_after_one_step(tmp_path)
     (folder := tmp_path / "out/iter_5").mkdir(parents=True)
     saves._roots = {str(tmp_path / "out")}
     folder.rmdir()
     saves._on_change([str(folder)])
     folder.mkdir()
-    noted = {path.name: path.stat().st_mtime_ns for path in (tmp_path / "ranks/0.1").iterdir()}
+    mtimes = {path.name: path.stat().st_mtime_ns for path in (tmp_path / "ranks/0.1").iterdir()}
     saves._trainer_pid = 0
     save = saves._wrap(lambda tensor, file: file.write(tensor), lambda tensor, file: file)
     with open(folder / "__0_0.distcp", "wb") as file:
         for _ in range(50):
-            save(WHOLE, file)
-    assert {path.name: path.stat().st_mtime_ns for path in (tmp_path / "ranks/0.1").iterdir()} == noted
+            save(EMPTY_ARCHIVE, file)
+    assert {path.name: path.stat().st_mtime_ns for path in (tmp_path / "ranks/0.1").iterdir()} == mtimes
 
     saves._trainer_pid = os.getpid()
     saves._on_step()
-    assert not [*(tmp_path / "ranks/0.1").glob(f"*{SAVED_SUFFIX}")], "its list is not there yet"
+    assert not [*(tmp_path / "ranks/0.1").glob(f"*{SAVED_SUFFIX}")], (
+        "the checkpoint is incomplete without its .metadata"
+    )
     (folder / ".metadata").write_text("param_groups")
     saves._on_step()
     (record,) = (tmp_path / "ranks/0.1").glob(f"*{SAVED_SUFFIX}")
     assert {Path(file).name for file in read_record(record).files} == {"__0_0.distcp", ".metadata"}
 
 
-def test_the_end_of_a_file_says_whether_it_is_whole(tmp_path: Path) -> None:
+def test_is_truncated_detects_incomplete_torch_and_safetensors_files(tmp_path: Path) -> None:
     import safetensors.torch
     import torch
 
@@ -526,37 +532,37 @@ def test_the_end_of_a_file_says_whether_it_is_whole(tmp_path: Path) -> None:
         assert is_truncated(str(file))
 
 
-def test_checkpoints_of_earlier_versions_are_known(script: HookedScript) -> None:
-    """They have noted the step of each place, and version 1.4 also folders with second names."""
+def test_save_records_of_earlier_versions_are_read(script: HookedScript) -> None:
+    """Those versions recorded the step of each path, and version 1.4 also recorded backup directories."""
     ranks = script.run.rank_log_dir(0, 1)
     ranks.mkdir(parents=True)
-    place = script.folder / "model.pt"
-    place.write_bytes(b"weights")
-    (ranks / "0.saved").write_text(json.dumps({"step": 3, "places": {"/gone": 2, str(place): 3}}))
+    path = script.folder / "model.pt"
+    path.write_bytes(b"weights")
+    (ranks / "0.saved").write_text(json.dumps({"step": 3, "places": {"/gone": 2, str(path): 3}}))
     script.attempt = 1
-    assert (script.latest_save().step, script.latest_save().checkpoint) == (3, str(place))
+    assert (script.latest_save().step, script.latest_save().checkpoint) == (3, str(path))
 
     kept = script.run.path / "kept/0.00001-000000003"
     kept.mkdir(parents=True)
-    (kept / str(place)[1:]).parent.mkdir(parents=True)
-    place.rename(f"{kept}{place}")
-    record = {"step": 3, "places": {str(place): 3}, "checkpoint": str(place), "kept": [str(kept)], "at": 3, "nodes": 1}
+    (kept / str(path)[1:]).parent.mkdir(parents=True)
+    path.rename(f"{kept}{path}")
+    record = {"step": 3, "places": {str(path): 3}, "checkpoint": str(path), "kept": [str(kept)], "at": 3, "nodes": 1}
     (ranks / "0.saved").write_text(json.dumps(record))
-    assert script.latest_save().checkpoint == f"{kept}{place}"
+    assert script.latest_save().checkpoint == f"{kept}{path}"
 
 
 @pytest.mark.parametrize(
-    ("checkpoint", "step", "words"),
+    ("checkpoint", "step", "expected"),
     [
         ("/out/model_000700.pt", 700, "--step 700 /out/model_000700.pt"),
-        ("/out/checkpoint-41", 42, "--step 41 /out/checkpoint-41"),  # the script begins with 0
+        ("/out/checkpoint-41", 42, "--step 41 /out/checkpoint-41"),  # The script counts steps from 0.
         ("/out/rank0.pt", 42, "--step 42 /out/rank0.pt"),
     ],
 )
-def test_flags_of_later_starts_name_the_newest_checkpoint(checkpoint: str, step: int, words: str) -> None:
+def test_resume_flag_placeholders_expand_to_checkpoint_and_step(checkpoint: str, step: int, expected: str) -> None:
     assert (
         saved_checkpoints.expand_checkpoint_placeholders(["--step", "{step}", "{checkpoint}"], checkpoint, step)
-        == words.split()
+        == expected.split()
     )
 
 

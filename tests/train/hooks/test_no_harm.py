@@ -1,4 +1,4 @@
-"""What a script has saved is never worse with the hooks than without them. `no_harm.py` says how that is tried."""
+"""The hooks never leave a script's files worse off than running without them. `no_harm.py` describes the method."""
 
 from __future__ import annotations
 
@@ -69,25 +69,25 @@ def try_scripts(first: int, count: int, *flags: str) -> None:
 
 
 def run_no_harm(*flags: str) -> None:
-    words = [sys.executable, "tests/train/no_harm.py", *flags]
-    done = subprocess.run(words, cwd=REPOSITORY, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    argv = [sys.executable, "tests/train/no_harm.py", *flags]
+    result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("first", range(1, 151, 50))
-def test_random_scripts_lose_nothing(first: int) -> None:
+def test_hooks_lose_no_files_in_random_scripts(first: int) -> None:
     try_scripts(first, 50)
 
 
 @pytest.mark.timeout(1200)
-def test_random_scripts_lose_nothing_if_backups_are_copies() -> None:
+def test_hooks_lose_no_files_if_backups_are_copies() -> None:
     try_scripts(151, 50, "--copies")
 
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("thread", ["thread", "pool", "queue"])
-def test_background_saves_lose_nothing(thread: str) -> None:
+def test_hooks_lose_no_files_of_background_saves(thread: str) -> None:
     try_scripts(1, 20, "--fix", f'{{"thread": "{thread}", "forks": false}}')
 
 
@@ -101,24 +101,24 @@ def test_background_saves_lose_nothing(thread: str) -> None:
     ],
     ids=["a task renames", "a task creates a second directory", "the trainer renames an existing directory"],
 )
-def test_a_save_stays_open_until_its_pointer_is_written(tmp_path: Path, save: str, afterwards: str, call: str) -> None:
+def test_save_stays_open_until_pointer_file_is_written(tmp_path: Path, save: str, afterwards: str, call: str) -> None:
     script = tmp_path / "train.py"
     script.write_text(DELETES_FIRST.replace("SAVE", save).replace("AFTERWARDS", afterwards).replace("CALL", call))
     run_no_harm("--script", str(script))
 
 
-def test_a_best_model_does_not_excuse_deleting_the_checkpoint_that_a_killed_save_was_replacing() -> None:
+def test_checkpoint_deleted_by_killed_save_is_restored_despite_best_model() -> None:
     try_scripts(2100956, 1)
 
 
 @pytest.mark.parametrize("steps", [2, 4], ids=["the first best model", "a later best model"])
-def test_a_killed_export_does_not_undo_the_rename_to_a_best_model(tmp_path: Path, steps: int) -> None:
+def test_killed_export_does_not_undo_rename_to_best_model(tmp_path: Path, steps: int) -> None:
     script = tmp_path / "train.py"
     script.write_text(PROMOTES_THEN_EXPORTS.replace("STEPS", str(steps)))
     run_no_harm("--script", str(script))
 
 
-def test_a_rollback_keeps_an_empty_directory_that_a_distributed_save_recreated() -> None:
+def test_rollback_keeps_empty_directory_recreated_by_distributed_save() -> None:
     try_scripts(2300166, 1)
 
 
@@ -137,19 +137,19 @@ def test_observing_hooks_make_no_difference_in_hundreds_of_scripts(ranks: str) -
 @pytest.mark.release
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("first", range(1000, 6000, 500))
-def test_thousands_of_random_scripts_lose_nothing(first: int) -> None:
+def test_hooks_lose_no_files_in_thousands_of_random_scripts(first: int) -> None:
     try_scripts(first, 500)
 
 
 @pytest.mark.release
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("ranks", ["1", "2"])
-def test_hundreds_of_scripts_lose_nothing_if_backups_are_copies(ranks: str) -> None:
+def test_hooks_lose_no_files_in_hundreds_of_scripts_if_backups_are_copies(ranks: str) -> None:
     try_scripts(1000, 500, "--copies", "--ranks", ranks)
 
 
 @pytest.mark.release
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("first", range(1000, 2000, 500))
-def test_two_ranks_lose_nothing(first: int) -> None:
+def test_hooks_lose_no_files_with_two_ranks(first: int) -> None:
     try_scripts(first, 500, "--ranks", "2")

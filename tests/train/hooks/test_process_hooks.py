@@ -1,4 +1,4 @@
-"""Ranks of a torchrun command: what their script notices, what is known of it, and what it may not write over."""
+"""Tests of the hooks in the ranks of a torchrun command: transparency, recorded events and checkpoint protection."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from tests.support.hooked_scripts import HOOK_VARIABLES, run_with_hooks
 from tests.support.paths import REPOSITORY
 
 
-@pytest.mark.parametrize("end", ["raise ValueError('no data')", "import torch; raise ValueError('no data')"])
-def test_an_error_is_shown_as_always_and_noted(tmp_path: Path, end: str) -> None:
-    done = run_with_hooks(tmp_path, end)
+@pytest.mark.parametrize("code", ["raise ValueError('no data')", "import torch; raise ValueError('no data')"])
+def test_uncaught_exception_is_printed_unchanged_and_recorded(tmp_path: Path, code: str) -> None:
+    result = run_with_hooks(tmp_path, code)
 
-    assert done.returncode == 1
-    assert done.stderr.endswith("ValueError: no data\n")
-    assert "launcher" not in done.stderr
-    why = json.loads((tmp_path / "0.error").read_text())
-    assert why["message"] == "ValueError: no data"
-    assert why["cause"] == "CRASH"
+    assert result.returncode == 1
+    assert result.stderr.endswith("ValueError: no data\n")
+    assert "launcher" not in result.stderr
+    error = json.loads((tmp_path / "0.error").read_text())
+    assert error["message"] == "ValueError: no data"
+    assert error["cause"] == "CRASH"
 
 
-def test_the_hooks_need_python_3_10_only() -> None:
-    """And nothing but the standard library, until the script has imported torch."""
+def test_hooks_import_on_python_3_10_without_packages() -> None:
+    """The hooks use only the standard library until the script imports torch."""
     try:
         subprocess.run(["python3.10", "-c", ""], capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
@@ -43,15 +43,17 @@ def test_the_hooks_need_python_3_10_only() -> None:
     subprocess.run(["python3.10", "-I", "-S", "-c", code], check=True)
 
 
-def test_replica_groups_need_a_manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_without_torchft_manager_is_rejected_with_several_groups(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(HOOK_VARIABLES, "NUM_REPLICA_GROUPS", "2")
-    done = run_with_hooks(tmp_path, TRAINS)
+    result = run_with_hooks(tmp_path, TRAINING_SCRIPT)
 
-    assert done.returncode == 1
-    assert "each of the 2 replica groups would train a separate model" in done.stderr
+    assert result.returncode == 1
+    assert "each of the 2 replica groups would train a separate model" in result.stderr
 
 
-TRAINS = """
+TRAINING_SCRIPT = """
 import os
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch reads it
 import before_torch, torch
@@ -65,7 +67,7 @@ torch.save({"weight": weight}, "ckpt.pt")
 """
 
 
-FREES = """
+CHECK_TENSORS_FREED = """
 import gc, weakref
 kept = [weakref.ref(tensor) for tensor in (weight, *optimizer.state[weight].values())]
 del weight, optimizer
@@ -74,11 +76,13 @@ assert [each() for each in kept] == [None] * 4, "a GPU would have no room for th
 """
 
 
-def test_steps_and_checkpoints_are_known_and_no_tensor_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hooks_record_steps_and_saves_without_retaining_tensors(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(HOOK_VARIABLES, "NUM_REPLICA_GROUPS", "1")
-    done = run_with_hooks(tmp_path, TRAINS + FREES)
+    result = run_with_hooks(tmp_path, TRAINING_SCRIPT + CHECK_TENSORS_FREED)
 
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
     assert not [*tmp_path.glob("*.error")]
     events = list(read_events((tmp_path / "events.jsonl").read_bytes()))
     assert [(event.kind, event.get("step")) for event in events] == [
@@ -104,14 +108,16 @@ def test_steps_and_checkpoints_are_known_and_no_tensor_is_kept(tmp_path: Path, m
         ("raise ValueError", False),
     ],
 )
-def test_it_is_known_whether_a_script_has_run_to_its_end(tmp_path: Path, last: str, has_ended: bool) -> None:
-    """A process may crash or hang after that, and has finished nevertheless."""
+def test_end_event_is_recorded_only_if_script_finishes(tmp_path: Path, last: str, has_ended: bool) -> None:
+    """A process that crashes or hangs after its script has finished still counts as finished."""
     crashes = "import atexit, os, sys\natexit.register(os._exit, 7)\n"
-    done = run_with_hooks(tmp_path, f"{crashes}{TRAINS}{last}\n")
+    result = run_with_hooks(tmp_path, f"{crashes}{TRAINING_SCRIPT}{last}\n")
 
-    assert done.returncode in (7, -11), done.stderr
+    assert result.returncode in (7, -11), result.stderr
     events = [*read_events((tmp_path / "events.jsonl").read_bytes())]
-    assert [event.get("step") for event in events[:2]] == [None, 0], "also if it crashes right after its first step"
+    assert [event.get("step") for event in events[:2]] == [None, 0], (
+        "events should be recorded even if the process crashes right after its first step"
+    )
     assert ("end" in [event.kind for event in events]) is has_ended
 
 
@@ -123,25 +129,25 @@ def test_it_is_known_whether_a_script_has_run_to_its_end(tmp_path: Path, last: s
         ("os.listdir('none')", "FileNotFoundError: [Errno 2] No such file or directory: 'none'", False),
     ],
 )
-def test_an_exception_that_a_script_has_caught_is_why_it_ends(
-    tmp_path: Path, line: str, message: str, is_mistake: bool
-) -> None:
-    """Hydra does that, and ends with a hint. It is a mistake if each start would meet it again."""
-    hides = f"import os, sys, torch\ntry:\n    {line}\nexcept Exception:\n    print('Set FULL=1')\n    sys.exit(1)\n"
-    assert run_with_hooks(tmp_path, hides).returncode == 1
-    why = json.loads((tmp_path / "0.error").read_text())
-    assert (why["message"], why["is_mistake"]) == (message, is_mistake)
+def test_caught_exception_is_recorded_as_exit_reason(tmp_path: Path, line: str, message: str, is_mistake: bool) -> None:
+    """Hydra catches exceptions and exits with a hint. ``is_mistake`` marks an error that every attempt would repeat."""
+    script = f"import os, sys, torch\ntry:\n    {line}\nexcept Exception:\n    print('Set FULL=1')\n    sys.exit(1)\n"
+    assert run_with_hooks(tmp_path, script).returncode == 1
+    error = json.loads((tmp_path / "0.error").read_text())
+    assert (error["message"], error["is_mistake"]) == (message, is_mistake)
 
 
-#: Of a process that has started the ranks by torch.multiprocessing, and by Ray Train.
-SPAWNS = "e = ProcessExitedException('SIGKILL', error_index=1, error_pid=7, exit_code=-9)"
-HAS_ACTORS = "e = Exception('x'); e.worker_failures = {0: ValueError(), 1: type('ActorDiedError', (Exception,), {})()}"
+#: The exceptions of a parent that started the ranks with torch.multiprocessing, or with Ray Train.
+SPAWN_ERROR = "e = ProcessExitedException('SIGKILL', error_index=1, error_pid=7, exit_code=-9)"
+RAY_ERROR = "e = Exception('x'); e.worker_failures = {0: ValueError(), 1: type('ActorDiedError', (Exception,), {})()}"
 
 
-@pytest.mark.parametrize(("starts", "status"), [(SPAWNS, -9), (HAS_ACTORS, -failure.UNKNOWN_SIGNAL)])
-def test_it_is_known_which_rank_was_killed(tmp_path: Path, starts: str, status: int) -> None:
+@pytest.mark.parametrize(("exception_code", "status"), [(SPAWN_ERROR, -9), (RAY_ERROR, -failure.UNKNOWN_SIGNAL)])
+def test_killed_worker_of_spawn_or_ray_is_identified(tmp_path: Path, exception_code: str, status: int) -> None:
     (tmp_path / "1.rank").write_text('{"own_pid": 7, "local": 1}')
-    run_with_hooks(tmp_path, f"from torch.multiprocessing.spawn import ProcessExitedException\n{starts}\nraise e")
+    run_with_hooks(
+        tmp_path, f"from torch.multiprocessing.spawn import ProcessExitedException\n{exception_code}\nraise e"
+    )
     assert unwrap_exit_code(tmp_path / "1.error", 7, 1) == status
     assert not [*tmp_path.glob("*.error")]
 
@@ -150,36 +156,34 @@ HANDLER = "import signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit
 
 
 @pytest.mark.parametrize(
-    ("begin", "last", "why"),
+    ("prelude", "last", "message"),
     [
-        ("", "os._exit(0)", None),  # some scripts end so
+        ("", "os._exit(0)", None),  # Some scripts exit this way.
         ("", "raise ValueError", "ValueError: "),
         ("", "sys.exit(3)", ""),
         (HANDLER, "os.kill(os.getpid(), 15)", "the process received SIGTERM"),
     ],
 )
-def test_a_training_that_is_cut_short_leaves_a_sign(tmp_path: Path, begin: str, last: str, why: str | None) -> None:
-    """Behind a pipe, the exit code does not say it."""
-    run_with_hooks(tmp_path, f"import sys\n{begin}{TRAINS}{last}\n")
+def test_interrupted_training_leaves_error_file(tmp_path: Path, prelude: str, last: str, message: str | None) -> None:
+    """In a shell pipeline, the exit code does not show the failure."""
+    run_with_hooks(tmp_path, f"import sys\n{prelude}{TRAINING_SCRIPT}{last}\n")
     errors = [json.loads(path.read_text()) for path in tmp_path.glob("*.error")]
-    assert [error["message"] for error in errors] == ([] if why is None else [why])
+    assert [error["message"] for error in errors] == ([] if message is None else [message])
     assert all((tmp_path / f"{error['pid']}{parent.TRAINING_MARKER_SUFFIX}").exists() for error in errors)
     if last == "raise ValueError":
-        assert run_with_hooks(tmp_path, TRAINS).returncode == 0
-        assert not [*tmp_path.glob("*.error")], "the command has gone on"
+        assert run_with_hooks(tmp_path, TRAINING_SCRIPT).returncode == 0
+        assert not [*tmp_path.glob("*.error")], "a later successful program should clear the error"
 
 
-def test_the_checkpoint_of_an_earlier_start_stays(tmp_path: Path) -> None:
-    """With torch itself. The script begins anew each time."""
+def test_checkpoint_of_earlier_attempt_is_backed_up_before_overwrite(tmp_path: Path) -> None:
+    """Uses the real torch. The script starts from scratch each time."""
     folder = tmp_path / "ranks" / "0.1"
     folder.mkdir(parents=True)
-    assert run_with_hooks(folder, TRAINS).returncode == 0
-    place = folder / "ckpt.pt"
-    saved = place.read_bytes()
-    SaveRecord(step=9, files={str(place): place.stat().st_ino}, checkpoint=str(place)).write(
-        str(folder / RESUME_RECORD)
-    )
+    assert run_with_hooks(folder, TRAINING_SCRIPT).returncode == 0
+    path = folder / "ckpt.pt"
+    saved = path.read_bytes()
+    SaveRecord(step=9, files={str(path): path.stat().st_ino}, checkpoint=str(path)).write(str(folder / RESUME_RECORD))
 
-    assert run_with_hooks(folder, TRAINS).returncode == 0
-    (second,) = (tmp_path / "kept" / "0-1-before").rglob("ckpt.pt")
-    assert second.read_bytes() == saved
+    assert run_with_hooks(folder, TRAINING_SCRIPT).returncode == 0
+    (backup,) = (tmp_path / "kept" / "0-1-before").rglob("ckpt.pt")
+    assert backup.read_bytes() == saved

@@ -1,4 +1,4 @@
-"""What the manual says of the functions that the hooks replace is all that they replace."""
+"""The manual lists exactly the functions that the hooks replace."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 from tests.support.hooked_scripts import run_with_hooks
 from tests.support.paths import REPOSITORY
 
-#: Prints the names under which a script finds each replaced function. The kit's own modules are hidden from it.
-LOOKS = """
+#: Prints the names under which a script sees each replaced function. The hooks' own modules are excluded.
+LIST_REPLACED = """
 import json, sys
 from types import FunctionType, ModuleType
 import safetensors.torch, torch.distributed.checkpoint, torch.distributed.launcher.api
@@ -29,21 +29,21 @@ for module in [each for each in sys.modules.values() if type(each) is ModuleType
                 names.setdefault(id(each), []).append(f"{module.__name__}.{place}")
 print(json.dumps([*names.values()]))
 """
-#: Libraries that need not be there, as far as the hooks know them.
-OTHERS = {
+#: Stubs of optional libraries, with only the parts that the hooks patch.
+LIBRARY_STUBS = {
     "torchft/manager.py": "class Manager: pass",
     "transformers/trainer_callback.py": "class CallbackHandler:\n    def on_step_end(self): pass",
 }
 
 
-def test_the_manual_lists_each_function_that_is_replaced(tmp_path: Path) -> None:
-    for name, text in OTHERS.items():
+def test_manual_lists_each_function_that_hooks_replace(tmp_path: Path) -> None:
+    for name, text in LIBRARY_STUBS.items():
         (tmp_path / name).parent.mkdir()
         (tmp_path / name).write_text(text)
 
-    done = run_with_hooks(tmp_path, LOOKS)
-    assert done.returncode == 0, done.stderr
-    replaced = [set(names) for names in json.loads(done.stdout)]
+    result = run_with_hooks(tmp_path, LIST_REPLACED)
+    assert result.returncode == 0, result.stderr
+    replaced = [set(names) for names in json.loads(result.stdout)]
 
     manual = (REPOSITORY / "docs/concepts/hooks.md").read_text()
     _, _, table = manual.partition("| Function | When it is wrapped | Purpose |\n")

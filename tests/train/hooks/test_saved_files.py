@@ -48,7 +48,7 @@ def user_files(script: HookedScript) -> dict[str, tuple[str, int]]:
     ],
     ids=["atomic", "two files", "before the best model", "before the metrics"],
 )
-def test_a_complete_save_survives_a_kill_before_the_next_step(script: HookedScript, lines: list[str]) -> None:
+def test_complete_save_survives_kill_before_next_step(script: HookedScript, lines: list[str]) -> None:
     assert script.start(saving(*lines)) == -9, script.output
     before = user_files(script)
     script.resolve_open_saves()
@@ -68,7 +68,7 @@ threading.Thread(target=work, daemon=True).start()
 """
 
 
-def test_files_that_are_queued_after_the_same_step_are_one_save(script: HookedScript) -> None:
+def test_files_queued_after_same_step_form_one_save(script: HookedScript) -> None:
     moments = "(half := Half(step)).update(param_groups=[]); files.put((half, 'optimizer.pt'))"
     code = saving(f"files.put(({MODEL}, 'model.pt'))", "files.join()", moments, "files.join()")
     assert script.start(QUEUE_WORKER + code) == -9, script.output
@@ -76,7 +76,7 @@ def test_files_that_are_queued_after_the_same_step_are_one_save(script: HookedSc
     assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
 
 
-def test_a_save_is_complete_once_its_worker_waits_for_the_next_item(script: HookedScript) -> None:
+def test_save_completes_when_worker_thread_waits_for_next_item(script: HookedScript) -> None:
     code = saving(
         f"files.put(({FULL_STATE}, 'last.pt'))", "files.join()", "time.sleep(0.5)", "optimizer.step()", "dies(step)"
     )
@@ -84,7 +84,7 @@ def test_a_save_is_complete_once_its_worker_waits_for_the_next_item(script: Hook
     assert script.latest_save().step == 5  # The extra optimizer step after the first save counts, too.
 
 
-def test_a_step_between_two_files_of_a_thread_does_not_end_its_save(script: HookedScript) -> None:
+def test_step_between_two_files_of_thread_does_not_end_save(script: HookedScript) -> None:
     code = saving(
         "import threading; turn = threading.Barrier(2)",
         "def write():",
@@ -98,7 +98,7 @@ def test_a_step_between_two_files_of_a_thread_does_not_end_its_save(script: Hook
     assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
 
 
-def test_a_checkpoint_that_is_indexed_just_before_the_next_one_starts_is_kept(script: HookedScript) -> None:
+def test_checkpoint_indexed_at_start_of_next_save_is_kept(script: HookedScript) -> None:
     """Megatron writes the index of a checkpoint that other processes saved when it starts the next save."""
     code = saving(
         "if step == 4: open('out/2/.metadata', 'w').write('param_groups')",
@@ -112,7 +112,7 @@ def test_a_checkpoint_that_is_indexed_just_before_the_next_one_starts_is_kept(sc
     assert script.latest_save().step == 2
 
 
-def test_the_directory_of_an_interrupted_first_save_is_rolled_back(script: HookedScript) -> None:
+def test_directory_of_interrupted_first_save_is_rolled_back(script: HookedScript) -> None:
     code = saving(
         "os.mkdir('checkpoint-2'); open('checkpoint-2/config.json', 'w').write('{}')",
         f"torch.save({MODEL}, 'checkpoint-2/model.pt')",
@@ -123,7 +123,7 @@ def test_the_directory_of_an_interrupted_first_save_is_rolled_back(script: Hooke
     assert not (script.folder / "checkpoint-2").exists()
 
 
-def test_a_save_that_follows_an_idle_commit_gets_a_new_record(tmp_path: Path) -> None:
+def test_save_after_idle_commit_gets_new_record(tmp_path: Path) -> None:
     saves = save_tracker_after_one_step(tmp_path)
     saves._on_change([str(tmp_path / "model.pt")], truncates=True)
     (record,) = tmp_path.glob("ranks/*/*.saving")
@@ -132,7 +132,7 @@ def test_a_save_that_follows_an_idle_commit_gets_a_new_record(tmp_path: Path) ->
     assert record.exists()
 
 
-def test_a_checkpoint_under_a_new_name_survives_a_requeue(script: HookedScript) -> None:
+def test_checkpoint_under_new_name_survives_requeue(script: HookedScript) -> None:
     """Lightning saves to a separate file on SIGUSR1."""
     code = saving(f"torch.save({FULL_STATE}, 'last.ckpt' if step == 2 else 'hpc_ckpt_1.ckpt')", "dies(step)")
     assert script.start(code) == -9, script.output
@@ -140,7 +140,7 @@ def test_a_checkpoint_under_a_new_name_survives_a_requeue(script: HookedScript) 
     assert (script.latest_save().step, script.latest_save().checkpoint) == (4, str(script.folder / "hpc_ckpt_1.ckpt"))
 
 
-def test_a_new_directory_with_only_a_small_part_is_rolled_back(script: HookedScript) -> None:
+def test_new_directory_with_only_small_file_is_rolled_back(script: HookedScript) -> None:
     small = "with zipfile.ZipFile(f'{step}/rng.pth', 'w') as file: file.writestr('archive/data.pkl', '')"
     code = saving(
         "import zipfile; os.mkdir(f'{step}')", small, "dies(step)", f"torch.save({FULL_STATE}, f'{{step}}/state.pt')"
@@ -151,7 +151,7 @@ def test_a_new_directory_with_only_a_small_part_is_rolled_back(script: HookedScr
 
 
 @pytest.mark.parametrize("first", ["pass", f"torch.save({FULL_STATE}, 'best.pt')"])
-def test_a_new_directory_with_only_an_unfinished_file_is_removed(script: HookedScript, first: str) -> None:
+def test_new_directory_with_only_unfinished_file_is_removed(script: HookedScript, first: str) -> None:
     code = saving(first, "os.mkdir(f'{step}')", "torch.save(Half(step), f'{step}/state.tmp')")
     assert script.start(code) == -9, script.output
     script.resolve_open_saves()
@@ -159,7 +159,7 @@ def test_a_new_directory_with_only_an_unfinished_file_is_removed(script: HookedS
 
 
 @pytest.mark.parametrize("first", ["if step == 4: os.remove('model.pt')", f"torch.save({MODEL}, 'model.pt')"])
-def test_an_extra_copy_does_not_hide_an_incomplete_checkpoint(script: HookedScript, first: str) -> None:
+def test_extra_copy_does_not_hide_incomplete_checkpoint(script: HookedScript, first: str) -> None:
     """The most recent save, between the two checkpoints, wrote only the best model."""
     best = f"torch.save({MODEL}, 'best.pt')"
     parts = f"torch.save({MODEL}, 'model.pt'); torch.save({MOMENTS}, 'optimizer.pt')"
@@ -176,7 +176,7 @@ def test_only_the_truncated_copy_is_rolled_back(script: HookedScript) -> None:
     assert (script.step_of("last.pt"), script.step_of("copy.pt")) == (4, 2)
 
 
-def test_a_second_save_after_the_same_step_falls_back_on_the_first(script: HookedScript) -> None:
+def test_interrupted_second_save_of_step_rolls_back_to_first(script: HookedScript) -> None:
     again = "with open('last.pt', 'wb') as file: torch.save(Half(step), file)"
     assert script.start(saving(f"torch.save({FULL_STATE}, 'last.pt')", f"if step == 4:\n        {again}")) == -9, (
         script.output
@@ -185,7 +185,7 @@ def test_a_second_save_after_the_same_step_falls_back_on_the_first(script: Hooke
     assert script.step_of("last.pt") == 4
 
 
-def test_an_open_save_of_the_previous_version_is_compared_with_its_records(script: HookedScript) -> None:
+def test_open_save_recorded_by_previous_version_is_rolled_back(script: HookedScript) -> None:
     code = saving(f"torch.save({MODEL}, 'model.pt')", "dies(step)", f"torch.save({MOMENTS}, 'optimizer.pt')")
     assert script.start(code) == -9, script.output
     for record in script.run.rank_log_dir(0, 1).glob("*.sav*"):
@@ -210,14 +210,14 @@ def test_an_open_save_of_the_previous_version_is_compared_with_its_records(scrip
         ({"last.pt": OPTIMIZER}, {"best/model.pt": OPTIMIZER}, False),
     ],
 )
-def test_which_missing_files_make_a_save_incomplete(
+def test_lacks_files_counts_only_files_needed_to_resume(
     written: dict[str, str], missing: dict[str, str], is_needed: bool
 ) -> None:
     previous = {path.replace("step-4", "step-2"): role for path, role in written.items()} | missing
     assert lacks_files(written, previous) is is_needed
 
 
-def test_roles_of_files_that_torch_writes(tmp_path: Path) -> None:
+def test_classify_files_detects_roles_of_torch_files(tmp_path: Path) -> None:
     import torch
 
     model = torch.nn.Linear(64, 64)
@@ -272,7 +272,7 @@ def checkpoint(script: HookedScript) -> Path:
 
 @pytest.mark.parametrize("acl", ["access", "default"])
 @pytest.mark.parametrize("how", OVERWRITES)
-def test_an_overwritten_checkpoint_keeps_its_metadata(
+def test_overwritten_checkpoint_keeps_owner_mode_and_xattrs(
     script: HookedScript, checkpoint: Path, how: str, acl: str
 ) -> None:
     """A default ACL that was added to the directory later must not spread to the file."""
@@ -285,7 +285,7 @@ def test_an_overwritten_checkpoint_keeps_its_metadata(
 
 
 @pytest.mark.parametrize("how", OVERWRITES)
-def test_a_file_is_written_in_place_if_its_metadata_cannot_be_copied(
+def test_checkpoint_is_written_in_place_if_metadata_cannot_be_copied(
     script: HookedScript, checkpoint: Path, how: str
 ) -> None:
     before, inode = metadata_of(checkpoint), checkpoint.stat().st_ino
@@ -329,7 +329,7 @@ def test_observing_hooks_detect_a_complete_open_save(script: HookedScript) -> No
 @pytest.mark.parametrize(
     "earlier", ["os.makedirs('out/4')", f"os.makedirs('out/2'); torch.save({FULL_STATE}, 'out/2/a.pt')"]
 )
-def test_a_rollback_keeps_an_empty_directory_that_the_save_recreated(script: HookedScript, earlier: str) -> None:
+def test_rollback_keeps_empty_directory_that_save_recreated(script: HookedScript, earlier: str) -> None:
     """With an earlier checkpoint next to it, deleting the directory looks like the start of a save."""
     code = saving(
         f"if step == 2: {earlier}; os.makedirs('out/4', exist_ok=True); return",
@@ -342,7 +342,7 @@ def test_a_rollback_keeps_an_empty_directory_that_the_save_recreated(script: Hoo
     assert os.listdir(script.folder / "out/4") == []
 
 
-def test_an_idle_pool_thread_does_not_keep_its_last_result_alive(script: HookedScript) -> None:
+def test_idle_pool_thread_does_not_keep_last_result_alive(script: HookedScript) -> None:
     code = """
 import concurrent.futures, threading, torch, weakref
 pool, freed = concurrent.futures.ThreadPoolExecutor(1), threading.Event()

@@ -1,4 +1,4 @@
-"""The steps of a script that says nothing of them to this kit."""
+"""Tests of counting the steps of a script that does not report them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from launcher.train.hooks import step_counter
 from launcher.train.hooks.step_counter import StepCounter
 from launcher.train.hooks.torchft_manager import TorchftManagerHook
 
-ALONE = TorchftManagerHook(lambda event: None, {})
+NO_MANAGER = TorchftManagerHook(lambda event: None, {})
 
 
 @pytest.fixture
@@ -22,38 +22,39 @@ def recorded() -> list[dict[str, Any]]:
 
 @pytest.fixture
 def counter(tmp_path: Path, recorded: list[dict[str, Any]]) -> Iterator[StepCounter]:
-    """Steps of this process."""
+    """Yield a step counter whose hooks are installed in this process."""
     import torch
     from torch.optim import optimizer
 
     before = optimizer._global_optimizer_post_hooks.copy()
     backward = torch.autograd.backward
     env = {"RANK": "0", "TFT_RANKS": str(tmp_path), "TFT_LOG": str(tmp_path / "0.log")}
-    found = StepCounter(lambda event: recorded.append({"kind": event.kind, **event.fields}), env, ALONE)
-    found.on_torch_import(torch)
-    yield found
+    instance = StepCounter(lambda event: recorded.append({"kind": event.kind, **event.fields}), env, NO_MANAGER)
+    instance.on_torch_import(torch)
+    yield instance
     torch.autograd.backward = backward
     optimizer._global_optimizer_post_hooks.clear()
     optimizer._global_optimizer_post_hooks.update(before)
 
 
-def test_deepspeed_calls_the_optimizer_once_for_each_part_of_a_step(counter: StepCounter) -> None:
+def test_optimizer_calls_per_parameter_group_count_as_one_step(counter: StepCounter) -> None:
+    """DeepSpeed calls the optimizer once for each parameter group."""
     import torch
 
     groups = [{"params": [torch.nn.Parameter(torch.ones(size))]} for size in (2, 3)]
     optimizer = torch.optim.AdamW(groups)
-    whole = optimizer.param_groups
+    all_groups = optimizer.param_groups
     for _ in range(4):
-        for group in whole:
+        for group in all_groups:
             group["params"][0].grad = torch.ones_like(group["params"][0])
             optimizer.param_groups = [group]
             optimizer.step()
-        optimizer.param_groups = whole
+        optimizer.param_groups = all_groups
     assert (counter.local_step, counter.global_step) == (4, 4)
     assert counter.weight_bytes == 4 * 5
 
 
-def test_nothing_is_read_from_a_gpu_while_its_work_is_recorded(
+def test_step_counter_reads_nothing_during_cuda_graph_capture(
     counter: StepCounter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
@@ -68,7 +69,7 @@ def test_nothing_is_read_from_a_gpu_while_its_work_is_recorded(
     assert counter.local_step == 0
 
 
-def test_a_script_that_updates_its_weights_itself_has_steps(
+def test_backward_passes_count_as_steps_without_optimizer(
     counter: StepCounter, recorded: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
@@ -85,10 +86,10 @@ def test_a_script_that_updates_its_weights_itself_has_steps(
     assert [event["step"] for event in recorded if event["kind"] == "commit"] == [1]
 
 
-def test_with_an_optimizer_backward_passes_are_no_steps(counter: StepCounter) -> None:
+def test_backward_passes_do_not_count_as_steps_with_optimizer(counter: StepCounter) -> None:
     import torch
 
-    usual = torch.autograd.backward.__wrapped__  # type: ignore[attr-defined]
+    original = torch.autograd.backward.__wrapped__  # type: ignore[attr-defined]
     weight = torch.nn.Parameter(torch.ones(2))
     optimizer = torch.optim.SGD([weight])
     for _ in range(3):
@@ -96,13 +97,13 @@ def test_with_an_optimizer_backward_passes_are_no_steps(counter: StepCounter) ->
         weight.sum().backward()
         optimizer.step()
     assert (counter.global_step, counter.local_step) == (3, 3)
-    assert torch.autograd.backward is usual
+    assert torch.autograd.backward is original
 
 
-def test_micro_batches_before_the_first_step_are_no_steps(
+def test_micro_batches_before_first_optimizer_step_do_not_count_as_steps(
     counter: StepCounter, recorded: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They may take longer than any time limit."""
+    """These micro-batches may outlast any timeout."""
     import torch
 
     monkeypatch.setattr(step_counter, "NO_OPTIMIZER_TIMEOUT_SECONDS", 0.0)
@@ -115,14 +116,16 @@ def test_micro_batches_before_the_first_step_are_no_steps(
     assert [event["step"] for event in recorded if event["kind"] == "commit"] == [0]
 
 
-def test_a_torch_of_2023_can_be_imported(monkeypatch: pytest.MonkeyPatch, counter: StepCounter) -> None:
+def test_step_counter_supports_torch_without_disable_dynamo(
+    monkeypatch: pytest.MonkeyPatch, counter: StepCounter
+) -> None:
     import torch
 
     monkeypatch.delattr(torch, "_disable_dynamo")
     counter.on_torch_import(torch)
 
 
-def trained(optimizer: Any, times: int) -> None:
+def run_steps(optimizer: Any, times: int) -> None:
     for _ in range(times):
         for group in optimizer.param_groups:
             for weight in group["params"]:
@@ -130,54 +133,56 @@ def trained(optimizer: Any, times: int) -> None:
         optimizer.step()
 
 
-def test_adam_knows_its_steps_also_after_a_checkpoint(counter: StepCounter, recorded: list[dict[str, Any]]) -> None:
+def test_global_step_continues_from_loaded_adam_state(counter: StepCounter, recorded: list[dict[str, Any]]) -> None:
     import torch
     from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
     model = torch.nn.Linear(2, 2)
     before = torch.optim.AdamW(model.parameters())
-    get_optimizer_state_dict(model, before)  # makes a step that learns nothing
+    get_optimizer_state_dict(model, before)  # Takes a step with a learning rate of 0.
     assert counter.local_step == 0
-    trained(before, 3)
-    assert (counter.local_step, counter.global_step) == (3, 4)  # Adam has counted the empty one, too
+    run_steps(before, 3)
+    assert (counter.local_step, counter.global_step) == (3, 4)  # Adam also counted that step.
 
     later = StepCounter(
         lambda event: recorded.append(event.fields),
         {"RANK": "0", "TFT_RANKS": "/none", "TFT_LOG": "/none/0.log"},
-        ALONE,
+        NO_MANAGER,
     )
     optimizer = torch.optim.AdamW(model.parameters())
     optimizer.load_state_dict(before.state_dict())
     optimizer.register_step_post_hook(later.on_optimizer_step)
-    trained(optimizer, 2)
+    run_steps(optimizer, 2)
     assert later.global_step == 6
 
 
-def test_sgd_does_not_know_them(counter: StepCounter) -> None:
+def test_steps_of_stateless_sgd_are_counted(counter: StepCounter) -> None:
     import torch
 
-    trained(torch.optim.SGD([torch.nn.Parameter(torch.ones(2))]), 2)
+    run_steps(torch.optim.SGD([torch.nn.Parameter(torch.ones(2))]), 2)
     assert counter.global_step == 2
 
 
-def test_one_of_several_optimizers_counts(counter: StepCounter) -> None:
+def test_only_one_of_several_optimizers_counts_steps(counter: StepCounter) -> None:
     import torch
 
     first, second = (torch.optim.SGD([torch.nn.Parameter(torch.ones(2))]) for _ in range(2))
     for _ in range(4):
-        trained(first, 1)
-        trained(second, 1)
+        run_steps(first, 1)
+        run_steps(second, 1)
     assert counter.global_step == 4
-    trained(second, step_counter.OPTIMIZER_SWITCH_STEPS - 1)  # the first one has nothing to learn any more
+    run_steps(second, step_counter.OPTIMIZER_SWITCH_STEPS - 1)  # The first optimizer is no longer used.
     assert counter.global_step == 5
 
 
-def test_a_strange_optimizer_trains_on(counter: StepCounter, capfd: pytest.CaptureFixture[str]) -> None:
+def test_unreadable_optimizer_state_warns_once_and_training_continues(
+    counter: StepCounter, capfd: pytest.CaptureFixture[str]
+) -> None:
     import torch
 
-    class Strange(torch.optim.SGD):
+    class BrokenState(torch.optim.SGD):
         state: Any = property(lambda self: 1 / 0, lambda self, value: None)
 
-    optimizer = Strange([torch.nn.Parameter(torch.ones(2))])
-    trained(optimizer, 2)
+    optimizer = BrokenState([torch.nn.Parameter(torch.ones(2))])
+    run_steps(optimizer, 2)
     assert capfd.readouterr().err.count("cannot count optimizer steps") == 1
