@@ -26,6 +26,8 @@ MISTAKES = {
     "rank setting read": Mistake("train/loop.py", "RankSettings.from_env().sums", "RankSettings.from_env().sum"),
     "rank setting written": Mistake("node/launch_spec.py", "cancel_marker=str(", "cancel_file=str("),
     "hook configuration key": Mistake("train/hooks/made_files.py", 'env["TFT_RANKS"]', 'env["TFT_RANK"]'),
+    "event field": Mistake("train/loop.py", "LeaveEvent(step=step)", "LeaveEvent(steps=step)"),
+    "event reader": Mistake("monitor/state/event_handlers/attempt_lifecycle.py", "event.finished", "event.is_finished"),
     "missing argument": Mistake(
         "train/loop.py", "self._model.set_learning_rate(step)", "self._model.set_learning_rate()"
     ),
