@@ -465,3 +465,20 @@ def test_requeue_is_reported_once_even_if_exit_event_follows() -> None:
     assert "requeued by Slurm" in add_event(state, 111.0, "queued", 1, reason="BeginTime")
     add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")
     assert not add_event(state, 113.0, "queued", 1, reason="BeginTime")
+
+
+def test_group_on_a_downed_node_is_lost_even_if_the_quorum_precedes_its_exit() -> None:
+    state = training_state()
+    add_event(state, 130.0, "slurm_cancelled", 1, host="w1", due="NODE FAILURE")
+    add_event(state, 130.3, "leave", 1, attempt=1, step=21)
+    assert "replica 1 LOST" in add_quorum(state, 130.4, 0, step=21)
+    add_event(state, 131.0, "exit", 1, attempt=1, code=143, reason="was stopped by SIGTERM")
+    assert [(incident.why, incident.detected_at) for incident in state.incidents] == [("node down", 130.4)]
+
+
+def test_move_has_a_detection_time_if_the_quorum_precedes_the_exit() -> None:
+    state = training_state()
+    add_event(state, 130.3, "leave", 1, attempt=1, step=21)
+    assert "replica 1 left" in add_quorum(state, 130.4, 0, step=21)
+    add_event(state, 131.0, "exit", 1, attempt=1, code=1, reason="moved", cause="MOVED", next="requeued")
+    assert [(incident.is_planned, incident.detected_at) for incident in state.incidents] == [(True, 130.4)]
