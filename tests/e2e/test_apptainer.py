@@ -99,7 +99,7 @@ def test_replica_groups_train_and_recover_in_image(
 
 
 def test_tft_python_selects_the_python_that_has_torchft(shell: Workspace, image_dir: Path, tmp_path: Path) -> None:
-    """That Python is either in the image or in the virtual environment outside it."""
+    """The selected Python is either in the image or in the virtual environment outside it."""
 
     def selected_python(environment: Path, code: int = 0) -> str:
         settings = {"TFT_ENV": str(environment), "TFT_CONTAINER": str(image_dir)}

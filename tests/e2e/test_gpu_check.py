@@ -29,7 +29,7 @@ def project(cluster: Workspace, tmp_path: Path) -> Workspace:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("where", ["slurm", "local"])
-def test_check_runs_with_the_profile_and_the_limits_of_training(project: Workspace, where: str) -> None:
+def test_gpu_check_uses_profile_and_resource_limits_of_training(project: Workspace, where: str) -> None:
     script = project.root / "slurm" / "node-check.sh"
     script.write_text(
         '#!/bin/bash\necho "$NCCL_IB_HCA $(ulimit -Sn) $(ulimit -Hn) ${SLURM_JOB_ID:+job}" >seen\nexit 1\n'
@@ -47,7 +47,9 @@ def test_check_runs_with_the_profile_and_the_limits_of_training(project: Workspa
     assert report in output
 
 
-def test_queued_job_outlasts_the_wait_but_not_an_interrupt(project: Workspace, sandbox: Sandbox) -> None:
+def test_queued_gpu_check_job_survives_wait_timeout_but_is_cancelled_on_interrupt(
+    project: Workspace, sandbox: Sandbox
+) -> None:
     slurm = sandbox.slurm()
     options = (*HEALTH_CHECK, "--sbatch-flags=--begin=now+1hour")
     output = project.launcher(*options, "--wait=0", code=4)

@@ -28,7 +28,7 @@ def test_groups_need_the_same_gpu_model_only_in_deterministic_mode() -> None:
     assert gpu_signature(torch.device("cuda", 0), is_compared=False) == "132 multiprocessors"
 
 
-def test_an_out_of_memory_error_states_the_capacity() -> None:
+def test_gpu_oom_error_states_capacity() -> None:
     config: Any = SimpleNamespace(
         activation_checkpoint=SimpleNamespace(mode="none"), training=SimpleNamespace(local_batch_size=1)
     )
@@ -36,7 +36,7 @@ def test_an_out_of_memory_error_states_the_capacity() -> None:
         raise torch.OutOfMemoryError
 
 
-def test_a_debug_thread_uses_the_gpu_of_its_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_debug_thread_uses_gpu_of_its_rank(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOCAL_RANK", "1")
     with ThreadPoolExecutor(1) as thread:
         assert thread.submit(torch.accelerator.current_device_index).result() == 0
@@ -44,7 +44,7 @@ def test_a_debug_thread_uses_the_gpu_of_its_rank(monkeypatch: pytest.MonkeyPatch
         assert thread.submit(torch.accelerator.current_device_index).result() == 1
 
 
-def test_the_doctor_counts_the_gpus_and_checks_the_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_counts_gpus_and_checks_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CC", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
     settings = Settings(config=CONFIG, device="cuda", outputs=tmp_path, flags=["--compile.enable"])
@@ -53,7 +53,7 @@ def test_the_doctor_counts_the_gpus_and_checks_the_compiler(tmp_path: Path, monk
     assert facts["cannot_compile"] == "gcc"
 
 
-def test_the_doctor_reduces_over_nccl_and_gloo(
+def test_doctor_measures_bandwidth_over_nccl_and_gloo(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")

@@ -80,7 +80,7 @@ def assert_only_group_1_moved(result: Result, reason: str) -> None:
     assert [event.get("code") for event in result.events(0, "exit")] == [0]
 
 
-def test_a_gpu_that_computes_nan_moves_and_bad_data_is_skipped(
+def test_group_whose_gpu_computes_nan_moves_and_bad_data_is_skipped(
     submit: Submit, reference: Result, workspace: Workspace
 ) -> None:
     result = submit(*TWO_GROUPS, "--max-skipped-steps=1", "--compare-every=2", BAD_DATA="3", BAD_GPU="5")
@@ -96,7 +96,7 @@ def test_a_gpu_that_computes_nan_moves_and_bad_data_is_skipped(
         assert "not bit-reproducible, and the check for silent data corruption is off" in text
 
 
-def test_a_run_that_diverges_saves_its_last_step_and_resumes_from_it(submit: Submit, reference: Result) -> None:
+def test_diverged_run_saves_last_good_step_and_resumes_from_it(submit: Submit, reference: Result) -> None:
     stopped = submit(*TWO_GROUPS, flags=("--checkpoint.enable",), code=CriticalError.exit_code, BAD_DATA="3")
     assert [event.get("cause") for replica in (0, 1) for event in stopped.events(replica, "exit")] == ["DIVERGES"] * 2
     assert [step for step, _ in list_checkpoints(stopped.run.path / "checkpoint")] == [2]
@@ -114,7 +114,7 @@ def test_deterministic_mode_detects_silent_data_corruption(submit: Submit) -> No
 
 
 @pytest.mark.release
-def test_torchtitans_trainer_also_moves_a_gpu_that_computes_nan(submit: Submit) -> None:
+def test_torchtitan_trainer_moves_group_whose_gpu_computes_nan(submit: Submit) -> None:
     result = submit(*TWO_GROUPS, "--trainer=torchtitan", "--max-skipped-steps=1", BAD_DATA="3", BAD_GPU="5")
 
     assert_only_group_1_moved(result, "computed a non-finite gradient in step 5")

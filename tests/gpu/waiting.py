@@ -24,14 +24,14 @@ def main() -> None:
     exchange.send(0, total.mul_(2))
     exchange.flush()
 
-    found = {}
+    may_block = {}
     with ThreadPoolExecutor(1) as other_thread:
-        found["computing"] = other_thread.submit(exchange.may_block_device).result()
+        may_block["computing"] = other_thread.submit(exchange.may_block_device).result()
         exchange._ready_events[0].synchronize()
-        found["transferring"] = other_thread.submit(exchange.may_block_device).result()
+        may_block["transferring"] = other_thread.submit(exchange.may_block_device).result()
         torch.cuda.synchronize()
-        found["idle"] = other_thread.submit(exchange.may_block_device).result()
-    print(json.dumps(found))
+        may_block["idle"] = other_thread.submit(exchange.may_block_device).result()
+    print(json.dumps(may_block))
 
 
 if __name__ == "__main__":
