@@ -26,16 +26,16 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.support.arena import REPOSITORY, keep
 
-#: Most that a command may take, as a multiple of the other one.
+#: The maximum CPU time of each command, as a multiple of its baseline's.
 LIMITS = {"launcher --help": 2.0, "launcher monitor": 12.0}
 TURNS = 15
 MEGABYTES, GROUPS = 300, 64
-#: Steps after which a group is lost, and for which it is away.
-LOSS_EVERY, AWAY = 1000, 50
+#: A group is lost at this interval, and is absent for this many steps.
+LOSS_INTERVAL_STEPS, ABSENT_STEPS = 1000, 50
 
 
 def log_lines() -> Iterator[str]:
-    """What a lighthouse of torchft-nightly 2026.10.26 writes, in an endless run."""
+    """Yield the log lines of a torchft-nightly 2026.10.26 lighthouse, for an endless run."""
     quorum_id = 1
     now = 1_795_180_000
     handle = '"{\\"id\\": \\"7a9522e6a71e4024b5ce4f14b2191c56\\", \\"store\\": \\"w:38455\\"}"'
@@ -48,12 +48,12 @@ def log_lines() -> Iterator[str]:
     ]
     step = 0
     while True:
-        there = GROUPS - (step % LOSS_EVERY >= LOSS_EVERY - AWAY)
-        quorum_id += step % LOSS_EVERY in (0, LOSS_EVERY - AWAY)
+        present = GROUPS - (step % LOSS_INTERVAL_STEPS >= LOSS_INTERVAL_STEPS - ABSENT_STEPS)
+        quorum_id += step % LOSS_INTERVAL_STEPS in (0, LOSS_INTERVAL_STEPS - ABSENT_STEPS)
         stamp = time.strftime("%Y-%m-%dT%H:%M:%S.000 [INFO] [torchft::lighthouse] - ", time.gmtime(now))
-        yield from (f"{stamp}Received quorum request for replica {name}\n" for name in names[:there])
-        yield f"{stamp}Quorum status: Fast quorum found! [{there}/{there}]\n"
-        listed = ", ".join(member % step for member in members[:there])
+        yield from (f"{stamp}Received quorum request for replica {name}\n" for name in names[:present])
+        yield f"{stamp}Quorum status: Fast quorum found! [{present}/{present}]\n"
+        listed = ", ".join(member % step for member in members[:present])
         created = f"created: Some(Timestamp {{ seconds: {now}, nanos: 1 }})"
         yield f"{stamp}Quorum! Quorum {{ quorum_id: {quorum_id}, participants: [{listed}], {created} }}\n"
         step += 1
@@ -61,28 +61,28 @@ def log_lines() -> Iterator[str]:
 
 
 def write_log(path: Path) -> None:
-    left = MEGABYTES * 1_000_000
+    remaining = MEGABYTES * 1_000_000
     with path.open("w", encoding="ascii") as file:
         for line in log_lines():
-            left -= file.write(line)
-            if left < 0:
+            remaining -= file.write(line)
+            if remaining < 0:
                 break
-    os.sync()  # else the machine is still busy with writing it
+    os.sync()  # Otherwise, writeback would disturb the measurement.
 
 
-def seconds_of(command: Sequence[str]) -> float:
+def cpu_seconds(command: Sequence[str]) -> float:
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    # Into /dev/null, grep would stop at the first match.
+    # With its output sent to /dev/null, grep would stop at the first match.
     subprocess.run(command, check=True, capture_output=True, cwd=REPOSITORY, timeout=600)
     now = resource.getrusage(resource.RUSAGE_CHILDREN)
     return now.ru_utime + now.ru_stime - before.ru_utime - before.ru_stime
 
 
-def ratio(command: Sequence[str], other: Sequence[str]) -> tuple[float, float]:
-    """Seconds of a command, and how many times as long it takes as the other one."""
-    turns = [(seconds_of(command), seconds_of(other)) for _ in range(TURNS)]
-    mine, others = (statistics.median(each) for each in zip(*turns, strict=True))
-    return mine, mine / others
+def ratio(command: Sequence[str], baseline: Sequence[str]) -> tuple[float, float]:
+    """Return the median CPU time of ``command``, and its ratio to that of ``baseline``."""
+    turns = [(cpu_seconds(command), cpu_seconds(baseline)) for _ in range(TURNS)]
+    command_seconds, baseline_seconds = (statistics.median(each) for each in zip(*turns, strict=True))
+    return command_seconds, command_seconds / baseline_seconds
 
 
 def main() -> None:

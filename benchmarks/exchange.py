@@ -39,15 +39,15 @@ from launcher.train.exchange.gloo import WatchedGlooGroup
 ELEMENTS = 16 << 20
 GROUPS = [2, 4, 8]
 MICRO_BATCHES = 8
-#: Sums of each kind, of which the median counts, and seconds for one of them.
-ROUNDS, PATIENCE = 3, timedelta(seconds=60)
+#: The number of measured sums per method, and the timeout for each.
+ROUNDS, TIMEOUT = 3, timedelta(seconds=60)
 ALL_REDUCE = "float32 all-reduce"
 
 
-def meet(store: str, rank: int, groups: int) -> WatchedGlooGroup:
+def rendezvous(store: str, rank: int, groups: int) -> WatchedGlooGroup:
     """Connect to the other groups."""
-    gloo.CONNECT_TIMEOUT = PATIENCE  # the machine may be busy, and that is not what is measured
-    members = WatchedGlooGroup(PATIENCE)
+    gloo.CONNECT_TIMEOUT = TIMEOUT  # The machine may be busy, and the rendezvous is not measured.
+    members = WatchedGlooGroup(TIMEOUT)
     names = [f"group-{number}" for number in range(groups)]
     names[rank] = members._handle_id()
     options = ReconfigureOptions()
@@ -57,8 +57,8 @@ def meet(store: str, rank: int, groups: int) -> WatchedGlooGroup:
     return members
 
 
-def ways(members: WatchedGlooGroup, megabits: int) -> Iterator[tuple[str, Callable[[], None]]]:
-    """Each way to sum, by its name."""
+def sum_methods(members: WatchedGlooGroup, megabits: int) -> Iterator[tuple[str, Callable[[], None]]]:
+    """Yield the name and function of each method of summing gradients."""
     gradient = torch.ones(ELEMENTS)
 
     def all_reduce() -> None:
@@ -69,9 +69,9 @@ def ways(members: WatchedGlooGroup, megabits: int) -> Iterator[tuple[str, Callab
     arriving = torch.zeros(ELEMENTS)
 
     def only_send() -> None:
-        """The messages of a sum, without its additions: a GPU makes those."""
+        """Send the messages of a sum, but skip the additions, which a GPU would perform."""
         options = AllToAllOptions()
-        options.timeout = PATIENCE
+        options.timeout = TIMEOUT
         for each, chunk in 2 * list(zip(arriving.chunk(8), gradient.chunk(8), strict=True)):
             sizes = [len(part) for part in chunk.chunk(members.num_members)]
             members.alltoall_base(each, chunk, sizes, sizes, options).wait()
@@ -81,77 +81,76 @@ def ways(members: WatchedGlooGroup, megabits: int) -> Iterator[tuple[str, Callab
         yield "only send", only_send
 
     exchange = TreeAllReduce(members, torch.device("cpu"))
-    exchange.timeout = PATIENCE
+    exchange.timeout = TIMEOUT
     layout = reduction_tree.plan_layout(MICRO_BATCHES, members.num_members)
-    mine = [torch.ones(ELEMENTS) for _ in layout.parts[members.member_index]]
+    own_parts = [torch.ones(ELEMENTS) for _ in layout.parts[members.member_index]]
 
-    def as_tree() -> None:
-        exchange.start_step(layout, members.member_index, [mine[-1] if mine else gradient])
-        for part in mine:
+    def tree_all_reduce() -> None:
+        exchange.start_step(layout, members.member_index, [own_parts[-1] if own_parts else gradient])
+        for part in own_parts:
             exchange.send(0, part)
         exchange.finish()
 
-    yield "this kit", as_tree
+    yield "this kit", tree_all_reduce
 
 
-def group(line: Connection, host: Host, rank: int, groups: int, megabits: int) -> None:
-    """One replica group. It says how long each sum has taken: for all, or without a limit, for the processors."""
+def run_group(pipe: Connection, host: Host, rank: int, groups: int, megabits: int) -> None:
+    """Run one replica group, and send each method's median time: wall time, or CPU time without a link limit."""
     host.enter()
     torch.set_num_threads(1)
     if rank == 0:
         server = TCPStore(host.address, 0, is_master=True, wait_for_workers=False)
-        line.send(f"{host.address}:{server.port}")
-    members = meet(line.recv(), rank, groups)
+        pipe.send(f"{host.address}:{server.port}")
+    members = rendezvous(pipe.recv(), rank, groups)
 
     seconds: dict[str, list[float]] = {}
     clock = time.perf_counter if megabits else time.process_time
-    both = dict(ways(members, megabits))
+    methods = dict(sum_methods(members, megabits))
     for number in range(ROUNDS + 1):
-        for name, work in both.items():
-            members.allreduce_max(torch.zeros(1), PATIENCE)  # all begin together
-            began = clock()
+        for name, work in methods.items():
+            members.allreduce_max(torch.zeros(1), TIMEOUT)  # A barrier.
+            started = clock()
             work()
-            if number:  # the first one makes buffers
-                seconds.setdefault(name, []).append(clock() - began)
-    line.send({name: median(found) for name, found in seconds.items()})
-    line.recv()  # the others may still read from this one
+            if number:  # The first round allocates buffers.
+                seconds.setdefault(name, []).append(clock() - started)
+    pipe.send({name: median(times) for name, times in seconds.items()})
+    pipe.recv()  # Stay alive while the other groups may still be receiving.
 
 
 def measure(groups: int, megabits: int) -> dict[str, float]:
-    """The time of each kind of sum, as a multiple of what the links allow. Without a limit: GB a second of one
-    processor."""
+    """Return each method's time as a multiple of the links' minimum or, without a link limit, its GB/s per core."""
     context: Any = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
-    lines = []
+    pipes = []
     processes = []
-    with hosts(groups, megabits) as made:
+    with hosts(groups, megabits) as all_hosts:
         try:
-            for rank, host in enumerate(made):
-                line, theirs = context.Pipe()
-                processes.append(context.Process(target=group, args=(theirs, host, rank, groups, megabits)))
+            for rank, host in enumerate(all_hosts):
+                pipe, child_pipe = context.Pipe()
+                processes.append(context.Process(target=run_group, args=(child_pipe, host, rank, groups, megabits)))
                 processes[-1].start()
-                lines.append(line)
+                pipes.append(pipe)
 
-            store = heard(lines[0])
-            for line in lines:
-                line.send(store)
-            found = [heard(line) for line in lines]
+            store = receive(pipes[0])
+            for pipe in pipes:
+                pipe.send(store)
+            results = [receive(pipe) for pipe in pipes]
         finally:
             for process in processes:
                 process.kill()
                 process.join()
 
     sent = 2 * (groups - 1) / groups * ELEMENTS * 4
-    slowest = {name: max(each[name] for each in found) for name in found[0]}
+    slowest = {name: max(each[name] for each in results) for name in results[0]}
     if not megabits:
         return {name: sent / seconds / 1e9 for name, seconds in slowest.items()}
     return {name: seconds * megabits * 1e6 / (8 * sent) for name, seconds in slowest.items()}
 
 
-def heard(line: Connection) -> Any:
-    if not line.poll(600):
+def receive(pipe: Connection) -> Any:
+    if not pipe.poll(600):
         raise TimeoutError("a group says nothing")
-    return line.recv()
+    return pipe.recv()
 
 
 def main() -> None:
@@ -161,17 +160,17 @@ def main() -> None:
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
-    found = {}
+    results = {}
     for groups in options.groups:
-        found[groups] = measure(groups, options.megabits)
-        print(groups, {name: round(ratio, 2) for name, ratio in found[groups].items()}, flush=True)
+        results[groups] = measure(groups, options.megabits)
+        print(groups, {name: round(ratio, 2) for name, ratio in results[groups].items()}, flush=True)
     if not options.megabits:
         print("Values are the GB/s that one core sends while receiving at the same rate.")
         return
 
-    names = list(found[options.groups[0]])
+    names = list(results[options.groups[0]])
     rows = [f"| replica groups | {' | '.join(names)} |", f"|---|{'---|' * len(names)}"]
-    for groups, ratios in found.items():
+    for groups, ratios in results.items():
         rows.append(f"| {groups} | {' | '.join(f'{ratios[name]:.2f}' for name in names)} |")
     text = (
         f"Time to sum 64 MB over {options.megabits} Mbit/s links, as a multiple of the theoretical minimum for an "
@@ -181,7 +180,7 @@ def main() -> None:
         "computation.\n\n" + "\n".join(rows)
     )
     print(text)
-    keep("exchange", options.keep, {"megabits": options.megabits, "ratios": found}, text)
+    keep("exchange", options.keep, {"megabits": options.megabits, "ratios": results}, text)
 
 
 if __name__ == "__main__":

@@ -25,35 +25,34 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.support.arena import Arena, Training, keep
 from launcher.monitor.diagnosis.slowdown_messages import describe_slowdown
 
-#: Mean seconds between two changes of the load.
-CHANGES = 60.0
+#: The mean interval between changes of the load.
+LOAD_CHANGE_SECONDS = 60.0
 METHOD = """\
 Two replica groups with two ranks each train in the sandbox with the default 1.5 s heartbeat timeout, while busy loops
 oversubscribe every core. A spare node is idle, so the guardian could replace a group. No failure is injected."""
 
 
-def soak(training: Training, seconds: float, burners: int, seed: int | None) -> dict[str, float]:
-    """Train for so long beside so many busy processes; what was noticed.
+def train_under_load(training: Training, seconds: float, burners: int, seed: int | None) -> dict[str, float]:
+    """Train for ``seconds`` alongside ``burners`` busy processes, and return the counts of alarms and other metrics.
 
-    Args:
-        seed: of their changing number; None: it stays the same.
+    With a ``seed``, the number of busy processes varies randomly between zero and ``burners``.
     """
-    training.full(2)
+    training.wait_for_steps(2)
     before = training.state.step
 
-    chance = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311
     busy: list[subprocess.Popen[bytes]] = []
-    started = changes = time.time()
-    worst = 0.0
+    started = next_change = time.time()
+    max_load = 0.0
     longest_pause = 0.0
     slow = set[float]()
     try:
         while time.time() - started < seconds:
-            if time.time() >= changes:
-                set_load(busy, burners if seed is None else chance.randint(0, burners))
-                changes += seconds if seed is None else chance.expovariate(1 / CHANGES)
+            if time.time() >= next_change:
+                set_load(busy, burners if seed is None else rng.randint(0, burners))
+                next_change += seconds if seed is None else rng.expovariate(1 / LOAD_CHANGE_SECONDS)
             time.sleep(1.0)
-            worst = max(worst, os.getloadavg()[0])
+            max_load = max(max_load, os.getloadavg()[0])
 
             state = training.state
             for change in state.slowdown_detector.reportable_slowdowns(state.last_event):
@@ -70,7 +69,7 @@ def soak(training: Training, seconds: float, burners: int, seed: int | None) -> 
     return {
         "minutes": round(seconds / 60, 1),
         "busy processes per core": burners / (os.cpu_count() or 1),
-        "highest load average": round(worst, 1),
+        "highest load average": round(max_load, 1),
         "steps": state.step - before,
         "groups lost": len(state.incidents),
         "drop-outs": sum(g.drop_outs for g in state.groups.values()),
@@ -86,7 +85,7 @@ def soak(training: Training, seconds: float, burners: int, seed: int | None) -> 
 
 
 def set_load(busy: list[subprocess.Popen[bytes]], count: int) -> None:
-    """Have so many processes that never rest."""
+    """Start or kill busy loops until ``busy`` contains ``count`` processes."""
     while len(busy) > count:
         process = busy.pop()
         process.kill()
@@ -110,7 +109,7 @@ def main() -> None:
             "--training.steps=1000000 --experimental.custom_import=benchmarks.workloads.like_a_gpu"
         )
     with Arena(nodes=3) as arena, arena.lighthouse(), arena.run(2, settings) as training:
-        result = soak(training, 60 * options.minutes, burners, 1 if options.changing else None)
+        result = train_under_load(training, 60 * options.minutes, burners, 1 if options.changing else None)
 
     rows = ["| metric | value |", "|---|---|", *(f"| {k} | {v:g} |" for k, v in result.items())]
     rows += ["", METHOD]

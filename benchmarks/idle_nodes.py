@@ -19,81 +19,77 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.support.arena import REPOSITORY, Arena, Training, keep, until
+from benchmarks.support.arena import REPOSITORY, Arena, Training, keep, wait_for
 from launcher.common.timestamps import time_in
 from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs
 
 NODES = 4
-#: Seconds of a step of one group alone, as on a GPU.
-PACE = 1.0
-SETTINGS = {"TFT_MIN_STEP_SECONDS": str(PACE), "TORCHFT_LIGHTHOUSE": ""}
-#: A step has as many micro-batches as there can be groups.
+#: The step time of a single group, padded to resemble a GPU's.
+STEP_SECONDS = 1.0
+SETTINGS = {"TFT_MIN_STEP_SECONDS": str(STEP_SECONDS), "TORCHFT_LIGHTHOUSE": ""}
+#: A step has one micro-batch for each possible group.
 FLAGS = ("--training.steps=100000", "--training.seq_len=32", f"--training.global_batch_size={NODES}")
-#: Mean seconds between two other jobs, and the shortest and longest time that one takes.
-BETWEEN, SHORTEST, LONGEST = 25.0, 5, 25
+#: The mean interval between other jobs, and their shortest and longest duration.
+MEAN_INTERVAL, SHORTEST, LONGEST = 25.0, 5, 25
 
 
 @dataclass(frozen=True)
 class Job:
-    """Another job."""
+    """Another user's job, which competes for the nodes."""
 
     after: float
-    """Seconds after the last one."""
+    """Seconds after the previous job's submission."""
     nodes: int
     seconds: int
 
 
-def jobs(seed: int, minutes: float) -> list[Job]:
-    chance = random.Random(seed)  # noqa: S311
+def random_jobs(seed: int, minutes: float) -> list[Job]:
+    rng = random.Random(seed)  # noqa: S311
     at = 0.0
-    found: list[Job] = []
+    result: list[Job] = []
     while True:
-        job = Job(chance.expovariate(1 / BETWEEN), chance.randint(1, NODES - 1), chance.randint(SHORTEST, LONGEST))
+        job = Job(rng.expovariate(1 / MEAN_INTERVAL), rng.randint(1, NODES - 1), rng.randint(SHORTEST, LONGEST))
         at += job.after
         if at > 60 * minutes - LONGEST:
-            return found
-        found.append(job)
+            return result
+        result.append(job)
 
 
 def measure(
     arena: Arena, up_to: int, others: list[Job], minutes: float
 ) -> tuple[int, list[float], dict[int, set[str]]]:
-    """Train for a while beside other jobs.
+    """Train with at most ``up_to`` replica groups while the ``others`` jobs arrive.
 
-    Args:
-        up_to: replica groups at most.
-
-    Returns:
-        Steps that were done, seconds that each other job has waited, and the weights after each step.
+    Return the number of steps, each other job's wait in seconds, and the weight hashes after each step.
     """
-    words = ["configs/debug-cpu.toml", "--profile=sandbox", "--device=cpu", "--ranks-per-node=1", "--replicas=1"]
+    options = ["configs/debug-cpu.toml", "--profile=sandbox", "--device=cpu", "--ranks-per-node=1", "--replicas=1"]
     if up_to > 1:
-        words += [f"--up-to={up_to}", "--idle-flags=--partition=idle"]
-    said = arena.sh(sys.executable, "-m", "launcher", "submit", *words, "--", *FLAGS, env=SETTINGS)
-    name = said.partition("\nrun ")[2].partition(":")[0]
+        options += [f"--up-to={up_to}", "--idle-flags=--partition=idle"]
+    output = arena.sh(sys.executable, "-m", "launcher", "submit", *options, "--", *FLAGS, env=SETTINGS)
+    name = output.partition("\nrun ")[2].partition(":")[0]
     run = Outputs(REPOSITORY / "outputs").find(name)
     slurm = arena.sandbox.slurm()
 
     try:
-        until(lambda: run.events(0).exists(), "the run starts")
+        wait_for(lambda: run.events(0).exists(), "the run starts")
         with Watcher.for_run(run, slurm) as watcher:
-            going = Training(arena, run, watcher)
-            until(lambda: len(going.state.members) == up_to and going.state.step > 2, "all groups train")
-            began = time.monotonic()
-            first = going.state.step
+            training = Training(arena, run, watcher)
+            wait_for(lambda: len(training.state.members) == up_to and training.state.step > 2, "all groups train")
+            started = time.monotonic()
+            first = training.state.step
 
-            asked = list[tuple[int, float]]()
+            submitted = list[tuple[int, float]]()
             for job in others:
                 time.sleep(job.after)
                 flags = (f"--nodes={job.nodes}", "--exclusive", "--output=/dev/null", f"--wrap=sleep {job.seconds}")
-                asked.append((int(arena.sh("sbatch", "--parsable", *flags)), time.time()))
-            time.sleep(max(0.0, began + 60 * minutes - time.monotonic()))
+                submitted.append((int(arena.sh("sbatch", "--parsable", *flags)), time.time()))
+            time.sleep(max(0.0, started + 60 * minutes - time.monotonic()))
 
-            steps = going.state.step - first
-            now = time.time()  # for a job that still waits, Slurm may expect any other start
-            starts = {job: min(now, time_in(slurm.jobs(job)[0].start) or now) for job, _ in asked}
-            return steps, [max(0.0, starts[job] - at) for job, at in asked], going.weights()
+            steps = training.state.step - first
+            now = time.time()  # For a pending job, Slurm reports an estimated start.
+            starts = {job: min(now, time_in(slurm.jobs(job)[0].start) or now) for job, _ in submitted}
+            return steps, [max(0.0, starts[job] - at) for job, at in submitted], training.weights()
     finally:
         arena.sh(sys.executable, "-m", "launcher", "cancel", "--now", name)
 
@@ -105,7 +101,7 @@ def main() -> None:
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
-    others = jobs(options.seed, options.minutes)
+    others = random_jobs(options.seed, options.minutes)
     rows = ["| | steps | longest wait of other jobs (s) | median wait (s) |", "|---|---|---|---|"]
     data, weights = {}, []
     with Arena(nodes=NODES) as arena:

@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 import torch
 from torchft.checkpointing.http_transport import HTTPTransport
 
-from benchmarks.exchange import heard
+from benchmarks.exchange import receive
 from benchmarks.support.arena import keep
 from benchmarks.support.links import Host, hosts
 from launcher.train.healing import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
@@ -46,11 +46,11 @@ state until the new one is verified. In training, all ranks of a group transfer 
 The tensors are on the CPU. On GPUs, every transport also copies them through host memory, which is not measured."""
 
 
-def memory(what: str) -> float:
+def memory(field: str) -> float:
     """Return this process's memory in GB: VmRSS is the current use, and VmHWM the peak since the previous call."""
     status = Path("/proc/self/status").read_text()
     Path("/proc/self/clear_refs").write_text("5")
-    return int(re.findall(rf"{what}:\s+(\d+)", status)[0]) * 1024 / 1e9
+    return int(re.findall(rf"{field}:\s+(\d+)", status)[0]) * 1024 / 1e9
 
 
 class BareSockets:
@@ -99,7 +99,7 @@ TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
 }
 
 
-def rank(line: Connection, host: Host, is_sender: bool, name: str, tensors: int) -> None:
+def rank(pipe: Connection, host: Host, is_sender: bool, name: str, tensors: int) -> None:
     """Send or receive one state, and report the time and the extra memory that it took."""
     host.enter()
     torch.set_num_threads(1)  # As under torchrun and the launcher.
@@ -109,56 +109,56 @@ def rank(line: Connection, host: Host, is_sender: bool, name: str, tensors: int)
     # a transport's time does not depend on which transport ran before it.
     torch.ones(2 * tensors * ELEMENTS)
     before = memory("VmRSS")
-    line.send("ready")
-    source = line.recv()
-    began = time.perf_counter()
+    pipe.send("ready")
+    source = pipe.recv()
+    started = time.perf_counter()
     if is_sender:
         transport.send_checkpoint([1], 1, {"shards": shards}, TIMEOUT)
         address = transport.metadata().replace(f"//{socket.gethostname()}:", f"//{host.address}:")
-        line.send((address, time.perf_counter() - began))
+        pipe.send((address, time.perf_counter() - started))
     else:
         received = transport.recv_checkpoint(0, source, 1, TIMEOUT)
         for own, new in zip(shards, received["shards"], strict=True):
             own.copy_(new)
-        line.send(time.perf_counter() - began)
-    line.recv()
+        pipe.send(time.perf_counter() - started)
+    pipe.recv()
     extra = memory("VmHWM") - before
     if any(shard.min() != number + 1 or shard.max() != number + 1 for number, shard in enumerate(shards)):
         raise RuntimeError(f"{name} delivered a wrong state")
-    line.send(extra)
+    pipe.send(extra)
 
 
 def heal(name: str, gigabytes: float, megabits: int) -> dict[str, float]:
-    """Heal one rank from another one."""
+    """Heal one rank from another, and return the time and both ranks' extra memory."""
     tensors = max(1, round(gigabytes * 1e9 / 4 / ELEMENTS))
     context: Any = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["torch", "torchft"])
-    with hosts(2, megabits) as made:
-        lines, theirs = zip(*(context.Pipe() for _ in made), strict=True)
-        roles = zip(theirs, made, (True, False), strict=True)
+    with hosts(2, megabits) as all_hosts:
+        pipes, child_pipes = zip(*(context.Pipe() for _ in all_hosts), strict=True)
+        roles = zip(child_pipes, all_hosts, (True, False), strict=True)
         ranks = [context.Process(target=rank, args=(*role, name, tensors)) for role in roles]
         try:
             for process in ranks:
                 process.start()
-            for line in lines:
-                heard(line)
-            sender, receiver = lines
+            for pipe in pipes:
+                receive(pipe)
+            sender, receiver = pipes
             sender.send("")
-            source, prepared = heard(sender)
+            source, prepare_seconds = receive(sender)
             receiver.send(source)
-            travelled = heard(receiver)
-            for line in lines:
-                line.send("")
-            needs = [heard(line) for line in lines]
+            transfer_seconds = receive(receiver)
+            for pipe in pipes:
+                pipe.send("")
+            extra_memory = [receive(pipe) for pipe in pipes]
         finally:
             for process in ranks:
                 process.kill()
                 process.join()
     return {
         "state_gb": tensors * ELEMENTS * 4 / 1e9,
-        "seconds": prepared + travelled,
-        "sender_gb": needs[0],
-        "receiver_gb": needs[1],
+        "seconds": prepare_seconds + transfer_seconds,
+        "sender_gb": extra_memory[0],
+        "receiver_gb": extra_memory[1],
     }
 
 
@@ -183,22 +183,22 @@ def main() -> None:
     options = parser.parse_args()
 
     head = ["transport", "seconds", "Gbit/s", "speed relative to the best HTTPTransport", "extra receiver memory (GB)"]
-    found, lines = [], []
+    results, lines = [], []
     for gigabytes, megabits in itertools.product(options.gigabytes, options.megabits):
         medians = measure(gigabytes, megabits, options.repetitions)
-        found += [{"transport": name, "megabits": megabits, **one} for name, one in medians.items()]
-        baseline = min(one["seconds"] for name, one in medians.items() if name.startswith("HTTPTransport"))
+        results += [{"transport": name, "megabits": megabits, **result} for name, result in medians.items()]
+        baseline = min(result["seconds"] for name, result in medians.items() if name.startswith("HTTPTransport"))
         link = f"a {megabits / 1000:g} Gbit/s link" if megabits else "a link that only the CPU limits"
         lines += [f"{gigabytes:g} GB over {link}:", "", f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
-        for name, one in medians.items():
-            seconds = one["seconds"]
-            cells = f"{seconds:.2f} | {8 * one['state_gb'] / seconds:.1f} | {baseline / seconds:.2f}"
-            lines.append(f"| {name} | {cells} | {one['receiver_gb']:.2f} |")
+        for name, result in medians.items():
+            seconds = result["seconds"]
+            cells = f"{seconds:.2f} | {8 * result['state_gb'] / seconds:.1f} | {baseline / seconds:.2f}"
+            lines.append(f"| {name} | {cells} | {result['receiver_gb']:.2f} |")
         lines.append("")
 
     text = "\n".join([*lines, METHOD.format(repetitions=options.repetitions)])
     print(text)
-    keep("large_heal", options.keep, {"repetitions": options.repetitions, "heals": found}, text)
+    keep("large_heal", options.keep, {"repetitions": options.repetitions, "heals": results}, text)
 
 
 if __name__ == "__main__":

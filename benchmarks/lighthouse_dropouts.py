@@ -15,8 +15,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.lighthouse_scale import keep_lighthouse, process
-from benchmarks.support.lighthouse_traffic import Crowd
+from benchmarks.lighthouse_scale import process, run_supervisor
+from benchmarks.support.lighthouse_traffic import GroupSimulator
 
 #: How long the groups wait for one quorum, and the pause before the next request.
 QUORUM_TIMEOUT_SECONDS, PAUSE_SECONDS = 10.0, 0.5
@@ -24,21 +24,22 @@ QUORUM_TIMEOUT_SECONDS, PAUSE_SECONDS = 10.0, 0.5
 
 def measure(groups: int, heartbeat_ms: int, quorums: int) -> str:
     """Request ``quorums`` quorums for all groups, and return a row of the result table."""
-    with process(keep_lighthouse, heartbeat_ms) as (_, lighthouse):
+    with process(run_supervisor, heartbeat_ms) as (_, lighthouse):
         _, address = lighthouse.recv()
-        crowd = Crowd(address, groups)
-        crowd.live(2.0)
-        crowd.late = slowest = 0.0
+        simulator = GroupSimulator(address, groups)
+        simulator.run_for(2.0)
+        simulator.max_delay = slowest = 0.0
         for step in range(quorums):
             started_at = time.perf_counter()
-            crowd.ask(step)
-            crowd.live(QUORUM_TIMEOUT_SECONDS, until_answered=True)
+            simulator.request_quorums(step)
+            simulator.run_for(QUORUM_TIMEOUT_SECONDS, until_answered=True)
             slowest = max(slowest, time.perf_counter() - started_at)
-            crowd.live(PAUSE_SECONDS)
+            simulator.run_for(PAUSE_SECONDS)
         lighthouse.send(True)
         _, sizes = lighthouse.recv()
-        crowd.close()
-    return f"| {groups} | {heartbeat_ms} | {groups - min(sizes, default=0)} | {slowest:.1f} | {crowd.late:.2f} |"
+        simulator.close()
+    omitted = groups - min(sizes, default=0)
+    return f"| {groups} | {heartbeat_ms} | {omitted} | {slowest:.1f} | {simulator.max_delay:.2f} |"
 
 
 def main() -> None:

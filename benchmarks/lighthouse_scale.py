@@ -32,50 +32,48 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 import psutil
 
 from benchmarks.support.arena import keep
-from benchmarks.support.lighthouse_traffic import RANKS, Crowd
+from benchmarks.support.lighthouse_traffic import RANKS, GroupSimulator
 
 REPOSITORY = Path(__file__).parent.parent
-#: Timeouts of the lighthouse here; a step waits for the last quorum for so many seconds.
-GENEROUS_MS, PATIENCE = 120_000, 60.0
-#: Steps that are not counted: connections are fresh.
+#: The lighthouse's timeouts, and how long a step waits for the last group's quorum.
+LONG_TIMEOUT_MS, QUORUM_TIMEOUT_SECONDS = 120_000, 60.0
+#: Steps that are not measured, because the connections are new.
 WARM_STEPS = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measured:
-    """One number of replica groups."""
+class Measurement:
+    """The results for one number of replica groups. The fields are the keys of the saved JSON."""
 
     groups: int
     steps: int
     quorum_median_ms: float
     quorum_p99_ms: float
     left_out: int
-    """Groups, over all steps, that the others' quorum did not wait for: their request or their
-    heartbeats came too late."""
+    """Groups that missed a quorum because their request or heartbeats were late, summed over all steps."""
     fastest_step_ms: float
-    """Until the last group had its quorum, in the step in which that was fastest: on a machine
-    that others use too, the least disturbed one."""
+    """The shortest time until all groups had their quorum, which is the least disturbed step on a shared machine."""
     heartbeats_per_second: float
     heartbeat_most_late_ms: float
-    """By the simulator's own fault."""
+    """The longest delay of a heartbeat within the simulator itself."""
     lighthouse_cpu_heartbeats: float
-    """Of one core, with heartbeats alone."""
+    """The share of one core that the lighthouse uses for heartbeats alone."""
     lighthouse_cpu_step_s: float
     """CPU seconds that a step adds."""
     lighthouse_rss_mb: float
     log_bytes_step: int
     answer_bytes_step: int
-    """What the lighthouse sends in answers to one step's requests, to all groups together."""
+    """The total size of the lighthouse's responses to one step's requests."""
     reader_cpu_step_s: float
-    """CPU seconds of the process that reads and writes the log, a step."""
+    """CPU seconds per step of the process that parses and writes the log."""
     relay_cpu_heartbeats: float
     relay_cpu_step_s: float
     simulator_cpu: float
-    """Of one core, during the steps."""
+    """The share of one core that the simulator uses during the steps."""
 
 
-def keep_lighthouse(answer: Connection, heartbeat_ms: int = GENEROUS_MS) -> None:
-    """In a process of its own: what the supervisor does, with the lighthouse as its child."""
+def run_supervisor(pipe: Connection, heartbeat_ms: int = LONG_TIMEOUT_MS) -> None:
+    """Run a lighthouse and parse its output, as the supervisor does. Call this in a separate process."""
     from launcher.common.events import append_events
     from launcher.common.system import start_detached, terminate_processes
     from launcher.lighthouse.relay import Relay
@@ -83,8 +81,8 @@ def keep_lighthouse(answer: Connection, heartbeat_ms: int = GENEROUS_MS) -> None
 
     listener = ServerOutputReader(print)
     log = Path(tempfile.mkstemp()[1])
-    # A simulator that is too slow for its machine must not cost anybody his place.
-    flags = [f"--heartbeat_timeout_ms={heartbeat_ms}", f"--join_timeout_ms={GENEROUS_MS}"]
+    # Long timeouts keep an overloaded simulator from losing groups.
+    flags = [f"--heartbeat_timeout_ms={heartbeat_ms}", f"--join_timeout_ms={LONG_TIMEOUT_MS}"]
     program = str(REPOSITORY / "launcher" / "lighthouse" / "server.py")
     env = {**os.environ, "RUST_LOG": "info", "TZ": "UTC"}
     server = start_detached([sys.executable, program, *flags], listener.write_fd, env)
@@ -93,24 +91,24 @@ def keep_lighthouse(answer: Connection, heartbeat_ms: int = GENEROUS_MS) -> None
         while listener.endpoint is None:
             time.sleep(0.1)
         relay = Relay(lambda: listener.endpoint and socket.create_connection(listener.endpoint))
-        answer.send((server.pid, ("127.0.0.1", relay.port)))
+        pipe.send((server.pid, ("127.0.0.1", relay.port)))
 
-        while answer.recv():
+        while pipe.recv():
             events = [listener.events.get() for _ in range(listener.events.qsize())]
             append_events(log, *events)
             sizes = [len(event.get("members")) for event in events if event.kind == "membership"]
-            answer.send((log.stat().st_size, sizes))
+            pipe.send((log.stat().st_size, sizes))
     finally:
         terminate_processes([server], 5.0)
         log.unlink()
 
 
-def keep_relay(answer: Connection, place: tuple[str, int]) -> None:
-    """In a process of its own: a launcher's relay."""
+def run_relay(pipe: Connection, address: tuple[str, int]) -> None:
+    """Run a launcher's relay. Call this in a separate process."""
     from launcher.lighthouse.relay import Relay
 
-    answer.send(Relay(lambda: socket.create_connection(place)).port)
-    answer.recv()
+    pipe.send(Relay(lambda: socket.create_connection(address)).port)
+    pipe.recv()
 
 
 @contextmanager
@@ -127,104 +125,99 @@ def process(target: Any, *args: object) -> Iterator[tuple[psutil.Process, Connec
         running.kill()
 
 
-def cpu(of: psutil.Process) -> float:
-    """CPU seconds so far, to the nanosecond (the usual counters have ticks of 10 ms)."""
+def cpu_seconds(target: psutil.Process) -> float:
+    """Return a process's CPU time in seconds, from nanosecond counters rather than the usual 10 ms ticks."""
     total = 0
-    for path in Path(f"/proc/{of.pid}/task").glob("*/schedstat"):
+    for path in Path(f"/proc/{target.pid}/task").glob("*/schedstat"):
         with suppress(OSError):
             total += int(path.read_text().split()[0])
     return total / 1e9
 
 
-def make_steps(crowd: Crowd, numbers: range, seconds: float) -> tuple[float, int]:
-    """Let all groups ask for a quorum at once, time and again.
+def run_steps(simulator: GroupSimulator, numbers: range, seconds: float) -> tuple[float, int]:
+    """Let all groups request a quorum simultaneously, once per step, with steps of at least ``seconds``.
 
-    Args:
-        seconds: that a step takes at least.
-
-    Returns:
-        Seconds until the last group had its quorum, in the step in which that was fastest; and the groups that were
-        left out, over all steps.
+    Return the shortest time until all groups had their quorum, and the total number of groups that missed a quorum.
     """
     fastest = math.inf
     left_out = 0
     for number in numbers:
-        began = time.perf_counter()
-        crowd.ask(number)
-        crowd.live(PATIENCE, until_answered=True)
-        left_out += crowd.waiting
-        fastest = min(fastest, time.perf_counter() - began)
-        crowd.live(max(0.0, began + seconds - time.perf_counter()))
+        started = time.perf_counter()
+        simulator.request_quorums(number)
+        simulator.run_for(QUORUM_TIMEOUT_SECONDS, until_answered=True)
+        left_out += simulator.waiting
+        fastest = min(fastest, time.perf_counter() - started)
+        simulator.run_for(max(0.0, started + seconds - time.perf_counter()))
     return fastest, left_out
 
 
-def measure(groups: int, steps: int, seconds: float, step_seconds: float) -> Measured:
-    """One lighthouse with so many replica groups."""
-    with process(keep_lighthouse) as (reader, told):
-        pid, place = told.recv()
-        with process(keep_relay, place) as (relay, relay_told):
-            port = relay_told.recv()
+def measure(groups: int, steps: int, seconds: float, step_seconds: float) -> Measurement:
+    """Measure one lighthouse with ``groups`` replica groups."""
+    with process(run_supervisor) as (reader, supervisor_pipe):
+        pid, address = supervisor_pipe.recv()
+        with process(run_relay, address) as (relay, relay_pipe):
+            port = relay_pipe.recv()
             watched = {
                 "lighthouse": psutil.Process(pid),
                 "reader": reader,
                 "relay": relay,
                 "simulator": psutil.Process(),
             }
-            crowd = Crowd(place, groups, first=("127.0.0.1", port))
+            simulator = GroupSimulator(address, groups, first=("127.0.0.1", port))
 
             def spent() -> dict[str, float]:
-                return {name: cpu(each) for name, each in watched.items()}
+                return {name: cpu_seconds(each) for name, each in watched.items()}
 
             def log_bytes() -> int:
-                told.send(True)
-                return int(told.recv()[0])
+                supervisor_pipe.send(True)
+                return int(supervisor_pipe.recv()[0])
 
-            crowd.live(2.0)
-            make_steps(crowd, range(WARM_STEPS), step_seconds)
-            crowd.answered.clear()
-            crowd.late = 0.0
+            simulator.run_for(2.0)
+            run_steps(simulator, range(WARM_STEPS), step_seconds)
+            simulator.latencies.clear()
+            simulator.max_delay = 0.0
 
             # Heartbeats alone.
-            beats = crowd.heartbeats
-            before, began = spent(), time.perf_counter()
-            crowd.live(seconds)
+            beats = simulator.heartbeats
+            before, started = spent(), time.perf_counter()
+            simulator.run_for(seconds)
             between, middle = spent(), time.perf_counter()
-            idle = {name: (between[name] - before[name]) / (middle - began) for name in watched}
-            beats = crowd.heartbeats - beats
+            idle = {name: (between[name] - before[name]) / (middle - started) for name in watched}
+            beats = simulator.heartbeats - beats
 
-            # Heartbeats and steps. What heartbeats are answered with is little, and not a step's.
+            # Heartbeats and steps. The few bytes of heartbeat responses are negligible.
             logged = log_bytes()
-            sent = crowd.answer_bytes
-            fastest, left_out = make_steps(crowd, range(WARM_STEPS, WARM_STEPS + steps), step_seconds)
+            sent = simulator.answer_bytes
+            fastest, left_out = run_steps(simulator, range(WARM_STEPS, WARM_STEPS + steps), step_seconds)
             after, end = spent(), time.perf_counter()
             busy = {name: after[name] - between[name] for name in watched}
             extra = {name: (busy[name] - idle[name] * (end - middle)) / steps for name in watched}
 
-            result = Measured(
+            result = Measurement(
                 groups=groups,
                 steps=steps,
-                quorum_median_ms=1000 * statistics.median(crowd.answered),
-                quorum_p99_ms=1000 * sorted(crowd.answered)[int(len(crowd.answered) * 0.99)],
+                quorum_median_ms=1000 * statistics.median(simulator.latencies),
+                quorum_p99_ms=1000 * sorted(simulator.latencies)[int(len(simulator.latencies) * 0.99)],
                 left_out=left_out,
                 fastest_step_ms=1000 * fastest,
-                heartbeats_per_second=beats / (middle - began),
-                heartbeat_most_late_ms=1000 * crowd.late,
+                heartbeats_per_second=beats / (middle - started),
+                heartbeat_most_late_ms=1000 * simulator.max_delay,
                 lighthouse_cpu_heartbeats=idle["lighthouse"],
                 lighthouse_cpu_step_s=extra["lighthouse"],
                 lighthouse_rss_mb=watched["lighthouse"].memory_info().rss / 1e6,
                 log_bytes_step=(log_bytes() - logged) // steps,
-                answer_bytes_step=(crowd.answer_bytes - sent) // steps,
+                answer_bytes_step=(simulator.answer_bytes - sent) // steps,
                 reader_cpu_step_s=extra["reader"],
                 relay_cpu_heartbeats=idle["relay"],
                 relay_cpu_step_s=extra["relay"],
                 simulator_cpu=busy["simulator"] / (end - middle),
             )
-            crowd.close()
+            simulator.close()
     return result
 
 
-def report(rows: Sequence[Measured], step_seconds: float) -> str:
-    """The results as Markdown."""
+def report(rows: Sequence[Measurement], step_seconds: float) -> str:
+    """Format the results as Markdown."""
     head = ["groups", "median quorum latency (ms)", "p99 (ms)", "fastest step, all groups (ms)", "left out of a quorum",
             "lighthouse core usage for heartbeats", "lighthouse CPU per step (ms)", "memory (MB)", "log per step (kB)",
             "responses per step (MB)", "log parsing CPU per step (ms)", "simulator core usage"]  # fmt: skip
@@ -274,7 +267,7 @@ def main() -> None:
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
-    rows: list[Measured] = []
+    rows: list[Measurement] = []
     for groups in options.groups:
         rows.append(measure(groups, options.steps, options.seconds, options.step_seconds))
         print(json.dumps(asdict(rows[-1])), flush=True)

@@ -2,7 +2,7 @@
 
 Rerun this when the report changes, and check the image. In a sandbox with three nodes, run::
 
-    export TFT_MIN_STEP_SECONDS=1    # so that the nodes do not share the speed of this machine
+    export TFT_MIN_STEP_SECONDS=1    # keeps the step time independent of the machine's load
     launcher submit configs/debug-cpu.toml --replicas 3 --ranks-per-node 1 -- --training.steps 110
     launcher drill node-down --yes    # after step 20
     python benchmarks/report_picture.py outputs/torchft/tft-12    # after the last step
@@ -24,9 +24,9 @@ from launcher.run import RunDir
 
 REPOSITORY = Path(__file__).parent.parent
 PICTURE = REPOSITORY / "benchmarks" / "results" / "report.png"
-#: Pixels. What the picture shows ends below the bars of the replica groups.
+#: The size in pixels. The screenshot ends below the bars of the replica groups.
 WIDTH, HEIGHT = 1100, 1120
-QUIET = (
+BROWSER_FLAGS = (
     "--headless",
     "--disable-gpu",
     "--disable-quic",
@@ -54,8 +54,10 @@ def main() -> None:
 def draw(browser: str, page: Path, profile: Path) -> None:
     as_root = ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium does not start as root without it
     size = f"--window-size={WIDTH},{HEIGHT}"
-    where = [f"--user-data-dir={profile}", f"--screenshot={PICTURE}", page.as_uri()]
-    subprocess.run([browser, *QUIET, *as_root, size, *where], check=True, timeout=60, stderr=subprocess.DEVNULL)
+    targets = [f"--user-data-dir={profile}", f"--screenshot={PICTURE}", page.as_uri()]
+    subprocess.run(
+        [browser, *BROWSER_FLAGS, *as_root, size, *targets], check=True, timeout=60, stderr=subprocess.DEVNULL
+    )
 
 
 if __name__ == "__main__":

@@ -29,16 +29,16 @@ from launcher.tools.sandbox import Sandbox
 
 REPOSITORY = Path(__file__).parents[2]
 RESULTS = REPOSITORY / "benchmarks" / "results"
-#: Seconds that anything may take before a benchmark gives up.
-PATIENCE = 240.0
-#: Times as long, on a busy machine.
+#: The default timeout of a benchmark's waits.
+TIMEOUT_SECONDS = 240.0
+#: A multiplier for the timeouts on a busy machine.
 patience_factor = 1.0
 #: Benchmarks inject more failures than the default budgets allow.
 LARGE_BUDGETS = {"TFT_RESTARTS": "1000", "TFT_REQUEUES": "1000"}
 
 
 class Arena:
-    """One sandbox; runs follow each other in it."""
+    """A Slurm sandbox in which benchmarks start their runs."""
 
     def __init__(self, *, nodes: int = 4, network: bool = False, requeue_delay: int = 121) -> None:
         self.sandbox = Sandbox(Path(f"/run/tft-bench-{os.getpid()}"))
@@ -47,7 +47,7 @@ class Arena:
 
     def __enter__(self) -> Arena:
         nodes, network, delay = self._up
-        # Told to end (`timeout` does), it takes the sandbox down like at any other end.
+        # Take the sandbox down on SIGTERM too, which `timeout` sends.
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
         with contextlib.ExitStack() as stack:
             stack.callback(self.sandbox.down)
@@ -66,11 +66,11 @@ class Arena:
             self._resources = stack.pop_all()
         return self
 
-    def __exit__(self, *details: object) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self._resources.close()
 
     def _choose_lighthouse(self) -> None:
-        """Choose the place of the lighthouse for the runs to come."""
+        """Choose the lighthouse address for later runs."""
         [port] = free_ports(1)
         self.url = f"http://{self.env['TFT_LIGHTHOUSE_HOST']}:{port}"
         self.env |= {"TFT_LIGHTHOUSE_PORT": str(port), "TORCHFT_LIGHTHOUSE": self.url}
@@ -91,7 +91,7 @@ class Arena:
 
     @contextlib.contextmanager
     def lighthouse(self, *flags: str) -> Iterator[None]:
-        """This kit's lighthouse under its supervisor."""
+        """Run the launcher's lighthouse and its supervisor until the block exits."""
         argv = [sys.executable, "-m", "launcher", "lighthouse"]
         self.sh(*argv, "up", "--detach", *flags)
         try:
@@ -101,7 +101,7 @@ class Arena:
             shutil.rmtree(REPOSITORY / "outputs/torchft/lighthouses" / self.url[7:].replace(":", "-"))
 
     def sh(self, *argv: str, env: Mapping[str, str] | None = None) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             argv,
             env={**self.env, **(env or {})},
             cwd=REPOSITORY,
@@ -111,31 +111,31 @@ class Arena:
             timeout=60,
             check=False,
         )
-        if done.returncode != 0:
-            raise SystemExit(f"{argv} failed: {done.stderr.strip() or done.stdout.strip()}")
-        return done.stdout.strip()
+        if result.returncode != 0:
+            raise SystemExit(f"{argv} failed: {result.stderr.strip() or result.stdout.strip()}")
+        return result.stdout.strip()
 
     @contextlib.contextmanager
     def run(
         self, tasks: int, settings: Mapping[str, str], steps: int = 100_000, script: str = TORCHTITAN_JOB
     ) -> Iterator[Training]:
-        """One run of the job script, cancelled at the end."""
+        """Submit the job script, yield the run, and cancel it on exit."""
         env = {"TFT_EXTRA_ARGS": f"--training.steps {steps}", **settings}
         job = int(self.sh("sbatch", "--parsable", f"--array=0-{tasks - 1}", script, env=env))
         run = Outputs(REPOSITORY / "outputs").run_for_array(job)
         try:
-            until(run.manifest_path.is_file, "the run starts")
+            wait_for(run.manifest_path.is_file, "the run starts")
             with Watcher.for_run(run, self.sandbox.slurm()) as watcher:
                 yield Training(self, run, watcher)
         finally:
             slurm = self.sandbox.slurm()
             slurm.cancel(*{job, *(task.array_job_id for task in slurm.run_jobs(run))})  # Replacements have other IDs.
-            until(lambda: not any(task.is_active for task in slurm.run_jobs(run)), "the run ends")
+            wait_for(lambda: not any(task.is_active for task in slurm.run_jobs(run)), "the run ends")
             shutil.rmtree(run.path, ignore_errors=True)
 
 
 class Training:
-    """A run that goes on."""
+    """A run in progress."""
 
     def __init__(self, arena: Arena, run: RunDir, watcher: Watcher) -> None:
         self.dir = run
@@ -147,35 +147,36 @@ class Training:
         self.watcher.poll()
         return self.watcher.state
 
-    def full(self, groups: int, more_steps: int = 8) -> None:
-        """Wait until all groups have made some more steps (those who commit, do so together)."""
-        until(lambda: len(self.state.groups) >= groups and self.state.step > 0, "training begins")
+    def wait_for_steps(self, groups: int, more_steps: int = 8) -> None:
+        """Wait until ``groups`` replica groups have each committed ``more_steps`` more steps."""
+        wait_for(lambda: len(self.state.groups) >= groups and self.state.step > 0, "training begins")
         at = self.state.step
-        until(
+        wait_for(
             lambda: min(g.step for g in self.state.groups.values()) >= at + more_steps,
             f"{groups} groups make {more_steps} steps",
         )
 
-    def told(self, replica: int, kind: str) -> list[dict[str, Any]]:
-        """Events of one kind that a replica group has recorded."""
-        lines = self.dir.events(replica).read_text().rpartition("\n")[0].splitlines()  # the last may be half written
+    def events(self, replica: int, kind: str) -> list[dict[str, Any]]:
+        """Return a replica group's events of one kind."""
+        # The last line may be incomplete.
+        lines = self.dir.events(replica).read_text().rpartition("\n")[0].splitlines()
         return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
     def rank(self, replica: int) -> psutil.Process:
-        """Process of rank 0 of a replica group's newest attempt."""
-        return psutil.Process(self.told(replica, "start")[-1]["pid"])
+        """Return the process of rank 0 of a replica group's latest attempt."""
+        return psutil.Process(self.events(replica, "start")[-1]["pid"])
 
     def commits(self, replica: int) -> list[tuple[float, bool]]:
-        """(time, whether it succeeded) of every try of a replica group to commit."""
-        return [(event["t"], event["committed"]) for event in self.told(replica, "commit")]
+        """Return the time and outcome of each of a replica group's commit attempts."""
+        return [(event["t"], event["committed"]) for event in self.events(replica, "commit")]
 
     def weights(self) -> dict[int, set[str]]:
-        """Hashes of the weights after each step, as all replica groups have recorded them."""
-        found: dict[int, set[str]] = defaultdict(set)
+        """Return the weight hashes that the replica groups recorded, by step."""
+        hashes: dict[int, set[str]] = defaultdict(set)
         for replica in self.state.groups:
-            for event in self.told(replica, "weights"):
-                found[event["step"]].add(event["hash"])
-        return found
+            for event in self.events(replica, "weights"):
+                hashes[event["step"]].add(event["hash"])
+        return hashes
 
 
 def current_commit() -> str:
@@ -203,15 +204,15 @@ def keep(name: str, machine: str, data: Mapping[str, Any], text: str, command: s
     if not machine:
         return
 
-    made = f"{time.strftime('%Y-%m-%d')}, {machine}"
+    stamp = f"{time.strftime('%Y-%m-%d')}, {machine}"
     commit = current_commit()
     # The stamp comes last because `data` may have been loaded from the previous results, with their stamp.
-    (RESULTS / f"{name}.json").write_text(json.dumps({**data, "made": made, "commit": commit}, indent=1) + "\n")
+    (RESULTS / f"{name}.json").write_text(json.dumps({**data, "made": stamp, "commit": commit}, indent=1) + "\n")
 
     title = name.replace("_", " ").capitalize()
     picture = f"![{title}]({name}.svg)\n\n" if (RESULTS / f"{name}.svg").exists() else ""
     command = command or f"{name}.py"
-    section = f"## {title}\n\n{made}; measured at commit `{commit}`; `python benchmarks/{command}`.\n\n{picture}{text}"
+    section = f"## {title}\n\n{stamp}; measured at commit `{commit}`; `python benchmarks/{command}`.\n\n{picture}{text}"
 
     page = RESULTS / "README.md"
     head, *sections = re.split(r"(?m)^(?=## )", page.read_text())
@@ -219,12 +220,8 @@ def keep(name: str, machine: str, data: Mapping[str, Any], text: str, command: s
     page.write_text(head + "\n\n".join(by_title[title].strip() for title in sorted(by_title)) + "\n")
 
 
-def until(condition: Callable[[], object], what: str, seconds: float = PATIENCE) -> None:
-    """Wait for it.
-
-    Raises:
-        TimeoutError: it did not come true.
-    """
+def wait_for(condition: Callable[[], object], what: str, seconds: float = TIMEOUT_SECONDS) -> None:
+    """Poll until ``condition`` is true. Raise TimeoutError, which mentions ``what``, after ``seconds``."""
     seconds *= patience_factor
     deadline = time.monotonic() + seconds
     while not condition():

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.support.arena import REPOSITORY, until
+from benchmarks.support.arena import REPOSITORY, wait_for
 from launcher.common.events import read_events
 from launcher.common.parent import die_with_parent_argv
 from launcher.common.system import run_checked
@@ -118,7 +118,7 @@ def stoppable_outputs() -> Iterator[None]:
     argv = ["bindfs", "-f", "-o", "entry_timeout=0,attr_timeout=0", str(outputs), str(outputs)]
     with subprocess.Popen(die_with_parent_argv(argv), start_new_session=True) as bindfs:
         try:
-            until(outputs.is_mount, "bindfs is mounted")
+            wait_for(outputs.is_mount, "bindfs is mounted")
             yield
         finally:
             bindfs.kill()

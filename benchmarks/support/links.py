@@ -17,9 +17,9 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-#: What the addresses of all hosts begin with. Nothing outside the namespaces sees them.
+#: The address prefix of all hosts, which is invisible outside the namespaces.
 SUBNET = "10.98.0"
-#: Of ``<linux/sched.h>``.
+#: From ``<linux/sched.h>``.
 CLONE_NEWNET = 0x40000000
 
 
@@ -31,7 +31,7 @@ class Host:
     address: str
 
     def command(self, *argv: str) -> list[str]:
-        """What runs a program on this host."""
+        """Return the command line that runs ``argv`` on this host."""
         return ["nsenter", f"--net=/run/netns/{self.name}", *argv]
 
     def enter(self) -> None:
@@ -44,11 +44,11 @@ class Host:
 
 @contextlib.contextmanager
 def hosts(count: int, megabits: int) -> Iterator[list[Host]]:
-    """Make hosts whose links carry so many megabits a second in each direction; 0: as many as the machine can. Root."""
+    """Create hosts whose links carry ``megabits`` Mbit/s in each direction, or 0 for no limit. Requires root."""
     prefix = f"tft{os.getpid()}"
-    made = [Host(f"{prefix}-{number}", f"{SUBNET}.{number + 1}") for number in range(count)]
+    created = [Host(f"{prefix}-{number}", f"{SUBNET}.{number + 1}") for number in range(count)]
     switch = f"{prefix}-switch"
-    # Deletes them when its input ends: also if this process is killed.
+    # Deletes the namespaces when its input closes, even if this process is killed.
     cleaner = subprocess.Popen(
         [
             "sh",
@@ -56,7 +56,7 @@ def hosts(count: int, megabits: int) -> Iterator[list[Host]]:
             'read end; for name; do ip netns delete "$name"; done',
             "sh",
             switch,
-            *(host.name for host in made),
+            *(host.name for host in created),
         ],
         stdin=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
@@ -66,28 +66,28 @@ def hosts(count: int, megabits: int) -> Iterator[list[Host]]:
         _ip("netns", "add", switch)
         _ip("-n", switch, "link", "add", "bridge", "type", "bridge")
         _ip("-n", switch, "link", "set", "bridge", "up")
-        for number, host in enumerate(made):
-            _join(host, switch, f"port{number}", megabits)
-        yield made
+        for number, host in enumerate(created):
+            _connect(host, switch, f"port{number}", megabits)
+        yield created
     finally:
         cleaner.communicate(timeout=60)
 
 
-def _join(host: Host, switch: str, port: str, megabits: int) -> None:
-    """Give a host its link."""
+def _connect(host: Host, switch: str, port: str, megabits: int) -> None:
+    """Create a host's namespace, and connect it to the switch."""
     _ip("netns", "add", host.name)
     _ip("-n", host.name, "link", "add", "eth0", "type", "veth", "peer", "name", port, "netns", switch)
     _ip("-n", switch, "link", "set", port, "master", "bridge", "up")
     _ip("-n", host.name, "address", "add", f"{host.address}/24", "dev", "eth0")
     _ip("-n", host.name, "link", "set", "eth0", "up")
     _ip("-n", host.name, "link", "set", "lo", "up")
-    for place, interface in ((host.name, "eth0"), (switch, port)) if megabits else ():
+    for namespace, interface in ((host.name, "eth0"), (switch, port)) if megabits else ():
         limit = f"rate {megabits}mbit burst 1mb latency 100ms"
-        _run(["tc", "-n", place, "qdisc", "add", "dev", interface, "root", "tbf", *limit.split()])
+        _run(["tc", "-n", namespace, "qdisc", "add", "dev", interface, "root", "tbf", *limit.split()])
 
 
-def _ip(*words: str) -> None:
-    _run(["ip", *words])
+def _ip(*args: str) -> None:
+    _run(["ip", *args])
 
 
 def _run(argv: Sequence[str]) -> None:

@@ -16,12 +16,12 @@ from launcher.tools.sandbox import Sandbox
 def node_processes(sandbox: Sandbox, node: str) -> list[psutil.Process]:
     """Return the processes in the node's network namespace."""
     namespace = (sandbox.folder / "net" / node).stat()
-    found = []
+    processes = []
     for process in psutil.process_iter():
         with contextlib.suppress(OSError):
             if os.path.samestat(os.stat(f"/proc/{process.pid}/ns/net"), namespace):
-                found.append(process)
-    return found
+                processes.append(process)
+    return processes
 
 
 def power_off(sandbox: Sandbox, node: str) -> None:

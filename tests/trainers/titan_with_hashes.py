@@ -10,9 +10,9 @@ from pathlib import Path
 from benchmarks import titan_on_cpu
 
 titan_on_cpu.hide_gpus()
-titan_on_cpu.leave_out_memory()
-titan_on_cpu.let_gloo_sum()
-titan_on_cpu.add_text()
+titan_on_cpu.stub_memory_monitor()
+titan_on_cpu.force_sum_reduction()
+titan_on_cpu.register_debug_dataset()
 
 from torchtitan.experiments.ft.train import FTTrainer  # noqa: E402
 from torchtitan.train import main  # noqa: E402
@@ -34,5 +34,5 @@ def train_step(trainer, batches):
 
 
 FTTrainer.train_step = train_step
-titan_on_cpu.keep_pace(FTTrainer, 0.2)
+titan_on_cpu.pad_steps(FTTrainer, 0.2)
 main(FTTrainer)
