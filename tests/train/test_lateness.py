@@ -24,7 +24,7 @@ HARMLESS = ("none", "short stall", "save", "validation", "compilation", "heal", 
 
 @dataclass(eq=False)
 class Peers:
-    """Stands for a `PeerWatch`, whose pings reach the same rank of all other groups."""
+    """A fake `PeerWatch`, whose pings reach the same rank of all other groups."""
 
     cluster: Cluster
     others: list[Peers] = field(default_factory=list)

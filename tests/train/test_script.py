@@ -135,7 +135,7 @@ def test_forked_child_of_script_is_terminated_by_sigterm(tmp_path: Path) -> None
     """A pool stops its workers with SIGTERM. Only the rank itself treats that signal as a request to leave."""
     script = """if True:
         import multiprocessing, signal, time
-        signal.signal(signal.SIGTERM, (lambda before: lambda *told: before(*told))(signal.getsignal(signal.SIGTERM)))
+        signal.signal(signal.SIGTERM, (lambda before: lambda *args: before(*args))(signal.getsignal(signal.SIGTERM)))
         child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[60])
         child.start()
         child.terminate()

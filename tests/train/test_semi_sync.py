@@ -343,7 +343,7 @@ class TestTrainer:
         assert [kind for kind in kinds if kind in ("sync", "weights")] == ["sync", "sync", "weights"] * 2
 
     def test_healed_group_gets_full_state_and_joins_current_sync(self, group: Make, tmp_path: Path) -> None:
-        """And it takes part in the sync that they have just begun."""
+        """The other groups have just started the sync when the heal happens."""
         import torch
 
         peers, healed = Peers(), Peers()

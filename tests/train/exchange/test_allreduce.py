@@ -232,7 +232,7 @@ def test_allreduce_limits_work_queued_on_gpu(monkeypatch: pytest.MonkeyPatch) ->
     assert device.max_queued <= allreduce.MAX_QUEUED_CHUNKS + 2
 
 
-# -- losses ---------------------------------------------------------------------------------------
+# -- Lost members ---------------------------------------------------------------------------------
 
 
 class SilentGroup:
@@ -268,7 +268,7 @@ def exchange_until_failure(pipe: Connection, store: str, rank: int, world: int, 
 
     exchange.start_step(layout, rank, [total])
     exchange.send(0, total)
-    pipe.send("has begun")
+    pipe.send("started")
     try:
         exchange.finish()
     except Exception as error:
@@ -280,7 +280,7 @@ def exchange_until_failure(pipe: Connection, store: str, rank: int, world: int, 
 def test_lost_member_promptly_fails_exchange_of_all_others(kind: str) -> None:
     with member_processes(4, exchange_until_failure, kind) as pipes:
         pids = [receive_result(pipe) for pipe in pipes]
-        assert [receive_result(pipe) for pipe in pipes[1:]] == ["has begun"] * 3
+        assert [receive_result(pipe) for pipe in pipes[1:]] == ["started"] * 3
         time.sleep(0.3)
         assert not any(pipe.poll() for pipe in pipes[1:]), "the other members should wait for member 0"
         lost = time.time()

@@ -138,7 +138,7 @@ def test_torchft_timer_thread_selects_gpu_of_rank(monkeypatch: pytest.MonkeyPatc
         def record(self) -> None: ...
 
         def query(self) -> bool:
-            calls.put(("asks the GPU", threading.get_ident()))
+            calls.put(("queries the GPU", threading.get_ident()))
             return True
 
     def use(index: int) -> None:
@@ -151,7 +151,7 @@ def test_torchft_timer_thread_selects_gpu_of_rank(monkeypatch: pytest.MonkeyPatc
 
     stream_timeout(lambda: None, timedelta(0))
     call, thread = calls.get(timeout=10)
-    assert call == "asks the GPU", "torchft now selects the device itself"
+    assert call == "queries the GPU", "torchft now selects the device itself"
 
     nccl.set_timer_thread_device()
     assert calls.get(timeout=10) == ("uses GPU 5", thread)

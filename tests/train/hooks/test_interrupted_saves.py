@@ -80,7 +80,7 @@ def save(step):
     dies(step if HALF else 0)
     torch.save({"weight": torch.Weight(step)}, f"{folder}/optimizer.pt")
     if step == 4:
-        shutil.rmtree("out/checkpoint-2")  # it keeps the newest one only
+        shutil.rmtree("out/checkpoint-2")  # Keep only the latest checkpoint.
     dies(0 if HALF else step)
 """
 
@@ -422,7 +422,7 @@ def test_step_count_continues_after_script_loads_checkpoint(script: HookedScript
 
 
 def test_loading_checkpoint_of_another_run_records_alert(script: HookedScript) -> None:
-    """That checkpoint may have a higher number, so the script takes it for the latest."""
+    """The other run's checkpoint may have a higher number, so the script takes it for the latest."""
     code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, f'step-{{step:03}}.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0
     foreign = script.folder / "step-030.pt"
@@ -533,7 +533,7 @@ def test_is_truncated_detects_incomplete_torch_and_safetensors_files(tmp_path: P
 
 
 def test_save_records_of_earlier_versions_are_read(script: HookedScript) -> None:
-    """Those versions recorded the step of each path, and version 1.4 also recorded backup directories."""
+    """Earlier versions recorded the step of each path, and version 1.4 also recorded backup directories."""
     ranks = script.run.rank_log_dir(0, 1)
     ranks.mkdir(parents=True)
     path = script.folder / "model.pt"

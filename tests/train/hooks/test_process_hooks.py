@@ -72,7 +72,7 @@ import gc, weakref
 kept = [weakref.ref(tensor) for tensor in (weight, *optimizer.state[weight].values())]
 del weight, optimizer
 gc.collect()
-assert [each() for each in kept] == [None] * 4, "a GPU would have no room for the next training"
+assert [each() for each in kept] == [None] * 4, "the hooks keep tensors alive"
 """
 
 
