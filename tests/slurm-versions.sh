@@ -39,7 +39,7 @@ run_tests() {
     pivot_root . mnt
     umount --lazy /mnt
     cd "$OLDPWD"
-    .env/bin/python -m pytest -m 'slurm and not strict_cluster' "$@"
+    .env/bin/python -m pytest -m 'slurm and not production_cluster' "$@"
 }
 
 make_root() {
@@ -75,11 +75,11 @@ for release in ${RELEASES:-trixie sid}; do
     chroot "$root" dpkg --status "${package_names[@]}" &>/dev/null || make_root
     echo "== $release: $(chroot "$root" slurmctld -V)"
     # In namespaces of their own: every mount and every process ends with the tests.
-    sandbox=0 strict=0
+    sandbox=0 production=0
     unshare --mount --pid --fork --kill-child --mount-proc "$0" --inside "$root" "$@" || sandbox=$?
-    # The strict cluster boots its machines from the chroot, and needs this machine's cgroups.
-    STRICT_ROOT=$root .env/bin/python -m pytest -m strict_cluster "$@" || strict=$?
-    case $sandbox,$strict in
+    # The production-like cluster boots its machines from the chroot, and needs this machine's cgroups.
+    CLUSTER_ROOT=$root .env/bin/python -m pytest -m production_cluster "$@" || production=$?
+    case $sandbox,$production in
     0,0 | 0,"$no_tests" | "$no_tests",0) ;;
     *) failed+=("$release") ;;
     esac

@@ -6,7 +6,8 @@ import os
 from launcher.tools import sandbox
 from tests.support.network import host_network
 
-#: The strict cluster adds accounting to the sandbox's Slurm. bindfs simulates a file system that shows files late.
+#: The production-like cluster adds accounting to the sandbox's Slurm.
+#: bindfs simulates a file system that shows files late.
 PACKAGES = (*sandbox.PACKAGES, "slurmdbd", "mariadb-server-core", "mariadb-client-core", "bindfs")
 PROGRAMS = (*sandbox.PROGRAMS, "slurmdbd", "mariadbd", "mariadb-install-db", "mariadb", "bindfs")
 

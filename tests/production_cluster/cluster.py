@@ -33,8 +33,8 @@ from tests.support.waiting import eventually
 
 USERS = {"alice": 51001, "bob": 51002}
 GROUP_ID = 51000
-#: Root file system of the machines. `make test-slurm` sets STRICT_ROOT to one with a newer Slurm.
-ROOT = Path(os.environ.get("STRICT_ROOT", "/"))
+#: Root file system of the machines. `make test-slurm` sets CLUSTER_ROOT to one with a newer Slurm.
+ROOT = Path(os.environ.get("CLUSTER_ROOT", "/"))
 START_SECONDS = 180
 
 #: A requeued job waits 11 s instead of 121 s, and the schedulers run every second.
@@ -62,7 +62,7 @@ mariadb-install-db $options --skip-test-db --auth-root-authentication-method=soc
 exec mariadbd $options --skip-networking --socket=/run/mysqld/mysqld.sock
 """
 CGROUPS_OMITTED = (
-    "This host has no writable cgroup v1 hierarchy, so the strict cluster ran without proctrack/cgroup, task/cgroup, "
+    "This host has no writable cgroup v1 hierarchy, so the cluster ran without proctrack/cgroup, task/cgroup, "
     "jobacct_gather/cgroup and PrologFlags=Contain. Jobs had no memory or device limits."
 )
 needs_cgroups = pytest.mark.skipif(os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1")

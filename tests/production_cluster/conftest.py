@@ -26,7 +26,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.is_relative_to(HERE):
             item.add_marker(pytest.mark.slurm)
-            item.add_marker(pytest.mark.strict_cluster)
+            item.add_marker(pytest.mark.production_cluster)
             if not item.get_closest_marker("timeout"):
                 item.add_marker(pytest.mark.timeout(TIMEOUT_SECONDS))
 
@@ -41,17 +41,17 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 @pytest.fixture(scope="session")
-def strict_host() -> None:
+def cluster_host() -> None:
     """Prepare this host for a cluster, or skip the test."""
     if os.geteuid() != 0:
-        pytest.skip("the strict Slurm cluster needs root")
+        pytest.skip("the production-like Slurm cluster needs root")
     install_system_packages()
     # The cluster's users cannot write bytecode to the clone, so every command would compile the launcher again.
     compileall.compile_dir(REPOSITORY / "launcher", quiet=2)
 
 
 @pytest.fixture
-def start_cluster(request: pytest.FixtureRequest, strict_host: None) -> Iterator[StartCluster]:
+def start_cluster(request: pytest.FixtureRequest, cluster_host: None) -> Iterator[StartCluster]:
     """Provide a function that starts a cluster. Every cluster is removed after the test."""
     clusters = request.node.stash.setdefault(CLUSTERS, [])
 

@@ -1,4 +1,4 @@
-"""The strict cluster itself: isolation, fault injection and cleanup."""
+"""The production-like cluster itself: isolation, fault injection and cleanup."""
 
 import subprocess
 import sys
@@ -52,7 +52,7 @@ def test_machines_are_isolated_and_faults_take_effect(start_cluster: StartCluste
     assert not cluster.processes("login-0")
 
 
-@pytest.mark.usefixtures("strict_host")
+@pytest.mark.usefixtures("cluster_host")
 def test_cluster_runs_on_a_host_with_only_cgroup_v2() -> None:
     only_v2 = 'umount --recursive /sys/fs/cgroup; mount -t cgroup2 -o ro cgroup2 /sys/fs/cgroup; exec "$@"'
     test = f"{__file__}::{test_machines_are_isolated_and_faults_take_effect.__name__}"
@@ -71,7 +71,7 @@ def test_memory_limit_is_enforced(start_cluster: StartCluster) -> None:
     cluster.wait_for_state(job, "OUT_OF_MEMORY")
 
 
-@pytest.mark.usefixtures("strict_host")
+@pytest.mark.usefixtures("cluster_host")
 def test_cluster_is_removed_when_the_test_process_is_killed() -> None:
     script = """
 from tests.production_cluster.cluster import Cluster
