@@ -100,10 +100,10 @@ def test_faulty_node_is_excluded_even_without_a_requeue_delay() -> None:
 
 def test_failed_command_without_a_guardian_is_explained() -> None:
     state = with_manifest(training_state(1), script="torchrun", python="python")
-    seen = Snapshot(
+    snapshot = Snapshot(
         state=state, now=110.0, wall_time=200.0, slurm=ClusterStatus(200.0, [array_task(0, "FAILED")]), has_ended=True
     )
-    (finding,) = diagnose(seen)
+    (finding,) = diagnose(snapshot)
     assert "monitor --act" in finding.message
 
 

@@ -1,3 +1,5 @@
+"""Tests of run directories and their manifests."""
+
 import dataclasses
 import threading
 from pathlib import Path
@@ -12,7 +14,7 @@ from tests.support.paths import REPOSITORY
 MANIFEST = Manifest(run="tft-7", array_job_id=7, group_size=4, ranks_per_group=8, config="c.toml")
 
 
-def test_commands_in_a_folder_of_the_clone_use_its_outputs(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_default_outputs_is_in_the_clone_root(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for folder, outputs in (
         (REPOSITORY, "outputs"),
         (REPOSITORY / "slurm", REPOSITORY / "outputs"),
@@ -22,20 +24,20 @@ def test_commands_in_a_folder_of_the_clone_use_its_outputs(monkeypatch: pytest.M
         assert default_outputs() == Path(outputs)
 
 
-def test_the_manifest_is_written_once_by_whoever_comes_first(hostile_dir: Path) -> None:
+def test_concurrent_creates_write_one_manifest(hostile_dir: Path) -> None:
     run = Outputs(hostile_dir).run_for_array(7)
-    others = [dataclasses.replace(MANIFEST, group_size=n) for n in range(1, 9)]
-    got: list[Manifest] = []
+    candidates = [dataclasses.replace(MANIFEST, group_size=n) for n in range(1, 9)]
+    results: list[Manifest] = []
 
-    threads = [threading.Thread(target=lambda m=m: got.append(run.create(m))) for m in others]
+    threads = [threading.Thread(target=lambda m=m: results.append(run.create(m))) for m in candidates]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
 
-    assert len(got) == 8
-    assert len({manifest.group_size for manifest in got}) == 1
-    assert run.manifest() == got[0]
+    assert len(results) == 8
+    assert len({manifest.group_size for manifest in results}) == 1
+    assert run.manifest() == results[0]
     assert sorted(path.name for path in run.path.iterdir()) == ["run.json"]
 
 
@@ -52,7 +54,7 @@ def test_a_manifest_survives_the_round_trip(tmp_path: Path) -> None:
     assert run.manifest() == full
 
 
-def test_what_a_later_version_wrote_into_a_manifest_is_ignored(tmp_path: Path) -> None:
+def test_manifest_ignores_unknown_fields(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(7)
     run.create(MANIFEST)
     text = run.manifest_path.read_text().replace("{", '{"of_a_later_version": 1,', 1)
@@ -60,7 +62,7 @@ def test_what_a_later_version_wrote_into_a_manifest_is_ignored(tmp_path: Path) -
     assert run.manifest() == MANIFEST
 
 
-def test_every_node_of_a_group_has_its_own_events(tmp_path: Path) -> None:
+def test_each_node_has_a_separate_events_file(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(7)
     names = [run.events(3, node).name for node in (0, 1)]
     assert names == ["tft-7_3.events.jsonl", "tft-7_3.node-1.events.jsonl"]
@@ -83,20 +85,20 @@ def test_runs_are_found_by_name_id_path_and_age(tmp_path: Path, monkeypatch: pyt
     assert outputs.find("my-best").manifest().run == "tft-9"
 
 
-def test_there_may_be_no_runs(tmp_path: Path) -> None:
+def test_find_raises_if_there_are_no_runs(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no runs"):
         Outputs(tmp_path).find(None)
 
 
-def test_a_run_knows_where_its_tasks_look_for_it_after_it_was_moved(tmp_path: Path) -> None:
+def test_moved_run_reports_its_original_path(tmp_path: Path) -> None:
     outputs = Outputs(tmp_path / "old")
-    before = outputs.run_for_array(7)
-    before.create(dataclasses.replace(MANIFEST, folder=str(before.path)))
-    assert before.moved_from == ""
+    original_run = outputs.run_for_array(7)
+    original_run.create(dataclasses.replace(MANIFEST, folder=str(original_run.path)))
+    assert original_run.moved_from == ""
 
     outputs.root.rename(tmp_path / "new")
     run = Outputs(tmp_path / "new").run_for_array(7)
-    assert run.moved_from == str(before.path)
+    assert run.moved_from == str(original_run.path)
 
     outputs.root.symlink_to(tmp_path / "new")
     assert run.moved_from == ""

@@ -1,4 +1,4 @@
-"""Settings: which place wins, what is wrong, and how they reach a run."""
+"""Tests of the precedence and validation of settings, and of passing them to the tasks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.paths import REPOSITORY
 
 
 @pytest.fixture(autouse=True)
-def _here(monkeypatch: pytest.MonkeyPatch) -> None:
+def _chdir_to_repository(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(REPOSITORY)
 
 
@@ -23,74 +23,76 @@ def write(path: Path, text: str) -> str:
     return str(path)
 
 
-def test_flag_over_environment_over_run_file_over_profile_over_default(tmp_path: Path) -> None:
+def test_precedence_is_option_environment_run_file_profile_default(tmp_path: Path) -> None:
     profile = write(tmp_path / "p.yaml", "partition: p\nqos: p\naccount: p\ninterface: p\n")
-    run = write(tmp_path / "r.yaml", f"profile: {profile}\npartition: r\nqos: r\naccount: r\n")
+    run_file = write(tmp_path / "r.yaml", f"profile: {profile}\npartition: r\nqos: r\naccount: r\n")
     env = {"SBATCH_PARTITION": "e", "SBATCH_QOS": "e"}
 
-    found = resolve_settings({"config": run, "partition": "f"}, env)
-    said = {name: (value, place) for name, value, place in found.explain()}
+    settings = resolve_settings({"config": run_file, "partition": "f"}, env)
+    explained = {name: (value, source) for name, value, source in settings.explain()}
 
-    assert said["partition"] == ("f", "command line")
-    assert said["qos"] == ("e", "$SBATCH_QOS")
-    assert said["account"] == ("r", run)
-    assert said["interface"] == ("p", profile)
-    assert said["device"] == ("cuda", "default")
+    assert explained["partition"] == ("f", "command line")
+    assert explained["qos"] == ("e", "$SBATCH_QOS")
+    assert explained["account"] == ("r", run_file)
+    assert explained["interface"] == ("p", profile)
+    assert explained["device"] == ("cuda", "default")
 
 
-def test_an_empty_value_takes_a_setting_back(tmp_path: Path) -> None:
+def test_empty_value_resets_a_setting(tmp_path: Path) -> None:
     profile = write(tmp_path / "p.yaml", "container: a.sif\naccount: p\ninterface: eth0\nranks_per_node: 4\n")
     env = {"TFT_INTERFACE": "", "SBATCH_ACCOUNT": "e"}
-    found = resolve_settings({"container": "", "account": "", "ranks_per_node": "", "config": ""}, env, profile)
-    assert (found.container, found.account, found.local_world_size) == ("", "", 8)
-    assert found.interface == "eth0", "scripts export variables that may be empty"
-    assert ("container", "-", "command line") in found.explain()
+    settings = resolve_settings({"container": "", "account": "", "ranks_per_node": "", "config": ""}, env, profile)
+    assert (settings.container, settings.account, settings.local_world_size) == ("", "", 8)
+    assert settings.interface == "eth0", "scripts export variables that may be empty"
+    assert ("container", "-", "command line") in settings.explain()
 
-    handed = found.task_env({"TFT_CONTAINER": "of the shell"})
-    assert (handed["TFT_CONTAINER"], handed["SBATCH_ACCOUNT"]) == ("", ""), (
-        "the variables of the shell do not count again"
+    task_env = settings.task_env({"TFT_CONTAINER": "of the shell"})
+    assert (task_env["TFT_CONTAINER"], task_env["SBATCH_ACCOUNT"]) == ("", ""), (
+        "the shell's values must not apply again in the tasks"
     )
-    assert Settings.from_task_env(handed).container == ""
+    assert Settings.from_task_env(task_env).container == ""
 
 
-def test_a_run_on_cpus_needs_no_gpus() -> None:
-    found = resolve_settings({"device": "cpu"}, {})
-    assert "--gpus-per-node=" in found.to_sbatch_flags(), "the job script asks for 8"
-    assert (found.requested_gpus, found.local_world_size) == (0, 8)
+def test_cpu_run_requests_no_gpus() -> None:
+    settings = resolve_settings({"device": "cpu"}, {})
+    assert "--gpus-per-node=" in settings.to_sbatch_flags(), "the job script asks for 8"
+    assert (settings.requested_gpus, settings.local_world_size) == (0, 8)
     assert "--gpus-per-node=2" in resolve_settings({"device": "cpu", "gpus_per_node": 2}, {}).to_sbatch_flags()
 
 
-def test_flags_and_variables_of_all_places_are_joined(tmp_path: Path) -> None:
+def test_flags_and_variables_accumulate_across_layers(tmp_path: Path) -> None:
     text = "flags: [--training.steps, 5]\nvariables: {NCCL_DEBUG: INFO, A: file}\n"
     run = write(tmp_path / "r.yaml", text)
     env = {"TFT_EXTRA_ARGS": "--training.seq_len '64 '", "A": "shell"}
-    found = resolve_settings({"config": run, "flags": ["--a b"]}, env)
-    assert found.flags == ["--training.steps", "5", "--training.seq_len", "64 ", "--a b"]
-    handed = found.task_env(env)
-    assert (handed["NCCL_DEBUG"], handed.get("A")) == ("INFO", None), "the shell's A is stronger"
-    assert resolve_settings({}, {"TFT_EXTRA_ARGS": handed["TFT_EXTRA_ARGS"]}).flags == found.flags
+    settings = resolve_settings({"config": run, "flags": ["--a b"]}, env)
+    assert settings.flags == ["--training.steps", "5", "--training.seq_len", "64 ", "--a b"]
+    task_env = settings.task_env(env)
+    assert (task_env["NCCL_DEBUG"], task_env.get("A")) == ("INFO", None), "the shell's A takes precedence"
+    assert resolve_settings({}, {"TFT_EXTRA_ARGS": task_env["TFT_EXTRA_ARGS"]}).flags == settings.flags
 
 
-def test_tasks_find_the_same_settings_in_their_environment() -> None:
+def test_settings_survive_the_round_trip_through_task_env() -> None:
     config = "a b'c\"$(x)\ny.toml"
-    said = {"config": config, "device": "cpu", "ranks_per_node": 2, "modules": "a b"}
+    options = {"config": config, "device": "cpu", "ranks_per_node": 2, "modules": "a b"}
     env = {"TFT_RESTARTS": "0"}
-    found = resolve_settings(said, env)
-    task = Settings.from_task_env(found.task_env(env))
+    settings = resolve_settings(options, env)
+    task = Settings.from_task_env(settings.task_env(env))
     assert task.config == Path(config)
     assert (task.device, task.local_world_size, task.modules) == ("cpu", 2, ["a", "b"])
     assert task.restarts == 0
 
 
-def test_ranks_follow_the_gpus_of_the_task() -> None:
+def test_rank_count_defaults_to_the_gpus_of_the_task() -> None:
     assert Settings.from_task_env({}).local_world_size == 8
     assert Settings.from_task_env({"SLURM_GPUS_ON_NODE": "4"}).local_world_size == 4
     assert Settings.from_task_env({"SLURM_GPUS_ON_NODE": "4", "TFT_RANKS_PER_NODE": "2"}).local_world_size == 2
-    assert resolve_settings({}, {"SLURM_GPUS_ON_NODE": "1"}).local_world_size == 8, "of the job in which one submits"
+    assert resolve_settings({}, {"SLURM_GPUS_ON_NODE": "1"}).local_world_size == 8, (
+        "the GPUs of an enclosing job are ignored"
+    )
 
 
 @pytest.mark.parametrize(
-    ("text", "env", "words"),
+    ("text", "env", "message"),
     [
         ("partion: x", {}, "p.yaml: partion .*partition"),
         ("gpus_per_node: many", {}, "p.yaml: gpus_per_node: .*integer.* not 'many'"),
@@ -137,9 +139,11 @@ def test_ranks_follow_the_gpus_of_the_task() -> None:
         ("", {"TFT_PROFILE": "h10"}, "no cluster profile .*h10.yaml; available profiles: h100"),
     ],
 )
-def test_what_is_wrong_is_told_with_its_place(tmp_path: Path, text: str, env: dict[str, str], words: str) -> None:
+def test_invalid_setting_is_reported_with_its_source(
+    tmp_path: Path, text: str, env: dict[str, str], message: str
+) -> None:
     profile = write(tmp_path / "p.yaml", text) if text else ""
-    with pytest.raises(UsageError, match=words) as caught:
+    with pytest.raises(UsageError, match=message) as caught:
         resolve_settings({}, env, profile)
     assert "hf_x" not in str(caught.value)
 
@@ -147,40 +151,40 @@ def test_what_is_wrong_is_told_with_its_place(tmp_path: Path, text: str, env: di
 @pytest.mark.parametrize(
     "text", ["interfaces: ib0,ib1,ib0", "interfaces: [ib0, ib1, ib0]", "interfaces: ib0, ib1, ib0"]
 )
-def test_interfaces_are_a_list_or_a_text(tmp_path: Path, text: str) -> None:
+def test_interfaces_accept_a_list_or_a_string(tmp_path: Path, text: str) -> None:
     assert resolve_settings({}, {}, write(tmp_path / "p.yaml", text)).task_env({})["TFT_INTERFACES"] == "ib0,ib1,ib0"
 
 
-def test_a_profile_in_a_run_file_is_one_name(tmp_path: Path) -> None:
+def test_run_file_rejects_a_list_of_profiles(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no cluster profile"):
         resolve_settings({"config": write(tmp_path / "r.yaml", "profile: [h100]")}, {})
 
 
-def test_yaml_does_not_change_values(tmp_path: Path) -> None:
+def test_yaml_scalars_are_read_as_strings(tmp_path: Path) -> None:
     path = write(tmp_path / "p.yaml", "time_limit: 24:00:00\nname: on\naccount:\n")
     assert {"--time=24:00:00", "--job-name=on"} < set(resolve_settings({}, {}, path).to_sbatch_flags())
 
 
-def test_a_space_may_be_copied_from_a_web_page(tmp_path: Path) -> None:
+def test_yaml_accepts_non_breaking_spaces(tmp_path: Path) -> None:
     assert resolve_settings({}, {}, write(tmp_path / "p.yaml", "partition:\u00a0h100\n")).partition == "h100"
 
 
-def test_null_means_nothing(tmp_path: Path) -> None:
+def test_yaml_null_values_are_ignored(tmp_path: Path) -> None:
     text = "partition: null\naccount: ~\nqos: 'null'\nmodules: [~, cuda]\nvariables: {A: null, B: NULL, C: '', D: x}\n"
-    found = resolve_settings({}, {}, write(tmp_path / "p.yaml", text))
-    assert (found.partition, found.account, found.qos, found.modules) == ("", "", "null", ["cuda"])
-    assert found.variables == {"C": "", "D": "x"}
+    settings = resolve_settings({}, {}, write(tmp_path / "p.yaml", text))
+    assert (settings.partition, settings.account, settings.qos, settings.modules) == ("", "", "null", ["cuda"])
+    assert settings.variables == {"C": "", "D": "x"}
     assert resolve_settings({"config": write(tmp_path / "r.yaml", "profile: ~\n")}, {}).partition == ""
 
 
-def test_a_line_that_nobody_has_filled_in_leaves_the_value_of_the_profile(tmp_path: Path) -> None:
+def test_blank_value_keeps_the_profile_value(tmp_path: Path) -> None:
     profile = write(tmp_path / "p.yaml", "partition: h100\ncontainer: a.sif\n")
-    said = write(tmp_path / "r.yaml", f"profile: {profile}\npartition:\ncontainer: ''\n")
-    found = resolve_settings({"config": said}, {})
-    assert (found.partition, found.container) == ("h100", "")
+    run_file = write(tmp_path / "r.yaml", f"profile: {profile}\npartition:\ncontainer: ''\n")
+    settings = resolve_settings({"config": run_file}, {})
+    assert (settings.partition, settings.container) == ("h100", "")
 
 
-def test_variables_have_the_values_that_a_shell_would_put_there(tmp_path: Path) -> None:
+def test_variables_in_values_are_expanded_like_in_a_shell(tmp_path: Path) -> None:
     profile = """
         outputs: $HOME/runs
         storage: s3://bucket/${USER}
@@ -192,27 +196,34 @@ def test_variables_have_the_values_that_a_shell_would_put_there(tmp_path: Path) 
         on_alert: echo $ALERT_TEXT
     """
     env = {"HOME": "/home/me", "USER": "me"}
-    found = resolve_settings({"interface": "$USER", "flags": ["--a=$b"]}, env, write(tmp_path / "p.yaml", profile))
-    assert (str(found.outputs), found.storage) == ("/home/me/runs", "s3://bucket/me")
-    assert (found.container, found.name, found.interface) == ("/images/a.sif", "costs $5, or $5", "me")
-    assert (found.flags, found.sbatch_flags) == (["--training.dataset_path=/home/me/c4", "--a=$b"], ["--comment=of me"])
-    assert found.variables == {"DATA": "/data", "INDEX": "/data/index", "NOTE": "a $(b) `c`"}
-    assert found.on_alert == "echo $ALERT_TEXT", "a shell will run it"
-    assert str(resolve_settings({"outputs": "/data/a$b"}, {}).outputs) == "/data/a$b", "the name of a folder"
+    settings = resolve_settings({"interface": "$USER", "flags": ["--a=$b"]}, env, write(tmp_path / "p.yaml", profile))
+    assert (str(settings.outputs), settings.storage) == ("/home/me/runs", "s3://bucket/me")
+    assert (settings.container, settings.name, settings.interface) == ("/images/a.sif", "costs $5, or $5", "me")
+    assert (settings.flags, settings.sbatch_flags) == (
+        ["--training.dataset_path=/home/me/c4", "--a=$b"],
+        ["--comment=of me"],
+    )
+    assert settings.variables == {"DATA": "/data", "INDEX": "/data/index", "NOTE": "a $(b) `c`"}
+    assert settings.on_alert == "echo $ALERT_TEXT", "the shell that runs the alert command expands its variables"
+    assert str(resolve_settings({"outputs": "/data/a$b"}, {}).outputs) == "/data/a$b", (
+        "a $ inside a path from the command line is literal"
+    )
 
 
-@pytest.mark.parametrize("nothing", ["None", "none", "false"])
-def test_none_takes_a_setting_back(tmp_path: Path, nothing: str) -> None:
+@pytest.mark.parametrize("reset_word", ["None", "none", "false"])
+def test_none_or_false_resets_a_setting(tmp_path: Path, reset_word: str) -> None:
     names = ("container", "storage", "outputs", "sbatch_flags", "modules")
     profile = write(tmp_path / "p.yaml", "container: a.sif\noutputs: /runs\nmodules: cuda\n")
-    said = write(tmp_path / "r.yaml", "".join(f"{name}: {nothing}\n" for name in names))
-    usual = Settings()
-    for found in (
-        resolve_settings({"config": said}, {}, profile),
-        resolve_settings({"container": nothing, "outputs": nothing}, {}, profile),
+    run_file = write(tmp_path / "r.yaml", "".join(f"{name}: {reset_word}\n" for name in names))
+    defaults = Settings()
+    for settings in (
+        resolve_settings({"config": run_file}, {}, profile),
+        resolve_settings({"container": reset_word, "outputs": reset_word}, {}, profile),
     ):
-        assert (found.container, found.outputs, found.storage) == ("", usual.outputs, "")
-    assert resolve_settings({}, {}, write(tmp_path / "p.yaml", f"variables: {{NCCL_NET_PLUGIN: {nothing}}}")).variables
+        assert (settings.container, settings.outputs, settings.storage) == ("", defaults.outputs, "")
+    assert resolve_settings(
+        {}, {}, write(tmp_path / "p.yaml", f"variables: {{NCCL_NET_PLUGIN: {reset_word}}}")
+    ).variables
 
 
 @pytest.mark.parametrize(
@@ -233,30 +244,30 @@ def test_a_flag_and_its_value_may_be_one_entry_of_a_list(tmp_path: Path) -> None
         sbatch_flags: [--mem 900G, '--comment=two words', '--exclusive --constraint "a b"', --reservation=llama]
         flags: [--training.steps 5, --job.description=two words]
     """
-    found = resolve_settings({}, {}, write(tmp_path / "p.yaml", text))
+    settings = resolve_settings({}, {}, write(tmp_path / "p.yaml", text))
     sbatch = ["--mem=900G", "--comment=two words", "--exclusive", "--constraint=a b", "--reservation=llama"]
-    assert (found.sbatch_flags, found.flags) == (sbatch, ["--training.steps", "5", "--job.description=two words"])
+    assert (settings.sbatch_flags, settings.flags) == (sbatch, ["--training.steps", "5", "--job.description=two words"])
 
-    found = resolve_settings({"sbatch_flags": "--mem 900G, --exclusive"}, {"TFT_EXTRA_ARGS": "--a=1,2, --b"})
-    assert (found.sbatch_flags, found.flags) == (["--mem=900G", "--exclusive"], ["--a=1,2", "--b"])
+    settings = resolve_settings({"sbatch_flags": "--mem 900G, --exclusive"}, {"TFT_EXTRA_ARGS": "--a=1,2, --b"})
+    assert (settings.sbatch_flags, settings.flags) == (["--mem=900G", "--exclusive"], ["--a=1,2", "--b"])
 
 
-@pytest.mark.parametrize("ending", ["yaml", "yml", "YAML", "Yml"])
-def test_a_yaml_file_may_have_any_of_its_endings(tmp_path: Path, ending: str) -> None:
-    path = write(tmp_path / f"night.{ending}", "partition: h100\n")
+@pytest.mark.parametrize("suffix", ["yaml", "yml", "YAML", "Yml"])
+def test_yaml_suffix_may_be_yml_or_upper_case(tmp_path: Path, suffix: str) -> None:
+    path = write(tmp_path / f"night.{suffix}", "partition: h100\n")
     assert resolve_settings({"config": path}, {}).partition == resolve_settings({}, {}, path).partition == "h100"
     assert resolve_settings({}, {}, "h100.yaml").partition == "h100", "a profile that is shipped"
 
 
-def test_a_path_at_home_is_a_whole_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "environment: ~/env\nconfig: ~/a.toml\nvariables: {HF_HOME: ~/hf, A: ~b}\n"
     write(tmp_path / "p.yaml", text)
     monkeypatch.setenv("HOME", str(tmp_path))
-    found = resolve_settings({"outputs": "~/runs"}, {}, "~/p.yaml")
-    assert (found.environment, found.config, found.outputs) == tuple(
+    settings = resolve_settings({"outputs": "~/runs"}, {}, "~/p.yaml")
+    assert (settings.environment, settings.config, settings.outputs) == tuple(
         tmp_path / name for name in ("env", "a.toml", "runs")
     )
-    assert found.variables == {"HF_HOME": f"{tmp_path}/hf", "A": "~b"}
+    assert settings.variables == {"HF_HOME": f"{tmp_path}/hf", "A": "~b"}
 
 
 @pytest.mark.parametrize("path", sorted((REPOSITORY / PROFILES_DIR).glob("*.yaml")), ids=lambda p: p.stem)
@@ -265,18 +276,18 @@ def test_the_shipped_profiles_are_valid(path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_recipes", [True, False])
-def test_the_tasks_have_recipes_if_this_command_has(
+def test_tasks_use_the_recipes_environment_if_submit_does(
     has_recipes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both environments may be there: a recipe cannot be trained in the other one."""
+    """Both environments may exist, and a recipe cannot be trained in the default one."""
     (tmp_path / ".env" / "bin").mkdir(parents=True)
     (tmp_path / ".env" / "bin" / "python").touch()
-    own = tmp_path / ".env-recipes"
-    (own / ("recipes" if has_recipes else "lib")).mkdir(parents=True)
+    current_env = tmp_path / ".env-recipes"
+    (current_env / ("recipes" if has_recipes else "lib")).mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("sys.prefix", str(own))
+    monkeypatch.setattr("sys.prefix", str(current_env))
 
-    assert resolve_settings({}, {}).environment == (own if has_recipes else Path(".env"))
+    assert resolve_settings({}, {}).environment == (current_env if has_recipes else Path(".env"))
 
 
 @pytest.mark.parametrize("flag", ["--wait-all-nodes=1", "--cluster-constraint=h100"])
@@ -312,7 +323,7 @@ def test_negative_restart_limit_gets_a_warning() -> None:
         "s3://key:se[hush]x@bucket/a",
     ],
 )
-def test_credentials_are_rejected_and_not_printed(url):
+def test_storage_url_with_credentials_is_rejected_without_printing_them(url):
     with pytest.raises(UsageError, match="key or password") as error:
         resolve_settings({"storage": url}, {})
 
@@ -320,5 +331,5 @@ def test_credentials_are_rejected_and_not_printed(url):
 
 
 @pytest.mark.parametrize("url", ["s3://bucket/me@example", "abfs://container@account.dfs.core.windows.net/a"])
-def test_an_at_sign_alone_is_not_a_credential(url):
+def test_storage_url_may_contain_an_at_sign(url):
     assert resolve_settings({"storage": url}, {}).storage == url

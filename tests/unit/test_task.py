@@ -1,4 +1,4 @@
-"""The entry of the job scripts: exit codes, and one line that says what is missing."""
+"""Tests of the entry point that the job scripts run."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize(
-    ("words", "says"),
+    ("words", "message"),
     [
         (["replica"], "error: not in a Slurm array"),
         (["replicas"], "invalid task mode: replicas; expected replica, classic or script"),
@@ -24,19 +24,19 @@ from tests.support.paths import REPOSITORY
         (["script", "--", "train.py"], "sbatch --array=0-3 slurm/replica-group.sbatch"),
     ],
 )
-def test_a_task_that_cannot_start_says_what_is_missing(
-    capsys: pytest.CaptureFixture[str], words: list[str], says: str
+def test_invalid_task_invocation_prints_an_error_and_exits_with_2(
+    capsys: pytest.CaptureFixture[str], words: list[str], message: str
 ) -> None:
     assert task.main(words) == 2
-    assert says in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
-def test_a_task_starts_without_the_modules_of_the_command_line() -> None:
+def test_task_does_not_import_cli_dependencies() -> None:
     code = (
         "import sys, launcher.task\n"
         "from launcher.replica_group import launcher_loop\n"
         "print(sorted({'typer', 'rich', 'torch', 'psutil', 'launcher.tools.drills'} & set(sys.modules)))"
     )
     argv = [sys.executable, "-c", code]
-    done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
-    assert done.stdout.strip() == "[]", done.stderr
+    result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
+    assert result.stdout.strip() == "[]", result.stderr

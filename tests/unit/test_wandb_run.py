@@ -1,4 +1,4 @@
-"""The notice about offline logging applies only to the process that prints it."""
+"""Tests of configuring W&B, and of logging to it without blocking."""
 
 from __future__ import annotations
 
@@ -45,40 +45,40 @@ def test_monitor_does_not_promise_offline_logging_for_a_script(
     assert lines[0].endswith(ending)
 
 
-def test_a_call_that_hangs_or_fails_delays_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_or_failed_wandb_call_does_not_block_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("launcher.wandb_run.MAX_QUEUED_CALLS", 2)
     monkeypatch.setattr("launcher.wandb_run.CLOSE_TIMEOUT_SECONDS", 0.1)
-    stuck = threading.Event()
-    said: list[str] = []
+    release = threading.Event()
+    messages: list[str] = []
 
     class Run:
         def log(self, metrics: dict[str, Any], step: int) -> None:
-            json.loads("a secret") if step == 0 else stuck.wait()
+            json.loads("a secret") if step == 0 else release.wait()
 
     monkeypatch.setattr(WandbRun, "_init_run", lambda self: setattr(self, "_run", Run()))
-    run = WandbRun(said.append, "/none")
+    run = WandbRun(messages.append, "/none")
     for step in (0, 1):
         run.log({}, step)
-        while step == 0 and not said:
+        while step == 0 and not messages:
             time.sleep(0.01)
-    assert said == ["W&B failed (JSONDecodeError)"]
+    assert messages == ["W&B failed (JSONDecodeError)"]
 
     for step in range(5):
         run.log({}, step)
     run.close()
-    assert said[1:] == ["W&B is too slow; dropping some data", "W&B did not finish within 0 s"]
-    stuck.set()
+    assert messages[1:] == ["W&B is too slow; dropping some data", "W&B did not finish within 0 s"]
+    release.set()
 
 
-def test_a_login_that_no_node_gets_is_told_with_the_command_that_hands_it_on(tmp_path: Path) -> None:
+def test_unused_login_warning_has_a_working_export_command(tmp_path: Path) -> None:
     login = tmp_path / "netrc"
     env = {"NETRC": str(login), "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
     assert not unused_login_warning(env, is_configured=False)
 
     login.write_text("machine api.wandb.ai\n  login user\n  password secret\n")
-    said = unused_login_warning(env, is_configured=False)
-    assert "secret" not in said
-    command = f"{said.partition('To enable logging, run: ')[2]}; echo $WANDB_API_KEY"
+    warning = unused_login_warning(env, is_configured=False)
+    assert "secret" not in warning
+    command = f"{warning.partition('To enable logging, run: ')[2]}; echo $WANDB_API_KEY"
     assert (
         subprocess.run(["sh", "-c", command], env=env, capture_output=True, text=True, check=True).stdout == "secret\n"
     )
@@ -88,31 +88,29 @@ def test_a_login_that_no_node_gets_is_told_with_the_command_that_hands_it_on(tmp
         assert not unused_login_warning({**env, name: text}, is_configured=False)
 
 
-@pytest.mark.parametrize("place", ["wandb/settings", ".wandb/settings", "home/settings"])
-def test_what_the_commands_of_wandb_have_set_counts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
-) -> None:
-    """`wandb offline` writes a file into the folder in which it is typed, and other versions into the home folder."""
+@pytest.mark.parametrize("settings_file", ["wandb/settings", ".wandb/settings", "home/settings"])
+def test_wandb_settings_files_set_the_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings_file: str) -> None:
+    """`wandb offline` writes its file to the working directory or, in other versions, to the home directory."""
     monkeypatch.chdir(tmp_path)
     env = {"WANDB_CONFIG_DIR": str(tmp_path / "home")}
-    key = {**env, "WANDB_API_KEY": "k"}
-    (tmp_path / place).parent.mkdir()
-    assert (is_enabled(env), is_enabled(key), is_offline(key)) == (False, True, False)
+    env_with_key = {**env, "WANDB_API_KEY": "k"}
+    (tmp_path / settings_file).parent.mkdir()
+    assert (is_enabled(env), is_enabled(env_with_key), is_offline(env_with_key)) == (False, True, False)
 
-    for mode, on, on_with_key, offline in (
+    for mode, enabled, enabled_with_key, offline in (
         ("offline", True, True, True),
         ("online", False, True, False),
         ("disabled", False, False, False),
     ):
-        (tmp_path / place).write_text(f"[default]\nmode = {mode}\n")
-        assert (is_enabled(env), is_enabled(key), is_offline(env)) == (on, on_with_key, offline)
+        (tmp_path / settings_file).write_text(f"[default]\nmode = {mode}\n")
+        assert (is_enabled(env), is_enabled(env_with_key), is_offline(env)) == (enabled, enabled_with_key, offline)
         assert is_offline({**env, "WANDB_MODE": "offline"}), "the variable wins"
-    (tmp_path / place).write_text("this is no such file")
+    (tmp_path / settings_file).write_text("this is no such file")
     assert not is_enabled(env)
 
 
-def test_a_login_at_a_server_of_your_own_is_told(tmp_path: Path) -> None:
-    """`wandb login --host` writes its address into a file."""
+def test_unused_login_warning_covers_a_self_hosted_server(tmp_path: Path) -> None:
+    """`wandb login --host` writes the server's address to a settings file."""
     login = tmp_path / "netrc"
     login.write_text("machine wandb.example.org:8443\n  login user\n  password secret\n")
     env = {"NETRC": str(login), "WANDB_CONFIG_DIR": str(tmp_path)}
@@ -123,7 +121,7 @@ def test_a_login_at_a_server_of_your_own_is_told(tmp_path: Path) -> None:
     )
 
 
-def test_the_first_group_keeps_what_a_person_has_called_a_run_of_wandb() -> None:
+def test_run_id_and_name_get_a_suffix_except_in_the_first_group() -> None:
     env = {"WANDB_RUN_ID": "boat", "WANDB_NAME": "My boat"}
     assert run_identity_env(env, "replica", 0) == run_identity_env({}, "replica", 1) == {}
     assert run_identity_env(env | {"WANDB_RESUME": "must"}, "replica", 1) == {
@@ -137,7 +135,7 @@ def test_the_first_group_keeps_what_a_person_has_called_a_run_of_wandb() -> None
     ("project", "team", "name"),
     [("harbour/llama", "harbour", "llama"), ("llama", "", "llama"), ("/a/b/", "a", "b"), ("50%: x", "", "50- x")],
 )
-def test_a_project_of_wandb_may_be_given_with_its_team(
+def test_wandb_project_may_include_the_team(
     project: str, team: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WANDB_PROJECT", project)

@@ -1,4 +1,4 @@
-"""A run from Python: submitit jobs whose state is Slurm's word and whose result is the run's."""
+"""The Python API presents each replica group of a run as a submitit job."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.slurm_queue import set_task_states
 
 
 @pytest.fixture
-def two(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Run:
+def submitted_run(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setattr(api, "SLURM_POLL_INTERVAL_SECONDS", 0.001)
     monkeypatch.setattr(api, "REQUEUE_GRACE_SECONDS", 0.003)
     monkeypatch.setattr(api, "Slurm", lambda: Slurm(fake_run))
@@ -30,13 +30,13 @@ def two(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> Run:
     return Run(run)
 
 
-def write(run: RunDir, replica: int, *events: dict[str, object]) -> None:
+def write_events(run: RunDir, replica: int, *events: dict[str, object]) -> None:
     with run.events(replica).open("a") as file:
         file.writelines(json.dumps({"t": 1.0, "replica": replica, **event}) + "\n" for event in events)
 
 
-def test_each_group_is_a_submitit_job(two: Run, fake_run: FakeRun) -> None:
-    first, second = two.jobs
+def test_each_replica_group_is_a_submitit_job(submitted_run: Run, fake_run: FakeRun) -> None:
+    first, second = submitted_run.jobs
     assert isinstance(first, submitit.Job)
     assert (first.job_id, first.state, first.done()) == ("50_0", "RUNNING", False)
     assert (second.job_id, second.state, second.done()) == ("50_1", "PENDING", False)
@@ -45,30 +45,30 @@ def test_each_group_is_a_submitit_job(two: Run, fake_run: FakeRun) -> None:
     assert not first.done(force_check=True)
 
 
-def test_the_output_of_a_job_is_the_log_of_its_group(two: Run, run: RunDir) -> None:
+def test_job_stdout_is_the_replica_group_log(submitted_run: Run, run: RunDir) -> None:
     run.log(1, "out").write_text("hello\n")
-    assert [job.stdout() for job in two.jobs] == [None, "hello\n"]
+    assert [job.stdout() for job in submitted_run.jobs] == [None, "hello\n"]
 
 
-def test_a_job_is_cancelled_without_the_others(two: Run, fake_run: FakeRun) -> None:
+def test_job_cancel_affects_only_its_own_task(submitted_run: Run, fake_run: FakeRun) -> None:
     fake_run.on("scancel")
-    two.jobs[1].cancel()
+    submitted_run.jobs[1].cancel()
     assert fake_run.calls[-1] == ("scancel", "50_1")
 
 
-def test_the_state_of_a_job_is_not_guessed_if_slurm_does_not_answer(two: Run, fake_run: FakeRun) -> None:
-    first, _ = two.jobs
+def test_job_update_raises_if_slurm_is_unreachable(submitted_run: Run, fake_run: FakeRun) -> None:
+    first, _ = submitted_run.jobs
     fake_run.on("squeue", err="Unable to contact slurm controller", code=1)
     with pytest.raises(BlindError):
         first.watcher.update()
 
 
-def test_the_result_of_a_job_is_how_its_group_ended(two: Run, run: RunDir, fake_run: FakeRun) -> None:
-    first, second = two.jobs
-    first_start = [{"kind": "launch", "attempt": 1}, {"kind": "exit", "code": 75, "reason": "x"}]
-    second_start = [{"kind": "launch", "attempt": 2}, {"kind": "exit", "attempt": 2, "code": 0, "reason": "finished"}]
-    write(run, 0, *first_start, *second_start)
-    write(run, 1, {"kind": "launch", "attempt": 1}, {"kind": "exit", "code": 143, "reason": "TERM"})
+def test_job_result_comes_from_the_latest_exit_event(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+    first, second = submitted_run.jobs
+    first_attempt = [{"kind": "launch", "attempt": 1}, {"kind": "exit", "code": 75, "reason": "x"}]
+    second_attempt = [{"kind": "launch", "attempt": 2}, {"kind": "exit", "attempt": 2, "code": 0, "reason": "finished"}]
+    write_events(run, 0, *first_attempt, *second_attempt)
+    write_events(run, 1, {"kind": "launch", "attempt": 1}, {"kind": "exit", "code": 143, "reason": "TERM"})
     set_task_states(fake_run, "COMPLETED", "CANCELLED")
 
     assert first.result() == 2
@@ -76,62 +76,64 @@ def test_the_result_of_a_job_is_how_its_group_ended(two: Run, run: RunDir, fake_
         second.result()
 
 
-def test_a_job_of_a_cancelled_run_has_no_result(two: Run, run: RunDir, fake_run: FakeRun) -> None:
-    write(run, 0, {"kind": "exit", "attempt": 1, "code": 0, "reason": "the run is cancelled", "cause": "CANCELLED"})
+def test_job_result_raises_for_cancelled_run(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+    write_events(
+        run, 0, {"kind": "exit", "attempt": 1, "code": 0, "reason": "the run is cancelled", "cause": "CANCELLED"}
+    )
     set_task_states(fake_run, "COMPLETED", "COMPLETED")
     with pytest.raises(submitit.core.utils.FailedJobError, match="cancelled"):
-        two.jobs[0].result()
+        submitted_run.jobs[0].result()
 
 
-def test_the_result_of_an_earlier_start_does_not_count(two: Run, run: RunDir, fake_run: FakeRun) -> None:
-    """A full disk may lose the event of a launch, and an old copy may end late."""
-    write(run, 0, {"kind": "exit", "attempt": 1, "code": 75, "reason": "x"}, {"kind": "commit", "attempt": 2},
+def test_job_result_ignores_exits_of_earlier_attempts(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+    """A full disk may lose a launch event, and an earlier attempt may exit late."""
+    write_events(run, 0, {"kind": "exit", "attempt": 1, "code": 75, "reason": "x"}, {"kind": "commit", "attempt": 2},
           {"kind": "exit", "attempt": 1, "code": 143, "reason": "y"})  # fmt: skip
     set_task_states(fake_run, "FAILED", "RUNNING")
     with pytest.raises(submitit.core.utils.UncompletedJobError, match="exited without recording a result"):
-        two.jobs[0].result()
+        submitted_run.jobs[0].result()
 
 
-def test_one_waits_for_a_run_only_as_long_as_one_wants(two: Run) -> None:
+def test_run_wait_raises_after_timeout(submitted_run: Run) -> None:
     with pytest.raises(TimeoutError, match="is still running after 0 s"):
-        two.wait(timeout=0)
+        submitted_run.wait(timeout=0)
 
 
-def test_a_run_that_the_guardian_requeues_is_not_over(
-    two: Run, run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_run_wait_continues_while_guardian_requeues(
+    submitted_run: Run, run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It asks Slurm every five seconds."""
+    """The guardian polls Slurm every five seconds."""
     monkeypatch.setattr(api, "SLURM_POLL_INTERVAL_SECONDS", 5)
     monkeypatch.setattr(api, "REQUEUE_GRACE_SECONDS", 10)
     set_task_states(fake_run, "FAILED", "FAILED")
-    slept: list[float] = []
+    sleeps: list[float] = []
 
     def sleep(seconds: float) -> None:
-        slept.append(seconds)
-        if sum(slept) == 10:
+        sleeps.append(seconds)
+        if sum(sleeps) == 10:
             set_task_states(fake_run, "RUNNING", "PENDING")
-        if sum(slept) == 15:
+        if sum(sleeps) == 15:
             set_task_states(fake_run, "COMPLETED", "COMPLETED")
             run.finished.touch()
 
     monkeypatch.setattr(time, "sleep", sleep)
-    assert two.wait()
+    assert submitted_run.wait()
 
 
-def test_a_run_that_slurm_has_forgotten_is_over(two: Run, run: RunDir, fake_run: FakeRun) -> None:
-    about = ("squeue", "--noheader", "--array", "--states=all")
-    fake_run.on(*about, "--jobs=50", err="slurm_load_jobs error: Invalid job id specified", code=1)
-    fake_run.on(*about, "--all")
-    assert [job.job_id for job in two.jobs] == ["50_0", "50_1"]
+def test_run_wait_returns_after_slurm_purges_the_job(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+    query = ("squeue", "--noheader", "--array", "--states=all")
+    fake_run.on(*query, "--jobs=50", err="slurm_load_jobs error: Invalid job id specified", code=1)
+    fake_run.on(*query, "--all")
+    assert [job.job_id for job in submitted_run.jobs] == ["50_0", "50_1"]
     with pytest.raises(submitit.core.utils.UncompletedJobError, match="exited without recording a result"):
-        two.jobs[0].result()
+        submitted_run.jobs[0].result()
 
-    assert not two.wait()
+    assert not submitted_run.wait()
     run.finished.touch()
-    assert two.wait()
+    assert submitted_run.wait()
 
 
-def test_the_package_gives_submit_and_pays_for_it_only_then() -> None:
+def test_package_imports_submit_dependencies_lazily() -> None:
     code = (
         "import sys, launcher, launcher.cli\nassert not {'submitit', 'pydantic', 'rich', 'ssl'} & set(sys.modules)\n"
         "from launcher import submit, find\nassert 'torch' not in sys.modules\n"

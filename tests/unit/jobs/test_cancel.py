@@ -54,7 +54,7 @@ def test_cancel_needs_few_commands_after_many_replacements(
     assert len(fake_run.calls) < 10
 
 
-def test_every_job_of_a_run_is_cancelled(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_stops_every_array_of_the_run(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     run.register_array(61)
     fake_run.on("squeue", out="".join(f"{n}|{n}|0|RUNNING|w|N/A|(null)|main|None\n" for n in (50, 61, 62)))
@@ -65,7 +65,7 @@ def test_every_job_of_a_run_is_cancelled(run: RunDir, fake_run: FakeRun, monkeyp
     assert calls_of(fake_run, "scancel") == [("scancel", "50", "61")]
 
 
-def test_the_monitor_knows_who_has_cancelled_a_run(
+def test_cancel_records_the_user_for_the_monitor(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
@@ -84,7 +84,7 @@ def test_the_monitor_knows_who_has_cancelled_a_run(
 
 
 @pytest.fixture
-def saving(tmp_path: Path, fake_run: FakeRun) -> RunDir:
+def checkpointed_run(tmp_path: Path, fake_run: FakeRun) -> RunDir:
     """A run that saves checkpoints."""
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, saves=True, sums="tree"))
@@ -92,7 +92,7 @@ def saving(tmp_path: Path, fake_run: FakeRun) -> RunDir:
     return run
 
 
-def test_a_run_that_has_just_failed_does_not_come_back_after_its_cancel(
+def test_cancel_stops_a_failed_task_that_the_guardian_requeues(
     failed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "GUARDIAN_DELAY_SECONDS", 0.1)
@@ -100,88 +100,90 @@ def test_a_run_that_has_just_failed_does_not_come_back_after_its_cancel(
     states = iter(["PENDING", "CANCELLED"])
 
     def sleep(seconds: float) -> None:
-        assert failed_run.cancel_marker.exists(), "a task that starts at this moment ends by itself"
-        set_task_states(fake_run, next(states, "CANCELLED"))  # the guardian has not heard of the cancel
+        assert failed_run.cancel_marker.exists(), "a task that starts now must exit on its own"
+        set_task_states(fake_run, next(states, "CANCELLED"))  # The guardian has not seen the cancellation yet.
 
     monkeypatch.setattr("time.sleep", sleep)
-    told: list[str] = []
-    cancel.cancel(failed_run, Slurm(fake_run), told.append)
+    messages: list[str] = []
+    cancel.cancel(failed_run, Slurm(fake_run), messages.append)
 
     assert calls_of(fake_run, "scancel") == [("scancel", "50_0")]
-    assert told == ["tft-50 is cancelled"]
+    assert messages == ["tft-50 is cancelled"]
     assert load_run_state(failed_run).cancelled
 
 
-def test_a_run_that_trains_saves_its_state_before_it_is_cancelled(
-    saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_cancel_waits_for_a_final_checkpoint(
+    checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_task_states(fake_run, "RUNNING", "PENDING", "CONFIGURING", "COMPLETING")
-    told: list[str] = []
+    messages: list[str] = []
 
-    def ends(seconds: float) -> None:
-        assert saving.cancel_marker.exists()
+    def finish_tasks(seconds: float) -> None:
+        assert checkpointed_run.cancel_marker.exists()
         cancelled = [task for _, *tasks in calls_of(fake_run, "scancel") for task in tasks]
-        assert cancelled == ["50_1", "50_2", "50_3"], "they would begin to train again"
-        (saving.path / "checkpoint" / "step-7").mkdir(parents=True)
+        assert cancelled == ["50_1", "50_2", "50_3"], "these tasks would otherwise resume training"
+        (checkpointed_run.path / "checkpoint" / "step-7").mkdir(parents=True)
         set_task_states(fake_run, "COMPLETED", "CANCELLED")
 
-    monkeypatch.setattr("time.sleep", ends)
-    cancel.cancel(saving, Slurm(fake_run), told.append)
+    monkeypatch.setattr("time.sleep", finish_tasks)
+    cancel.cancel(checkpointed_run, Slurm(fake_run), messages.append)
 
-    assert told[-1].startswith("tft-50 is cancelled. Its state after step 7 is saved: ")
+    assert messages[-1].startswith("tft-50 is cancelled. Its state after step 7 is saved: ")
 
 
-def test_a_script_may_save_before_it_is_cancelled(
-    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cancel_gives_a_script_time_to_save(tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="train.py", sums="tree"))
     fake_run.on("scancel")
     set_task_states(fake_run, "RUNNING")
 
-    def ends(seconds: float) -> None:
-        assert mailbox.LEAVE_FILE in os.listdir(run.lease_dir(0)), "its launcher tells the ranks"
+    def finish_tasks(seconds: float) -> None:
+        assert mailbox.LEAVE_FILE in os.listdir(run.lease_dir(0)), "the launcher forwards the request to the ranks"
         assert not calls_of(fake_run, "scancel"), "Slurm would kill them after 30 seconds"
         set_task_states(fake_run, "COMPLETED")
 
-    monkeypatch.setattr("time.sleep", ends)
-    told: list[str] = []
-    cancel.cancel(run, Slurm(fake_run), told.append)
-    assert told[0].startswith("tft-50 has up to four minutes to save its state. To stop it immediately: ")
+    monkeypatch.setattr("time.sleep", finish_tasks)
+    messages: list[str] = []
+    cancel.cancel(run, Slurm(fake_run), messages.append)
+    assert messages[0].startswith("tft-50 has up to four minutes to save its state. To stop it immediately: ")
 
 
-def test_a_cancel_waits_though_slurm_does_not_always_answer(
-    saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+def test_cancel_keeps_waiting_after_squeue_timeout(
+    checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_task_states(fake_run, "RUNNING")
-    answers = iter(["", "COMPLETED"])
+    states = iter(["", "COMPLETED"])
 
     def sleep(seconds: float) -> None:
-        if state := next(answers):
+        if state := next(states):
             set_task_states(fake_run, state)
         else:
             fake_run.on("squeue", code=1, err="Socket timed out")
 
     monkeypatch.setattr("time.sleep", sleep)
-    cancel.cancel(saving, Slurm(fake_run), print)
+    cancel.cancel(checkpointed_run, Slurm(fake_run), print)
     assert calls_of(fake_run, "scancel") == [("scancel", "50")]
 
 
-def test_a_run_is_cancelled_on_a_full_disk(saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_works_on_a_full_disk(
+    checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     set_task_states(fake_run, "RUNNING")
     monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "COMPLETED"))
-    told: list[str] = []
+    messages: list[str] = []
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))  # no file takes a byte
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))  # Every write fails.
     try:
-        cancel.cancel(saving, Slurm(fake_run), told.append)
+        cancel.cancel(checkpointed_run, Slurm(fake_run), messages.append)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert saving.cancel_marker.exists(), "its groups are told to save: there may be room on another disk"
-    assert told[-1] == "tft-50 is cancelled"
+    assert checkpointed_run.cancel_marker.exists(), (
+        "the groups must still try to save, because checkpoints may be on another disk"
+    )
+    assert messages[-1] == "tft-50 is cancelled"
 
 
-def test_a_run_of_version_1_does_not_wait_for_a_last_save_that_it_does_not_know(
+def test_cancel_skips_final_checkpoint_for_version_1_run(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = Outputs(tmp_path).run_for_array(50)
@@ -197,11 +199,11 @@ def test_a_run_of_version_1_does_not_wait_for_a_last_save_that_it_does_not_know(
 
 
 @pytest.mark.parametrize(("state", "now"), [("RUNNING", True), ("PENDING", False)], ids=["told to", "nothing to save"])
-def test_a_run_can_be_cancelled_at_once(
-    saving: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, state: str, now: bool
+def test_cancel_skips_final_checkpoint_if_forced_or_pending(
+    checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, state: str, now: bool
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
     set_task_states(fake_run, state)
-    cancel.cancel(saving, Slurm(fake_run), print, now=now)
-    assert not saving.lease_dir(0).exists(), "no group is asked to save"
-    assert saving.cancel_marker.exists(), "a task that starts later exits"
+    cancel.cancel(checkpointed_run, Slurm(fake_run), print, now=now)
+    assert not checkpointed_run.lease_dir(0).exists(), "no group is asked to save"
+    assert checkpointed_run.cancel_marker.exists(), "a task that starts later exits"

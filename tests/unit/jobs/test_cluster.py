@@ -1,4 +1,4 @@
-"""Whether a run fits the cluster, and which reasons of Slurm do not pass."""
+"""Tests of checking a run against the cluster, and of classifying Slurm's pending reasons."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from tests.support.fake_commands import FakeRun
 
 @pytest.fixture
 def slurm(fake_run: FakeRun) -> Slurm:
-    """A cluster with a default partition without GPUs, as many have it."""
+    """A cluster whose default partition has no GPUs, which is common."""
     fake_run.on("sinfo", out="cpu*|c0|idle|(null)\ngpu|g0|idle|gpu:h100:8(S:0-1)\ngpu|g1|drain|gpu:h100:8\n")
     return Slurm(fake_run)
 
 
-def check(slurm: Slurm, **said: object) -> None:
-    cluster.check_cluster(resolve_settings(said, {}), {}, slurm)
+def check_options(slurm: Slurm, **options: object) -> None:
+    cluster.check_cluster(resolve_settings(options, {}), {}, slurm)
 
 
-def test_a_site_may_choose_the_partition(slurm: Slurm) -> None:
-    check(slurm)
+def test_check_cluster_accepts_default_partition_without_gpus(slurm: Slurm) -> None:
+    check_options(slurm)
 
 
 @pytest.mark.parametrize(
-    ("said", "words"),
+    ("options", "message"),
     [
         ({"partition": "cpu"}, "nodes of partition cpu have at most 0 GPUs, but the run requests 8"),
         ({"gpus_per_node": 16}, "nodes of this cluster have at most 8 GPUs, but the run requests 16"),
@@ -45,24 +45,24 @@ def test_a_site_may_choose_the_partition(slurm: Slurm) -> None:
         ({"time_limit": "1day"}, "invalid time limit '1day': write one day as 1-00:00:00"),
     ],
 )
-def test_what_the_cluster_has_not_is_named(slurm: Slurm, said: dict[str, object], words: str) -> None:
-    with pytest.raises(UsageError, match=words):
-        check(slurm, **said)
+def test_check_cluster_rejects_unavailable_resources(slurm: Slurm, options: dict[str, object], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        check_options(slurm, **options)
 
 
-def test_a_cluster_whose_slurm_knows_no_gpus_can_be_used(slurm: Slurm, fake_run: FakeRun) -> None:
+def test_cluster_without_gpu_gres_gets_a_warning(slurm: Slurm, fake_run: FakeRun) -> None:
     fake_run.on("sinfo", out="main*|n0|idle|(null)\nmain*|n1|idle|(null)\n")
     settings = resolve_settings({"replicas": 2}, {})
-    said = [*cluster.cluster_warnings(settings, cluster.check_cluster(settings, {}, slurm), slurm)]
-    assert said == [
+    warnings = [*cluster.cluster_warnings(settings, cluster.check_cluster(settings, {}, slurm), slurm)]
+    assert warnings == [
         "Slurm has no GPUs configured, so the replica groups request whole nodes and assume 8 GPUs per node"
     ]
     with pytest.raises(UsageError, match="have at most 0 GPUs"):
-        check(slurm, method="ddp")  # the groups on a node could not share its GPUs
+        check_options(slurm, method="ddp")  # the groups on a node could not share its GPUs
 
 
-def test_more_processes_than_gpus_are_refused_with_the_place_that_says_so(slurm: Slurm) -> None:
-    """Otherwise each replica group would call one node after the other unfit. `--dry-run` prints this variable."""
+def test_more_ranks_than_gpus_are_rejected_with_the_setting_source(slurm: Slurm) -> None:
+    """Otherwise every node would fail its health check. `--dry-run` prints this variable."""
     env = {"TFT_RANKS_PER_NODE": "8"}
     with pytest.raises(UsageError, match=r"is 8 \(\$TFT_RANKS_PER_NODE\), but the run requests 4 GPUs"):
         cluster.check_cluster(resolve_settings({"gpus_per_node": 4}, env), {}, slurm)
@@ -70,20 +70,20 @@ def test_more_processes_than_gpus_are_refused_with_the_place_that_says_so(slurm:
     cluster.check_cluster(resolve_settings({"method": "ddp", "gpus_per_node": 4}, env), {}, slurm)
 
 
-def test_a_plugin_of_the_site_may_know_other_names(slurm: Slurm, fake_run: FakeRun) -> None:
+def test_unknown_partition_is_accepted_with_a_job_submit_plugin(slurm: Slurm, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "show", "config", out="JobSubmitPlugins        = lua\n")
-    check(slurm, partition="auto")
+    check_options(slurm, partition="auto")
 
 
-def test_a_slurm_that_cannot_be_asked_is_no_empty_cluster(slurm: Slurm, fake_run: FakeRun) -> None:
+def test_check_cluster_raises_if_slurm_cannot_be_queried(slurm: Slurm, fake_run: FakeRun) -> None:
     with pytest.raises(UsageError, match="unset SLURM_CLUSTERS"):
         cluster.check_cluster(resolve_settings({}, {}), {"SLURM_CLUSTERS": "gpu"}, slurm)
     fake_run.on("sinfo", err="sinfo: fatal: Could not establish a configuration source", code=1)
     with pytest.raises(BlindError, match="in your sandbox shell"):
-        check(slurm)
+        check_options(slurm)
 
 
-def test_a_wrong_account_or_qos_is_named_with_the_right_ones(
+def test_invalid_account_or_qos_is_rejected_with_the_valid_choices(
     slurm: Slurm, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
@@ -91,47 +91,47 @@ def test_a_wrong_account_or_qos_is_named_with_the_right_ones(
     fake_run.on("scontrol", "show", "config", out="AccountingStorageEnforce = associations,limits,qos\n")
     fake_run.on("sacctmgr", out="llm|normal,high\nvision|normal\n")
     with pytest.raises(UsageError, match=r"account lm is not available .* llm, vision"):
-        check(slurm, account="lm")
+        check_options(slurm, account="lm")
     with pytest.raises(UsageError, match=r"qos high is not available .* normal"):
-        check(slurm, account="vision", qos="high")
-    check(slurm, account="LLM", qos="high,normal")  # one of several, since Slurm 24.11
+        check_options(slurm, account="vision", qos="high")
+    check_options(slurm, account="LLM", qos="high,normal")  # Slurm 24.11 and later accept a list.
     fake_run.on("sacctmgr", "--noheader", "--parsable2", "show", "user", out="Operator\n")
-    check(slurm, account="vision", qos="high")
+    check_options(slurm, account="vision", qos="high")
 
     fake_run.on("sacctmgr", code=1, err="Access/permission denied")
-    check(slurm, account="lm")
+    check_options(slurm, account="lm")
 
 
-def advice(slurm: Slurm, **said: object) -> str:
-    settings = resolve_settings({"partition": "gpu", "replicas": 1, **said}, {})
+def warnings_for(slurm: Slurm, **options: object) -> str:
+    settings = resolve_settings({"partition": "gpu", "replicas": 1, **options}, {})
     return "; ".join(cluster.cluster_warnings(settings, cluster.eligible_nodes(settings, slurm), slurm))
 
 
-def test_more_groups_than_nodes_are_named(slurm: Slurm) -> None:
-    assert advice(slurm) == ""
-    assert "can fit 1 replica group: 2 replica groups will wait" in advice(slurm, replicas=3)
+def test_more_groups_than_nodes_get_a_warning(slurm: Slurm) -> None:
+    assert warnings_for(slurm) == ""
+    assert "can fit 1 replica group: 2 replica groups will wait" in warnings_for(slurm, replicas=3)
 
 
-def test_a_short_time_limit_is_named_also_if_it_is_that_of_the_partition(slurm: Slurm, fake_run: FakeRun) -> None:
-    assert "the time limit is 20:00, " in advice(slurm, time_limit="20:00")
-    assert advice(slurm, time_limit="1:00:00") == ""
+def test_short_explicit_or_partition_time_limit_gets_a_warning(slurm: Slurm, fake_run: FakeRun) -> None:
+    assert "the time limit is 20:00, " in warnings_for(slurm, time_limit="20:00")
+    assert warnings_for(slurm, time_limit="1:00:00") == ""
     fake_run.on("scontrol", "--oneliner", out="PartitionName=gpu DefaultTime=00:15:00 MaxTime=1-00:00:00")
-    assert "the time limit of the partition is 00:15:00, " in advice(slurm)
+    assert "the time limit of the partition is 00:15:00, " in warnings_for(slurm)
     fake_run.on("scontrol", "--oneliner", out="PartitionName=gpu DefaultTime=NONE MaxTime=1-00:00:00")
-    assert advice(slurm) == ""
+    assert warnings_for(slurm) == ""
 
 
 @pytest.mark.parametrize(
     ("limit", "expected"),
     [("30", 30), ("30:30", 30.5), ("1:30:00", 90), ("1-12", 36 * 60), ("1-0:30:00", 1470), ("UNLIMITED", math.inf)]
-    + [(wrong, None) for wrong in ("1day", "", "24h", "1:2:3:4")],
+    + [(invalid, None) for invalid in ("1day", "", "24h", "1:2:3:4")],
 )
-def test_a_time_limit_is_read_as_slurm_reads_it(limit: str, expected: float | None) -> None:
+def test_time_limit_minutes_parses_slurm_formats(limit: str, expected: float | None) -> None:
     assert time_limit_minutes(limit) == expected
 
 
 @pytest.mark.parametrize(
-    ("reason", "is_final", "word"),
+    ("reason", "is_permanent", "advice"),
     [
         ("PartitionTimeLimit", True, "--time-limit"),
         ("AssocMaxWallDurationPerJobLimit", True, "--time-limit"),
@@ -152,17 +152,17 @@ def test_a_time_limit_is_read_as_slurm_reads_it(limit: str, expected: float | No
         ("uid 1000 not in group permitted to use this partition (gpu). groups allowed: llm", True, "--account"),
     ],
 )
-def test_a_reason_that_does_not_pass_comes_with_what_helps(reason: str, is_final: bool, word: str) -> None:
-    found = find_blocker(reason)
-    assert found is not None
-    assert (found.is_permanent, word in found.advice) == (is_final, True)
+def test_blocking_pending_reason_comes_with_advice(reason: str, is_permanent: bool, advice: str) -> None:
+    blocker = find_blocker(reason)
+    assert blocker is not None
+    assert (blocker.is_permanent, advice in blocker.advice) == (is_permanent, True)
 
 
 @pytest.mark.parametrize(
     "reason",
     ["None", "Priority", "Resources", "BeginTime", "Licenses", "ReqNodeNotAvail, UnavailableNodes:w1", "Prolog"],
 )
-def test_other_reasons_pass(reason: str) -> None:
+def test_transient_pending_reason_is_not_a_blocker(reason: str) -> None:
     assert find_blocker(reason) is None
     assert not is_aggregate_limit(reason)
 
@@ -171,14 +171,14 @@ def test_other_reasons_pass(reason: str) -> None:
     "reason",
     ["QOSMaxGRESPerUser", "QOSMaxJobsPerUserLimit", "AssocMaxJobsLimit", "AssocGrpGRES", "AssocGrpCPURunMinutesLimit"],
 )
-def test_a_group_may_wait_for_the_end_of_its_own_run(reason: str) -> None:
+def test_aggregate_limit_is_reported_only_while_other_groups_run(reason: str) -> None:
     jobs = [array_task(0, "RUNNING"), array_task(1, "PENDING", reason)]
     (finding,) = diagnose(Snapshot(state=training_state(), now=111.0, slurm=ClusterStatus(1.0, jobs)))
     assert "until this run finishes" in finding.message
     assert diagnose(Snapshot(state=training_state(), now=111.0, slurm=ClusterStatus(1.0, jobs[1:]))) == []
 
 
-def test_a_reason_of_one_partition_says_nothing_of_the_others(fake_run: FakeRun) -> None:
+def test_pending_reason_is_ignored_for_job_with_several_partitions(fake_run: FakeRun) -> None:
     fake_run.on("squeue", out="60|60|0|PENDING||N/A|(null)|h100,short|PartitionTimeLimit\n")
     slurm = Slurm(fake_run)
     cluster.wait_and_check_pending_reasons(slurm, 60, print)

@@ -1,4 +1,4 @@
-"""How long a run will take is said before it starts, with what the network costs and what helps."""
+"""Tests of the estimate of a run's duration and network cost that `submit` prints."""
 
 from __future__ import annotations
 
@@ -39,37 +39,39 @@ def _recent_nccl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport_choice, "library_versions", lambda: {"nvidia-nccl-cu13": "2.29.7"})
 
 
-def said(outputs: Path, training: PreflightResult = TRAINING, **more: Any) -> list[str]:
-    return list(describe_duration(resolve_settings({"outputs": str(outputs), "replicas": 8, **more}, {}), training))
+def estimate(outputs: Path, training: PreflightResult = TRAINING, **options: Any) -> list[str]:
+    return list(describe_duration(resolve_settings({"outputs": str(outputs), "replicas": 8, **options}, {}), training))
 
 
-def hours(line: str) -> list[float]:
-    """The durations that a line names."""
-    return [int(found[1]) + int(found[2]) / 60 for found in re.finditer(r"(\d+) h (\d+) min", line)]
+def parse_hours(line: str) -> list[float]:
+    """Return the durations in ``line``, in hours."""
+    return [int(match[1]) + int(match[2]) / 60 for match in re.finditer(r"(\d+) h (\d+) min", line)]
 
 
-def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None:
-    time, advice = said(tmp_path)
+def test_estimate_assumes_typical_networks_without_a_measurement(tmp_path: Path) -> None:
+    time, advice = estimate(tmp_path)
     assert "10.5 billion tokens take about 7 h 41 min over InfiniBand" in time
     assert "or 47 h 14 min over 100 Gbit/s Ethernet" in time
     assert "6,000 tokens/s on each of 64 GPUs (calculated" in time
     assert "over 100 Gbit/s Ethernet" in advice, "with overlap, InfiniBand needs no advice"
-    assert "--nodes-per-replica" not in advice, "no model can be shared over Ethernet"
-    assert said(tmp_path, overlap="off")[1] == (
+    assert "--nodes-per-replica" not in advice, "a model cannot be sharded over Ethernet"
+    assert estimate(tmp_path, overlap="off")[1] == (
         "the gradient exchange takes 12% of each step over InfiniBand: 4% with `-- --training.global_batch_size=448` "
         "(needs 160 GiB of host memory per node for gradient sums), or 6% with `--replicas 4 --nodes-per-replica 2`. "
         "With another batch size, adjust training.steps to keep the number of tokens"
     )
-    assert said(tmp_path, container="image.sif") == said(tmp_path, overlap="off")
+    assert estimate(tmp_path, container="image.sif") == estimate(tmp_path, overlap="off")
 
-    assert hours(said(tmp_path, replace(TRAINING, initial_step=10_000))[0])[0] == pytest.approx(7.68 / 2, abs=0.02)
-    assert "InfiniBand" not in said(tmp_path, replace(TRAINING, transport="gloo"))[0]
-    assert said(tmp_path, replace(TRAINING, typical_tokens_per_second=0.0)) == [], "nobody knows"
-    assert len(said(tmp_path, replicas=1)) == 1, "one group exchanges nothing"
+    assert parse_hours(estimate(tmp_path, replace(TRAINING, initial_step=10_000))[0])[0] == pytest.approx(
+        7.68 / 2, abs=0.02
+    )
+    assert "InfiniBand" not in estimate(tmp_path, replace(TRAINING, transport="gloo"))[0]
+    assert estimate(tmp_path, replace(TRAINING, typical_tokens_per_second=0.0)) == [], "the speed is unknown"
+    assert len(estimate(tmp_path, replicas=1)) == 1, "one group exchanges nothing"
 
 
 @pytest.mark.parametrize(
-    ("row", "place", "more"),
+    ("row", "network_index", "options"),
     [
         ("InfiniBand, 8 .{1,3} 400 Gbit/s", 0, {}),
         ("InfiniBand, with `--overlap off`", 0, {"overlap": "off"}),
@@ -78,16 +80,22 @@ def test_the_usual_networks_count_before_one_is_measured(tmp_path: Path) -> None
         ("Ethernet, 100 Gbit/s", 1, {}),
     ],
 )
-def test_it_is_the_formula_of_the_documents(tmp_path: Path, row: str, place: int, more: dict[str, str]) -> None:
+def test_estimate_matches_the_speedup_table_in_the_manual(
+    tmp_path: Path, row: str, network_index: int, options: dict[str, str]
+) -> None:
     (cells,) = re.findall(rf"^\| {row} \| (.*) \|$", (REPOSITORY / "docs/guides/network.md").read_text(), re.MULTILINE)
     training = replace(TRAINING, steps=10_000)
-    (alone,) = hours(said(tmp_path, training, replicas=1)[0])
-    times = [hours(said(tmp_path, training, replicas=nodes, **more)[0])[place] for nodes in (2, 4, 8)]
-    assert [alone / each for each in times] == pytest.approx([float(cell) for cell in cells.split(" | ")], abs=0.06)
+    (single_group_hours,) = parse_hours(estimate(tmp_path, training, replicas=1)[0])
+    times = [
+        parse_hours(estimate(tmp_path, training, replicas=nodes, **options)[0])[network_index] for nodes in (2, 4, 8)
+    ]
+    assert [single_group_hours / duration for duration in times] == pytest.approx(
+        [float(cell) for cell in cells.split(" | ")], abs=0.06
+    )
 
 
-def run_of(outputs: Path, number: int, *, settings: Any = LLAMA, groups: int = 8, **more: Any) -> None:
-    """An earlier run on InfiniBand."""
+def create_earlier_run(outputs: Path, number: int, *, settings: Any = LLAMA, groups: int = 8, **options: Any) -> None:
+    """Create a run that has recorded its speed over NCCL."""
     run = Outputs(outputs).run_for_array(number)
     run.create(
         replace(
@@ -101,34 +109,34 @@ def run_of(outputs: Path, number: int, *, settings: Any = LLAMA, groups: int = 8
         )
     )
     network = Event(t=1.0, kind="network", replica=0, fields={"transport": "nccl", "exchange": 0.1})
-    metrics = {"tokens_per_second": 3000.0, "busy_seconds": 2.0, "participants": groups, **more}
+    metrics = {"tokens_per_second": 3000.0, "busy_seconds": 2.0, "participants": groups, **options}
     append_events(run.events(0), network, Event(t=2.0, kind="metrics", replica=0, fields=metrics))
 
 
-def test_an_earlier_run_of_the_same_model_tells_its_speed(tmp_path: Path) -> None:
-    run_of(tmp_path, 5)
-    run_of(tmp_path, 6, settings={"model": {"flavor": "70B"}}, tokens_per_second=500.0)
-    line, advice = said(tmp_path, overlap="off")
+def test_estimate_uses_the_speed_of_an_earlier_run_of_the_same_model(tmp_path: Path) -> None:
+    create_earlier_run(tmp_path, 5)
+    create_earlier_run(tmp_path, 6, settings={"model": {"flavor": "70B"}}, tokens_per_second=500.0)
+    line, advice = estimate(tmp_path, overlap="off")
     assert "take about 15 h 10 min, with 3,000 tokens/s on each of 64 GPUs (measured in tft-5)" in line
     assert advice.startswith("the gradient exchange takes 26% of each step: ")
-    without_size = said(tmp_path, replace(TRAINING, parameters=0), overlap="off")
+    without_size = estimate(tmp_path, replace(TRAINING, parameters=0), overlap="off")
     assert without_size[0] == line
     assert without_size[1].startswith("the gradient exchange takes 26% of each step: ")
 
 
-def test_a_run_with_fewer_groups_tells_the_speed_of_its_gpus_and_of_its_network(tmp_path: Path) -> None:
-    """Two groups have needed 0.4 s to sum their gradients, and eight need 1.75 times as long."""
-    run_of(tmp_path, 5, groups=2)
-    line, advice = said(tmp_path, overlap="off")
+def test_estimate_extrapolates_from_a_run_with_fewer_groups(tmp_path: Path) -> None:
+    """Two groups needed 0.4 s to sum their gradients, and eight need 1.75 times as long."""
+    create_earlier_run(tmp_path, 5, groups=2)
+    line, advice = estimate(tmp_path, overlap="off")
     assert "4,096 tokens/s on each of 64 GPUs (measured in tft-5)" in line
-    assert hours(line) == [pytest.approx(20_000 * (2.0 + 0.7 + 0.018) / 3600, abs=0.02)]
+    assert parse_hours(line) == [pytest.approx(20_000 * (2.0 + 0.7 + 0.018) / 3600, abs=0.02)]
     assert advice.startswith("the gradient exchange takes 26% of each step: ")
 
 
 def test_earlier_run_with_another_transport_is_not_copied(tmp_path: Path) -> None:
-    run_of(tmp_path, 5)  # It used NCCL without overlap.
-    assert "(calculated" in said(tmp_path, replace(TRAINING, transport="gloo"))[0]
-    assert hours(said(tmp_path)[0]) == [pytest.approx(20_000 * (2.0 + 0.018) / 3600, abs=0.1)]
+    create_earlier_run(tmp_path, 5)  # It used NCCL without overlap.
+    assert "(calculated" in estimate(tmp_path, replace(TRAINING, transport="gloo"))[0]
+    assert parse_hours(estimate(tmp_path)[0]) == [pytest.approx(20_000 * (2.0 + 0.018) / 3600, abs=0.1)]
 
 
 @pytest.mark.parametrize(
@@ -162,7 +170,7 @@ def test_all_networks_get_one_suggested_batch_size_that_fits_the_groups(tmp_path
     sizes = {"samples_per_step": 8 * micro_batches, "tokens_per_step": 65_536 * micro_batches}
     training = replace(TRAINING, micro_batches=micro_batches, **sizes)  # type: ignore[arg-type]
     for groups in range(2, 9):
-        text = " ".join(said(tmp_path, training, replicas=groups, overlap="off"))
+        text = " ".join(estimate(tmp_path, training, replicas=groups, overlap="off"))
         (samples,) = set(re.findall(r"global_batch_size=(\d+)", text))
         assert int(samples) > training.samples_per_step
         assert int(samples) % (8 * groups) == 0

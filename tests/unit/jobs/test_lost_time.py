@@ -26,25 +26,27 @@ def read_percentages(output, label):
     return [float(number) for number in re.findall(r"([\d.]+)%", row)]
 
 
-def test_the_page_contains_both_generated_tables():
+def test_manual_contains_both_generated_tables():
     failures, totals = run_script().stdout.split("\n\n")
     assert failures in PAGE.read_text()
     assert totals in PAGE.read_text()
 
 
 @pytest.mark.release
-def test_the_page_contains_the_break_even_table():
+def test_manual_contains_the_break_even_table():
     assert run_script("--break-even").stdout in PAGE.read_text()
 
 
-def test_the_script_needs_no_installed_package(tmp_path):
+def test_cost_script_needs_no_installed_package(tmp_path):
     result = subprocess.run([sys.executable, "-I", "-S", SCRIPT], cwd=tmp_path, capture_output=True, timeout=60)
     assert result.returncode == 0, result.stderr
 
 
-def test_the_host_time_is_that_of_the_benchmark():
+def test_host_seconds_constant_matches_the_benchmark():
     results = json.loads((REPOSITORY / "benchmarks" / "results" / "step_cost.json").read_text())["groups"]
-    extra_ms = max(each["Built-in trainer"]["idle_ms"] - each["Plain HSDP"]["idle_ms"] for each in results.values())
+    extra_ms = max(
+        result["Built-in trainer"]["idle_ms"] - result["Plain HSDP"]["idle_ms"] for result in results.values()
+    )
     assert math.ceil(extra_ms) / 1000 == step_time.HOST_SECONDS
 
 
@@ -55,7 +57,7 @@ def test_replica_groups_on_64_gpus_stay_within_their_budget(batch_factor, limit)
 
 
 @pytest.mark.parametrize("flags", [["--failures=3000"], ["--queue=100000"], ["--ethernet=0.001", "--failures=500"]])
-def test_no_loss_exceeds_all_of_the_time(flags):
+def test_lost_time_stays_between_0_and_100_percent(flags):
     losses = [float(number) for number in re.findall(r"(-?[\d.]+)%", run_script("--gpus=16,256", *flags).stdout)]
     assert len(losses) == 30
     assert 0 <= min(losses) <= max(losses) <= 100
@@ -73,7 +75,7 @@ def test_gpus_that_an_uneven_layout_leaves_idle_count_as_lost():
     assert eight < 0.02 < 1 / 3 < six
 
 
-def test_the_script_explains_the_loss_of_an_uneven_batch():
+def test_cost_script_explains_the_loss_of_an_uneven_batch():
     output = run_script("--gpus=48").stdout
     assert read_percentages(output, "InfiniBand, default | Replica groups") == [34]
     assert "6 replica groups cannot share the default 8 micro-batches evenly" in output
@@ -86,12 +88,12 @@ def test_tuning_never_increases_a_loss():
             assert loss(scenario, is_tuned=True) <= loss(scenario)
 
 
-def test_the_page_quotes_the_cost_of_a_two_hour_queue():
+def test_manual_quotes_the_cost_of_a_two_hour_queue():
     assert read_percentages(run_script("--queue", "120").stdout, "--requeue")[-1] == 1.0
     assert "loses 1.0% with 256 GPUs" in " ".join(PAGE.read_text().split())
 
 
-def test_a_higher_failure_rate_costs_more():
+def test_higher_failure_rate_increases_lost_time():
     default, frequent = (run_script("--failures", rate).stdout for rate in ("3.8", "24"))
     for label in ("Manual", "--requeue"):
         assert read_percentages(frequent, label)[-1] > read_percentages(default, label)[-1]

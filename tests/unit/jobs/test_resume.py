@@ -16,12 +16,12 @@ from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
 
 
-def test_a_training_of_torchtitan_itself_goes_on_from_its_newest_checkpoint(tmp_path: Path) -> None:
+def test_resume_from_plain_torchtitan_folder_uses_latest_checkpoint(tmp_path: Path) -> None:
     for step in (4, 20):
         write_checkpoint(tmp_path / "checkpoint" / f"step-{step}", "layers.0.weight")
-    for named, step in (tmp_path, 20), (tmp_path / "checkpoint" / "step-4", 4):
-        found = resolve_run_settings({"flags": ["--training.steps=900"], "replicas": 2}, {}, "", str(named))
-        assert found.flags == [
+    for source, step in (tmp_path, 20), (tmp_path / "checkpoint" / "step-4", 4):
+        settings = resolve_run_settings({"flags": ["--training.steps=900"], "replicas": 2}, {}, "", str(source))
+        assert settings.flags == [
             f"--checkpoint.initial_load_path={tmp_path}/checkpoint/step-{step}",
             "--checkpoint.no_initial_load_model_only",
             "--training.steps=900",
@@ -32,7 +32,7 @@ def test_a_training_of_torchtitan_itself_goes_on_from_its_newest_checkpoint(tmp_
     assert ["--skip-steps has no effect" in line for line in warnings] == [True]
 
 
-def test_a_new_run_goes_on_from_the_newest_checkpoint_of_an_old_one(tmp_path: Path) -> None:
+def test_resume_inherits_settings_and_latest_checkpoint_of_the_run(tmp_path: Path) -> None:
     flags = ("--training.steps=500", "--checkpoint.enable")
     run = run_with_checkpoints(
         tmp_path,
@@ -41,11 +41,11 @@ def test_a_new_run_goes_on_from_the_newest_checkpoint_of_an_old_one(tmp_path: Pa
     )  # fmt: skip
     env = {"TFT_OUTPUTS": str(tmp_path), "TFT_EXTRA_ARGS": "--checkpoint.initial_load_path=/of/the/old/run"}
 
-    found = resolve_run_settings({"flags": ["--training.steps=900"]}, env, "h100", "50")
+    settings = resolve_run_settings({"flags": ["--training.steps=900"]}, env, "h100", "50")
 
-    assert (found.config, found.replicas, found.nodes_per_replica) == (run.config, 4, 2)
-    assert (found.local_world_size, found.partition, found.device) == (8, "h100", "cpu")
-    assert found.flags == [
+    assert (settings.config, settings.replicas, settings.nodes_per_replica) == (run.config, 4, 2)
+    assert (settings.local_world_size, settings.partition, settings.device) == (8, "h100", "cpu")
+    assert settings.flags == [
         *flags,
         env["TFT_EXTRA_ARGS"],
         f"--checkpoint.initial_load_path={run.path}/checkpoint/step-100",
@@ -54,82 +54,85 @@ def test_a_new_run_goes_on_from_the_newest_checkpoint_of_an_old_one(tmp_path: Pa
     ]
     assert resolve_run_settings({"replicas": 6}, env, "", "tft-50").replicas == 6
 
-    with pytest.raises(UsageError, match="add --nodes-per-replica 1"):  # nobody has typed the number of the old run
-        local.start_local_run(found, env, print)
+    with pytest.raises(UsageError, match="add --nodes-per-replica 1"):  # The node count is inherited from the old run.
+        local.start_local_run(settings, env, print)
     assert resolve_run_settings({"nodes_per_replica": 1}, env, "", "50").nodes_per_replica == 1
 
 
 @pytest.mark.parametrize(
-    ("named", "step"), [("checkpoint/step-50", 50), ("checkpoint/step-50/", 50), ("checkpoint", 100), ("", 100)]
+    ("source", "step"), [("checkpoint/step-50", 50), ("checkpoint/step-50/", 50), ("checkpoint", 100), ("", 100)]
 )
-def test_a_run_goes_on_from_the_folder_of_a_checkpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str, step: int
+def test_resume_accepts_a_run_or_checkpoint_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, step: int
 ) -> None:
     run = run_with_checkpoints(tmp_path, MANIFEST)
     write_checkpoint(run.checkpoints / "step-50")
     monkeypatch.chdir(run.path)
-    for name in (f"{run.path}/{named}", named or "."):
-        found = resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", name)
-        assert f"--checkpoint.initial_load_path={run.checkpoints}/step-{step}" in found.flags
+    for name in (f"{run.path}/{source}", source or "."):
+        settings = resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", name)
+        assert f"--checkpoint.initial_load_path={run.checkpoints}/step-{step}" in settings.flags
 
 
-def test_a_run_without_a_checkpoint_cannot_be_continued(run: RunDir, tmp_path: Path) -> None:
+def test_resume_rejects_run_without_checkpoint(run: RunDir, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"checkpoint\.enable is not set"):
         resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
 
-def test_a_script_goes_on_from_its_own_checkpoints(tmp_path: Path) -> None:
+def test_resume_rejects_script_run(tmp_path: Path) -> None:
     Outputs(tmp_path).run_for_array(50).create(replace(MANIFEST, script="my_train.py", config=""))
     with pytest.raises(UsageError, match=r"my_train\.py manages its own checkpoints\. To resume, submit it again"):
         resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
 
-def test_steps_keep_their_size_on_another_number_of_gpus(tmp_path: Path) -> None:
+def test_resume_keeps_the_global_batch_size(tmp_path: Path) -> None:
     config = tmp_path / "c.toml"
     config.write_text("[training]\nseq_len = 128\n")
     run_with_checkpoints(tmp_path, replace(MANIFEST, micro_batches=8, tokens_per_step=2048), config)
 
-    found = resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
+    settings = resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
-    assert found.flags[0] == "--training.global_batch_size=16"
+    assert settings.flags[0] == "--training.global_batch_size=16"
 
 
-def test_a_run_that_goes_on_has_a_rank_for_each_gpu(tmp_path: Path) -> None:
+def test_resume_uses_one_rank_per_gpu_of_the_new_nodes(tmp_path: Path) -> None:
     run_with_checkpoints(tmp_path, replace(MANIFEST, ranks_per_group=8))
     assert resolve_run_settings({"gpus_per_node": 4}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50").local_world_size == 4
 
 
-def test_a_new_run_begins_with_published_weights_and_their_tokenizer(tmp_path: Path) -> None:
+def test_initial_weights_are_loaded_with_their_tokenizer(tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").touch()
-    begins = [f"--checkpoint.initial_load_path={tmp_path}", "--checkpoint.initial_load_model_only"]
+    load_flags = [f"--checkpoint.initial_load_path={tmp_path}", "--checkpoint.initial_load_model_only"]
     assert resolve_run_settings({"flags": "--training.steps=9"}, {}, "", weights=tmp_path).flags == [
-        *begins,
+        *load_flags,
         "--training.steps=9",
     ]
 
     (tmp_path / "tokenizer.json").touch()
-    assert resolve_run_settings({}, {}, "", weights=tmp_path).flags == [*begins, f"--model.hf_assets_path={tmp_path}"]
+    assert resolve_run_settings({}, {}, "", weights=tmp_path).flags == [
+        *load_flags,
+        f"--model.hf_assets_path={tmp_path}",
+    ]
 
 
-def test_a_last_layer_of_its_own_is_not_lost(tmp_path: Path) -> None:
-    """The checkpoint of a run has one, and the configuration of the next says that it is the embeddings."""
+def test_checkpoint_with_output_layer_disables_tied_embeddings(tmp_path: Path) -> None:
+    """The checkpoint has a separate output layer, which the new config would replace with the embeddings."""
     checkpoint = tmp_path / "step-5"
     write_checkpoint(checkpoint, "model.output.weight")
     config = tmp_path / "c.toml"
-    off = "--model.sizes.no_tied_embeddings"
-    for tied, expected in (("true", off), ("false", "--checkpoint.initial_load_model_only")):
+    untie_flag = "--model.sizes.no_tied_embeddings"
+    for tied, expected in (("true", untie_flag), ("false", "--checkpoint.initial_load_model_only")):
         config.write_text(f"[model.sizes]\ntied_embeddings = {tied}\n")
         assert resolve_run_settings({"config": config}, {}, "", weights=checkpoint).flags[-1] == expected
 
     config.write_text(f"[checkpoint]\ninitial_load_path = '{checkpoint}'\n[model.sizes]\ntied_embeddings = true\n")
-    assert resolve_run_settings({"config": config}, {}, "").flags == [off]
+    assert resolve_run_settings({"config": config}, {}, "").flags == [untie_flag]
 
 
-def test_a_folder_without_weights_is_refused(tmp_path: Path) -> None:
+def test_weights_folder_without_weights_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"no weights in .*; specify a folder"):
         resolve_run_settings({}, {}, "", weights=tmp_path)
 
 
-def test_a_run_that_goes_on_has_its_weights(tmp_path: Path) -> None:
+def test_resume_cannot_be_combined_with_initial_weights(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot be combined with --from"):
         resolve_run_settings({}, {}, "", "50", weights=tmp_path)

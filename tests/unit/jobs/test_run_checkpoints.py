@@ -14,7 +14,7 @@ from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
 
 
-def test_the_address_of_a_checkpoint_names_its_run_and_its_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_url_is_split_into_run_and_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "launcher.checkpoints.storage.download.download_run", lambda outputs, address, echo, step: (address, step)
     )
@@ -26,7 +26,7 @@ def test_the_address_of_a_checkpoint_names_its_run_and_its_step(monkeypatch: pyt
         assert find_or_download_run(Outputs(Path()), address, None, print) == ("s3://lake/tft-50", step)
 
 
-def test_a_checkpoint_is_chosen_by_its_step(tmp_path: Path) -> None:
+def test_find_checkpoint_selects_by_step(tmp_path: Path) -> None:
     run = run_with_checkpoints(tmp_path, MANIFEST)
     assert find_checkpoint(run, 20).name == "step-20"
     with pytest.raises(UsageError, match=r"available steps are 20, 100$"):
@@ -34,38 +34,40 @@ def test_a_checkpoint_is_chosen_by_its_step(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def damaged(run: RunDir) -> RunDir:
-    """A run with two checkpoints, of which the newer one is damaged."""
+def corrupt_run(run: RunDir) -> RunDir:
+    """A run with two checkpoints, of which the latest is corrupt."""
     for step in (1, 2):
         write_checkpoint(run.path / "checkpoint" / f"step-{step}")
     (run.path / "checkpoint/step-2/__0_0.distcp").write_bytes(bytes(3))
     return run
 
 
-def test_a_damaged_checkpoint_is_named_and_the_one_before_is_taken(damaged: RunDir) -> None:
-    said: list[str] = []
-    assert find_checkpoint(damaged, echo=said.append).name == "step-1"
-    why = f"{damaged.path}/checkpoint/step-2 is corrupt: shard __0_0.distcp has 3 bytes, expected 5"
-    assert said == [f"{why}. Using step-1 instead"]
+def test_find_checkpoint_reports_and_skips_corrupt_latest_checkpoint(corrupt_run: RunDir) -> None:
+    messages: list[str] = []
+    assert find_checkpoint(corrupt_run, echo=messages.append).name == "step-1"
+    reason = f"{corrupt_run.path}/checkpoint/step-2 is corrupt: shard __0_0.distcp has 3 bytes, expected 5"
+    assert messages == [f"{reason}. Using step-1 instead"]
 
 
-def test_a_damaged_checkpoint_that_was_chosen_is_refused(damaged: RunDir) -> None:
+def test_find_checkpoint_rejects_requested_corrupt_checkpoint(corrupt_run: RunDir) -> None:
     with pytest.raises(UsageError, match="has 3 bytes, expected 5"):
-        find_checkpoint(damaged, 2)
+        find_checkpoint(corrupt_run, 2)
 
 
-def test_if_all_checkpoints_are_damaged_each_is_named(damaged: RunDir) -> None:
-    (damaged.path / "checkpoint/step-1/.metadata").write_bytes(b"x")
+def test_find_checkpoint_lists_all_checkpoints_if_none_is_intact(corrupt_run: RunDir) -> None:
+    (corrupt_run.path / "checkpoint/step-1/.metadata").write_bytes(b"x")
     with pytest.raises(UsageError, match=r"no intact checkpoint: .*step-2.*; .*step-1.*"):
-        find_checkpoint(damaged)
+        find_checkpoint(corrupt_run)
 
 
-def test_a_disk_that_does_not_answer_is_no_damage(damaged: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rank would give the checkpoint another name, and train all steps since the one before it again."""
+def test_find_checkpoint_does_not_treat_io_error_as_corruption(
+    corrupt_run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a rank would rename the checkpoint and repeat all steps since the previous one."""
 
     def fail(path: Path, mode: str) -> None:
         raise OSError(5, "Input/output error", str(path))
 
     monkeypatch.setattr(Path, "open", fail)
     with pytest.raises(OSError, match=r"Input/output error: .*step-2/\.metadata"):
-        find_checkpoint(damaged)
+        find_checkpoint(corrupt_run)

@@ -25,7 +25,7 @@ from tests.support.slurm_queue import QUEUED_ARRAYS_QUERY, calls_of, failed_run,
 __all__ = ["failed_run"]
 
 
-def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
+def test_run_with_deleted_folder_can_be_listed_and_cancelled(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
@@ -35,17 +35,17 @@ def test_a_run_whose_folder_was_deleted_is_listed_and_cancelled(
     fake_run.on("scancel")
     outputs = Outputs(tmp_path / "outputs")
     slurm = Slurm(fake_run)
-    told: list[str] = []
+    messages: list[str] = []
 
     assert [run.name for run in runs.active_runs(outputs, slurm)] == ["tft-50"]
     assert [row[0] for row in runs.run_table_rows(runs.active_runs(outputs, slurm))] == ["RUN", "tft-50"]
 
-    cancel.cancel(runs.find_run_or_active(outputs, "50", slurm), slurm, told.append)
+    cancel.cancel(runs.find_run_or_active(outputs, "50", slurm), slurm, messages.append)
     assert calls_of(fake_run, "scancel") == [("scancel", "50")]
-    assert told == ["tft-50 is cancelled"]
+    assert messages == ["tft-50 is cancelled"]
 
 
-def test_the_latest_run_is_not_the_one_with_the_latest_replacement(
+def test_queued_runs_are_ordered_by_creation_not_by_latest_job(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(REPOSITORY)
@@ -59,56 +59,60 @@ def test_the_latest_run_is_not_the_one_with_the_latest_replacement(
 
 
 @pytest.fixture
-def old(run: RunDir, tmp_path: Path) -> RunDir:
-    """An older run beside it, which has ended."""
+def ended_run(run: RunDir, tmp_path: Path) -> RunDir:
+    """An older run in the same output directory that has ended."""
     old = Outputs(tmp_path).run_for_array(40)
     old.create(replace(MANIFEST, run="tft-40", sync_every=10, steps=100))
     return old
 
 
-def test_without_a_name_the_only_live_run_is_meant(run: RunDir, old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
+def test_run_name_defaults_to_the_only_active_run(
+    run: RunDir, ended_run: RunDir, fake_run: FakeRun, tmp_path: Path
+) -> None:
     set_task_states(fake_run, "RUNNING", "PENDING")
     assert runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run)) == run
-    assert runs.find_run_or_active(Outputs(tmp_path), "40", Slurm(fake_run)) == old
+    assert runs.find_run_or_active(Outputs(tmp_path), "40", Slurm(fake_run)) == ended_run
 
 
-def test_the_list_has_the_groups_and_the_steps_of_a_run(run: RunDir, old: RunDir) -> None:
+def test_run_table_shows_groups_and_steps(run: RunDir, ended_run: RunDir) -> None:
     assert list(runs.run_table_rows([run]))[1][2:] == ("0 of 2", "0", "STARTING")
-    assert list(runs.run_table_rows([old]))[1][3] == "0 of 100", "steps, and not syncs"
+    assert list(runs.run_table_rows([ended_run]))[1][3] == "0 of 100", "the table counts steps, not syncs"
 
 
 @pytest.mark.parametrize(
-    ("queued", "words"),
+    ("queued", "message"),
     [("50\n40\n", r"specify a run.* tft-50, tft-40|specify a run.* tft-40, tft-50"), ("", "no run is active")],
 )
-def test_without_a_name_there_must_be_one_live_run(
-    old: RunDir, fake_run: FakeRun, tmp_path: Path, queued: str, words: str
+def test_run_name_is_required_unless_exactly_one_run_is_active(
+    ended_run: RunDir, fake_run: FakeRun, tmp_path: Path, queued: str, message: str
 ) -> None:
     set_task_states(fake_run, "RUNNING", "PENDING")
     fake_run.on(*QUEUED_ARRAYS_QUERY, out=queued)
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=message):
         runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
 
-def test_which_run_is_meant_is_not_known_without_slurm(old: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
+def test_default_run_lookup_raises_if_slurm_is_unreachable(
+    ended_run: RunDir, fake_run: FakeRun, tmp_path: Path
+) -> None:
     fake_run.on(*QUEUED_ARRAYS_QUERY, err="fatal: Could not establish a configuration source", code=1)
     with pytest.raises(BlindError, match=r"configuration source.* in your sandbox shell"):
         runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
 
-def test_a_run_without_slurm_is_meant_where_slurm_does_not_answer(
-    old: RunDir, fake_run: FakeRun, tmp_path: Path
+def test_default_run_is_the_local_run_if_slurm_is_unreachable(
+    ended_run: RunDir, fake_run: FakeRun, tmp_path: Path
 ) -> None:
     fake_run.on(*QUEUED_ARRAYS_QUERY, err="fatal: Could not establish a configuration source", code=1)
-    here = Outputs(tmp_path).run_for_array(30)
-    here.path.mkdir()
-    with acquire_lock(here.local_lock):  # type: ignore[union-attr]
-        assert runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run)) == here, (
+    local_run = Outputs(tmp_path).run_for_array(30)
+    local_run.path.mkdir()
+    with acquire_lock(local_run.local_lock):  # type: ignore[union-attr]
+        assert runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run)) == local_run, (
             "the others may be old runs of a cluster"
         )
 
 
-def test_a_run_that_is_about_to_start_again_is_active(failed_run: RunDir, fake_run: FakeRun) -> None:
+def test_failed_run_counts_as_active_while_it_may_be_requeued(failed_run: RunDir, fake_run: FakeRun) -> None:
     outputs = Outputs(failed_run.path.parent.parent)
     assert runs.find_run_or_active(outputs, "", Slurm(fake_run)) == failed_run
 

@@ -1,4 +1,4 @@
-"""What a person can do with a run, a folder or a lighthouse of somebody else."""
+"""Tests of commands that are applied to another user's run or folder."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TASK = "50|50|0|RUNNING|worker-0|N/A|(null)|main|None\n"
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
-    """Alice has submitted it. The user of the test is Bob."""
+    """A run that Alice submitted. The current user is Bob."""
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, submitted_by="alice"))
     owner = run.path.stat().st_uid
@@ -40,7 +40,9 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     return run
 
 
-def test_a_file_system_may_name_one_owner_for_all_users(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_owner_uses_the_submitter_name_if_file_owners_are_squashed(
+    run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert run.other_owner == "alice"
     monkeypatch.setattr(getpass, "getuser", lambda: "alice")
     assert run.other_owner == ""
@@ -49,8 +51,8 @@ def test_a_file_system_may_name_one_owner_for_all_users(run: RunDir, monkeypatch
 # -- Slurm -----------------------------------------------------------------------------------
 
 
-def test_what_slurm_refuses_leaves_no_trace_in_the_run(run: RunDir, fake_run: FakeRun) -> None:
-    """Its guardian would take it for cancelled."""
+def test_rejected_cancel_or_scale_leaves_run_folder_unchanged(run: RunDir, fake_run: FakeRun) -> None:
+    """Otherwise the guardian would treat the run as cancelled."""
     fake_run.on("squeue", out=TASK)
     fake_run.on("scontrol", "update", err="50_0: Invalid user id\n", code=1)
     before = sorted(run.path.iterdir())
@@ -62,8 +64,8 @@ def test_what_slurm_refuses_leaves_no_trace_in_the_run(run: RunDir, fake_run: Fa
     assert sorted(run.path.iterdir()) == before
 
 
-def test_without_a_name_a_command_takes_no_run_of_another_user(run: RunDir, fake_run: FakeRun) -> None:
-    """A coordinator could cancel it."""
+def test_run_name_never_defaults_to_another_users_run(run: RunDir, fake_run: FakeRun) -> None:
+    """A coordinator could cancel that run by accident."""
     fake_run.on("squeue")
     fake_run.on("squeue", "--all", "--noheader", "--format=%F|%o", out="50\n")
     outputs = Outputs(run.path.parent.parent)
@@ -71,7 +73,7 @@ def test_without_a_name_a_command_takes_no_run_of_another_user(run: RunDir, fake
         runs.find_run_or_active(outputs, "", Slurm(fake_run))
 
 
-def test_a_coordinator_cancels_the_run_of_another_user(
+def test_coordinator_can_cancel_another_users_run(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
@@ -83,7 +85,7 @@ def test_a_coordinator_cancels_the_run_of_another_user(
     assert ("scancel", "50") in fake_run.calls
 
 
-def test_a_run_whose_jobs_are_hidden_has_not_ended(run: RunDir, fake_run: FakeRun) -> None:
+def test_jobs_hidden_by_private_data_raise_instead_of_appearing_ended(run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("squeue", code=1, err="slurm_load_jobs error: Invalid job id specified\n")
     fake_run.on("scontrol", "show", "config", out="PrivateData             = jobs,usage\n")
     with pytest.raises(BlindError, match="Slurm shows the jobs of alice only to alice"):
@@ -97,46 +99,46 @@ def test_a_run_whose_jobs_are_hidden_has_not_ended(run: RunDir, fake_run: FakeRu
 
 
 @pytest.fixture
-def closed(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> RunDir:
-    """Alice has the umask 077. (The tests may run as root, to whom no folder is closed.)"""
+def unreadable_run(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> RunDir:
+    """A run that Alice created with umask 077. The errors are simulated, because the tests may run as root."""
 
-    def refusing(real: Callable[..., Any], what: Path) -> Callable[..., Any]:
-        def call(path: Any = ".", **details: Any) -> Any:
-            if isinstance(path, str | Path) and Path(path).is_relative_to(what):
+    def deny_access(real: Callable[..., Any], denied_path: Path) -> Callable[..., Any]:
+        def call(path: Any = ".", **kwargs: Any) -> Any:
+            if isinstance(path, str | Path) and Path(path).is_relative_to(denied_path):
                 raise PermissionError(13, "Permission denied", str(path))
-            return real(path, **details)
+            return real(path, **kwargs)
 
         return call
 
-    monkeypatch.setattr(os, "listdir", refusing(os.listdir, run.path))
+    monkeypatch.setattr(os, "listdir", deny_access(os.listdir, run.path))
     for name in (run.local_lock, run.groups):
-        monkeypatch.setattr(os, "stat", refusing(os.stat, name))
+        monkeypatch.setattr(os, "stat", deny_access(os.stat, name))
     return run
 
 
-def test_a_closed_run_does_not_hide_the_others(closed: RunDir, fake_run: FakeRun) -> None:
+def test_active_runs_lists_an_unreadable_run(unreadable_run: RunDir, fake_run: FakeRun) -> None:
     fake_run.on("squeue")
     fake_run.on("squeue", "--all", "--noheader", "--format=%F|%o", out="50\n")
-    outputs = Outputs(closed.path.parent.parent)
+    outputs = Outputs(unreadable_run.path.parent.parent)
     assert [run.name for run in runs.active_runs(outputs, Slurm(fake_run))] == ["tft-50"]
 
 
-def test_a_closed_run_is_not_taken_for_one_that_waits(closed: RunDir, fake_run: FakeRun) -> None:
+def test_wait_for_run_start_raises_for_unreadable_run(unreadable_run: RunDir, fake_run: FakeRun) -> None:
     with pytest.raises(PermissionError):
-        wait_for_run_start(closed, echo=print, slurm=Slurm(fake_run))
+        wait_for_run_start(unreadable_run, echo=print, slurm=Slurm(fake_run))
 
 
-def test_a_refusal_names_who_can_help(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_error_hint_names_the_owner(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     error = PermissionError(13, "Permission denied", str(run.path / "report.html"))
     monkeypatch.setattr(pwd, "getpwuid", lambda uid: SimpleNamespace(pw_name=f"user {uid}"))
     with monkeypatch.context() as patch:
         patch.setattr(Path, "stat", lambda path: SimpleNamespace(st_uid=4711))
-        told = owner_hint(error)
-    assert told.startswith(". It belongs to user 4711, who can share it")
+        hint = owner_hint(error)
+    assert hint.startswith(". It belongs to user 4711, who can share it")
     assert owner_hint(FileNotFoundError(2, "No such file or directory", "x")) == ""
 
 
-def test_the_report_of_a_run_in_which_nobody_else_writes_is_here(
+def test_report_of_read_only_run_is_written_to_working_directory(
     recorded_run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -145,7 +147,7 @@ def test_the_report_of_a_run_in_which_nobody_else_writes_is_here(
     assert Path("tft-5183502.html").is_file()
 
 
-def test_an_export_that_cannot_be_written_is_refused_at_once(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_export_to_unwritable_folder_is_rejected_early(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     write_checkpoint(run.checkpoints / "step-7")
     run.config.touch()
     monkeypatch.setattr(os, "access", lambda path, mode: False)
@@ -153,7 +155,7 @@ def test_an_export_that_cannot_be_written_is_refused_at_once(run: RunDir, monkey
         run_checkpoints.export_checkpoint(run_checkpoints.NamedCheckpoint(run.checkpoints / "step-7", None), None)
 
 
-def test_a_closed_folder_is_no_problem_of_the_network() -> None:
+def test_permission_error_is_not_reported_as_hub_error() -> None:
     with pytest.raises(PermissionError), translate_hub_errors("meta-llama/Llama-3.1-8B"):
         raise PermissionError(13, "Permission denied", "outputs/assets/Llama-3.1-8B")
 
@@ -161,7 +163,7 @@ def test_a_closed_folder_is_no_problem_of_the_network() -> None:
 # -- Weights & Biases ------------------------------------------------------------------------
 
 
-def test_who_only_watches_gets_no_alerts_in_place_of_the_owner(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_alerts_are_sent_only_for_the_owner(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     senders: list[RunDir] = []
 
     def sender(run: RunDir, echo: object) -> SimpleNamespace:

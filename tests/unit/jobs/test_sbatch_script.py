@@ -17,24 +17,24 @@ from launcher.jobs.sbatch_script import (
 from launcher.settings import resolve_settings
 
 
-def test_slurm_gets_the_job_script_with_one_line_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its own lines win over those of this kit, and options over its lines. The launcher knows all other options."""
+def test_wrap_job_script_adds_defaults_and_one_launcher_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The script's directives override the launcher's defaults, and options override the directives."""
     monkeypatch.chdir(tmp_path)
     text = "#!/bin/bash\n#SBATCH -J train.sh\n#SBATCH --time=10\n\nsrun a\n"
     Path("job.sh").write_text(text)
-    typed = {"partition": "gpu", "gpus_per_node": 2, "on_alert": "mail me"}
-    settings = resolve_settings(typed, {}, "")
-    assert sbatch_flags_for(settings, typed) == ["--partition=gpu", "--gpus-per-node=2"]
-    script = wrap_job_script(["bash", "job.sh", "x"], text, settings, typed)
-    begin, *usual, name, limit, _, added, command = script.splitlines()
-    assert [begin, name, limit, command] == [text.splitlines()[number] for number in (0, 1, 2, 4)]
-    assert "#SBATCH --requeue" in usual
+    options = {"partition": "gpu", "gpus_per_node": 2, "on_alert": "mail me"}
+    settings = resolve_settings(options, {}, "")
+    assert sbatch_flags_for(settings, options) == ["--partition=gpu", "--gpus-per-node=2"]
+    script = wrap_job_script(["bash", "job.sh", "x"], text, settings, options)
+    shebang, *default_directives, name, limit, _, added, command = script.splitlines()
+    assert [shebang, name, limit, command] == [text.splitlines()[number] for number in (0, 1, 2, 4)]
+    assert "#SBATCH --requeue" in default_directives
     assert "'TFT_ON_ALERT=mail me'" in added
     assert added.partition("; else")[0].endswith('run --requeue --script "$0" -- bash job.sh x')
 
 
 @pytest.mark.parametrize(
-    ("line", "begin", "has_lines"),
+    ("line", "header", "has_directives"),
     [
         ("bash job.sh", "#!/bin/bash\n# a comment\n\n#SBATCH --time=10\n", True),
         ("bash -x job.sh", "#SBATCH --time=10\n", True),
@@ -45,16 +45,16 @@ def test_slurm_gets_the_job_script_with_one_line_more(tmp_path: Path, monkeypatc
         ("torchrun --nnodes 2 job.sh", "#SBATCH --time=10\n", False),
     ],
 )
-def test_a_job_script_has_lines_that_sbatch_reads(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, begin: str, has_lines: bool
+def test_read_sbatch_script_detects_only_effective_directives(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, header: str, has_directives: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("job.sh").write_text(f"{begin}true\n")
-    assert bool(read_sbatch_script(line.split())) is has_lines
+    Path("job.sh").write_text(f"{header}true\n")
+    assert bool(read_sbatch_script(line.split())) is has_directives
 
 
 @pytest.mark.parametrize(
-    ("lines", "command", "is_on_each"),
+    ("lines", "command", "expected"),
     [
         ("--nodes=2", "torchrun --nnodes 2 train.py", True),
         ("-N 2", "accelerate launch \\\n  --num_machines=2 train.py", True),
@@ -65,10 +65,10 @@ def test_a_job_script_has_lines_that_sbatch_reads(
         ("--nodes=1k", "torchrun --nnodes 1000 train.py", False),
     ],
 )
-def test_this_kit_starts_a_torchrun_that_nothing_else_starts_on_the_other_nodes(
-    lines: str, command: str, is_on_each: bool
+def test_script_runs_on_each_node_only_for_multi_node_launch_without_srun(
+    lines: str, command: str, expected: bool
 ) -> None:
-    assert runs_on_each_node(f"#!/bin/bash\n#SBATCH {lines}\n{command}\n", ()) is is_on_each
+    assert runs_on_each_node(f"#!/bin/bash\n#SBATCH {lines}\n{command}\n", ()) is expected
 
 
 def test_an_indented_comment_does_not_end_the_directives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,6 +85,6 @@ def test_an_unmatched_quote_in_a_directive_is_a_usage_error() -> None:
         per_node_settings("#!/bin/bash\n#SBATCH --job-name=bob's\ntrue\n", ())
 
 
-def test_an_array_is_refused_where_this_kit_starts_the_script_on_each_node() -> None:
+def test_job_array_is_rejected_if_script_runs_on_each_node() -> None:
     with pytest.raises(UsageError, match="requests a job array"):
         per_node_settings("#!/bin/bash\n#SBATCH -N 2 -a 0-3\ntorchrun --nnodes 2 a.py\n", ())

@@ -1,4 +1,4 @@
-"""Listing, scaling and cancelling submitted runs."""
+"""Tests of adding, removing and moving the replica groups of a submitted run."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from tests.support.slurm_queue import calls_of, failed_run, set_task_states
 __all__ = ["failed_run"]
 
 
-RECORD = {
+SUBMISSION = {
     "flags": ["--array=0-1", "--partition=p", "--dependency=x"],
     "job": ["slurm/replica-group.sbatch", "mine.py", "--its flag"],
     "environment": {"TFT_DEVICE": "cpu", "TORCHFT_LIGHTHOUSE": "http://old:1"},
 }
 
 
-def events(run: RunDir) -> list[tuple[str, object]]:
-    found = (json.loads(path.read_text()) for path in sorted(run.path.glob("command.*.jsonl")))
-    return [(event["kind"], event.get("replicas")) for event in found]
+def command_events(run: RunDir) -> list[tuple[str, object]]:
+    recorded = (json.loads(path.read_text()) for path in sorted(run.path.glob("command.*.jsonl")))
+    return [(event["kind"], event.get("replicas")) for event in recorded]
 
 
 def submissions(fake_run: FakeRun) -> list[tuple[str, ...]]:
@@ -45,36 +45,38 @@ def submissions(fake_run: FakeRun) -> list[tuple[str, ...]]:
 
 
 @pytest.fixture
-def environment(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """Of the newest submission."""
-    found: dict[str, str] = {}
+def sbatch_env(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """The environment of the latest submission."""
+    captured_env: dict[str, str] = {}
 
     def slurm_with(env: Mapping[str, str], folder: str | None) -> Slurm:
-        found.update(env)
+        captured_env.update(env)
         return Slurm(fake_run)
 
     monkeypatch.setattr(new_tasks, "Slurm", slurm_with)
     fake_run.on("sbatch", out="61\n")
-    return found
+    return captured_env
 
 
-def test_a_run_grows_by_a_job_with_the_same_flags(run: RunDir, fake_run: FakeRun, environment: dict[str, str]) -> None:
-    run.submission.write_text(json.dumps(RECORD))
-    set_task_states(fake_run, "RUNNING", "RUNNING")
-    told: list[str] = []
-
-    scale.scale(run, 4, Slurm(fake_run), {"HOME": "/h", "SLURM_JOB_ID": "1"}, told.append)
-
-    assert submissions(fake_run) == [("sbatch", "--parsable", "--partition=p", "--array=2,3", *RECORD["job"])]
-    assert environment == {"HOME": "/h", "TFT_DEVICE": "cpu", "TFT_RUN": "tft-50"}
-    assert (run.array_job_ids(), events(run)) == ([50, 61], [("resize", 4)])
-    assert told == ["tft-50 grows to 4 replica groups: job 61 starts the missing groups"]
-
-
-def test_a_new_group_does_not_wait_for_the_hour_at_which_the_run_has_begun(
-    run: RunDir, fake_run: FakeRun, environment: dict[str, str]
+def test_scale_up_submits_missing_groups_with_the_original_flags(
+    run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str]
 ) -> None:
-    run.submission.write_text(json.dumps({**RECORD, "flags": ["--begin=22:00"]}))
+    run.submission.write_text(json.dumps(SUBMISSION))
+    set_task_states(fake_run, "RUNNING", "RUNNING")
+    messages: list[str] = []
+
+    scale.scale(run, 4, Slurm(fake_run), {"HOME": "/h", "SLURM_JOB_ID": "1"}, messages.append)
+
+    assert submissions(fake_run) == [("sbatch", "--parsable", "--partition=p", "--array=2,3", *SUBMISSION["job"])]
+    assert sbatch_env == {"HOME": "/h", "TFT_DEVICE": "cpu", "TFT_RUN": "tft-50"}
+    assert (run.array_job_ids(), command_events(run)) == ([50, 61], [("resize", 4)])
+    assert messages == ["tft-50 grows to 4 replica groups: job 61 starts the missing groups"]
+
+
+def test_scale_up_drops_begin_flag_once_the_run_has_started(
+    run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str]
+) -> None:
+    run.submission.write_text(json.dumps({**SUBMISSION, "flags": ["--begin=22:00"]}))
     set_task_states(fake_run, "PENDING", "PENDING")
     scale.scale(run, 3, Slurm(fake_run), {}, print)
     record_event(run.events(1), LaunchEvent(), replica=1, attempt=1)
@@ -82,31 +84,29 @@ def test_a_new_group_does_not_wait_for_the_hour_at_which_the_run_has_begun(
     assert ["--begin=22:00" in call for call in calls_of(fake_run, "sbatch")] == [True, False]
 
 
-def test_new_groups_run_the_code_of_the_run_and_not_that_of_this_folder(
-    run: RunDir, fake_run: FakeRun, tmp_path: Path
-) -> None:
-    """Changed code is tried in a second clone. In a folder of a clone, sbatch would not find the job script."""
-    own, programs = tmp_path / "clone", tmp_path / "bin"
-    own.mkdir()
+def test_scale_up_submits_from_the_original_clone(run: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
+    """Users try changes in a second clone, and sbatch would not find the job script from a subdirectory."""
+    clone, programs = tmp_path / "clone", tmp_path / "bin"
+    clone.mkdir()
     programs.mkdir()
     (programs / "sbatch").write_text('#!/bin/sh\npwd > place\necho "$TFT_ENV" >> place\necho 61\n')
     (programs / "sbatch").chmod(0o755)
-    run.submission.write_text(json.dumps({**RECORD, "folder": str(own)}))
+    run.submission.write_text(json.dumps({**SUBMISSION, "folder": str(clone)}))
     set_task_states(fake_run, "RUNNING")
     env = {"PATH": f"{programs}:/usr/bin:/bin", "TFT_ENV": "/other/packages"}
 
     scale.scale(run, 2, Slurm(fake_run), env, print)
-    assert (own / "place").read_text() == f"{own}\n\n"
+    assert (clone / "place").read_text() == f"{clone}\n\n"
 
-    own.rename(tmp_path / "moved")
+    clone.rename(tmp_path / "moved")
     with pytest.raises(UsageError, match=r"/clone no longer exists\. Restore it"):
         scale.scale(run, 2, Slurm(fake_run), env, print)
 
 
-def test_a_new_group_does_not_start_on_a_node_that_another_one_has_left(
-    run: RunDir, fake_run: FakeRun, environment: dict[str, str]
+def test_scale_up_excludes_nodes_that_another_group_left(
+    run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str]
 ) -> None:
-    run.submission.write_text(json.dumps({**RECORD, "flags": ["--exclude", "w7", "--partition=p"]}))
+    run.submission.write_text(json.dumps({**SUBMISSION, "flags": ["--exclude", "w7", "--partition=p"]}))
     set_task_states(fake_run, "RUNNING", "RUNNING")
     nodes = "".join(f"main*|worker-{number}|idle|gpu:8\n" for number in range(4))
     fake_run.on("sinfo", out=nodes)
@@ -117,30 +117,30 @@ def test_a_new_group_does_not_start_on_a_node_that_another_one_has_left(
 
     scale.scale(run, 3, Slurm(fake_run), {}, print)
     flags = ["--partition=p", "--exclude=w7,worker-2", "--array=2"]
-    assert submissions(fake_run) == [("sbatch", "--parsable", *flags, *RECORD["job"])]
+    assert submissions(fake_run) == [("sbatch", "--parsable", *flags, *SUBMISSION["job"])]
     assert load_run_state(run).get_or_add_group(2).excluded_nodes == ["worker-2"], (
-        "so the guardian can let it start there later"
+        "the guardian needs this list to lift the exclusion later"
     )
 
 
-def test_groups_on_idle_nodes_make_room_until_the_run_is_scaled(
-    run: RunDir, fake_run: FakeRun, environment: dict[str, str]
+def test_scale_down_warns_that_idle_groups_remain_preemptible(
+    run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str]
 ) -> None:
-    run.submission.write_text(json.dumps({**RECORD, "idle_flags": ["--nice=1000000"]}))
+    run.submission.write_text(json.dumps({**SUBMISSION, "idle_flags": ["--nice=1000000"]}))
     set_task_states(fake_run, "RUNNING", "RUNNING", "RUNNING", "RUNNING", "PENDING")
     fake_run.on("scancel")
-    told: list[str] = []
+    messages: list[str] = []
 
-    scale.scale(run, 4, Slurm(fake_run), {}, told.append)
+    scale.scale(run, 4, Slurm(fake_run), {}, messages.append)
 
-    assert "can still be preempted (2, 3)" in told[0]
-    assert "`scale --replicas 2`" in told[0]
+    assert "can still be preempted (2, 3)" in messages[0]
+    assert "`scale --replicas 2`" in messages[0]
 
 
-def test_groups_that_still_leave_are_started_anew(
-    run: RunDir, fake_run: FakeRun, environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
+def test_scale_up_waits_for_exiting_groups_before_resubmitting(
+    run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run.submission.write_text(json.dumps(RECORD))
+    run.submission.write_text(json.dumps(SUBMISSION))
     set_task_states(fake_run, "RUNNING", "COMPLETING")
     monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "RUNNING", "CANCELLED"))
 
@@ -149,48 +149,48 @@ def test_groups_that_still_leave_are_started_anew(
 
     set_task_states(fake_run, "RUNNING", "COMPLETING")
     monkeypatch.setattr(scale, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
-    told: list[str] = []
-    scale.scale(run, 2, Slurm(fake_run), {}, told.append)
-    assert "still exiting" in told[0]
+    messages: list[str] = []
+    scale.scale(run, 2, Slurm(fake_run), {}, messages.append)
+    assert "still exiting" in messages[0]
 
 
-def test_a_run_that_cannot_shrink_gets_no_new_tasks_first(run: RunDir, fake_run: FakeRun) -> None:
-    """Group 0 has no task any more, and only group 1 trains, which would leave."""
+def test_scale_down_that_removes_all_training_groups_submits_nothing(run: RunDir, fake_run: FakeRun) -> None:
+    """Group 0 has no task, and group 1, the only one that is training, would be removed."""
     fake_run.on("squeue", out="51|50|1|RUNNING|worker-1|N/A|(null)|main|None\n")
-    told = {"t": time.time(), "kind": "membership", "quorum_id": 3, "members": [[1, "replica_1:u", 7]]}
+    membership = {"t": time.time(), "kind": "membership", "quorum_id": 3, "members": [[1, "replica_1:u", 7]]}
     commit = {"t": time.time(), "kind": "commit", "replica": 1, "step": 7, "committed": True}
-    (run.path / "lighthouse.1.jsonl").write_text("".join(json.dumps(event) + "\n" for event in (told, commit)))
+    (run.path / "lighthouse.1.jsonl").write_text("".join(json.dumps(event) + "\n" for event in (membership, commit)))
     with pytest.raises(UsageError, match="would remove all replica groups that are training"):
         scale.scale(run, 1, Slurm(fake_run), {}, print)
     assert calls_of(fake_run, "sbatch") == []
 
 
-def test_a_run_shrinks_by_ending_the_highest_groups(run: RunDir, fake_run: FakeRun) -> None:
+def test_scale_down_cancels_the_highest_numbered_groups(run: RunDir, fake_run: FakeRun) -> None:
     set_task_states(fake_run, "RUNNING", "RUNNING", "PENDING")
     fake_run.on("scancel")
 
     scale.scale(run, 1, Slurm(fake_run), {}, print)
     assert calls_of(fake_run, "scancel") == [("scancel", "50_1", "50_2")]
-    assert events(run) == [("resize", 1)]
+    assert command_events(run) == [("resize", 1)]
 
 
 @pytest.mark.parametrize(
-    ("replicas", "states", "words"),
+    ("replicas", "states", "message"),
     [
         (2, ("COMPLETED", "CANCELLED"), "tft-50 has ended"),
         (3, ("RUNNING",), r"submitted with plain sbatch: .* `TFT_RUN=tft-50 sbatch --array=1,2 …"),
     ],
 )
-def test_a_size_that_cannot_be_is_refused(
-    run: RunDir, fake_run: FakeRun, replicas: int, states: tuple[str, ...], words: str
+def test_scale_rejects_ended_run_or_run_from_plain_sbatch(
+    run: RunDir, fake_run: FakeRun, replicas: int, states: tuple[str, ...], message: str
 ) -> None:
     set_task_states(fake_run, *states)
-    with pytest.raises(UsageError, match=words):
+    with pytest.raises(UsageError, match=message):
         scale.scale(run, replicas, Slurm(fake_run), {}, print)
-    assert events(run) == []
+    assert command_events(run) == []
 
 
-def test_groups_without_work_are_refused(tmp_path: Path, fake_run: FakeRun) -> None:
+def test_scale_rejects_more_groups_than_micro_batches(tmp_path: Path, fake_run: FakeRun) -> None:
     small = Outputs(tmp_path).run_for_array(50)
     small.create(replace(MANIFEST, micro_batches=3))
     set_task_states(fake_run, "RUNNING")
@@ -198,7 +198,7 @@ def test_groups_without_work_are_refused(tmp_path: Path, fake_run: FakeRun) -> N
         scale.scale(small, 4, Slurm(fake_run), {}, print)
 
 
-def test_groups_that_share_the_data_do_not_become_more(tmp_path: Path, fake_run: FakeRun) -> None:
+def test_scale_rejects_growing_a_script_run(tmp_path: Path, fake_run: FakeRun) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="mine.py"))
     set_task_states(fake_run, "RUNNING")
@@ -206,7 +206,7 @@ def test_groups_that_share_the_data_do_not_become_more(tmp_path: Path, fake_run:
         scale.scale(run, 3, Slurm(fake_run), {}, print)
 
 
-def test_a_group_moves_only_to_nodes_like_its_own() -> None:
+def test_free_node_count_includes_only_matching_nodes() -> None:
     nodes = [
         Node(name="used", state="alloc", gpus=8, partitions=("a",)),
         Node(name="free", state="idle~", gpus=8, partitions=("a", "b")),
@@ -217,12 +217,12 @@ def test_a_group_moves_only_to_nodes_like_its_own() -> None:
     ]
     count = partial(scale._count_free_nodes, nodes, is_reserved=False)
     assert count(["used"], [], ["idle"]) == 1
-    assert count(["used"], [], ["idle", "mix"]) == 2, "a group that takes one GPU fits beside others"
+    assert count(["used"], [], ["idle", "mix"]) == 2, "a single-GPU group can share a node"
     assert count(["used"], ["free"], ["idle"]) == 0
     assert count(["gone"], [], ["idle"]) is None
 
 
-def test_a_group_in_a_reservation_moves_to_its_idle_nodes() -> None:
+def test_free_node_count_in_a_reservation_includes_only_reserved_nodes() -> None:
     nodes = [
         Node(name="used", state="alloc", gpus=8, partitions=("a",)),
         Node(name="reserved", state="resv", gpus=8, partitions=("a",)),
@@ -232,10 +232,10 @@ def test_a_group_in_a_reservation_moves_to_its_idle_nodes() -> None:
     assert scale._count_free_nodes(nodes, ["used"], ["reserved"], ["idle", "resv"], is_reserved=True) == 0
 
 
-def test_no_second_task_is_made_for_a_group_that_is_about_to_start_again(
-    failed_run: RunDir, fake_run: FakeRun, environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
+def test_scale_up_does_not_duplicate_a_group_that_is_being_requeued(
+    failed_run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    failed_run.submission.write_text(json.dumps(RECORD))
+    failed_run.submission.write_text(json.dumps(SUBMISSION))
     monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "PENDING"))
     scale.scale(failed_run, 2, Slurm(fake_run), {}, print)
     assert ["--array=1" in call for call in calls_of(fake_run, "sbatch")] == [True]

@@ -16,10 +16,12 @@ from tests.support.data_files import write_tokens
 from tests.support.runs import MANIFEST
 
 
-def test_the_text_of_a_step_is_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_print_step_samples_decodes_samples_and_rejects_changed_data(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     write_tokens(tmp_path / "data" / "a", range(100))
-    words = Tokenizer(models.WordLevel({f"word{number}": number for number in range(100)}, "word0"))
-    words.save(str(tmp_path / "tokenizer.json"))
+    tokenizer = Tokenizer(models.WordLevel({f"word{number}": number for number in range(100)}, "word0"))
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
     config = tmp_path / "c.toml"
     config.write_text(
         f'[training]\ndataset_path = "{tmp_path}/data"\nseq_len = 4\n[model]\nhf_assets_path = "{tmp_path}"\n'
@@ -27,11 +29,11 @@ def test_the_text_of_a_step_is_shown(tmp_path: Path, capsys: pytest.CaptureFixtu
     run = Outputs(tmp_path / "outputs").run_for_array(50)
     run.create(replace(MANIFEST, tokens_per_step=8, steps=3), config)
 
-    before = signal.getsignal(signal.SIGPIPE)
+    original_handler = signal.getsignal(signal.SIGPIPE)
     try:
         print_step_samples(run, 2, full=False)
     finally:
-        signal.signal(signal.SIGPIPE, before)
+        signal.signal(signal.SIGPIPE, original_handler)
     title, text, *_ = capsys.readouterr().out.splitlines()
     token = int(title.rpartition(" ")[2])
     assert title == f"1  {tmp_path}/data/a.bin, from token {token}"

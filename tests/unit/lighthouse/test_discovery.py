@@ -1,4 +1,4 @@
-"""Which lighthouse a run finds."""
+"""Tests of choosing the lighthouse for a run."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.fake_commands import FakeRun
 
 @pytest.fixture
 def urls(tmp_path: Path) -> list[str]:
-    """Two lighthouses that are published."""
+    """The URLs of two published lighthouses."""
     urls = [f"http://127.0.0.1:{Relay(lambda: None, name=name).port}" for name in ("one", "two")]
     for url, name in zip(urls, ("one", "two"), strict=True):
         address = Address(url=url, host="login", pid=1, identity="", user=getpass.getuser())
@@ -32,12 +32,12 @@ def urls(tmp_path: Path) -> list[str]:
     return urls
 
 
-def test_without_a_lighthouse_it_is_said_how_to_start_one(tmp_path: Path) -> None:
+def test_missing_lighthouse_error_explains_how_to_start_one(tmp_path: Path) -> None:
     with pytest.raises(NoLighthouseError, match="lighthouse up --detach"):
         discover_lighthouse(Outputs(tmp_path), "")
 
 
-def test_without_a_published_lighthouse_one_of_torchft_is_taken_if_no_other_run_uses_it(tmp_path: Path) -> None:
+def test_unpublished_torchft_lighthouse_is_used_only_if_idle(tmp_path: Path) -> None:
     server = load_native_module().LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
     url = f"http://127.0.0.1:{parse_url(server.address())[1]}"
     assert discover_lighthouse(Outputs(tmp_path), "", print, url)[0] == url
@@ -55,58 +55,58 @@ def test_without_a_published_lighthouse_one_of_torchft_is_taken_if_no_other_run_
         discover_lighthouse(Outputs(tmp_path), "", print, url)
 
 
-def test_a_lighthouse_of_another_folder_is_not_taken(tmp_path: Path, lighthouse_url: str) -> None:
+def test_lighthouse_of_another_outputs_directory_is_not_used(tmp_path: Path, lighthouse_url: str) -> None:
     relay = Relay(lambda: socket.create_connection(parse_url(lighthouse_url)), name="one")
     with pytest.raises(NoLighthouseError, match="serves another run"):
         discover_lighthouse(Outputs(tmp_path), "", print, f"http://127.0.0.1:{relay.port}")
 
 
-def test_several_published_lighthouses_need_a_choice(tmp_path: Path, urls: list[str]) -> None:
+def test_several_published_lighthouses_require_an_explicit_url(tmp_path: Path, urls: list[str]) -> None:
     with pytest.raises(UsageError, match="several lighthouses"):
         discover_lighthouse(Outputs(tmp_path), "")
     assert discover_lighthouse(Outputs(tmp_path), urls[1])[0] == urls[1]
 
 
-def test_the_only_lighthouse_that_is_up_is_taken(tmp_path: Path, urls: list[str]) -> None:
+def test_withdrawn_lighthouse_is_skipped(tmp_path: Path, urls: list[str]) -> None:
     folder = LighthouseDir.for_url(Outputs(tmp_path), urls[1])
     folder.withdraw(folder.latest_generation())
     assert discover_lighthouse(Outputs(tmp_path), "")[0] == urls[0]
 
 
-def test_a_lighthouse_of_this_user_is_better_than_that_of_another_one(tmp_path: Path, urls: list[str]) -> None:
+def test_own_lighthouse_is_preferred_over_another_users(tmp_path: Path, urls: list[str]) -> None:
     outputs = Outputs(tmp_path)
-    of_alice, own = (LighthouseDir.for_url(outputs, url) for url in urls)
-    of_alice.publish(Address(url=urls[0], host="login", pid=1, identity="", user="alice"), "one")
-    said: list[str] = []
-    assert (discover_lighthouse(outputs, "", said.append)[0], said) == (urls[1], [])
+    alice_lighthouse, own = (LighthouseDir.for_url(outputs, url) for url in urls)
+    alice_lighthouse.publish(Address(url=urls[0], host="login", pid=1, identity="", user="alice"), "one")
+    messages: list[str] = []
+    assert (discover_lighthouse(outputs, "", messages.append)[0], messages) == (urls[1], [])
 
     own.withdraw(own.latest_generation())
-    assert discover_lighthouse(outputs, "", said.append)[0] == urls[0]
-    assert said == ["the lighthouse belongs to alice; its guardian cannot restart other users' replica groups"]
+    assert discover_lighthouse(outputs, "", messages.append)[0] == urls[0]
+    assert messages == ["the lighthouse belongs to alice; its guardian cannot restart other users' replica groups"]
 
 
-def test_a_lighthouse_of_another_user_is_better_than_one_that_was_killed(tmp_path: Path, urls: list[str]) -> None:
+def test_another_users_lighthouse_is_preferred_over_a_dead_one(tmp_path: Path, urls: list[str]) -> None:
     outputs = Outputs(tmp_path)
-    of_alice = Address(url=urls[0], host="login", pid=1, identity="", user="alice")
-    LighthouseDir.for_url(outputs, urls[0]).publish(of_alice, "one")
-    said: list[str] = []
-    with socket.socket() as killed:  # it has a port, and does not listen
+    alice_lighthouse = Address(url=urls[0], host="login", pid=1, identity="", user="alice")
+    LighthouseDir.for_url(outputs, urls[0]).publish(alice_lighthouse, "one")
+    messages: list[str] = []
+    with socket.socket() as killed:  # The port is bound, but nothing listens on it.
         killed.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{killed.getsockname()[1]}"
         own = Address(url=url, host="login", pid=1, identity="", user=getpass.getuser())
         LighthouseDir.for_url(outputs, urls[1]).publish(own)
-        assert discover_lighthouse(outputs, "", said.append)[0] == urls[0]
-    assert [line[:33] for line in said] == ["the lighthouse belongs to alice; "]
+        assert discover_lighthouse(outputs, "", messages.append)[0] == urls[0]
+    assert [line[:33] for line in messages] == ["the lighthouse belongs to alice; "]
 
 
-def test_a_lighthouse_that_another_user_keeps_closed_is_left_out(
+def test_unreadable_lighthouse_directory_is_skipped(
     tmp_path: Path, urls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    closed = LighthouseDir.for_url(Outputs(tmp_path), urls[0]).path
+    unreadable_path = LighthouseDir.for_url(Outputs(tmp_path), urls[0]).path
     listdir = os.listdir
 
     def refuse(path: Path) -> list[str]:
-        if path == closed:
+        if path == unreadable_path:
             raise PermissionError(13, "Permission denied", str(path))
         return listdir(path)
 
@@ -114,21 +114,21 @@ def test_a_lighthouse_that_another_user_keeps_closed_is_left_out(
     assert discover_lighthouse(Outputs(tmp_path), "")[0] == urls[1]
 
 
-def test_a_lighthouse_is_found_by_any_name_of_its_machine(tmp_path: Path, urls: list[str]) -> None:
-    said: list[str] = []
+def test_lighthouse_is_found_by_a_host_alias(tmp_path: Path, urls: list[str]) -> None:
+    messages: list[str] = []
     other_name = urls[0].replace("127.0.0.1", "localhost") + "/"
-    url, folder = discover_lighthouse(Outputs(tmp_path), other_name, said.append)
-    assert (url, folder.address() is not None, said) == (urls[0], True, [])
+    url, folder = discover_lighthouse(Outputs(tmp_path), other_name, messages.append)
+    assert (url, folder.address() is not None, messages) == (urls[0], True, [])
 
 
-def test_a_lighthouse_that_is_not_published_has_no_guardian(tmp_path: Path) -> None:
-    said: list[str] = []
+def test_unpublished_lighthouse_gets_a_no_guardian_warning(tmp_path: Path) -> None:
+    messages: list[str] = []
     url = f"http://127.0.0.1:{Relay(lambda: None, name='of another folder').port}"
-    assert discover_lighthouse(Outputs(tmp_path), url, said.append)[0] == url
-    assert said == [f"the lighthouse {url} is not published here, so the run has no guardian"]
+    assert discover_lighthouse(Outputs(tmp_path), url, messages.append)[0] == url
+    assert messages == [f"the lighthouse {url} is not published here, so the run has no guardian"]
 
 
-def test_a_lighthouse_whose_run_has_ended_is_free(
+def test_lighthouse_is_idle_after_its_run_ends(
     tmp_path: Path, urls: list[str], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(discovery, "status_problem", lambda url: "")
@@ -139,17 +139,17 @@ def test_a_lighthouse_whose_run_has_ended_is_free(
     assert find_idle_lighthouse(Outputs(tmp_path), Slurm(fake_run)) is None
 
     fake_run.on("squeue", out="")
-    found = find_idle_lighthouse(Outputs(tmp_path), Slurm(fake_run))
-    assert found is not None
-    assert found[0] in urls
+    idle_lighthouse = find_idle_lighthouse(Outputs(tmp_path), Slurm(fake_run))
+    assert idle_lighthouse is not None
+    assert idle_lighthouse[0] in urls
 
 
-def test_a_lighthouse_of_somebody_else_at_the_port_of_a_killed_one_is_not_free(
+def test_foreign_lighthouse_on_a_reused_port_is_not_idle(
     tmp_path: Path, urls: list[str], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(discovery, "status_problem", lambda url: "")
     killed = Address(url=urls[0], host="login", pid=1, identity="", user=getpass.getuser())
     LighthouseDir.for_url(Outputs(tmp_path), urls[0]).publish(killed, "killed")
-    found = find_idle_lighthouse(Outputs(tmp_path), Slurm(fake_run))
-    assert found is not None
-    assert found[0] == urls[1]
+    idle_lighthouse = find_idle_lighthouse(Outputs(tmp_path), Slurm(fake_run))
+    assert idle_lighthouse is not None
+    assert idle_lighthouse[0] == urls[1]

@@ -1,4 +1,4 @@
-"""Numbers of replica groups, by the ids under which torchft knows them."""
+"""Tests of mapping torchft's replica IDs to replica group numbers."""
 
 import pytest
 
@@ -8,7 +8,7 @@ UUIDS = [f"{digit * 8}-e2be-4c27-bd4e-f3442c74af1d" for digit in "abcd"]
 
 
 @pytest.mark.parametrize(
-    ("full", "expected"),
+    ("replica_id", "expected"),
     [
         (f"torchtitan_ft_0:{UUIDS[0]}", 0),
         (f"train_ddp_12:{UUIDS[0]}", 12),
@@ -21,31 +21,31 @@ UUIDS = [f"{digit * 8}-e2be-4c27-bd4e-f3442c74af1d" for digit in "abcd"]
         (f"torchtitan_ft_{'9' * 5000}", 0),
     ],
 )
-def test_the_number_of_a_group_is_found_in_its_id(full: str, expected: int) -> None:
-    assert GroupNumbering().assign_numbers([full]) == [expected]
+def test_group_number_is_parsed_from_replica_id(replica_id: str, expected: int) -> None:
+    assert GroupNumbering().assign_numbers([replica_id]) == [expected]
 
 
 @pytest.mark.parametrize("name", ["{}", "my_model:{}", "job_2025111900:{}"])
-def test_groups_without_a_number_are_numbered_as_quorums_name_them(name: str) -> None:
+def test_ids_without_a_number_are_numbered_in_quorum_order(name: str) -> None:
     a, b, c, d = (name.format(uuid) for uuid in UUIDS)
-    names = GroupNumbering()
-    assert names.lookup(b) is None
-    assert names.assign_numbers([b, a]) == [0, 1]
-    assert names.assign_numbers([a]) == [1]
-    assert names.assign_numbers([a, c]) == [1, 0], "a new copy has the place of the one that is away"
-    assert names.assign_numbers([a, c, d]) == [1, 0, 2]
-    assert (names.lookup(a), names.lookup(c)) == (1, 0)
+    numbering = GroupNumbering()
+    assert numbering.lookup(b) is None
+    assert numbering.assign_numbers([b, a]) == [0, 1]
+    assert numbering.assign_numbers([a]) == [1]
+    assert numbering.assign_numbers([a, c]) == [1, 0], "a new ID takes the number of the missing group"
+    assert numbering.assign_numbers([a, c, d]) == [1, 0, 2]
+    assert (numbering.lookup(a), numbering.lookup(c)) == (1, 0)
 
 
-def test_names_with_one_number_are_told_apart() -> None:
-    names = GroupNumbering()
+def test_ids_that_end_in_the_same_number_get_distinct_numbers() -> None:
+    numbering = GroupNumbering()
     zero, one = (f"r{number}-h100:{UUIDS[number]}" for number in (0, 1))
-    assert names.assign_numbers([zero, one]) == [0, 1]
-    assert names.assign_numbers([zero, f"r1-h100:{UUIDS[2]}"]) == [0, 1]
-    assert names.lookup("r1-h100") is None
+    assert numbering.assign_numbers([zero, one]) == [0, 1]
+    assert numbering.assign_numbers([zero, f"r1-h100:{UUIDS[2]}"]) == [0, 1]
+    assert numbering.lookup("r1-h100") is None
 
 
-def test_a_group_of_this_kit_may_be_there_twice() -> None:
-    """Its old copy has asked for the quorum, and died."""
+def test_two_attempts_of_a_launcher_group_share_its_number() -> None:
+    """The earlier attempt requested the quorum and then died."""
     ids = [f"replica_{number}:{uuid}" for number, uuid in zip((0, 1, 1), UUIDS, strict=False)]
     assert GroupNumbering().assign_numbers(ids) == [0, 1, 1]

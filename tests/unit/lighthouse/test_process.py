@@ -1,4 +1,4 @@
-"""Machines that would end a lighthouse before its run does."""
+"""Tests of detecting why a lighthouse might exit early, be unreachable or collide with another user's."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ def _no_limits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fake_run: FakeRu
     fake_run.on(*KILL_USER_PROCESSES_QUERY, err="Failed to connect to bus", code=1)
 
 
-def test_most_machines_let_it_run(fake_run: FakeRun) -> None:
+def test_early_exit_risk_is_empty_by_default(fake_run: FakeRun) -> None:
     assert early_exit_risk(fake_run) == ""
 
 
-def test_a_machine_may_end_it_at_logout(fake_run: FakeRun, tmp_path: Path) -> None:
-    """What belongs to the session of a login ends with it, also if the user lingers."""
+def test_early_exit_risk_reports_kill_at_logout(fake_run: FakeRun, tmp_path: Path) -> None:
+    """Processes in a login session are killed at logout, even if lingering is enabled."""
     fake_run.on(*KILL_USER_PROCESSES_QUERY, out="b true\n")
     session = "0::/user.slice/user-1000.slice/session-3.scope\n"
     outside = "0::/user.slice/user-1000.slice/user@1000.service/app.slice/run-r7.scope\n"
 
-    for place in (session, outside):
-        (tmp_path / "cgroup").write_text(place)
+    for cgroup in (session, outside):
+        (tmp_path / "cgroup").write_text(cgroup)
         assert "when you log out" in early_exit_risk(fake_run)
 
     (tmp_path / getpass.getuser()).touch()
@@ -45,18 +45,18 @@ def test_a_machine_may_end_it_at_logout(fake_run: FakeRun, tmp_path: Path) -> No
     assert "when you log out" in early_exit_risk(fake_run)
 
 
-def test_a_machine_may_limit_its_time(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_early_exit_risk_reports_cpu_time_limit(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (3600, 3600))
     assert "limited to 60 min of CPU time" in early_exit_risk(fake_run)
 
 
-def test_in_a_job_it_ends_with_the_job(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_early_exit_risk_reports_enclosing_slurm_job(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SLURMD_NODENAME", "w1")
     assert "runs inside a Slurm job" in early_exit_risk(fake_run)
 
 
-def test_a_lighthouse_with_the_address_of_another_machine_is_explained(tmp_path: Path) -> None:
-    """The profile has that of one login node, and a person may be on another one."""
+def test_unreachable_lighthouse_gets_a_lighthouse_host_hint(tmp_path: Path) -> None:
+    """The profile has the address of one login node, but the user may be on another."""
     folder = LighthouseDir(tmp_path / "job")
     folder.path.mkdir()
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -68,18 +68,18 @@ def test_a_lighthouse_with_the_address_of_another_machine_is_explained(tmp_path:
     assert process._unreachable_reason(folder, 8) == ""
 
 
-def test_a_lighthouse_does_not_take_the_name_of_another_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each job of `slurm/lighthouse.sbatch` has the same name, unless a person gives it another one."""
+def test_name_of_another_users_running_lighthouse_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All jobs of `slurm/lighthouse.sbatch` use the same name by default."""
     folder = LighthouseDir(tmp_path / "job")
     check_name_ownership(folder)
     url = f"http://127.0.0.1:{Relay(lambda: None, name='of alice').port}"
-    of_alice = Address(url=url, host="a", pid=1, identity="", user="alice")
-    folder.publish(of_alice, "of alice")
+    alice_address = Address(url=url, host="a", pid=1, identity="", user="alice")
+    folder.publish(alice_address, "of alice")
     with pytest.raises(UsageError, match="--name"):
         check_name_ownership(folder)
 
-    folder.publish(of_alice, "killed")
-    check_name_ownership(folder)  # it was lost, and somebody helps
+    folder.publish(alice_address, "killed")
+    check_name_ownership(folder)  # Another user may replace a dead lighthouse.
     monkeypatch.setattr(os, "access", lambda path, mode: False)
     with pytest.raises(UsageError, match="another user has a lighthouse"):
         check_name_ownership(folder)

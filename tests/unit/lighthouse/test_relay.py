@@ -1,4 +1,4 @@
-"""The relay between a manager and a lighthouse that comes and goes."""
+"""Tests of the relay between torchft's managers and a lighthouse that may restart."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from launcher.lighthouse.relay import AccessControl, Relay, listen_address
 from launcher.lighthouse.server import require_tcp_signature
 
 
-class Echo:
-    """A server that answers what it is told, with its name in front."""
+class EchoServer:
+    """A server that echoes each message, prefixed with its name."""
 
     def __init__(self, name: bytes) -> None:
         self._socket = socket.create_server(("127.0.0.1", 0))
-        self.place: tuple[str, int] = self._socket.getsockname()
+        self.address: tuple[str, int] = self._socket.getsockname()
         self._name = name
         self._open: list[socket.socket] = []
         threading.Thread(target=self._serve, daemon=True).start()
@@ -38,141 +38,143 @@ class Echo:
     def _serve(self) -> None:
         with contextlib.suppress(OSError):
             while True:
-                one, _ = self._socket.accept()
-                self._open.append(one)
-                threading.Thread(target=self._answer, args=(one,), daemon=True).start()
+                connection, _ = self._socket.accept()
+                self._open.append(connection)
+                threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
 
-    def _answer(self, one: socket.socket) -> None:
-        with one, contextlib.suppress(OSError):
-            while data := one.recv(1 << 16):
-                one.sendall(self._name + data)
+    def _answer(self, connection: socket.socket) -> None:
+        with connection, contextlib.suppress(OSError):
+            while data := connection.recv(1 << 16):
+                connection.sendall(self._name + data)
 
-    def end(self) -> None:
-        for one in (self._socket, *self._open):
+    def close(self) -> None:
+        for connection in (self._socket, *self._open):
             with contextlib.suppress(OSError):
-                one.shutdown(socket.SHUT_RDWR)
-                one.close()
+                connection.shutdown(socket.SHUT_RDWR)
+                connection.close()
 
 
 @pytest.fixture
-def servers() -> Iterator[list[Echo]]:
-    found = [Echo(b"a:"), Echo(b"b:")]
-    yield found
-    for server in found:
-        server.end()
+def servers() -> Iterator[list[EchoServer]]:
+    echo_servers = [EchoServer(b"a:"), EchoServer(b"b:")]
+    yield echo_servers
+    for server in echo_servers:
+        server.close()
 
 
-def ask(relay: Relay, text: bytes) -> bytes:
+def send(relay: Relay, text: bytes) -> bytes:
     with socket.create_connection(("127.0.0.1", relay.port), timeout=5) as client:
         client.sendall(text)
         return client.recv(1 << 16)
 
 
-def test_a_client_is_held_until_there_is_a_server(servers: list[Echo]) -> None:
-    place: list[tuple[str, int]] = []
-    relay = Relay(lambda: socket.create_connection(place[0]) if place else None)
+def test_relay_holds_client_until_server_is_available(servers: list[EchoServer]) -> None:
+    addresses: list[tuple[str, int]] = []
+    relay = Relay(lambda: socket.create_connection(addresses[0]) if addresses else None)
     started = time.monotonic()
-    threading.Timer(0.3, lambda: place.append(servers[0].place)).start()
-    assert ask(relay, b"early") == b"a:early"
+    threading.Timer(0.3, lambda: addresses.append(servers[0].address)).start()
+    assert send(relay, b"early") == b"a:early"
     assert time.monotonic() - started > 0.25
 
 
-def test_a_server_that_ends_ends_its_clients_which_find_the_next(servers: list[Echo]) -> None:
-    place = [servers[0].place]
-    relay = Relay(lambda: socket.create_connection(place[0]))
+def test_relay_disconnects_clients_when_server_exits_and_uses_next_server(servers: list[EchoServer]) -> None:
+    addresses = [servers[0].address]
+    relay = Relay(lambda: socket.create_connection(addresses[0]))
     with socket.create_connection(("127.0.0.1", relay.port), timeout=5) as client:
         client.sendall(b"1")
         assert client.recv(100) == b"a:1"
 
-        place[0] = servers[1].place
-        servers[0].end()
+        addresses[0] = servers[1].address
+        servers[0].close()
         assert client.recv(100) == b""
 
-    assert ask(relay, b"2") == b"b:2"
+    assert send(relay, b"2") == b"b:2"
 
 
-def test_a_client_that_gave_up_waiting_is_not_heard() -> None:
-    """A lighthouse would take its old request for a new one."""
-    places: list[tuple[str, int]] = []
+def test_relay_drops_request_of_disconnected_client() -> None:
+    """The lighthouse would treat the stale request as a new one."""
+    addresses: list[tuple[str, int]] = []
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(0.5)
-        relay = Relay(lambda: socket.create_connection(places[0]) if places else None)
+        relay = Relay(lambda: socket.create_connection(addresses[0]) if addresses else None)
 
-        def looks_for_a_server() -> bool:
+        def is_waiting_for_server() -> bool:
             return bool(asyncio.all_tasks(relay._loop))
 
         with socket.create_connection(("127.0.0.1", relay.port), timeout=5) as client:
             client.sendall(b"an old request")
-            assert wait_until(looks_for_a_server, 10.0)
-        assert wait_until(lambda: not looks_for_a_server(), 10.0)
+            assert wait_until(is_waiting_for_server, 10.0)
+        assert wait_until(lambda: not is_waiting_for_server(), 10.0)
 
-        places.append(server.getsockname())
+        addresses.append(server.getsockname())
         with pytest.raises(TimeoutError):
             server.accept()
 
 
 @pytest.mark.parametrize(
-    ("found", "ours", "chosen"),
+    ("resolved", "local_addresses", "expected"),
     [
         (["93.184.1.1", "10.0.0.5"], {"93.184.1.1", "10.0.0.5"}, "10.0.0.5"),
-        (["10.0.0.9"], set(), ""),  # another machine's, or a name that only the nodes resolve so
+        (["10.0.0.9"], set(), ""),  # The address of another machine, or one that only the nodes resolve.
         (["127.0.1.1"], {"127.0.1.1"}, ""),  # as Debian writes it into /etc/hosts
         ([], set(), ""),
     ],
 )
-def test_a_private_address_of_this_machine_is_listened_at_or_every_one(
-    monkeypatch: pytest.MonkeyPatch, found: list[str], ours: set[str], chosen: str
+def test_listen_address_prefers_a_private_local_address(
+    monkeypatch: pytest.MonkeyPatch, resolved: list[str], local_addresses: set[str], expected: str
 ) -> None:
     class Probe(socket.socket):
-        def bind(self, where: Any) -> None:
-            if where[0] not in ours:
+        def bind(self, address: Any) -> None:
+            if address[0] not in local_addresses:
                 raise OSError("not ours")
 
-    answer = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (each, 0)) for each in found]
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **more: answer)
+    address_info = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, 0)) for address in resolved]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: address_info)
     monkeypatch.setattr(socket, "socket", Probe)
-    assert listen_address("login-0") == chosen
+    assert listen_address("login-0") == expected
 
 
-# -- who may connect ---------------------------------------------------------------------------
+# -- Access control ----------------------------------------------------------------------------
 
 SECRET = b"s" * 64
 
 
 @pytest.fixture
-def guarded(servers: list[Echo]) -> Relay:
-    """The relay of a lighthouse that serves a run."""
-    door = AccessControl(SECRET, ("127.0.0.1", 0))
-    relay = Relay(lambda: socket.create_connection(servers[0].place), access=door, name="me")
-    door.endpoint = ("127.0.0.1", relay.port)
+def protected_relay(servers: list[EchoServer]) -> Relay:
+    """A relay that requires the secret."""
+    access = AccessControl(SECRET, ("127.0.0.1", 0))
+    relay = Relay(lambda: socket.create_connection(servers[0].address), access=access, name="me")
+    access.endpoint = ("127.0.0.1", relay.port)
     return relay
 
 
-def knowing(relay: Relay, text: bytes, known: bytes = SECRET, host: str = "127.0.0.1") -> bytes:
-    """What the server behind a door answers to a client that proves that it knows a secret."""
-    with secret.connect((host, relay.port), 5, known) as client:
+def send_authenticated(relay: Relay, text: bytes, client_secret: bytes = SECRET, host: str = "127.0.0.1") -> bytes:
+    """Authenticate with a secret, send ``text``, and return the server's response."""
+    with secret.connect((host, relay.port), 5, client_secret) as client:
         client.sendall(text)
         return client.recv(1 << 16)
 
 
-@pytest.mark.parametrize("words", [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"POST /replica/a/kill HTTP/1.1\r\n\r\n"])
-def test_a_client_that_does_not_know_the_secret_is_refused(guarded: Relay, words: bytes) -> None:
-    assert knowing(guarded, words) == b"a:" + words
+@pytest.mark.parametrize("payload", [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"POST /replica/a/kill HTTP/1.1\r\n\r\n"])
+def test_relay_rejects_client_without_the_secret(protected_relay: Relay, payload: bytes) -> None:
+    assert send_authenticated(protected_relay, payload) == b"a:" + payload
     with contextlib.suppress(ConnectionResetError):
-        assert ask(guarded, words) == b""
-    assert guarded.set_access(allow_anonymous=False) == ("127.0.0.1",), "the log names it"
+        assert send(protected_relay, payload) == b""
+    assert protected_relay.set_access(allow_anonymous=False) == ("127.0.0.1",), (
+        "the rejected address is reported for the log"
+    )
 
     with pytest.raises(ConnectionError):
-        knowing(guarded, words, b"x" * 64)
-    with pytest.raises(ConnectionError):  # a program at another address passes on what both sides say
-        knowing(guarded, words, host="localhost")
+        send_authenticated(protected_relay, payload, b"x" * 64)
+    with pytest.raises(ConnectionError):  # A proxy at another address forwards the handshake.
+        send_authenticated(protected_relay, payload, host="localhost")
 
 
-def test_nothing_of_one_connection_is_a_proof_in_another_one(guarded: Relay) -> None:
-    """A stranger repeats what he has heard."""
+def test_relay_rejects_replayed_handshake(protected_relay: Relay) -> None:
+    """A client replays the proof from an earlier connection."""
     hello = secret.HANDSHAKE_PREFIX + b"n" * secret.NONCE_BYTES
-    _, old_proof = secret.server_handshake(SECRET, ("127.0.0.1", guarded.port), hello)
-    with socket.create_connection(("127.0.0.1", guarded.port), timeout=5) as client:
+    _, old_proof = secret.server_handshake(SECRET, ("127.0.0.1", protected_relay.port), hello)
+    with socket.create_connection(("127.0.0.1", protected_relay.port), timeout=5) as client:
         client.sendall(hello)
         assert len(client.recv(100)) == 2 * secret.NONCE_BYTES
         client.sendall(old_proof + b"hello")
@@ -180,39 +182,39 @@ def test_nothing_of_one_connection_is_a_proof_in_another_one(guarded: Relay) -> 
             assert client.recv(100) == b""
 
 
-def test_anybody_may_ask_a_lighthouse_for_its_name_and_whether_it_is_there(servers: list[Echo]) -> None:
-    """Commands of version 1.4 do, too."""
-    places: list[tuple[str, int]] = []
-    door = AccessControl(SECRET, ("", 0))
-    relay = Relay(lambda: socket.create_connection(places[0]) if places else None, access=door, name="me")
+def test_relay_serves_name_and_status_without_authentication(servers: list[EchoServer]) -> None:
+    """The commands of version 1.4 rely on this."""
+    addresses: list[tuple[str, int]] = []
+    access = AccessControl(SECRET, ("", 0))
+    relay = Relay(lambda: socket.create_connection(addresses[0]) if addresses else None, access=access, name="me")
     url = f"http://127.0.0.1:{relay.port}"
     assert query_name(url) == "me"
-    assert status_problem(url), "its server is not up"
-    places.append(servers[0].place)
+    assert status_problem(url), "the server behind the relay is down"
+    addresses.append(servers[0].address)
     assert status_problem(url) == ""
-    assert b"a:" not in ask(relay, b"GET /status HTTP/1.1\r\n\r\nPOST /replica/a/kill HTTP/1.1\r\n\r\n")
+    assert b"a:" not in send(relay, b"GET /status HTTP/1.1\r\n\r\nPOST /replica/a/kill HTTP/1.1\r\n\r\n")
 
 
-def test_who_came_through_an_open_door_is_sent_away_when_it_closes(guarded: Relay) -> None:
-    """torchft's own clients may use a lighthouse until it serves a run that knows the secret."""
-    guarded.set_access(allow_anonymous=True)
-    with socket.create_connection(("127.0.0.1", guarded.port), timeout=5) as stranger:
-        stranger.sendall(b"GET / HTTP/1.1\r\n")
-        assert stranger.recv(100).startswith(b"a:GET /")
-        assert knowing(guarded, b"1") == b"a:1", "those who know the secret do not care"
+def test_anonymous_clients_are_disconnected_when_secret_becomes_required(protected_relay: Relay) -> None:
+    """torchft's own clients may use a lighthouse until a run that has the secret claims it."""
+    protected_relay.set_access(allow_anonymous=True)
+    with socket.create_connection(("127.0.0.1", protected_relay.port), timeout=5) as anonymous_client:
+        anonymous_client.sendall(b"GET / HTTP/1.1\r\n")
+        assert anonymous_client.recv(100).startswith(b"a:GET /")
+        assert send_authenticated(protected_relay, b"1") == b"a:1", "authenticated clients are unaffected"
 
-        guarded.set_access(allow_anonymous=False)
+        protected_relay.set_access(allow_anonymous=False)
         with contextlib.suppress(ConnectionResetError):
-            assert stranger.recv(100) == b""
-    assert knowing(guarded, b"2") == b"a:2"
+            assert anonymous_client.recv(100) == b""
+    assert send_authenticated(protected_relay, b"2") == b"a:2"
 
 
-def test_a_program_that_has_taken_the_port_of_a_lighthouse_hears_nothing(servers: list[Echo]) -> None:
-    with pytest.raises(TimeoutError):  # it may answer anything but a proof
-        secret.connect(servers[0].place, 0.5, SECRET)
+def test_client_does_not_connect_to_server_without_the_secret(servers: list[EchoServer]) -> None:
+    with pytest.raises(TimeoutError):  # The server responds, but with no valid proof.
+        secret.connect(servers[0].address, 0.5, SECRET)
 
 
-#: Says something to a port as another user, and prints the answer.
+#: Sends a message to a port as another user, and prints the response.
 AS_NOBODY = """
 import os, socket, sys
 os.setuid(65534)
@@ -234,23 +236,23 @@ def as_nobody(port: int, seconds: float) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.strip()
 
 
-def test_a_relay_on_a_node_serves_its_own_user(servers: list[Echo]) -> None:
-    relay = Relay(lambda: socket.create_connection(servers[0].place))
-    assert ask(relay, b"hello") == b"a:hello"
+def test_node_relay_serves_only_its_own_user(servers: list[EchoServer]) -> None:
+    relay = Relay(lambda: socket.create_connection(servers[0].address))
+    assert send(relay, b"hello") == b"a:hello"
     assert as_nobody(relay.port, 30) in ("b''", "ConnectionResetError")
 
 
-def test_a_kernel_that_does_not_tell_of_connections_stops_no_run(
-    servers: list[Echo], monkeypatch: pytest.MonkeyPatch
+def test_relay_accepts_client_if_kernel_hides_socket_owner(
+    servers: list[EchoServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(network, "_socket_state_and_uid", lambda one, other: None)
-    assert ask(Relay(lambda: socket.create_connection(servers[0].place)), b"hello") == b"a:hello"
+    monkeypatch.setattr(network, "_socket_state_and_uid", lambda local, peer: None)
+    assert send(Relay(lambda: socket.create_connection(servers[0].address)), b"hello") == b"a:hello"
 
 
-def test_a_server_with_a_key_hears_who_has_it(servers: list[Echo]) -> None:
+def test_server_with_tcp_md5_key_accepts_only_signed_connections(servers: list[EchoServer]) -> None:
     if not (key := network.new_tcp_md5_key()):
         pytest.skip("this kernel cannot do that")
-    host, port = servers[0].place
+    host, port = servers[0].address
     require_tcp_signature(port, key)
     assert as_nobody(port, 0.5) == "TimeoutError"
     with socket.socket() as client:
@@ -261,21 +263,21 @@ def test_a_server_with_a_key_hears_who_has_it(servers: list[Echo]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("listens", "has", "warned"),
+    ("listen_address", "local_addresses", "expected"),
     [
         ("", ["127.0.0.1", "10.0.0.5", "93.184.1.1"], "93.184.1.1"),
         ("10.0.0.5", ["10.0.0.5", "93.184.1.1"], ""),
         ("", ["127.0.0.1", "10.0.0.5"], ""),
     ],
 )
-def test_a_lighthouse_that_would_listen_in_the_internet_is_found(
-    monkeypatch: pytest.MonkeyPatch, listens: str, has: list[str], warned: str
+def test_public_address_is_reported_only_if_lighthouse_listens_on_it(
+    monkeypatch: pytest.MonkeyPatch, listen_address: str, local_addresses: list[str], expected: str
 ) -> None:
-    interfaces = {each: [SimpleNamespace(family=socket.AF_INET, address=each)] for each in has}
-    interfaces["eth9"] = [SimpleNamespace(family=socket.AF_INET6, address="2606:4700::1")]  # it listens at IPv4 only
+    interfaces = {address: [SimpleNamespace(family=socket.AF_INET, address=address)] for address in local_addresses}
+    interfaces["eth9"] = [SimpleNamespace(family=socket.AF_INET6, address="2606:4700::1")]  # The relay uses only IPv4.
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: interfaces)
-    monkeypatch.setattr(relay, "listen_address", lambda host: listens)
-    assert relay.public_address("login-0") == warned
+    monkeypatch.setattr(relay, "listen_address", lambda host: listen_address)
+    assert relay.public_address("login-0") == expected
 
 
 # -- Timeouts and limits -----------------------------------------------------------------------
@@ -299,20 +301,20 @@ def is_disconnected(client: socket.socket) -> bool:
     ids=["nothing", "part of the hello", "no proof"],
 )
 def test_client_that_stalls_in_the_handshake_is_disconnected(
-    guarded: Relay, monkeypatch: pytest.MonkeyPatch, sent: bytes
+    protected_relay: Relay, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
-    with socket.create_connection(("127.0.0.1", guarded.port), timeout=10) as client:
+    with socket.create_connection(("127.0.0.1", protected_relay.port), timeout=10) as client:
         client.sendall(sent)
         assert is_disconnected(client)
 
 
 def test_authorized_client_may_stay_idle_beyond_the_handshake_timeout(
-    guarded: Relay, monkeypatch: pytest.MonkeyPatch
+    protected_relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_TIMEOUT_SECONDS", 1.0)
-    with secret.connect(("127.0.0.1", guarded.port), 10, SECRET) as client:
-        with socket.create_connection(("127.0.0.1", guarded.port), timeout=10) as later_client:
+    with secret.connect(("127.0.0.1", protected_relay.port), 10, SECRET) as client:
+        with socket.create_connection(("127.0.0.1", protected_relay.port), timeout=10) as later_client:
             assert is_disconnected(later_client)
         client.sendall(b"late")
         assert client.recv(100) == b"a:late"

@@ -78,14 +78,14 @@ def test_exited_group_gets_no_stand_in_once_its_heartbeat_expires() -> None:
     assert not roll_call.has_absent_groups
 
 
-def test_broken_connection_is_no_exit() -> None:
+def test_broken_connection_does_not_count_as_exit() -> None:
     roll_call = roll_call_of(A, B)
     roll_call.on_close("b", is_orderly=False)
     assert not roll_call.take_stand_ins({"a", "b"}, {"a"}, 1)
 
 
 @pytest.mark.parametrize("line", [LATE_B.to_line(), b"TFT presence b x 1\n", b"TFT \xff\n", b""])
-def test_connection_cannot_report_another_group_or_nonsense(line: bytes) -> None:
+def test_presence_line_is_ignored_if_malformed_or_for_another_group(line: bytes) -> None:
     roll_call = roll_call_of(A, B)
     roll_call.on_line("a", line)
     assert not roll_call.has_absent_groups
@@ -111,7 +111,7 @@ class History:
     """Groups, the real roll call and a model of torchft's lighthouse, connected by channels with random delays."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.now = 0.0
         self.roll_call = RollCall(HEARTBEAT_SECONDS, lambda: None, lambda: self.now)
         self.groups: dict[str, Group] = {}
@@ -126,7 +126,7 @@ class History:
         self.members: set[str] = set()
         self.requested: set[str] = set()
         self.round = 0
-        for _ in range(self.chance.randint(2, 5)):
+        for _ in range(self.rng.randint(2, 5)):
             self.start()
 
     @property
@@ -161,18 +161,18 @@ class History:
             return
         names = {} if group.quorum is None else self.quorums[group.quorum]
         members = [self.groups[name] for name, step in names.items() if step is None]
-        is_intact = members and all(one.is_alive and one.quorum == group.quorum for one in members)
-        if group.quorum is None or not is_intact or (self.requests and self.chance.random() < 0.3):
+        is_intact = members and all(member.is_alive and member.quorum == group.quorum for member in members)
+        if group.quorum is None or not is_intact or (self.requests and self.rng.random() < 0.3):
             group.quorum, group.is_waiting = None, True
             self.request(group.name, None)
             return
 
-        weights = (*max((one.weights for one in members), key=len), group.quorum)
-        ahead = [one.name for one in self.alive if len(one.weights) >= len(weights)]
+        weights = (*max((member.weights for member in members), key=len), group.quorum)
+        ahead = [member.name for member in self.alive if len(member.weights) >= len(weights)]
         assert not ahead, f"step {len(weights)} is committed again, although {ahead} have committed it differently"
-        for one in members:
-            one.weights, one.committed = weights, group.quorum
-            self.report(one)
+        for member in members:
+            member.weights, member.committed = weights, group.quorum
+            self.report(member)
 
     def request(self, name: str, step: int | None) -> None:
         self.requests[name], self.heartbeats[name] = step, self.now
@@ -205,27 +205,27 @@ class History:
 
     def deliver(self) -> None:
         if busy := [channel for channel in self.channels.values() if channel]:
-            self.chance.choice(busy).popleft()()
+            self.rng.choice(busy).popleft()()
         for name, step in sorted(self.roll_call.take_stand_ins(self.members, self.requested, self.round).items()):
             self.channels["stand-ins"].append(partial(self.request, name, step))
 
     def advance(self, *, has_faults: bool) -> None:
         """Let one random thing happen. Time passes only while no message is under way."""
-        group, dice = self.chance.choice(self.alive), self.chance.random()
-        if dice < 0.6:
+        group, roll = self.rng.choice(self.alive), self.rng.random()
+        if roll < 0.6:
             self.deliver()
-        elif dice < 0.9 or not has_faults:
+        elif roll < 0.9 or not has_faults:
             self.work(group)
-        elif dice < 0.91 and len(self.alive) > 1:
-            self.kill(group, is_silent=self.chance.random() < 0.3)
-        elif dice < 0.92 and len(self.alive) < 6:
+        elif roll < 0.91 and len(self.alive) > 1:
+            self.kill(group, is_silent=self.rng.random() < 0.3)
+        elif roll < 0.92 and len(self.alive) < 6:
             self.start()
-        elif dice < 0.97:
+        elif roll < 0.97:
             self.drop_out(group)
         elif group.is_late:
             self.resume(group)
         if not any(self.channels.values()):
-            self.now += self.chance.random() / 4
+            self.now += self.rng.random() / 4
         self.form_quorum()
 
 

@@ -1,4 +1,4 @@
-"""The process of the lighthouse: what it prints."""
+"""Tests of the output of the lighthouse's server process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.paths import REPOSITORY
 
 #: Stands in for torchft's module, whose threads print each line in several parts, some time after the server has
 #: started.
-TORCHFT = """
+FAKE_TORCHFT = """
 import os, runpy, threading, time
 
 PARTS = [
@@ -38,15 +38,15 @@ sys.path.insert(0, "launcher/lighthouse")
 import server
 
 native = types.ModuleType("torchft")
-exec({TORCHFT!r}, native.__dict__)
+exec({FAKE_TORCHFT!r}, native.__dict__)
 server.load_native_module = lambda: native
 server.signal.pause = lambda: sys.exit(native.thread.join())
 server.main()
 """
 
 
-def test_its_line_is_not_mixed_with_those_of_torchft() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
-    lines = done.stderr.strip().splitlines()
-    assert len(lines) == 1, done.stderr
+def test_listening_line_is_not_interleaved_with_torchft_output() -> None:
+    result = subprocess.run([sys.executable, "-c", PROGRAM], cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
+    lines = result.stderr.strip().splitlines()
+    assert len(lines) == 1, result.stderr
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\S+ \[INFO\] .* listening on: http://127.0.0.1:1", lines[0])

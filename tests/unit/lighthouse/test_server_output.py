@@ -1,4 +1,4 @@
-"""What the output of the server becomes."""
+"""Tests of converting the lighthouse server's output into events and log lines."""
 
 from __future__ import annotations
 
@@ -14,37 +14,37 @@ LISTENING = b"\n2026-11-20T15:00:00.000 [INFO] [torchft::lighthouse] - Lighthous
 ERROR = b"2026-11-20T15:00:01.000 [ERROR] [torchft::lighthouse] - failed to send quorum\n"
 
 
-def hear(*parts: bytes) -> tuple[ServerOutputReader, list[str]]:
-    """A listener that has read all this, and then an error; and the lines that it has said."""
-    said: list[str] = []
-    listener = ServerOutputReader(said.append)
+def read_output(*parts: bytes) -> tuple[ServerOutputReader, list[str]]:
+    """Feed ``parts`` and a final error line to a reader, and return the reader and the lines that it logged."""
+    lines: list[str] = []
+    reader = ServerOutputReader(lines.append)
     for part in (*parts, ERROR):
-        os.write(listener.write_fd, part)
-    assert wait_until(lambda: said[-1:] == [ERROR.decode().strip()], 10.0)
-    return listener, said
+        os.write(reader.write_fd, part)
+    assert wait_until(lambda: lines[-1:] == [ERROR.decode().strip()], 10.0)
+    return reader, lines
 
 
 @pytest.fixture(scope="module")
-def heard() -> ServerOutputReader:
-    """A whole run."""
-    return hear(LISTENING, (unpack_recording("kill-replica") / "lighthouse.log").read_bytes())[0]
+def recorded_output() -> ServerOutputReader:
+    """A reader that has read the log of a complete run."""
+    return read_output(LISTENING, (unpack_recording("kill-replica") / "lighthouse.log").read_bytes())[0]
 
 
-def test_changes_of_the_quorum_become_events(heard: ServerOutputReader) -> None:
-    kinds = [heard.events.get().kind for _ in range(heard.events.qsize())]
+def test_quorum_changes_become_events(recorded_output: ServerOutputReader) -> None:
+    kinds = [recorded_output.events.get().kind for _ in range(recorded_output.events.qsize())]
     assert kinds[0] == "listening"
     assert kinds.count("membership") == 3
-    assert len(kinds) < 100, "not one for each of a thousand lines"
+    assert len(kinds) < 100, "most of the thousand log lines must not produce an event"
 
 
-def test_the_newest_quorum_is_known(heard: ServerOutputReader) -> None:
-    assert heard.parser.quorum.quorum_id == 3
+def test_reader_tracks_the_latest_quorum(recorded_output: ServerOutputReader) -> None:
+    assert recorded_output.parser.quorum.quorum_id == 3
 
 
-def test_the_place_of_the_server_is_known(heard: ServerOutputReader) -> None:
-    assert heard.endpoint == ("127.0.0.1", 9)
+def test_reader_extracts_the_server_endpoint(recorded_output: ServerOutputReader) -> None:
+    assert recorded_output.endpoint == ("127.0.0.1", 9)
 
 
-def test_lines_that_mean_no_event_are_said() -> None:
-    _, said = hear(b"thread panicked\n", LISTENING)
-    assert said == ["thread panicked", ERROR.decode().strip()]
+def test_unrecognized_lines_are_logged() -> None:
+    _, lines = read_output(b"thread panicked\n", LISTENING)
+    assert lines == ["thread panicked", ERROR.decode().strip()]

@@ -13,39 +13,39 @@ from tests.support.nvml import Nvml, nvml
 __all__ = ["nvml"]
 
 
-def test_what_the_gpus_do_reaches_the_one_who_watches(nvml: Nvml) -> None:
-    told: dict[tuple[str, int], object] = {}
+def test_sampler_reports_slowdowns_and_xid_errors(nvml: Nvml) -> None:
+    recorded: dict[tuple[str, int], object] = {}
     done = threading.Event()
 
-    def note(event: Event) -> None:
-        told[event.kind, event.fields["gpu"]] = event.fields
+    def record(event: Event) -> None:
+        recorded[event.kind, event.fields["gpu"]] = event.fields
         if event.fields["gpu"] == 5:
             done.set()
 
-    with gpus.sample_in_background("cuda", note):
+    with gpus.sample_in_background("cuda", record):
         assert done.wait(5)
-    assert told["gpu", 2] == {"gpu": 2, "slowed": ["hardware thermal slowdown"]}
-    assert told["xid", 2] == {"gpu": 2, "xid": 79}
+    assert recorded["gpu", 2] == {"gpu": 2, "slowed": ["hardware thermal slowdown"]}
+    assert recorded["xid", 2] == {"gpu": 2, "xid": 79}
 
 
-def test_an_error_of_a_gpu_is_told_though_it_ends_the_ranks_at_once(nvml: Nvml) -> None:
-    told: list[int] = []
-    errors: list[int] = []
-    all_were_asked = threading.Event()  # the next time is in 15 s
+def test_sampler_reports_pending_xid_errors_when_it_stops(nvml: Nvml) -> None:
+    recorded: list[int] = []
+    pending_xids: list[int] = []
+    all_sampled = threading.Event()  # The next sample is due in 15 s.
 
     def wait(events: list[int], milliseconds: int) -> Any:
-        if not errors:
+        if not pending_xids:
             raise RuntimeError("timeout")
-        return types.SimpleNamespace(eventData=errors.pop())
+        return types.SimpleNamespace(eventData=pending_xids.pop())
 
-    def note(event: Event) -> None:
+    def record(event: Event) -> None:
         if event.kind == "xid":
-            told.append(event.fields["xid"])
+            recorded.append(event.fields["xid"])
         elif event.fields["gpu"] == 5:
-            all_were_asked.set()
+            all_sampled.set()
 
     nvml.nvmlEventSetWait_v2 = wait  # type: ignore[method-assign]
-    with gpus.sample_in_background("cuda", note):
-        assert all_were_asked.wait(5)
-        errors += [45, 94]  # 45: then the driver has cleared away what the rank was doing
-    assert told == [94]
+    with gpus.sample_in_background("cuda", record):
+        assert all_sampled.wait(5)
+        pending_xids += [45, 94]  # Xid 45 only reports the driver's cleanup after the rank.
+    assert recorded == [94]

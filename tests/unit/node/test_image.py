@@ -1,4 +1,4 @@
-"""Images for Apptainer and for pyxis: which is which, srun's flags, and what an image lacks."""
+"""Tests of running ranks in Apptainer and pyxis images."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from launcher.own_command import argv_and_env
 from launcher.settings import Settings
 from tests.support.job_shell import bash
 
-PYTORCH = "nvcr.io#nvidia/pytorch:26.07-py3"
+PYTORCH_IMAGE = "nvcr.io#nvidia/pytorch:26.07-py3"
 
 
 @pytest.fixture(autouse=True)
 def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A clone with images, whose folder for texts is a link to another disk."""
+    """A clone that contains images, and whose assets folder is a symlink to another disk."""
     root = tmp_path / "clone"
     for folder in (root / "folder", root / "launcher", root / "outputs", tmp_path / "disk"):
         folder.mkdir(parents=True)
@@ -40,17 +40,17 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("/nowhere/away.sif", False),
         ("there.sqsh", True),
         ("/nowhere/away.squashfs", True),
-        (PYTORCH, True),
+        (PYTORCH_IMAGE, True),
         ("docker://nvidia/cuda", True),
         ("ubuntu", True),
     ],
 )
-def test_the_job_scripts_and_the_launcher_agree_who_runs_an_image(clone: Path, name: str, is_for_pyxis: bool) -> None:
+def test_job_scripts_and_launcher_agree_on_pyxis_images(clone: Path, name: str, is_for_pyxis: bool) -> None:
     assert image.uses_pyxis(name) is is_for_pyxis
     assert bash("tft_has_pyxis_image", clone, TFT_CONTAINER=name).returncode == (0 if is_for_pyxis else 1)
 
 
-def test_srun_gets_whole_paths_all_folders_and_what_wins(clone: Path) -> None:
+def test_pyxis_flags_contain_absolute_paths_mounts_and_overrides(clone: Path) -> None:
     env = {"PYXIS_CONTAINER_MOUNTS": "/data:/data:ro", "PYXIS_CONTAINER_ENV": "MINE"}
     assert image.pyxis_flags(Settings(container="there.sqsh"), env, ["TFT_RUN", "JOB_ID"]) == [
         f"--container-image={clone}/there.sqsh",
@@ -60,48 +60,48 @@ def test_srun_gets_whole_paths_all_folders_and_what_wins(clone: Path) -> None:
         "--container-env=JOB_ID,TFT_RUN,MINE",
     ]
 
-    flags = image.pyxis_flags(Settings(container=PYTORCH), {})
-    assert flags[0] == f"--container-image={PYTORCH}"
+    flags = image.pyxis_flags(Settings(container=PYTORCH_IMAGE), {})
+    assert flags[0] == f"--container-image={PYTORCH_IMAGE}"
     assert "--container-env" not in str(flags)
 
 
 @pytest.mark.parametrize(
-    ("typed", "mounts"),
+    ("user_flags", "mounts"),
     [
         (["--container-mounts=/data:/data", "-N", "2"], "/data:/data"),
         (["-N", "2", "--container-mounts", "/home:/home:ro"], "/home:/home:ro"),
         (["-N", "2"], "/of:/shell"),
     ],
 )
-def test_an_image_shows_what_somebody_has_typed_and_the_kit(clone: Path, typed: list[str], mounts: str) -> None:
-    """srun hands only the last one of several flags to the nodes."""
-    command = ["srun", f"--container-image={PYTORCH}", *typed, "python", "train.py"]
-    found = argv_and_env.with_container_mounts(Settings(), command, {"PYXIS_CONTAINER_MOUNTS": "/of:/shell"})
-    (flag,) = (word for word in found if word.startswith("--container-mounts"))
-    kit = Path(image.__file__).parents[1]
+def test_container_mounts_merge_user_and_launcher_mounts(clone: Path, user_flags: list[str], mounts: str) -> None:
+    """If the flag is repeated, srun uses only the last one."""
+    command = ["srun", f"--container-image={PYTORCH_IMAGE}", *user_flags, "python", "train.py"]
+    argv = argv_and_env.with_container_mounts(Settings(), command, {"PYXIS_CONTAINER_MOUNTS": "/of:/shell"})
+    (flag,) = (word for word in argv if word.startswith("--container-mounts"))
+    package_dir = Path(image.__file__).parents[1]
     assert flag.startswith(f"--container-mounts={mounts},{clone}:{clone},")
-    assert flag.endswith(f",{kit}:{kit}"), "the last one hides no other"
-    assert [word for word in found if word != flag] == ["srun", command[1], "-N", "2", "python", "train.py"]
+    assert flag.endswith(f",{package_dir}:{package_dir}"), "the package is mounted last, where it hides no other mount"
+    assert [word for word in argv if word != flag] == ["srun", command[1], "-N", "2", "python", "train.py"]
 
 
-def test_the_environment_beside_that_of_the_node_is_used(clone: Path) -> None:
-    site = Settings(container=PYTORCH, environment=Path(".env"))
-    assert image.python_executable(site) == "python3"
-    own = clone / ".env-image" / "bin" / "python"
-    own.parent.mkdir(parents=True)
-    own.symlink_to("/only/in/the/image")
-    assert image.python_executable(site) == str(own)
+def test_image_environment_is_used_if_it_exists(clone: Path) -> None:
+    settings = Settings(container=PYTORCH_IMAGE, environment=Path(".env"))
+    assert image.python_executable(settings) == "python3"
+    image_python = clone / ".env-image" / "bin" / "python"
+    image_python.parent.mkdir(parents=True)
+    image_python.symlink_to("/only/in/the/image")
+    assert image.python_executable(settings) == str(image_python)
 
 
-def test_the_command_that_installs_in_an_image_asks_for_what_the_run_asks_for(clone: Path) -> None:
-    site = Settings(container=PYTORCH, partition="h100", replicas=4, environment=Path("/shared/torchft"))
-    words = shlex.split(image.setup_command(site))
-    assert words[:4] == ["srun", "--nodes=1", "--gpus-per-node=8", "--partition=h100"]
-    assert words[-3:] == ["make", "setup", "TFT_ENV=/shared/torchft"]
-    assert image.setup_command(Settings(container=PYTORCH)).endswith(" make setup")
+def test_image_setup_command_requests_the_same_resources_as_the_run(clone: Path) -> None:
+    settings = Settings(container=PYTORCH_IMAGE, partition="h100", replicas=4, environment=Path("/shared/torchft"))
+    argv = shlex.split(image.setup_command(settings))
+    assert argv[:4] == ["srun", "--nodes=1", "--gpus-per-node=8", "--partition=h100"]
+    assert argv[-3:] == ["make", "setup", "TFT_ENV=/shared/torchft"]
+    assert image.setup_command(Settings(container=PYTORCH_IMAGE)).endswith(" make setup")
 
 
-def test_what_pyxis_would_refuse_is_refused_first(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_pyxis_settings_are_rejected_before_submission(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UsageError, match=r"image away\.sqsh does not exist"):
         image.check_pyxis_settings(Settings(container="away.sqsh"))
     image.check_pyxis_settings(Settings(container="there.sqsh"))
@@ -109,13 +109,13 @@ def test_what_pyxis_would_refuse_is_refused_first(clone: Path, monkeypatch: pyte
     (clone / "a,b" / "launcher").mkdir(parents=True)
     monkeypatch.chdir(clone / "a,b")
     with pytest.raises(UsageError, match="without commas or colons"):
-        image.check_pyxis_settings(Settings(container=PYTORCH))
+        image.check_pyxis_settings(Settings(container=PYTORCH_IMAGE))
 
     monkeypatch.chdir("/")
     with pytest.raises(UsageError, match="requires a clone of the repository"):
-        image.check_pyxis_settings(Settings(container=PYTORCH))
+        image.check_pyxis_settings(Settings(container=PYTORCH_IMAGE))
 
 
-def test_variables_of_a_profile_win_over_those_of_an_image() -> None:
-    site = Settings(container=PYTORCH, variables={"NCCL_DEBUG": "INFO"})
-    assert site.task_env({"PYXIS_CONTAINER_ENV": "MINE"})["PYXIS_CONTAINER_ENV"] == "NCCL_DEBUG,MINE"
+def test_profile_variables_override_image_variables() -> None:
+    settings = Settings(container=PYTORCH_IMAGE, variables={"NCCL_DEBUG": "INFO"})
+    assert settings.task_env({"PYXIS_CONTAINER_ENV": "MINE"})["PYXIS_CONTAINER_ENV"] == "NCCL_DEBUG,MINE"

@@ -22,7 +22,7 @@ __all__ = ["env", "join_task"]
 
 
 #: What torchrun 2.13 sets for each process.
-TORCHRUN = [
+TORCHRUN_VARIABLES = [
     "RANK",
     "GROUP_RANK",
     "ROLE_RANK",
@@ -43,35 +43,35 @@ TORCHRUN = [
 DILOCO = {"TFT_METHOD": "diloco", "TFT_EXTRA_ARGS": "--fault_tolerance.sync_steps=11"}
 
 
-def test_the_trainer_is_told_its_run_and_its_place_in_it(
+def test_trainer_flags_identify_run_and_replica_group(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
-    place = join_task(env)
+    context = join_task(env)
 
-    got = launch_spec_of(place, env)
+    spec = launch_spec_of(context, env)
 
-    assert got.entry == TRAINER_MODULE
-    assert got.flags == [
-        f"--job.config_file={place.run.config}",
-        f"--job.dump_folder={place.run.path}",
+    assert spec.entry == TRAINER_MODULE
+    assert spec.flags == [
+        f"--job.config_file={context.run.config}",
+        f"--job.dump_folder={context.run.path}",
         "--fault_tolerance.process_group=auto",
         "--job.custom_config_module=torchtitan.components.ft.config",
         "--fault_tolerance.enable",
         "--fault_tolerance.replica_id=1",
         "--fault_tolerance.group_size=4",
     ]
-    assert (got.ranks, got.folder) == (8, str(place.run.rank_log_dir(1, 2)))
+    assert (spec.ranks, spec.folder) == (8, str(context.run.rank_log_dir(1, 2)))
 
 
-def test_a_rank_is_told_its_place_and_keeps_the_settings_of_the_user(
+def test_rank_environment_has_identity_and_keeps_user_values(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     env |= {"TORCHFT_TIMEOUT_SEC": "7", "TFT_INTERFACE": "lo", "TFT_INTERFACES": "ib1,ib2", "NCCL_SOCKET_IFNAME": "ib0"}
-    place = join_task(env)
+    context = join_task(env)
 
-    rank = launch_spec_of(place, env).rank_environment(3)
+    rank_env = launch_spec_of(context, env).rank_environment(3)
 
-    assert set(TORCHRUN) <= set(rank)
+    assert set(TORCHRUN_VARIABLES) <= set(rank_env)
     expected = {
         "TORCHFT_LIGHTHOUSE": "http://127.0.0.1:1",
         "REPLICA_GROUP_ID": "1",
@@ -86,7 +86,7 @@ def test_a_rank_is_told_its_place_and_keeps_the_settings_of_the_user(
         "NCCL_SOCKET_IFNAME": "ib0",
         "GLOO_SOCKET_IFNAME": "lo",
         "TFT_INTERFACES": "ib1,ib2",
-        "WANDB_RUN_ID": f"tft-50-1-{int(place.manifest.created)}",
+        "WANDB_RUN_ID": f"tft-50-1-{int(context.manifest.created)}",
         "RANK": "3",
         "WORLD_SIZE": "8",
         "MASTER_ADDR": "worker-1",
@@ -96,11 +96,11 @@ def test_a_rank_is_told_its_place_and_keeps_the_settings_of_the_user(
         "TORCHELASTIC_RUN_ID": "tft-50-1",
         "TORCHELASTIC_RESTART_COUNT": "1",
     }
-    assert expected.items() <= rank.items()
+    assert expected.items() <= rank_env.items()
 
 
 @pytest.mark.parametrize(
-    ("flags", "users", "expected"),
+    ("flags", "user_env", "expected"),
     [
         ("", {}, {"PYTORCH_ALLOC_CONF": "expandable_segments:True", "NCCL_ALGO": None}),
         ("", {"PYTORCH_CUDA_ALLOC_CONF": "max_split_size_mb:64"}, {"PYTORCH_ALLOC_CONF": None}),
@@ -114,101 +114,103 @@ def test_a_rank_is_told_its_place_and_keeps_the_settings_of_the_user(
         ("--debug.deterministic", {"TFT_DEVICE": "cpu"}, {"NCCL_ALGO": None, "PYTORCH_ALLOC_CONF": None}),
     ],
 )
-def test_gpus_have_the_settings_that_they_need_and_the_users_own_win(
+def test_gpu_defaults_apply_unless_user_sets_them(
     env: dict[str, str],
     join_task: Callable[..., TaskContext],
     flags: str,
-    users: dict[str, str],
+    user_env: dict[str, str],
     expected: dict[str, str | None],
 ) -> None:
-    env |= {"TFT_EXTRA_ARGS": flags, **users}
-    rank = launch_spec_of(join_task(env), env).rank_environment(0)
-    assert {name: rank.get(name) for name in expected} == expected
+    env |= {"TFT_EXTRA_ARGS": flags, **user_env}
+    rank_env = launch_spec_of(join_task(env), env).rank_environment(0)
+    assert {name: rank_env.get(name) for name in expected} == expected
 
 
-def test_wandb_is_on_where_there_is_a_key(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
-    place = join_task(env)
-    with_key = env | {"WANDB_API_KEY": "k"}
-    assert "--metrics.enable_wandb" in launch_spec_of(place, with_key).flags
-
-    manifest = replace(place.manifest, settings={"metrics": {"enable_wandb": False}})
-    assert "--metrics.enable_wandb" not in launch_spec_of(replace(place, manifest=manifest), with_key).flags
-
-
-def test_each_start_of_a_script_has_a_run_of_its_own_on_the_disk(
+def test_wandb_is_enabled_by_api_key_unless_config_disables_it(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
-    """`wandb sync` may keep the last of several with one id only."""
-    place = join_task(env)
+    context = join_task(env)
+    with_key = env | {"WANDB_API_KEY": "k"}
+    assert "--metrics.enable_wandb" in launch_spec_of(context, with_key).flags
+
+    manifest = replace(context.manifest, settings={"metrics": {"enable_wandb": False}})
+    assert "--metrics.enable_wandb" not in launch_spec_of(replace(context, manifest=manifest), with_key).flags
+
+
+def test_offline_wandb_gets_a_run_id_per_attempt(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+    """`wandb sync` may keep only the last of several offline runs with the same ID."""
+    context = join_task(env)
     for mode, count in ("online", 1), ("offline", 2):
         base = env | {"WANDB_MODE": mode}
-        ids = {build_launch_spec(place, attempt, base, "", "h:1").env["WANDB_RUN_ID"] for attempt in (1, 2)}
+        ids = {build_launch_spec(context, attempt, base, "", "h:1").env["WANDB_RUN_ID"] for attempt in (1, 2)}
         assert len(ids) == count
 
 
-def test_a_method_has_its_own_flags_and_the_users_win(
+def test_diloco_defaults_apply_and_user_flags_override_them(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     env |= DILOCO
-    place = join_task(env)
+    context = join_task(env)
 
-    got = launch_spec_of(place, env)
+    spec = launch_spec_of(context, env)
 
-    assert (place.manifest.method, place.manifest.sync_every) == ("diloco", 11)
-    steps = [flag for flag in got.flags if flag.startswith("--fault_tolerance.sync_steps")]
-    assert steps[-1] == "--fault_tolerance.sync_steps=11", "the user's own are the last"
-    assert got.env["TORCHFT_TIMEOUT_SEC"] == "600", "a sum may take minutes longer for one rank than for another"
+    assert (context.manifest.method, context.manifest.sync_every) == ("diloco", 11)
+    steps = [flag for flag in spec.flags if flag.startswith("--fault_tolerance.sync_steps")]
+    assert steps[-1] == "--fault_tolerance.sync_steps=11", "the user's flags come last"
+    assert spec.env["TORCHFT_TIMEOUT_SEC"] == "600", "a sum may take minutes longer for one rank than for another"
 
 
-def test_a_script_of_the_users_own_gets_its_arguments_unchanged(
-    env: dict[str, str], join_task: Callable[..., TaskContext]
-) -> None:
+def test_script_arguments_are_passed_unchanged(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
     script = ["my train.py", "--n", "", 'it\'s a "test"', "new\nline", "$(touch oops) $$", "ünï→", "--", "-h"]
     Path(script[0]).write_text("print('ü')\n")
 
-    place = join_task(env, *script)
+    context = join_task(env, *script)
 
-    assert json.loads(place.run.manifest_path.read_text())["script_args"] == script[1:]
-    got = launch_spec_of(place, env)
-    assert (got.entry, got.flags) == (SCRIPT_MODULE, script)
+    assert json.loads(context.run.manifest_path.read_text())["script_args"] == script[1:]
+    spec = launch_spec_of(context, env)
+    assert (spec.entry, spec.flags) == (SCRIPT_MODULE, script)
 
 
-def test_a_rank_has_every_variable_that_torchrun_gives(
+def test_rank_environment_has_every_torchrun_variable(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     torch = importlib.util.find_spec("torch")  # its import takes seconds
     agent = Path(str(torch and torch.origin)).parent / "distributed/elastic/agent/server/local_elastic_agent.py"
-    theirs = set(re.findall(r'"([A-Z_]+)": (?:str\(|spec)', agent.read_text()))
-    assert len(theirs) > 12
+    torchrun_variables = set(re.findall(r'"([A-Z_]+)": (?:str\(|spec)', agent.read_text()))
+    assert len(torchrun_variables) > 12
 
-    assert theirs <= launch_spec_of(join_task(env), env).rank_environment(0).keys()
+    assert torchrun_variables <= launch_spec_of(join_task(env), env).rank_environment(0).keys()
 
 
-def test_flags_for_later_starts_follow_a_checkpoint(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+def test_resume_flags_are_added_only_after_a_checkpoint(
+    env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
     Path("train.py").touch()
-    place = join_task(
+    context = join_task(
         {**env, "TFT_PYTHON": sys.executable, "TFT_COMMAND": "1", "TFT_RESUME_ARGS": "--init_from=resume"}, "train.py"
     )
-    first, second = (place.run.rank_log_dir(1, number) for number in (1, 2))
+    first, second = (context.run.rank_log_dir(1, number) for number in (1, 2))
     first.mkdir(parents=True)
     second.mkdir()
 
-    def begun(number: int) -> LaunchSpec:
-        return argv_and_env.prepare_command_launch(launch_spec_of(place, env), place, number, env)
+    def prepare_attempt(number: int) -> LaunchSpec:
+        return argv_and_env.prepare_command_launch(launch_spec_of(context, env), context, number, env)
 
-    assert (begun(3).flags, begun(3).resume_flags) == (["train.py"], [])
+    assert (prepare_attempt(3).flags, prepare_attempt(3).resume_flags) == (["train.py"], [])
 
-    for rank in "01":  # each with a file of its own
-        Path(rank).write_text("weights")
-        files = {str(Path(rank).absolute()): Path(rank).stat().st_ino}
-        SaveRecord(step=20, at=20, files=files).write(str(first / f"{rank}-7.saved"))
+    for rank_name in "01":  # Each rank saves a separate file.
+        Path(rank_name).write_text("weights")
+        files = {str(Path(rank_name).absolute()): Path(rank_name).stat().st_ino}
+        SaveRecord(step=20, at=20, files=files).write(str(first / f"{rank_name}-7.saved"))
     (first / "2-7.saved").write_text("{")  # the disk was full
-    assert (begun(3).flags, begun(3).resume_flags) == (["train.py"], ["--init_from=resume"])
-    found = saved_checkpoints.latest_save(place.run, 1, 3)
-    assert (found.step, found.checkpoint, len(found.files)) == (20, str(Path("0").absolute()), 2)
-    assert saved_checkpoints.latest_save(place.run, 1, 1) == SaveRecord(), "this start is the first one"
+    assert (prepare_attempt(3).flags, prepare_attempt(3).resume_flags) == (["train.py"], ["--init_from=resume"])
+    latest_save = saved_checkpoints.latest_save(context.run, 1, 3)
+    assert (latest_save.step, latest_save.checkpoint, len(latest_save.files)) == (20, str(Path("0").absolute()), 2)
+    assert saved_checkpoints.latest_save(context.run, 1, 1) == SaveRecord(), "the first attempt has no earlier save"
 
-    for record in (*first.glob("*.saved"), *place.run.path.glob("ranks/*/newest")):
+    for record in (*first.glob("*.saved"), *context.run.path.glob("ranks/*/newest")):
         record.unlink()
-    place.run.events(1).write_text('{"t":1.0,"kind":"metrics","replica":1,"loss":2.5}\n')
-    assert begun(3).resume_flags == ["--init_from=resume"], "it trains, and nobody tells of its checkpoints"
+    context.run.events(1).write_text('{"t":1.0,"kind":"metrics","replica":1,"loss":2.5}\n')
+    assert prepare_attempt(3).resume_flags == ["--init_from=resume"], (
+        "the script has trained, but reports no checkpoints"
+    )

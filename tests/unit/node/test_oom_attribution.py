@@ -19,7 +19,7 @@ from launcher.recovery import failures
         ("0::/job", "other/memory.events", None),
     ],
 )
-def test_the_count_is_read_from_either_cgroup_version(
+def test_oom_kill_count_is_read_from_cgroup_v1_and_v2(
     tmp_path: Path, membership: str, file: str, expected: int | None
 ) -> None:
     for name, text in {"proc/self/cgroup": membership, f"sys/fs/cgroup/{file}": "oom 5\noom_kill 2\n"}.items():
@@ -31,7 +31,7 @@ def test_the_count_is_read_from_either_cgroup_version(
 @pytest.mark.parametrize(
     ("before", "after", "cause"), [(0, 0, Cause.CRASH), (0, 1, Cause.OUT_OF_MEMORY), (None, None, Cause.OUT_OF_MEMORY)]
 )
-def test_the_cgroup_count_takes_precedence_over_that_of_the_node(
+def test_cgroup_oom_count_takes_precedence_over_node_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: int | None, after: int | None, cause: Cause
 ) -> None:
     monkeypatch.setattr(failures, "oom_kill_count", lambda: 4)

@@ -1,4 +1,4 @@
-"""From Slurm's variables to the ranks: the run, its manifest, flags and environment, and what is refused."""
+"""Tests of how a Slurm task creates or joins its run."""
 
 from __future__ import annotations
 
@@ -24,30 +24,28 @@ __all__ = ["env", "join_task"]
 DILOCO = {"TFT_METHOD": "diloco", "TFT_EXTRA_ARGS": "--fault_tolerance.sync_steps=11"}
 
 
-def test_the_first_task_of_an_array_begins_a_run(
+def test_first_task_creates_the_run(
     env: dict[str, str], join_task: Callable[..., TaskContext], fake_run: FakeRun
 ) -> None:
-    place = join_task(env)
+    context = join_task(env)
 
-    manifest = place.run.manifest()
-    assert (place.run.name, place.replica, place.nodes, place.task_id) == ("tft-50", 1, ("worker-1",), "50_1")
+    manifest = context.run.manifest()
+    assert (context.run.name, context.replica, context.nodes, context.task_id) == ("tft-50", 1, ("worker-1",), "50_1")
     assert (manifest.group_size, manifest.ranks_per_group, manifest.steps) == (4, 8, 77)
     assert set(manifest.versions) == {"torch", "torchft-nightly", "torchtitan"}
-    assert fake_run.calls == [("scontrol", "show", "config")], "only this task asks which cluster it is"
+    assert fake_run.calls == [("scontrol", "show", "config")], "the only query is for the cluster name"
 
 
-def test_the_other_tasks_of_an_array_join_the_run_of_the_first(
-    env: dict[str, str], join_task: Callable[..., TaskContext]
-) -> None:
+def test_later_tasks_join_the_existing_run(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
     first = join_task(env)
     os.remove("config.toml")
 
     second = join_task(env | {"SLURM_ARRAY_TASK_ID": "2"})
 
-    assert second.manifest == first.run.manifest(), "nothing is asked again"
+    assert second.manifest == first.run.manifest(), "the checks are not repeated"
 
 
-def test_slices_of_gpus_cannot_share_a_model(
+def test_mig_slices_are_rejected_for_several_ranks(
     env: dict[str, str], join_task: Callable[..., TaskContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "MIG-1,MIG-2")
@@ -56,18 +54,18 @@ def test_slices_of_gpus_cannot_share_a_model(
     assert join_task(env | {"TFT_RANKS_PER_NODE": "1"}).replica == 1
 
 
-def test_a_group_that_does_not_reach_its_lighthouse_says_so_and_waits(
+def test_joining_task_only_warns_about_unreachable_lighthouse(
     env: dict[str, str], join_task: Callable[..., TaskContext], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    place = join_task(env)
-    manifest = place.run.manifest()
-    place.run.manifest_path.write_text(json.dumps({**asdict(manifest), "lighthouse": "http://127.0.0.1:1"}))
+    context = join_task(env)
+    manifest = context.run.manifest()
+    context.run.manifest_path.write_text(json.dumps({**asdict(manifest), "lighthouse": "http://127.0.0.1:1"}))
 
     assert join_task(env).replica == 1
     assert "http://127.0.0.1:1" in capsys.readouterr().err
 
 
-def test_a_task_may_start_before_its_lighthouse(
+def test_task_waits_for_lighthouse_to_be_published(
     env: dict[str, str],
     join_task: Callable[..., TaskContext],
     capsys: pytest.CaptureFixture[str],
@@ -86,16 +84,14 @@ def test_a_task_may_start_before_its_lighthouse(
     assert "no lighthouse is published" in capsys.readouterr().err
 
 
-def test_the_lighthouse_learns_the_method_of_its_run(
-    env: dict[str, str], join_task: Callable[..., TaskContext]
-) -> None:
-    place = join_task(env | DILOCO)
+def test_lighthouse_claim_records_the_method(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+    context = join_task(env | DILOCO)
 
-    assert LighthouseDir.for_run(place.run, place.manifest).current_claim() == Claim(50, "diloco")
+    assert LighthouseDir.for_run(context.run, context.manifest).current_claim() == Claim(50, "diloco")
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "message"),
     [
         ({"TFT_CONFIG": "gone.toml"}, "config file gone.toml does not exist"),
         ({"TFT_EXTRA_ARGS": "--model.hf_assets_path=gone"}, "no tokenizer in gone"),
@@ -104,37 +100,41 @@ def test_the_lighthouse_learns_the_method_of_its_run(
         ({"SLURM_ARRAY_TASK_MIN": "1", "SLURM_ARRAY_TASK_MAX": "4"}, "must be 0 to N-1"),
     ],
 )
-def test_what_is_missing_is_said_and_no_run_begins(
-    env: dict[str, str], join_task: Callable[..., TaskContext], change: dict[str, str], says: str
+def test_failed_preflight_check_creates_no_run(
+    env: dict[str, str], join_task: Callable[..., TaskContext], change: dict[str, str], message: str
 ) -> None:
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=message):
         join_task(env | change | {"TFT_START_WAIT": "0"})
     assert not list(Path().glob("outputs/torchft/tft-*"))
 
 
 @pytest.fixture
-def two_nodes(env: dict[str, str], fake_run: FakeRun) -> dict[str, str]:
-    """The same place, for a group of two nodes."""
+def two_node_env(env: dict[str, str], fake_run: FakeRun) -> dict[str, str]:
+    """The environment of a replica group with two nodes."""
     fake_run.on("scontrol", "show", "hostnames", "worker-[1-2]", out="worker-1\nworker-2\n")
     return env | {"SLURM_JOB_NUM_NODES": "2", "SLURM_JOB_NODELIST": "worker-[1-2]"}
 
 
-def test_a_group_may_have_several_nodes(two_nodes: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
-    place = join_task(two_nodes)
-    other = launch_spec_of(place, two_nodes).for_node(1)
-    assert (other.node_label, other.rank_environment(0)["RANK"]) == ("worker-2", "8")
-    assert other.env["TFT_EVENTS"].endswith("/tft-50_1.node-1.events.jsonl")
-
-
-def test_a_group_of_another_shape_is_refused_for_good(
-    two_nodes: dict[str, str], join_task: Callable[..., TaskContext]
+def test_second_node_gets_its_own_ranks_and_events_file(
+    two_node_env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
-    place = join_task(two_nodes)
+    context = join_task(two_node_env)
+    second_node = launch_spec_of(context, two_node_env).for_node(1)
+    assert (second_node.node_label, second_node.rank_environment(0)["RANK"]) == ("worker-2", "8")
+    assert second_node.env["TFT_EVENTS"].endswith("/tft-50_1.node-1.events.jsonl")
+
+
+def test_task_with_wrong_node_count_fails_permanently(
+    two_node_env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
+    context = join_task(two_node_env)
 
     with pytest.raises(UsageError, match=r"export TFT_RANKS_PER_NODE=8.*--nodes=2"):
-        join_task(two_nodes | {"SLURM_JOB_NUM_NODES": "1"})
+        join_task(two_node_env | {"SLURM_JOB_NUM_NODES": "1"})
 
-    assert read_recent_events(place.run.events(1))[-1].get("next") == "given up", "the guardian leaves it so"
+    assert read_recent_events(context.run.events(1))[-1].get("next") == "given up", (
+        "the guardian must not requeue the task"
+    )
 
 
 @pytest.mark.parametrize("marker", ["ending.json", "finished.json"])
@@ -146,23 +146,25 @@ def test_a_late_task_of_an_ended_run_does_not_claim_the_lighthouse(
     assert join_task(env).run.has_ended()
 
 
-def test_a_task_that_was_submitted_by_mistake_leaves_its_group_alone(
-    two_nodes: dict[str, str], join_task: Callable[..., TaskContext]
+def test_mismatched_task_of_another_array_records_no_event(
+    two_node_env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
-    place = join_task(two_nodes)
+    context = join_task(two_node_env)
 
     with pytest.raises(UsageError, match="has 1 nodes"):
-        join_task(two_nodes | {"SLURM_JOB_NUM_NODES": "1", "TFT_RUN": "tft-50", "SLURM_ARRAY_JOB_ID": "61"})
+        join_task(two_node_env | {"SLURM_JOB_NUM_NODES": "1", "TFT_RUN": "tft-50", "SLURM_ARRAY_JOB_ID": "61"})
 
-    assert read_recent_events(place.run.events(1)) == []
-
-
-def test_a_run_may_grow(two_nodes: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
-    join_task(two_nodes)
-
-    assert join_task(two_nodes | {"SLURM_ARRAY_TASK_ID": "7"}).replica == 7
+    assert read_recent_events(context.run.events(1)) == []
 
 
-def test_a_script_that_is_not_there_is_named(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+def test_task_may_join_beyond_the_initial_group_count(
+    two_node_env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
+    join_task(two_node_env)
+
+    assert join_task(two_node_env | {"SLURM_ARRAY_TASK_ID": "7"}).replica == 7
+
+
+def test_missing_script_is_reported_by_name(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
     with pytest.raises(UsageError, match=r"script not found: 'my train\.py'"):
         join_task(env, "my train.py")

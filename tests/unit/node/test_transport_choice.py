@@ -1,4 +1,4 @@
-"""With which transport the ranks of a replica group begin."""
+"""Tests of choosing the gradient transport with which a replica group's ranks start."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
 
 OVERLAP, NCCL, TCP = Transport
-HERE = {"torch": "2.13.0", "gpu": "H100", "driver": "580.65"}
+FINGERPRINT = {"torch": "2.13.0", "gpu": "H100", "driver": "580.65"}
 
 
 @pytest.fixture(autouse=True)
@@ -40,31 +40,31 @@ def uses(transport: Transport, groups: int = 2) -> list[Event]:
     return [event("network", groups=groups, fallbacks=history.to_numbers(0.0), **fields)]
 
 
-def ended(error: str = "", cause: Cause = Cause.CRASH) -> list[Event]:
-    """A start ends in this way, and the next one begins."""
+def exits(error: str = "", cause: Cause = Cause.CRASH) -> list[Event]:
+    """Return the events of an attempt that exits in this way, and of the next launch."""
     return [event("exit", **ExitInfo(cause=cause, error=error).as_fields()), event("launch")]
 
 
-CRASH, KILL, HANG = ended("SIGSEGV"), ended("SIGKILL"), ended(cause=Cause.HANG)
+CRASH, KILL, HANG = exits("SIGSEGV"), exits("SIGKILL"), exits(cause=Cause.HANG)
 TRAINED = [event("commit", committed=True)] * transport_choice.STEPS_UNTIL_STABLE
 PROVEN = [event("commit", committed=True)] * OVERLAP_PROBATION_STEPS
-CUDA_ERROR = ended("AcceleratorError at x.py:3")
+CUDA_ERROR = exits("AcceleratorError at x.py:3")
 
 
 @pytest.mark.parametrize(
-    ("events", "follows"),
+    ("events", "expected"),
     [
         ([], OVERLAP),
         ([*uses(OVERLAP), *CRASH], NCCL),
         ([*uses(OVERLAP), *HANG], NCCL),
-        ([*uses(OVERLAP), *ended("OutOfMemoryError at x.py:3", Cause.OUT_OF_MEMORY)], NCCL),
-        ([*uses(OVERLAP), *ended("AcceleratorError at x.py:3")], NCCL),
+        ([*uses(OVERLAP), *exits("OutOfMemoryError at x.py:3", Cause.OUT_OF_MEMORY)], NCCL),
+        ([*uses(OVERLAP), *exits("AcceleratorError at x.py:3")], NCCL),
         ([*uses(OVERLAP), *TRAINED, *CRASH], NCCL),
-        ([*uses(OVERLAP), *CRASH, *KILL], NCCL),  # the start after it was lost before it had met the others
+        ([*uses(OVERLAP), *CRASH, *KILL], NCCL),  # the next attempt died before its first quorum
         ([*uses(OVERLAP), *KILL], OVERLAP),
-        ([*uses(OVERLAP), *ended(cause=Cause.PREEMPTED)], OVERLAP),
-        ([*uses(OVERLAP), *ended(cause=Cause.OUT_OF_MEMORY)], OVERLAP),  # Linux has killed it
-        ([*uses(OVERLAP), *ended("ValueError at x.py:3")], OVERLAP),
+        ([*uses(OVERLAP), *exits(cause=Cause.PREEMPTED)], OVERLAP),
+        ([*uses(OVERLAP), *exits(cause=Cause.OUT_OF_MEMORY)], OVERLAP),  # OOM kill
+        ([*uses(OVERLAP), *exits("ValueError at x.py:3")], OVERLAP),
         ([*uses(OVERLAP), event("drill"), *HANG], OVERLAP),
         ([*uses(OVERLAP, groups=1), *CRASH], OVERLAP),  # nothing was sent
         ([*CRASH], OVERLAP),
@@ -76,7 +76,7 @@ CUDA_ERROR = ended("AcceleratorError at x.py:3")
         ([*uses(OVERLAP), event("xid", xid=79), *HANG], OVERLAP),  # the GPU fell off the bus
         ([*uses(OVERLAP), event("xid", xid=31), *CUDA_ERROR], NCCL),  # the program used a wrong address
         ([*uses(OVERLAP), event("xid", xid=48), *CUDA_ERROR, *uses(OVERLAP), *CRASH], NCCL),
-        ([*uses(OVERLAP), *CUDA_ERROR, *ended(cause=Cause.UNFIT_NODE)], OVERLAP),  # the health check found the cause
+        ([*uses(OVERLAP), *CUDA_ERROR, *exits(cause=Cause.UNFIT_NODE)], OVERLAP),  # the health check found the cause
         ([*uses(NCCL), *CRASH], NCCL),
         ([*uses(NCCL), *CRASH, *uses(NCCL), *HANG], TCP),
         ([*uses(OVERLAP), *CRASH, *uses(NCCL), *CRASH], NCCL),
@@ -84,10 +84,8 @@ CUDA_ERROR = ended("AcceleratorError at x.py:3")
         ([*uses(TCP), *CRASH, *uses(TCP), *CRASH], TCP),
     ],
 )
-def test_after_a_failure_that_the_exchange_may_have_caused_a_safer_transport_follows(
-    events: list[Event], follows: Transport
-) -> None:
-    assert transport_choice.inherited_fallbacks(events).history.choose(OVERLAP, TCP, now=1.0) is follows
+def test_transport_falls_back_only_after_failures_it_may_have_caused(events: list[Event], expected: Transport) -> None:
+    assert transport_choice.inherited_fallbacks(events).history.choose(OVERLAP, TCP, now=1.0) is expected
 
 
 def test_a_fallback_after_a_crash_expires_and_lasts_longer_after_the_next_crash() -> None:
@@ -101,14 +99,14 @@ def test_a_fallback_after_a_crash_expires_and_lasts_longer_after_the_next_crash(
     assert second.overlap == Backoff(8, 16 * 40 * 60)
 
 
-def test_corruption_outlasts_a_restart() -> None:
+def test_fallback_after_corruption_survives_a_restart() -> None:
     numbers = Fallbacks().after_corruption(OVERLAP).to_numbers(0.0)
     recorded = event("network", groups=2, transport="nccl", overlap="taken", fallbacks=numbers)
     assert transport_choice.inherited_fallbacks([recorded, *KILL]).history.choose(OVERLAP, TCP, now=1e9) is NCCL
 
 
 @pytest.mark.parametrize(
-    ("overlap", "has_only_fsdp", "shown", "begins"),
+    ("overlap", "has_only_fsdp", "verified", "expected"),
     [
         ("auto", True, OVERLAP, OVERLAP),
         ("auto", True, NCCL, NCCL),
@@ -117,46 +115,49 @@ def test_corruption_outlasts_a_restart() -> None:
         ("off", True, OVERLAP, NCCL),
     ],
 )
-def test_a_run_begins_with_the_fastest_that_was_shown(
-    overlap: Any, has_only_fsdp: bool, shown: Transport, begins: Transport
+def test_initial_transport_follows_overlap_setting_and_gpu_check(
+    overlap: Any, has_only_fsdp: bool, verified: Transport, expected: Transport
 ) -> None:
     settings = Settings(device="cuda", overlap=overlap)
-    assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=has_only_fsdp), shown) is begins
+    assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=has_only_fsdp), verified) is expected
 
 
-def test_a_report_counts_for_the_same_gpu_driver_and_versions(tmp_path: Path) -> None:
+def test_gpu_check_result_applies_only_to_matching_fingerprint(tmp_path: Path) -> None:
     report = Outputs(tmp_path).gpu_check_result
-    assert transport_choice.verified_transport(HERE, Outputs(tmp_path)) is NCCL, "there is none"
-    report.write_text(json.dumps({"transport": "OVERLAP", "with": HERE}))
-    assert transport_choice.verified_transport(HERE, Outputs(tmp_path)) is OVERLAP
+    assert transport_choice.verified_transport(FINGERPRINT, Outputs(tmp_path)) is NCCL, "there is no result yet"
+    report.write_text(json.dumps({"transport": "OVERLAP", "with": FINGERPRINT}))
+    assert transport_choice.verified_transport(FINGERPRINT, Outputs(tmp_path)) is OVERLAP
     assert transport_choice.verified_transport({"torch": "2.13.0"}, Outputs(tmp_path)) is OVERLAP, (
         "the login node has no GPU"
     )
-    assert transport_choice.verified_transport({**HERE, "driver": "590.10"}, Outputs(tmp_path)) is NCCL
+    assert transport_choice.verified_transport({**FINGERPRINT, "driver": "590.10"}, Outputs(tmp_path)) is NCCL
     report.write_text("{")
-    assert transport_choice.verified_transport(HERE, Outputs(tmp_path)) is NCCL
+    assert transport_choice.verified_transport(FINGERPRINT, Outputs(tmp_path)) is NCCL
 
 
-@pytest.mark.parametrize(("version", "begins"), [("2.25.1", NCCL), ("2.26.2", OVERLAP), ("2.29.7", OVERLAP)])
-def test_overlap_is_the_default_if_nccl_orders_its_launches(tmp_path: Path, version: str, begins: Transport) -> None:
-    assert transport_choice.verified_transport({**HERE, "nvidia-nccl-cu13": version}, Outputs(tmp_path)) is begins
+@pytest.mark.parametrize(("version", "expected"), [("2.25.1", NCCL), ("2.26.2", OVERLAP), ("2.29.7", OVERLAP)])
+def test_overlap_is_the_default_if_nccl_orders_its_launches(tmp_path: Path, version: str, expected: Transport) -> None:
+    assert (
+        transport_choice.verified_transport({**FINGERPRINT, "nvidia-nccl-cu13": version}, Outputs(tmp_path)) is expected
+    )
 
 
 @pytest.mark.parametrize(
-    "text", [json.dumps({"transport": "NCCL", "with": {**HERE, "nvidia-nccl-cu13": "2.29.7"}}), "{", '{"with": 1}']
+    "text",
+    [json.dumps({"transport": "NCCL", "with": {**FINGERPRINT, "nvidia-nccl-cu13": "2.29.7"}}), "{", '{"with": 1}'],
 )
 def test_a_failed_or_unreadable_check_vetoes_overlap(tmp_path: Path, text: str) -> None:
     report = Outputs(tmp_path).gpu_check_result
     report.write_text(text)
-    assert transport_choice.verified_transport({**HERE, "nvidia-nccl-cu13": "2.29.7"}, Outputs(tmp_path)) is NCCL
+    assert transport_choice.verified_transport({**FINGERPRINT, "nvidia-nccl-cu13": "2.29.7"}, Outputs(tmp_path)) is NCCL
 
 
 @pytest.mark.parametrize(("recorded", "expected"), [("OVERLAP", OVERLAP), ("NCCL", NCCL), ("TCP", NCCL)])
 def test_result_of_a_released_version_applies_but_never_selects_tcp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: str, expected: Transport
 ) -> None:
-    monkeypatch.setattr(transport_choice, "node_fingerprint", lambda: HERE)
-    transport_choice.LEGACY_GPU_CHECK_RESULT.write_text(json.dumps({"transport": recorded, "with": HERE}))
+    monkeypatch.setattr(transport_choice, "node_fingerprint", lambda: FINGERPRINT)
+    transport_choice.LEGACY_GPU_CHECK_RESULT.write_text(json.dumps({"transport": recorded, "with": FINGERPRINT}))
     settings = Settings(device="cuda", outputs=tmp_path)
 
     def fastest() -> str:
@@ -169,9 +170,9 @@ def test_result_of_a_released_version_applies_but_never_selects_tcp(
 
 
 def test_a_container_overlaps_only_on_request() -> None:
-    for overlap, begins in {"auto": NCCL, "on": OVERLAP}.items():
+    for overlap, expected in {"auto": NCCL, "on": OVERLAP}.items():
         settings = Settings.model_validate({"container": "image.sif", "overlap": overlap})
-        assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=True), OVERLAP) is begins
+        assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=True), OVERLAP) is expected
 
 
 def test_the_ranks_receive_the_history_and_can_return_to_overlap(

@@ -1,4 +1,4 @@
-"""A command of a person who has a trainer: what Slurm must give, and what is said if it cannot run."""
+"""Tests of deriving the Slurm resources from a user's command, and of rejecting invalid commands."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ __all__ = ["programs"]
         ("srun -N 4 --container-image=a#b:c torchrun --nnodes 4 --nproc-per-node 8 train.py", 4, 8),
         ("srun -N 2 accelerate launch --num_processes 8 train.py", 2, 8),
         ("nsys profile -o out --trace=cuda torchrun --nnodes 2 --nproc-per-node 4 train.py", 2, 4),
-        # Flags behind the script are its own.
+        # Flags after the script belong to the script.
         ("accelerate launch --config_file fsdp.yaml train.py --config b.yaml --num_processes 64", 4, 8),
         ("accelerate launch --multi_gpu --num_processes=2 -m my.train --num_machines 3", 1, 2),
         ("accelerate launch --mixed_precision bf16 --num_machines 2 train.py -n 7", 2, None),
@@ -60,17 +60,17 @@ __all__ = ["programs"]
         ("deepspeed --num_gpus=4 train.py --num_nodes 3", 1, 4),
     ],
 )
-def test_slurm_gives_what_the_command_needs(line: str, nodes: int, ranks: int | None) -> None:
+def test_node_and_rank_counts_are_parsed_from_the_command(line: str, nodes: int, ranks: int | None) -> None:
     Path("fsdp.yaml").write_text("num_machines: 4\nnum_processes: 32\n")
     words = shlex.split(line)
-    found = settings_from_command(words, {})
+    settings = settings_from_command(words, {})
 
-    assert (found["nodes_per_replica"], found.get("ranks_per_node")) == (str(nodes), ranks and str(ranks))
-    runs = [Path(found["script"]).name, *found["flags"]]
-    assert runs == [Path(words[0]).name, *words[1:]] or runs == ["env", *words], "it runs as typed"
+    assert (settings["nodes_per_replica"], settings.get("ranks_per_node")) == (str(nodes), ranks and str(ranks))
+    command = [Path(settings["script"]).name, *settings["flags"]]
+    assert command == [Path(words[0]).name, *words[1:]] or command == ["env", *words], "the command must run unchanged"
 
 
-def test_what_accelerate_config_has_written_counts() -> None:
+def test_accelerate_config_file_sets_node_and_rank_counts() -> None:
     Path("hf/accelerate").mkdir(parents=True)
     Path("hf/accelerate/default_config.yaml").write_text("num_machines: 2\nnum_processes: 16\n")
     Path("own.yaml").write_text("num_processes: 3\n")
@@ -81,12 +81,12 @@ def test_what_accelerate_config_has_written_counts() -> None:
         "--cpu": ("1", None),
     }
     for flags, expected in sizes.items():
-        found = settings_from_command(["accelerate", "launch", *flags.split(), "train.py"], {"HF_HOME": "hf"})
-        assert (found["nodes_per_replica"], found.get("ranks_per_node")) == expected, flags
+        settings = settings_from_command(["accelerate", "launch", *flags.split(), "train.py"], {"HF_HOME": "hf"})
+        assert (settings["nodes_per_replica"], settings.get("ranks_per_node")) == expected, flags
 
 
 @pytest.mark.parametrize(
-    ("runner", "line", "runs"),
+    ("runner", "line", "expected"),
     [
         (("apptainer", "exec", "x.sif"), "torchrun train.py", "apptainer exec x.sif torchrun train.py"),
         (
@@ -103,11 +103,11 @@ def test_what_accelerate_config_has_written_counts() -> None:
         ((), "apptainer exec --pwd /w x.sif torchrun only_in_the_image.py", ""),
     ],
 )
-def test_the_image_of_the_run_comes_before_the_command(runner: tuple[str, ...], line: str, runs: str) -> None:
-    """Its programs are there, and not here."""
+def test_container_runner_is_prepended_to_the_command(runner: tuple[str, ...], line: str, expected: str) -> None:
+    """The command's programs exist only in the image."""
     Path("torchrun").unlink()
-    found = settings_from_command(line.split(), {}, runner)
-    assert shlex.join([found["script"], *found["flags"]]) == (runs or line)
+    settings = settings_from_command(line.split(), {}, runner)
+    assert shlex.join([settings["script"], *settings["flags"]]) == (expected or line)
 
 
 @pytest.mark.parametrize(
@@ -119,17 +119,17 @@ def test_the_image_of_the_run_comes_before_the_command(runner: tuple[str, ...], 
         ("torchrun train.py", ""),
     ],
 )
-def test_the_python_of_an_image_can_be_asked(line: str, python: str) -> None:
+def test_container_python_argv_is_derived_from_the_command(line: str, python: str) -> None:
     assert shlex.join(container_python_argv(line.split())) == python
 
 
-def test_torchrun_takes_its_flags_from_variables_too() -> None:
-    found = settings_from_command(["torchrun", "train.py"], {"PET_NNODES": "2", "PET_NPROC_PER_NODE": "4"})
-    assert (found["nodes_per_replica"], found["ranks_per_node"]) == ("2", "4")
+def test_torchrun_pet_variables_set_node_and_rank_counts() -> None:
+    settings = settings_from_command(["torchrun", "train.py"], {"PET_NNODES": "2", "PET_NPROC_PER_NODE": "4"})
+    assert (settings["nodes_per_replica"], settings["ranks_per_node"]) == ("2", "4")
 
 
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("line", "message"),
     [
         ("torchrun", "requires a script"),
         ("torchrun --nproc-per-node 8", "requires a script"),
@@ -149,23 +149,23 @@ def test_torchrun_takes_its_flags_from_variables_too() -> None:
         ("/nowhere/torchrun train.py", "program not found: /nowhere/torchrun"),
     ],
 )
-def test_what_cannot_run_gets_one_clear_line(line: str, told: str) -> None:
+def test_invalid_command_gets_a_one_line_error(line: str, message: str) -> None:
     with pytest.raises(UsageError) as error:
         settings_from_command(shlex.split(line), {})
-    assert told in str(error.value)
+    assert message in str(error.value)
     assert "\n" not in str(error.value)
 
 
-def test_flags_of_torchtitan_are_no_command() -> None:
+def test_torchtitan_flags_are_not_parsed_as_a_command() -> None:
     assert settings_from_command(["--training.steps", "5"]) == {}
 
 
-def test_checks_ask_the_python_that_probably_trains(programs: Path) -> None:
+def test_guess_interpreter_uses_shebang_sibling_or_path(programs: Path) -> None:
     program = programs / "torchrun"
     python = programs / "python3"
     program.write_text(f"#!{python}\nimport sys\n")
     assert guess_interpreter(program) == str(python)
-    # Of a path that is too long for its first line, pip makes three lines, and uv others.
+    # If the path is too long for a shebang, pip and uv each write a different shell wrapper.
     program.write_text(f"#!/bin/sh\n'''exec' \"{python}\" \"$0\" \"$@\"\n' '''\n")
     assert guess_interpreter(program) == str(python)
     program.write_text(
@@ -173,48 +173,48 @@ def test_checks_ask_the_python_that_probably_trains(programs: Path) -> None:
     )
     assert guess_interpreter(program) == str(python), "the first one in PATH"
     (programs / "python").touch()
-    assert guess_interpreter(program) == str(programs / "python"), "that beside it"
+    assert guess_interpreter(program) == str(programs / "python"), "the interpreter next to the program is preferred"
 
 
-def test_a_job_takes_as_many_gpus_as_the_command_has_ranks() -> None:
-    def flags(line: str, **more: str) -> list[str]:
+def test_job_requests_one_gpu_per_rank() -> None:
+    def flags(line: str, **options: str) -> list[str]:
         return merge_layers(
-            ("command line", {**settings_from_command(shlex.split(line), {}), **more})
+            ("command line", {**settings_from_command(shlex.split(line), {}), **options})
         ).to_sbatch_flags()
 
     assert {"--gpus-per-node=2", "--cpus-per-task=16", "--mem=128G"} < {*flags("torchrun --nproc-per-node 2 train.py")}
     assert "--gpus-per-node=8" in flags("torchrun --nproc-per-node 8 train.py")
-    whole = flags("python3 train.py")
-    assert "--gpus-per-node=8" in whole
-    assert not [flag for flag in whole if flag.startswith(("--mem", "--exclusive"))]
+    whole_node_flags = flags("python3 train.py")
+    assert "--gpus-per-node=8" in whole_node_flags
+    assert not [flag for flag in whole_node_flags if flag.startswith(("--mem", "--exclusive"))]
     assert "--gpus-per-node=1" in flags("python3 train.py", gpus_per_node="1")
 
 
-def test_who_does_not_say_how_many_ranks_learns_what_the_job_takes() -> None:
-    told = "\n".join(gpu_usage_hints(["/env/bin/torchrun", "train.py"], 8, None))
-    assert "--nproc-per-node gpu" in told
-    assert "--gpus-per-node 1" in told
+def test_command_without_rank_count_gets_gpu_usage_hints() -> None:
+    message = "\n".join(gpu_usage_hints(["/env/bin/torchrun", "train.py"], 8, None))
+    assert "--nproc-per-node gpu" in message
+    assert "--gpus-per-node 1" in message
     assert not list(gpu_usage_hints(["torchrun", "--nproc-per-node", "2", "train.py"], 2, 2))
     assert not list(gpu_usage_hints(["torchrun", "--nproc_per_node=gpu", "train.py"], 8, None))
 
 
-def test_a_command_gets_no_flags_of_a_profile() -> None:
-    """They are for torchtitan."""
+def test_command_does_not_inherit_profile_flags() -> None:
+    """A profile's flags are meant for torchtitan."""
     profile = ("mine.yaml", {"flags": "--training.steps 5", "partition": "h100"})
-    found = merge_layers(
+    settings = merge_layers(
         profile, ("command line", {"python": "/env/bin/python", "script": "train.py", "flags": ["--lr", "1"]})
     )
-    assert (found.flags, found.partition) == (["--lr", "1"], "h100")
+    assert (settings.flags, settings.partition) == (["--lr", "1"], "h100")
 
 
-def test_a_project_may_have_a_module_called_launcher() -> None:
-    """The tasks must find that of this kit, and the command its own."""
-    own = merge_layers(("command line", {"python": sys.executable, "script": "train.py"}))
-    assert "PYTHONSAFEPATH" not in own.task_env({})
+def test_user_module_named_launcher_enables_safe_path_only_for_tasks() -> None:
+    """The tasks must import the launcher package, and the command must import the user's module."""
+    settings = merge_layers(("command line", {"python": sys.executable, "script": "train.py"}))
+    assert "PYTHONSAFEPATH" not in settings.task_env({})
     Path("launcher.py").touch()
-    handed = own.task_env({})
-    assert handed["PYTHONSAFEPATH"] == "1"
-    assert json.loads(handed["TFT_SHELL"])["PYTHONSAFEPATH"] is None
+    task_env = settings.task_env({})
+    assert task_env["PYTHONSAFEPATH"] == "1"
+    assert json.loads(task_env["TFT_SHELL"])["PYTHONSAFEPATH"] is None
 
 
 def test_an_accelerate_config_without_keys_is_rejected() -> None:

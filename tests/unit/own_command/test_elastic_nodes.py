@@ -1,4 +1,4 @@
-"""A command that has lost a node takes another one once it is free."""
+"""Tests of growing a user's command back to more nodes once they are free."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ NODES = "\n".join(
 
 
 @pytest.fixture
-def place(run: RunDir, fake_run: FakeRun) -> TaskContext:
-    """A command with two nodes, which may have four."""
+def context(run: RunDir, fake_run: FakeRun) -> TaskContext:
+    """The context of a command that runs on two of at most four nodes."""
     fake_run.on("sinfo", out=f"{NODES}\n")
     fake_run.on("scontrol", "--oneliner", "show", "job", "50_0", out="ExcNodeList=w3 \n")
     fake_run.on("scontrol", "show", "job", "50_0", out="NumNodes=2\n")
@@ -46,63 +46,65 @@ def place(run: RunDir, fake_run: FakeRun) -> TaskContext:
     return TaskContext(Settings(), run, manifest, 0, ("w0", "w1"), "50_0", Slurm(fake_run))
 
 
-def test_only_a_command_that_may_have_more_nodes_grows(place: TaskContext) -> None:
-    assert may_grow(place)
-    assert not may_grow(replace(place, nodes=("w0", "w1", "w2", "w3")))
-    assert not may_grow(replace(place, manifest=replace(place.manifest, fewest_nodes=4)))
+def test_may_grow_only_below_the_maximum_of_a_node_range(context: TaskContext) -> None:
+    assert may_grow(context)
+    assert not may_grow(replace(context, nodes=("w0", "w1", "w2", "w3")))
+    assert not may_grow(replace(context, manifest=replace(context.manifest, fewest_nodes=4)))
 
 
-def test_it_does_not_grow_again_and_again_in_vain(place: TaskContext, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Slurm may have a reason to give it no more nodes."""
-    launcher_log.record_event(place.run.events(0), GrowEvent(nodes=["w2"]), replica=0)
-    assert not may_grow(place)
+def test_may_grow_waits_for_retry_interval_after_an_attempt(
+    context: TaskContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Slurm may keep refusing to allocate more nodes."""
+    launcher_log.record_event(context.run.events(0), GrowEvent(nodes=["w2"]), replica=0)
+    assert not may_grow(context)
     later = time.time() + GROW_RETRY_INTERVAL_SECONDS + 1
     monkeypatch.setattr(elastic_nodes.time, "time", lambda: later)
-    assert may_grow(place)
+    assert may_grow(context)
 
 
-def test_it_does_not_grow_if_its_checkpoint_needs_this_number_of_nodes(place: TaskContext) -> None:
-    place.run.lease_dir(0).mkdir(parents=True)
+def test_may_grow_is_false_if_checkpoint_requires_the_node_count(context: TaskContext) -> None:
+    context.run.lease_dir(0).mkdir(parents=True)
     failure = FailureRecord(t=0.0, host="w0", cause=Cause.CRASH, step=0, newest=9, nodes_before=2, next=Next.ELSEWHERE)
-    save_failure(place.run.lease_dir(0), 1, failure)
-    assert not may_grow(place)
+    save_failure(context.run.lease_dir(0), 1, failure)
+    assert not may_grow(context)
 
 
-def test_nodes_are_free_that_the_job_could_have_and_nobody_waits_for(place: TaskContext, fake_run: FakeRun) -> None:
-    assert free_nodes(place) == ["w2"]
+def test_free_nodes_are_eligible_and_not_wanted_by_pending_jobs(context: TaskContext, fake_run: FakeRun) -> None:
+    assert free_nodes(context) == ["w2"]
     fake_run.on("squeue", "--all", out="77\n")
-    assert free_nodes(place) == []
+    assert free_nodes(context) == []
 
 
-def test_it_leaves_after_its_next_checkpoint(place: TaskContext, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_growth_is_requested_after_the_next_checkpoint(context: TaskContext, monkeypatch: pytest.MonkeyPatch) -> None:
     steps = iter([20, 20, 20, 30])
     signals: list[int] = []
-    told: list[tuple[str, Any]] = []
+    recorded: list[tuple[str, Any]] = []
     monkeypatch.setattr(elastic_nodes, "POLL_INTERVAL_SECONDS", 0.0)
-    monkeypatch.setattr(saved_checkpoints, "latest_save", lambda *of: SaveRecord(step=next(steps)))
+    monkeypatch.setattr(saved_checkpoints, "latest_save", lambda *args: SaveRecord(step=next(steps)))
     monkeypatch.setattr(elastic_nodes.os, "kill", lambda pid, number: signals.append(number))
-    note: Callable[..., None] = lambda event: told.append((event.kind, event.fields))  # noqa: E731
-    elastic_nodes.grow_when_nodes_free(place, 2, note, threading.Event())
+    record: Callable[..., None] = lambda event: recorded.append((event.kind, event.fields))  # noqa: E731
+    elastic_nodes.grow_when_nodes_free(context, 2, record, threading.Event())
     assert signals == [signal.SIGUSR1]
-    assert told == [("grow", {"nodes": ["w2"]})]
+    assert recorded == [("grow", {"nodes": ["w2"]})]
     assert list(steps) == []
 
 
-def test_it_keeps_its_nodes_if_other_users_jobs_are_hidden(
-    place: TaskContext, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_growth_is_skipped_if_other_users_jobs_are_hidden(
+    context: TaskContext, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake_run.on("scontrol", "show", "config", out="PrivateData = accounts,jobs\n")
     steps = iter([20, 30])
     signals: list[int] = []
     monkeypatch.setattr(elastic_nodes, "POLL_INTERVAL_SECONDS", 0.0)
-    monkeypatch.setattr(saved_checkpoints, "latest_save", lambda *of: SaveRecord(step=next(steps)))
+    monkeypatch.setattr(saved_checkpoints, "latest_save", lambda *args: SaveRecord(step=next(steps)))
     monkeypatch.setattr(elastic_nodes.os, "kill", lambda pid, number: signals.append(number))
-    elastic_nodes.grow_when_nodes_free(place, 2, lambda event: None, threading.Event())
+    elastic_nodes.grow_when_nodes_free(context, 2, lambda event: None, threading.Event())
     assert signals == []
     assert "not growing to w2: a job hidden by PrivateData=jobs" in capsys.readouterr().out
 
 
-def test_idle_nodes_outside_the_jobs_reservation_are_not_free(place: TaskContext, fake_run: FakeRun) -> None:
+def test_idle_nodes_outside_the_jobs_reservation_are_not_free(context: TaskContext, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "show", "job", "50_0", out="NumNodes=2 Reservation=team\n")
     fake_run.on("sbatch", "--test-only", code=1, err="Requested node configuration is not available")
-    assert free_nodes(place) == []
+    assert free_nodes(context) == []

@@ -1,4 +1,4 @@
-"""The loss of a training is found in the log of any trainer."""
+"""Tests of finding the training loss in the logs of common trainers."""
 
 from __future__ import annotations
 
@@ -37,17 +37,17 @@ from launcher.own_command.loss_in_log import parse_loss, read_latest_loss
         ("Test: [4/4]  Time: 0.1  Loss:   9.990 ( 9.99)", None),
         ("Test set: Average loss: 9.99, Accuracy: 99%", None),
         ("val/loss: 9.9", None),
-        ("Loss_D: 0.6 Loss_G: 1.2", None),  # nobody can say which of them counts
+        ("Loss_D: 0.6 Loss_G: 1.2", None),  # ambiguous
         ("the loss is fine, and lossless: 5", None),
     ],
 )
-def test_the_loss_of_the_training_is_found_in_a_line(line: str, loss: float | None, tmp_path: Path) -> None:
+def test_training_loss_is_parsed_from_common_log_formats(line: str, loss: float | None, tmp_path: Path) -> None:
     (tmp_path / "log").write_text(f"loss: 77\n{line}\n")
     assert read_latest_loss(str(tmp_path / "log")) == (77 if loss is None else loss)
 
 
 @pytest.mark.parametrize("line", ["step 5 loss: nan", "{'loss': nan, 'grad_norm': nan}", "loss: -inf"])
-def test_a_loss_that_is_no_number_is_one(line: str) -> None:
+def test_non_finite_loss_is_parsed(line: str) -> None:
     loss = parse_loss(line.encode())
     assert loss is not None
     assert not -1e300 < loss < 1e300

@@ -51,8 +51,8 @@ def srun_logs(folder: Path, *lines: str) -> None:
 def command_in(folder: Path, words: str = "srun python train.py") -> CommandProcess:
     """Return a command whose launcher is on the node ``n0``, without starting it."""
     env = {"SLURM_JOB_ID": "1"}
-    start = LaunchSpec(entry="", flags=words.split(), env=env, folder=str(folder), ranks=1, master="", nodes=["n0"])
-    command = CommandProcess(start)
+    spec = LaunchSpec(entry="", flags=words.split(), env=env, folder=str(folder), ranks=1, master="", nodes=["n0"])
+    command = CommandProcess(spec)
     command._process = SimpleNamespace(pid=2**30)
     command._sockets_dir = folder / "sockets"
     return command
@@ -108,13 +108,13 @@ def test_killed_task_is_blamed_even_if_srun_reports_its_peer_first(folder: Path)
     assert command_in(folder)._diagnose_failures(137)[0].node == "n1"
 
 
-def test_out_of_memory_on_another_node(folder: Path) -> None:
+def test_srun_oom_message_blames_the_remote_node(folder: Path) -> None:
     srun_logs(folder, "error: n1: task 1: Out Of Memory")
     (cause,) = command_in(folder)._diagnose_failures(1)
     assert (cause.node, cause.ending.cause.name) == ("n1", "OUT_OF_MEMORY")
 
 
-def test_failure_before_any_rank_registers(tmp_path: Path) -> None:
+def test_error_file_identifies_node_before_any_rank_registers(tmp_path: Path) -> None:
     raise_error(tmp_path, 0, "ImportError: libcuda.so", 10.0, node="n1")
     (cause,) = command_in(tmp_path)._diagnose_failures(1)
     assert cause.node == "n1"
@@ -152,13 +152,15 @@ def test_srun_messages_are_parsed_incrementally(tmp_path: Path) -> None:
     assert not log.read_new_exits()
     with path.open("a") as file:
         file.write(" dumped)\n")
-    exits = [(task, ended.node, ended.status) for task, ended in log.read_new_exits()]
+    exits = [(task, task_exit.node, task_exit.status) for task, task_exit in log.read_new_exits()]
     assert exits == [(task, "gpu-1", -signal.SIGSEGV) for task in (8, 9, 12)]
     assert not log.read_new_exits()
 
 
 @pytest.mark.parametrize(("copied", "expected"), [(False, "n1"), (True, "gpu7")])
-def test_node_name(monkeypatch: pytest.MonkeyPatch, copied: bool, expected: str) -> None:
+def test_node_name_uses_hostname_if_slurm_name_was_copied(
+    monkeypatch: pytest.MonkeyPatch, copied: bool, expected: str
+) -> None:
     monkeypatch.setenv("SLURMD_NODENAME", "n0" if copied else "n1")
     monkeypatch.setattr(rank_records.os, "uname", lambda: SimpleNamespace(nodename="gpu7.cluster"))
     assert rank_records.node_name({"TFT_JOB": "1", "TFT_HOST": "n0", LAUNCHER_HOSTNAME: "gpu6.cluster"}) == expected
@@ -207,7 +209,9 @@ def rank(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
 def test_watcher_reports_a_stack_and_delivers_sigterm(tmp_path: Path, rank: subprocess.Popen[bytes]) -> None:
     command = command_in(tmp_path)
     first, second = (command.inspect_ranks() for _ in range(2))
-    assert [(found.rank, found.node, str(found.line)) for found in first] == [(1, "n1", "<string>:4")]
+    assert [(rank_report.rank, rank_report.node, str(rank_report.line)) for rank_report in first] == [
+        (1, "n1", "<string>:4")
+    ]
     assert command_process.stall_detector.activity_fingerprint(
         first
     ) == command_process.stall_detector.activity_fingerprint(second)
@@ -228,5 +232,7 @@ def test_ranks_of_an_unresponsive_node_are_reported_as_silent(tmp_path: Path, mo
     node = register(tmp_path, 1)
     (node / node_watcher.STARTED_MARKER).touch()
     (report,) = RemoteNodes(tmp_path).inspect((), with_stacks=True, is_last=False)
-    assert [(found.rank, found.node, found.trouble) for found in report.ranks] == [(1, "n1", UNRESPONSIVE)]
+    assert [(rank_report.rank, rank_report.node, rank_report.trouble) for rank_report in report.ranks] == [
+        (1, "n1", UNRESPONSIVE)
+    ]
     assert not [*node.glob("request-*")]

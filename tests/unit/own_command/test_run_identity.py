@@ -26,7 +26,9 @@ from launcher.run import Outputs
         (["python train.py 1"], ["python repair.py", "python train.py 2"], ["tft-5-2", "tft-5"]),
     ],
 )
-def test_runs_after_a_requeue(tmp_path: Path, before: list[str], after: list[str], expected: list[str]) -> None:
+def test_requeued_command_claims_the_most_similar_run(
+    tmp_path: Path, before: list[str], after: list[str], expected: list[str]
+) -> None:
     outputs = Outputs(tmp_path)
     for line in before:
         claim_run(outputs, "5", line.split(), "0")
@@ -51,9 +53,9 @@ def test_requeued_job_runs_its_new_command_in_the_same_run(tmp_path: Path) -> No
         job = {"SLURM_JOB_ID": "5", "SLURM_RESTART_COUNT": str(count), "TFT_OUTPUTS": str(tmp_path)}
         command = [sys.executable, "-m", "launcher", "run", "/bin/echo", address]
         env = {**os.environ, **job, "PATH": str(tmp_path)}  # No Slurm command can be found.
-        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=100, check=True)
-        assert done.stdout == f"{address}\n"
-        assert f"attempt {count + 1}" in done.stderr
+        result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=100, check=True)
+        assert result.stdout == f"{address}\n"
+        assert f"attempt {count + 1}" in result.stderr
     assert [run.name for run in Outputs(tmp_path).runs()] == ["tft-5"]
 
 
@@ -77,11 +79,11 @@ def test_run_is_found_from_the_submit_directory_and_from_the_working_directory(t
         assert launcher(folder, "report", "tft-5").returncode == 0
 
 
-def test_each_line_of_a_script_has_its_run_also_after_a_requeue(tmp_path: Path) -> None:
+def test_each_command_of_a_script_keeps_its_run_after_a_requeue(tmp_path: Path) -> None:
     outputs = Outputs(tmp_path)
     first = [claim_run(outputs, "12_3", words, "0").name for words in (["a"], ["b"], ["a"])]
     assert first == ["tft-12_3", "tft-12_3-2", "tft-12_3-3"]
-    # In the background, they may begin in another order.
+    # Background commands may start in a different order.
     assert [claim_run(outputs, "12_3", words, "1").name for words in (["b"], ["a"], ["a"])] == [
         "tft-12_3-2",
         "tft-12_3",

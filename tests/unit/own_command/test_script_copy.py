@@ -12,7 +12,7 @@ from launcher.run import RunDir
 
 
 @pytest.mark.parametrize(
-    ("line", "begin", "said"),
+    ("line", "shebang", "expected"),
     [
         ("bash job.sh a b", "#!/bin/bash -u", "job.sh job.sh a b hu"),
         ("./job.sh a b", "#!/bin/bash -u", "./job.sh ./job.sh a b hu"),
@@ -20,15 +20,15 @@ from launcher.run import RunDir
         ("env A=1 bash job.sh a b", "", "job.sh job.sh a b h"),
     ],
 )
-def test_a_run_has_a_copy_of_its_script(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, begin: str, said: str
+def test_script_copy_behaves_like_the_original(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, shebang: str, expected: str
 ) -> None:
-    """The script knows no difference: it finds its own folder, and has its arguments and the flags of its shell."""
+    """The copy sees the original's path, arguments and shell options."""
     monkeypatch.chdir(tmp_path)
-    Path("job.sh").write_text(f'{begin}\necho "${{BASH_SOURCE[0]}} $0 $* ${{-//[Bc]/}}"\n')
+    Path("job.sh").write_text(f'{shebang}\necho "${{BASH_SOURCE[0]}} $0 $* ${{-//[Bc]/}}"\n')
     run = RunDir(tmp_path / "tft-1")
     run.path.mkdir()
     save_script_copy(run, line.split())
     Path("job.sh").write_text("echo that of the next run\n")
-    done = subprocess.run(with_script_copy(line.split(), run.script), capture_output=True, text=True, check=False)
-    assert (done.stdout, done.stderr) == (f"{said}\n", "")
+    result = subprocess.run(with_script_copy(line.split(), run.script), capture_output=True, text=True, check=False)
+    assert (result.stdout, result.stderr) == (f"{expected}\n", "")

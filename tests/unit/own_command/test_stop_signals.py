@@ -15,7 +15,7 @@ from launcher.own_command.argv_and_env import HOOKS_SITE_DIR
 from launcher.own_command.stop_signals import latest_stop_signal
 from launcher.train.hooks.hook_config import HOOKS_VARIABLE
 
-HANDLES = "import signal, sys; signal.signal({0:d}, lambda *_: sys.exit(99)); signal.raise_signal({0:d})"
+HANDLER_SCRIPT = "import signal, sys; signal.signal({0:d}, lambda *_: sys.exit(99)); signal.raise_signal({0:d})"
 
 
 def run_script(folder: Path, script: str, **env: str) -> int:
@@ -26,11 +26,11 @@ def run_script(folder: Path, script: str, **env: str) -> int:
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM])
 def test_handled_signal_is_recorded_without_torch(tmp_path: Path, number: signal.Signals) -> None:
     before = time.time()
-    assert run_script(tmp_path, HANDLES.format(number)) == 99
-    found = latest_stop_signal(tmp_path)
-    assert found
-    assert found.number is number
-    assert before <= found.t <= time.time()
+    assert run_script(tmp_path, HANDLER_SCRIPT.format(number)) == 99
+    stop_signal = latest_stop_signal(tmp_path)
+    assert stop_signal
+    assert stop_signal.number is number
+    assert before <= stop_signal.t <= time.time()
 
 
 def test_script_sees_its_own_handlers_and_no_launcher_module(tmp_path: Path) -> None:
@@ -48,19 +48,21 @@ signal.raise_signal(signal.SIGUSR2)
 
 
 def test_handler_runs_if_the_record_cannot_be_written(tmp_path: Path) -> None:
-    assert run_script(tmp_path / "missing", HANDLES.format(signal.SIGUSR1)) == 99
+    assert run_script(tmp_path / "missing", HANDLER_SCRIPT.format(signal.SIGUSR1)) == 99
 
 
-@pytest.mark.parametrize(("number", "counts"), [(signal.SIGTERM, False), (signal.SIGUSR1, True)])
-def test_sigterm_in_a_child_process_is_ignored(tmp_path: Path, number: int, counts: bool) -> None:
+@pytest.mark.parametrize(("number", "is_stop_signal"), [(signal.SIGTERM, False), (signal.SIGUSR1, True)])
+def test_sigterm_in_a_child_process_is_ignored(tmp_path: Path, number: int, is_stop_signal: bool) -> None:
     """torchrun sends SIGTERM to the surviving ranks after a failure."""
-    script = f"import subprocess, sys; sys.exit(subprocess.call([sys.executable, '-c', {HANDLES.format(number)!r}]))"
+    script = (
+        f"import subprocess, sys; sys.exit(subprocess.call([sys.executable, '-c', {HANDLER_SCRIPT.format(number)!r}]))"
+    )
     assert run_script(tmp_path, script) == 99
-    assert bool(latest_stop_signal(tmp_path)) is counts
+    assert bool(latest_stop_signal(tmp_path)) is is_stop_signal
 
 
 def test_sigterm_counts_only_if_every_task_handled_it(tmp_path: Path) -> None:
     """`srun --kill-on-bad-exit` sends SIGTERM to the surviving tasks after a failure."""
-    for task, counts in (("0", False), ("1", True)):
-        run_script(tmp_path, HANDLES.format(signal.SIGTERM), SLURM_PROCID=task, SLURM_STEP_NUM_TASKS="2")
-        assert bool(latest_stop_signal(tmp_path)) is counts
+    for task, is_stop_signal in (("0", False), ("1", True)):
+        run_script(tmp_path, HANDLER_SCRIPT.format(signal.SIGTERM), SLURM_PROCID=task, SLURM_STEP_NUM_TASKS="2")
+        assert bool(latest_stop_signal(tmp_path)) is is_stop_signal

@@ -1,4 +1,4 @@
-"""What the doctor finds, with a Slurm that is pretended and recorded words of real ones."""
+"""Tests of `launcher doctor`, with a fake Slurm and output recorded from real clusters."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.paths import REPOSITORY
 
 ENDED = "77|77|N/A|COMPLETED|worker-0|2026-11-20T15:00:00|(null)|main|None\n"
 PENDING = "77|77|N/A|PENDING||N/A|(null)|main|{}\n"
-#: A node with which all is well, and Llama 3.1 8B on two nodes.
+#: The facts of a healthy node, for Llama 3.1 8B.
 NODE: dict[str, Any] = {
     "node": "worker-0", "unreachable": "", "has_ipv6": True, "no_interface": [], "address": "10.0.0.5",
     "torch": "2.13.0+cu130", "gpus": 8, "parameters": 8_030_261_248,
@@ -39,7 +39,6 @@ MEASURED: dict[str, Any] = {
     "heal_bytes_per_second": 2e9,
     "heal_address": "10.1.0.5",
 }
-#: What the run trains.
 TRAINING = PreflightResult(
     steps=20_000,
     tokens_per_step=524_288,
@@ -52,12 +51,12 @@ TRAINING = PreflightResult(
 
 @pytest.fixture
 def settings(tmp_path: Path) -> Settings:
-    said = {"replicas": 4, "outputs": tmp_path}
-    return resolve_settings({**said, "sbatch_flags": "--signal=B:USR2@900"}, {})
+    options = {"replicas": 4, "outputs": tmp_path}
+    return resolve_settings({**options, "sbatch_flags": "--signal=B:USR2@900"}, {})
 
 
-class Cluster(FakeRun):
-    """Slurm's commands; a job's output is ``text``, or is not seen here."""
+class FakeCluster(FakeRun):
+    """Fake Slurm commands whose job writes ``text`` as its output, or no output if that is None."""
 
     def __init__(self, text: str | None, job: str = ENDED) -> None:
         super().__init__()
@@ -73,7 +72,7 @@ class Cluster(FakeRun):
             return super().__call__(argv)
         if argv[1] == "--test-only":
             return CompletedProcess(tuple(argv), 0, "", "sbatch: Job 7 to start at once")
-        script = next(place for place, word in enumerate(argv) if word.endswith("doctor.sbatch"))
+        script = next(index for index, word in enumerate(argv) if word.endswith("doctor.sbatch"))
         self.flags, self.arguments = argv[2:script], argv[script + 1 :]
         if self._text is not None:
             output = next(flag for flag in argv if flag.startswith("--output="))
@@ -81,23 +80,23 @@ class Cluster(FakeRun):
         return CompletedProcess(tuple(argv), 0, "77\n", "")
 
 
-def found(settings: Settings, run: FakeRun, count: int = 1, wait: float = 60) -> dict[str, CheckResult]:
-    """Findings of Slurm and nodes by name."""
+def run_checks(settings: Settings, run: FakeRun, count: int = 1, wait: float = 60) -> dict[str, CheckResult]:
+    """Run the Slurm and node checks, and return the results by name."""
     findings = doctor.run_check("Slurm", lambda: doctor.check_slurm(settings, Slurm(run), count, wait))
     return {finding.check: finding for finding in findings}
 
 
-def output(*facts: dict[str, Any]) -> str:
-    return "".join(f"{probe.FACTS_PREFIX}{json.dumps(each)}\n" for each in facts)
+def probe_output(*facts: dict[str, Any]) -> str:
+    return "".join(f"{probe.FACTS_PREFIX}{json.dumps(node_facts)}\n" for node_facts in facts)
 
 
-def test_all_is_well_on_two_nodes(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "check_settings", lambda *_, **more: TRAINING)
-    run = Cluster(output(NODE, {**NODE, "node": "worker-1"}, {"node": "worker-0", **MEASURED}))
-    findings = found(settings, run, count=2)
+def test_doctor_passes_on_two_healthy_nodes(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "check_settings", lambda *_, **kwargs: TRAINING)
+    run = FakeCluster(probe_output(NODE, {**NODE, "node": "worker-1"}, {"node": "worker-0", **MEASURED}))
+    findings = run_checks(settings, run, count=2)
 
-    waits = findings.pop("a node")
-    assert "60 s" in str(waits)
+    wait_notice = findings.pop("a node")
+    assert "60 s" in str(wait_notice)
     assert {finding.status for finding in findings.values()} == {OK}
 
     assert [*findings] == ["nodes", "submission", "worker-0", "worker-1", "network", "heal", "speed"]
@@ -115,7 +114,7 @@ def test_all_is_well_on_two_nodes(settings: Settings, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(
-    ("facts", "says"),
+    ("facts", "message"),
     [
         ({"unreachable": "http://login:1: No route to host"}, "cannot reach http://login:1: No route"),
         ({"has_ipv6": False}, "has no IPv6"),
@@ -127,14 +126,14 @@ def test_all_is_well_on_two_nodes(settings: Settings, monkeypatch: pytest.Monkey
         ({"cannot_compile": "gcc"}, "cannot compile the model: it lacks gcc"),
     ],
 )
-def test_a_problem_of_a_node_is_found_with_advice(settings: Settings, facts: dict[str, Any], says: str) -> None:
-    finding = found(settings, Cluster(output({**NODE, **facts})))["worker-0"]
+def test_node_problem_is_reported_with_advice(settings: Settings, facts: dict[str, Any], message: str) -> None:
+    finding = run_checks(settings, FakeCluster(probe_output({**NODE, **facts})))["worker-0"]
     assert finding.status == FAILED
-    assert re.search(says, finding.message)
+    assert re.search(message, finding.message)
     assert f"-> {finding.advice}" in str(finding)
 
 
-def test_a_compiler_is_looked_for_as_triton_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiler_lookup_matches_triton(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probe.shutil, "which", lambda name: None)
     monkeypatch.delenv("CC", raising=False)
     assert probe.missing_compile_dependencies().startswith("gcc")
@@ -142,11 +141,11 @@ def test_a_compiler_is_looked_for_as_triton_does(monkeypatch: pytest.MonkeyPatch
     assert "gcc" not in probe.missing_compile_dependencies()
 
 
-def test_a_test_alert_is_sent(settings: Settings, tmp_path: Path) -> None:
+def test_alert_check_runs_the_alert_command(settings: Settings, tmp_path: Path) -> None:
     assert list(doctor.check_alert_delivery(settings)) == []
 
-    sends = f'echo "$ALERT_TEXT" > {tmp_path}/told'
-    (sent,) = doctor.check_alert_delivery(settings.model_copy(update={"on_alert": sends}))
+    alert_command = f'echo "$ALERT_TEXT" > {tmp_path}/told'
+    (sent,) = doctor.check_alert_delivery(settings.model_copy(update={"on_alert": alert_command}))
     assert sent.status == OK
     assert "this is a test" in (tmp_path / "told").read_text()
 
@@ -154,15 +153,15 @@ def test_a_test_alert_is_sent(settings: Settings, tmp_path: Path) -> None:
     assert (failed.status, failed.message) == (FAILED, "exit code 22: no_text")
 
 
-def test_a_command_of_torchrun_needs_only_torch(settings: Settings) -> None:
-    """Its words are those of a person who has no replica groups. Nodes without IPv6 do."""
-    chosen = settings.model_copy(update={"replicas": 0, "nodes_per_replica": 2, "python": "/mine/bin/python"})
+def test_plain_command_is_checked_without_torchft_requirements(settings: Settings) -> None:
+    """The output does not mention replica groups, and nodes without IPv6 pass."""
+    custom_settings = settings.model_copy(update={"replicas": 0, "nodes_per_replica": 2, "python": "/mine/bin/python"})
     facts = {**{key: NODE[key] for key in ("unreachable", "no_interface", "address")}, "has_ipv6": False}
     nodes = [{**facts, "node": f"worker-{n}", "torch": "2.9.1+cu128", "gpus": 8} for n in range(2)]
     measured = {"node": "worker-0", "ranks": 16, "bytes_per_second": {"nccl": 4.02e10}}
-    run = Cluster(output(*nodes, measured))
+    run = FakeCluster(probe_output(*nodes, measured))
 
-    findings = found(chosen, run, count=2)
+    findings = run_checks(custom_settings, run, count=2)
     assert run.arguments[0] == ""
     assert {finding.status for finding in findings.values()} == {OK, doctor.WAIT}
     assert findings["nodes"].message == "4 of 4 are up and have 8 GPUs, and the run needs 2 nodes"
@@ -172,26 +171,30 @@ def test_a_command_of_torchrun_needs_only_torch(settings: Settings) -> None:
         == "16 ranks reach each other, and each sends 40.2 GB/s over NCCL during an all-reduce"
     )
 
-    silent = Cluster(output(*nodes) + "torch.distributed.DistNetworkError: The client socket has timed out\n")
-    assert "interface" in found(chosen, silent, count=2)["network"].advice
-    words = " ".join(map(str, [*findings.values(), doctor.check_submit_host(chosen)]))
-    assert not re.search("lighthouse|quorum|replica", words)
+    timed_out_cluster = FakeCluster(
+        probe_output(*nodes) + "torch.distributed.DistNetworkError: The client socket has timed out\n"
+    )
+    assert "interface" in run_checks(custom_settings, timed_out_cluster, count=2)["network"].advice
+    text = " ".join(map(str, [*findings.values(), doctor.check_submit_host(custom_settings)]))
+    assert not re.search("lighthouse|quorum|replica", text)
 
 
-def test_a_script_needs_no_configuration(settings: Settings, tmp_path: Path) -> None:
+def test_script_run_needs_no_config_file(settings: Settings, tmp_path: Path) -> None:
     script = tmp_path / "my_train.py"
     script.touch()
-    chosen = settings.model_copy(update={"script": str(script), "config": Path("/nowhere"), "sbatch_flags": []})
-    assert [*map(str, doctor.check_training_config(chosen))] == [f"ok       training: {script}"]
+    custom_settings = settings.model_copy(
+        update={"script": str(script), "config": Path("/nowhere"), "sbatch_flags": []}
+    )
+    assert [*map(str, doctor.check_training_config(custom_settings))] == [f"ok       training: {script}"]
 
 
-def test_a_script_is_not_judged_by_the_model_of_the_config_file(settings: Settings) -> None:
-    chosen = settings.model_copy(update={"script": "my_train.py"})
+def test_script_run_ignores_the_model_in_the_config_file(settings: Settings) -> None:
+    custom_settings = settings.model_copy(update={"script": "my_train.py"})
     assert probe.model_flags(settings)
-    assert probe.model_flags(chosen) == []
+    assert probe.model_flags(custom_settings) == []
 
-    run = Cluster(output(NODE, {**NODE, "node": "worker-1"}, {"node": "worker-0", **MEASURED}))
-    assert found(chosen, run, count=2)["network"].message.startswith("16 ranks reach each other")
+    run = FakeCluster(probe_output(NODE, {**NODE, "node": "worker-1"}, {"node": "worker-0", **MEASURED}))
+    assert run_checks(custom_settings, run, count=2)["network"].message.startswith("16 ranks reach each other")
     assert run.arguments[1:] == ["my_train.py"]
 
 
@@ -206,18 +209,21 @@ def test_a_script_is_not_judged_by_the_model_of_the_config_file(settings: Settin
         ("libcudart.so.13: cannot open shared object file: No such file or directory", "run `make setup`"),
     ],
 )
-def test_a_training_that_cannot_start_says_why(settings: Settings, error: str, advice: str) -> None:
-    seen = {key: NODE[key] for key in ("node", "unreachable", "has_ipv6", "no_interface", "address")}
-    text = output(seen) + f"Traceback (most recent call last):\nRuntimeError: {error}\nsrun: error: Exited with 1\n"
+def test_training_startup_error_is_reported_with_advice(settings: Settings, error: str, advice: str) -> None:
+    early_facts = {key: NODE[key] for key in ("node", "unreachable", "has_ipv6", "no_interface", "address")}
+    text = (
+        probe_output(early_facts)
+        + f"Traceback (most recent call last):\nRuntimeError: {error}\nsrun: error: Exited with 1\n"
+    )
 
-    finding = found(settings, Cluster(text))["worker-0"]
+    finding = run_checks(settings, FakeCluster(text))["worker-0"]
     assert finding.message == f"training cannot start: RuntimeError: {error}"
     assert finding.advice.partition(",")[0] == advice
 
 
-def test_a_job_that_ends_before_it_looks_says_why(settings: Settings) -> None:
+def test_job_failure_before_the_probe_is_reported(settings: Settings) -> None:
     text = "[2026-12-17 12:00:00] error: no virtual environment at .env: run 'make setup'\n"
-    assert "no virtual environment at .env" in found(settings, Cluster(text))["a node"].message
+    assert "no virtual environment at .env" in run_checks(settings, FakeCluster(text))["a node"].message
 
 
 @pytest.mark.parametrize(
@@ -228,76 +234,78 @@ def test_a_job_that_ends_before_it_looks_says_why(settings: Settings) -> None:
         ("ValueError: the model has no layer 7", ""),
     ],
 )
-def test_a_network_that_does_not_work_says_why(settings: Settings, error: str, advice: str) -> None:
-    text = output(NODE, {**NODE, "node": "worker-1"}) + f"{error}\n"
-    finding = found(settings, Cluster(text), count=2)["network"]
+def test_network_error_is_reported_with_advice(settings: Settings, error: str, advice: str) -> None:
+    text = probe_output(NODE, {**NODE, "node": "worker-1"}) + f"{error}\n"
+    finding = run_checks(settings, FakeCluster(text), count=2)["network"]
     assert (finding.status, finding.message) == (FAILED, error)
     assert advice in finding.advice
     assert bool(advice) == bool(finding.advice)
 
 
-def test_a_broken_node_says_nothing_of_the_other_one(settings: Settings) -> None:
-    seen = {key: NODE[key] for key in ("unreachable", "has_ipv6", "no_interface", "address")}
+def test_broken_node_does_not_fail_the_other_node(settings: Settings) -> None:
+    early_facts = {key: NODE[key] for key in ("unreachable", "has_ipv6", "no_interface", "address")}
     error = "RuntimeError: Found no NVIDIA driver on your system\n"
-    late = "torch.distributed.DistNetworkError: The client socket has timed out\n"
+    timeout_error = "torch.distributed.DistNetworkError: The client socket has timed out\n"
 
-    findings = found(settings, Cluster(output(NODE, {**seen, "node": "worker-1"}) + error + late), count=2)
-    grades = {name: finding.status for name, finding in findings.items() if name.startswith(("worker", "network"))}
-    assert grades == {"worker-0": OK, "worker-1": FAILED, "network": UNKNOWN}
+    findings = run_checks(
+        settings, FakeCluster(probe_output(NODE, {**early_facts, "node": "worker-1"}) + error + timeout_error), count=2
+    )
+    statuses = {name: finding.status for name, finding in findings.items() if name.startswith(("worker", "network"))}
+    assert statuses == {"worker-0": OK, "worker-1": FAILED, "network": UNKNOWN}
 
     error = "[2026-12-17 12:00:00] error: no virtual environment at .env: run 'make setup'\n"
-    findings = found(settings, Cluster(error + output(NODE)), count=2)
+    findings = run_checks(settings, FakeCluster(error + probe_output(NODE)), count=2)
     assert findings["worker-0"].status == OK
     assert findings["a node"].message.startswith("the environment does not start on the other node: ")
 
 
-def test_slurm_does_not_end_a_node_because_the_other_one_is_broken(tmp_path: Path) -> None:
+def test_doctor_job_disables_kill_on_bad_exit(tmp_path: Path) -> None:
     srun = tmp_path / "srun"
     srun.write_text('#!/bin/sh\necho "$@"\n')
     srun.chmod(0o755)
-    of_slurm = {"SLURM_SUBMIT_DIR": str(REPOSITORY), "SLURM_NNODES": "2", "SLURM_JOB_ID": "7"}
-    env = {"PATH": f"{tmp_path}:/usr/bin:/bin", **of_slurm}
-    told = subprocess.check_output(["bash", REPOSITORY / "slurm/doctor.sbatch", "http://l:1"], env=env, text=True)
-    assert "--kill-on-bad-exit=0" in told
+    slurm_env = {"SLURM_SUBMIT_DIR": str(REPOSITORY), "SLURM_NNODES": "2", "SLURM_JOB_ID": "7"}
+    env = {"PATH": f"{tmp_path}:/usr/bin:/bin", **slurm_env}
+    srun_arguments = subprocess.check_output(
+        ["bash", REPOSITORY / "slurm/doctor.sbatch", "http://l:1"], env=env, text=True
+    )
+    assert "--kill-on-bad-exit=0" in srun_arguments
 
 
-def test_a_folder_that_is_not_shared_is_found(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_job_output_is_reported_as_unshared_folder(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
-    finding = found(settings, Cluster(None))["a node"]
+    finding = run_checks(settings, FakeCluster(None))["a node"]
     assert finding.status == FAILED
     assert "the output from worker-0 did not appear in" in finding.message
 
 
-def test_a_node_that_does_not_start_is_not_taken_for_a_folder_that_is_not_shared(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_failure_is_not_reported_as_unshared_folder(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
-    finding = found(settings, Cluster(None, ENDED.replace("COMPLETED", "NODE_FAIL")))["a node"]
+    finding = run_checks(settings, FakeCluster(None, ENDED.replace("COMPLETED", "NODE_FAIL")))["a node"]
     assert finding.status == FAILED
     assert finding.message.startswith("worker-0 was lost or did not start (NODE_FAIL)")
 
 
-def test_a_job_that_only_waits_has_not_failed(settings: Settings) -> None:
-    busy = found(settings, Cluster(None, PENDING.format("Resources")), wait=0)["a node"]
+def test_pending_job_fails_only_if_it_can_never_start(settings: Settings) -> None:
+    busy = run_checks(settings, FakeCluster(None, PENDING.format("Resources")), wait=0)["a node"]
     assert (busy.status, busy.message[:21]) == (UNKNOWN, "the job did not start")
-    never = found(settings, Cluster(None, PENDING.format("PartitionTimeLimit")))["a node"]
+    never = run_checks(settings, FakeCluster(None, PENDING.format("PartitionTimeLimit")))["a node"]
     assert never.status == FAILED
     assert "PartitionTimeLimit" in never.message
 
 
-def test_a_slurm_that_does_not_answer_is_never_well(settings: Settings) -> None:
-    run = Cluster(None)
+def test_unreachable_slurm_is_reported_as_unknown(settings: Settings) -> None:
+    run = FakeCluster(None)
     run.on("sinfo", code=1, err="slurm_load_node error: Unable to contact slurm controller")
-    assert [finding.status for finding in found(settings, run).values()] == [UNKNOWN]
+    assert [finding.status for finding in run_checks(settings, run).values()] == [UNKNOWN]
 
 
-def test_a_start_far_away_is_not_well() -> None:
+def test_distant_start_time_is_a_warning() -> None:
     tomorrow = datetime.now() + timedelta(hours=20)
     assert doctor.check_start_time(f"Job 7 to start at {tomorrow:%Y-%m-%dT%H:%M:%S} using 2 processors").status == OK
     assert doctor.check_start_time("Job 7 to start at 2099-01-01T00:00:00 using 2 processors").status == WARNING
 
 
-def test_there_must_be_free_nodes_for_the_groups(settings: Settings) -> None:
+def test_node_capacity_check_counts_usable_nodes(settings: Settings) -> None:
     nodes = [Node(name=str(n), state="idle", gpus=8) for n in range(4)]
     assert doctor.check_node_capacity(settings, nodes).status == OK
     large = settings.model_copy(update={"nodes_per_replica": 2})
@@ -306,7 +314,7 @@ def test_there_must_be_free_nodes_for_the_groups(settings: Settings) -> None:
     assert doctor.check_node_capacity(settings, down).status == FAILED
 
 
-def test_a_limit_below_the_wanted_groups_is_found(settings: Settings, fake_run: FakeRun) -> None:
+def test_qos_limit_below_the_group_count_is_a_warning(settings: Settings, fake_run: FakeRun) -> None:
     fake_run.on("sacctmgr", out="normal|cpu=900,gres/gpu=16,node=9||\n")
     finding = doctor.check_qos_limits(settings, Slurm(fake_run))
     assert (finding.status, finding.message) == (
@@ -316,7 +324,7 @@ def test_a_limit_below_the_wanted_groups_is_found(settings: Settings, fake_run: 
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_a_port_is_open_in_place_of_a_lighthouse(tmp_path: Path, host: str) -> None:
+def test_placeholder_listens_if_there_is_no_lighthouse(tmp_path: Path, host: str) -> None:
     if host == "::1" and not has_ipv6():
         pytest.skip("this machine has no IPv6")
     settings = resolve_settings({"lighthouse_host": host, "outputs": str(tmp_path)}, {})
@@ -325,7 +333,7 @@ def test_a_port_is_open_in_place_of_a_lighthouse(tmp_path: Path, host: str) -> N
         assert connection_problem(url) == ""
 
 
-def test_a_lighthouse_in_the_internet_is_a_warning(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_public_lighthouse_address_is_a_warning(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "public_address", lambda host: "93.184.1.1")
     monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
     (finding,) = doctor.check_lighthouse_exposure(settings)
@@ -333,9 +341,7 @@ def test_a_lighthouse_in_the_internet_is_a_warning(settings: Settings, monkeypat
     assert not [*doctor.check_lighthouse_exposure(settings.model_copy(update={"lighthouse": "http://10.0.0.1:1"}))]
 
 
-def test_a_kernel_that_does_not_guard_the_lighthouse_is_a_warning(
-    settings: Settings, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_kernel_without_tcp_md5_is_a_warning(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "public_address", lambda host: "")
     monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
     assert not [*doctor.check_lighthouse_exposure(settings)]
@@ -363,7 +369,7 @@ def test_only_requested_checks_affect_the_exit_code(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, code: int
 ) -> None:
     monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))
-    monkeypatch.setattr(doctor, "Slurm", lambda env: Slurm(Cluster("")))
+    monkeypatch.setattr(doctor, "Slurm", lambda env: Slurm(FakeCluster("")))
     lines: list[str] = []
     assert doctor.run_doctor(settings, {}, lines.append, count=0, wait=1) == code
     text = "\n".join(lines)
@@ -402,6 +408,11 @@ def test_failed_test_heal_is_reported_with_its_error(settings: Settings) -> None
         ("this image has torch 2.9.0, but the launcher needs 2.13 to 2.16; use another image", "correct `container`"),
     ],
 )
-def test_advice_for_an_unsuitable_image(settings: Settings, error: str, advice: str) -> None:
-    chosen = settings.model_copy(update={"container": "nvcr.io#nvidia/pytorch:26.07-py3"})
-    assert advice in found(chosen, Cluster(f"error: {error}\n"))[f"the image {chosen.container}"].advice
+def test_unsuitable_image_is_reported_with_advice(settings: Settings, error: str, advice: str) -> None:
+    custom_settings = settings.model_copy(update={"container": "nvcr.io#nvidia/pytorch:26.07-py3"})
+    assert (
+        advice
+        in run_checks(custom_settings, FakeCluster(f"error: {error}\n"))[
+            f"the image {custom_settings.container}"
+        ].advice
+    )

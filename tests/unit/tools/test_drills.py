@@ -1,4 +1,4 @@
-"""Drills: what must follow a failure, judged on recorded ones, and that everything is put back."""
+"""Tests of judging drills on recorded failures, and of injecting and reverting faults."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.recorded_logs import unpack_recording
 
 
 @pytest.mark.parametrize(
-    ("scene", "kind", "times"),
+    ("recording", "kind", "times"),
     [
         ("three-replicas", "node-down", [2.5, 2.7, 15.7, 15.8]),
         ("kill-replica", "kill-rank", [1.2, 1.4, 13.1, 13.2]),
@@ -41,98 +41,104 @@ from tests.support.recorded_logs import unpack_recording
         ("lighthouse-killed", "lighthouse", [0.5, 1.1]),
     ],
 )
-def test_a_recorded_recovery_passes(scene: str, kind: str, times: list[float]) -> None:
+def test_drill_passes_on_recorded_recovery(recording: str, kind: str, times: list[float]) -> None:
     replica = None if kind == "lighthouse" else 1
-    story = DrillProgress(fault=FAULTS[kind], replica=replica, t=0.0)
-    logs = sorted(unpack_recording(scene).glob("tft-*"))
+    progress = DrillProgress(fault=FAULTS[kind], replica=replica, t=0.0)
+    logs = sorted(unpack_recording(recording).glob("tft-*"))
 
-    with Watcher.for_log_files(unpack_recording(scene) / "lighthouse.log", logs) as watcher:
-        watcher.on_event = lambda state, event: drills.record_stages(story, state)
+    with Watcher.for_log_files(unpack_recording(recording) / "lighthouse.log", logs) as watcher:
+        watcher.on_event = lambda state, event: drills.record_stages(progress, state)
         watcher.poll(final=True)
         (incident,) = watcher.state.incidents
-        assert drills.find_problems(story, watcher.state, 0.0) == []
+        assert drills.find_problems(progress, watcher.state, 0.0) == []
 
-    assert [round(t - incident.first_symptom_at, 1) for t in story.stage_seconds.values()] == times
-    assert list(story.stage_seconds) == list(FAULTS[kind].stage_timeouts)
-    assert drills.format_verdict(story)[0] == "verdict: PASSED"
+    assert [round(t - incident.first_symptom_at, 1) for t in progress.stage_seconds.values()] == times
+    assert list(progress.stage_seconds) == list(FAULTS[kind].stage_timeouts)
+    assert drills.format_verdict(progress)[0] == "verdict: PASSED"
 
 
-def test_what_does_not_follow_fails_the_drill() -> None:
+def test_drill_reports_missing_stage_wrong_cause_and_extra_loss() -> None:
     state = training_state(3)
-    story = DrillProgress(fault=FAULTS["hang"], replica=1, t=110.0)
+    progress = DrillProgress(fault=FAULTS["hang"], replica=1, t=110.0)
     add_event(state, 110.5, "exit", 1, code=1, reason="rank 0 was killed by SIGKILL")
-    drills.record_stages(story, state)
-    assert not story.stage_seconds, "the others do not know of it yet"
+    drills.record_stages(progress, state)
+    assert not progress.stage_seconds, "the other groups have not noticed the failure yet"
 
     add_quorum(state, 112.0, 0, step=20)
     add_commits(state, 112.5, 20, 0)
-    drills.record_stages(story, state)
-    assert story.stage_seconds == {"failure noticed": 2.0, "training goes on": 2.5}
+    drills.record_stages(progress, state)
+    assert progress.stage_seconds == {"failure noticed": 2.0, "training goes on": 2.5}
 
-    missing, cause, other = drills.find_problems(story, state, 700.0)
+    missing, cause, other = drills.find_problems(progress, state, 700.0)
     assert "commits again, weights equal" in missing
     assert "SIGKILL" in cause
     assert other.startswith("replica 2 was also lost")
 
 
-def test_weights_of_which_a_script_does_not_tell_are_not_waited_for() -> None:
-    story = DrillProgress(fault=FAULTS["kill-rank"], replica=1, t=0.0, reports_weights=False)
-    assert list(story.pending_stages()) == list(FAULTS["kill-rank"].stage_timeouts)[:-1]
+def test_drill_skips_weight_check_if_script_reports_no_weights() -> None:
+    progress = DrillProgress(fault=FAULTS["kill-rank"], replica=1, t=0.0, reports_weights=False)
+    assert list(progress.pending_stages()) == list(FAULTS["kill-rank"].stage_timeouts)[:-1]
 
 
 @pytest.mark.parametrize(("step", "problems"), [(15, 0), (0, 1)])
-def test_a_torchrun_command_trains_again_though_no_other_group_goes_on(step: int, problems: int) -> None:
+def test_plain_command_drill_requires_resuming_from_a_checkpoint(step: int, problems: int) -> None:
     kind = adapt_to_plain_command(FAULTS["kill-rank"])
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     add_commits(state, 100.0, 20, 0)
-    story = DrillProgress(fault=kind, replica=0, t=110.0)
+    progress = DrillProgress(fault=kind, replica=0, t=110.0)
 
     add_event(state, 110.5, "exit", 0, attempt=1, code=1, reason="rank 0 was killed by SIGKILL", cause="CRASH")
     add_event(state, 111.0, "launch", 0, attempt=2, host="w0", nodes=["w0"])
-    drills.record_stages(story, state)
-    assert list(story.pending_stages()) == ["trains again"]
+    drills.record_stages(progress, state)
+    assert list(progress.pending_stages()) == ["trains again"]
     add_commits(state, 120.0, step, 0)
-    drills.record_stages(story, state)
-    assert story.stage_seconds == {"failure noticed": 0.5, "trains again": 10.0}
-    found = drills.find_problems(story, state, 121.0)
-    assert len(found) == problems
-    assert all("restarted from scratch: the script had not saved a checkpoint yet" in problem for problem in found)
+    drills.record_stages(progress, state)
+    assert progress.stage_seconds == {"failure noticed": 0.5, "trains again": 10.0}
+    reported_problems = drills.find_problems(progress, state, 121.0)
+    assert len(reported_problems) == problems
+    assert all(
+        "restarted from scratch: the script had not saved a checkpoint yet" in problem for problem in reported_problems
+    )
 
 
-def test_a_hang_is_noticed_when_somebody_tells_of_it_and_not_after_the_last_step() -> None:
+def test_hang_detection_time_is_measured_to_the_exit_event() -> None:
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     add_commits(state, 109.9, 20, 0)
-    story = DrillProgress(fault=adapt_to_plain_command(FAULTS["hang"]), replica=0, t=110.0)
+    progress = DrillProgress(fault=adapt_to_plain_command(FAULTS["hang"]), replica=0, t=110.0)
 
     add_event(
         state, 138.0, "exit", 0, attempt=1, code=1, reason="hung: rank 0 did not enter all_gather 7", cause="HANG"
     )
-    drills.record_stages(story, state)
-    assert story.stage_seconds == {"failure noticed": 28.0}
+    drills.record_stages(progress, state)
+    assert progress.stage_seconds == {"failure noticed": 28.0}
 
 
-def test_a_torchrun_command_has_drills_of_its_own() -> None:
+def test_plain_command_drills_have_own_timeouts_and_no_lighthouse_drill() -> None:
     kind = adapt_to_plain_command(FAULTS["kill-rank"])
     limits = adapt_to_plain_command(FAULTS["hang"]).stage_timeouts
-    assert limits["failure noticed"] > kind.stage_timeouts["failure noticed"], "it may stand still for a while"
+    assert limits["failure noticed"] > kind.stage_timeouts["failure noticed"], (
+        "a hang takes longer to detect than a crash"
+    )
     with pytest.raises(UsageError, match=r"choose one of node-down, kill-rank, .*"):
         adapt_to_plain_command(FAULTS["lighthouse"])
 
 
-def test_a_slow_rank_that_nobody_would_name_is_no_drill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_drill_is_rejected_if_slow_ranks_cannot_be_identified(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     manifest = with_manifest(RunState(1), script="train.py", hardware={"device": "cuda"}).manifest
     monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
     with pytest.raises(UsageError, match="cannot identify slow ranks"):
         drills.drill_command("slow", RunDir(tmp_path), None, print, yes=True, timeout_factor=1.0)
 
 
-# -- doing it --------------------------------------------------------------------------------
+# -- Injecting and reverting -----------------------------------------------------------------
 
 
-class Watched:
-    """Stands in for a watcher of a run that does not change."""
+class FakeWatcher:
+    """A watcher for a run whose state does not change."""
 
     def __init__(self, state: RunState) -> None:
         self.state = state
@@ -145,7 +151,7 @@ class Watched:
 
 @pytest.fixture
 def commands(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> FakeRun:
-    """Slurm, as it answers for the run."""
+    """Fake Slurm commands for a run with two running groups."""
     start = '{"t":1.0,"kind":"start","replica":1,"rank":0,"pid":%d}\n'
     run.events(1).write_text(start % 4_000_001 + start % 4_000_002)
     monkeypatch.setattr("launcher.common.system.run", fake_run)
@@ -155,13 +161,13 @@ def commands(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) ->
     return fake_run
 
 
-def aimed(run: RunDir, commands: FakeRun, replica: int | None = None) -> DrillTarget:
+def target_of(run: RunDir, commands: FakeRun, replica: int | None = None) -> DrillTarget:
     return drills.select_target(run, training_state(), Slurm(commands), replica)
 
 
-def test_commands_are_those_that_a_person_would_type(run: RunDir, commands: FakeRun) -> None:
-    target = aimed(run, commands)
-    told = [
+def test_describe_drill_prints_the_exact_commands(run: RunDir, commands: FakeRun) -> None:
+    target = target_of(run, commands)
+    printed_commands = [
         text.strip()
         for kind in ("node-down", "kill-rank", "hang", "out-of-memory", "network-cut")
         for text in drills.describe_drill(FAULTS[kind], target, 1.0)
@@ -169,7 +175,7 @@ def test_commands_are_those_that_a_person_would_type(run: RunDir, commands: Fake
     ]
 
     srun = "$ srun --jobid=51 --nodelist=w1 --nodes=1 --ntasks=1 --overlap --quiet kill"
-    assert told == [
+    assert printed_commands == [
         "$ scontrol update NodeName=w1 State=DOWN Reason=drill",
         "$ scontrol update NodeName=w1 State=RESUME",
         f"{srun} -KILL 4000002",
@@ -180,24 +186,24 @@ def test_commands_are_those_that_a_person_would_type(run: RunDir, commands: Fake
     ]
 
 
-def test_without_slurm_no_srun_leads_to_a_rank(run: RunDir, commands: FakeRun) -> None:
+def test_local_run_signals_its_rank_without_srun(run: RunDir, commands: FakeRun) -> None:
     run.local_lock.touch()
     job = Job(job_id=50, array_job_id=50, task=1, state="RUNNING", node="vm", reason="")
-    found = drills.find_target_rank(run, job, 1, ["vm"], 0, first=True)
-    assert found.signal_command("KILL") == ("kill", "-KILL", "4000002")
+    rank = drills.find_target_rank(run, job, 1, ["vm"], 0, first=True)
+    assert rank.signal_command("KILL") == ("kill", "-KILL", "4000002")
 
 
-def test_what_is_not_there_cannot_be_broken(run: RunDir, commands: FakeRun) -> None:
+def test_drill_rejects_missing_target(run: RunDir, commands: FakeRun) -> None:
     with pytest.raises(UsageError, match="groups 0 to 1"):
-        aimed(run, commands, 2)
+        target_of(run, commands, 2)
     with pytest.raises(UsageError, match="no second replica group"):
         drills.select_target(run, training_state(1), Slurm(commands), None)
     with pytest.raises(UsageError, match="the lighthouse of tft-50 is not running"):
-        drills.describe_drill(FAULTS["lighthouse"], aimed(run, commands), 1.0)
+        drills.describe_drill(FAULTS["lighthouse"], target_of(run, commands), 1.0)
 
 
-def test_a_drill_begins_when_all_groups_train() -> None:
-    watcher: Any = Watched(training_state())
+def test_drill_waits_until_all_groups_train() -> None:
+    watcher: Any = FakeWatcher(training_state())
     drills.await_training(watcher, pytest.fail)
 
     watcher.state.get_or_add_group(0).latest_attempt.has_trained = False
@@ -209,8 +215,8 @@ def test_a_drill_begins_when_all_groups_train() -> None:
         drills.await_training(watcher, print, seconds=0)
 
 
-def test_a_run_that_is_over_cannot_be_broken() -> None:
-    watcher: Any = Watched(training_state())
+def test_drill_rejects_ended_run() -> None:
+    watcher: Any = FakeWatcher(training_state())
     watcher.live_tasks = 0
     with pytest.raises(UsageError, match="the run has ended"):
         drills.await_training(watcher, pytest.fail)
@@ -218,35 +224,35 @@ def test_a_run_that_is_over_cannot_be_broken() -> None:
 
 @pytest.fixture
 def take_node_down(run: RunDir, commands: FakeRun) -> Callable[..., DrillProgress]:
-    """The drill, for node w1 of a run that does not change."""
+    """Return a function that runs the node-down drill on node w1."""
     commands.on("scontrol")
-    watcher: Any = Watched(training_state())
-    return partial(drills.run_drill, FAULTS["node-down"], aimed(run, commands), watcher, Slurm(commands), print)
+    watcher: Any = FakeWatcher(training_state())
+    return partial(drills.run_drill, FAULTS["node-down"], target_of(run, commands), watcher, Slurm(commands), print)
 
 
-def changes(commands: FakeRun) -> list[str]:
-    """What Slurm was told to do with the node."""
+def node_updates(commands: FakeRun) -> list[str]:
+    """Return the last argument of each scontrol call."""
     return [call[-1] for call in commands.calls if call[0] == "scontrol"]
 
 
-def test_a_node_is_put_back_if_the_run_does_not_recover(
+def test_node_is_resumed_if_the_run_does_not_recover(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun
 ) -> None:
-    story = take_node_down(timeout_factor=0.0)
-    assert [problem.partition(":")[0] for problem in story.problems] == ["not reached after 0 s"]
-    assert changes(commands) == ["Reason=drill", "State=RESUME"]
+    progress = take_node_down(timeout_factor=0.0)
+    assert [problem.partition(":")[0] for problem in progress.problems] == ["not reached after 0 s"]
+    assert node_updates(commands) == ["Reason=drill", "State=RESUME"]
 
 
 @pytest.mark.parametrize(
-    ("name", "refuses", "is_lost"), [("kill-rank", 0, True), ("kill-rank", 1, False), ("slow-disk", 0, False)]
+    ("name", "srun_exit_code", "is_lost"), [("kill-rank", 0, True), ("kill-rank", 1, False), ("slow-disk", 0, False)]
 )
-def test_only_a_loss_that_a_drill_has_made_is_no_fault_of_the_node(
-    run: RunDir, commands: FakeRun, name: str, refuses: int, is_lost: bool
+def test_incident_is_marked_as_drill_only_after_an_injected_loss(
+    run: RunDir, commands: FakeRun, name: str, srun_exit_code: int, is_lost: bool
 ) -> None:
-    commands.on("srun", code=refuses)
-    story = DrillProgress(fault=FAULTS[name], replica=1, t=time.time())
+    commands.on("srun", code=srun_exit_code)
+    progress = DrillProgress(fault=FAULTS[name], replica=1, t=time.time())
     with contextlib.suppress(UsageError):
-        drills.inject_fault(story, aimed(run, commands), print)
+        drills.inject_fault(progress, target_of(run, commands), print)
 
     state = training_state()
     for path in sorted(run.path.glob("command.*.jsonl")):
@@ -255,16 +261,16 @@ def test_only_a_loss_that_a_drill_has_made_is_no_fault_of_the_node(
     assert state.incidents[0].is_drill is is_lost
 
 
-def test_a_node_is_put_back_if_slurm_refuses_to_take_it_down(
+def test_node_is_resumed_if_taking_it_down_fails(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun
 ) -> None:
     commands.on("scontrol", "update", "NodeName=w1", "State=DOWN", code=1, err="Access denied")
     with pytest.raises(UsageError, match=r"could not inject the fault: .* Access denied"):
         take_node_down()
-    assert changes(commands) == ["Reason=drill", "State=RESUME"]
+    assert node_updates(commands) == ["Reason=drill", "State=RESUME"]
 
 
-def test_a_node_is_put_back_if_the_drill_is_interrupted(
+def test_node_is_resumed_if_the_drill_is_interrupted(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(seconds: float) -> None:
@@ -273,11 +279,11 @@ def test_a_node_is_put_back_if_the_drill_is_interrupted(
     monkeypatch.setattr("time.sleep", interrupt)
     with pytest.raises(KeyboardInterrupt):
         take_node_down()
-    assert changes(commands) == ["Reason=drill", "State=RESUME"]
+    assert node_updates(commands) == ["Reason=drill", "State=RESUME"]
 
 
-def test_a_node_is_put_back_if_nobody_reads_the_output_any_more(tmp_path: Path) -> None:
-    """After Ctrl-C, which also ends `tee`, or if the connection to the login node is lost."""
+def test_fault_is_reverted_if_stdout_is_closed(tmp_path: Path) -> None:
+    """This happens after Ctrl-C, which also stops `tee`, or if the connection to the login node is lost."""
     code = (
         "import sys\n"
         "from pathlib import Path\n"
@@ -291,43 +297,43 @@ def test_a_node_is_put_back_if_nobody_reads_the_output_any_more(tmp_path: Path) 
     )
     reader, writer = os.pipe()
     os.close(reader)
-    is_back = tmp_path / "back"
-    subprocess.run([sys.executable, "-c", code, is_back], cwd=REPOSITORY, stdout=writer, timeout=30, check=False)
+    revert_marker = tmp_path / "back"
+    subprocess.run([sys.executable, "-c", code, revert_marker], cwd=REPOSITORY, stdout=writer, timeout=30, check=False)
     os.close(writer)
-    assert is_back.exists()
+    assert revert_marker.exists()
 
 
 @pytest.mark.parametrize(("state", "problems"), [("idle", 1), ("down", 2)])
-def test_slurm_may_have_taken_the_node_back_by_itself(
+def test_failed_resume_is_a_problem_only_if_the_node_is_still_down(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun, state: str, problems: int
 ) -> None:
     commands.on("scontrol", "update", "NodeName=w1", "State=RESUME", code=1, err="Invalid state")
     commands.on("sinfo", out=f"main*|w1|{state}|gpu:8\n")
 
-    story = take_node_down(timeout_factor=0.0)
+    progress = take_node_down(timeout_factor=0.0)
 
-    assert len(story.problems) == problems, story.problems
+    assert len(progress.problems) == problems, progress.problems
 
 
 @pytest.mark.parametrize("name", ["slow", "slow-disk", "slow-save", "busy-processor"])
-def test_a_rank_is_never_left_slow_in_silence(run: RunDir, commands: FakeRun, name: str) -> None:
+def test_slowdown_is_reverted_after_failed_injection_or_reported(run: RunDir, commands: FakeRun, name: str) -> None:
     start = '{"t":1.0,"kind":"start","replica":1,"rank":1,"pid":4000003}\n'
     run.events(1).write_text(run.events(1).read_text() + start)
     commands.on("sinfo", out="main*|w1|idle|gpu:8\n")
     commands.on("srun", code=1, err="srun: error: Socket timed out")
-    target = aimed(run, commands)
-    (begins,), (ends,) = FAULTS[name].inject_commands(target), FAULTS[name].revert_commands(target)
-    watcher: Any = Watched(training_state())
+    target = target_of(run, commands)
+    (inject_command,), (revert_command,) = FAULTS[name].inject_commands(target), FAULTS[name].revert_commands(target)
+    watcher: Any = FakeWatcher(training_state())
 
-    # The signal that begins it may have arrived nevertheless. Another one of the same kind must not follow.
+    # The signal may have arrived despite the error, so the revert must send a different one.
     with pytest.raises(UsageError, match="Socket timed out"):
         drills.run_drill(FAULTS[name], target, watcher, Slurm(commands), print)
-    assert [call for call in commands.calls if call[0] == "srun"] == [begins, ends]
-    assert ends[-2:] == (f"-{END_SLOWDOWNS}", begins[-1])
+    assert [call for call in commands.calls if call[0] == "srun"] == [inject_command, revert_command]
+    assert revert_command[-2:] == (f"-{END_SLOWDOWNS}", inject_command[-1])
 
-    story = DrillProgress(fault=FAULTS[name], replica=1, t=0.0)
-    drills.revert_fault(story, target, Slurm(commands), print)
-    assert story.problems[0].startswith("NOT reverted"), "although the node is up"
+    progress = DrillProgress(fault=FAULTS[name], replica=1, t=0.0)
+    drills.revert_fault(progress, target, Slurm(commands), print)
+    assert progress.problems[0].startswith("NOT reverted"), "although the node is up"
 
 
 @pytest.mark.parametrize(
@@ -340,10 +346,10 @@ def test_a_rank_is_never_left_slow_in_silence(run: RunDir, commands: FakeRun, na
         ({}, "the groups differ", "the groups differ"),
     ],
 )
-def test_a_wrong_gradient_is_rejected_if_gradients_are_not_compared(
+def test_wrong_gradient_drill_is_rejected_if_sdc_check_is_off(
     run: RunDir, commands: FakeRun, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], disabled: str, reason: str
 ) -> None:
-    target = replace(aimed(run, commands), num_groups=3)
+    target = replace(target_of(run, commands), num_groups=3)
     manifest = with_manifest(RunState(3), compare_every=8, deterministic=True, hardware={"device": "cuda"}).manifest
     monkeypatch.setattr(RunDir, "manifest", lambda run: manifest)
     assert FAULTS["wrong-gradient"].inject_commands(target)

@@ -12,7 +12,7 @@ from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize("is_quoted", [True, False], ids=["Python 3.11", "Python 3.12"])
-def test_an_environment_is_used_at_its_new_path(tmp_path: Path, is_quoted: bool) -> None:
+def test_environment_works_after_its_clone_is_moved(tmp_path: Path, is_quoted: bool) -> None:
     old, new = tmp_path / "old", tmp_path / "my new clone"
     venv.create(old / ".env", symlinks=True)
 
@@ -28,16 +28,16 @@ def test_an_environment_is_used_at_its_new_path(tmp_path: Path, is_quoted: bool)
         activate.write_text(activate.read_text().replace(f'"{old}/.env"', f"{old}/.env"))
     old.rename(new)
 
-    move = [str(new / ".env/bin/python"), "-m", "launcher.tools.moved"]
-    for said in ("This clone was moved, so the paths in its environment were updated.\n", ""):
-        done = subprocess.run(move, cwd=REPOSITORY, capture_output=True, text=True, check=True)
-        assert done.stdout == said
+    update_command = [str(new / ".env/bin/python"), "-m", "launcher.tools.moved"]
+    for expected_output in ("This clone was moved, so the paths in its environment were updated.\n", ""):
+        result = subprocess.run(update_command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
+        assert result.stdout == expected_output
 
-    done = subprocess.run(
+    result = subprocess.run(
         ["bash", "-c", f"source '{new}/.env/bin/activate' && program"],
         cwd="/",
         capture_output=True,
         text=True,
         check=True,
     )
-    assert done.stdout == f"{new}/module_of_the_clone.py\n"
+    assert result.stdout == f"{new}/module_of_the_clone.py\n"

@@ -1,4 +1,4 @@
-"""The sandbox touches folders of its own only. What it starts is tested in tests/e2e."""
+"""The sandbox modifies only its own directories. tests/e2e tests the daemons that it starts."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ def _as_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shutil.which", lambda program: program)
 
 
-def test_only_the_folder_of_a_sandbox_is_used_or_removed(tmp_path: Path) -> None:
+def test_sandbox_rejects_a_directory_that_it_did_not_create(tmp_path: Path) -> None:
     thesis = tmp_path / "mine" / "thesis.tex"
     thesis.parent.mkdir()
     thesis.write_text("years of work")
-    for act in (Sandbox(thesis.parent).down, Sandbox(thesis.parent).up, Sandbox(thesis).down):
+    for action in (Sandbox(thesis.parent).down, Sandbox(thesis.parent).up, Sandbox(thesis).down):
         with pytest.raises(UsageError, match="is not a sandbox directory"):
-            act()
+            action()
     assert thesis.read_text() == "years of work"
 
 
-def test_the_folder_of_a_sandbox_is_removed(tmp_path: Path) -> None:
+def test_sandbox_down_removes_its_directory(tmp_path: Path) -> None:
     assert not Sandbox(tmp_path / "none").down()
 
     folder = tmp_path / "mine"
@@ -41,7 +41,7 @@ def test_the_folder_of_a_sandbox_is_removed(tmp_path: Path) -> None:
     assert not folder.exists()
 
 
-def test_the_guardian_of_a_run_ends_with_the_sandbox(tmp_path: Path) -> None:
+def test_sandbox_down_kills_guardians(tmp_path: Path) -> None:
     (tmp_path / MARKER_FILE).touch()
     sandbox = Sandbox(tmp_path)
     argv = [sys.executable, "-c", "import time; time.sleep(20)", guardian_process.__name__]
@@ -50,7 +50,7 @@ def test_the_guardian_of_a_run_ends_with_the_sandbox(tmp_path: Path) -> None:
         assert guardian.wait(10) == -signal.SIGKILL
 
 
-def test_a_node_without_a_network_of_its_own_cannot_be_cut(tmp_path: Path) -> None:
+def test_disconnect_node_requires_a_sandbox_network(tmp_path: Path) -> None:
     sandbox = Sandbox(tmp_path)
     with pytest.raises(KitError, match="sandbox up --network"):
         sandbox.disconnect_node("worker-0")

@@ -40,10 +40,10 @@ def findings(fake_run: FakeRun, output: str) -> list[doctor.CheckResult]:
     ],
 )
 def test_each_weak_setting_is_one_warning(fake_run: FakeRun, changes: dict[str, str], reported: list[str]) -> None:
-    found = findings(fake_run, "".join(f"{key:<23} = {value}\n" for key, value in (DEFAULTS | changes).items()))
+    results = findings(fake_run, "".join(f"{key:<23} = {value}\n" for key, value in (DEFAULTS | changes).items()))
 
-    assert [finding.check for finding in found] == reported
-    assert all(finding.status == doctor.WARNING and finding.message and finding.advice for finding in found)
+    assert [finding.check for finding in results] == reported
+    assert all(finding.status == doctor.WARNING and finding.message and finding.advice for finding in results)
     assert len(fake_run.calls) == 1
 
 

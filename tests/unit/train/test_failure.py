@@ -1,4 +1,4 @@
-"""Why a rank has failed, as fields."""
+"""Tests of classifying the exception with which a rank failed."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from launcher.common.exit_causes import Cause, ExitInfo, RankExit
 from launcher.train.failure import classify_error, exception_chain
 
 
-def ending(do: Callable[[], object]) -> ExitInfo:
+def classify_call(function: Callable[[], object]) -> ExitInfo:
     try:
-        do()
+        function()
     except BaseException as error:
         return classify_error(error)
     raise AssertionError("nothing was raised")
@@ -30,11 +30,11 @@ def ending(do: Callable[[], object]) -> ExitInfo:
         (RuntimeError("DefaultCPUAllocator: can't allocate memory"), Cause.OUT_OF_MEMORY),
     ],
 )
-def test_a_type_says_the_cause(error: Exception, cause: Cause) -> None:
+def test_cause_is_derived_from_the_exception_chain(error: Exception, cause: Cause) -> None:
     def fail() -> None:
         raise KeyError("x") from error
 
-    assert ending(fail).cause is cause
+    assert classify_call(fail).cause is cause
 
 
 def test_a_cyclic_exception_chain_lists_each_error_once() -> None:
@@ -44,16 +44,16 @@ def test_a_cyclic_exception_chain_lists_each_error_once() -> None:
     assert list(islice(exception_chain(error), 5)) == [error, wrapper]
 
 
-def test_a_torch_that_cannot_be_imported_is_no_crash(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or each group would start again and again."""
+def test_torch_import_failure_is_an_environment_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise every group would restart repeatedly."""
 
     def fail() -> None:
         raise OSError("libcudnn.so.9: cannot open shared object file")
 
     monkeypatch.setitem(sys.modules, "torch", None)
-    assert ending(fail).cause is Cause.CRASH, "torch is there"
+    assert classify_call(fail).cause is Cause.CRASH, "torch has been imported"
     monkeypatch.delitem(sys.modules, "torch")
-    assert ending(fail).cause is Cause.ENVIRONMENT
+    assert classify_call(fail).cause is Cause.ENVIRONMENT
 
 
 @pytest.mark.parametrize(
@@ -70,26 +70,26 @@ def test_a_torch_that_cannot_be_imported_is_no_crash(monkeypatch: pytest.MonkeyP
         (KeyboardInterrupt(), False),
     ],
 )
-def test_an_error_that_another_start_may_not_meet_is_no_mistake(error: BaseException, is_mistake: bool) -> None:
+def test_transient_error_is_not_classified_as_a_bug(error: BaseException, is_mistake: bool) -> None:
     def fail() -> None:
         raise error
 
-    assert ending(fail).is_mistake is is_mistake
+    assert classify_call(fail).is_mistake is is_mistake
 
 
-def test_the_same_error_has_the_same_name() -> None:
+def test_repeated_error_has_a_stable_identifier() -> None:
     code = "import sys; sys.exit('error: no data')"
-    assert ending(lambda: exec(code)).error == ending(lambda: exec(code)).error != ""
+    assert classify_call(lambda: exec(code)).error == classify_call(lambda: exec(code)).error != ""
 
 
-def test_a_known_cause_is_kept() -> None:
+def test_rank_exit_keeps_its_explicit_cause() -> None:
     def fail() -> None:
         raise RankExit("error: the node is broken", Cause.UNFIT_NODE)
 
-    assert ending(fail) == ExitInfo(cause=Cause.UNFIT_NODE, error="UNFIT_NODE")
+    assert classify_call(fail) == ExitInfo(cause=Cause.UNFIT_NODE, error="UNFIT_NODE")
 
 
-def test_a_stop_ends_a_process_with_its_line() -> None:
+def test_rank_exit_prints_only_its_message() -> None:
     code = "from launcher.common.exit_causes import *; raise RankExit('error: x', Cause.DIVERGES)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
-    assert (done.returncode, done.stderr) == (1, "error: x\n")
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
+    assert (result.returncode, result.stderr) == (1, "error: x\n")

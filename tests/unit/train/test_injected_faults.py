@@ -21,25 +21,25 @@ from launcher.train.injected_faults import (
 from tests.support.paths import REPOSITORY
 
 
-def test_a_rank_is_slow_until_the_signal_that_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_delay_lasts_until_slowdowns_end(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
     monkeypatch.setattr("time.sleep", waits.append)
-    begun: list[Callable[[], None]] = []
-    InjectedDelay(begun.append)
-    InjectedDelay(begun.append)
-    for do in begun:
-        do()
+    callbacks: list[Callable[[], None]] = []
+    InjectedDelay(callbacks.append)
+    InjectedDelay(callbacks.append)
+    for callback in callbacks:
+        callback()
     assert min(waits) > 0
 
     waits.clear()
     end_slowdowns()
     end_slowdowns()
-    for do in begun:
-        do()
+    for callback in callbacks:
+        callback()
     assert max(waits) == 0
 
 
-def test_other_processes_use_the_processor_of_a_rank_until_the_drill_is_over() -> None:
+def test_cpu_contention_ends_on_signal_or_with_the_rank() -> None:
     code = (
         "import time\nfrom launcher.train import injected_faults\n"
         "injected_faults.install_signal_handlers()\nprint('up', "
@@ -49,29 +49,31 @@ def test_other_processes_use_the_processor_of_a_rank_until_the_drill_is_over() -
         assert process.stdout is not None
         process.stdout.readline()
         rank = psutil.Process(process.pid)
-        usual = rank.cpu_affinity()
+        original_affinity = rank.cpu_affinity()
 
         process.send_signal(CPU_CONTENTION)
         assert wait_until(lambda: len(rank.children()) == NUM_CPU_HOGS, 20)
-        others = rank.children()
-        assert {tuple(each.cpu_affinity()) for each in (rank, *others)} == {(max(usual),)}
+        cpu_hogs = rank.children()
+        assert {tuple(member.cpu_affinity()) for member in (rank, *cpu_hogs)} == {(max(original_affinity),)}
 
-        def is_over() -> bool:
-            if not rank.children() and rank.cpu_affinity() == usual:
+        def contention_has_ended() -> bool:
+            if not rank.children() and rank.cpu_affinity() == original_affinity:
                 return True
-            process.send_signal(END_SLOWDOWNS)  # one may come while the last of the others is being started
+            process.send_signal(END_SLOWDOWNS)  # A signal may arrive while the last hog is starting.
             return False
 
-        assert wait_until(is_over, 20)
+        assert wait_until(contention_has_ended, 20)
 
         process.send_signal(CPU_CONTENTION)
         assert wait_until(lambda: len(rank.children()) == NUM_CPU_HOGS, 20)
-        others = rank.children()
+        cpu_hogs = rank.children()
         process.kill()
-    assert wait_until(lambda: not any(each.is_running() for each in others), 20), "they end with the rank"
+    assert wait_until(lambda: not any(member.is_running() for member in cpu_hogs), 20), (
+        "the hogs must exit with the rank"
+    )
 
 
-def test_a_rank_runs_out_of_memory_until_that_ends_it() -> None:
+def test_out_of_memory_fault_kills_rank_that_catches_memory_error() -> None:
     code = (
         "import time\n"
         "from launcher.train import injected_faults\n"

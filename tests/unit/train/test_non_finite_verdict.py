@@ -32,10 +32,10 @@ class Run:
         self.groups |= {replica: RetryState(replica, self.max_skipped) for replica in replicas}
         return self
 
-    def try_step(self, fault: Fault, deaf: Collection[int] = ()) -> Verdict | None:
+    def try_step(self, fault: Fault, disconnected: Collection[int] = ()) -> Verdict | None:
         """Run one try and return its verdict, or FAILED if it is a first try with a non-finite sum.
 
-        The groups in ``deaf`` lose their connection before they receive the results. At least one group must not.
+        The groups in ``disconnected`` do not receive the results. At least one group must receive them.
         """
         states, step = list(self.groups.values()), self.step
         reports = [state.report(step) for state in states]
@@ -47,17 +47,21 @@ class Run:
         if is_retry:
             (shares,) = {state.assign_shares(shares) for state in states}
         assert sorted(number for share in shares for number in share) == list(range(self.micro_batches))
-        own = [any(fault(replica, each) for each in share) for replica, share in zip(self.groups, shares, strict=True)]
-        results = [TryResult(int(flag), int(any(own))) for flag in own]
+        is_non_finite = [
+            any(fault(replica, each) for each in share) for replica, share in zip(self.groups, shares, strict=True)
+        ]
+        results = [TryResult(int(flag), int(any(is_non_finite))) for flag in is_non_finite]
 
-        informed = {index: state for index, (replica, state) in enumerate(self.groups.items()) if replica not in deaf}
-        verdict = FAILED if any(own) else COMMIT
+        informed = {
+            index: state for index, (replica, state) in enumerate(self.groups.items()) if replica not in disconnected
+        }
+        verdict = FAILED if any(is_non_finite) else COMMIT
         if is_retry:
             (verdict,) = {state.decide(step, index, results) for index, state in informed.items()}
-        assert not (verdict == COMMIT and any(own)), "a non-finite sum reached the optimizer"
+        assert not (verdict == COMMIT and any(is_non_finite)), "a non-finite sum reached the optimizer"
 
         for state in informed.values():
-            if any(own):
+            if any(is_non_finite):
                 state.record_failure(step)
             if verdict == Verdict(Action.SKIP):
                 state.record_skip(step)
@@ -139,42 +143,44 @@ def test_a_joining_group_adopts_the_history_of_the_others() -> None:
         assert (group.has_failed(9), group.skipped_before(9)) == (True, 2)
 
 
-def change_members(run: Run, chance: random.Random) -> None:
+def change_members(run: Run, rng: random.Random) -> None:
     """Add, restart or remove a group, or change the layout. One group always keeps its state."""
-    replica = chance.randrange(6)
-    if chance.random() < 0.2:
-        run.send_cost = chance.choice([0.0, 0.5, 4.0])
+    replica = rng.randrange(6)
+    if rng.random() < 0.2:
+        run.send_cost = rng.choice([0.0, 0.5, 4.0])
     elif replica not in run.groups:
         run.join(replica)
     elif len(run.groups) > 1:
         del run.groups[replica]
-        if chance.random() < 0.5:
+        if rng.random() < 0.5:
             run.join(replica)
 
 
 def play_history(seed: int) -> Counter[Action]:
     """Run 60 tries with faulty GPUs, bad data, lost messages and membership changes, and check the invariants."""
-    chance = random.Random(seed)
-    run = Run(chance.choice([1, 2, 3, 4, 7, 16]), chance.randrange(4)).join(*range(chance.randint(1, 6)))
-    bad_samples = {(step, chance.randrange(run.micro_batches)) for step in range(60) if chance.random() < 0.1}
+    rng = random.Random(seed)
+    run = Run(rng.choice([1, 2, 3, 4, 7, 16]), rng.randrange(4)).join(*range(rng.randint(1, 6)))
+    bad_samples = {(step, rng.randrange(run.micro_batches)) for step in range(60) if rng.random() < 0.1}
     faulty: set[int] = set()
     actions = Counter[Action]()
     undisturbed_tries = skipped = 0
 
     for _ in range(60):
-        if chance.random() < 0.25:
-            change_members(run, chance)
+        if rng.random() < 0.25:
+            change_members(run, rng)
             undisturbed_tries = 0
-        if chance.random() < 0.1:
-            faulty.add(chance.choice(list(run.groups)))
+        if rng.random() < 0.1:
+            faulty.add(rng.choice(list(run.groups)))
         replicas, step = list(run.groups), run.step
-        deaf = chance.sample(replicas, len(replicas) // 2) if chance.random() < 0.1 else []
+        disconnected = rng.sample(replicas, len(replicas) // 2) if rng.random() < 0.1 else []
 
-        verdict = run.try_step(lambda replica, number: replica in faulty or (run.step, number) in bad_samples, deaf)
+        verdict = run.try_step(
+            lambda replica, number: replica in faulty or (run.step, number) in bad_samples, disconnected
+        )
         undisturbed_tries += 1
         is_decided = verdict not in (FAILED, ROTATE)
-        assert is_decided or deaf or undisturbed_tries < 3, "the step needs more than three tries"
-        if is_decided or deaf:
+        assert is_decided or disconnected or undisturbed_tries < 3, "the step needs more than three tries"
+        if is_decided or disconnected:
             undisturbed_tries = 0
         if verdict is None:
             continue
@@ -194,14 +200,14 @@ def play_history(seed: int) -> Counter[Action]:
             break
         if run.step > step:
             skipped = skipped + 1 if verdict.action is Action.SKIP else 0
-        if run.step > step and deaf:  # The groups that missed the commit heal in a new quorum.
+        if run.step > step and disconnected:  # The groups that missed the commit heal in a new quorum.
             reports = [state.report(run.step) for state in run.groups.values()]
             for state in run.groups.values():
                 state.merge(run.step, reports)
     return actions
 
 
-def test_the_invariants_hold_in_seeded_histories() -> None:
+def test_non_finite_invariants_hold_in_seeded_histories() -> None:
     actions = Counter[Action]()
     for seed in range(1000):
         try:

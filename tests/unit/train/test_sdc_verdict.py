@@ -1,4 +1,4 @@
-"""Which replica groups move to another node if gradients differ, and when nobody does."""
+"""Tests of deciding which replica groups move to another node if their gradients differ."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from launcher.train.sdc_verdict import (
 )
 
 STEP = 10_000
-Said = list[int | tuple[int, int]]
-#: What groups say, each ``(first, second)`` or the same number twice; then who moves.
-CASES: dict[str, tuple[Said, set[int]]] = {
+Digests = list[int | tuple[int, int]]
+#: Each group's digests, as ``(first, second)`` or as one repeated number, and the groups that move.
+CASES: dict[str, tuple[Digests, set[int]]] = {
     "all differ from themselves": ([(1, 2), (3, 4), (5, 6)], set()),
     "two of three differ from themselves": ([(1, 2), (3, 4), 7], set()),
     "one differs from itself": ([7, (1, 7), 7], {1}),
@@ -32,53 +32,55 @@ CASES: dict[str, tuple[Said, set[int]]] = {
 }
 
 
-def answers(said: Said, *joined: int) -> list[GradientDigests]:
-    """Of the groups 0, 1 and so on. Without ``joined``, they have joined in this order."""
-    twice = [each if isinstance(each, tuple) else (each, each) for each in said]
-    steps = joined or range(len(said))
+def group_digests(digests: Digests, *joined: int) -> list[GradientDigests]:
+    """Return the digests of groups 0, 1 and so on. By default, the groups joined in that order."""
+    pairs = [digest if isinstance(digest, tuple) else (digest, digest) for digest in digests]
+    steps = joined or range(len(digests))
     return [
         GradientDigests(replica=replica, join_step=step, first=first, second=second)
-        for replica, (step, (first, second)) in enumerate(zip(steps, twice, strict=True))
+        for replica, (step, (first, second)) in enumerate(zip(steps, pairs, strict=True))
     ]
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_odd_one_out_is_wrong(case: str) -> None:
-    said, suspects = CASES[case]
-    verdict = decide_verdict(answers(said), SdcHistory(), STEP)
+def test_verdict_suspects_the_outlier_groups(case: str) -> None:
+    digests, suspects = CASES[case]
+    verdict = decide_verdict(group_digests(digests), SdcHistory(), STEP)
     assert verdict.suspects == suspects
     assert "computed" in verdict.reason
 
 
-def test_of_two_groups_the_one_moves_that_has_joined_first() -> None:
-    assert decide_verdict(answers([7, 8], 300, 200), SdcHistory(), STEP).suspects == {1}
+def test_verdict_between_two_groups_moves_the_earlier_joiner() -> None:
+    assert decide_verdict(group_digests([7, 8], 300, 200), SdcHistory(), STEP).suspects == {1}
 
 
-@pytest.mark.parametrize("said", [[7, 8], [7, 8, 7], [7, (1, 2)]])
-def test_a_group_that_differs_on_another_node_too_does_not_move_again(said: Said) -> None:
-    before = decide_verdict(answers(said), SdcHistory(), STEP)
-    (moved,) = before.suspects
-    again = decide_verdict(answers(said), SdcHistory(moved_replica=moved), STEP)
-    assert again.suspects == set()
-    assert f"group {moved} moved" in again.reason
+@pytest.mark.parametrize("digests", [[7, 8], [7, 8, 7], [7, (1, 2)]])
+def test_group_that_still_differs_after_a_move_does_not_move_again(digests: Digests) -> None:
+    first_verdict = decide_verdict(group_digests(digests), SdcHistory(), STEP)
+    (moved,) = first_verdict.suspects
+    second_verdict = decide_verdict(group_digests(digests), SdcHistory(moved_replica=moved), STEP)
+    assert second_verdict.suspects == set()
+    assert f"group {moved} moved" in second_verdict.reason
 
 
-def test_nodes_do_not_move_one_after_another_in_doubtful_cases() -> None:
-    soon, late = (
+def test_uncertain_moves_are_limited_by_a_cooldown() -> None:
+    in_cooldown, after_cooldown = (
         SdcHistory(uncertain_move_step=STEP - 5),
         SdcHistory(uncertain_move_step=STEP - UNCERTAIN_MOVE_COOLDOWN_STEPS),
     )
-    doubtful: list[Said] = [[7, 8], [7, (1, 7), 7]]
-    for said in doubtful:
-        assert decide_verdict(answers(said), soon, STEP).suspects == set()
-        assert decide_verdict(answers(said), late, STEP).suspects
-    assert decide_verdict(answers([7, 8, 7]), soon, STEP).suspects == {1}, "there is no doubt"
+    uncertain_cases: list[Digests] = [[7, 8], [7, (1, 7), 7]]
+    for digests in uncertain_cases:
+        assert decide_verdict(group_digests(digests), in_cooldown, STEP).suspects == set()
+        assert decide_verdict(group_digests(digests), after_cooldown, STEP).suspects
+    assert decide_verdict(group_digests([7, 8, 7]), in_cooldown, STEP).suspects == {1}, (
+        "a certain verdict ignores the cooldown"
+    )
 
 
-def test_it_says_why() -> None:
+def test_verdict_explains_its_reason() -> None:
     reason = "replica groups 0, 1 and 2 computed different gradients when the same micro-batch was repeated"
-    assert decide_verdict(answers([(1, 2), (3, 4), (5, 6)]), SdcHistory(), STEP) == SdcVerdict(
+    assert decide_verdict(group_digests([(1, 2), (3, 4), (5, 6)]), SdcHistory(), STEP) == SdcVerdict(
         reason=reason, is_uncertain=True
     )
-    broken = decide_verdict(answers([7, 8]), SdcHistory(moved_replica=0), STEP)
-    assert broken.reason.endswith("The node of replica group 1 may be faulty; test or drain it")
+    verdict = decide_verdict(group_digests([7, 8]), SdcHistory(moved_replica=0), STEP)
+    assert verdict.reason.endswith("The node of replica group 1 may be faulty; test or drain it")

@@ -83,13 +83,13 @@ def test_groups_that_may_exchange_gradients_are_accepted(ranks: str, flags: str)
         ("--checkpoint.initial_load_path x --checkpoint.no-enable-ft-dataloader-checkpoints", []),
     ],
 )
-def test_checkpoint_bugs_are_announced(flags: str, expected: list[str]) -> None:
+def test_torchtitan_checkpoint_bugs_get_warnings(flags: str, expected: list[str]) -> None:
     warnings = check(f"torchrun --nproc-per-node 8 {TRAINER} {flags}", replicas=1)
     assert all(key in warning for key, warning in zip(expected, warnings, strict=True))
 
 
 @pytest.mark.parametrize("config", ["--config llama3_torchft_replica_{replica}", "--config=llama3_8b"])
-def test_the_command_of_version_0_4_is_accepted(config: str) -> None:
+def test_torchtitan_0_4_command_is_accepted(config: str) -> None:
     assert check(f"torchrun --nproc-per-node 1 -m torchtitan.train --module recipes.llama3 {config}") == []
 
 

@@ -11,7 +11,9 @@ from launcher.train.hooks.torchft_manager import ASSIGN_REPLICA_ID_VARIABLE, Tor
 
 
 @pytest.mark.parametrize(("env", "expected"), [({}, "mine_1"), ({ASSIGN_REPLICA_ID_VARIABLE: "1"}, "replica_3")])
-def test_replica_id(monkeypatch: pytest.MonkeyPatch, env: dict[str, str], expected: str) -> None:
+def test_replica_id_is_overridden_only_if_the_launcher_requests_it(
+    monkeypatch: pytest.MonkeyPatch, env: dict[str, str], expected: str
+) -> None:
     class Manager:
         def __init__(self, replica_id: str) -> None:
             self.replica_id = replica_id

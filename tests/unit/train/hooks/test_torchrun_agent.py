@@ -1,4 +1,4 @@
-"""Where the ranks of a torchrun meet, whoever has started it."""
+"""Tests of how the hooks configure torchrun's rendezvous."""
 
 from __future__ import annotations
 
@@ -11,41 +11,39 @@ import pytest
 
 from launcher.train.hooks.torchrun_agent import TorchrunHook
 
-LAUNCHER = {"TFT_NODES": 1, "TFT_NODE": 0, "TFT_MASTER": "w0:20000"}
+HOOK_CONFIG = {"TFT_NODES": 1, "TFT_NODE": 0, "TFT_MASTER": "w0:20000"}
 
 
-def configured(nodes: int, **env: object) -> SimpleNamespace:
-    """What torchrun does that somebody has told to start ranks on so many nodes."""
+def launch_config(nodes: int, **env: object) -> SimpleNamespace:
+    """Return the launch config of a torchrun for ``nodes`` nodes, after the hook has changed it."""
     config = SimpleNamespace(
         min_nodes=nodes, max_nodes=nodes, rdzv_endpoint="w2:29500", rdzv_configs={}, monitor_interval=5.0
     )
-    TorchrunHook({**LAUNCHER, **env})._override_launch_config(config)
+    TorchrunHook({**HOOK_CONFIG, **env})._override_launch_config(config)
     return config
 
 
-def test_ranks_meet_where_the_launcher_or_the_job_script_says(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert configured(2, TFT_NODES=2).rdzv_endpoint == "w0:20000"
-    one, other = (configured(1).rdzv_endpoint for _ in range(2))
-    assert one != other, "a script may run several on one node"
+def test_rendezvous_endpoint_depends_on_how_torchrun_was_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert launch_config(2, TFT_NODES=2).rdzv_endpoint == "w0:20000"
+    first, second = (launch_config(1).rdzv_endpoint for _ in range(2))
+    assert first != second, "a script may run several torchruns on one node"
 
     for name, text in {"STEP_NUM_NODES": "2", "NODEID": "1", "JOB_NUM_NODES": "2"}.items():
         monkeypatch.setenv(f"SLURM_{name}", text)
-    found = configured(2)
-    assert (found.rdzv_endpoint, found.rdzv_configs["rank"]) == ("w0:20000", 1)
+    config = launch_config(2)
+    assert (config.rdzv_endpoint, config.rdzv_configs["rank"]) == ("w0:20000", 1)
     monkeypatch.setenv("SLURM_JOB_NUM_NODES", "4")
-    assert configured(2).rdzv_endpoint == "w2:29500", "the first node may be in another step"
+    assert launch_config(2).rdzv_endpoint == "w2:29500", "the first node may be in another step"
 
 
-def test_a_torchrun_for_more_nodes_than_there_are_says_what_to_type(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def leave(code: int) -> None:
+def test_torchrun_with_too_few_nodes_aborts_with_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fake_exit(code: int) -> None:
         raise SystemExit(code)
 
-    monkeypatch.setattr(os, "_exit", leave)
+    monkeypatch.setattr(os, "_exit", fake_exit)
     with pytest.raises(SystemExit):
-        configured(4, TFT_RANKS=str(tmp_path))
-    said = json.loads((tmp_path / "0.error").read_text())
-    assert "resubmit with `--nodes-per-replica 4`" in said["message"]
-    assert said["cause"] == "ARGUMENTS"
-    assert (tmp_path / "node-0.failed").exists(), "the script may go on, and end well"
+        launch_config(4, TFT_RANKS=str(tmp_path))
+    error_record = json.loads((tmp_path / "0.error").read_text())
+    assert "resubmit with `--nodes-per-replica 4`" in error_record["message"]
+    assert error_record["cause"] == "ARGUMENTS"
+    assert (tmp_path / "node-0.failed").exists(), "the script may continue and exit with 0"
