@@ -136,7 +136,7 @@ def test_python_exec_is_unset_if_apptainer_cannot_mount_the_hooks(
     ("hooks_job", "job", "has_hooks"), [("12", "12", True), ("12", "13", False), ("", "13", False), ("", "", True)]
 )
 def test_hooks_are_disabled_in_a_job_submitted_by_the_command(hooks_job: str, job: str, has_hooks: bool) -> None:
-    """That job inherits the variables, and its exit would be attributed to the training."""
+    """The other job inherits the variables, and its exit would be attributed to the training."""
     env = {"PYTHONPATH": str(HOOKS_SITE_DIR), HOOKS_VARIABLE: json.dumps({"TFT_JOB": hooks_job})} | (
         {"SLURM_JOB_ID": job} if job else {}
     )

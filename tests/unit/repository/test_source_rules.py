@@ -134,7 +134,8 @@ def test_module_file_names_are_unique() -> None:
 def test_docstrings_do_not_start_with_pronoun() -> None:
     """A reader who arrives by search has not read the preceding definition."""
     pronoun_start = re.compile(r'^\s*(?:"""|#: )(?:Those|The same|That)\b.*', re.MULTILINE)
-    files = [path for path in LAUNCHER.rglob("*.py") if "packaged" not in path.parts]
+    roots = LAUNCHER, REPOSITORY / "tests", REPOSITORY / "benchmarks"
+    files = [path for root in roots for path in root.rglob("*.py") if "packaged" not in path.parts]
     assert [f"{path.name}: {line}" for path in files for line in pronoun_start.findall(path.read_text())] == []
 
 
