@@ -54,4 +54,4 @@ def test_watcher_logs_malformed_event_and_continues(run: RunDir, capsys: pytest.
     run.events(0).write_text('{"t":100,"kind":"commit","replica":0}\n')
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)
-    assert "could not apply a commit event: KeyError" in capsys.readouterr().err
+    assert "could not apply a commit event: TypeError" in capsys.readouterr().err

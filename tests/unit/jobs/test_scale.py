@@ -142,9 +142,9 @@ def test_scale_up_waits_for_exiting_groups_before_resubmitting(
 ) -> None:
     run.submission.write_text(json.dumps(SUBMISSION))
     set_task_states(fake_run, "RUNNING", "COMPLETING")
-    monkeypatch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "RUNNING", "CANCELLED"))
-
-    scale.scale(run, 2, Slurm(fake_run), {}, print)
+    with monkeypatch.context() as patch:  # Threads of other tests sleep too, and must not change the states later.
+        patch.setattr("time.sleep", lambda seconds: set_task_states(fake_run, "RUNNING", "CANCELLED"))
+        scale.scale(run, 2, Slurm(fake_run), {}, print)
     assert "--array=1" in calls_of(fake_run, "sbatch")[0]
 
     set_task_states(fake_run, "RUNNING", "COMPLETING")
