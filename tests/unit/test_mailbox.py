@@ -11,7 +11,7 @@ import pytest
 from launcher.mailbox import Mailbox, claim_next_attempt, latest_attempt, request_restart
 
 
-def test_attempt_numbers_increase(hostile_dir: Path) -> None:
+def test_claim_next_attempt_returns_increasing_numbers_from_1(hostile_dir: Path) -> None:
     folder = hostile_dir / "0.lease"
     assert latest_attempt(folder) is None, "the folder does not exist yet"
     assert [claim_next_attempt(folder, "a"), claim_next_attempt(folder, "b" * 200)] == [1, 2]

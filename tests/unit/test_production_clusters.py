@@ -31,7 +31,9 @@ from tests.support.guardian_decisions import guardian_actions
 
 
 @pytest.mark.parametrize("enforced", ["none", "associations,limits"])
-def test_invalid_account_is_final_only_if_associations_are_enforced(fake_run: FakeRun, enforced: str) -> None:
+def test_pending_reason_invalid_account_is_fatal_only_if_slurm_enforces_associations(
+    fake_run: FakeRun, enforced: str
+) -> None:
     fake_run.on("squeue", out=squeue_line("PENDING", "InvalidAccount"))
     fake_run.on("scontrol", "show", "config", out=f"AccountingStorageEnforce = {enforced}\n")
     messages: list[str] = []
@@ -43,7 +45,9 @@ def test_invalid_account_is_final_only_if_associations_are_enforced(fake_run: Fa
             cluster.wait_and_check_pending_reasons(Slurm(fake_run), 1, messages.append)
 
 
-def test_new_run_waits_for_a_slow_epilog(tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lighthouse_claim_waits_for_slow_epilog_of_previous_run(
+    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lighthouse = LighthouseDir.for_url(Outputs(tmp_path), "http://127.0.0.1:1")
     fake_run.on("scontrol", "show", "config", out="ClusterName = here\n")
     lighthouse.claim(1, "hsdp", Slurm(fake_run))
@@ -61,7 +65,7 @@ def test_new_run_waits_for_a_slow_epilog(tmp_path: Path, fake_run: FakeRun, monk
     assert len(fake_run.calls) < 100
 
 
-def test_with_hidden_nodes_a_task_avoids_its_last_faulty_node(fake_run: FakeRun) -> None:
+def test_task_avoids_only_its_last_faulty_node_and_submit_warns_if_slurm_hides_nodes(fake_run: FakeRun) -> None:
     state = state_after_sigterm("unfit node: x")
     state.avoided_nodes["w9"] = 111.0
     assert nodes_to_avoid(Snapshot(state=state, now=116.0), state.groups[1]) == ["w1"]
@@ -71,18 +75,18 @@ def test_with_hidden_nodes_a_task_avoids_its_last_faulty_node(fake_run: FakeRun)
     assert any("PrivateData=nodes" in line for line in cluster.cluster_warnings(settings, [], Slurm(fake_run)))
 
 
-def test_hidden_partitions_may_have_a_grace_time(fake_run: FakeRun) -> None:
+def test_preemption_grace_time_is_assumed_possible_if_slurm_hides_partitions(fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "show", "config", out="PreemptType = preempt/partition_prio\n")
     fake_run.on("scontrol", "--oneliner", code=1, err="slurm_load_partitions error: Access/permission denied")
     assert Slurm(fake_run).may_give_grace_time()
 
 
 @pytest.mark.parametrize("state", ["fail", "failg"])
-def test_failing_node_counts_as_drained(state: str) -> None:
+def test_node_in_slurm_state_fail_or_failing_counts_as_drained(state: str) -> None:
     assert Node(name="w0", state=state).is_drained
 
 
-def test_command_leaves_a_drained_node() -> None:
+def test_guardian_moves_user_command_off_drained_node_unless_it_runs_in_a_job_script() -> None:
     state = with_manifest(training_state(1), script="torchrun", python="python")
     task, drained = array_task(0, "RUNNING"), slurm_nodes(2, w0="drng")
     assert guardian_actions(state, 111.0, task, nodes=drained) == [("move", 0)]
@@ -91,14 +95,14 @@ def test_command_leaves_a_drained_node() -> None:
     )
 
 
-def test_faulty_node_is_excluded_even_without_a_requeue_delay() -> None:
+def test_guardian_updates_pending_task_without_requeue_delay_only_if_its_node_was_faulty() -> None:
     assert guardian_actions(state_after_sigterm("unfit node: x"), 116.0, array_task(1, "PENDING", "Priority")) == [
         ("start_now", 1)
     ]
     assert guardian_actions(state_after_sigterm(), 116.0, array_task(1, "PENDING", "Priority")) == []
 
 
-def test_failed_command_without_a_guardian_is_explained() -> None:
+def test_failed_user_command_without_guardian_gets_advice_to_run_monitor_act() -> None:
     state = with_manifest(training_state(1), script="torchrun", python="python")
     snapshot = Snapshot(
         state=state, now=110.0, wall_time=200.0, slurm=ClusterStatus(200.0, [array_task(0, "FAILED")]), has_ended=True
@@ -107,7 +111,7 @@ def test_failed_command_without_a_guardian_is_explained() -> None:
     assert "monitor --act" in finding.message
 
 
-def test_lighthouse_up_warns_about_the_login_node_and_a_stranded_run(
+def test_lighthouse_up_warns_about_exit_at_logout_and_active_run_whose_lighthouse_is_down(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outputs, slurm = Outputs(tmp_path), Slurm(fake_run)
@@ -126,7 +130,7 @@ def test_lighthouse_up_warns_about_the_login_node_and_a_stranded_run(
     assert list(lighthouse_defaults.startup_warnings(outputs, new, slurm)) == [killed]
 
 
-def test_unknown_job_id_is_not_cached_forever(
+def test_command_cache_expires_invalid_job_id_response(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(command_cache, "CACHE_ROOT", tmp_path)

@@ -14,7 +14,9 @@ from tests.support.paths import REPOSITORY
 MANIFEST = Manifest(run="tft-7", array_job_id=7, group_size=4, ranks_per_group=8, config="c.toml")
 
 
-def test_default_outputs_is_in_the_clone_root(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_default_outputs_directory_is_in_clone_root_or_else_working_directory(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     for folder, outputs in (
         (REPOSITORY, "outputs"),
         (REPOSITORY / "slurm", REPOSITORY / "outputs"),
@@ -24,7 +26,7 @@ def test_default_outputs_is_in_the_clone_root(monkeypatch: pytest.MonkeyPatch, t
         assert default_outputs() == Path(outputs)
 
 
-def test_concurrent_creates_write_one_manifest(hostile_dir: Path) -> None:
+def test_concurrent_run_creation_writes_one_manifest(hostile_dir: Path) -> None:
     run = Outputs(hostile_dir).run_for_array(7)
     candidates = [dataclasses.replace(MANIFEST, group_size=n) for n in range(1, 9)]
     results: list[Manifest] = []
@@ -41,7 +43,7 @@ def test_concurrent_creates_write_one_manifest(hostile_dir: Path) -> None:
     assert sorted(path.name for path in run.path.iterdir()) == ["run.json"]
 
 
-def test_a_manifest_survives_the_round_trip(tmp_path: Path) -> None:
+def test_run_manifest_round_trips_through_its_file(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(7)
     full = dataclasses.replace(
         MANIFEST,
@@ -68,7 +70,9 @@ def test_each_node_has_a_separate_events_file(tmp_path: Path) -> None:
     assert names == ["tft-7_3.events.jsonl", "tft-7_3.node-1.events.jsonl"]
 
 
-def test_runs_are_found_by_name_id_path_and_age(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outputs_find_selects_run_by_name_job_id_or_path_and_defaults_to_latest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path.parent)
     outputs = Outputs(Path(tmp_path.name))
     monkeypatch.chdir("/")  # as a script may do after it has submitted
@@ -85,7 +89,7 @@ def test_runs_are_found_by_name_id_path_and_age(tmp_path: Path, monkeypatch: pyt
     assert outputs.find("my-best").manifest().run == "tft-9"
 
 
-def test_find_raises_if_there_are_no_runs(tmp_path: Path) -> None:
+def test_outputs_find_raises_if_there_are_no_runs(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no runs"):
         Outputs(tmp_path).find(None)
 

@@ -28,13 +28,15 @@ def task_names(run: RunDir, fake_run: FakeRun, *lines: str) -> list[str]:
     return [task.name for job in Slurm(fake_run).tasks(run) for task in job.group_tasks]
 
 
-def test_tagged_arrays_are_found_with_one_query(run: RunDir, fake_run: FakeRun) -> None:
+def test_job_arrays_tagged_for_a_run_are_found_with_one_slurm_query(run: RunDir, fake_run: FakeRun) -> None:
     ours, theirs = JobTag.create(MANIFEST), JobTag.create(replace(MANIFEST, created=5.0))
     assert task_names(run, fake_run, line(50), line(7, ours), line(8, theirs), line(9)) == ["7_1", "50_1"]
     assert len(fake_run.calls) == 1
 
 
-def test_script_arguments_may_contain_separators_and_newlines(run: RunDir, fake_run: FakeRun) -> None:
+def test_task_lookup_parses_squeue_script_arguments_with_separators_and_newlines(
+    run: RunDir, fake_run: FakeRun
+) -> None:
     assert task_names(run, fake_run, line(7, JobTag.create(MANIFEST), arguments=" a|b\nc"), line(50)) == ["7_1", "50_1"]
 
 
@@ -50,7 +52,7 @@ def test_script_arguments_may_contain_separators_and_newlines(run: RunDir, fake_
     ],
 )
 @pytest.mark.parametrize("is_tagged", [True, False], ids=["tag", "marker of an earlier version"])
-def test_most_advanced_task_represents_the_group_whatever_its_job_id(
+def test_replica_group_with_several_tasks_is_represented_by_task_state_before_job_id(
     run: RunDir, fake_run: FakeRun, old: str, new: str, expected: list[str], is_tagged: bool
 ) -> None:
     if not is_tagged:
@@ -66,7 +68,7 @@ def test_reused_job_id_with_another_tag_does_not_belong_to_the_run(run: RunDir, 
     assert task_names(run, fake_run, line(50, JobTag.create()), line(70, JobTag.create())) == []
 
 
-def test_purged_job_ids_are_forgotten(run: RunDir) -> None:
+def test_run_forgets_job_ids_that_slurm_has_purged(run: RunDir) -> None:
     for array in (60, 70, 80):
         run.register_array(array)
     for array in (60, 70):
@@ -78,7 +80,7 @@ def test_purged_job_ids_are_forgotten(run: RunDir) -> None:
     assert run.array_job_ids() == [70, 80], "job 80 may be newer than the query"
 
 
-def test_unreadable_manifest_is_an_error_and_not_an_empty_result(run: RunDir, fake_run: FakeRun) -> None:
+def test_task_lookup_raises_if_run_manifest_is_unreadable(run: RunDir, fake_run: FakeRun) -> None:
     run.manifest_path.unlink()
     run.manifest_path.mkdir()
     with pytest.raises(BlindError, match="cannot be read"):
@@ -95,12 +97,12 @@ def slurm_that_creates_job_7(fake_run: FakeRun, *, code: int = 0, keeps_path: bo
     return Slurm(run_command)
 
 
-def test_submission_succeeds_although_its_reply_is_lost(run: RunDir, fake_run: FakeRun) -> None:
+def test_submit_to_run_finds_its_job_by_tag_if_sbatch_reply_is_lost(run: RunDir, fake_run: FakeRun) -> None:
     assert slurm_that_creates_job_7(fake_run, code=1).submit_to_run(run, [], "job.sh") == 7
     assert run.array_job_ids() == [50], "a tagged array needs no marker"
 
 
-def test_array_is_registered_if_a_wrapper_drops_its_tag(run: RunDir, fake_run: FakeRun) -> None:
+def test_job_array_is_registered_with_run_if_sbatch_wrapper_drops_its_tag(run: RunDir, fake_run: FakeRun) -> None:
     slurm_that_creates_job_7(fake_run, keeps_path=False).submit_to_run(run, [], "job.sh")
     assert run.array_job_ids() == [7, 50]
 

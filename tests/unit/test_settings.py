@@ -23,7 +23,7 @@ def write(path: Path, text: str) -> str:
     return str(path)
 
 
-def test_precedence_is_option_environment_run_file_profile_default(tmp_path: Path) -> None:
+def test_settings_precedence_is_option_environment_run_file_profile_default(tmp_path: Path) -> None:
     profile = write(tmp_path / "p.yaml", "partition: p\nqos: p\naccount: p\ninterface: p\n")
     run_file = write(tmp_path / "r.yaml", f"profile: {profile}\npartition: r\nqos: r\naccount: r\n")
     env = {"SBATCH_PARTITION": "e", "SBATCH_QOS": "e"}
@@ -38,7 +38,7 @@ def test_precedence_is_option_environment_run_file_profile_default(tmp_path: Pat
     assert explained["device"] == ("cuda", "default")
 
 
-def test_empty_value_resets_a_setting(tmp_path: Path) -> None:
+def test_empty_option_resets_a_setting_but_empty_environment_variable_does_not(tmp_path: Path) -> None:
     profile = write(tmp_path / "p.yaml", "container: a.sif\naccount: p\ninterface: eth0\nranks_per_node: 4\n")
     env = {"TFT_INTERFACE": "", "SBATCH_ACCOUNT": "e"}
     settings = resolve_settings({"container": "", "account": "", "ranks_per_node": "", "config": ""}, env, profile)
@@ -60,7 +60,7 @@ def test_cpu_run_requests_no_gpus() -> None:
     assert "--gpus-per-node=2" in resolve_settings({"device": "cpu", "gpus_per_node": 2}, {}).to_sbatch_flags()
 
 
-def test_flags_and_variables_accumulate_across_layers(tmp_path: Path) -> None:
+def test_trainer_flags_and_variables_merge_across_run_file_environment_and_options(tmp_path: Path) -> None:
     text = "flags: [--training.steps, 5]\nvariables: {NCCL_DEBUG: INFO, A: file}\n"
     run = write(tmp_path / "r.yaml", text)
     env = {"TFT_EXTRA_ARGS": "--training.seq_len '64 '", "A": "shell"}
@@ -151,7 +151,7 @@ def test_invalid_setting_is_reported_with_its_source(
 @pytest.mark.parametrize(
     "text", ["interfaces: ib0,ib1,ib0", "interfaces: [ib0, ib1, ib0]", "interfaces: ib0, ib1, ib0"]
 )
-def test_interfaces_accept_a_list_or_a_string(tmp_path: Path, text: str) -> None:
+def test_interfaces_setting_accepts_a_list_or_a_string(tmp_path: Path, text: str) -> None:
     assert resolve_settings({}, {}, write(tmp_path / "p.yaml", text)).task_env({})["TFT_INTERFACES"] == "ib0,ib1,ib0"
 
 
@@ -160,16 +160,16 @@ def test_run_file_rejects_a_list_of_profiles(tmp_path: Path) -> None:
         resolve_settings({"config": write(tmp_path / "r.yaml", "profile: [h100]")}, {})
 
 
-def test_yaml_scalars_are_read_as_strings(tmp_path: Path) -> None:
+def test_profile_yaml_does_not_convert_times_or_on_to_numbers_or_booleans(tmp_path: Path) -> None:
     path = write(tmp_path / "p.yaml", "time_limit: 24:00:00\nname: on\naccount:\n")
     assert {"--time=24:00:00", "--job-name=on"} < set(resolve_settings({}, {}, path).to_sbatch_flags())
 
 
-def test_yaml_accepts_non_breaking_spaces(tmp_path: Path) -> None:
+def test_profile_yaml_accepts_non_breaking_spaces(tmp_path: Path) -> None:
     assert resolve_settings({}, {}, write(tmp_path / "p.yaml", "partition:\u00a0h100\n")).partition == "h100"
 
 
-def test_yaml_null_values_are_ignored(tmp_path: Path) -> None:
+def test_null_values_in_profile_or_run_file_are_ignored(tmp_path: Path) -> None:
     text = "partition: null\naccount: ~\nqos: 'null'\nmodules: [~, cuda]\nvariables: {A: null, B: NULL, C: '', D: x}\n"
     settings = resolve_settings({}, {}, write(tmp_path / "p.yaml", text))
     assert (settings.partition, settings.account, settings.qos, settings.modules) == ("", "", "null", ["cuda"])
@@ -177,14 +177,14 @@ def test_yaml_null_values_are_ignored(tmp_path: Path) -> None:
     assert resolve_settings({"config": write(tmp_path / "r.yaml", "profile: ~\n")}, {}).partition == ""
 
 
-def test_blank_value_keeps_the_profile_value(tmp_path: Path) -> None:
+def test_blank_run_file_value_keeps_profile_value_but_empty_string_resets_it(tmp_path: Path) -> None:
     profile = write(tmp_path / "p.yaml", "partition: h100\ncontainer: a.sif\n")
     run_file = write(tmp_path / "r.yaml", f"profile: {profile}\npartition:\ncontainer: ''\n")
     settings = resolve_settings({"config": run_file}, {})
     assert (settings.partition, settings.container) == ("h100", "")
 
 
-def test_variables_in_values_are_expanded_like_in_a_shell(tmp_path: Path) -> None:
+def test_environment_variables_in_setting_values_are_expanded_like_in_a_shell(tmp_path: Path) -> None:
     profile = """
         outputs: $HOME/runs
         storage: s3://bucket/${USER}
@@ -235,11 +235,11 @@ def test_none_or_false_resets_a_setting(tmp_path: Path, reset_word: str) -> None
         "modules: [cuda/12.8, gcc/13]",
     ],
 )
-def test_modules_may_be_listed_with_commas(tmp_path: Path, text: str) -> None:
+def test_modules_setting_accepts_commas_or_spaces(tmp_path: Path, text: str) -> None:
     assert resolve_settings({}, {}, write(tmp_path / "p.yaml", text)).modules == ["cuda/12.8", "gcc/13"]
 
 
-def test_a_flag_and_its_value_may_be_one_entry_of_a_list(tmp_path: Path) -> None:
+def test_flag_list_settings_split_an_entry_that_holds_a_flag_and_its_value(tmp_path: Path) -> None:
     text = """
         sbatch_flags: [--mem 900G, '--comment=two words', '--exclusive --constraint "a b"', --reservation=llama]
         flags: [--training.steps 5, --job.description=two words]
@@ -253,13 +253,13 @@ def test_a_flag_and_its_value_may_be_one_entry_of_a_list(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("suffix", ["yaml", "yml", "YAML", "Yml"])
-def test_yaml_suffix_may_be_yml_or_upper_case(tmp_path: Path, suffix: str) -> None:
+def test_profile_or_run_file_suffix_may_be_yml_or_upper_case(tmp_path: Path, suffix: str) -> None:
     path = write(tmp_path / f"night.{suffix}", "partition: h100\n")
     assert resolve_settings({"config": path}, {}).partition == resolve_settings({}, {}, path).partition == "h100"
     assert resolve_settings({}, {}, "h100.yaml").partition == "h100", "a profile that is shipped"
 
 
-def test_tilde_is_expanded_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded_in_path_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "environment: ~/env\nconfig: ~/a.toml\nvariables: {HF_HOME: ~/hf, A: ~b}\n"
     write(tmp_path / "p.yaml", text)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -298,7 +298,9 @@ def test_sbatch_flag_that_only_starts_like_a_reserved_one_is_accepted(flag: str)
 @pytest.mark.parametrize(
     ("options", "env"), [({"python": "/env/python", "replicas": "2"}, {}), ({}, {"TFT_PYTHON": "/env/python"})]
 )
-def test_python_without_a_script_is_dropped_with_a_warning(options: dict[str, str], env: dict[str, str]) -> None:
+def test_python_setting_without_a_script_is_ignored_with_a_warning(
+    options: dict[str, str], env: dict[str, str]
+) -> None:
     settings = resolve_settings({**options, "config": "configs/debug-cpu.toml"}, env)
 
     assert settings.kind is RunKind.BUILTIN_TRAINER

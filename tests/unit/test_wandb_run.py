@@ -33,7 +33,7 @@ from launcher.wandb_run import (
         ("replica", "returned error 401", "check WANDB_API_KEY; logging to disk instead"),
     ],
 )
-def test_monitor_does_not_promise_offline_logging_for_a_script(
+def test_wandb_init_failure_message_depends_on_job_type_and_error(
     job_type: str, error: str, ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = Mock(Error=RuntimeError, Settings=None, init=Mock(side_effect=[RuntimeError(error), Mock()]))
@@ -70,7 +70,7 @@ def test_hung_or_failed_wandb_call_does_not_block_the_caller(monkeypatch: pytest
     release.set()
 
 
-def test_unused_login_warning_has_a_working_export_command(tmp_path: Path) -> None:
+def test_unused_wandb_login_warning_has_a_working_export_command(tmp_path: Path) -> None:
     login = tmp_path / "netrc"
     env = {"NETRC": str(login), "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
     assert not unused_login_warning(env, is_configured=False)
@@ -109,7 +109,7 @@ def test_wandb_settings_files_set_the_mode(tmp_path: Path, monkeypatch: pytest.M
     assert not is_enabled(env)
 
 
-def test_unused_login_warning_covers_a_self_hosted_server(tmp_path: Path) -> None:
+def test_unused_wandb_login_warning_covers_a_self_hosted_server(tmp_path: Path) -> None:
     """`wandb login --host` writes the server's address to a settings file."""
     login = tmp_path / "netrc"
     login.write_text("machine wandb.example.org:8443\n  login user\n  password secret\n")
@@ -121,7 +121,7 @@ def test_unused_login_warning_covers_a_self_hosted_server(tmp_path: Path) -> Non
     )
 
 
-def test_run_id_and_name_get_a_suffix_except_in_the_first_group() -> None:
+def test_wandb_run_id_and_name_get_a_suffix_except_in_the_first_group() -> None:
     env = {"WANDB_RUN_ID": "boat", "WANDB_NAME": "My boat"}
     assert run_identity_env(env, "replica", 0) == run_identity_env({}, "replica", 1) == {}
     assert run_identity_env(env | {"WANDB_RESUME": "must"}, "replica", 1) == {

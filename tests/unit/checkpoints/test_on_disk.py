@@ -40,7 +40,9 @@ def test_retention_deletes_nothing_if_the_latest_checkpoint_is_unreadable(
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_retention_keeps_exactly_the_protected_checkpoints_of_a_random_history(tmp_path: Path, seed: int) -> None:
+def test_retention_keeps_latest_periodic_pinned_and_last_intact_checkpoints_in_random_histories(
+    tmp_path: Path, seed: int
+) -> None:
     rng = random.Random(seed)
     keep, keep_every = rng.randint(-3, 3), rng.choice([0, 0, 1, 4, 7])
     present, intact, pinned = set[int](), set[int](), set[int]()

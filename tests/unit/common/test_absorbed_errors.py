@@ -23,7 +23,7 @@ def fail(*arguments: object) -> None:
     raise OSError("disk full")
 
 
-def test_absorb_logs_repeated_error_once_per_interval_with_count(
+def test_absorb_context_manager_logs_repeated_error_once_per_interval_with_count(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for now in 0.0, 1.0, 2.0, LOG_INTERVAL_SECONDS + 1:
@@ -35,7 +35,7 @@ def test_absorb_logs_repeated_error_once_per_interval_with_count(
     assert second.endswith("disk full (2 more since the previous message)")
 
 
-def test_absorb_propagates_unlisted_exception_types() -> None:
+def test_absorb_context_manager_propagates_unlisted_exception_types() -> None:
     with pytest.raises(OSError, match="disk full"), absorb("save", KeyError):
         fail()
 

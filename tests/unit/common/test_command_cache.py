@@ -97,13 +97,13 @@ def clients(run: RunDir, slurm: Slurm, clock: Clock, monkeypatch: pytest.MonkeyP
         watcher.__exit__()
 
 
-def test_healthy_run_queries_slurm_three_times_per_minute(clients: SlurmClients, fake_run: FakeRun) -> None:
+def test_watchers_of_healthy_run_share_three_slurm_queries_per_minute(clients: SlurmClients, fake_run: FakeRun) -> None:
     fake_run.calls.clear()
     clients.advance(60, 0, 1)
     assert sorted(call[0] for call in fake_run.calls) == ["sinfo", "squeue", "squeue"]
 
 
-def test_shared_cache_does_not_delay_detection_of_lost_node(clients: SlurmClients, fake_run: FakeRun) -> None:
+def test_shared_slurm_cache_does_not_delay_detection_of_lost_node(clients: SlurmClients, fake_run: FakeRun) -> None:
     fake_run.on("sinfo", out="main*|w0|mix|gpu:8\nmain*|w1|down|gpu:8\n")
     clients.lose_group(1)
 
@@ -147,7 +147,7 @@ def cached_task_states(slurm: Slurm, run: RunDir, seconds: float = 30.0) -> list
     return [job.state for job in slurm.with_shared_cache(seconds).tasks(run)]
 
 
-def test_cached_response_is_not_used_to_conclude_that_run_has_ended(
+def test_cached_squeue_response_is_not_used_to_conclude_that_run_has_ended(
     run: RunDir, slurm: Slurm, fake_run: FakeRun
 ) -> None:
     fake_run.on("squeue", out=task_line(0, "FAILED"))

@@ -24,7 +24,7 @@ SOURCES = [path for path in (REPOSITORY / "launcher").rglob("*.py") if "packaged
 ARCHIVES = sorted([*FIXTURES.glob("*.tar.xz"), *FIXTURES.with_name("formats").glob("*.tar.xz")])
 
 
-def test_event_stores_only_passed_fields_after_its_source() -> None:
+def test_event_line_puts_replica_attempt_and_host_first_and_omits_unset_fields() -> None:
     event = MetricsEvent(t=1.0, step=3, mfu=None, pid=OMITTED).with_source(replica=2, attempt=1, host="w0")
     assert as_line(event) == '{"t":1.0,"kind":"metrics","replica":2,"attempt":1,"host":"w0","step":3,"mfu":null}\n'
 
@@ -35,7 +35,7 @@ def test_parsed_event_has_class_of_its_kind_and_defaults_for_missing_fields() ->
     assert (event.does, event.loses, event.get("added_later")) == ("kill", True, 7)
 
 
-def test_unknown_kind_is_parsed_as_plain_event() -> None:
+def test_unknown_event_kind_is_parsed_as_base_event_class() -> None:
     event = parse_event(b'{"t":1,"kind":"added_later","replica":0,"attempt":2}')
     assert type(event) is Event
     assert (event.kind, event.attempt, event.host) == ("added_later", 2, "")
@@ -47,24 +47,24 @@ def test_event_can_be_pickled_copied_and_replaced(event: Event) -> None:
     assert replace(event, t=0.0, kind="commit") == CommitEvent(t=0.0, replica=event.replica, **event.fields)
 
 
-def test_handlers_accept_only_declared_kinds() -> None:
+def test_run_and_group_event_handlers_are_disjoint_and_use_declared_event_types() -> None:
     assert {*RUN_HANDLERS, *GROUP_HANDLERS} <= set(EVENT_TYPES.values())
     assert not RUN_HANDLERS.keys() & GROUP_HANDLERS.keys()
 
 
-def test_text_log_patterns_produce_declared_events() -> None:
+def test_text_log_patterns_capture_only_declared_event_fields() -> None:
     for kind, pattern in (EXTERNAL_PATTERNS | TRAINING_PATTERNS).items():
         captured = re.compile(pattern).groupindex.keys() - {"name", "time"}  # These become `replica` and `t`.
         assert captured <= declared_fields(EVENT_TYPES[kind]).keys(), kind
 
 
-def test_torchft_records_produce_declared_events() -> None:
+def test_torchft_log_records_produce_only_declared_event_fields() -> None:
     copied = {*torchft_records.FIELDS, "step_offset"} - {"commit_result", "error"}  # Only one kind has each of these.
     for kind in torchft_records.LOGGERS.values():
         assert copied <= declared_fields(EVENT_TYPES[kind]).keys(), kind
 
 
-def test_launcher_names_no_kind_or_field_with_a_string() -> None:
+def test_source_code_uses_event_classes_instead_of_kind_and_field_strings() -> None:
     """mypy checks only the code that uses the classes, so this ensures that every kind in use is declared."""
     untyped = re.compile(r"""event\.(get\(|fields\[)|event\.kind (==|!=|(not )?in) [("{]|\{event\.kind for""")
     # `ExitInfo.from_event` takes a mapping, because it also reads the error files of ranks.

@@ -48,7 +48,7 @@ def test_local_run_reports_hung_nvidia_driver() -> None:
         local._available_gpus({})
 
 
-def test_query_driver_returns_result_or_propagates_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nvml_query_driver_returns_result_or_propagates_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: object) -> None:
         raise pynvml.NVMLError(pynvml.NVML_ERROR_GPU_IS_LOST)
 
@@ -60,7 +60,7 @@ def test_query_driver_returns_result_or_propagates_error(monkeypatch: pytest.Mon
         nvml.query_driver(lambda _: 1 / 0)
 
 
-def test_only_modules_with_a_timeout_import_nvml() -> None:
+def test_only_modules_that_time_out_driver_calls_import_pynvml() -> None:
     package = REPOSITORY / "launcher"
     users = {str(path.relative_to(package)) for path in package.rglob("*.py") if "import pynvml" in path.read_text()}
     users = {name for name in users if not name.startswith("tools/gpu_check/")}  # Its subprocesses have a timeout.

@@ -43,7 +43,7 @@ def test_file_in_working_directory_overrides_packaged_file() -> None:
         write("configs/clusters/h100.yaml", "partition: mine\n")
 
 
-def test_default_config_does_not_count_as_explicitly_set() -> None:
+def test_default_config_file_does_not_count_as_explicitly_set() -> None:
     """A resumed run inherits the previous run's config unless the user specifies another one."""
     settings = resolve_settings({}, {})
     assert settings.config == project_paths.PACKAGED_DIR / "configs/llama3.1-8b.toml"
@@ -64,14 +64,14 @@ def test_tasks_use_submitting_python_environment_unless_directory_has_one() -> N
     assert resolve_settings({}, {}).environment == Path(".env")
 
 
-def test_tft_kit_points_to_package_unless_directory_has_common_script() -> None:
+def test_tft_kit_variable_points_to_package_unless_working_directory_has_common_sh() -> None:
     assert resolve_settings({}, {}).task_env({})["TFT_KIT"] == str(project_paths.PACKAGED_DIR)
     write(project_paths.COMMON_SCRIPT)
     assert "TFT_KIT" not in resolve_settings({}, {}).task_env({})
     assert resolve_settings({}, {}).task_env({"TFT_KIT": "of another job"})["TFT_KIT"] == ""
 
 
-def test_init_copies_missing_files_and_keeps_existing_ones() -> None:
+def test_init_command_copies_missing_packaged_files_and_keeps_existing_ones() -> None:
     write("configs/llama3.1-8b.toml", "mine")
     written = list(project_paths.copy_packaged_files(project_paths.DEFAULT_INIT_FILES))
     assert {TORCHTITAN_JOB, project_paths.COMMON_SCRIPT, "configs/clusters/h100.yaml"} <= set(written)
@@ -80,7 +80,7 @@ def test_init_copies_missing_files_and_keeps_existing_ones() -> None:
     assert not list(project_paths.copy_packaged_files(project_paths.DEFAULT_INIT_FILES))
 
 
-def test_init_rejects_unknown_name_and_lists_available_ones() -> None:
+def test_init_command_rejects_unknown_packaged_file_and_lists_available_ones() -> None:
     with pytest.raises(UsageError, match=r"nothing.* configs, docs, examples, "):
         list(project_paths.copy_packaged_files(["nothing"]))
 

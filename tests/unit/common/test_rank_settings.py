@@ -8,7 +8,7 @@ from launcher.common.rank_settings import RankSettings, rank_variables
 from launcher.settings import Settings
 
 
-def test_from_env_reads_every_field_that_rank_variables_wrote() -> None:
+def test_rank_settings_round_trip_through_environment_variables() -> None:
     examples = {str: "text", int: 7, float: 2.5, bool: True}
     values = {field.name: examples[type(field.default)] for field in dataclasses.fields(RankSettings)}
 
@@ -19,7 +19,7 @@ def test_rank_variables_writes_only_the_given_fields_even_if_empty() -> None:
     assert rank_variables(storage="", replica=0) == {"TFT_STORAGE": "", "REPLICA_GROUP_ID": "0"}
 
 
-def test_default_settings_keep_their_released_variables_and_values() -> None:
+def test_default_rank_environment_keeps_released_variables_and_values() -> None:
     assert Settings().rank_env() == {
         "TFT_SUMS": "exact",
         "TFT_COMPARE_EVERY": "256",
@@ -33,13 +33,13 @@ def test_default_settings_keep_their_released_variables_and_values() -> None:
     }
 
 
-def test_from_env_uses_defaults_for_empty_false_and_unexpanded_values() -> None:
+def test_rank_settings_use_defaults_for_empty_false_and_unexpanded_variables() -> None:
     env = {"NUM_REPLICA_GROUPS": "", "TFT_QUORUM_EACH_STEP": "False", "TFT_KEEP_EVERY": "$STEPS"}
 
     assert RankSettings.from_env(env) == RankSettings()
 
 
-def test_from_env_sees_variables_that_the_rank_sets_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_settings_from_env_rereads_changed_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for address in ("10.0.0.1", "10.0.0.2"):
         monkeypatch.setenv("TFT_RANK_ADDRESS", address)
         assert RankSettings.from_env().rank_address == address

@@ -95,11 +95,11 @@ def test_last_known_reservation_end_applies_while_slurm_is_unreachable(monkeypat
     assert (wait_for_notice(cluster), cluster.now) == (600, TEAM.end - 600)
 
 
-def test_short_reservation_gets_shorter_leave_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leave_notice_comes_closer_to_the_end_of_a_short_reservation(monkeypatch: pytest.MonkeyPatch) -> None:
     assert wait_for_notice(Cluster(monkeypatch, {0: replace(TEAM, end=90)})) == pytest.approx(30)
 
 
-def test_reservation_overrun_time_is_used_for_training(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reservation_overrun_time_postpones_leave_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(monkeypatch, {0: TEAM}, overrun="30")
     assert (wait_for_notice(cluster), cluster.now) == (600, TEAM.end + 1200)
 

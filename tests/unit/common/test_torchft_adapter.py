@@ -48,7 +48,7 @@ def private_uses(source: str) -> set[str]:
     return used & torchft_names()
 
 
-def test_only_the_adapter_uses_private_torchft_names() -> None:
+def test_only_torchft_adapter_uses_private_torchft_names() -> None:
     packages = [REPOSITORY / "launcher" / name for name in ("train", "lighthouse", "tools")]
     modules = [path for package in packages for path in package.rglob("*.py")]
     assert {path.name: names for path in modules if (names := private_uses(path.read_text()))} == {}
@@ -64,7 +64,7 @@ def test_only_the_adapter_uses_private_torchft_names() -> None:
         "class Mine(FailFastManager):\n    def _update_fr_path(self): ...",
     ],
 )
-def test_check_for_private_names_detects_each_kind_of_use(source: str) -> None:
+def test_private_torchft_name_check_detects_each_kind_of_use(source: str) -> None:
     assert private_uses(source)
 
 

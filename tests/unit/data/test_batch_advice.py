@@ -36,7 +36,7 @@ def test_exactly_ten_percent_gpu_idle_time_is_not_reported() -> None:
     assert not describe_idle_gpus(DEFAULT_BATCH.resized(9), 5)
 
 
-def test_suggested_batch_sizes_keep_groups_busy_in_step_layout() -> None:
+def test_suggested_batch_sizes_leave_at_most_ten_percent_of_gpu_time_idle() -> None:
     for groups in range(2, 20):
         for count in (1, 8, 20, 64, 100):
             *smaller, larger = nearest_fitting(DEFAULT_BATCH.resized(count), groups)

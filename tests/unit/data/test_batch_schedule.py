@@ -105,7 +105,7 @@ def test_elastic_batch_keeps_seven_eighths_of_throughput_with_seven_of_eight_gro
     assert batch.elastic_throughput(7, 8) == pytest.approx(0.875)
 
 
-def test_elastic_size_keeps_the_share_of_each_group_down_to_half_a_batch() -> None:
+def test_elastic_batch_size_shrinks_with_group_count_down_to_half_a_batch() -> None:
     assert [elastic_size(8, groups, 8) for groups in range(9, 0, -1)] == [8, 8, 7, 6, 5, 4, 6, 4, 4]
     assert elastic_size(8, 5, 6) == 8, "five groups process the full batch as fast as six"
 

@@ -40,7 +40,7 @@ def test_parse_mix_rejects_invalid_weights_and_duplicates(text: str) -> None:
 
 
 @pytest.mark.parametrize("weights", ["a=1", "a=0.7,b=0.3", "a=1,b=1,c=1", "a=0.001,b=5,c=0.3,d=2"])
-def test_locate_sample_uses_each_sample_once_and_keeps_shares(weights: str) -> None:
+def test_dataset_mix_locates_each_sample_once_and_keeps_dataset_shares(weights: str) -> None:
     shares = [entry.share for entry in parse_mix(weights)]
     locations = [locate_sample(position, shares) for position in range(5000)]
     count = Counter(dataset for dataset, _ in locations)
@@ -62,6 +62,6 @@ def test_parse_validation_sets_accepts_names_and_rejects_weights_and_duplicates(
             parse_validation_sets(text)
 
 
-def test_parse_mix_rejects_list_without_weights_and_shows_example() -> None:
+def test_parse_mix_rejects_dataset_list_without_weights_and_shows_example() -> None:
     with pytest.raises(ValueError, match=r"each dataset in a mix requires a weight, for example c4=1,mine=1"):
         parse_mix("c4, mine")

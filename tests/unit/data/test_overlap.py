@@ -24,7 +24,7 @@ def write_dataset(folder: Path, **files: Sequence[Sequence[int]]) -> list[Docume
     return document_index.load_indexes(str(folder))
 
 
-def test_identical_files_pairs_each_copy_with_original(tmp_path: Path) -> None:
+def test_identical_token_files_are_each_paired_with_the_original(tmp_path: Path) -> None:
     indexes = write_dataset(tmp_path, a=DOCUMENTS[:9], b=DOCUMENTS[9:18], c=DOCUMENTS[:9], d=DOCUMENTS[:9])
     assert [(original.stem, copy.stem) for original, copy in overlap.identical_files(indexes)] == [
         ("a", "c"),
@@ -76,5 +76,5 @@ def test_find_duplicates_skips_length_shared_by_too_many_documents(
     assert overlap.find_duplicates(indexes)[:2] == (2, 2)
 
 
-def test_excerpt_search_finds_no_match_in_shorter_file():
+def test_token_excerpt_search_finds_no_match_in_file_shorter_than_excerpt():
     assert not overlap._contains(np.arange(20), np.arange(32))

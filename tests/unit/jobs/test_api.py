@@ -45,25 +45,27 @@ def test_each_replica_group_is_a_submitit_job(submitted_run: Run, fake_run: Fake
     assert not first.done(force_check=True)
 
 
-def test_job_stdout_is_the_replica_group_log(submitted_run: Run, run: RunDir) -> None:
+def test_submitit_job_stdout_is_the_replica_group_log(submitted_run: Run, run: RunDir) -> None:
     run.log(1, "out").write_text("hello\n")
     assert [job.stdout() for job in submitted_run.jobs] == [None, "hello\n"]
 
 
-def test_job_cancel_affects_only_its_own_task(submitted_run: Run, fake_run: FakeRun) -> None:
+def test_submitit_job_cancel_affects_only_its_own_task(submitted_run: Run, fake_run: FakeRun) -> None:
     fake_run.on("scancel")
     submitted_run.jobs[1].cancel()
     assert fake_run.calls[-1] == ("scancel", "50_1")
 
 
-def test_job_update_raises_if_slurm_is_unreachable(submitted_run: Run, fake_run: FakeRun) -> None:
+def test_submitit_job_update_raises_if_slurm_is_unreachable(submitted_run: Run, fake_run: FakeRun) -> None:
     first, _ = submitted_run.jobs
     fake_run.on("squeue", err="Unable to contact slurm controller", code=1)
     with pytest.raises(BlindError):
         first.watcher.update()
 
 
-def test_job_result_comes_from_the_latest_exit_event(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+def test_submitit_job_result_comes_from_the_latest_exit_event(
+    submitted_run: Run, run: RunDir, fake_run: FakeRun
+) -> None:
     first, second = submitted_run.jobs
     first_attempt = [{"kind": "launch", "attempt": 1}, {"kind": "exit", "code": 75, "reason": "x"}]
     second_attempt = [{"kind": "launch", "attempt": 2}, {"kind": "exit", "attempt": 2, "code": 0, "reason": "finished"}]
@@ -76,7 +78,7 @@ def test_job_result_comes_from_the_latest_exit_event(submitted_run: Run, run: Ru
         second.result()
 
 
-def test_job_result_raises_for_cancelled_run(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+def test_submitit_job_result_raises_for_cancelled_run(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
     write_events(
         run, 0, {"kind": "exit", "attempt": 1, "code": 0, "reason": "the run is cancelled", "cause": "CANCELLED"}
     )
@@ -85,7 +87,9 @@ def test_job_result_raises_for_cancelled_run(submitted_run: Run, run: RunDir, fa
         submitted_run.jobs[0].result()
 
 
-def test_job_result_ignores_exits_of_earlier_attempts(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+def test_submitit_job_result_ignores_exits_of_earlier_attempts(
+    submitted_run: Run, run: RunDir, fake_run: FakeRun
+) -> None:
     """A full disk may lose a launch event, and an earlier attempt may exit late."""
     write_events(run, 0, {"kind": "exit", "attempt": 1, "code": 75, "reason": "x"}, {"kind": "commit", "attempt": 2},
           {"kind": "exit", "attempt": 1, "code": 143, "reason": "y"})  # fmt: skip

@@ -42,7 +42,7 @@ def test_cancel_does_not_wait_for_a_replaced_task(
     assert ("scancel", "50", "70") in fake_run.calls
 
 
-def test_cancel_needs_few_commands_after_many_replacements(
+def test_cancel_needs_few_slurm_commands_after_many_task_replacements(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)

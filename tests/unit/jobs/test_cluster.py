@@ -70,7 +70,7 @@ def test_more_ranks_than_gpus_are_rejected_with_the_setting_source(slurm: Slurm)
     cluster.check_cluster(resolve_settings({"method": "ddp", "gpus_per_node": 4}, env), {}, slurm)
 
 
-def test_unknown_partition_is_accepted_with_a_job_submit_plugin(slurm: Slurm, fake_run: FakeRun) -> None:
+def test_unknown_partition_is_accepted_if_slurm_has_a_job_submit_plugin(slurm: Slurm, fake_run: FakeRun) -> None:
     fake_run.on("scontrol", "show", "config", out="JobSubmitPlugins        = lua\n")
     check_options(slurm, partition="auto")
 
@@ -171,7 +171,7 @@ def test_transient_pending_reason_is_not_a_blocker(reason: str) -> None:
     "reason",
     ["QOSMaxGRESPerUser", "QOSMaxJobsPerUserLimit", "AssocMaxJobsLimit", "AssocGrpGRES", "AssocGrpCPURunMinutesLimit"],
 )
-def test_aggregate_limit_is_reported_only_while_other_groups_run(reason: str) -> None:
+def test_task_pending_on_user_or_account_limit_is_reported_only_while_other_groups_run(reason: str) -> None:
     jobs = [array_task(0, "RUNNING"), array_task(1, "PENDING", reason)]
     (finding,) = diagnose(Snapshot(state=training_state(), now=111.0, slurm=ClusterStatus(1.0, jobs)))
     assert "until this run finishes" in finding.message

@@ -48,7 +48,7 @@ def parse_hours(line: str) -> list[float]:
     return [int(match[1]) + int(match[2]) / 60 for match in re.finditer(r"(\d+) h (\d+) min", line)]
 
 
-def test_estimate_assumes_typical_networks_without_a_measurement(tmp_path: Path) -> None:
+def test_duration_estimate_assumes_typical_networks_without_a_measurement(tmp_path: Path) -> None:
     time, advice = estimate(tmp_path)
     assert "10.5 billion tokens take about 7 h 41 min over InfiniBand" in time
     assert "or 47 h 14 min over 100 Gbit/s Ethernet" in time
@@ -80,7 +80,7 @@ def test_estimate_assumes_typical_networks_without_a_measurement(tmp_path: Path)
         ("Ethernet, 100 Gbit/s", 1, {}),
     ],
 )
-def test_estimate_matches_the_speedup_table_in_the_manual(
+def test_duration_estimate_matches_the_speedup_table_in_the_manual(
     tmp_path: Path, row: str, network_index: int, options: dict[str, str]
 ) -> None:
     (cells,) = re.findall(rf"^\| {row} \| (.*) \|$", (REPOSITORY / "docs/guides/network.md").read_text(), re.MULTILINE)
@@ -113,7 +113,7 @@ def create_earlier_run(outputs: Path, number: int, *, settings: Any = LLAMA, gro
     append_events(run.events(0), network, Event(t=2.0, kind="metrics", replica=0, fields=metrics))
 
 
-def test_estimate_uses_the_speed_of_an_earlier_run_of_the_same_model(tmp_path: Path) -> None:
+def test_duration_estimate_uses_the_speed_of_an_earlier_run_of_the_same_model(tmp_path: Path) -> None:
     create_earlier_run(tmp_path, 5)
     create_earlier_run(tmp_path, 6, settings={"model": {"flavor": "70B"}}, tokens_per_second=500.0)
     line, advice = estimate(tmp_path, overlap="off")
@@ -124,7 +124,7 @@ def test_estimate_uses_the_speed_of_an_earlier_run_of_the_same_model(tmp_path: P
     assert without_size[1].startswith("the gradient exchange takes 26% of each step: ")
 
 
-def test_estimate_extrapolates_from_a_run_with_fewer_groups(tmp_path: Path) -> None:
+def test_duration_estimate_extrapolates_from_a_run_with_fewer_groups(tmp_path: Path) -> None:
     """Two groups needed 0.4 s to sum their gradients, and eight need 1.75 times as long."""
     create_earlier_run(tmp_path, 5, groups=2)
     line, advice = estimate(tmp_path, overlap="off")
@@ -133,7 +133,7 @@ def test_estimate_extrapolates_from_a_run_with_fewer_groups(tmp_path: Path) -> N
     assert advice.startswith("the gradient exchange takes 26% of each step: ")
 
 
-def test_earlier_run_with_another_transport_is_not_copied(tmp_path: Path) -> None:
+def test_duration_estimate_does_not_reuse_step_time_of_run_with_another_transport_or_overlap(tmp_path: Path) -> None:
     create_earlier_run(tmp_path, 5)  # It used NCCL without overlap.
     assert "(calculated" in estimate(tmp_path, replace(TRAINING, transport="gloo"))[0]
     assert parse_hours(estimate(tmp_path)[0]) == [pytest.approx(20_000 * (2.0 + 0.018) / 3600, abs=0.1)]
@@ -150,7 +150,7 @@ def test_earlier_run_with_another_transport_is_not_copied(tmp_path: Path) -> Non
         ({}, {"method": "diloco", "transport": "nccl"}, "weights over NCCL, without overlap", "NCCL"),
     ],
 )
-def test_starting_transport_is_named_and_used_for_the_estimate(
+def test_initial_gradient_transport_is_reported_and_used_for_duration_estimate(
     tmp_path: Path, options: dict[str, str], plan: dict[str, Any], ending: str, backend: str
 ) -> None:
     settings = resolve_settings({"outputs": str(tmp_path), "replicas": 8, **options}, {})
@@ -161,12 +161,14 @@ def test_starting_transport_is_named_and_used_for_the_estimate(
     assert re.findall(r"over (NCCL|TCP)", measured) == [backend]
 
 
-def test_single_group_has_no_transport() -> None:
+def test_no_gradient_transport_is_reported_for_a_single_replica_group() -> None:
     assert describe_transport(resolve_settings({"replicas": 1}, {}), TRAINING) == ""
 
 
 @pytest.mark.parametrize("micro_batches", [8, 128])
-def test_all_networks_get_one_suggested_batch_size_that_fits_the_groups(tmp_path: Path, micro_batches: int) -> None:
+def test_duration_advice_suggests_one_larger_batch_size_that_divides_among_groups(
+    tmp_path: Path, micro_batches: int
+) -> None:
     sizes = {"samples_per_step": 8 * micro_batches, "tokens_per_step": 65_536 * micro_batches}
     training = replace(TRAINING, micro_batches=micro_batches, **sizes)  # type: ignore[arg-type]
     for groups in range(2, 9):

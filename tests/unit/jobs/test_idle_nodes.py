@@ -15,7 +15,7 @@ from tests.support.fake_commands import FakeRun
 BASE_OPTIONS = {"replicas": 2, "up_to": 5}
 
 
-def test_idle_groups_get_a_separate_low_priority_array() -> None:
+def test_groups_on_idle_nodes_get_a_separate_low_priority_job_array() -> None:
     settings = resolve_settings({**BASE_OPTIONS, "idle_flags": "--partition=low --qos=spare"}, {})
     flags = idle_nodes.idle_array_flags(settings, ["--array=0-1", "--partition=main"])
     assert flags == ["--partition=main", idle_nodes.LOW_PRIORITY_FLAG, "--partition=low", "--qos=spare", "--array=2-4"]
@@ -30,7 +30,7 @@ def test_idle_groups_get_a_separate_low_priority_array() -> None:
         ({"up_to": 0, "idle_flags": "--qos=spare"}, "set the maximum number of groups with --up-to"),
     ],
 )
-def test_invalid_idle_settings_are_rejected(options: dict[str, Any], message: str) -> None:
+def test_invalid_up_to_and_idle_flags_settings_are_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises(UsageError, match=message):
         idle_nodes.check_idle_settings(resolve_settings({**BASE_OPTIONS, **options}, {}))
 
@@ -44,7 +44,7 @@ def test_invalid_idle_settings_are_rejected(options: dict[str, Any], message: st
         ("preempt/qos", "", False),
     ],
 )
-def test_idle_groups_without_preemption_or_time_limit_get_a_warning(
+def test_groups_on_idle_nodes_without_preemption_or_time_limit_get_a_warning(
     fake_run: FakeRun, preempt_type: str, flags: str, *, has_warning: bool
 ) -> None:
     fake_run.on("scontrol", "show", "config", out=f"PreemptMode = REQUEUE\nPreemptType             = {preempt_type}\n")

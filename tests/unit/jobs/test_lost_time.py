@@ -26,23 +26,23 @@ def read_percentages(output, label):
     return [float(number) for number in re.findall(r"([\d.]+)%", row)]
 
 
-def test_manual_contains_both_generated_tables():
+def test_manual_contains_failure_and_total_tables_of_lost_time_script():
     failures, totals = run_script().stdout.split("\n\n")
     assert failures in PAGE.read_text()
     assert totals in PAGE.read_text()
 
 
 @pytest.mark.release
-def test_manual_contains_the_break_even_table():
+def test_manual_contains_break_even_table_of_lost_time_script():
     assert run_script("--break-even").stdout in PAGE.read_text()
 
 
-def test_cost_script_needs_no_installed_package(tmp_path):
+def test_lost_time_script_needs_no_installed_package(tmp_path):
     result = subprocess.run([sys.executable, "-I", "-S", SCRIPT], cwd=tmp_path, capture_output=True, timeout=60)
     assert result.returncode == 0, result.stderr
 
 
-def test_host_seconds_constant_matches_the_benchmark():
+def test_host_overhead_in_step_time_model_matches_step_cost_benchmark():
     results = json.loads((REPOSITORY / "benchmarks" / "results" / "step_cost.json").read_text())["groups"]
     extra_ms = max(
         result["Built-in trainer"]["idle_ms"] - result["Plain HSDP"]["idle_ms"] for result in results.values()
@@ -51,44 +51,44 @@ def test_host_seconds_constant_matches_the_benchmark():
 
 
 @pytest.mark.parametrize(("batch_factor", "limit"), [(1, 0.02), (8, 0.003)])
-def test_replica_groups_on_64_gpus_stay_within_their_budget(batch_factor, limit):
+def test_estimated_lost_time_of_replica_groups_on_64_gpus_is_at_most_two_percent(batch_factor, limit):
     scenario = Scenario(nodes=8, assumed=Assumptions(), batch_factor=batch_factor, gigabytes_per_second=320)
     assert lost_time.replica_group_loss(scenario) <= limit
 
 
 @pytest.mark.parametrize("flags", [["--failures=3000"], ["--queue=100000"], ["--ethernet=0.001", "--failures=500"]])
-def test_lost_time_stays_between_0_and_100_percent(flags):
+def test_estimated_lost_time_stays_between_0_and_100_percent_for_extreme_inputs(flags):
     losses = [float(number) for number in re.findall(r"(-?[\d.]+)%", run_script("--gpus=16,256", *flags).stdout)]
     assert len(losses) == 30
     assert 0 <= min(losses) <= max(losses) <= 100
 
 
-def test_every_scenario_has_a_batch_that_submit_accepts():
+def test_lost_time_scenarios_use_all_nodes_and_give_each_group_a_micro_batch():
     for nodes in range(2, 300):
         step = Scenario(nodes=nodes, assumed=Assumptions()).step
         assert step.micro_batches >= step.groups
         assert step.groups * step.nodes_per_group == nodes
 
 
-def test_gpus_that_an_uneven_layout_leaves_idle_count_as_lost():
+def test_lost_time_model_counts_gpus_left_idle_by_an_uneven_batch():
     six, eight = (lost_time.replica_group_loss(Scenario(nodes=nodes, assumed=Assumptions())) for nodes in (6, 8))
     assert eight < 0.02 < 1 / 3 < six
 
 
-def test_cost_script_explains_the_loss_of_an_uneven_batch():
+def test_lost_time_script_explains_the_cost_of_an_uneven_batch():
     output = run_script("--gpus=48").stdout
     assert read_percentages(output, "InfiniBand, default | Replica groups") == [34]
     assert "6 replica groups cannot share the default 8 micro-batches evenly" in output
 
 
-def test_tuning_never_increases_a_loss():
+def test_lost_time_of_tuned_setup_never_exceeds_that_of_default_setup():
     for nodes in (2, 32, 128):
         scenario = Scenario(nodes=nodes, assumed=Assumptions(queue=240))
         for loss in (lost_time.hsdp_loss, lost_time.replica_group_loss):
             assert loss(scenario, is_tuned=True) <= loss(scenario)
 
 
-def test_manual_quotes_the_cost_of_a_two_hour_queue():
+def test_manual_quotes_lost_time_script_result_for_a_two_hour_queue():
     assert read_percentages(run_script("--queue", "120").stdout, "--requeue")[-1] == 1.0
     assert "loses 1.0% with 256 GPUs" in " ".join(PAGE.read_text().split())
 
@@ -99,13 +99,13 @@ def test_higher_failure_rate_increases_lost_time():
         assert read_percentages(frequent, label)[-1] > read_percentages(default, label)[-1]
 
 
-def test_plain_hsdp_pays_for_its_own_gradient_exchange():
+def test_lost_time_model_counts_gradient_exchange_for_plain_hsdp_too():
     """On two nodes, 10 GB take 10 s at 1 GB/s, and each node computes for 10 s."""
     output = run_script("--gpus=16", "--gradients=10", "--ethernet=1", "--compute=20", "--hidden=0").stdout
     assert read_percentages(output, "Ethernet, default | Plain HSDP") == [50]
 
 
-def test_overlap_cannot_hide_more_than_the_backward_pass():
+def test_lost_time_model_limits_exchange_overlap_to_the_backward_pass():
     """The last of four micro-batches has a backward pass of 1 s, which leaves 6 of the 7 s of transfer exposed."""
     output = run_script("--gpus=16", "--gradients=7", "--ethernet=1", "--compute=12", "--hidden=100").stdout
     assert read_percentages(output, "Ethernet, default | Plain HSDP") == [50]
@@ -124,7 +124,7 @@ def test_overlap_cannot_hide_more_than_the_backward_pass():
         (["--hangs", "2"], "between 0 and 1"),
     ],
 )
-def test_invalid_assumptions_are_rejected(flags, message):
+def test_lost_time_script_rejects_invalid_option_values(flags, message):
     result = run_script(*flags)
     assert result.returncode == 2
     assert message in result.stderr

@@ -114,7 +114,7 @@ def test_initial_weights_are_loaded_with_their_tokenizer(tmp_path: Path) -> None
     ]
 
 
-def test_checkpoint_with_output_layer_disables_tied_embeddings(tmp_path: Path) -> None:
+def test_loading_checkpoint_with_separate_output_layer_disables_tied_embeddings(tmp_path: Path) -> None:
     """The checkpoint has a separate output layer, which the new config would replace with the embeddings."""
     checkpoint = tmp_path / "step-5"
     write_checkpoint(checkpoint, "model.output.weight")
@@ -128,7 +128,7 @@ def test_checkpoint_with_output_layer_disables_tied_embeddings(tmp_path: Path) -
     assert resolve_run_settings({"config": config}, {}, "").flags == [untie_flag]
 
 
-def test_weights_folder_without_weights_is_rejected(tmp_path: Path) -> None:
+def test_initial_weights_folder_without_weight_files_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"no weights in .*; specify a folder"):
         resolve_run_settings({}, {}, "", weights=tmp_path)
 

@@ -40,7 +40,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     return run
 
 
-def test_other_owner_uses_the_submitter_name_if_file_owners_are_squashed(
+def test_run_owner_is_the_submitter_name_if_file_owners_are_squashed(
     run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert run.other_owner == "alice"
@@ -73,7 +73,7 @@ def test_run_name_never_defaults_to_another_users_run(run: RunDir, fake_run: Fak
         runs.find_run_or_active(outputs, "", Slurm(fake_run))
 
 
-def test_coordinator_can_cancel_another_users_run(
+def test_slurm_coordinator_can_cancel_another_users_run(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
@@ -147,7 +147,7 @@ def test_report_of_read_only_run_is_written_to_working_directory(
     assert Path("tft-5183502.html").is_file()
 
 
-def test_export_to_unwritable_folder_is_rejected_early(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_export_to_unwritable_folder_is_rejected_early(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     write_checkpoint(run.checkpoints / "step-7")
     run.config.touch()
     monkeypatch.setattr(os, "access", lambda path, mode: False)
@@ -155,7 +155,7 @@ def test_export_to_unwritable_folder_is_rejected_early(run: RunDir, monkeypatch:
         run_checkpoints.export_checkpoint(run_checkpoints.NamedCheckpoint(run.checkpoints / "step-7", None), None)
 
 
-def test_permission_error_is_not_reported_as_hub_error() -> None:
+def test_local_permission_error_is_not_reported_as_hugging_face_hub_error() -> None:
     with pytest.raises(PermissionError), translate_hub_errors("meta-llama/Llama-3.1-8B"):
         raise PermissionError(13, "Permission denied", "outputs/assets/Llama-3.1-8B")
 
@@ -163,7 +163,9 @@ def test_permission_error_is_not_reported_as_hub_error() -> None:
 # -- Weights & Biases ------------------------------------------------------------------------
 
 
-def test_wandb_alerts_are_sent_only_for_the_owner(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_alerts_are_sent_only_if_the_current_user_owns_the_run(
+    run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     senders: list[RunDir] = []
 
     def sender(run: RunDir, echo: object) -> SimpleNamespace:

@@ -65,13 +65,13 @@ def test_read_sbatch_script_detects_only_effective_directives(
         ("--nodes=1k", "torchrun --nnodes 1000 train.py", False),
     ],
 )
-def test_script_runs_on_each_node_only_for_multi_node_launch_without_srun(
+def test_job_script_runs_on_each_node_only_for_multi_node_launch_without_srun(
     lines: str, command: str, expected: bool
 ) -> None:
     assert runs_on_each_node(f"#!/bin/bash\n#SBATCH {lines}\n{command}\n", ()) is expected
 
 
-def test_an_indented_comment_does_not_end_the_directives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_indented_comment_does_not_end_sbatch_directives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     header = "#SBATCH -N 2\n  # ten minutes\n#SBATCH --time=10\n  #SBATCH --qos=ignored\n"
     script = f"#!/bin/bash\n{header}true\n"
     monkeypatch.chdir(tmp_path)
@@ -80,7 +80,7 @@ def test_an_indented_comment_does_not_end_the_directives(tmp_path: Path, monkeyp
     assert header in wrap_job_script(["bash", "job.sh"], script, resolve_settings({}, {}), ())
 
 
-def test_an_unmatched_quote_in_a_directive_is_a_usage_error() -> None:
+def test_unmatched_quote_in_sbatch_directive_is_a_usage_error() -> None:
     with pytest.raises(UsageError, match=r"#SBATCH lines .*No closing quotation"):
         per_node_settings("#!/bin/bash\n#SBATCH --job-name=bob's\ntrue\n", ())
 

@@ -103,7 +103,7 @@ def test_scale_up_submits_from_the_original_clone(run: RunDir, fake_run: FakeRun
         scale.scale(run, 2, Slurm(fake_run), env, print)
 
 
-def test_scale_up_excludes_nodes_that_another_group_left(
+def test_scale_up_excludes_nodes_that_the_user_moved_a_group_away_from(
     run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str]
 ) -> None:
     run.submission.write_text(json.dumps({**SUBMISSION, "flags": ["--exclude", "w7", "--partition=p"]}))
@@ -123,7 +123,7 @@ def test_scale_up_excludes_nodes_that_another_group_left(
     )
 
 
-def test_scale_down_warns_that_idle_groups_remain_preemptible(
+def test_scale_down_warns_that_groups_on_idle_nodes_remain_preemptible(
     run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str]
 ) -> None:
     run.submission.write_text(json.dumps({**SUBMISSION, "idle_flags": ["--nice=1000000"]}))
@@ -154,7 +154,7 @@ def test_scale_up_waits_for_exiting_groups_before_resubmitting(
     assert "still exiting" in messages[0]
 
 
-def test_scale_down_that_removes_all_training_groups_submits_nothing(run: RunDir, fake_run: FakeRun) -> None:
+def test_scale_down_that_would_remove_all_training_groups_is_rejected(run: RunDir, fake_run: FakeRun) -> None:
     """Group 0 has no task, and group 1, the only one that is training, would be removed."""
     fake_run.on("squeue", out="51|50|1|RUNNING|worker-1|N/A|(null)|main|None\n")
     membership = {"t": time.time(), "kind": "membership", "quorum_id": 3, "members": [[1, "replica_1:u", 7]]}
@@ -206,7 +206,7 @@ def test_scale_rejects_growing_a_script_run(tmp_path: Path, fake_run: FakeRun) -
         scale.scale(run, 3, Slurm(fake_run), {}, print)
 
 
-def test_free_node_count_includes_only_matching_nodes() -> None:
+def test_free_node_count_includes_only_available_nodes_with_same_partition_and_enough_gpus() -> None:
     nodes = [
         Node(name="used", state="alloc", gpus=8, partitions=("a",)),
         Node(name="free", state="idle~", gpus=8, partitions=("a", "b")),

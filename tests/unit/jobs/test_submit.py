@@ -88,7 +88,7 @@ def test_dry_run_requests_gpus_only_if_slurm_may_have_them(fake_run: FakeRun, gr
     assert flag in last.split()
 
 
-def test_required_directives_are_repeated_as_sbatch_flags() -> None:
+def test_required_sbatch_directives_are_repeated_as_sbatch_flags() -> None:
     """Variables such as SBATCH_NO_REQUEUE override the job script's directives, but not flags."""
     header = [line.removeprefix("#SBATCH ") for line in Path(TORCHTITAN_JOB).read_text().splitlines()]
     flags = base_sbatch_flags(resolve_settings({"replicas": 1}, {}))
@@ -185,7 +185,7 @@ def test_submit_stores_manifest_and_submission_record(make_settings: Callable[..
     assert stat.S_IMODE(os.stat(run.submission).st_mode) == 0o600
 
 
-def test_next_step_hints_use_a_path_for_non_default_outputs(
+def test_hints_after_submit_name_the_run_by_path_if_outputs_directory_is_not_default(
     make_settings: Callable[..., Settings], slurm: object
 ) -> None:
     run = submit(make_settings(), {}, print)
@@ -272,7 +272,7 @@ def test_submit_rejects_unwritable_slurm_log_directory(
     assert not [call for call in fake_run.calls if call[0] == "sbatch"]
 
 
-def test_rejected_job_leaves_no_run_directory(
+def test_job_rejected_by_sbatch_leaves_no_run_directory(
     make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun
 ) -> None:
     fake_run.on("sbatch", err="sbatch: error: no such partition", code=1)
@@ -294,7 +294,7 @@ def test_submit_cancels_a_job_that_would_never_start(
 
 
 @pytest.mark.parametrize("error", [OSError(28, "No space left on device"), KeyboardInterrupt()])
-def test_failed_submission_also_cancels_the_idle_groups(
+def test_failed_submission_also_cancels_the_job_array_for_idle_nodes(
     make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun,
     monkeypatch: pytest.MonkeyPatch, error: BaseException,
 ) -> None:  # fmt: skip
@@ -388,7 +388,7 @@ def test_submit_rejects_storage_folder_of_another_run(
 
 
 @pytest.mark.parametrize("error", [UsageError("it serves run tft-5"), KeyboardInterrupt()])
-def test_submit_cancels_the_job_if_a_later_step_fails(
+def test_submit_cancels_the_job_if_claiming_the_lighthouse_fails_or_is_interrupted(
     make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun,
     monkeypatch: pytest.MonkeyPatch, error: BaseException,
 ) -> None:  # fmt: skip

@@ -36,7 +36,7 @@ def test_shipped_batch_sizes_table_matches_shipped_configs() -> None:
     assert {name: config["training"]["global_batch_size"] for name, config in configs.items()} == SHIPPED_BATCH_SIZES
 
 
-def test_micro_batches_per_group_is_multiplied_by_groups_and_data_parallel_ranks() -> None:
+def test_global_batch_size_is_derived_from_micro_batches_per_group_and_data_parallel_ranks() -> None:
     assert derive(replicas=6, micro_batches_per_group=2) == DerivedBatchSize(batch_size_flags(96))
     assert derive(
         replicas=3, micro_batches_per_group=1, nodes_per_replica=2, tensor_parallel=4
@@ -44,7 +44,7 @@ def test_micro_batches_per_group_is_multiplied_by_groups_and_data_parallel_ranks
 
 
 @pytest.mark.parametrize("replicas", range(1, 9))
-def test_shipped_batch_size_is_kept_for_up_to_eight_groups(replicas: int) -> None:
+def test_batch_size_of_shipped_config_is_kept_for_up_to_eight_groups(replicas: int) -> None:
     assert derive(replicas=replicas) == DerivedBatchSize()
 
 
@@ -59,7 +59,9 @@ def test_shipped_batch_size_is_kept_for_up_to_eight_groups(replicas: int) -> Non
         ({"replicas": 3, "trainer": "torchtitan"}, 72),
     ],
 )
-def test_shipped_batch_size_that_does_not_fit_is_replaced_with_note(options: dict[str, int], samples: int) -> None:
+def test_batch_size_of_shipped_config_is_replaced_with_note_if_it_does_not_fit_the_groups(
+    options: dict[str, int], samples: int
+) -> None:
     derived = derive(**options)
     assert derived.flags == batch_size_flags(samples)
     assert f"which gives {samples} samples per step" in derived.messages[0]

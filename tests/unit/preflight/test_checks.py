@@ -370,7 +370,7 @@ def test_float8_requires_torchao_unless_container_is_used(monkeypatch: pytest.Mo
     assert run_preflight(environment=sys.prefix, container="image.sif"), "the container may provide torchao"
 
 
-def test_float8_all_gather_is_rejected_with_recipe_or_diloco() -> None:
+def test_float8_all_gather_is_rejected_with_float8_recipe_name_or_diloco() -> None:
     Path("c.toml").write_text(
         Path("c.toml").read_text().replace("[training]", 'converters = ["quantize.linear.float8"]\n[training]')
     )
@@ -483,7 +483,7 @@ def test_pipeline_stages_do_not_count_as_data_parallel_ranks() -> None:
 
 
 class TestMethods:
-    def test_method_adds_only_flags_that_user_did_not_set(self) -> None:
+    def test_diloco_method_adds_only_trainer_flags_that_user_did_not_set(self) -> None:
         training = run_preflight("--training.steps=40", "--fault_tolerance.sync_steps=20", method="diloco")
         assert training.flags == (
             "--fault_tolerance.process_group=auto",
@@ -494,7 +494,7 @@ class TestMethods:
         )
         assert (training.sync_every, len(training.messages)) == (20, 5)
 
-    def test_config_file_selects_method_and_must_match_method_option(self) -> None:
+    def test_config_file_selects_semi_sync_method_and_must_match_method_option(self) -> None:
         with Path("c.toml").open("a") as file:
             file.write('[fault_tolerance]\nsemi_sync_method = "local_sgd"\n')
         assert run_preflight().method == "local-sgd"
@@ -512,13 +512,15 @@ class TestMethods:
             ("local-sgd", "num_fragments=2", "require method diloco"),
         ],
     )
-    def test_flags_incompatible_with_method_are_rejected(self, method: str, flags: str, message: str) -> None:
+    def test_preflight_rejects_invalid_diloco_and_local_sgd_flags(self, method: str, flags: str, message: str) -> None:
         with pytest.raises(UsageError, match=message):
             run_preflight(*(f"--fault_tolerance.{flag}" for flag in flags.split()), method=method,
                     ranks_per_node=8)  # fmt: skip
 
     @pytest.mark.parametrize(("steps", "sync_interval"), [(40, 40), (1000, 100), (250, 50), (997, 100)])
-    def test_default_sync_interval_divides_total_steps(self, steps: int, sync_interval: int) -> None:
+    def test_default_diloco_sync_interval_divides_total_steps_or_run_is_rejected(
+        self, steps: int, sync_interval: int
+    ) -> None:
         if steps % sync_interval:
             with pytest.raises(UsageError, match="must be a multiple of sync_steps"):
                 run_preflight(f"--training.steps={steps}", method="diloco")
@@ -544,7 +546,7 @@ class TestMethods:
         (("--debug.deterministic",), {"method": "diloco"}, r"not bit-reproducible .* off \(method diloco", False),
     ],
 )
-def test_submit_states_reproducibility_and_warns_of_an_ineffective_interval(
+def test_submit_states_reproducibility_and_warns_if_compare_every_has_no_effect(
     flags: tuple[str, ...], options: dict[str, Any], expected: str, is_checked: bool
 ) -> None:
     messages = "\n".join(run_preflight(*flags, compare_every=64, **options).messages)
@@ -553,5 +555,5 @@ def test_submit_states_reproducibility_and_warns_of_an_ineffective_interval(
 
 
 @pytest.mark.parametrize("options", [{}, {"compare_every": 0}])
-def test_default_or_disabled_corruption_check_gets_no_warning(options: dict[str, Any]) -> None:
+def test_default_or_zero_compare_every_gets_no_warning_that_it_has_no_effect(options: dict[str, Any]) -> None:
     assert "has no effect" not in "\n".join(run_preflight(**options).messages)

@@ -61,7 +61,7 @@ def test_every_torchtitan_field_is_classified_as_supported_unsupported_or_ineffe
     assert sorted([*supported, *SEMI_SYNC_FIELDS, *UNSUPPORTED_FIELDS, *INEFFECTIVE_FIELDS]) == sorted(ALL_FIELDS)
 
 
-def test_non_default_fields_lists_only_changed_fields() -> None:
+def test_ineffective_and_unsupported_config_fields_are_listed_only_if_changed() -> None:
     flags = [FT_MODULE_FLAG, "--training.gc_freq=5", "--training.dataloader.num_workers=4", "--checkpoint.load_step=5"]
     config = titan_config.parse_job_config(Path("/dev/null"), flags)
     assert [name for name, _ in non_default_fields(config, INEFFECTIVE_FIELDS)] == [
@@ -71,7 +71,7 @@ def test_non_default_fields_lists_only_changed_fields() -> None:
     assert dict(non_default_fields(config, UNSUPPORTED_FIELDS)).keys() == {"checkpoint.load_step"}
 
 
-def test_reserved_flags_are_detected_in_every_spelling() -> None:
+def test_reserved_torchtitan_flags_are_detected_in_every_spelling() -> None:
     flags = ["--job.dump-folder=x", "--job.config_file", "--training.steps", "5", "--fault_tolerance.no-enable"]
     assert [name for name, _ in find_reserved_flags(flags)] == [
         "job.dump_folder",
@@ -91,7 +91,7 @@ def test_reserved_flags_are_detected_in_every_spelling() -> None:
         ("training.stpes", "is not a setting of torchtitan 0.2.2: did you mean training.steps?"),
     ],
 )
-def test_unknown_field_message_suggests_renamed_or_similar_field(name: str, message: str) -> None:
+def test_unknown_config_field_message_suggests_renamed_or_similar_field(name: str, message: str) -> None:
     assert field_errors.unknown_field_message(name, ALL_FIELDS) == f"{name} {message}"
 
 
@@ -108,6 +108,6 @@ def test_all_config_file_errors_are_reported_at_once_with_line_numbers(tmp_path:
     )
 
 
-def test_renamed_flag_is_rejected_with_its_new_name() -> None:
+def test_renamed_torchtitan_flag_is_rejected_with_its_new_name() -> None:
     with pytest.raises(UsageError, match=r"flags: training.compile is now compile.enable$"):
         titan_config.parse_job_config(Path("/dev/null"), ["--training.compile"])

@@ -83,7 +83,7 @@ def test_resume_shows_changed_setting_with_its_consequence(flag: str, expected: 
     assert expected in submit(flag, resume=submit_and_save().name).text
 
 
-def test_resume_with_more_steps_within_schedule_keeps_learning_rate() -> None:
+def test_resume_with_more_steps_within_lr_schedule_keeps_learning_rate() -> None:
     run = submit_and_save("--lr_scheduler.total_steps=500")
     assert "the learning rate continues at" in submit("--training.steps=200", resume=run.name).text
 
@@ -229,7 +229,7 @@ def test_resume_of_version_1_0_run_checks_data_against_checkpoint_digest() -> No
         submit(resume=run.name)
 
 
-def test_skipped_steps_apply_to_one_resume_only(first_run: Submitted) -> None:
+def test_skip_steps_option_is_not_inherited_by_the_next_resume(first_run: Submitted) -> None:
     second_run = submit(resume=first_run.name, skip=7)
     assert "skipping the 28 samples that steps 21 to 27 would have read" in second_run.text
     second_run.save(30)
@@ -256,7 +256,7 @@ def test_invalid_resume_settings_are_rejected(first_run: Submitted) -> None:
         submit(config="c.toml", resume=first_run.name)
 
 
-def test_dataset_table_accepts_dotted_names_and_small_weights() -> None:
+def test_dataset_mix_as_toml_table_accepts_dotted_names_and_small_weights() -> None:
     shutil.copytree("outputs/assets/b", "outputs/assets/web-1.7")
     Path("c.toml").write_text(CONFIG.replace('dataset = "a"', "dataset = { a = 0.99995, web-1.7 = 0.00005 }"))
     config = resumes.parse_with_torchtitan(Path("c.toml"), [])
@@ -289,7 +289,7 @@ def test_edited_config_overrides_inherited_flag_on_resume() -> None:
     assert submit("--optimizer.lr=2e-5", config="c.toml", resume=run.name).config.optimizer.lr == 2e-5
 
 
-def test_new_dataset_flag_clears_inherited_dataset_path() -> None:
+def test_resume_with_new_dataset_flag_clears_inherited_dataset_path() -> None:
     shutil.copytree("outputs/assets/a", "old")
     run = submit_and_save("--training.dataset_path=old")
 
@@ -308,7 +308,7 @@ def test_resume_recomputes_derived_defaults_but_keeps_explicit_values() -> None:
     assert submit("--training.seq_len=4", resume=explicit.name).config.validation.seq_len == 2
 
 
-def test_resume_with_different_method_drops_flags_of_previous_method() -> None:
+def test_resume_from_diloco_to_hsdp_drops_diloco_flags() -> None:
     run = submit_and_save("--fault_tolerance.sync-steps", "10", method="diloco")
     assert submit(resume=run.name).config.fault_tolerance.sync_steps == 10
     second_run = submit(resume=run.name, method="hsdp")
@@ -323,14 +323,14 @@ def test_effective_flags_drops_overridden_flags() -> None:
     assert flag_lists.effective_flags(flags) == ["--a.b_c=3", "--a.on", "--job.custom_config_module=x"]
 
 
-def test_alerts_commands_and_retention_are_inherited_from_own_runs() -> None:
+def test_resume_inherits_on_alert_after_checkpoint_and_keep_every_from_users_own_run() -> None:
     run = submit_and_save(on_alert="./page", after_checkpoint="./evaluate", keep_every=50)
     manifest = submit(resume=run.name).run.manifest()
     assert (manifest.on_alert, manifest.after_checkpoint, manifest.keep_every) == ("./page", "./evaluate", 50)
     assert "--on-alert changes from './page' to none: no alerts" in submit(resume=run.name, on_alert="none").text
 
 
-def test_inherited_retention_is_aligned_with_the_new_intervals() -> None:
+def test_resume_aligns_inherited_keep_every_with_new_checkpoint_and_sync_intervals() -> None:
     run = submit_and_save(keep_every=50)
     assert "--keep-every changes from 50 to 60" in submit("--checkpoint.interval=30", resume=run.name).text
     assert "--keep-every changes from 50 to 100" in submit(resume=run.name, method="diloco").text
@@ -345,7 +345,7 @@ def test_export_defaults_mark_unreadable_initial_model_as_missing() -> None:
 
 
 @pytest.mark.parametrize("origin", ["other submitter", "other owner", "unpacked"])
-def test_resume_lists_but_does_not_inherit_commands_of_other_users(
+def test_resume_lists_but_does_not_inherit_alert_and_checkpoint_commands_of_other_users(
     origin: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = submit_and_save(on_alert="./page", after_checkpoint="./evaluate", keep_every=50)
@@ -396,7 +396,7 @@ def test_checkpoint_moved_into_another_run_resumes_with_its_own_settings() -> No
     assert submit(resume=other.name).samples(31, 31) == run.samples(31, 31)
 
 
-def test_checkpoint_of_released_version_without_its_run_needs_matching_config() -> None:
+def test_checkpoint_of_older_release_without_run_directory_needs_matching_config() -> None:
     run = submit_and_save("--debug.seed=5", is_released=True)
     expected = run.samples(21, 21)
     checkpoint = (run.run.checkpoints / "step-20").rename("step-20")
@@ -429,7 +429,9 @@ def test_loading_weights_of_untrusted_checkpoint_imports_no_module(monkeypatch: 
     assert "loading only the weights" in submit(weights=checkpoint).text
 
 
-def test_initial_checkpoint_is_pinned_or_user_is_warned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_pins_initial_checkpoint_against_deletion_or_warns_if_it_is_read_only(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     run = submit_and_save()
     with monkeypatch.context() as patch:
         patch.setattr(os, "access", lambda path, mode: mode != os.W_OK)

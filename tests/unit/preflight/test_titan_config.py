@@ -36,7 +36,7 @@ def test_flags_override_config_file_and_parsing_does_not_import_torch() -> None:
         (["training.steps=5"], "write --training.steps=5$"),
     ],
 )
-def test_invalid_flag_is_rejected_with_one_line_error(flags: list[str], message: str) -> None:
+def test_invalid_torchtitan_flag_is_rejected_with_one_line_error(flags: list[str], message: str) -> None:
     with pytest.raises(UsageError, match=rf"^torchtitan rejected the flags: .*{message}"):
         parse_job_config(CONFIG, flags)
 

@@ -66,7 +66,7 @@ def test_every_published_result_names_existing_benchmark_script() -> None:
         assert (arena.REPOSITORY / "benchmarks" / f"{name}.py").exists()
 
 
-def test_progress_ignores_partial_line_and_repeated_steps(tmp_path: Path) -> None:
+def test_benchmark_progress_ignores_partial_line_and_repeated_steps(tmp_path: Path) -> None:
     progress = Progress(tmp_path)
     assert progress.latest_step == 0
     (tmp_path / "steps").write_text("100.0 14\n100.2 15\n109.0 11\n109.2 1")
@@ -93,7 +93,7 @@ def test_benchmark_cell_shows_run_count_and_runs_without_recovery() -> None:
 
 
 @pytest.mark.torch
-def test_measured_recovery_ends_at_first_step_that_is_not_repeated() -> None:
+def test_benchmark_recovery_time_ends_at_first_step_that_is_not_repeated() -> None:
     from benchmarks.support.command_systems import first_new_step
 
     before = [(1.0, 1), (9.0, 11), (9.2, 12), (9.4, 13)]  # Step 13 was in progress at the failure.

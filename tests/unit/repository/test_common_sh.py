@@ -193,7 +193,7 @@ def test_monitor_reads_slurm_messages_from_log_of_replacement_task(hostile_dir: 
     assert (event.kind, event.replica, event.get("due")) == ("slurm_cancelled", 0, "PREEMPTION")
 
 
-def test_joining_task_appends_to_existing_group_log(hostile_dir: Path) -> None:
+def test_task_from_later_job_array_appends_to_existing_group_log(hostile_dir: Path) -> None:
     run_task(hostile_dir, "echo first", hostile_dir / ".slurm" / "tft-5_0.out")
     run_task(hostile_dir, "echo joined; echo wrong >&2", hostile_dir / ".slurm" / "tft-9_0.out")
     assert (hostile_dir / "run" / "tft-5_0.out").read_text() == "first\njoined\n"

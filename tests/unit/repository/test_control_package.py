@@ -11,7 +11,7 @@ from launcher.cli import main
 from tests.support.paths import REPOSITORY
 
 
-def test_control_package_matches_full_package_with_subset_of_dependencies():
+def test_control_package_metadata_matches_full_package_with_subset_of_dependencies():
     full = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
     control = tomllib.loads((REPOSITORY / "control" / "pyproject.toml").read_text())
     assert control["project"]["dynamic"] == full["project"]["dynamic"] == ["version"]

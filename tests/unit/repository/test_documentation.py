@@ -32,7 +32,7 @@ def anchor(heading: str) -> str:
     return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
-def test_every_page_is_reachable_from_readme() -> None:
+def test_every_documentation_page_is_reachable_from_readme() -> None:
     visited, pending = set[Path](), [REPOSITORY / "README.md"]
     while pending:
         page = pending.pop()
@@ -60,7 +60,7 @@ def test_paths_mentioned_in_code_and_documents_exist() -> None:
     assert missing <= USER_PROVIDED_FILES
 
 
-def test_headings_mentioned_in_messages_exist() -> None:
+def test_documentation_headings_mentioned_in_messages_exist() -> None:
     """Messages refer to a heading in the form "docs/getting-started/installation.md, Python"."""
     command = [
         "git",
@@ -134,11 +134,13 @@ def test_documented_command_line_is_valid(command_line: str) -> None:
         ("drill no-such-drill", "no-such-drill"),
     ],
 )
-def test_command_line_check_rejects_invalid_names_arguments_and_values(command_line: str, invalid_part: str) -> None:
+def test_documented_command_check_rejects_invalid_names_arguments_and_values(
+    command_line: str, invalid_part: str
+) -> None:
     assert invalid_part in command_line_error(command_line)
 
 
-def test_table_of_timeouts_matches_the_code() -> None:
+def test_documented_table_of_timeouts_matches_the_code() -> None:
     text = (REPOSITORY / "docs/concepts/failure-recovery.md").read_text()
     defaults = dict(re.findall(r"(?m)^\| ([^|]+) \| ([^|]+) \|", text))
     expected = {

@@ -115,5 +115,5 @@ def test_no_file_imports_a_test_module_or_conftest() -> None:
         "def helper():\n    from .test_cli import other",
     ],
 )
-def test_import_check_detects_each_form_of_import(source: str) -> None:
+def test_check_for_imports_of_test_modules_detects_each_form_of_import(source: str) -> None:
     assert imported_test_modules(source)

@@ -204,7 +204,7 @@ def launcher_variables_in(path: Path) -> set[str]:
     return {word for word in words if isinstance(word, str) and re.fullmatch(r"TFT_\w+", word)}
 
 
-def test_rank_variables_are_named_only_where_they_are_declared() -> None:
+def test_rank_environment_variable_names_appear_only_in_modules_that_declare_them() -> None:
     """Other modules use `RankSettings`, `rank_variables` or the keys of `HookConfig`, all of which mypy checks."""
     hook_keys, hook_variables = set(HookConfig.__annotations__), {HOOKS_VARIABLE, MAIN_PID_VARIABLE}
     declared = {*RANK_VARIABLES.values(), *hook_keys, *hook_variables}
@@ -227,7 +227,7 @@ def test_rank_variables_are_named_only_where_they_are_declared() -> None:
         assert (literals if name.startswith("train/") else literals & declared) <= allowed, name
 
 
-def test_rank_settings_use_the_variables_of_the_user_settings() -> None:
+def test_rank_settings_and_user_settings_use_the_same_environment_variable_names() -> None:
     shared_names = RANK_VARIABLES.keys() & VARIABLES.keys()
     assert shared_names >= set(RANK_SETTINGS)
     assert {name: RANK_VARIABLES[name] for name in shared_names} == {name: VARIABLES[name] for name in shared_names}

@@ -35,7 +35,9 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES.values(), ids=MISTAKES)
-def test_mypy_reports_the_mistake_on_its_line(mistake: Mistake, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_mypy_reports_each_injected_type_error_on_its_line(
+    mistake: Mistake, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     path = Path("launcher", mistake.file)
     before, found, after = (REPOSITORY / path).read_text().partition(mistake.correct)
     assert found, "update this example to the current code"

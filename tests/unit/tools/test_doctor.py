@@ -126,14 +126,14 @@ def test_doctor_passes_on_two_healthy_nodes(settings: Settings, monkeypatch: pyt
         ({"cannot_compile": "gcc"}, "cannot compile the model: it lacks gcc"),
     ],
 )
-def test_node_problem_is_reported_with_advice(settings: Settings, facts: dict[str, Any], message: str) -> None:
+def test_doctor_reports_node_problem_with_advice(settings: Settings, facts: dict[str, Any], message: str) -> None:
     finding = run_checks(settings, FakeCluster(probe_output({**NODE, **facts})))["worker-0"]
     assert finding.status == FAILED
     assert re.search(message, finding.message)
     assert f"-> {finding.advice}" in str(finding)
 
 
-def test_compiler_lookup_matches_triton(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_probe_looks_for_c_compiler_like_triton(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probe.shutil, "which", lambda name: None)
     monkeypatch.delenv("CC", raising=False)
     assert probe.missing_compile_dependencies().startswith("gcc")
@@ -141,7 +141,7 @@ def test_compiler_lookup_matches_triton(monkeypatch: pytest.MonkeyPatch) -> None
     assert "gcc" not in probe.missing_compile_dependencies()
 
 
-def test_alert_check_runs_the_alert_command(settings: Settings, tmp_path: Path) -> None:
+def test_doctor_runs_the_alert_command_and_reports_its_failure(settings: Settings, tmp_path: Path) -> None:
     assert list(doctor.check_alert_delivery(settings)) == []
 
     alert_command = f'echo "$ALERT_TEXT" > {tmp_path}/told'
@@ -153,7 +153,7 @@ def test_alert_check_runs_the_alert_command(settings: Settings, tmp_path: Path) 
     assert (failed.status, failed.message) == (FAILED, "exit code 22: no_text")
 
 
-def test_plain_command_is_checked_without_torchft_requirements(settings: Settings) -> None:
+def test_doctor_checks_plain_command_without_torchft_requirements(settings: Settings) -> None:
     """The output does not mention replica groups, and nodes without IPv6 pass."""
     custom_settings = settings.model_copy(update={"replicas": 0, "nodes_per_replica": 2, "python": "/mine/bin/python"})
     facts = {**{key: NODE[key] for key in ("unreachable", "no_interface", "address")}, "has_ipv6": False}
@@ -179,7 +179,7 @@ def test_plain_command_is_checked_without_torchft_requirements(settings: Setting
     assert not re.search("lighthouse|quorum|replica", text)
 
 
-def test_script_run_needs_no_config_file(settings: Settings, tmp_path: Path) -> None:
+def test_doctor_needs_no_config_file_for_a_script_run(settings: Settings, tmp_path: Path) -> None:
     script = tmp_path / "my_train.py"
     script.touch()
     custom_settings = settings.model_copy(
@@ -188,7 +188,7 @@ def test_script_run_needs_no_config_file(settings: Settings, tmp_path: Path) -> 
     assert [*map(str, doctor.check_training_config(custom_settings))] == [f"ok       training: {script}"]
 
 
-def test_script_run_ignores_the_model_in_the_config_file(settings: Settings) -> None:
+def test_doctor_ignores_the_configured_model_for_a_script_run(settings: Settings) -> None:
     custom_settings = settings.model_copy(update={"script": "my_train.py"})
     assert probe.model_flags(settings)
     assert probe.model_flags(custom_settings) == []
@@ -209,7 +209,7 @@ def test_script_run_ignores_the_model_in_the_config_file(settings: Settings) -> 
         ("libcudart.so.13: cannot open shared object file: No such file or directory", "run `make setup`"),
     ],
 )
-def test_training_startup_error_is_reported_with_advice(settings: Settings, error: str, advice: str) -> None:
+def test_doctor_reports_training_startup_error_with_advice(settings: Settings, error: str, advice: str) -> None:
     early_facts = {key: NODE[key] for key in ("node", "unreachable", "has_ipv6", "no_interface", "address")}
     text = (
         probe_output(early_facts)
@@ -221,7 +221,7 @@ def test_training_startup_error_is_reported_with_advice(settings: Settings, erro
     assert finding.advice.partition(",")[0] == advice
 
 
-def test_job_failure_before_the_probe_is_reported(settings: Settings) -> None:
+def test_doctor_reports_job_that_fails_before_the_node_probe_starts(settings: Settings) -> None:
     text = "[2026-12-17 12:00:00] error: no virtual environment at .env: run 'make setup'\n"
     assert "no virtual environment at .env" in run_checks(settings, FakeCluster(text))["a node"].message
 
@@ -234,7 +234,7 @@ def test_job_failure_before_the_probe_is_reported(settings: Settings) -> None:
         ("ValueError: the model has no layer 7", ""),
     ],
 )
-def test_network_error_is_reported_with_advice(settings: Settings, error: str, advice: str) -> None:
+def test_doctor_reports_network_error_with_advice(settings: Settings, error: str, advice: str) -> None:
     text = probe_output(NODE, {**NODE, "node": "worker-1"}) + f"{error}\n"
     finding = run_checks(settings, FakeCluster(text), count=2)["network"]
     assert (finding.status, finding.message) == (FAILED, error)
@@ -242,7 +242,7 @@ def test_network_error_is_reported_with_advice(settings: Settings, error: str, a
     assert bool(advice) == bool(finding.advice)
 
 
-def test_broken_node_does_not_fail_the_other_node(settings: Settings) -> None:
+def test_doctor_passes_healthy_node_although_the_other_node_is_broken(settings: Settings) -> None:
     early_facts = {key: NODE[key] for key in ("unreachable", "has_ipv6", "no_interface", "address")}
     error = "RuntimeError: Found no NVIDIA driver on your system\n"
     timeout_error = "torch.distributed.DistNetworkError: The client socket has timed out\n"
@@ -271,21 +271,25 @@ def test_doctor_job_disables_kill_on_bad_exit(tmp_path: Path) -> None:
     assert "--kill-on-bad-exit=0" in srun_arguments
 
 
-def test_missing_job_output_is_reported_as_unshared_folder(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_missing_job_output_as_unshared_folder(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
     finding = run_checks(settings, FakeCluster(None))["a node"]
     assert finding.status == FAILED
     assert "the output from worker-0 did not appear in" in finding.message
 
 
-def test_node_failure_is_not_reported_as_unshared_folder(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_does_not_report_node_failure_as_unshared_folder(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
     finding = run_checks(settings, FakeCluster(None, ENDED.replace("COMPLETED", "NODE_FAIL")))["a node"]
     assert finding.status == FAILED
     assert finding.message.startswith("worker-0 was lost or did not start (NODE_FAIL)")
 
 
-def test_pending_job_fails_only_if_it_can_never_start(settings: Settings) -> None:
+def test_doctor_fails_on_pending_job_only_if_it_can_never_start(settings: Settings) -> None:
     busy = run_checks(settings, FakeCluster(None, PENDING.format("Resources")), wait=0)["a node"]
     assert (busy.status, busy.message[:21]) == (UNKNOWN, "the job did not start")
     never = run_checks(settings, FakeCluster(None, PENDING.format("PartitionTimeLimit")))["a node"]
@@ -293,19 +297,19 @@ def test_pending_job_fails_only_if_it_can_never_start(settings: Settings) -> Non
     assert "PartitionTimeLimit" in never.message
 
 
-def test_unreachable_slurm_is_reported_as_unknown(settings: Settings) -> None:
+def test_doctor_reports_unreachable_slurm_as_unknown(settings: Settings) -> None:
     run = FakeCluster(None)
     run.on("sinfo", code=1, err="slurm_load_node error: Unable to contact slurm controller")
     assert [finding.status for finding in run_checks(settings, run).values()] == [UNKNOWN]
 
 
-def test_distant_start_time_is_a_warning() -> None:
+def test_doctor_warns_about_distant_job_start_time() -> None:
     tomorrow = datetime.now() + timedelta(hours=20)
     assert doctor.check_start_time(f"Job 7 to start at {tomorrow:%Y-%m-%dT%H:%M:%S} using 2 processors").status == OK
     assert doctor.check_start_time("Job 7 to start at 2099-01-01T00:00:00 using 2 processors").status == WARNING
 
 
-def test_node_capacity_check_counts_usable_nodes(settings: Settings) -> None:
+def test_doctor_node_capacity_check_counts_usable_nodes(settings: Settings) -> None:
     nodes = [Node(name=str(n), state="idle", gpus=8) for n in range(4)]
     assert doctor.check_node_capacity(settings, nodes).status == OK
     large = settings.model_copy(update={"nodes_per_replica": 2})
@@ -314,7 +318,7 @@ def test_node_capacity_check_counts_usable_nodes(settings: Settings) -> None:
     assert doctor.check_node_capacity(settings, down).status == FAILED
 
 
-def test_qos_limit_below_the_group_count_is_a_warning(settings: Settings, fake_run: FakeRun) -> None:
+def test_doctor_warns_if_qos_limit_allows_fewer_groups_than_requested(settings: Settings, fake_run: FakeRun) -> None:
     fake_run.on("sacctmgr", out="normal|cpu=900,gres/gpu=16,node=9||\n")
     finding = doctor.check_qos_limits(settings, Slurm(fake_run))
     assert (finding.status, finding.message) == (
@@ -324,7 +328,7 @@ def test_qos_limit_below_the_group_count_is_a_warning(settings: Settings, fake_r
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_placeholder_listens_if_there_is_no_lighthouse(tmp_path: Path, host: str) -> None:
+def test_doctor_opens_placeholder_listener_if_there_is_no_lighthouse(tmp_path: Path, host: str) -> None:
     if host == "::1" and not has_ipv6():
         pytest.skip("this machine has no IPv6")
     settings = resolve_settings({"lighthouse_host": host, "outputs": str(tmp_path)}, {})
@@ -333,7 +337,7 @@ def test_placeholder_listens_if_there_is_no_lighthouse(tmp_path: Path, host: str
         assert connection_problem(url) == ""
 
 
-def test_public_lighthouse_address_is_a_warning(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_warns_about_public_lighthouse_address(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "public_address", lambda host: "93.184.1.1")
     monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
     (finding,) = doctor.check_lighthouse_exposure(settings)
@@ -341,7 +345,7 @@ def test_public_lighthouse_address_is_a_warning(settings: Settings, monkeypatch:
     assert not [*doctor.check_lighthouse_exposure(settings.model_copy(update={"lighthouse": "http://10.0.0.1:1"}))]
 
 
-def test_kernel_without_tcp_md5_is_a_warning(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_warns_about_kernel_without_tcp_md5(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "public_address", lambda host: "")
     monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
     assert not [*doctor.check_lighthouse_exposure(settings)]
@@ -357,7 +361,7 @@ def has_ipv6() -> bool:
 
 
 @pytest.mark.parametrize(("parameters", "skipped"), [(0, ["model"]), (NODE["parameters"], [])])
-def test_skipped_model_check_is_unknown(
+def test_doctor_reports_skipped_model_check_as_unknown(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, skipped: list[str]
 ) -> None:
     monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))
@@ -365,7 +369,7 @@ def test_skipped_model_check_is_unknown(
 
 
 @pytest.mark.parametrize(("parameters", "code"), [(NODE["parameters"], 0), (0, 4)])
-def test_only_requested_checks_affect_the_exit_code(
+def test_doctor_exit_code_depends_only_on_requested_checks(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, code: int
 ) -> None:
     monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))
@@ -382,7 +386,7 @@ def test_only_requested_checks_affect_the_exit_code(
     ("gigabits", "status", "duration"),
     [(100, OK, "8.2 s"), (25, WARNING, "32.8 s"), (10, WARNING, "1 min 22 s"), (1, WARNING, "13 min 40 s")],
 )
-def test_heal_estimate_uses_the_test_heal_instead_of_nccl(
+def test_doctor_estimates_heal_time_from_measured_heal_bandwidth_instead_of_nccl(
     settings: Settings, gigabits: int, status: str, duration: str
 ) -> None:
     facts = {**NODE, **MEASURED, "heal_bytes_per_second": 0.94 * gigabits * 1e9 / 8 / NODE["gpus"]}
@@ -395,7 +399,7 @@ def test_heal_estimate_uses_the_test_heal_instead_of_nccl(
     )
 
 
-def test_failed_test_heal_is_reported_with_its_error(settings: Settings) -> None:
+def test_doctor_reports_failed_trial_heal_with_its_error(settings: Settings) -> None:
     result = doctor.check_heal_time(settings, NODE, "TimeoutError: timed out")
     assert (result.status, result.message) == (FAILED, "the test heal failed: TimeoutError: timed out")
 
@@ -408,7 +412,7 @@ def test_failed_test_heal_is_reported_with_its_error(settings: Settings) -> None
         ("this image has torch 2.9.0, but the launcher needs 2.13 to 2.16; use another image", "correct `container`"),
     ],
 )
-def test_unsuitable_image_is_reported_with_advice(settings: Settings, error: str, advice: str) -> None:
+def test_doctor_reports_unsuitable_container_image_with_advice(settings: Settings, error: str, advice: str) -> None:
     custom_settings = settings.model_copy(update={"container": "nvcr.io#nvidia/pytorch:26.07-py3"})
     assert (
         advice

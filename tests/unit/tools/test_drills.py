@@ -57,7 +57,7 @@ def test_drill_passes_on_recorded_recovery(recording: str, kind: str, times: lis
     assert drills.format_verdict(progress)[0] == "verdict: PASSED"
 
 
-def test_drill_reports_missing_stage_wrong_cause_and_extra_loss() -> None:
+def test_drill_reports_unreached_stage_wrong_cause_and_loss_of_another_group() -> None:
     state = training_state(3)
     progress = DrillProgress(fault=FAULTS["hang"], replica=1, t=110.0)
     add_event(state, 110.5, "exit", 1, code=1, reason="rank 0 was killed by SIGKILL")
@@ -102,7 +102,7 @@ def test_plain_command_drill_requires_resuming_from_a_checkpoint(step: int, prob
     )
 
 
-def test_hang_detection_time_is_measured_to_the_exit_event() -> None:
+def test_hang_drill_measures_detection_time_to_the_exit_event() -> None:
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     add_commits(state, 109.9, 20, 0)
@@ -186,14 +186,14 @@ def test_describe_drill_prints_the_exact_commands(run: RunDir, commands: FakeRun
     ]
 
 
-def test_local_run_signals_its_rank_without_srun(run: RunDir, commands: FakeRun) -> None:
+def test_drill_signals_rank_of_local_run_without_srun(run: RunDir, commands: FakeRun) -> None:
     run.local_lock.touch()
     job = Job(job_id=50, array_job_id=50, task=1, state="RUNNING", node="vm", reason="")
     rank = drills.find_target_rank(run, job, 1, ["vm"], 0, first=True)
     assert rank.signal_command("KILL") == ("kill", "-KILL", "4000002")
 
 
-def test_drill_rejects_missing_target(run: RunDir, commands: FakeRun) -> None:
+def test_drill_rejects_unknown_group_single_group_or_stopped_lighthouse(run: RunDir, commands: FakeRun) -> None:
     with pytest.raises(UsageError, match="groups 0 to 1"):
         target_of(run, commands, 2)
     with pytest.raises(UsageError, match="no second replica group"):
@@ -235,7 +235,7 @@ def node_updates(commands: FakeRun) -> list[str]:
     return [call[-1] for call in commands.calls if call[0] == "scontrol"]
 
 
-def test_node_is_resumed_if_the_run_does_not_recover(
+def test_node_down_drill_resumes_node_if_the_run_does_not_recover(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun
 ) -> None:
     progress = take_node_down(timeout_factor=0.0)
@@ -246,7 +246,7 @@ def test_node_is_resumed_if_the_run_does_not_recover(
 @pytest.mark.parametrize(
     ("name", "srun_exit_code", "is_lost"), [("kill-rank", 0, True), ("kill-rank", 1, False), ("slow-disk", 0, False)]
 )
-def test_incident_is_marked_as_drill_only_after_an_injected_loss(
+def test_incident_is_marked_as_drill_only_if_injected_fault_should_lose_a_group(
     run: RunDir, commands: FakeRun, name: str, srun_exit_code: int, is_lost: bool
 ) -> None:
     commands.on("srun", code=srun_exit_code)
@@ -261,7 +261,7 @@ def test_incident_is_marked_as_drill_only_after_an_injected_loss(
     assert state.incidents[0].is_drill is is_lost
 
 
-def test_node_is_resumed_if_taking_it_down_fails(
+def test_node_down_drill_resumes_node_if_taking_it_down_fails(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun
 ) -> None:
     commands.on("scontrol", "update", "NodeName=w1", "State=DOWN", code=1, err="Access denied")
@@ -270,7 +270,7 @@ def test_node_is_resumed_if_taking_it_down_fails(
     assert node_updates(commands) == ["Reason=drill", "State=RESUME"]
 
 
-def test_node_is_resumed_if_the_drill_is_interrupted(
+def test_node_down_drill_resumes_node_if_interrupted(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupt(seconds: float) -> None:
@@ -282,7 +282,7 @@ def test_node_is_resumed_if_the_drill_is_interrupted(
     assert node_updates(commands) == ["Reason=drill", "State=RESUME"]
 
 
-def test_fault_is_reverted_if_stdout_is_closed(tmp_path: Path) -> None:
+def test_drill_reverts_its_fault_even_if_stdout_is_closed(tmp_path: Path) -> None:
     """This happens after Ctrl-C, which also stops `tee`, or if the connection to the login node is lost."""
     code = (
         "import sys\n"
@@ -304,7 +304,7 @@ def test_fault_is_reverted_if_stdout_is_closed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("state", "problems"), [("idle", 1), ("down", 2)])
-def test_failed_resume_is_a_problem_only_if_the_node_is_still_down(
+def test_node_down_drill_reports_failed_node_resume_only_if_node_is_still_down(
     take_node_down: Callable[..., DrillProgress], commands: FakeRun, state: str, problems: int
 ) -> None:
     commands.on("scontrol", "update", "NodeName=w1", "State=RESUME", code=1, err="Invalid state")
@@ -316,7 +316,9 @@ def test_failed_resume_is_a_problem_only_if_the_node_is_still_down(
 
 
 @pytest.mark.parametrize("name", ["slow", "slow-disk", "slow-save", "busy-processor"])
-def test_slowdown_is_reverted_after_failed_injection_or_reported(run: RunDir, commands: FakeRun, name: str) -> None:
+def test_slowdown_drill_reverts_after_failed_injection_and_reports_failed_revert(
+    run: RunDir, commands: FakeRun, name: str
+) -> None:
     start = '{"t":1.0,"kind":"start","replica":1,"rank":1,"pid":4000003}\n'
     run.events(1).write_text(run.events(1).read_text() + start)
     commands.on("sinfo", out="main*|w1|idle|gpu:8\n")

@@ -12,7 +12,7 @@ from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize("is_quoted", [True, False], ids=["Python 3.11", "Python 3.12"])
-def test_environment_works_after_its_clone_is_moved(tmp_path: Path, is_quoted: bool) -> None:
+def test_virtual_environment_is_repaired_after_its_clone_is_moved(tmp_path: Path, is_quoted: bool) -> None:
     old, new = tmp_path / "old", tmp_path / "my new clone"
     venv.create(old / ".env", symlinks=True)
 

@@ -39,7 +39,9 @@ def findings(fake_run: FakeRun, output: str) -> list[doctor.CheckResult]:
         ({"SchedulerParameters": "bf_continue,requeue_delay=300"}, ["SchedulerParameters=requeue_delay=300"]),
     ],
 )
-def test_each_weak_setting_is_one_warning(fake_run: FakeRun, changes: dict[str, str], reported: list[str]) -> None:
+def test_doctor_warns_once_for_each_problematic_slurm_setting(
+    fake_run: FakeRun, changes: dict[str, str], reported: list[str]
+) -> None:
     results = findings(fake_run, "".join(f"{key:<23} = {value}\n" for key, value in (DEFAULTS | changes).items()))
 
     assert [finding.check for finding in results] == reported
@@ -47,5 +49,5 @@ def test_each_weak_setting_is_one_warning(fake_run: FakeRun, changes: dict[str, 
     assert len(fake_run.calls) == 1
 
 
-def test_unreadable_configuration_is_not_reported_as_healthy(fake_run: FakeRun) -> None:
+def test_doctor_reports_unreadable_slurm_configuration_as_unknown(fake_run: FakeRun) -> None:
     assert [finding.status for finding in findings(fake_run, "")] == [doctor.UNKNOWN]

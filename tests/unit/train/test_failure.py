@@ -30,7 +30,7 @@ def classify_call(function: Callable[[], object]) -> ExitInfo:
         (RuntimeError("DefaultCPUAllocator: can't allocate memory"), Cause.OUT_OF_MEMORY),
     ],
 )
-def test_cause_is_derived_from_the_exception_chain(error: Exception, cause: Cause) -> None:
+def test_rank_failure_cause_is_derived_from_the_exception_chain(error: Exception, cause: Cause) -> None:
     def fail() -> None:
         raise KeyError("x") from error
 
@@ -70,26 +70,28 @@ def test_torch_import_failure_is_an_environment_error(monkeypatch: pytest.Monkey
         (KeyboardInterrupt(), False),
     ],
 )
-def test_transient_error_is_not_classified_as_a_bug(error: BaseException, is_mistake: bool) -> None:
+def test_rank_failure_is_classified_as_bug_only_if_its_error_is_not_transient(
+    error: BaseException, is_mistake: bool
+) -> None:
     def fail() -> None:
         raise error
 
     assert classify_call(fail).is_mistake is is_mistake
 
 
-def test_repeated_error_has_a_stable_identifier() -> None:
+def test_repeated_rank_failure_gets_the_same_error_identifier() -> None:
     code = "import sys; sys.exit('error: no data')"
     assert classify_call(lambda: exec(code)).error == classify_call(lambda: exec(code)).error != ""
 
 
-def test_rank_exit_keeps_its_explicit_cause() -> None:
+def test_rank_exit_exception_keeps_its_explicit_cause() -> None:
     def fail() -> None:
         raise RankExit("error: the node is broken", Cause.UNFIT_NODE)
 
     assert classify_call(fail) == ExitInfo(cause=Cause.UNFIT_NODE, error="UNFIT_NODE")
 
 
-def test_rank_exit_prints_only_its_message() -> None:
+def test_rank_exit_exception_prints_its_message_without_traceback() -> None:
     code = "from launcher.common.exit_causes import *; raise RankExit('error: x', Cause.DIVERGES)"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False)
     assert (result.returncode, result.stderr) == (1, "error: x\n")

@@ -20,7 +20,7 @@ def exit_event(t: float, attempt: int) -> Event:
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_failed_heals_take_a_bounded_share_of_the_time(seed: int) -> None:
+def test_heal_backoff_bounds_the_share_of_time_spent_in_failed_heals(seed: int) -> None:
     """Heals fail or hang after random times, and the group restarts or waits in the queue at random."""
     rng = random.Random(seed)
     now, attempt, streak = 1e9, 1, HealStreak()
@@ -53,17 +53,17 @@ def test_failed_heals_take_a_bounded_share_of_the_time(seed: int) -> None:
             now, attempt, streak = now + rng.choice([1, 60, 86_400]), attempt + 1, streak_from_events(events)
 
 
-def test_backoff_is_bounded_if_the_previous_nodes_clock_was_ahead() -> None:
+def test_heal_backoff_is_bounded_if_the_previous_nodes_clock_was_ahead() -> None:
     streak = HealStreak().after_start(1e9).after_stall(50).after_start(1e9 + 50).after_stall(50)
     assert streak.backoff_seconds(1e9 + 100) == pytest.approx(400)
     assert streak.backoff_seconds(1e9 - 86_400) == pytest.approx(400)
 
 
-def test_successful_heal_ends_the_streak() -> None:
+def test_successful_heal_resets_the_streak_of_failed_heals() -> None:
     events = [healing(0, 1, HealStreak(3, 500, 2500)), healing(9, 1, HealStreak(), ended=True), exit_event(99, 1)]
     assert streak_from_events(events) == HealStreak()
 
 
-def test_exit_of_a_later_attempt_does_not_extend_a_heal_on_a_lost_node() -> None:
+def test_heal_backoff_does_not_count_time_until_exit_of_a_later_attempt_as_stall() -> None:
     streak = HealStreak(2, 100, 500)
     assert streak_from_events([healing(100, 1, streak), exit_event(9000, 2)]) == streak

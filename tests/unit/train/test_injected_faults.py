@@ -21,7 +21,7 @@ from launcher.train.injected_faults import (
 from tests.support.paths import REPOSITORY
 
 
-def test_injected_delay_lasts_until_slowdowns_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_delays_last_until_end_slowdowns_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
     monkeypatch.setattr("time.sleep", waits.append)
     callbacks: list[Callable[[], None]] = []
@@ -39,7 +39,7 @@ def test_injected_delay_lasts_until_slowdowns_end(monkeypatch: pytest.MonkeyPatc
     assert max(waits) == 0
 
 
-def test_cpu_contention_ends_on_signal_or_with_the_rank() -> None:
+def test_injected_cpu_contention_ends_on_signal_or_when_the_rank_exits() -> None:
     code = (
         "import time\nfrom launcher.train import injected_faults\n"
         "injected_faults.install_signal_handlers()\nprint('up', "

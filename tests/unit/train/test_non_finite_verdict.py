@@ -81,7 +81,7 @@ def bad_data(*numbers: int) -> Fault:
 
 
 @pytest.mark.parametrize(("groups", "micro_batches"), [(2, 2), (2, 7), (3, 8), (8, 8), (5, 3), (2, 1)])
-def test_a_faulty_group_moves_after_three_tries(groups: int, micro_batches: int) -> None:
+def test_group_whose_gpu_computes_non_finite_gradients_moves_after_three_tries(groups: int, micro_batches: int) -> None:
     for faulty, share in enumerate(plan_layout(micro_batches, groups).shares):
         run = Run(micro_batches).join(*range(groups))
         expected = [FAILED, ROTATE, Verdict(Action.MOVE, faulty)] if share else [COMMIT] * 3
@@ -89,7 +89,9 @@ def test_a_faulty_group_moves_after_three_tries(groups: int, micro_batches: int)
 
 
 @pytest.mark.parametrize(("groups", "micro_batches"), [(2, 2), (3, 8), (5, 3), (2, 1)])
-def test_bad_data_moves_no_group_and_is_skipped_up_to_the_limit(groups: int, micro_batches: int) -> None:
+def test_non_finite_step_from_bad_data_moves_no_group_and_is_skipped_up_to_the_limit(
+    groups: int, micro_batches: int
+) -> None:
     for number in range(micro_batches):
         run = Run(micro_batches, max_skipped=1).join(*range(groups))
         expected = [FAILED, ROTATE, Verdict(Action.SKIP), FAILED, ROTATE, Verdict(Action.STOP)]
@@ -97,22 +99,22 @@ def test_bad_data_moves_no_group_and_is_skipped_up_to_the_limit(groups: int, mic
 
 
 @pytest.mark.parametrize("groups", [1, 3])
-def test_the_shares_are_not_rotated_if_all_are_non_finite(groups: int) -> None:
+def test_micro_batches_are_not_rotated_if_every_group_computes_non_finite_gradients(groups: int) -> None:
     assert Run(3).join(*range(groups)).tries(2, bad_data(0, 1, 2)) == [FAILED, Verdict(Action.STOP)]
 
 
-def test_a_transient_fault_costs_one_try() -> None:
+def test_transient_non_finite_gradient_costs_one_retry_of_the_step() -> None:
     run = Run(4).join(0, 1)
     assert [run.try_step(bad_gpus(1)), run.try_step(bad_gpus())] == [FAILED, COMMIT]
 
 
-def test_a_faulty_group_is_found_in_a_step_that_also_has_bad_data() -> None:
+def test_non_finite_retries_find_faulty_group_in_a_step_that_also_has_bad_data() -> None:
     run = Run(3).join(0, 1, 2)
     assert run.tries(3, lambda replica, number: replica == 2 or number == 0)[-1] == Verdict(Action.MOVE, 2)
 
 
 @pytest.mark.parametrize("change", ["join", "leave", "restart"])
-def test_a_membership_change_repeats_the_second_try(change: str) -> None:
+def test_membership_change_repeats_micro_batch_rotation_of_non_finite_step(change: str) -> None:
     run = Run(6).join(0, 1, 2)
     assert run.tries(2, bad_gpus(0)) == [FAILED, ROTATE]
     if change == "leave":
@@ -122,14 +124,14 @@ def test_a_membership_change_repeats_the_second_try(change: str) -> None:
     assert run.tries(2, bad_gpus(0)) == [ROTATE, Verdict(Action.MOVE, 0)]
 
 
-def test_an_overflow_of_finite_shares_needs_no_rotation_and_a_corrupt_copy_of_the_sum_moves_its_group() -> None:
+def test_non_finite_sum_of_finite_gradients_stops_run_or_moves_group_whose_sum_differs() -> None:
     state = RetryState(0, max_skipped=0)
     state.assign_shares([range(1), range(1, 2)])
     assert state.decide(0, 0, [TryResult(0, 1), TryResult(0, 1)]) == Verdict(Action.STOP)
     assert state.decide(0, 0, [TryResult(0, 0), TryResult(0, 1)]) == Verdict(Action.MOVE, 1)
 
 
-def test_a_joining_group_adopts_the_history_of_the_others() -> None:
+def test_joining_group_adopts_non_finite_failures_and_skipped_steps_of_its_peers() -> None:
     groups = survivor, _, lagging = [RetryState(replica, 5) for replica in range(3)]
     for step in (1, 2, 3):
         lagging.record_skip(step)
@@ -207,7 +209,7 @@ def play_history(seed: int) -> Counter[Action]:
     return actions
 
 
-def test_non_finite_invariants_hold_in_seeded_histories() -> None:
+def test_non_finite_step_retry_invariants_hold_in_seeded_histories() -> None:
     actions = Counter[Action]()
     for seed in range(1000):
         try:

@@ -9,7 +9,7 @@ import pytest
 from launcher.train import rank
 
 
-def test_interfaces_are_assigned_to_local_ranks_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_network_interfaces_are_assigned_to_local_ranks_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank, "interface_address", {"ib0": "10.0.0.1", "ib1": "10.0.1.1"}.get)
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth0")
     monkeypatch.setenv("TFT_RANK_ADDRESS", "")
@@ -34,7 +34,7 @@ def test_heals_use_the_first_gloo_interface(monkeypatch: pytest.MonkeyPatch) -> 
     assert os.environ["TFT_RANK_ADDRESS"] == "10.0.0.1"
 
 
-def test_missing_interface_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_exits_with_advice_if_its_network_interface_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SLURMD_NODENAME", "w3")
     monkeypatch.setenv("TFT_INTERFACES", "lo,ib7")
     monkeypatch.setenv("LOCAL_RANK", "1")

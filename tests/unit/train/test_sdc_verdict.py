@@ -43,19 +43,19 @@ def group_digests(digests: Digests, *joined: int) -> list[GradientDigests]:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_verdict_suspects_the_outlier_groups(case: str) -> None:
+def test_sdc_verdict_suspects_groups_whose_gradient_digests_are_outliers(case: str) -> None:
     digests, suspects = CASES[case]
     verdict = decide_verdict(group_digests(digests), SdcHistory(), STEP)
     assert verdict.suspects == suspects
     assert "computed" in verdict.reason
 
 
-def test_verdict_between_two_groups_moves_the_earlier_joiner() -> None:
+def test_sdc_verdict_between_two_groups_moves_the_earlier_joiner() -> None:
     assert decide_verdict(group_digests([7, 8], 300, 200), SdcHistory(), STEP).suspects == {1}
 
 
 @pytest.mark.parametrize("digests", [[7, 8], [7, 8, 7], [7, (1, 2)]])
-def test_group_that_still_differs_after_a_move_does_not_move_again(digests: Digests) -> None:
+def test_sdc_verdict_does_not_move_group_again_if_its_gradients_still_differ(digests: Digests) -> None:
     first_verdict = decide_verdict(group_digests(digests), SdcHistory(), STEP)
     (moved,) = first_verdict.suspects
     second_verdict = decide_verdict(group_digests(digests), SdcHistory(moved_replica=moved), STEP)
@@ -63,7 +63,7 @@ def test_group_that_still_differs_after_a_move_does_not_move_again(digests: Dige
     assert f"group {moved} moved" in second_verdict.reason
 
 
-def test_uncertain_moves_are_limited_by_a_cooldown() -> None:
+def test_uncertain_sdc_verdict_moves_no_group_during_cooldown() -> None:
     in_cooldown, after_cooldown = (
         SdcHistory(uncertain_move_step=STEP - 5),
         SdcHistory(uncertain_move_step=STEP - UNCERTAIN_MOVE_COOLDOWN_STEPS),
@@ -77,7 +77,7 @@ def test_uncertain_moves_are_limited_by_a_cooldown() -> None:
     )
 
 
-def test_verdict_explains_its_reason() -> None:
+def test_inconclusive_sdc_verdict_names_the_groups_in_its_reason() -> None:
     reason = "replica groups 0, 1 and 2 computed different gradients when the same micro-batch was repeated"
     assert decide_verdict(group_digests([(1, 2), (3, 4), (5, 6)]), SdcHistory(), STEP) == SdcVerdict(
         reason=reason, is_uncertain=True

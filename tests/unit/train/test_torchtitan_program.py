@@ -52,7 +52,7 @@ def torchrun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     ],
 )
-def test_groups_without_fsdp_are_rejected(ranks: str, flags: str) -> None:
+def test_torchtitan_command_with_several_groups_but_no_fsdp_is_rejected(ranks: str, flags: str) -> None:
     with pytest.raises(UsageError, match=r"each group would train a separate model.*--trainer torchtitan"):
         check(f"torchrun {ranks} {TRAINER} {flags}")
     check(f"torchrun {ranks} {TRAINER} {flags}", replicas=1)
@@ -70,7 +70,7 @@ def test_groups_without_fsdp_are_rejected(ranks: str, flags: str) -> None:
         ("--nproc-per-node 8", "--job.config_file ddp.toml --parallelism.data_parallel_replicate_degree 2"),
     ],
 )
-def test_groups_that_may_exchange_gradients_are_accepted(ranks: str, flags: str) -> None:
+def test_torchtitan_command_whose_groups_may_exchange_gradients_is_accepted(ranks: str, flags: str) -> None:
     assert all(line.startswith("warning: ") for line in check(f"torchrun {ranks} {TRAINER} {flags}"))
 
 
@@ -83,7 +83,7 @@ def test_groups_that_may_exchange_gradients_are_accepted(ranks: str, flags: str)
         ("--checkpoint.initial_load_path x --checkpoint.no-enable-ft-dataloader-checkpoints", []),
     ],
 )
-def test_torchtitan_checkpoint_bugs_get_warnings(flags: str, expected: list[str]) -> None:
+def test_torchtitan_command_gets_warnings_about_known_checkpoint_bugs(flags: str, expected: list[str]) -> None:
     warnings = check(f"torchrun --nproc-per-node 8 {TRAINER} {flags}", replicas=1)
     assert all(key in warning for key, warning in zip(expected, warnings, strict=True))
 
@@ -117,18 +117,20 @@ def during_step(version: int, completed: int, action: Callable[[], Any], *module
 
 @pytest.mark.parametrize("version", [0, 1])
 @pytest.mark.parametrize(("method", "step"), [(None, 49), ("local_sgd", 4), ("diloco", 9)])
-def test_events_carry_the_trainers_step(version: int, method: str | None, step: int) -> None:
+def test_step_offset_converts_torchft_event_steps_to_torchtitan_trainer_steps(
+    version: int, method: str | None, step: int
+) -> None:
     offset = StepOffset()
     commit = during_step(version, 49, lambda: offset.apply("commit", {"step": 0}), semi_sync_method=method)
     assert commit == {"step": step, "step_offset": step}
     assert offset.apply("quorum", {"step": 1})["step"] == step + 1
 
 
-def test_events_of_other_programs_are_unchanged() -> None:
+def test_step_offset_leaves_events_unchanged_outside_a_torchtitan_trainer() -> None:
     assert StepOffset().apply("commit", {"step": 3}) == {"step": 3}
 
 
-def test_a_running_trainer_without_fsdp_is_detected() -> None:
+def test_running_torchtitan_trainer_without_fsdp_is_detected_as_training_separately() -> None:
     sharded = SimpleNamespace(set_all_reduce_hook=None)
     assert during_step(0, 0, find_running_trainer, object()).groups_train_separately
     assert not during_step(0, 0, find_running_trainer, object(), sharded).groups_train_separately
@@ -136,7 +138,7 @@ def test_a_running_trainer_without_fsdp_is_detected() -> None:
     assert not during_step(0, 0, find_running_trainer, semi_sync_method="diloco").groups_train_separately
 
 
-def test_the_monitor_shows_the_trainers_step_after_a_resume() -> None:
+def test_monitor_shows_torchtitan_trainer_step_after_a_resume() -> None:
     state = state_after_full_restart()
     notice = add_event(state, 131.0, "commit", 0, rank=0, step=15, step_offset=15, committed=True)
     assert "RECOVERED: commits again at step 16" in notice

@@ -131,7 +131,7 @@ def test_field_option_selects_text_field_and_missing_field_is_reported(tmp_path:
 
 
 @pytest.mark.parametrize("suffix", ["jsonl", "csv", "txt", "parquet"])
-def test_extra_fields_are_joined_into_one_document(tmp_path: Path, suffix: str) -> None:
+def test_document_reader_joins_text_field_and_extra_fields_into_one_document(tmp_path: Path, suffix: str) -> None:
     rows = [
         {"title": "One", "body": "first"},
         {"title": "nan", "body": "second"},
@@ -169,7 +169,7 @@ def test_split_chunks_cuts_long_text_at_word_boundaries(monkeypatch: pytest.Monk
 # -- malformed input ---------------------------------------------------------------------------
 
 
-def test_record_longer_than_block_is_read_completely(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_document_longer_than_read_block_is_read_completely(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(documents, "BLOCK_CHARS", 7)
     rows = [*ROWS, {"id": 3, "text": SENTENCE * 30, "more": [1]}, {"id": 4, "text": "half \ud83d" + "x" * 99}]
     (tmp_path / "a.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
@@ -195,7 +195,7 @@ def test_malformed_json_records_are_skipped_and_counted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("word", ["nan", "None", " NaN\\n", "NULL", "<NA>", "undefined"])
-def test_placeholder_values_such_as_nan_are_skipped_and_counted(tmp_path: Path, word: str) -> None:
+def test_placeholder_documents_such_as_nan_are_skipped_and_counted(tmp_path: Path, word: str) -> None:
     records = ["One: nan and None are words.", word, "NA", "no"]
     file = tmp_path / "a.jsonl"
     file.write_text("".join(f'{{"text": "{text}"}}\n' for text in records) + '{"text": NaN}\n{"text": " "}\n')
@@ -238,7 +238,7 @@ def test_malformed_first_json_line_is_skipped(tmp_path: Path, monkeypatch: pytes
         assert read_documents(file)[0] == ["good"] * 20
 
 
-def test_file_is_rejected_if_its_first_records_are_mostly_invalid(tmp_path: Path) -> None:
+def test_document_file_is_rejected_if_its_first_records_are_mostly_invalid(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
     file.write_text('{"content": "one"}\n' * 2000 + '{"text": "one"}\n' * 9000)
     assert 'a.jsonl: line 1 has no field "text"; found content' in read_error(file)
@@ -253,7 +253,7 @@ def test_single_column_csv_may_contain_any_delimiter(tmp_path: Path) -> None:
         assert read_documents(tmp_path / name) == (["Hello, you", "One; two", "2 + 2\t4"], [])
 
 
-def test_token_list_in_csv_cell_is_joined_into_text(tmp_path: Path) -> None:
+def test_word_list_in_csv_cell_is_joined_into_text(tmp_path: Path) -> None:
     """pandas writes lists as Python prints them, and arrays of numpy without commas."""
     words = ["It's", "said:", '"No"', "0."]
     cells = [str(words), json.dumps(words), str(np.array(words * 9)), "['One.', 'Two words.']"]
@@ -305,7 +305,9 @@ def test_truncated_json_array_is_rejected_with_line_number(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress, ZSTD])
-def test_corrupt_compressed_file_is_rejected_by_name(tmp_path: Path, compress: Callable[[bytes], bytes]) -> None:
+def test_corrupt_compressed_document_file_is_rejected_with_its_file_name(
+    tmp_path: Path, compress: Callable[[bytes], bytes]
+) -> None:
     file = tmp_path / "a.jsonl"
     compressed = compress(JSON_LINES * 99)
     for content in (compressed[:-9], compressed + b"other" + compressed):
@@ -368,7 +370,7 @@ def test_text_that_resembles_file_signature_is_accepted(tmp_path: Path) -> None:
         assert read_documents(tmp_path / "a.txt") == ([text], [])
 
 
-def test_html_is_accepted_only_with_html_extension(tmp_path: Path) -> None:
+def test_html_document_is_accepted_only_with_html_extension(tmp_path: Path) -> None:
     page = "<!DOCTYPE html>\n<html><head><title>404 Not Found</title></head></html>"
     for name in ("a.html", "A.HTM"):
         (tmp_path / name).write_text(page)
@@ -390,7 +392,9 @@ def test_html_is_accepted_only_with_html_extension(tmp_path: Path) -> None:
         ("a.zst", b"\x50\x2a\x4d\x18\1\0\0\0." + ZSTD(JSON_LINES)),  # pzstd may write such a frame first
     ],
 )
-def test_multi_member_padded_or_doubly_compressed_files_are_read(tmp_path: Path, name: str, content: bytes) -> None:
+def test_multi_member_padded_or_doubly_compressed_document_files_are_read(
+    tmp_path: Path, name: str, content: bytes
+) -> None:
     (tmp_path / name).write_bytes(content)
     assert read_documents(tmp_path / name)[0] == [row["text"] for row in ROWS]
 
@@ -549,7 +553,7 @@ def test_chat_content_is_read_from_strings_and_lists_of_parts(tmp_path: Path, fi
     assert read_documents(tmp_path / "a.jsonl", field=field) == (["You are kind.\nWhen\ndoes it leave?\nAt seven."], [])
 
 
-def test_formatted_text_fragments_are_concatenated(tmp_path: Path) -> None:
+def test_json_text_field_with_formatted_fragments_is_concatenated(tmp_path: Path) -> None:
     """Telegram exports messages like this."""
     (tmp_path / "a.jsonl").write_text(json.dumps({"text": ["See ", {"type": "link", "text": "example.org"}, ". Bye"]}))
     assert read_documents(tmp_path / "a.jsonl") == (["See example.org. Bye"], [])
@@ -625,13 +629,15 @@ FERRY, DOOR = "The ferry leaves, as always.", "The door is open."
         "R with tabs", "R", "R with commas", "R, one column", "R without quotes", "two joined files",
     ],
 )  # fmt: skip
-def test_irregular_csv_layouts_are_read(tmp_path: Path, content: str) -> None:
+def test_csv_with_title_lines_trailing_delimiters_or_other_irregular_layout_is_read(
+    tmp_path: Path, content: str
+) -> None:
     for name in ("a.csv", "a.txt"):
         (tmp_path / name).write_text(content)
         assert read_documents(tmp_path / name) == ([FERRY, DOOR], [])
 
 
-def test_na_value_in_r_table_is_skipped_and_counted(tmp_path: Path) -> None:
+def test_na_value_in_table_written_by_r_language_is_skipped_and_counted(tmp_path: Path) -> None:
     file = tmp_path / "a.csv"
     for names in '"id" "text"', '"" "id" "text"':
         file.write_text(f'{names}\n"1" 5 "{DOOR}"\n"2" 6 NA\n')
@@ -665,7 +671,7 @@ def test_csv_is_detected_by_content_but_prose_with_commas_is_not(tmp_path: Path)
         assert read_documents(tmp_path / "a.txt") == ([text], [])
 
 
-def test_field_name_in_data_cell_is_not_mistaken_for_header(tmp_path: Path) -> None:
+def test_csv_data_cell_equal_to_field_name_is_not_mistaken_for_header(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("role,type,content\nuser,text,Hello\nbot,text,Bye\n")
     assert 'a.csv has no column "text"' in read_error(tmp_path / "a.csv")
     assert read_documents(tmp_path / "a.csv", field="content")[0] == ["Hello", "Bye"]
@@ -687,7 +693,7 @@ NESTED_ROWS = [
 
 
 @pytest.mark.parametrize("suffix", ["jsonl", "json", "parquet"])
-def test_dotted_field_selects_nested_text(tmp_path: Path, suffix: str) -> None:
+def test_dotted_field_option_selects_nested_text_in_json_and_parquet(tmp_path: Path, suffix: str) -> None:
     file = tmp_path / f"a.{suffix}"
     if suffix == "parquet":
         parquet.write_table(pyarrow.Table.from_pylist(NESTED_ROWS), file)
@@ -732,12 +738,16 @@ def test_documents_are_read_from_single_json_object(
         '{"text": "a\tb\x01"}\n\ufeff{"text": "c"}\n',  # two files that were joined
     ],
 )
-def test_nonstandard_json_lines_are_accepted(tmp_path: Path, content: str) -> None:
+def test_json_lines_with_control_characters_nan_trailing_commas_or_bom_are_accepted(
+    tmp_path: Path, content: str
+) -> None:
     (tmp_path / "a.jsonl").write_text(content)
     assert read_documents(tmp_path / "a.jsonl") == (["a\tb\x01", "c"], [])
 
 
-def test_likely_document_separator_is_reported_and_can_be_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_document_reader_suggests_likely_separator_and_splits_on_it_if_given(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(text_decoding, "BLOCK_CHARS", 7)
     stories = [f"Story {number}.\nThe river runs." for number in range(20)]
     plain, lines = tmp_path / "a.txt", tmp_path / "a.jsonl"
@@ -775,7 +785,7 @@ def test_non_utf8_document_without_bom_requires_encoding_option(tmp_path: Path, 
         assert read_documents(tmp_path / name, encoding=encoding) == ([SENTENCE], [])
 
 
-def test_occasional_invalid_bytes_are_replaced_and_counted(tmp_path: Path) -> None:
+def test_occasional_invalid_bytes_in_documents_are_replaced_and_counted(tmp_path: Path) -> None:
     file = tmp_path / "a.txt"
     text = SENTENCE * 100
     file.write_bytes(text.encode() + b"bad: \xe9 \x00!\n" + text.encode())

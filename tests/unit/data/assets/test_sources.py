@@ -61,7 +61,7 @@ def test_source_files_that_differ_only_in_extension_keep_it_in_their_name(tmp_pa
     assert sources.assign_names(files, {}) == dict(zip(["p", "p.txt.gz", "p.md"], files, strict=True))
 
 
-def test_source_named_like_missing_earlier_source_requires_replace(tmp_path: Path) -> None:
+def test_importing_file_with_same_name_as_missing_earlier_source_requires_replace_option(tmp_path: Path) -> None:
     """The file may have been moved, in which case its text would be in the dataset twice."""
     file = tmp_path / "new" / "p.txt"
     file.parent.mkdir()

@@ -11,7 +11,7 @@ from launcher.train.hooks.torchft_manager import ASSIGN_REPLICA_ID_VARIABLE, Tor
 
 
 @pytest.mark.parametrize(("env", "expected"), [({}, "mine_1"), ({ASSIGN_REPLICA_ID_VARIABLE: "1"}, "replica_3")])
-def test_replica_id_is_overridden_only_if_the_launcher_requests_it(
+def test_torchft_manager_hook_overrides_replica_id_only_if_the_launcher_requests_it(
     monkeypatch: pytest.MonkeyPatch, env: dict[str, str], expected: str
 ) -> None:
     class Manager:

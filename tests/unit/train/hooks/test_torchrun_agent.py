@@ -23,7 +23,9 @@ def launch_config(nodes: int, **env: object) -> SimpleNamespace:
     return config
 
 
-def test_rendezvous_endpoint_depends_on_how_torchrun_was_started(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torchrun_rendezvous_endpoint_is_overridden_unless_srun_step_covers_only_some_nodes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert launch_config(2, TFT_NODES=2).rdzv_endpoint == "w0:20000"
     first, second = (launch_config(1).rdzv_endpoint for _ in range(2))
     assert first != second, "a script may run several torchruns on one node"
