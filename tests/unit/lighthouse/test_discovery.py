@@ -67,7 +67,7 @@ def test_several_published_lighthouses_require_an_explicit_url(tmp_path: Path, u
     assert discover_lighthouse(Outputs(tmp_path), urls[1])[0] == urls[1]
 
 
-def test_withdrawn_lighthouse_is_skipped(tmp_path: Path, urls: list[str]) -> None:
+def test_discovery_skips_lighthouse_whose_address_was_withdrawn(tmp_path: Path, urls: list[str]) -> None:
     folder = LighthouseDir.for_url(Outputs(tmp_path), urls[1])
     folder.withdraw(folder.latest_generation())
     assert discover_lighthouse(Outputs(tmp_path), "")[0] == urls[0]
@@ -99,7 +99,7 @@ def test_another_users_lighthouse_is_preferred_over_a_dead_one(tmp_path: Path, u
     assert [line[:33] for line in messages] == ["the lighthouse belongs to alice; "]
 
 
-def test_unreadable_lighthouse_directory_is_skipped(
+def test_discovery_skips_unreadable_lighthouse_directory(
     tmp_path: Path, urls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unreadable_path = LighthouseDir.for_url(Outputs(tmp_path), urls[0]).path
@@ -144,7 +144,7 @@ def test_lighthouse_is_idle_after_its_run_ends(
     assert idle_lighthouse[0] in urls
 
 
-def test_foreign_lighthouse_on_a_reused_port_is_not_idle(
+def test_find_idle_lighthouse_skips_foreign_lighthouse_on_reused_port(
     tmp_path: Path, urls: list[str], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(discovery, "status_problem", lambda url: "")

@@ -26,7 +26,7 @@ def test_group_number_is_parsed_from_replica_id(replica_id: str, expected: int) 
 
 
 @pytest.mark.parametrize("name", ["{}", "my_model:{}", "job_2025111900:{}"])
-def test_ids_without_a_number_are_numbered_in_quorum_order(name: str) -> None:
+def test_replica_ids_without_a_number_get_group_numbers_in_quorum_order(name: str) -> None:
     a, b, c, d = (name.format(uuid) for uuid in UUIDS)
     numbering = GroupNumbering()
     assert numbering.lookup(b) is None
@@ -37,7 +37,7 @@ def test_ids_without_a_number_are_numbered_in_quorum_order(name: str) -> None:
     assert (numbering.lookup(a), numbering.lookup(c)) == (1, 0)
 
 
-def test_ids_that_end_in_the_same_number_get_distinct_numbers() -> None:
+def test_replica_ids_that_end_in_same_digits_get_distinct_group_numbers() -> None:
     numbering = GroupNumbering()
     zero, one = (f"r{number}-h100:{UUIDS[number]}" for number in (0, 1))
     assert numbering.assign_numbers([zero, one]) == [0, 1]
@@ -45,7 +45,7 @@ def test_ids_that_end_in_the_same_number_get_distinct_numbers() -> None:
     assert numbering.lookup("r1-h100") is None
 
 
-def test_two_attempts_of_a_launcher_group_share_its_number() -> None:
+def test_replica_ids_of_two_attempts_of_one_group_get_same_group_number() -> None:
     """The earlier attempt requested the quorum and then died."""
     ids = [f"replica_{number}:{uuid}" for number, uuid in zip((0, 1, 1), UUIDS, strict=False)]
     assert GroupNumbering().assign_numbers(ids) == [0, 1, 1]

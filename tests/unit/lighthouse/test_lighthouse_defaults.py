@@ -32,7 +32,9 @@ def publish(outputs: Outputs, port: int, *, with_run: bool = False) -> Lighthous
     return folder
 
 
-def test_choose_port_skips_ports_of_other_clones_and_runs(outputs: Outputs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_lighthouse_port_skips_ports_used_by_other_clones_and_runs(
+    outputs: Outputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
     used_port = Relay(lambda: None, name="me").port
     monkeypatch.setattr(lighthouse_defaults, "DEFAULT_PORT", used_port)
     assert lighthouse_defaults.choose_port(outputs, HOST, "") > used_port, "the port belongs to another clone"

@@ -53,7 +53,7 @@ def test_quorum_line_of_every_torchft_version_is_parsed(line: str, prefix: str) 
         "got quorum request for replica torchtitan_ft_1e2bec276-13c7-484c-bd4e-f3442c74af1d",
     ],
 )
-def test_parser_tracks_waiting_groups_and_quorum_status(request_line: str) -> None:
+def test_lighthouse_log_parser_tracks_waiting_groups_and_quorum_status(request_line: str) -> None:
     status = "Quorum status: only 1, need at least half of 2 healthy workers [1/1 participants healthy][2 heartbeating]"
     parser, events = parse_lines(LINE_PREFIX + request_line, LINE_PREFIX + status)
     assert events == []
@@ -78,7 +78,9 @@ def parse_in_blocks(data: bytes, split_probability: float) -> list[Event]:
     return [*events, *parser.read(block)]
 
 
-def test_monitor_result_is_independent_of_block_size_and_log_format(recorded_logs: Path, tmp_path: Path) -> None:
+def test_monitor_result_is_independent_of_lighthouse_log_block_size_and_format(
+    recorded_logs: Path, tmp_path: Path
+) -> None:
     log = recorded_logs / "lighthouse.log"
     all_events = parse_in_blocks(log.read_bytes(), 0.0)
     assert [event for event in all_events if event.kind == "membership"]
@@ -104,7 +106,7 @@ def test_lighthouse_restart_resets_quorum_and_waiting_groups() -> None:
     assert events[2].get("waited").since is None, "requests to the previous lighthouse do not count"
 
 
-def test_line_without_timestamp_uses_the_previous_timestamp() -> None:
+def test_lighthouse_log_line_without_timestamp_uses_previous_timestamp() -> None:
     """Two programs wrote to the same log at the same moment."""
     listening = "[INFO] [torchft::lighthouse] - Lighthouse listening on: http://x:1"
     interleaved = "2026-11-20T14:31:46.888", f"2026-11-20T14:31:46.889 {listening}", f" {listening}"
@@ -116,7 +118,9 @@ def test_line_without_timestamp_uses_the_previous_timestamp() -> None:
     assert events == [], "the log has no timestamp"
 
 
-def test_parser_skips_unneeded_timestamps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lighthouse_log_parser_does_not_parse_timestamp_of_every_quorum_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Parsing every timestamp would take half of the time for a long log."""
     read_times = Mock(wraps=time_in)
     monkeypatch.setattr("launcher.lighthouse.log_parser.time_in", read_times)

@@ -54,26 +54,30 @@ def task_line(state: str) -> str:
 # -- Claims ----------------------------------------------------------------------------------
 
 
-def test_claim_can_be_repeated_by_the_same_run(claimed_folder: LighthouseDir) -> None:
+def test_run_can_claim_its_own_lighthouse_again(claimed_folder: LighthouseDir) -> None:
     claimed_folder.claim(50, "hsdp", Slurm(FakeRun()))
     assert claimed_folder.current_claim() == Claim(50, "hsdp")
 
 
-def test_claim_is_rejected_while_previous_run_is_queued(claimed_folder: LighthouseDir, fake_run: FakeRun) -> None:
+def test_lighthouse_claim_is_rejected_while_previous_run_is_queued(
+    claimed_folder: LighthouseDir, fake_run: FakeRun
+) -> None:
     fake_run.on("squeue", out=task_line("PENDING"))
     with pytest.raises(UsageError, match="already serves run tft-50"):
         claimed_folder.claim(60, "hsdp", Slurm(fake_run))
     assert claimed_folder.current_claim().run == 50
 
 
-def test_claim_is_rejected_if_slurm_is_unreachable(claimed_folder: LighthouseDir, fake_run: FakeRun) -> None:
+def test_takeover_of_claimed_lighthouse_is_rejected_if_slurm_is_unreachable(
+    claimed_folder: LighthouseDir, fake_run: FakeRun
+) -> None:
     fake_run.on("squeue", code=1, err="Unable to contact slurm controller")
     with pytest.raises(BlindError):
         claimed_folder.claim(60, "hsdp", Slurm(fake_run))
     assert claimed_folder.current_claim().run == 50
 
 
-def test_claim_without_squeue_succeeds_once_previous_run_has_finished(claimed_folder: LighthouseDir) -> None:
+def test_lighthouse_claim_without_squeue_succeeds_once_previous_run_has_finished(claimed_folder: LighthouseDir) -> None:
     """An Apptainer container has no squeue."""
 
     def squeue_is_missing(argv: Sequence[str]) -> CompletedProcess[str]:
@@ -89,7 +93,7 @@ def test_claim_without_squeue_succeeds_once_previous_run_has_finished(claimed_fo
     assert claimed_folder.current_claim().run == 60
 
 
-def test_claim_succeeds_if_another_task_claims_during_squeue_timeout(
+def test_lighthouse_claim_succeeds_if_task_of_same_run_claims_during_squeue_timeout(
     claimed_folder: LighthouseDir, fake_run: FakeRun
 ) -> None:
     """Slurm may rate-limit a user, and hundreds of tasks query it at the same moment."""
@@ -103,14 +107,14 @@ def test_claim_succeeds_if_another_task_claims_during_squeue_timeout(
     assert claimed_folder.current_claim().run == 60
 
 
-def test_claim_succeeds_after_previous_run_ends(claimed_folder: LighthouseDir, fake_run: FakeRun) -> None:
+def test_lighthouse_claim_succeeds_after_previous_run_ends(claimed_folder: LighthouseDir, fake_run: FakeRun) -> None:
     fake_run.on("squeue", out=task_line("COMPLETED"))
     claimed_folder.claim(60, "hsdp", Slurm(fake_run))
     assert claimed_folder.current_claim().run == 60
 
 
 @pytest.mark.parametrize(("state", "remaining_claim"), [("RUNNING", Claim(50, "hsdp")), ("COMPLETED", Claim())])
-def test_claim_is_released_only_after_the_run_ends(
+def test_lighthouse_claim_is_released_only_after_its_run_ends(
     claimed_folder: LighthouseDir, fake_run: FakeRun, state: str, remaining_claim: Claim
 ) -> None:
     fake_run.on("squeue", out=task_line(state))
@@ -118,7 +122,7 @@ def test_claim_is_released_only_after_the_run_ends(
     assert claimed_folder.current_claim() == remaining_claim
 
 
-def test_claim_is_not_released_from_another_cluster(claimed_folder: LighthouseDir) -> None:
+def test_lighthouse_claim_cannot_be_taken_or_released_from_another_cluster(claimed_folder: LighthouseDir) -> None:
     """Two clusters may share a home directory, and a sandbox may use the same clone."""
     other_cluster = Slurm(fake_cluster("there"))
     with pytest.raises(
@@ -134,7 +138,7 @@ def test_claim_is_not_released_from_another_cluster(claimed_folder: LighthouseDi
 # -- Addresses -------------------------------------------------------------------------------
 
 
-def test_withdraw_does_not_affect_a_newer_generation(folder: LighthouseDir) -> None:
+def test_withdrawing_old_lighthouse_address_keeps_newer_one_published(folder: LighthouseDir) -> None:
     first = folder.publish(ADDRESS)
     second = folder.publish(ADDRESS)
     folder.withdraw(first)
@@ -143,7 +147,7 @@ def test_withdraw_does_not_affect_a_newer_generation(folder: LighthouseDir) -> N
     assert folder.address() is None
 
 
-def test_withdraw_does_not_recreate_a_renamed_folder(folder: LighthouseDir) -> None:
+def test_withdrawing_lighthouse_address_does_not_recreate_renamed_directory(folder: LighthouseDir) -> None:
     generation = folder.publish(ADDRESS)
     folder.path.rename(folder.path.with_name("renamed"))
     folder.withdraw(generation)
@@ -158,7 +162,7 @@ def start_server(name: str = "") -> str:
     return f"http://127.0.0.1:{relay.port}"
 
 
-def test_locate_uses_original_url_until_an_address_is_published(folder: LighthouseDir) -> None:
+def test_lighthouse_is_located_at_original_url_until_new_address_is_published(folder: LighthouseDir) -> None:
     first, later = start_server(), start_server("later")
     assert folder.locate(first) == (first, "")
     folder.publish(replace(ADDRESS, url=later), "later")
@@ -189,7 +193,7 @@ def test_unnamed_version_1_1_lighthouse_is_identified_by_its_process(folder: Lig
     assert folder.reachability_problem(ours.url) == "", "a process on another host cannot be checked"
 
 
-def test_unreadable_claim_raises_instead_of_appearing_free(claimed_folder: LighthouseDir) -> None:
+def test_unreadable_lighthouse_claim_raises_instead_of_appearing_free(claimed_folder: LighthouseDir) -> None:
     (claim,) = claimed_folder.path.glob("claim.*")
     claim.unlink()
     claim.symlink_to("away")  # The file is listed, but cannot be opened.
@@ -200,7 +204,9 @@ def test_unreadable_claim_raises_instead_of_appearing_free(claimed_folder: Light
 # -- Quorum ----------------------------------------------------------------------------------
 
 
-def test_saved_quorum_survives_a_restart_but_not_a_new_claim(claimed_folder: LighthouseDir, fake_run: FakeRun) -> None:
+def test_saved_quorum_survives_lighthouse_restart_but_not_claim_by_new_run(
+    claimed_folder: LighthouseDir, fake_run: FakeRun
+) -> None:
     quorum = Quorum(12, ("t_0:u",))
     claimed_folder.save_quorum(claimed_folder.publish(ADDRESS), 50, quorum)
     claimed_folder.publish(ADDRESS)
@@ -214,7 +220,7 @@ def test_saved_quorum_survives_a_restart_but_not_a_new_claim(claimed_folder: Lig
 # -- Secret ----------------------------------------------------------------------------------
 
 
-def test_secret_is_readable_only_by_users_with_write_access(folder: LighthouseDir) -> None:
+def test_lighthouse_secret_is_readable_only_by_users_who_can_write_its_directory(folder: LighthouseDir) -> None:
     first = folder.ensure_secret()
     assert (folder.secret_path.stat().st_mode & 0o777, len(first)) == (0o600, 64)
     assert folder.ensure_secret() == first, "a restarted lighthouse keeps the secret, because its run still uses it"

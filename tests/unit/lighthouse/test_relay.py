@@ -120,7 +120,7 @@ def test_relay_drops_request_of_disconnected_client() -> None:
         ([], set(), ""),
     ],
 )
-def test_listen_address_prefers_a_private_local_address(
+def test_lighthouse_listen_address_prefers_private_local_address(
     monkeypatch: pytest.MonkeyPatch, resolved: list[str], local_addresses: set[str], expected: str
 ) -> None:
     class Probe(socket.socket):
@@ -195,7 +195,7 @@ def test_relay_serves_name_and_status_without_authentication(servers: list[EchoS
     assert b"a:" not in send(relay, b"GET /status HTTP/1.1\r\n\r\nPOST /replica/a/kill HTTP/1.1\r\n\r\n")
 
 
-def test_anonymous_clients_are_disconnected_when_secret_becomes_required(protected_relay: Relay) -> None:
+def test_relay_disconnects_anonymous_clients_when_secret_becomes_required(protected_relay: Relay) -> None:
     """torchft's own clients may use a lighthouse until a run that has the secret claims it."""
     protected_relay.set_access(allow_anonymous=True)
     with socket.create_connection(("127.0.0.1", protected_relay.port), timeout=5) as anonymous_client:
@@ -209,7 +209,7 @@ def test_anonymous_clients_are_disconnected_when_secret_becomes_required(protect
     assert send_authenticated(protected_relay, b"2") == b"a:2"
 
 
-def test_client_does_not_connect_to_server_without_the_secret(servers: list[EchoServer]) -> None:
+def test_lighthouse_client_rejects_server_that_cannot_prove_the_secret(servers: list[EchoServer]) -> None:
     with pytest.raises(TimeoutError):  # The server responds, but with no valid proof.
         secret.connect(servers[0].address, 0.5, SECRET)
 
@@ -300,7 +300,7 @@ def is_disconnected(client: socket.socket) -> bool:
     [b"", secret.HANDSHAKE_PREFIX[:3], secret.HANDSHAKE_PREFIX + b"n" * secret.NONCE_BYTES],
     ids=["nothing", "part of the hello", "no proof"],
 )
-def test_client_that_stalls_in_the_handshake_is_disconnected(
+def test_relay_disconnects_client_that_stalls_in_handshake(
     protected_relay: Relay, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
@@ -309,7 +309,7 @@ def test_client_that_stalls_in_the_handshake_is_disconnected(
         assert is_disconnected(client)
 
 
-def test_authorized_client_may_stay_idle_beyond_the_handshake_timeout(
+def test_relay_keeps_idle_authenticated_client_beyond_handshake_timeout(
     protected_relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_TIMEOUT_SECONDS", 1.0)
@@ -320,14 +320,14 @@ def test_authorized_client_may_stay_idle_beyond_the_handshake_timeout(
         assert client.recv(100) == b"a:late"
 
 
-def test_client_that_exceeds_the_buffer_while_the_server_is_down_is_disconnected() -> None:
+def test_relay_disconnects_client_that_overflows_buffer_while_server_is_down() -> None:
     with socket.create_connection(("127.0.0.1", Relay(lambda: None).port), timeout=10) as client:
         with contextlib.suppress(ConnectionError):
             client.sendall(bytes(2 * relay.MAX_BUFFER_BYTES))
         assert is_disconnected(client)
 
 
-def test_slow_server_throttles_the_client_and_loses_no_data(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relay_throttles_client_of_slow_server_without_losing_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "DEAD_PEER_TIMEOUT_SECONDS", 60.0)
     limit = 256 * 2**20
     with socket.create_server(("127.0.0.1", 0)) as listener:

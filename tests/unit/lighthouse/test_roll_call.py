@@ -43,7 +43,7 @@ A, B, C = (GroupPresence(name, 1) for name in "abc")
 LATE_B = B._replace(late_at_step=5)
 
 
-def test_stand_in_waits_for_all_remaining_members_and_is_sent_once_per_round() -> None:
+def test_stand_in_quorum_request_is_sent_once_per_round_when_all_other_groups_wait() -> None:
     roll_call = roll_call_of(A, LATE_B, C)
     assert not roll_call.take_stand_ins({"a", "b", "c"}, {"a"}, 1)
     assert [roll_call.take_stand_ins({"a", "b", "c"}, {"a", "c"}, number) for number in (1, 1, 2)] == [
@@ -53,14 +53,14 @@ def test_stand_in_waits_for_all_remaining_members_and_is_sent_once_per_round() -
     ]
 
 
-def test_stand_in_needs_a_waiting_member_with_the_latest_weights() -> None:
+def test_stand_in_quorum_request_requires_waiting_group_with_latest_weights() -> None:
     new = GroupPresence("new")
     assert not roll_call_of(LATE_B, new).take_stand_ins({"b"}, {"new"}, 1)
     assert not roll_call_of(LATE_B, new).take_stand_ins({"new"}, {"new"}, 1)
     assert not roll_call_of(A, GroupPresence("b", 2, 5)).take_stand_ins({"a"}, {"a"}, 1)
 
 
-def test_stand_in_that_arrives_after_its_quorum_does_not_count_as_a_waiting_member() -> None:
+def test_stand_in_request_arriving_after_its_quorum_does_not_count_as_waiting_group() -> None:
     roll_call = roll_call_of(A, LATE_B)
     assert roll_call.take_stand_ins({"a", "b"}, {"a"}, 1) == {"b": 4}
     roll_call.on_line("b", B.to_line())
@@ -78,14 +78,14 @@ def test_exited_group_gets_no_stand_in_once_its_heartbeat_expires() -> None:
     assert not roll_call.has_absent_groups
 
 
-def test_broken_connection_does_not_count_as_exit() -> None:
+def test_roll_call_does_not_treat_broken_connection_as_group_exit() -> None:
     roll_call = roll_call_of(A, B)
     roll_call.on_close("b", is_orderly=False)
     assert not roll_call.take_stand_ins({"a", "b"}, {"a"}, 1)
 
 
 @pytest.mark.parametrize("line", [LATE_B.to_line(), b"TFT presence b x 1\n", b"TFT \xff\n", b""])
-def test_presence_line_is_ignored_if_malformed_or_for_another_group(line: bytes) -> None:
+def test_roll_call_ignores_presence_line_that_is_malformed_or_for_another_group(line: bytes) -> None:
     roll_call = roll_call_of(A, B)
     roll_call.on_line("a", line)
     assert not roll_call.has_absent_groups
@@ -236,7 +236,7 @@ SEEDS = [*range(100), 250, 327, 369, 713]
 @pytest.mark.parametrize(
     "seeds", [SEEDS, pytest.param(range(100, 2000), marks=pytest.mark.release)], ids=["few", "many"]
 )
-def test_random_histories_evict_no_group_and_never_lose_the_latest_weights(seeds: Iterable[int]) -> None:
+def test_roll_call_never_evicts_group_or_loses_latest_weights_under_random_faults(seeds: Iterable[int]) -> None:
     stand_in_quorums = 0
     for seed in seeds:
         history = History(seed)
@@ -366,7 +366,9 @@ def _drain(events: queue.SimpleQueue[Event]) -> Iterator[Event]:
         yield events.get()
 
 
-def test_presence_outlasts_the_handshake_timeout_and_ends_with_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_roll_call_connection_outlasts_handshake_timeout_and_signals_exit_on_close(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_TIMEOUT_SECONDS", 1.0)
     roll_call = roll_call_of(A)
     port = relay.Relay(lambda: None, roll_call=roll_call).port

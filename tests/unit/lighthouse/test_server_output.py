@@ -30,21 +30,21 @@ def recorded_output() -> ServerOutputReader:
     return read_output(LISTENING, (unpack_recording("kill-replica") / "lighthouse.log").read_bytes())[0]
 
 
-def test_quorum_changes_become_events(recorded_output: ServerOutputReader) -> None:
+def test_quorum_changes_in_lighthouse_output_become_membership_events(recorded_output: ServerOutputReader) -> None:
     kinds = [recorded_output.events.get().kind for _ in range(recorded_output.events.qsize())]
     assert kinds[0] == "listening"
     assert kinds.count("membership") == 3
     assert len(kinds) < 100, "most of the thousand log lines must not produce an event"
 
 
-def test_reader_tracks_the_latest_quorum(recorded_output: ServerOutputReader) -> None:
+def test_lighthouse_output_reader_tracks_latest_quorum(recorded_output: ServerOutputReader) -> None:
     assert recorded_output.parser.quorum.quorum_id == 3
 
 
-def test_reader_extracts_the_server_endpoint(recorded_output: ServerOutputReader) -> None:
+def test_lighthouse_output_reader_extracts_server_host_and_port(recorded_output: ServerOutputReader) -> None:
     assert recorded_output.endpoint == ("127.0.0.1", 9)
 
 
-def test_unrecognized_lines_are_logged() -> None:
+def test_unrecognized_lighthouse_output_lines_are_logged() -> None:
     _, lines = read_output(b"thread panicked\n", LISTENING)
     assert lines == ["thread panicked", ERROR.decode().strip()]

@@ -53,7 +53,7 @@ def poll_until(poll: Callable[[], None], condition: Callable[[], bool]) -> bool:
     ("code", "message"),
     [(errno.EADDRINUSE, "port 1 is taken by another process"), (errno.EACCES, r"cannot listen on port 1 \(Permission")],
 )
-def test_only_a_port_in_use_is_reported_as_taken(
+def test_lighthouse_bind_error_is_reported_as_port_taken_only_if_port_is_in_use(
     folder: LighthouseDir, monkeypatch: pytest.MonkeyPatch, code: int, message: str
 ) -> None:
     def fail(*args: object, **kwargs: object) -> None:
@@ -66,7 +66,9 @@ def test_only_a_port_in_use_is_reported_as_taken(
         make_supervisor(folder, print)._start_relay()
 
 
-def test_unresponsive_server_is_killed(folder: LighthouseDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_supervisor_kills_unresponsive_lighthouse_server(
+    folder: LighthouseDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(supervisor, "STATE_POLL_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(supervisor, "UNRESPONSIVE_TIMEOUT_SECONDS", 0.5)
     lighthouse = make_supervisor(folder, print)
@@ -97,7 +99,7 @@ def test_crashed_guardian_is_restarted(tmp_path: Path, monkeypatch: pytest.Monke
     guardian.stop()
 
 
-def test_missing_run_folder_does_not_end_the_run(tmp_path: Path) -> None:
+def test_guardian_exit_with_missing_run_directory_does_not_mark_run_as_over(tmp_path: Path) -> None:
     guardian = make_guardian(tmp_path, "raise SystemExit(2)")
     shutil.rmtree(Outputs(tmp_path).run_for_array(7).path)
     assert poll_until(guardian.ensure_running, lambda: guardian.start_at > 0)
@@ -135,7 +137,7 @@ def test_per_run_lighthouse_stops_if_never_claimed(folder: LighthouseDir, monkey
 @pytest.mark.parametrize(
     ("method", "join_ms"), [("hsdp", supervisor.JOIN_TIMEOUT_MS), ("diloco", supervisor.SEMI_SYNC_JOIN_TIMEOUT_MS)]
 )
-def test_join_timeout_depends_on_the_method(
+def test_lighthouse_join_timeout_depends_on_training_method_of_claiming_run(
     folder: LighthouseDir, fake_run: FakeRun, method: str, join_ms: int
 ) -> None:
     lighthouse = make_supervisor(folder, print)
@@ -144,7 +146,9 @@ def test_join_timeout_depends_on_the_method(
     assert lighthouse.join_timeout_ms == join_ms
 
 
-def test_new_run_gets_no_events_of_the_previous_run(folder: LighthouseDir, fake_run: FakeRun) -> None:
+def test_reused_lighthouse_writes_no_events_of_previous_run_to_new_run(
+    folder: LighthouseDir, fake_run: FakeRun
+) -> None:
     messages: list[str] = []
     lighthouse = make_supervisor(folder, messages.append)
     outputs = Outputs(folder.path.parent.parent.parent)
@@ -170,7 +174,7 @@ def test_new_run_gets_no_events_of_the_previous_run(folder: LighthouseDir, fake_
     )
 
 
-def test_disk_error_is_logged_once_and_not_raised(folder: LighthouseDir) -> None:
+def test_lighthouse_supervisor_logs_disk_error_once_without_raising(folder: LighthouseDir) -> None:
     def write() -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -189,7 +193,7 @@ def test_disk_error_is_logged_once_and_not_raised(folder: LighthouseDir) -> None
         ({}, True),  # a run of version 1.4
     ],
 )
-def test_anonymous_access_is_allowed_only_if_no_run_uses_the_secret(
+def test_lighthouse_allows_anonymous_clients_only_if_no_run_uses_its_secret(
     folder: LighthouseDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch,
     run_json: dict[str, Any] | None, allows_anonymous: bool,
 ) -> None:  # fmt: skip

@@ -27,7 +27,7 @@ def train_smaller_steps(state: RunState, steps: int) -> None:
         add_commits(state, 110.5 + step / 2, 20 + step, *range(7))
 
 
-def test_elastic_metrics_count_smaller_steps_by_their_size() -> None:
+def test_elastic_batch_token_and_goodput_metrics_weight_steps_by_batch_size() -> None:
     state = state_with_missing_group("elastic")
     train_smaller_steps(state, 400)
     assert exported_metrics(state, [])["tokens"] == 20 * 800 + 400 * 700
@@ -45,7 +45,7 @@ def test_latest_batch_schedule_wins_when_events_arrive_out_of_order() -> None:
     assert state.tokens == 30 * 800
 
 
-def test_weight_hashes_are_compared_only_within_one_batch_history() -> None:
+def test_weight_hashes_are_compared_only_if_earlier_batch_sizes_match() -> None:
     state = state_with_missing_group("elastic")
     add_event(state, 100.0, "batch", 0, schedule="1:8")
     for step in (20, 21):
@@ -55,7 +55,7 @@ def test_weight_hashes_are_compared_only_within_one_batch_history() -> None:
     assert "WEIGHTS DIFFER" in add_event(state, 111.0, "weights", 1, step=20, rank=0, hash="other")
 
 
-def test_token_count_subtracts_shortfall_of_resumed_run() -> None:
+def test_token_count_of_resumed_run_subtracts_samples_omitted_by_smaller_batches() -> None:
     state = with_manifest(training_state(), tokens_per_step=800, phases=[{"first": 0, "seq_len": 100, "shortfall": 3}])
     assert state.tokens == 20 * 800 - 300
 

@@ -120,7 +120,7 @@ def test_partial_group_log_does_not_hide_incidents_in_lighthouse_log(
         assert actual["step"] >= expected["step"] - 1 or recorded_logs.name == "by-hand"
 
 
-def test_text_logs_without_event_files_yield_same_incidents(recorded_logs: Path) -> None:
+def test_text_logs_alone_yield_same_incidents_as_event_files(recorded_logs: Path) -> None:
     if not list(recorded_logs.glob("*.out")):
         pytest.skip("this recording has no text logs")
     expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
@@ -152,7 +152,7 @@ def test_downsampling_old_events_preserves_incidents_and_metrics(recorded_logs: 
     assert results[0] == results[1]
 
 
-def test_following_delayed_logs_live_yields_same_incidents(
+def test_following_delayed_logs_live_yields_same_incidents_as_complete_logs(
     recorded_logs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The delays imitate NFS, where events appear after about a second and Slurm's output much later."""

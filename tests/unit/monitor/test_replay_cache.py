@@ -52,7 +52,7 @@ def test_replay_cache_updated_during_run_matches_uncached_result(
     assert read_run(run) == read_run(run, use_cache=False)
 
 
-def test_cached_events_are_not_replayed(recorded_run: RunDir) -> None:
+def test_watcher_does_not_reapply_events_covered_by_replay_cache(recorded_run: RunDir) -> None:
     update_replay_cache(recorded_run)
     applied: list[str] = []
     with Watcher.for_run(recorded_run) as watcher:

@@ -65,7 +65,7 @@ def test_status_of_queued_run_shows_pending_reason_and_start_time(tmp_path: Path
     assert "PENDING (Resources). Slurm expects it to start at 2099-11-20 15:00:00" in lines[0]
 
 
-def test_logs_defaults_to_the_rank_that_caused_the_latest_failure(crashed_run: RunDir, launcher: Command) -> None:
+def test_logs_command_defaults_to_rank_that_caused_latest_failure(crashed_run: RunDir, launcher: Command) -> None:
     code, out, err = launcher("logs", crashed_run.name)
     assert (code, out) == (0, "Traceback\nValueError: bad <batch>\n")
     assert "ranks/1.1/3.log" in err
@@ -79,18 +79,22 @@ def test_logs_defaults_to_the_rank_that_caused_the_latest_failure(crashed_run: R
         (["--rank=3", "--attempt=1", "--lines=1"], "ValueError: bad <batch>\n"),
     ],
 )
-def test_logs_shows_the_selected_log(crashed_run: RunDir, launcher: Command, options: list[str], expected: str) -> None:
+def test_logs_command_prints_log_selected_by_its_options(
+    crashed_run: RunDir, launcher: Command, options: list[str], expected: str
+) -> None:
     assert launcher("logs", crashed_run.name, *options)[:2] == (0, expected)
 
 
 @pytest.mark.parametrize(("option", "error"), [("--replica=7", "--replica 0 to 1"), ("--rank=9", "no log for rank 9")])
-def test_logs_rejects_a_missing_group_or_rank(crashed_run: RunDir, launcher: Command, option: str, error: str) -> None:
+def test_logs_command_rejects_nonexistent_group_or_rank(
+    crashed_run: RunDir, launcher: Command, option: str, error: str
+) -> None:
     code, _, err = launcher("logs", crashed_run.name, option)
     assert code == 2
     assert error in err
 
 
-def test_logs_follows_new_lines_until_the_run_ends(crashed_run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logs_command_follows_new_lines_until_run_ends(crashed_run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     log = crashed_run.log(0, "out")
     writes = iter(["first ", "half\n", "last\n"])
 
@@ -106,7 +110,7 @@ def test_logs_follows_new_lines_until_the_run_ends(crashed_run: RunDir, monkeypa
     assert lines == ["output of replica 0", "first half", "last"]
 
 
-def test_read_tail_spans_several_blocks(tmp_path: Path) -> None:
+def test_read_tail_returns_last_log_lines_across_several_read_blocks(tmp_path: Path) -> None:
     lines = [f"line {number}" for number in range(30000)]
     (tmp_path / "log").write_text("\n".join(lines) + "\n")
     assert read_tail(tmp_path / "log", 20000)[0] == lines[-20000:]

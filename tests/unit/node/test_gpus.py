@@ -13,7 +13,7 @@ from tests.support.nvml import Nvml, nvml
 __all__ = ["nvml"]
 
 
-def test_sampler_reports_slowdowns_and_xid_errors(nvml: Nvml) -> None:
+def test_gpu_sampler_reports_throttling_and_xid_errors(nvml: Nvml) -> None:
     recorded: dict[tuple[str, int], object] = {}
     done = threading.Event()
 
@@ -28,7 +28,7 @@ def test_sampler_reports_slowdowns_and_xid_errors(nvml: Nvml) -> None:
     assert recorded["xid", 2] == {"gpu": 2, "xid": 79}
 
 
-def test_sampler_reports_pending_xid_errors_when_it_stops(nvml: Nvml) -> None:
+def test_gpu_sampler_reports_pending_xid_errors_when_it_stops(nvml: Nvml) -> None:
     recorded: list[int] = []
     pending_xids: list[int] = []
     all_sampled = threading.Event()  # The next sample is due in 15 s.

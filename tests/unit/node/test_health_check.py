@@ -16,19 +16,21 @@ from tests.support.nvml import Nvml, nvml
 __all__ = ["nvml"]
 
 
-def test_healthy_node_passes(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_passes_on_healthy_gpu_node(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     assert health_check.check_node("cuda", 3) == ""
 
 
 @pytest.mark.parametrize("names", ["GPU-0abcdef0-1111,GPU-2abcdef0-1111", "GPU-0,GPU-2", "MIG-1,MIG-2"])
-def test_visible_gpus_may_be_uuids_or_mig_slices(nvml: Nvml, monkeypatch: pytest.MonkeyPatch, names: str) -> None:
+def test_health_check_counts_visible_gpus_given_as_uuids_or_mig_slices(
+    nvml: Nvml, monkeypatch: pytest.MonkeyPatch, names: str
+) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", names)
     assert health_check.check_node("cuda", 2) == ""
     assert health_check.check_node("cuda", 3) == "found 2 GPUs but need 3"
 
 
-def test_mig_gpu_passes_without_memory_information(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_passes_mig_gpu_without_memory_information(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
     nvml.sliced.add(5)
     assert health_check.check_node("cuda", 1) == ""
@@ -45,7 +47,7 @@ def write_infiniband_ports(folder: Path, **ports: tuple[str, str, int]) -> Path:
     return folder / "infiniband"
 
 
-def test_lost_infiniband_link_is_reported_unless_all_links_are_down(
+def test_health_check_fails_on_lost_infiniband_link_unless_all_links_are_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(health_check, "PORTS_SEEN_ACTIVE", set())
@@ -76,19 +78,19 @@ def test_health_check_waits_for_killed_ranks_to_free_gpu_memory(nvml: Nvml, monk
     assert health_check.check_node("cuda", 1) == ""
 
 
-def test_gpu_that_needs_a_reset_is_reported(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_reports_gpu_that_needs_reset(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.needs[2] = 1
     assert health_check.check_node("cuda", 3) == "GPU 2 needs a reset, according to its driver"
 
 
-def test_gpu_with_pending_row_remap_passes(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_passes_gpu_with_pending_row_remap(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.rows[2] = 0, 1, 1, 0
     assert health_check.check_node("cuda", 3) == ""
 
 
-def test_broken_nvlink_is_reported(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_reports_broken_nvlink(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.broken_link = 3, 7
     assert health_check.check_node("cuda", 3) == "GPU 3 has 17 of 18 NVLinks"
@@ -107,7 +109,9 @@ def shorten_timeouts(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
     monkeypatch.setattr(health_check, "_run_with_timeout", limited)
 
 
-def test_disk_or_site_check_timeout_does_not_fail_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_passes_if_disk_check_or_site_check_script_times_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     shorten_timeouts(monkeypatch, "the local disk", "slurm/node-check.sh")
     Path("slurm").mkdir()
@@ -118,7 +122,9 @@ def test_disk_or_site_check_timeout_does_not_fail_the_node(tmp_path: Path, monke
     release.set()
 
 
-def test_site_check_timeout_kills_its_child_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_kills_child_processes_of_timed_out_site_check_script(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The child processes may be using the GPUs."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(health_check, "CHECK_TIMEOUT_SECONDS", 1.0)
@@ -148,11 +154,11 @@ def test_health_check_reports_all_problems_together(nvml: Nvml) -> None:
         assert part in problems
 
 
-def test_node_with_too_little_memory_fails() -> None:
+def test_health_check_fails_if_node_has_too_little_memory_for_its_ranks() -> None:
     assert "GiB of memory is free, but 1000000 ranks need" in health_check.check_node("cpu", 1_000_000)
 
 
-def test_hung_nvidia_driver_is_reported_after_timeout(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_reports_hung_nvidia_driver_after_timeout(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     shorten_timeouts(monkeypatch, "the NVIDIA driver")
     release = threading.Event()
     monkeypatch.setattr(nvml, "nvmlInit", lambda: release.wait(10), raising=False)
@@ -161,7 +167,7 @@ def test_hung_nvidia_driver_is_reported_after_timeout(nvml: Nvml, monkeypatch: p
 
 
 @pytest.mark.usefixtures("nvml")
-def test_gpu_in_use_is_accepted_but_a_faulty_one_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_for_user_command_accepts_busy_gpu_but_reports_faulty_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
     assert "another process is using it" in health_check.check_node("cuda", 1)
     assert health_check.check_node_for_user_command("cuda") == ("", "")
@@ -169,7 +175,9 @@ def test_gpu_in_use_is_accepted_but_a_faulty_one_is_reported(monkeypatch: pytest
     assert health_check.check_node_for_user_command("cuda") == ("", "GPU 5 is not responding (GPU is lost)")
 
 
-def test_missing_nvidia_library_is_accepted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_health_check_accepts_missing_nvidia_library_only_for_user_command(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     import pynvml
 
     def fail() -> None:

@@ -45,7 +45,9 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("ubuntu", True),
     ],
 )
-def test_job_scripts_and_launcher_agree_on_pyxis_images(clone: Path, name: str, is_for_pyxis: bool) -> None:
+def test_job_scripts_and_launcher_agree_on_which_container_images_use_pyxis(
+    clone: Path, name: str, is_for_pyxis: bool
+) -> None:
     assert image.uses_pyxis(name) is is_for_pyxis
     assert bash("tft_has_pyxis_image", clone, TFT_CONTAINER=name).returncode == (0 if is_for_pyxis else 1)
 
@@ -84,7 +86,7 @@ def test_container_mounts_merge_user_and_launcher_mounts(clone: Path, user_flags
     assert [word for word in argv if word != flag] == ["srun", command[1], "-N", "2", "python", "train.py"]
 
 
-def test_image_environment_is_used_if_it_exists(clone: Path) -> None:
+def test_container_prefers_python_in_clones_env_image_directory(clone: Path) -> None:
     settings = Settings(container=PYTORCH_IMAGE, environment=Path(".env"))
     assert image.python_executable(settings) == "python3"
     image_python = clone / ".env-image" / "bin" / "python"
@@ -116,6 +118,6 @@ def test_invalid_pyxis_settings_are_rejected_before_submission(clone: Path, monk
         image.check_pyxis_settings(Settings(container=PYTORCH_IMAGE))
 
 
-def test_profile_variables_override_image_variables() -> None:
+def test_profile_variables_are_added_to_pyxis_container_env_to_override_image() -> None:
     settings = Settings(container=PYTORCH_IMAGE, variables={"NCCL_DEBUG": "INFO"})
     assert settings.task_env({"PYXIS_CONTAINER_ENV": "MINE"})["PYXIS_CONTAINER_ENV"] == "NCCL_DEBUG,MINE"

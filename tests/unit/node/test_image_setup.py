@@ -54,7 +54,7 @@ def test_image_with_unreleased_torchtitan_is_rejected(
     assert "torchtitan 0.2.2+gitebfceebe, but the launcher needs 0.2.2; run `make setup`" in capsys.readouterr().err
 
 
-def test_image_version_limits_match_pyproject() -> None:
+def test_container_image_torch_and_torchtitan_version_limits_match_pyproject() -> None:
     project = tomllib.loads((Path(image_setup.__file__).parents[2] / "pyproject.toml").read_text())["project"]
     assert f"torchtitan=={image_setup.TORCHTITAN_VERSION}" in project["dependencies"]
     first, too_new = (".".join(map(str, version)) for version in image_setup.TORCH_VERSION_RANGE)
@@ -70,7 +70,7 @@ def test_image_setup_rejects_architecture_without_torchft(
     assert "aarch64" in capsys.readouterr().err
 
 
-def test_every_required_package_is_in_requirements() -> None:
+def test_every_package_required_in_container_image_is_in_requirements_txt() -> None:
     requirements = (Path(image_setup.__file__).parents[2] / "requirements.txt").read_text()
     patch = pytest.MonkeyPatch()
     patch.setattr(image_setup, "installed_version", lambda name: "")

@@ -114,7 +114,7 @@ def test_rank_environment_has_identity_and_keeps_user_values(
         ("--debug.deterministic", {"TFT_DEVICE": "cpu"}, {"NCCL_ALGO": None, "PYTORCH_ALLOC_CONF": None}),
     ],
 )
-def test_gpu_defaults_apply_unless_user_sets_them(
+def test_rank_environment_gets_gpu_default_variables_unless_user_sets_them(
     env: dict[str, str],
     join_task: Callable[..., TaskContext],
     flags: str,
@@ -160,7 +160,9 @@ def test_diloco_defaults_apply_and_user_flags_override_them(
     assert spec.env["TORCHFT_TIMEOUT_SEC"] == "600", "a sum may take minutes longer for one rank than for another"
 
 
-def test_script_arguments_are_passed_unchanged(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+def test_user_script_arguments_reach_manifest_and_launch_spec_unchanged(
+    env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
     script = ["my train.py", "--n", "", 'it\'s a "test"', "new\nline", "$(touch oops) $$", "ünï→", "--", "-h"]
     Path(script[0]).write_text("print('ü')\n")
 
@@ -182,7 +184,7 @@ def test_rank_environment_has_every_torchrun_variable(
     assert torchrun_variables <= launch_spec_of(join_task(env), env).rank_environment(0).keys()
 
 
-def test_resume_flags_are_added_only_after_a_checkpoint(
+def test_user_command_gets_resume_args_only_after_earlier_attempt_saved_or_trained(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     Path("train.py").touch()

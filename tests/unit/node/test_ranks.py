@@ -103,7 +103,7 @@ def test_rank_aborted_by_cuda_error_reports_that_error(tmp_path: Path) -> None:
     assert (failure.t, failure.ending.error, failure.killed) == (3.0, "x", False)
 
 
-def test_rank_aborted_by_nccl_peer_loss_may_be_secondary(tmp_path: Path) -> None:
+def test_rank_aborted_by_nccl_peer_loss_is_marked_as_possible_secondary_failure(tmp_path: Path) -> None:
     """The peer may be on another node, whose failure reaches the launcher a second later."""
     nccl_error = "NCCL error: remote process exited or there was a network error, NCCL version 2.28.9"
     (tmp_path / "0.log").write_text(f"[Rank 0] Process group watchdog thread terminated with exception: {nccl_error}\n")
@@ -152,7 +152,7 @@ def wait_for_signal_effect(pid: int, number: signal.Signals) -> None:
     assert wait_until(lambda: (process_state(pid) == "T") == (number == signal.SIGSTOP), 20)
 
 
-def test_suspended_rank_fails_only_after_consecutive_polls(tmp_path: Path) -> None:
+def test_suspended_rank_counts_as_failed_only_if_stopped_in_consecutive_polls(tmp_path: Path) -> None:
     spec = LaunchSpec(entry="x", flags=[], env={}, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0"])
 
     with subprocess.Popen(["sleep", "60"]) as process, socket.socket() as silent:

@@ -24,7 +24,7 @@ __all__ = ["env", "join_task"]
 DILOCO = {"TFT_METHOD": "diloco", "TFT_EXTRA_ARGS": "--fault_tolerance.sync_steps=11"}
 
 
-def test_first_task_creates_the_run(
+def test_first_array_task_creates_run_manifest(
     env: dict[str, str], join_task: Callable[..., TaskContext], fake_run: FakeRun
 ) -> None:
     context = join_task(env)
@@ -45,7 +45,7 @@ def test_later_tasks_join_the_existing_run(env: dict[str, str], join_task: Calla
     assert second.manifest == first.run.manifest(), "the checks are not repeated"
 
 
-def test_mig_slices_are_rejected_for_several_ranks(
+def test_task_rejects_mig_slices_if_node_runs_several_ranks(
     env: dict[str, str], join_task: Callable[..., TaskContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "MIG-1,MIG-2")
@@ -84,7 +84,9 @@ def test_task_waits_for_lighthouse_to_be_published(
     assert "no lighthouse is published" in capsys.readouterr().err
 
 
-def test_lighthouse_claim_records_the_method(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+def test_lighthouse_claim_of_first_task_records_training_method(
+    env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
     context = join_task(env | DILOCO)
 
     assert LighthouseDir.for_run(context.run, context.manifest).current_claim() == Claim(50, "diloco")
@@ -146,7 +148,7 @@ def test_a_late_task_of_an_ended_run_does_not_claim_the_lighthouse(
     assert join_task(env).run.has_ended()
 
 
-def test_mismatched_task_of_another_array_records_no_event(
+def test_task_of_another_array_with_wrong_node_count_fails_without_recording_event(
     two_node_env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     context = join_task(two_node_env)
@@ -165,6 +167,6 @@ def test_task_may_join_beyond_the_initial_group_count(
     assert join_task(two_node_env | {"SLURM_ARRAY_TASK_ID": "7"}).replica == 7
 
 
-def test_missing_script_is_reported_by_name(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+def test_task_error_names_missing_training_script(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
     with pytest.raises(UsageError, match=r"script not found: 'my train\.py'"):
         join_task(env, "my train.py")

@@ -88,7 +88,7 @@ def test_transport_falls_back_only_after_failures_it_may_have_caused(events: lis
     assert transport_choice.inherited_fallbacks(events).history.choose(OVERLAP, TCP, now=1.0) is expected
 
 
-def test_a_fallback_after_a_crash_expires_and_lasts_longer_after_the_next_crash() -> None:
+def test_transport_fallback_after_crash_expires_and_lasts_longer_after_next_crash() -> None:
     first, is_new = transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH])
     assert is_new
     assert [first.choose(OVERLAP, TCP, now=60 * minutes) for minutes in (39, 41)] == [NCCL, OVERLAP]
@@ -99,7 +99,7 @@ def test_a_fallback_after_a_crash_expires_and_lasts_longer_after_the_next_crash(
     assert second.overlap == Backoff(8, 16 * 40 * 60)
 
 
-def test_fallback_after_corruption_survives_a_restart() -> None:
+def test_transport_fallback_after_data_corruption_survives_restart() -> None:
     numbers = Fallbacks().after_corruption(OVERLAP).to_numbers(0.0)
     recorded = event("network", groups=2, transport="nccl", overlap="taken", fallbacks=numbers)
     assert transport_choice.inherited_fallbacks([recorded, *KILL]).history.choose(OVERLAP, TCP, now=1e9) is NCCL
@@ -122,7 +122,7 @@ def test_initial_transport_follows_overlap_setting_and_gpu_check(
     assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=has_only_fsdp), verified) is expected
 
 
-def test_gpu_check_result_applies_only_to_matching_fingerprint(tmp_path: Path) -> None:
+def test_gpu_check_result_selects_transport_only_if_software_and_driver_match(tmp_path: Path) -> None:
     report = Outputs(tmp_path).gpu_check_result
     assert transport_choice.verified_transport(FINGERPRINT, Outputs(tmp_path)) is NCCL, "there is no result yet"
     report.write_text(json.dumps({"transport": "OVERLAP", "with": FINGERPRINT}))
@@ -136,7 +136,9 @@ def test_gpu_check_result_applies_only_to_matching_fingerprint(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("version", "expected"), [("2.25.1", NCCL), ("2.26.2", OVERLAP), ("2.29.7", OVERLAP)])
-def test_overlap_is_the_default_if_nccl_orders_its_launches(tmp_path: Path, version: str, expected: Transport) -> None:
+def test_overlap_transport_is_default_if_nccl_version_orders_kernel_launches(
+    tmp_path: Path, version: str, expected: Transport
+) -> None:
     assert (
         transport_choice.verified_transport({**FINGERPRINT, "nvidia-nccl-cu13": version}, Outputs(tmp_path)) is expected
     )
@@ -146,14 +148,14 @@ def test_overlap_is_the_default_if_nccl_orders_its_launches(tmp_path: Path, vers
     "text",
     [json.dumps({"transport": "NCCL", "with": {**FINGERPRINT, "nvidia-nccl-cu13": "2.29.7"}}), "{", '{"with": 1}'],
 )
-def test_a_failed_or_unreadable_check_vetoes_overlap(tmp_path: Path, text: str) -> None:
+def test_failed_or_unreadable_gpu_check_result_disables_overlap_transport(tmp_path: Path, text: str) -> None:
     report = Outputs(tmp_path).gpu_check_result
     report.write_text(text)
     assert transport_choice.verified_transport({**FINGERPRINT, "nvidia-nccl-cu13": "2.29.7"}, Outputs(tmp_path)) is NCCL
 
 
 @pytest.mark.parametrize(("recorded", "expected"), [("OVERLAP", OVERLAP), ("NCCL", NCCL), ("TCP", NCCL)])
-def test_result_of_a_released_version_applies_but_never_selects_tcp(
+def test_legacy_gpu_check_result_selects_transport_but_never_tcp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: str, expected: Transport
 ) -> None:
     monkeypatch.setattr(transport_choice, "node_fingerprint", lambda: FINGERPRINT)
@@ -169,13 +171,13 @@ def test_result_of_a_released_version_applies_but_never_selects_tcp(
     assert fastest() != expected.name, "a result in the outputs directory takes precedence"
 
 
-def test_a_container_overlaps_only_on_request() -> None:
+def test_container_run_uses_overlap_transport_only_if_overlap_is_set_to_on() -> None:
     for overlap, expected in {"auto": NCCL, "on": OVERLAP}.items():
         settings = Settings.model_validate({"container": "image.sif", "overlap": overlap})
         assert transport_choice.initial_transport(settings, Plan(has_only_fsdp=True), OVERLAP) is expected
 
 
-def test_the_ranks_receive_the_history_and_can_return_to_overlap(
+def test_ranks_inherit_transport_fallback_after_hang_unless_xid_or_drill_caused_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: 1.0)

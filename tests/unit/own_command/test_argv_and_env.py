@@ -21,7 +21,9 @@ from tests.support.task_start import env, join_task
 __all__ = ["env", "join_task"]
 
 
-def test_command_environment_matches_plain_sbatch(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+def test_user_command_gets_same_environment_as_under_plain_sbatch(
+    env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
     Path("train.py").touch()
     user_env = {"http_proxy": "http://proxy", "WANDB_RUN_ID": "mine", "TFT_PYTHON": sys.executable, "TFT_COMMAND": "1"}
     job_env = {
@@ -76,7 +78,9 @@ def test_command_environment_matches_plain_sbatch(env: dict[str, str], join_task
         ("torchrun --nnodes 2 train.py --out my-srun", False),
     ],
 )
-def test_script_with_srun_or_mpirun_launches_on_all_nodes(line: str, expected: bool, tmp_path: Path) -> None:
+def test_script_with_srun_or_mpirun_is_detected_as_launching_on_all_nodes(
+    line: str, expected: bool, tmp_path: Path
+) -> None:
     (tmp_path / "job.sh").write_text(f"#!/bin/bash\n# srun is known\n{line}\n")
     assert argv_and_env.launches_on_all_nodes(["env", "A=1", "bash", str(tmp_path / "job.sh"), "srun"]) is expected
 

@@ -17,7 +17,7 @@ from tests.support.command_programs import programs
 __all__ = ["programs"]
 
 
-def test_nnodes_range_becomes_a_slurm_node_range(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torchrun_nnodes_range_becomes_slurm_node_range(monkeypatch: pytest.MonkeyPatch) -> None:
     def settings_for(nnodes: str, **extra: str) -> Settings:
         words = ["torchrun", "--nnodes", nnodes, "--nproc-per-node", "8", "train.py"]
         return merge_layers(("command line", {**settings_from_command(words, {}), **extra}))
@@ -58,7 +58,9 @@ def test_script_whose_srun_needs_more_nodes_gets_a_hint(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("program", ["-m torchtitan.experiments.ft.train", "my_titan.py --fault_tolerance.enable"])
-def test_torchtitan_command_requires_replica_id_flag(monkeypatch: pytest.MonkeyPatch, program: str) -> None:
+def test_torchtitan_command_with_several_replicas_requires_replica_id_flag(
+    monkeypatch: pytest.MonkeyPatch, program: str
+) -> None:
     Path("my_titan.py").touch()
     monkeypatch.setattr(command_check, "check_user_python", lambda python, **_: "")
 

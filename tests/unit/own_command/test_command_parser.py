@@ -149,7 +149,7 @@ def test_torchrun_pet_variables_set_node_and_rank_counts() -> None:
         ("/nowhere/torchrun train.py", "program not found: /nowhere/torchrun"),
     ],
 )
-def test_invalid_command_gets_a_one_line_error(line: str, message: str) -> None:
+def test_invalid_training_command_gets_one_line_usage_error(line: str, message: str) -> None:
     with pytest.raises(UsageError) as error:
         settings_from_command(shlex.split(line), {})
     assert message in str(error.value)
@@ -176,7 +176,7 @@ def test_guess_interpreter_uses_shebang_sibling_or_path(programs: Path) -> None:
     assert guess_interpreter(program) == str(programs / "python"), "the interpreter next to the program is preferred"
 
 
-def test_job_requests_one_gpu_per_rank() -> None:
+def test_user_command_job_requests_one_gpu_per_rank_or_whole_node_if_unknown() -> None:
     def flags(line: str, **options: str) -> list[str]:
         return merge_layers(
             ("command line", {**settings_from_command(shlex.split(line), {}), **options})
@@ -198,7 +198,7 @@ def test_command_without_rank_count_gets_gpu_usage_hints() -> None:
     assert not list(gpu_usage_hints(["torchrun", "--nproc_per_node=gpu", "train.py"], 8, None))
 
 
-def test_command_does_not_inherit_profile_flags() -> None:
+def test_user_command_does_not_inherit_torchtitan_flags_from_profile() -> None:
     """A profile's flags are meant for torchtitan."""
     profile = ("mine.yaml", {"flags": "--training.steps 5", "partition": "h100"})
     settings = merge_layers(

@@ -46,13 +46,13 @@ def context(run: RunDir, fake_run: FakeRun) -> TaskContext:
     return TaskContext(Settings(), run, manifest, 0, ("w0", "w1"), "50_0", Slurm(fake_run))
 
 
-def test_may_grow_only_below_the_maximum_of_a_node_range(context: TaskContext) -> None:
+def test_elastic_job_may_grow_only_below_maximum_of_its_node_range(context: TaskContext) -> None:
     assert may_grow(context)
     assert not may_grow(replace(context, nodes=("w0", "w1", "w2", "w3")))
     assert not may_grow(replace(context, manifest=replace(context.manifest, fewest_nodes=4)))
 
 
-def test_may_grow_waits_for_retry_interval_after_an_attempt(
+def test_elastic_job_waits_for_retry_interval_before_trying_to_grow_again(
     context: TaskContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Slurm may keep refusing to allocate more nodes."""
@@ -63,20 +63,24 @@ def test_may_grow_waits_for_retry_interval_after_an_attempt(
     assert may_grow(context)
 
 
-def test_may_grow_is_false_if_checkpoint_requires_the_node_count(context: TaskContext) -> None:
+def test_elastic_job_does_not_grow_if_checkpoint_requires_current_node_count(context: TaskContext) -> None:
     context.run.lease_dir(0).mkdir(parents=True)
     failure = FailureRecord(t=0.0, host="w0", cause=Cause.CRASH, step=0, newest=9, nodes_before=2, next=Next.ELSEWHERE)
     save_failure(context.run.lease_dir(0), 1, failure)
     assert not may_grow(context)
 
 
-def test_free_nodes_are_eligible_and_not_wanted_by_pending_jobs(context: TaskContext, fake_run: FakeRun) -> None:
+def test_elastic_job_grows_only_to_eligible_nodes_that_no_pending_job_needs(
+    context: TaskContext, fake_run: FakeRun
+) -> None:
     assert free_nodes(context) == ["w2"]
     fake_run.on("squeue", "--all", out="77\n")
     assert free_nodes(context) == []
 
 
-def test_growth_is_requested_after_the_next_checkpoint(context: TaskContext, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_elastic_job_requests_more_nodes_only_after_next_checkpoint(
+    context: TaskContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
     steps = iter([20, 20, 20, 30])
     signals: list[int] = []
     recorded: list[tuple[str, Any]] = []
@@ -90,7 +94,7 @@ def test_growth_is_requested_after_the_next_checkpoint(context: TaskContext, mon
     assert list(steps) == []
 
 
-def test_growth_is_skipped_if_other_users_jobs_are_hidden(
+def test_elastic_job_does_not_grow_if_slurm_hides_other_users_jobs(
     context: TaskContext, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fake_run.on("scontrol", "show", "config", out="PrivateData = accounts,jobs\n")
@@ -104,7 +108,9 @@ def test_growth_is_skipped_if_other_users_jobs_are_hidden(
     assert "not growing to w2: a job hidden by PrivateData=jobs" in capsys.readouterr().out
 
 
-def test_idle_nodes_outside_the_jobs_reservation_are_not_free(context: TaskContext, fake_run: FakeRun) -> None:
+def test_elastic_job_does_not_grow_to_idle_nodes_outside_its_reservation(
+    context: TaskContext, fake_run: FakeRun
+) -> None:
     fake_run.on("scontrol", "show", "job", "50_0", out="NumNodes=2 Reservation=team\n")
     fake_run.on("sbatch", "--test-only", code=1, err="Requested node configuration is not available")
     assert free_nodes(context) == []

@@ -22,7 +22,7 @@ def job_requeue(run: RunDir, slurm: Slurm) -> JobRequeue:
 
 @pytest.mark.parametrize("field", ["Reservation=team", "ReqNodeList=w0", "Features=ib"])
 @pytest.mark.parametrize("is_accepted", [False, True])
-def test_restricted_job_excludes_a_node_only_if_sbatch_accepts_that(
+def test_requeue_of_constrained_job_excludes_node_only_if_sbatch_test_only_passes(
     run: RunDir, fake_run: FakeRun, field: str, is_accepted: bool
 ) -> None:
     shown = f"JobState=RUNNING Requeue=1 BatchFlag=1 StartTime=2026-01-01T00:00:00 NumNodes=1 {field}"
@@ -35,7 +35,7 @@ def test_restricted_job_excludes_a_node_only_if_sbatch_accepts_that(
     assert ("ExcNodeList=w0" in fake_run.calls[-1][-1]) is is_accepted
 
 
-def test_job_without_scontrol_restarts_in_place_at_once(
+def test_job_requeue_is_marked_impossible_without_retries_if_scontrol_is_missing(
     run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time, "sleep", lambda seconds: pytest.fail("a missing program must not be retried"))

@@ -47,7 +47,7 @@ def test_training_loss_is_parsed_from_common_log_formats(line: str, loss: float 
 
 
 @pytest.mark.parametrize("line", ["step 5 loss: nan", "{'loss': nan, 'grad_norm': nan}", "loss: -inf"])
-def test_non_finite_loss_is_parsed(line: str) -> None:
+def test_nan_or_infinite_loss_is_parsed_from_log_line(line: str) -> None:
     loss = parse_loss(line.encode())
     assert loss is not None
     assert not -1e300 < loss < 1e300

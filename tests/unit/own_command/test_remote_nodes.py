@@ -70,7 +70,9 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
-def test_earliest_exception_is_blamed(folder: Path, first: int, second: int) -> None:
+def test_multi_node_command_failure_is_blamed_on_rank_with_earliest_exception(
+    folder: Path, first: int, second: int
+) -> None:
     raise_error(folder, first, "ValueError: no data", 10.0)
     raise_error(folder, second, "EOFError", 11.0)
     cause = command_in(folder)._diagnose_failures(1)[0]
@@ -84,7 +86,7 @@ def test_rank_that_lost_its_peer_is_not_blamed_even_if_its_clock_is_behind(folde
     assert command_in(folder)._diagnose_failures(1)[0].node == "n1"
 
 
-def test_each_torchrun_reports_its_own_node(folder: Path) -> None:
+def test_killed_remote_rank_is_blamed_using_failure_file_of_its_nodes_torchrun(folder: Path) -> None:
     raise_error(folder, 0, "EOFError", 10.0)
     (folder / "node-0.failed").write_text(json.dumps({0: [10, 100, 1]}))
     (folder / "node-0.n1.failed").write_text(json.dumps({1: [11, 101, -9]}))
@@ -92,7 +94,7 @@ def test_each_torchrun_reports_its_own_node(folder: Path) -> None:
     assert command_in(folder)._diagnose_failures(1)[0].reason == "rank 1 (pid 101) on n1 was killed by SIGKILL"
 
 
-def test_task_that_srun_killed_is_not_blamed(folder: Path) -> None:
+def test_task_killed_by_srun_after_peer_failed_is_not_blamed_for_failure(folder: Path) -> None:
     raise_error(folder, 1, "ValueError: no data", time.time())
     srun_logs(
         folder, "error: n1: task 1: Exited with exit code 1", "Terminating StepId=1.0", "error: n0: task 0: Killed"
@@ -130,7 +132,7 @@ def test_killed_remote_rank_is_a_failure_even_if_the_script_exits_with_0(folder:
     assert not command._find_masked_failures()
 
 
-def test_script_may_tolerate_a_failed_step_that_does_not_train(tmp_path: Path) -> None:
+def test_failed_srun_step_without_ranks_does_not_fail_shell_script(tmp_path: Path) -> None:
     command = command_in(tmp_path, "bash job.sh")
     srun_logs(tmp_path, "error: n1: task 1: Exited with exit code 1")
     assert not command._exits.poll_srun_exits()
@@ -144,7 +146,7 @@ def test_failed_shell_script_without_ranks_blames_the_killed_task(tmp_path: Path
     assert command_in(tmp_path, "bash job.sh")._diagnose_failures(137)[0].node == "n1"
 
 
-def test_srun_messages_are_parsed_incrementally(tmp_path: Path) -> None:
+def test_srun_task_exit_messages_are_parsed_incrementally_from_log(tmp_path: Path) -> None:
     path = tmp_path / "log"
     log = SrunLog(path)
     assert not log.read_new_exits()
@@ -158,7 +160,7 @@ def test_srun_messages_are_parsed_incrementally(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("copied", "expected"), [(False, "n1"), (True, "gpu7")])
-def test_node_name_uses_hostname_if_slurm_name_was_copied(
+def test_node_name_uses_hostname_if_slurmd_nodename_was_inherited_from_another_node(
     monkeypatch: pytest.MonkeyPatch, copied: bool, expected: str
 ) -> None:
     monkeypatch.setenv("SLURMD_NODENAME", "n0" if copied else "n1")
@@ -170,7 +172,9 @@ def test_node_name_uses_hostname_if_slurm_name_was_copied(
 
 
 @pytest.mark.parametrize("case", ["idle", "working", "stop signal", "independent"])
-def test_only_idle_survivors_are_stopped(folder: Path, monkeypatch: pytest.MonkeyPatch, case: str) -> None:
+def test_ranks_that_survive_remote_task_failure_are_stopped_only_if_idle(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
     for name, seconds in {"SRUN_POLL_INTERVAL_SECONDS": 0.01, "STALL_TIMEOUT_SECONDS": 0.05}.items():
         monkeypatch.setattr(command_process, name, seconds)
     if case == "working":
@@ -206,7 +210,9 @@ def rank(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def test_watcher_reports_a_stack_and_delivers_sigterm(tmp_path: Path, rank: subprocess.Popen[bytes]) -> None:
+def test_node_watcher_reports_stack_of_remote_rank_and_delivers_sigterm(
+    tmp_path: Path, rank: subprocess.Popen[bytes]
+) -> None:
     command = command_in(tmp_path)
     first, second = (command.inspect_ranks() for _ in range(2))
     assert [(rank_report.rank, rank_report.node, str(rank_report.line)) for rank_report in first] == [
@@ -222,7 +228,7 @@ def test_watcher_reports_a_stack_and_delivers_sigterm(tmp_path: Path, rank: subp
     assert not command.inspect_ranks(with_stacks=False)
 
 
-def test_node_without_a_watcher_counts_as_working(folder: Path) -> None:
+def test_remote_ranks_without_node_watcher_count_as_active_in_stall_detection(folder: Path) -> None:
     command = command_in(folder)
     assert [command.inspect_ranks()[0].works for _ in range(2)] == [1, 2]
 

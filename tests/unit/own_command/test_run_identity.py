@@ -26,7 +26,7 @@ from launcher.run import Outputs
         (["python train.py 1"], ["python repair.py", "python train.py 2"], ["tft-5-2", "tft-5"]),
     ],
 )
-def test_requeued_command_claims_the_most_similar_run(
+def test_requeued_launcher_run_reuses_run_with_most_similar_command_line(
     tmp_path: Path, before: list[str], after: list[str], expected: list[str]
 ) -> None:
     outputs = Outputs(tmp_path)
@@ -35,7 +35,9 @@ def test_requeued_command_claims_the_most_similar_run(
     assert [claim_run(outputs, "5", line.split(), "1").name for line in after] == expected
 
 
-def test_outputs_default_to_the_submit_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_launcher_run_outputs_default_to_slurm_submit_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     code, default = tmp_path / "code", Path("outputs")
     code.mkdir()
     monkeypatch.chdir(code)

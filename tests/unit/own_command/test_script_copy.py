@@ -20,7 +20,7 @@ from launcher.run import RunDir
         ("env A=1 bash job.sh a b", "", "job.sh job.sh a b h"),
     ],
 )
-def test_script_copy_behaves_like_the_original(
+def test_saved_copy_of_shell_script_sees_original_path_arguments_and_options(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, shebang: str, expected: str
 ) -> None:
     """The copy sees the original's path, arguments and shell options."""

@@ -37,7 +37,9 @@ def clean_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., N
     return record_and_clean_up
 
 
-def test_only_files_left_by_killed_ranks_are_removed(clean_up: Callable[..., None], tmp_path: Path) -> None:
+def test_stale_file_cleanup_removes_only_files_left_by_killed_ranks(
+    clean_up: Callable[..., None], tmp_path: Path
+) -> None:
     lock, index = tmp_path / "lock", tmp_path / "memory" / "index"
     lock.touch()
     index.write_text("text")
@@ -57,7 +59,9 @@ def test_only_files_left_by_killed_ranks_are_removed(clean_up: Callable[..., Non
     assert not lock.exists(), "a rendezvous file is always removed"
 
 
-def test_existing_folder_is_kept_even_if_the_script_rejects_it(clean_up: Callable[..., None], tmp_path: Path) -> None:
+def test_stale_file_cleanup_keeps_directory_even_after_file_exists_error(
+    clean_up: Callable[..., None], tmp_path: Path
+) -> None:
     (results := tmp_path / "results").mkdir()
     (tmp_path / "0.2" / "0.log").write_text(f"FileExistsError: [Errno 17] File exists: '{results}'\n")
     clean_up(results)

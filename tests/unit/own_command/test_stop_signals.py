@@ -24,7 +24,7 @@ def run_script(folder: Path, script: str, **env: str) -> int:
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM])
-def test_handled_signal_is_recorded_without_torch(tmp_path: Path, number: signal.Signals) -> None:
+def test_stop_signal_handled_by_user_script_is_recorded_without_torch(tmp_path: Path, number: signal.Signals) -> None:
     before = time.time()
     assert run_script(tmp_path, HANDLER_SCRIPT.format(number)) == 99
     stop_signal = latest_stop_signal(tmp_path)
@@ -33,7 +33,7 @@ def test_handled_signal_is_recorded_without_torch(tmp_path: Path, number: signal
     assert before <= stop_signal.t <= time.time()
 
 
-def test_script_sees_its_own_handlers_and_no_launcher_module(tmp_path: Path) -> None:
+def test_stop_signal_hook_is_invisible_to_user_script(tmp_path: Path) -> None:
     script = """
 import signal, sys
 assert signal.signal(signal.SIGUSR1, print) is signal.SIG_DFL
@@ -47,12 +47,14 @@ signal.raise_signal(signal.SIGUSR2)
     assert latest_stop_signal(tmp_path) is None
 
 
-def test_handler_runs_if_the_record_cannot_be_written(tmp_path: Path) -> None:
+def test_user_signal_handler_runs_even_if_stop_signal_cannot_be_recorded(tmp_path: Path) -> None:
     assert run_script(tmp_path / "missing", HANDLER_SCRIPT.format(signal.SIGUSR1)) == 99
 
 
 @pytest.mark.parametrize(("number", "is_stop_signal"), [(signal.SIGTERM, False), (signal.SIGUSR1, True)])
-def test_sigterm_in_a_child_process_is_ignored(tmp_path: Path, number: int, is_stop_signal: bool) -> None:
+def test_sigusr1_but_not_sigterm_handled_in_child_process_counts_as_stop_signal(
+    tmp_path: Path, number: int, is_stop_signal: bool
+) -> None:
     """torchrun sends SIGTERM to the surviving ranks after a failure."""
     script = (
         f"import subprocess, sys; sys.exit(subprocess.call([sys.executable, '-c', {HANDLER_SCRIPT.format(number)!r}]))"
@@ -61,7 +63,7 @@ def test_sigterm_in_a_child_process_is_ignored(tmp_path: Path, number: int, is_s
     assert bool(latest_stop_signal(tmp_path)) is is_stop_signal
 
 
-def test_sigterm_counts_only_if_every_task_handled_it(tmp_path: Path) -> None:
+def test_sigterm_counts_as_stop_signal_only_if_every_srun_task_handled_it(tmp_path: Path) -> None:
     """`srun --kill-on-bad-exit` sends SIGTERM to the surviving tasks after a failure."""
     for task, is_stop_signal in (("0", False), ("1", True)):
         run_script(tmp_path, HANDLER_SCRIPT.format(signal.SIGTERM), SLURM_PROCID=task, SLURM_STEP_NUM_TASKS="2")

@@ -45,24 +45,24 @@ def test_guardian_takes_no_action_for_healthy_run() -> None:
 # -- Pending tasks ---------------------------------------------------------------------------
 
 
-def test_start_now_skips_requeue_delay_shortly_after_previous_attempt_exits() -> None:
+def test_guardian_skips_requeue_delay_a_few_seconds_after_previous_attempt_exits() -> None:
     assert guardian_actions(state_after_sigterm(), 113.0, REQUEUED_TASK) == [], (
         "the node may still be killing the task, and would kill the new attempt too"
     )
     assert guardian_actions(state_after_sigterm(), 116.0, REQUEUED_TASK) == [("start_now", 1)]
 
 
-def test_start_now_does_not_wait_for_previous_attempt_on_down_node() -> None:
+def test_guardian_starts_requeued_task_immediately_if_previous_node_is_down() -> None:
     assert guardian_actions(state_after_sigterm(), 113.0, REQUEUED_TASK, nodes=slurm_nodes(3, w1="down")) == [
         ("start_now", 1)
     ]
 
 
-def test_start_now_does_not_wait_after_voluntary_exit() -> None:
+def test_guardian_starts_requeued_task_immediately_after_voluntary_exit() -> None:
     assert guardian_actions(state_after_sigterm("its time limit is near"), 113.0, REQUEUED_TASK) == [("start_now", 1)]
 
 
-def test_start_now_waits_for_kill_wait_after_unconfirmed_exit() -> None:
+def test_guardian_starts_requeued_task_only_after_kill_wait_if_exit_is_unconfirmed() -> None:
     assert guardian_actions(state_with_silent_group(), 111.0 + KILL_WAIT_SECONDS, REQUEUED_TASK) == []
     assert guardian_actions(state_with_silent_group(), 113.0 + KILL_WAIT_SECONDS, REQUEUED_TASK) == [("start_now", 1)]
 
@@ -75,7 +75,7 @@ def test_guardian_does_not_release_task_held_by_user() -> None:
     assert guardian_actions(state_after_sigterm(), 116.0, array_task(1, "PENDING", "JobHeldUser")) == []
 
 
-def test_guardian_does_not_expedite_first_attempt() -> None:
+def test_guardian_does_not_skip_start_delay_of_task_that_never_ran() -> None:
     assert guardian_actions(RunState(2), 116.0, REQUEUED_TASK) == []
 
 
@@ -275,7 +275,7 @@ def test_guardian_requeues_task_stuck_in_running_after_exit() -> None:
     ]
 
 
-def test_guardian_allows_start_timeout_for_slow_prolog() -> None:
+def test_guardian_requeues_task_in_slow_prolog_only_after_start_timeout() -> None:
     """Slurm already reports the task as running during its Prolog."""
     started_task = replace(RUNNING_TASKS[1], start=slurm_time(120.0))
     assert guardian_actions(state_after_sigterm(), 120.0 + GROUP_START_TIMEOUT_SECONDS, started_task) == []
@@ -449,7 +449,7 @@ def test_guardian_does_not_restart_starting_group_that_loads_checkpoint() -> Non
     assert guardian_actions(state, after_timeout, RUNNING_TASKS[1]) == []
 
 
-def test_start_timeout_does_not_apply_to_script_without_torchft() -> None:
+def test_guardian_start_timeout_does_not_apply_to_script_without_torchft() -> None:
     state = with_manifest(RunState(1), script="my_train.py")
     add_event(state, 100.0, "launch", 0, attempt=1, host="w1")
     after_timeout = 100.0 + GROUP_START_TIMEOUT_SECONDS + 1
@@ -504,7 +504,7 @@ def test_guardian_moves_group_off_node_on_user_request() -> None:
     assert guardian_actions(state, 112.0, *RUNNING_TASKS) == [("move", 1)]
 
 
-def test_extra_group_pending_for_idle_node_does_not_block_moves() -> None:
+def test_extra_group_pending_for_idle_node_does_not_block_moving_another_group() -> None:
     """The extra group has the lowest priority in the queue."""
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
@@ -520,7 +520,7 @@ def test_guardian_does_not_repeat_move_if_group_restarted_on_same_node() -> None
     assert guardian_actions(state, 115.0, *RUNNING_TASKS) == []
 
 
-def test_move_request_stays_in_effect_after_restart_in_place() -> None:
+def test_request_to_move_off_node_stays_in_effect_after_restart_in_place() -> None:
     """After the crash, the launcher restarted the group on the same node."""
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
@@ -540,7 +540,7 @@ def test_guardian_moves_group_only_for_xid_that_signals_failing_gpu_memory(
     assert guardian_actions(state, 117.0, *RUNNING_TASKS) == expected
 
 
-def test_cancelled_group_does_not_block_moves() -> None:
+def test_cancelled_group_does_not_block_moving_another_group_off_drained_node() -> None:
     state = training_state(3)
     add_event(state, 111.0, "exit", 2, attempt=1, code=143, reason="was stopped by SIGTERM")
     add_quorum(state, 112.0, 0, 1, step=20)

@@ -28,7 +28,7 @@ def test_guardian_lets_heal_last_for_hours_while_it_reports_progress() -> None:
     assert guardian_actions(state, 7250.0 + 3 * FIRST_STEP_TIMEOUT_SECONDS, *TASKS, waiting=waiting) == [("restart", 1)]
 
 
-def test_backoff_extends_the_start_timeout() -> None:
+def test_announced_backoff_of_starting_group_extends_guardian_start_timeout() -> None:
     state = state_after_crash()
     add_event(state, 120.0, "launch", 1, attempt=2, host="w1")
     add_event(state, 130.0, "busy", 1, rank=0, attempt=2, what="backoff", seconds=5000)

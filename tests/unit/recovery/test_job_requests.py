@@ -50,7 +50,7 @@ def test_scontrol_fields_convert_to_sbatch_flags(fields: dict[str, str], expecte
     assert sbatch_flags(fields) == [*expected, "--gpus-per-node="]
 
 
-def test_current_job_requests_override_submitted_sbatch_flags() -> None:
+def test_current_slurm_job_fields_override_originally_submitted_sbatch_flags() -> None:
     submitted = ["--time=4:00:00", "--partition=a,b", "--mem-per-cpu=1G", "--gres=gpu:8", "--no-kill", "--constraint=x"]
     job = {"TimeLimit": "02:00:00", "Partition": "b", "Reservation": "team", "MinMemoryNode": "0"}
     assert with_current_requests(submitted, {**job, "TresPerNode": "gres/gpu:8"}, "") == [
@@ -59,5 +59,5 @@ def test_current_job_requests_override_submitted_sbatch_flags() -> None:
     ]
 
 
-def test_reservation_removed_from_job_is_overridden_in_its_script() -> None:
+def test_reservation_removed_from_job_is_cleared_despite_sbatch_line_in_script() -> None:
     assert "--reservation=" in with_current_requests([], {}, "#SBATCH --reservation=team\n")

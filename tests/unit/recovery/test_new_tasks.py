@@ -48,7 +48,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return cluster
 
 
-def test_replacements_for_plain_sbatch_share_one_array_and_keep_time_limit_signal(
+def test_replacement_tasks_of_plain_sbatch_share_one_array_and_keep_time_limit_signal(
     run: RunDir, cluster: Cluster
 ) -> None:
     submit_replacements(run, [1, 2], ENV, ["w1", "w2"], on_idle_nodes=False)
@@ -58,7 +58,7 @@ def test_replacements_for_plain_sbatch_share_one_array_and_keep_time_limit_signa
     assert cluster.tasks[-1].env == {"MY_TOKEN": "secret", "TFT_TIME_LIMIT_NOTICE": "1800", "TFT_RUN": "tft-50"}
 
 
-def test_each_replacement_keeps_updated_requests_of_its_task(run: RunDir, cluster: Cluster) -> None:
+def test_each_replacement_task_inherits_current_time_limit_of_task_it_replaces(run: RunDir, cluster: Cluster) -> None:
     cluster.tasks[2].fields["TimeLimit"] = "01:00:00"
     submit_replacements(run, [1, 2], ENV, [], on_idle_nodes=False)
     assert [(task.name, task.fields["TimeLimit"]) for task in cluster.tasks[3:]] == [
@@ -68,7 +68,7 @@ def test_each_replacement_keeps_updated_requests_of_its_task(run: RunDir, cluste
 
 
 @pytest.mark.parametrize("on_idle_nodes", [False, True])
-def test_replacement_uses_recorded_sbatch_flags_except_those_that_delay_start(
+def test_replacement_task_uses_recorded_sbatch_flags_except_those_that_delay_start(
     run: RunDir, cluster: Cluster, on_idle_nodes: bool
 ) -> None:
     flags = ["--array=0-2", "--hold", "--begin=22:00", "--dependency=afterok:1", "--time=9", "--no-kill"]

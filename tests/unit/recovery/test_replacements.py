@@ -114,7 +114,7 @@ def test_old_task_is_cancelled_only_after_the_replacement_has_launched(task: str
     ), "it is already cancelled"
 
 
-def test_guardian_waits_for_replacement_with_long_prolog() -> None:
+def test_guardian_waits_for_replacement_task_with_long_prolog() -> None:
     state = state_after_replacement()
     add_event(state, 140.0, "action", 1, attempt=1, action="restart", why="silent")
     slurm = ClusterStatus(800.0, [PEER_TASK, with_duplicate(NEW_TASK, OLD_TASK)], slurm_nodes(3))
@@ -139,7 +139,7 @@ def test_requeued_task_is_replaced_if_its_node_is_silent_or_hangs() -> None:
     assert decide(state_after_takeover(), 150.0, with_duplicate(NEW_TASK, completing(150))) == ["cancel 60_1"]
 
 
-def test_held_task_is_not_replaced() -> None:
+def test_guardian_does_not_replace_task_held_in_slurm() -> None:
     held = replace(completing(900), has_hold=True)
     assert decide(state_after_sigterm(), 900.0, held, nodes=slurm_nodes(3, w1="comp*")) == []
     assert decide(state_after_probe(), 139.0, replace(OLD_TASK, has_hold=True)) == []
@@ -151,11 +151,11 @@ def test_task_that_was_cancelled_during_its_prolog_is_not_replaced() -> None:
     assert decide(state_after_sigterm(next="requeued"), 145.0, task, nodes=slurm_nodes(3, w1="comp*")) == []
 
 
-def test_cancelled_replacement_is_not_submitted_again() -> None:
+def test_cancelled_replacement_task_is_not_submitted_again() -> None:
     assert decide(state_after_replacement(), 220.0, OLD_TASK) == []
 
 
-def test_attempt_that_recovered_is_replaced_again_after_its_next_loss() -> None:
+def test_task_that_rejoined_gets_another_replacement_if_its_node_goes_silent_again() -> None:
     state = rejoin(state_after_replacement(), 200.0)
     add_quorum(state, 210.0, 0, step=21)
     add_commits(state, 210.5, 21, 0, 1, committed=False)
@@ -163,7 +163,7 @@ def test_attempt_that_recovered_is_replaced_again_after_its_next_loss() -> None:
     assert decide(state, 240.0, with_duplicate(OLD_TASK, cancelled(QUEUED_TASK, 202))) == ["submit 60_1"]
 
 
-def test_unconfirmed_replacement_is_reported_and_not_submitted_again() -> None:
+def test_unconfirmed_replacement_task_is_resubmitted_only_if_absent_from_queue() -> None:
     state = state_after_probe()
     assert add_event(state, 138.9, "action", 1, attempt=1, action="submit", why="", exclude=["w1"]) == ""
     assert decide(state, 220.0, OLD_TASK) == ["submit 60_1"]
@@ -188,13 +188,15 @@ def test_replacement_notice_warns_that_scancel_misses_new_job_id() -> None:
     ],
     ids=["failed Prolog", "requeue limit", "requeue delay", "failed", "second dead node"],
 )
-def test_replacement_is_recovered_while_the_old_task_is_still_running(replacement: Job, expected: str) -> None:
+def test_guardian_recovers_held_or_failed_replacement_task_while_old_task_still_runs(
+    replacement: Job, expected: str
+) -> None:
     assert decide(
         state_after_replacement(), 220.0, with_duplicate(OLD_TASK, replacement), nodes=slurm_nodes(5, w3="alloc*")
     ) == [expected]
 
 
-def test_replacement_drops_node_exclusions_that_leave_no_usable_node() -> None:
+def test_queued_replacement_task_drops_node_exclusions_that_leave_no_usable_node() -> None:
     state = state_after_replacement()
     state.avoided_nodes["w2"] = 100.0
     state.groups[1].excluded_nodes = ["w1", "w2"]
@@ -206,7 +208,7 @@ def test_replacement_drops_node_exclusions_that_leave_no_usable_node() -> None:
     assert decide(state, 220.0, with_duplicate(OLD_TASK, blocked), nodes=slurm_nodes(4, w3="down")) == ["start_now 7_1"]
 
 
-def test_failed_replacement_is_requeued_although_its_job_id_is_lower() -> None:
+def test_failed_replacement_task_is_requeued_even_if_old_task_has_higher_job_id() -> None:
     assert decide(
         state_after_takeover("7_1"), 200.0, with_duplicate(replace(NEW_TASK, state="FAILED"), cancelled(OLD_TASK, 147))
     ) == ["requeue 7_1"]
@@ -234,7 +236,7 @@ def test_failed_task_is_requeued_before_slurm_can_purge_it() -> None:
     "bad_nodes", [["w2", "w3"], ["w1", "w2", "w3"]], ids=["other nodes are bad", "its node is bad too"]
 )
 @pytest.mark.parametrize("is_completing", [False, True], ids=["unreachable", "completing"])
-def test_exclusions_leave_one_node_for_the_replacement(bad_nodes: list[str], is_completing: bool) -> None:
+def test_node_exclusions_leave_one_usable_node_for_replacement_task(bad_nodes: list[str], is_completing: bool) -> None:
     state, task = (
         (state_after_sigterm(next="requeued"), completing(145)) if is_completing else (state_after_probe(), OLD_TASK)
     )
@@ -247,7 +249,7 @@ def test_exclusions_leave_one_node_for_the_replacement(bad_nodes: list[str], is_
     assert {"w2", "w3"} - {*action.exclude} == {"w3"}
 
 
-def test_cancelled_predecessor_does_not_block_another_replacement() -> None:
+def test_stuck_replacement_task_is_replaced_while_cancelled_old_task_is_completing() -> None:
     state = state_after_takeover("7_1")
     add_event(state, 147.0, "exit", 1, attempt=2, code=1, reason="crashed", next="requeued")
     assert decide(state, 500.0, with_duplicate(completing(500, NEW_TASK), replace(OLD_TASK, state="COMPLETING"))) == [
@@ -266,7 +268,7 @@ def test_completing_task_of_command_without_torchft_is_reported_but_not_replaced
     assert "task_completing" in [finding.kind for finding in findings]
 
 
-def test_scancel_of_the_array_stops_the_replacements_with_a_save() -> None:
+def test_scancel_of_original_array_makes_guardian_stop_replacement_tasks() -> None:
     assert decide(state_after_takeover(), 205.0, NEW_TASK, peer=cancelled(PEER_TASK, 200)) == [], (
         "a resize event may still arrive"
     )
@@ -279,7 +281,7 @@ def test_scancel_of_the_array_stops_the_replacements_with_a_save() -> None:
     assert decide(scaled, 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 200)) == [], "the user submitted that task"
 
 
-def test_task_that_was_cancelled_earlier_does_not_stop_the_run() -> None:
+def test_task_cancelled_before_replacement_launched_does_not_stop_run() -> None:
     assert decide(state_after_takeover(), 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 120)) == []
     state = state_after_replacement()
     add_event(state, 141.0, "task_ended", 0)
@@ -287,7 +289,7 @@ def test_task_that_was_cancelled_earlier_does_not_stop_the_run() -> None:
     assert decide(state, 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 140)) == []
 
 
-def test_scaling_down_and_up_does_not_stop_the_run() -> None:
+def test_task_cancelled_by_scale_down_does_not_stop_run_with_replacement_task() -> None:
     state = with_manifest(training_state(), array_job_id=60)
     add_event(state, 139.0, "action", 0, attempt=1, action="replace", why="w0 is unreachable")
     add_event(state, 146.0, "launch", 0, attempt=2, host="w2", task="7_0")
@@ -302,7 +304,7 @@ def test_queued_tasks_of_a_cancelled_run_are_cancelled() -> None:
     assert decide(state, 151.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == ["cancel 7_1"]
 
 
-def test_pending_replacement_is_cancelled_when_the_run_finishes() -> None:
+def test_pending_replacement_task_is_cancelled_when_run_finishes() -> None:
     state = state_after_replacement()
     add_event(state, 150.0, "exit", 0, attempt=1, code=0, finished=True)
     assert decide(state, 151.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == ["cancel 7_1"]
@@ -330,12 +332,12 @@ def test_node_that_was_cut_off_for_20_seconds_keeps_its_task() -> None:
     assert decide(rejoin(state_with_silent_group(), 131.0), 140.0, OLD_TASK) == []
 
 
-def test_nothing_is_replaced_while_the_lighthouse_is_unreachable() -> None:
+def test_guardian_replaces_no_task_while_lighthouse_is_unreachable() -> None:
     assert decide(state_after_probe(), 200.0, OLD_TASK, lighthouse="No route to host") == []
 
 
 @pytest.mark.parametrize("stall", [{"may_lack_events": True}, {"read_errors": {"a log": "stale file handle"}}])
-def test_nothing_is_replaced_while_the_file_system_stalls(stall: dict[str, Any]) -> None:
+def test_guardian_replaces_no_task_while_file_system_stalls(stall: dict[str, Any]) -> None:
     assert decide(state_after_probe(), 200.0, OLD_TASK, **stall) == []
 
 
@@ -363,7 +365,7 @@ def run_guardian_once(run: RunDir, fake_run: FakeRun, state: RunState, excluded:
     ("replies", "is_unreachable"),
     [({0: True}, True), ({0: True, 1: False}, True), ({0: True, 1: True}, False), ({}, False), ({0: False}, False)],
 )
-def test_failed_probe_counts_only_if_a_peer_passes(
+def test_silent_launcher_counts_as_unreachable_only_if_a_peer_responds_to_probe(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, replies: dict[int, bool], is_unreachable: bool
 ) -> None:
     monkeypatch.setattr(mailbox, "query_groups", lambda *_: replies)
@@ -388,7 +390,7 @@ def test_old_task_is_not_cancelled_if_submit_limit_rejects_replacement(
     assert "scancel" not in [call[0] for call in fake_run.calls]
 
 
-def test_replacement_keeps_the_users_exclusions_but_not_expired_ones(
+def test_replacement_task_keeps_user_node_exclusions_but_not_expired_guardian_ones(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests = []

@@ -89,7 +89,7 @@ def test_same_error_on_two_nodes_gives_up_group(has_other_nodes: bool, expected:
     assert actions_until_given_up(fail, has_other_nodes=has_other_nodes) == expected
 
 
-def test_repeated_error_counts_only_if_consecutive_and_without_progress() -> None:
+def test_repeated_error_gives_up_group_only_if_consecutive_and_without_progress() -> None:
     def next_action(*mistakes: str, newest: int = 9) -> Next:
         failures = [
             failure_record(60.0 * number, step=0, newest=9, mistake=mistake) for number, mistake in enumerate(mistakes)
@@ -108,7 +108,7 @@ def test_step_that_always_fails_gives_up_group_after_one_requeue() -> None:
     assert actions == [Next.HERE] * 3 + [Next.ELSEWHERE, Next.NEVER]
 
 
-def test_failures_before_reaching_previous_step_use_all_requeues() -> None:
+def test_group_failing_before_its_previous_step_uses_all_requeues_before_giving_up() -> None:
     """The cause may be a network outage, but the number of retries is still limited."""
     actions = actions_until_given_up(
         lambda number, node: failure_record(number * 60.0, step=0 if number else 9, host=node)
@@ -142,7 +142,7 @@ def test_group_is_given_up_instead_of_requeued_if_run_never_trained() -> None:
     assert decision_after(*failures, run_has_trained=True).next is Next.ELSEWHERE
 
 
-def test_resumed_step_does_not_count_as_having_trained() -> None:
+def test_resumed_run_that_never_completes_a_step_is_given_up_not_requeued() -> None:
     failures = [failure_record(float(t), step=5000, newest=0) for t in range(4)]
     assert decision_after(*failures, run_has_trained=False).next is Next.NEVER
 

@@ -45,7 +45,7 @@ def exited_command(directory: Path, monkeypatch: pytest.MonkeyPatch, command: st
 
 
 @pytest.mark.parametrize(("command", "may_have_finished"), [("bash job.sh", True), ("python job.sh", False)])
-def test_failure_of_shell_script_may_come_after_finished_training(
+def test_failed_command_is_flagged_as_possibly_finished_only_if_it_is_a_shell_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, may_have_finished: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -369,7 +369,9 @@ def test_failing_group_is_requeued_if_other_groups_are_ready(
     assert group_events(run)[-1]["next"] == "requeued"
 
 
-def test_group_is_given_up_if_ready_groups_also_failed(run_launcher: Callable[..., int], run: RunDir) -> None:
+def test_crashing_group_is_given_up_not_requeued_if_its_ready_peer_also_crashed(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
     launcher_log.record_event(run.events(0), ReadyEvent(), replica=0)
     failed = restarts.FailureRecord(t=time.time(), host="w0", cause=Cause.CRASH, step=0, newest=0, next=Next.HERE)
     mailbox.claim_next_attempt(run.lease_dir(0), "w0")
@@ -465,7 +467,7 @@ def test_failed_health_check_requeues_group(
     assert run_launcher(TFT_REQUEUES="0") == 1
 
 
-def test_steps_of_attempt_without_failure_count_as_progress(
+def test_failure_record_counts_steps_of_earlier_clean_attempt_as_progress(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise requeues that are weeks apart would add up until the group is given up."""
@@ -585,7 +587,7 @@ def test_command_near_time_limit_leaves_after_next_checkpoint(
 
 
 @pytest.mark.parametrize(("lighthouse", "expected_requests"), [("", ["leave"]), ("http://login:29510", [])])
-def test_leave_request_reaches_all_nodes_only_without_torchft(
+def test_leave_request_is_sent_to_all_nodes_only_for_command_without_torchft(
     run_launcher: Callable[..., int], run: RunDir, lighthouse: str, expected_requests: list[str]
 ) -> None:
     """Without torchft, the ranks save collectively, so a rank that missed the signal would block the others."""
@@ -599,7 +601,7 @@ def test_leave_request_reaches_all_nodes_only_without_torchft(
 
 
 @pytest.mark.parametrize("wait_target", [WaitTarget.NOTHING, WaitTarget.SOMETHING])
-def test_rank_that_does_not_exit_is_reported_only_if_it_is_waiting(
+def test_rank_that_outlives_its_finished_peers_is_reported_only_if_blocked(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, wait_target: WaitTarget
 ) -> None:
     """A busy rank may be uploading a model."""
@@ -644,7 +646,9 @@ def test_sigterm_stops_group_between_steps(run_launcher: Callable[..., int], run
     assert group_events(run)[0]["reason"] == "was stopped by SIGTERM"
 
 
-def test_superseded_attempt_is_fenced(run_launcher: Callable[..., int], run: RunDir) -> None:
+def test_attempt_superseded_by_newer_one_exits_as_fenced_without_finishing_run(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
     def replaced(ranks: FakeRanks) -> None:
         if mailbox.latest_attempt(run.lease_dir(1)) == 1:
             mailbox.claim_next_attempt(run.lease_dir(1), "elsewhere")

@@ -61,7 +61,7 @@ def leave_requests() -> Iterator[LeaveRequests]:
         (signal.SIGUSR2, TIME_IS_UP, LEAVE_TIMEOUT_SECONDS),
     ],
 )
-def test_signal_determines_leave_reason_and_timeout(
+def test_signal_sent_to_launcher_determines_group_leave_reason_and_timeout(
     leave_requests: LeaveRequests, number: int, reason: str, timeout: float
 ) -> None:
     assert leave_requests.leave_reason() == ""
@@ -81,7 +81,7 @@ def test_earlier_time_limit_notice_gives_longer_leave_timeout() -> None:
         assert requests.leave_timeout() == pytest.approx(timeout)
 
 
-def test_sigterm_exits_immediately_if_no_ranks_are_running(leave_requests: LeaveRequests) -> None:
+def test_launcher_exits_immediately_on_sigterm_if_no_ranks_are_running(leave_requests: LeaveRequests) -> None:
     leave_requests.has_running_ranks = False
     with pytest.raises(SystemExit) as stop:
         signal.raise_signal(signal.SIGTERM)
@@ -102,7 +102,7 @@ def slurm_with_preemption(fake_run: FakeRun, kind: str, seconds: int) -> Slurm:
     return Slurm(fake_run)
 
 
-def test_preemption_listener_fires_when_its_step_gets_sigterm(
+def test_preemption_listener_fires_when_its_slurm_step_gets_sigterm(
     fake_run: FakeRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "srun").write_text(FAKE_SRUN)

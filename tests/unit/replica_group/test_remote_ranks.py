@@ -71,7 +71,7 @@ class DisconnectedRanks:
         return [Failure(reason="ConnectionError", t=1.0)]
 
 
-def test_root_cause_sorts_first_when_reported_late(
+def test_killed_remote_rank_is_listed_as_first_failure_even_if_reported_late(
     start_remote: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     report = '[{"reason": "rank 1 on w1 was killed by SIGKILL", "t": 2, "killed": true, "node": "w1"}]'
@@ -229,7 +229,7 @@ def test_inspection_marks_ranks_of_silent_node_as_unresponsive(
     ("ending", "is_inspected"),
     [(ExitInfo(), True), (ExitInfo(cause=Cause.HANG), True), (ExitInfo(cause=Cause.OUT_OF_MEMORY), False)],
 )
-def test_node_agent_saves_final_inspection_only_if_failure_may_be_hang(
+def test_node_agent_saves_rank_snapshots_after_failure_only_if_it_may_be_a_hang(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: ExitInfo, is_inspected: bool
 ) -> None:
     """A rank on the first node may have timed out, which this node sees only as lost connections."""

@@ -135,7 +135,7 @@ def test_recorded_node_failure_is_kept_when_group_returns_to_node(tmp_path: Path
     assert run.node_failures.read_text() == recorded
 
 
-def test_corrupt_node_failure_file_does_not_hide_other_files(outputs_with_failures: Outputs) -> None:
+def test_bad_node_is_listed_even_if_other_node_failure_files_are_corrupt(outputs_with_failures: Outputs) -> None:
     (outputs_with_failures.nodes / "tft-1.json").write_text('{"failures": [{"node": 1}]}')
     (outputs_with_failures.nodes / "tft-2.json").write_text("[")
     assert node_names(find_bad_nodes(outputs_with_failures, NOW)) == ["w1"]

@@ -28,7 +28,7 @@ def avoided(state: RunState, now: float, nodes: dict[str, Node], replica: int = 
     return nodes_to_avoid(snapshot, state.groups[replica])
 
 
-def test_unfit_nodes_are_avoided() -> None:
+def test_node_that_failed_health_check_is_excluded_for_its_group() -> None:
     assert avoided(state_after_sigterm("unfit node: the fan is off"), 116.0, slurm_nodes(3)) == ["w1"]
 
 
@@ -61,14 +61,14 @@ def test_run_in_reservation_counts_only_reserved_nodes_as_spares(
     assert nodes_to_avoid(snapshot, state.groups[1]) == expected
 
 
-def test_extra_group_in_another_partition_does_not_affect_exclusions() -> None:
+def test_extra_group_in_another_partition_does_not_affect_node_exclusions() -> None:
     state = state_after_sigterm("unfit node: the fan is off")
     add_event(state, 113.0, "launch", 2, attempt=1, host="idle")
     other_nodes = {"idle": Node(name="idle", state="alloc", gpus=8, partitions=("preemptible",))}
     assert avoided(state, 116.0, slurm_nodes(3) | other_nodes) == ["w1"]
 
 
-def test_groups_that_share_a_node_need_fewer_nodes() -> None:
+def test_unfit_node_shared_by_all_groups_is_excluded_if_one_spare_node_exists() -> None:
     state = training_state(4, nodes=["w0"])
     with_manifest(state, method="ddp")
     add_event(state, 111.0, "exit", 3, attempt=1, code=1, reason="unfit node: GPU 3", next="requeued")
@@ -107,7 +107,7 @@ def test_requeued_command_without_peers_avoids_its_failed_node() -> None:
     assert avoided(state, 116.0, slurm_nodes(2), replica=0) == ["w0"]
 
 
-def test_node_is_not_avoided_if_no_other_group_was_training() -> None:
+def test_node_of_crashed_group_is_avoided_only_if_another_group_was_training() -> None:
     state = training_state()
     for replica in (0, 1):
         add_event(state, 111.0, "exit", replica, attempt=1, code=1, reason="CUDA out of memory", next="requeued")
@@ -141,7 +141,7 @@ def test_group_avoids_vacated_node_even_if_it_moved_long_after_request() -> None
 # -- losses by node --------------------------------------------------------------------------
 
 
-def test_losses_of_drills_do_not_count_against_a_node() -> None:
+def test_group_loss_caused_by_drill_does_not_count_against_its_node() -> None:
     state = training_state()
     add_event(state, 111.0, "drill", 1, does="kill a rank")
 

@@ -22,7 +22,9 @@ from tests.support.runs import MANIFEST
         ({"group_size": 1, "nodes_per_group": 2}, "launcher gpu-check"),
     ],
 )
-def test_fallback_suggests_next_simpler_configuration(manifest_fields: dict[str, Any], suggestion: str) -> None:
+def test_fallback_advice_after_hang_suggests_next_simpler_run_configuration(
+    manifest_fields: dict[str, Any], suggestion: str
+) -> None:
     assert suggestion in suggest_fallback(replace(MANIFEST, **manifest_fields), Cause.HANG)
 
 

@@ -174,7 +174,7 @@ def test_gpus_not_compared_finding_clears_after_all_groups_restart() -> None:
     assert diagnose(snapshot) == []
 
 
-def test_late_upload_is_reported_only_after_grace_period() -> None:
+def test_late_checkpoint_upload_is_reported_only_after_grace_period() -> None:
     snapshot = late_upload()
     (finding,) = diagnose(snapshot)
     assert "(steps 10): no room is left. The upload is retried" in finding.message
@@ -225,7 +225,7 @@ def test_ended_early_is_not_reported_if_some_groups_reached_last_step() -> None:
     assert diagnose(snapshot_of(state, has_ended=True)) == []
 
 
-def test_ended_early_is_delayed_while_guardian_may_requeue_tasks() -> None:
+def test_ended_early_finding_is_delayed_while_guardian_may_requeue_tasks() -> None:
     state = training_state()
     failed = ClusterStatus(1.0, [array_task(0, "FAILED"), array_task(1, "FAILED")])
     since = max(group.since for group in state.groups.values())
@@ -285,7 +285,7 @@ def test_quorum_stalled_is_not_reported_while_groups_gather_for_first_step() -> 
     assert [finding.kind for finding in diagnose(Snapshot(state=state, now=900.0))] == ["quorum_stalled"]
 
 
-def test_quorum_stalled_allows_long_second_step() -> None:
+def test_quorum_stalled_finding_waits_longer_before_step_time_is_measured() -> None:
     """The step time has not been measured yet, and may be several minutes."""
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0, 1)

@@ -65,7 +65,7 @@ def test_rollback_advice_goes_back_to_start_of_gradual_loss_rise() -> None:
     assert "checkpoint/step-300 " in finding_message(state_with_loss_spike(ramp=[3.2] * 6), "loss_jump", [300, 400])
 
 
-def test_repeated_failures_before_the_first_save_advise_a_resume() -> None:
+def test_step_fails_finding_advises_resume_if_resumed_run_fails_before_first_save() -> None:
     state = with_manifest(training_state(), run="tft-77", extra_args=RESUME_FLAGS)
     for _ in range(3):
         add_event(state, 111, "exit", 1, attempt=1, code=1, reason="ValueError")
@@ -74,7 +74,7 @@ def test_repeated_failures_before_the_first_save_advise_a_resume() -> None:
     )
 
 
-def test_missing_permanent_checkpoint_is_reported() -> None:
+def test_skipped_keep_every_checkpoint_produces_checkpoint_missing_finding() -> None:
     state = with_manifest(training_state(), keep_every=5, extra_args=RESUME_FLAGS)
     for step in 10, 12:
         add_event(state, 111, "checkpoint", 0, step=step, problem="")
@@ -102,7 +102,7 @@ def test_retention_keeps_one_held_checkpoint_until_hold_expires(tmp_path: Path) 
     assert removable() == [10, 20, 30]
 
 
-def test_guardian_holds_checkpoint_before_loss_spike(run: RunDir, fake_run: FakeRun) -> None:
+def test_guardian_protects_last_checkpoint_before_loss_spike_from_pruning(run: RunDir, fake_run: FakeRun) -> None:
     for step in 300, 400, 500, 600:
         write_checkpoint(run.checkpoints / f"step-{step}")
     with (

@@ -112,7 +112,7 @@ CAUSES: dict[str, tuple[Change, str]] = {
 
 
 @pytest.mark.parametrize("cause", CAUSES)
-def test_slowdown_finding_names_cause_and_node_for_every_seed(cause: str) -> None:
+def test_slowdown_finding_names_cause_and_node_in_simulated_runs(cause: str) -> None:
     change, message = CAUSES[cause]
     for seed in range(10):
         training = SimulatedRun(seed=seed)
@@ -200,7 +200,7 @@ def test_slow_checkpoint_saves_are_reported_only_if_costly(seconds: float) -> No
     assert not save(training, 2, 0.5)
 
 
-def test_files_saved_after_same_step_count_as_one_checkpoint() -> None:
+def test_slow_save_finding_counts_files_saved_after_same_step_as_one_checkpoint() -> None:
     """The transformers Trainer saves the weights in several files, followed by three tiny files."""
     training = SimulatedRun()
     for _ in range(5):

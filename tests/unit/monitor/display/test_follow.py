@@ -73,7 +73,7 @@ def test_monitor_ends_immediately_when_local_run_has_no_processes(
     assert follow(ended_run, fake_run)[0] == CriticalError.exit_code
 
 
-def test_ended_early_is_published_even_if_last_event_is_old(
+def test_monitor_publishes_ended_early_finding_even_if_last_event_is_old(
     ended_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All groups may have been waiting in Slurm's queue since that event."""
@@ -187,7 +187,7 @@ def test_wait_for_run_start_reports_running_tasks_as_starting(
 
 
 @pytest.mark.parametrize(("width", "height"), [(120, 24), (200, 50)])
-def test_screen_with_64_groups_fits_terminal(recorded_run: RunDir, width: int, height: int) -> None:
+def test_monitor_screen_with_64_groups_fits_terminal(recorded_run: RunDir, width: int, height: int) -> None:
     """The groups that are training share one row."""
     with Watcher.for_run(recorded_run) as watcher:
         watcher.poll(final=True)

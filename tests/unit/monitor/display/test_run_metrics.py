@@ -60,7 +60,7 @@ def test_status_line_shows_speed_time_left_validation_and_epochs() -> None:
     )
 
 
-def test_speed_of_script_is_shown_in_steps() -> None:
+def test_status_shows_speed_in_steps_if_tokens_per_step_is_unknown() -> None:
     """The number of tokens per step is unknown for a script."""
     for seconds, expected in (0.25, "4 steps/s"), (2.0, "2 s/step"):
         state = with_manifest(training_state(1, seconds), tokens_per_step=0)
@@ -91,7 +91,7 @@ def test_step_time_breakdown_attributes_wait_for_slow_reader_to_reading(monkeypa
     assert line.endswith("2 s per step (compute 62%, read 12%, exchange 12%, wait 12%)")
 
 
-def test_exported_metrics_name_validation_loss_by_dataset_only_if_several() -> None:
+def test_exported_validation_loss_is_named_by_dataset_only_if_there_are_several() -> None:
     state = state_with_data()
     assert run_metrics.exported_metrics(state, [])["epochs"] == 1.0
     assert "validation_loss" not in run_metrics.exported_metrics(state, [])
@@ -103,7 +103,7 @@ def test_exported_metrics_name_validation_loss_by_dataset_only_if_several() -> N
     assert run_metrics.exported_metrics(state, [])["validation_loss_data_my_text"] == 3.0
 
 
-def test_nan_and_infinite_losses_become_null_in_json() -> None:
+def test_nan_and_infinite_losses_become_null_in_monitor_json() -> None:
     state = RunState(1)
     state.progress.record_loss(7, math.nan)
     state.progress.validation["c4"] = 7, math.inf

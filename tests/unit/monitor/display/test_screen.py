@@ -146,7 +146,7 @@ def test_stalled_run_is_not_shown_as_training_if_slurm_is_unreachable() -> None:
     assert "TRAINING" not in "".join(render_plain_text(snapshot, []))
 
 
-def test_run_is_healthy_during_long_checkpoint_save() -> None:
+def test_status_verdict_stays_healthy_during_long_checkpoint_save() -> None:
     state = trained()
     add_event(state, START + 180, "busy", 0, what="checkpoint", seconds=600)
     assert judge(observe(state, 500), []).health is Health.HEALTHY
@@ -193,7 +193,7 @@ def test_guardian_on_another_host_is_detected_by_its_heartbeat(run: RunDir, monk
         assert is_guardian_running(run) is None
 
 
-def test_screen_shows_count_of_omitted_findings() -> None:
+def test_status_screen_shows_count_of_omitted_findings() -> None:
     findings = [Finding(kind="test", severity="warning", message="a problem")] * (MAX_FINDINGS_SHOWN + 2)
     snapshot = Snapshot(state=RunState(1), now=0.0)
     assert any("and 2 more" in line for line in render_plain_text(snapshot, findings))

@@ -34,14 +34,14 @@ def test_group_loss_triggers_alert() -> None:
     assert alert_messages(state_with_lost_group()) == ["replica 1 on w1 is lost: node down"]
 
 
-def test_loss_alert_waits_for_cause_until_timeout() -> None:
+def test_group_loss_alert_waits_for_cause_until_timeout() -> None:
     assert alert_messages(state_with_lost_group(cause=None)) == []
     assert alert_messages(state_with_lost_group(cause=None, seconds_ago=CAUSE_TIMEOUT_SECONDS + 5)) == [
         "replica 1 on w1 is lost: unknown"
     ]
 
 
-def test_recovered_or_old_loss_triggers_no_alert() -> None:
+def test_recovered_or_old_group_loss_triggers_no_alert() -> None:
     state = state_with_lost_group()
     state.incidents[0].recovered_at = time.time()
     assert alert_messages(state) == []
@@ -54,7 +54,7 @@ def test_planned_move_triggers_no_alert_and_is_no_incident() -> None:
     assert exported_metrics(state, [])["incidents"] == 0
 
 
-def test_wandb_gets_alerts_only_for_new_losses_and_critical_findings(
+def test_wandb_gets_alerts_only_for_new_group_losses_and_critical_findings(
     recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[str] = []
@@ -71,7 +71,7 @@ def test_wandb_gets_alerts_only_for_new_losses_and_critical_findings(
     assert sent == [*["tft-5183502: loss_nan"] * 2, "tft-5183502: replica 1 is lost"]
 
 
-def test_alerts_of_same_kind_have_distinct_titles() -> None:
+def test_wandb_alerts_of_same_kind_have_distinct_titles() -> None:
     """W&B sends each title at most once in ten minutes, and limits it to 63 characters."""
     alerts = [critical(kind="loss_nan", replica=replica, message="") for replica in (1, 2)]
     folder = "/shared/home/somebody/llama/outputs/torchft/tft-5183502"

@@ -27,7 +27,7 @@ def event_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "a_0.events.jsonl"
 
 
-def test_missing_log_file_is_reported_until_it_appears(event_file: Path) -> None:
+def test_watcher_reports_read_error_for_missing_log_until_it_appears(event_file: Path) -> None:
     with Watcher.for_log_files(None, [event_file]) as watcher:
         watcher.poll(final=True)
         assert watcher.read_errors == {str(event_file): "No such file or directory"}
@@ -83,7 +83,7 @@ def test_status_reports_log_without_torchft_output_as_blind(tmp_path: Path, is_l
     assert "the file contains no torchft output" in "\n".join(output)
 
 
-def test_additional_log_without_torchft_output_is_accepted(tmp_path: Path) -> None:
+def test_status_accepts_log_without_torchft_output_if_another_log_has_some(tmp_path: Path) -> None:
     log = tmp_path / "some.log"
     log.write_text("INFO torchft.manager: starting\n")
     errors = tmp_path / "errors.log"

@@ -54,7 +54,7 @@ def test_log_collector_prefixes_do_not_change_status(
     assert status_from_logs(*copies) == reference_status
 
 
-def test_line_without_timestamp_inherits_timestamp_of_its_prefix() -> None:
+def test_log_line_without_timestamp_inherits_timestamp_of_log_collector_prefix() -> None:
     strip = PrefixStripper(NOW)
     assert strip(b"2026-05-18T16:04:20.500Z stderr F MemoryError\n") == b"2026-05-18T16:04:20.500Z MemoryError\n"
     assert PrefixStripper(NOW)(b"Nov  2 15:20:41 w app[1]: x\n") == b"2026-11-02T15:20:41 x\n"
@@ -83,12 +83,12 @@ def test_process_name_prefix_is_stripped_from_exception_line(name: str) -> None:
     assert strip(later + log[2]) == log[2]
 
 
-def test_word_before_timestamp_is_not_mistaken_for_prefix() -> None:
+def test_word_before_timestamp_is_not_stripped_as_log_collector_prefix() -> None:
     log = b"TimeoutError: 2026-05-18 16:04:20 is over\n[titan] 2026-05-18 16:04:20,500 - root - INFO - step: 1\n"
     assert PrefixStripper(NOW)(log) == log
 
 
-def test_line_split_by_container_runtime_is_reassembled() -> None:
+def test_log_line_split_by_container_runtime_is_reassembled() -> None:
     """A container runtime splits lines after 16 KB."""
     strip, head = PrefixStripper(NOW), b"2026-05-18T16:04:20.500Z stderr "
     first = strip(head + b"P 2026-05-18T16:04:20 Quor\n" + head + b"P um! \n")

@@ -27,7 +27,7 @@ __all__ = ["reference_status"]
 
 
 @pytest.mark.parametrize(("compress", "suffix"), [(gzip.compress, "gz"), (bz2.compress, "bz2"), (lzma.compress, "xz")])
-def test_compressed_logs_give_same_status(
+def test_compressed_logs_give_same_status_as_uncompressed_logs(
     compress: Callable[[bytes], bytes],
     suffix: str,
     reference_status: dict[str, Any],
@@ -61,7 +61,7 @@ LOG_FORMATS: dict[str, Callable[[str], bytes]] = {
 
 
 @pytest.mark.parametrize("kind", LOG_FORMATS)
-def test_reversed_utf16_or_docker_log_gives_same_status(
+def test_reversed_utf16_or_docker_log_gives_same_status_as_plain_log(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = tmp_path / "lighthouse.log"
@@ -73,7 +73,7 @@ def test_reversed_utf16_or_docker_log_gives_same_status(
 
 
 @pytest.mark.parametrize("encode", [bytes, gzip.compress])
-def test_reversed_log_is_read_with_bounded_memory(
+def test_log_in_newest_first_order_is_read_with_bounded_memory(
     tmp_path: Path, encode: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
@@ -105,7 +105,7 @@ def test_compressed_or_utf16_log_keeps_its_last_line(
     assert b"".join(lines for lines, _ in blocks).decode() == text.removesuffix("\n") + "\n"
 
 
-def test_invalid_utf_16_in_a_log_is_replaced(tmp_path: Path) -> None:
+def test_invalid_utf16_in_log_is_read_as_replacement_character(tmp_path: Path) -> None:
     path = tmp_path / "a.log"
     path.write_bytes("a\udc00\nb\n".encode("utf-16", "surrogatepass"))
     assert b"".join(lines for lines, _ in line_reader.LineReader(path).read_blocks()).decode() == "a\ufffd\nb\n"

@@ -117,7 +117,7 @@ def test_cluster_status_query_survives_missing_manifest(recorded_run: RunDir, fa
     assert (len(status.jobs) > 0, status.lighthouse_error) == (True, "")
 
 
-def test_disk_probe_does_not_modify_run_directory(
+def test_full_disk_probe_leaves_run_directory_mtime_unchanged(
     recorded_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile._O_TMPFILE_WORKS", False)  # As on NFS, where a temporary file briefly has a name.
@@ -138,7 +138,7 @@ def test_lighthouse_error_is_reported_only_after_grace_period(monkeypatch: pytes
     assert results == [False, False, True]
 
 
-def test_snapshot_may_lack_events_for_a_while_after_disk_was_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watcher_flags_events_as_possibly_missing_for_a_while_after_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
     monkeypatch.setattr("time.time", lambda: now[0])
     responses = iter([ClusterStatus(disk_error="No space left on device"), *[ClusterStatus()] * 4])

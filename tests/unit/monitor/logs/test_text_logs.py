@@ -108,7 +108,7 @@ def test_irrelevant_log_lines_produce_no_event(line: str) -> None:
     assert parse_log(f"2026-11-20 14:31:46 hello\n{line}\n") == []
 
 
-def test_line_without_timestamp_inherits_previous_timestamp() -> None:
+def test_text_log_line_without_timestamp_inherits_previous_timestamp() -> None:
     """Lines before the first timestamp get that first timestamp."""
     text = "MemoryError\n2026-11-20 14:31:46 x\nMemoryError\n2026-11-20 14:31:50 x\nMemoryError\n"
     assert [event.t % 100 for event in parse_log(text)] == [6.0, 6.0, 10.0]

@@ -30,7 +30,7 @@ def run_report_command(monkeypatch: pytest.MonkeyPatch, run: RunDir, *flags: str
     assert not exited.value.code
 
 
-def test_report_summarizes_run_and_its_failure(
+def test_html_report_summarizes_run_and_its_failure(
     recorded_run: RunDir, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run_report_command(monkeypatch, recorded_run)

@@ -123,7 +123,7 @@ def test_size_of_external_run_is_inferred_from_quorum() -> None:
     assert (state.size, len(state.members)) == (2, 2)
 
 
-def test_repeated_step_counts_once_in_steps_lost() -> None:
+def test_step_repeated_after_loss_of_two_groups_counts_once_in_steps_lost() -> None:
     """This holds however many groups were lost in the step, and however many report it."""
     state = training_state(4)
     add_event(state, 112.0, "exit", 2, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")
@@ -164,7 +164,7 @@ def test_incident_cause_is_derived_from_exit_reason(reason: str, cause: str) -> 
 
 
 @pytest.mark.parametrize(("due", "cause"), [("PREEMPTION", "preempted"), ("NODE FAILURE", "node down")])
-def test_late_slurm_cancellation_overrides_exit_reason_as_cause(due: str, cause: str) -> None:
+def test_late_slurm_cancellation_overrides_exit_reason_as_incident_cause(due: str, cause: str) -> None:
     state = state_after_crash("was stopped by SIGTERM")
     add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
     add_event(state, 111.0, "slurm_cancelled", 1, host="w1", due=due)
@@ -210,7 +210,7 @@ def test_launchers_requeue_is_not_blamed_on_a_user_if_the_quorum_precedes_the_ex
     assert state.incidents[0].why.startswith("unfit node")
 
 
-def test_requeue_of_next_attempt_is_attributed_to_user() -> None:
+def test_user_requeue_after_earlier_launcher_requeue_is_attributed_to_user() -> None:
     state = state_after_crash("rank 0 exited with code 1: x", next="requeued")
     add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
     add_quorum(state, 125.0, 0, "1b", step=30)
@@ -220,7 +220,7 @@ def test_requeue_of_next_attempt_is_attributed_to_user() -> None:
     assert state.incidents[-1].why == "requeued by a person"
 
 
-def test_exception_followed_by_commit_is_not_cause_of_later_loss() -> None:
+def test_exception_followed_by_commit_is_not_blamed_for_later_group_loss() -> None:
     state = training_state()
     add_event(state, 111.0, "exception", 1, text="RuntimeError: connection reset")
     add_commits(state, 125.0, 20, 0, 1)
@@ -251,7 +251,7 @@ def test_full_restart_without_checkpoint_is_reported_as_started_over() -> None:
     assert "STARTED OVER" in add_commits(state_after_full_restart(), 131.0, 0, 0, 1)
 
 
-def test_recovery_requires_commit_not_just_checkpoint_load() -> None:
+def test_recovery_is_reported_at_first_commit_not_at_checkpoint_load() -> None:
     state = state_after_full_restart()
     assert add_event(state, 131.0, "steps", steps=[(0, 500), (1, 500)]) == ""
     assert "RECOVERED" in add_commits(state, 132.0, 500, 0, 1)
@@ -310,7 +310,7 @@ def test_clean_exit_of_cancelled_run_does_not_count_as_reaching_last_step() -> N
     assert not state.reached_last_step
 
 
-def test_training_without_torch_recovers_when_it_reports_loss_metric() -> None:
+def test_script_without_torch_counts_as_recovered_once_it_reports_loss_metric() -> None:
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     for attempt in (1, 2):
         add_event(state, 100.0 * attempt, "launch", 0, attempt=attempt, host="w0", nodes=["w0"])
@@ -356,7 +356,7 @@ def test_groups_lost_without_events_are_detected_from_slurm_requeue() -> None:
     assert "RECOVERED" in add_commits(state, 151.0, 500, 0, 1)
 
 
-def test_removing_lost_group_closes_its_incident_without_recovery() -> None:
+def test_scale_down_closes_incident_of_removed_lost_group_without_recovery() -> None:
     state = state_after_crash()
     add_event(state, 120.0, "resize", replicas=1)
     assert state.unresolved_incident(1) is None
@@ -364,7 +364,7 @@ def test_removing_lost_group_closes_its_incident_without_recovery() -> None:
     assert "removed after 8.0 s" in "".join(render_plain_text(Snapshot(state=state, now=130.0), []))
 
 
-def test_groups_missing_after_scale_up_lower_participation() -> None:
+def test_groups_missing_after_scale_up_lower_participation_metric() -> None:
     state = training_state()
     add_event(state, 110.0, "resize", replicas=4)
     assert run_metrics.failure_metrics(state, 130.0)["participation"] == 0.6, (
@@ -407,7 +407,7 @@ def test_last_commit_time_comes_from_group_not_from_lighthouse_steps() -> None:
     assert state.get_or_add_group(0).latest_attempt.commit_intervals[-1] == (110.0, 123.0, 0)
 
 
-def test_local_steps_between_syncs_do_not_count_as_pause() -> None:
+def test_semi_sync_local_steps_do_not_count_as_pause_between_commits() -> None:
     state = with_manifest(training_state(2), sync_every=100)
     add_event(state, 400.0, "progress", 0, titan_step=2099)
     add_commits(state, 403.0, 20, 0, 1)
@@ -476,7 +476,7 @@ def test_group_on_a_downed_node_is_lost_even_if_the_quorum_precedes_its_exit() -
     assert [(incident.why, incident.detected_at) for incident in state.incidents] == [("node down", 130.4)]
 
 
-def test_move_has_a_detection_time_if_the_quorum_precedes_the_exit() -> None:
+def test_planned_node_move_has_detection_time_if_new_quorum_precedes_exit_event() -> None:
     state = training_state()
     add_event(state, 130.3, "leave", 1, attempt=1, step=21)
     assert "replica 1 left" in add_quorum(state, 130.4, 0, step=21)

@@ -34,7 +34,7 @@ def train(state: RunState, start: float, steps: range, step_seconds: float, *rep
         add_commits(state, start + count * step_seconds, step, *replicas)
 
 
-def test_healthy_run_loses_only_startup_time() -> None:
+def test_goodput_of_healthy_run_is_reduced_only_by_startup_time() -> None:
     assert time_breakdown(training_state()) == {"useful": 10, "startup": 10}
     assert failure_metrics(training_state())["goodput"] == pytest.approx(0.5)
 
@@ -43,19 +43,19 @@ def test_goodput_is_unknown_before_a_step_time_is_measured() -> None:
     assert failure_metrics(RunState(2), 100.0)["goodput"] is None
 
 
-def test_ongoing_stall_counts_as_lost_time() -> None:
+def test_goodput_counts_ongoing_stall_as_lost_time() -> None:
     state = training_state()
     assert time_breakdown(state, 2510.5) == {"useful": 10, "startup": 10, "detection": 2400, "reduced_speed": 0.5}
     assert exported_metrics(state, [])["goodput"] < 0.001
 
 
-def test_past_stall_does_not_change_healthy_step_time() -> None:
+def test_goodput_baseline_step_time_is_unaffected_by_past_stall() -> None:
     state = training_state()
     train(state, 170.0, range(20, 40), 0.5, 0, 1)
     assert time_breakdown(state) == {"useful": 20, "startup": 10, "detection": 60}
 
 
-def test_announced_pause_counts_as_reduced_speed_not_detection_time() -> None:
+def test_goodput_counts_checkpoint_pause_as_reduced_speed_not_detection_time() -> None:
     state = training_state()
     add_event(state, 110.0, "busy", 0, what="checkpoint")
     add_event(state, 140.0, "busy", 0, what="")
@@ -63,7 +63,7 @@ def test_announced_pause_counts_as_reduced_speed_not_detection_time() -> None:
     assert time_breakdown(state) == {"useful": 11, "startup": 10, "reduced_speed": 30}
 
 
-def test_lost_group_costs_detection_time_reduced_speed_and_heal_time() -> None:
+def test_goodput_splits_cost_of_lost_group_into_detection_reduced_speed_and_heal() -> None:
     state = training_state()
     add_quorum(state, 114.0, 0, step=20)
     train(state, 114.0, range(20, 50), 1.0, 0)
@@ -83,14 +83,14 @@ def test_command_rollback_costs_restart_time_and_repeated_work() -> None:
     assert time_breakdown(state) == {"useful": 15, "startup": 10, "detection": 2, "restart": 18, "repeated_work": 5}
 
 
-def test_steps_from_before_a_resume_are_not_useful_time() -> None:
+def test_goodput_does_not_count_steps_from_before_resume_as_useful_time() -> None:
     state = RunState(1)
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0")
     train(state, 100.0, range(5000, 5010), 1.0, 0)
     assert time_breakdown(state) == {"useful": 10, "startup": 10}
 
 
-def test_scaled_down_run_loses_no_time_at_its_new_speed() -> None:
+def test_goodput_does_not_count_slower_steps_after_scale_down_as_lost_time() -> None:
     state = training_state()
     add_event(state, 110.0, "resize", replicas=1)
     add_quorum(state, 110.0, 0, step=20)
@@ -98,7 +98,7 @@ def test_scaled_down_run_loses_no_time_at_its_new_speed() -> None:
     assert time_breakdown(state) == {"useful": 20, "startup": 10}
 
 
-def test_recorded_hang_counts_as_detection_time() -> None:
+def test_goodput_counts_recorded_hang_as_detection_time() -> None:
     metrics = failure_metrics(load_run_state(RunDir(unpack_recording("hang"))))
     assert 0.3 < (metrics["goodput"] or 0.0) < 0.6
     assert metrics["lost_to_detection_s"] == pytest.approx(32, abs=1)

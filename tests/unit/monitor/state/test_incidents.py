@@ -8,7 +8,7 @@ from tests.support.events import add_commits, add_event, add_quorum, training_st
 
 
 @pytest.mark.parametrize("event_is_delayed", [False, True])
-def test_group_that_resumes_is_reported_as_a_drop_out(event_is_delayed: bool) -> None:
+def test_late_group_that_leaves_quorum_and_rejoins_is_reported_as_drop_out(event_is_delayed: bool) -> None:
     state = training_state()
     if event_is_delayed:
         add_quorum(state, 114.6, 0, step=20)
@@ -22,7 +22,7 @@ def test_group_that_resumes_is_reported_as_a_drop_out(event_is_delayed: bool) ->
     assert [group.drop_outs for group in state.groups.values()] == [0, 1]
 
 
-def test_group_that_stays_hung_is_reported_with_its_blocking_rank() -> None:
+def test_hang_after_drop_out_adds_blocking_rank_to_same_incident() -> None:
     state = training_state()
     add_event(state, 114.5, "dropped_out", 1, rank=0, attempt=1, seconds=4.1)
     add_quorum(state, 114.6, 0, step=20)

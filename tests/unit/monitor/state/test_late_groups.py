@@ -51,14 +51,14 @@ def test_progress_timeout_grows_with_step_time() -> None:
     )
 
 
-def test_first_step_in_new_quorum_gets_first_step_timeout() -> None:
+def test_stall_detection_uses_first_step_timeout_after_quorum_change() -> None:
     state = training_state()
     add_quorum(state, 110.5, 0, "1b", step=20)
     assert stalled_groups(state, 110.0 + FIRST_STEP_TIMEOUT_SECONDS - 1, 0) == []
     assert stalled_groups(state, 110.5 + FIRST_STEP_TIMEOUT_SECONDS, 0) == [1]
 
 
-def test_last_group_gets_time_to_compute_whole_batch_of_large_model() -> None:
+def test_last_remaining_group_is_not_overdue_while_it_computes_whole_batch() -> None:
     """Only this group holds the run's current state."""
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0, 1)

@@ -16,7 +16,7 @@ def messages_by_kind(state: RunState) -> dict[str, str]:
     return {finding.kind: finding.message for finding in diagnose(Snapshot(state=state, now=state.last_event))}
 
 
-def test_many_epochs_is_reported_when_small_dataset_starts_tenth_epoch() -> None:
+def test_many_epochs_finding_appears_when_small_dataset_starts_tenth_epoch() -> None:
     state = state_with_data()
     assert "many_epochs" not in messages_by_kind(state)
     for step in range(20, 185):

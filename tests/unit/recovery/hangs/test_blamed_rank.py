@@ -58,7 +58,7 @@ def test_rank_without_any_collective_calls_is_blamed_as_absent() -> None:
     assert (blame.fault, blame.ranks[0].rank) == (RankFault.ABSENT, 1)
 
 
-def test_blame_follows_waits_across_process_groups() -> None:
+def test_hang_is_blamed_on_last_rank_in_wait_chain_across_process_groups() -> None:
     """Rank 0 waits for rank 1, and rank 1 for rank 2."""
     first = RankSnapshot(rank=0, calls=collective_calls(9, group="5"), stack=[TRAIN_FRAME])
     second = RankSnapshot(
@@ -155,7 +155,7 @@ def test_rank_outside_distributed_code_is_blamed_without_flight_recorder() -> No
     assert blame.message == "rank 1 keeps the others waiting; it is in my_loss.py:40"
 
 
-def test_rank_reading_checkpoint_inside_torch_distributed_is_blamed() -> None:
+def test_rank_reading_checkpoint_inside_torch_distributed_is_blamed_for_hang() -> None:
     read_frame = StackFrame(
         file="/env/site-packages/torch/distributed/checkpoint/filesystem.py", line=1, function="read_data"
     )
@@ -243,7 +243,7 @@ def nccl_rank(rank: int, behind: float, reads: float = 0.0) -> RankSnapshot:
     return RankSnapshot(rank=rank, node="w0", calls=calls)
 
 
-def test_nccl_rank_with_constant_lag_is_not_slow() -> None:
+def test_nccl_rank_with_constant_lag_is_not_reported_as_slow() -> None:
     """The rank is late for every collective of a step, but the other ranks wait for it only once."""
     healthy = [nccl_rank(0, 0.0), nccl_rank(1, 0.01), nccl_rank(2, 0.0)]
     assert detect_slow_rank([*healthy, nccl_rank(3, 0.1)]) is None

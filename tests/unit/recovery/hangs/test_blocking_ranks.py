@@ -24,7 +24,7 @@ def two_ranks(late: float, *, with_stacks: bool) -> Sequence[RankSnapshot]:
     return [RankSnapshot(rank=0, node="w0", calls=first), RankSnapshot(rank=1, node="w0", calls=second, stack=stack)]
 
 
-def test_slow_rank_is_reported_once_with_its_line_and_then_cleared(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_rank_is_reported_once_with_its_source_line_and_then_cleared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocking_ranks, "POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(blocking_ranks, "SAMPLE_INTERVAL_SECONDS", 0.0)
     reports: list[Blame | None] = []
@@ -48,7 +48,9 @@ def test_slow_rank_is_reported_once_with_its_line_and_then_cleared(monkeypatch: 
     assert inspections.count(True) == blocking_ranks.REQUIRED_SAMPLES, "the stacks must be sampled in only one round"
 
 
-def test_line_of_slow_rank_is_sampled_even_if_others_wait_only_at_end_of_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_source_line_of_slow_rank_is_sampled_even_if_peers_wait_only_at_step_end(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(blocking_ranks, "SAMPLE_INTERVAL_SECONDS", 0.0)
     inspections = 0
 

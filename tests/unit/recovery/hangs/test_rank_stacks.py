@@ -111,7 +111,9 @@ def test_rank_with_old_torch_reports_stack_but_no_collectives_or_profile(
     assert problem == "rank 0 did not write a profile: profiling requires torch 2.10 or newer"
 
 
-def test_inspect_ranks_returns_line_and_collectives(tmp_path: Path, sleeper: subprocess.Popen[bytes]) -> None:
+def test_inspect_ranks_returns_current_source_line_and_collective_calls(
+    tmp_path: Path, sleeper: subprocess.Popen[bytes]
+) -> None:
     with served_rank(tmp_path, sleeper.pid, Handler) as process:
         (rank,) = inspect_ranks([process], "w0")
 

@@ -84,7 +84,7 @@ def watch(
 
 
 @pytest.mark.parametrize("timeout", [10, 120, 900, 3600])
-def test_hang_is_detected_within_five_percent_of_the_timeout(timeout: float) -> None:
+def test_stall_detector_restarts_hung_ranks_within_five_percent_after_timeout(timeout: float) -> None:
     for hung_at in range(500, 620, 7):
         after_step = watch(timeout, last_step=hung_at)
         after_silent_work = watch(timeout, last_step=100, works_until=hung_at)
@@ -99,12 +99,12 @@ def test_stall_detector_reads_logs_once_per_poll_and_once_before_restart(timeout
     assert min(after - before for before, after in pairwise(result.reads[:-1])) >= interval
 
 
-def test_ranks_that_make_steps_are_not_inspected() -> None:
+def test_stall_detector_does_not_inspect_ranks_that_complete_steps() -> None:
     result = watch(120, last_step=math.inf)
     assert (result.inspections, result.reports, result.restart) == ([], [], None)
 
 
-def test_step_just_before_the_timeout_prevents_the_restart() -> None:
+def test_stall_detector_does_not_restart_if_step_completes_just_before_timeout() -> None:
     clock = FakeClock(200.0)
     with mock.patch.object(stall_detector, "time", clock):
         assert not stall_detector.watch_for_stall(
@@ -117,16 +117,16 @@ def test_step_just_before_the_timeout_prevents_the_restart() -> None:
 
 
 @pytest.mark.parametrize("skew", [-3600.0, 3600.0])
-def test_implausible_timestamp_never_shortens_the_timeout(skew: float) -> None:
+def test_skewed_step_timestamp_never_shortens_stall_timeout(skew: float) -> None:
     assert 120 <= watch(120, last_step=500, skew=skew).restart - 500 <= 120 + 24 + 1
 
 
-def test_suspension_does_not_count_as_idle_time() -> None:
+def test_stall_detector_does_not_count_suspension_as_idle_time() -> None:
     assert watch(900, last_step=100, suspended=(400, 3000)).restart > 3400
 
 
 @pytest.mark.parametrize("timeout", [900, 0])
-def test_stall_is_reported_once_before_any_restart(timeout: float) -> None:
+def test_stall_detector_reports_stall_once_before_any_restart(timeout: float) -> None:
     result = watch(timeout, last_step=100)
     (reported_at,) = result.reports
     assert 100 + HANG_TIMEOUT_SECONDS <= reported_at < 1000
@@ -143,7 +143,7 @@ def test_stall_is_reported_once_before_any_restart(timeout: float) -> None:
     ],
     ids=["line", "collective", "bytes written", "child processes"],
 )
-def test_one_active_rank_prevents_the_restart(works: Callable[[int], RankSnapshot]) -> None:
+def test_stall_detector_does_not_restart_while_one_rank_is_active(works: Callable[[int], RankSnapshot]) -> None:
     assert watch(120, works_until=math.inf, works=works).restart is None
 
 
@@ -158,7 +158,7 @@ def test_bytes_written_reports_process_output_in_mib(tmp_path: Path) -> None:
     assert bytes_written(process.pid) == 0
 
 
-def test_cpu_time_of_rank_subprocesses_counts_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_child_cpu_seconds_includes_busy_subprocess_of_rank(monkeypatch: pytest.MonkeyPatch) -> None:
     """A subprocess may prepare data or evaluate the model while the ranks wait."""
     command = CommandProcess.__new__(CommandProcess)
     with subprocess.Popen(["bash", "-c", "(while :; do :; done) & read; kill $!"], stdin=subprocess.PIPE) as rank:
