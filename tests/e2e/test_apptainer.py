@@ -54,7 +54,9 @@ def shell(workspace: Workspace, image_dir: Path) -> Workspace:
 
 
 @pytest.mark.timeout(400)
-def test_command_recovers_in_fully_contained_image(shell: Workspace, image_dir: Path, tmp_path: Path) -> None:
+def test_user_command_recovers_from_stopped_rank_in_apptainer_with_containall(
+    shell: Workspace, image_dir: Path, tmp_path: Path
+) -> None:
     """With CONTAINALL and CLEANENV, the ranks have separate pids and /dev/shm, and inherit no variables."""
     containment = {"CONTAINALL": "1", "CLEANENV": "1", "PWD": str(shell.root), "BIND": f"{shell.root},{REPOSITORY}"}
     site_settings = {"SINGULARITY_BINDPATH": str(tmp_path)}  # The legacy name of APPTAINER_BIND.
@@ -81,7 +83,7 @@ def test_image_error_pattern_matches_apptainer_error_for_missing_image(shell: Wo
 @pytest.mark.release
 @pytest.mark.slurm
 @pytest.mark.timeout(400)
-def test_replica_groups_train_and_recover_in_image(
+def test_replica_groups_train_and_recover_in_apptainer_image(
     shell: Workspace, cluster: Workspace, sandbox: Sandbox, image_dir: Path
 ) -> None:
     """The Python packages come from a virtual environment outside the image."""
@@ -98,7 +100,9 @@ def test_replica_groups_train_and_recover_in_image(
         assert "was killed by SIGKILL" in crash.why
 
 
-def test_tft_python_selects_the_python_that_has_torchft(shell: Workspace, image_dir: Path, tmp_path: Path) -> None:
+def test_tft_python_selects_image_or_host_python_depending_on_which_has_torchft(
+    shell: Workspace, image_dir: Path, tmp_path: Path
+) -> None:
     """The selected Python is either in the image or in the virtual environment outside it."""
 
     def selected_python(environment: Path, code: int = 0) -> str:

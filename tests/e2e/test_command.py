@@ -45,7 +45,7 @@ def submit_torchrun(workspace: Workspace, tmp_path: Path) -> Iterator[Callable[.
 
 
 @pytest.mark.timeout(400)
-def test_unmodified_trainer_recovers_from_killed_stopped_and_hung_ranks(
+def test_unmodified_user_script_recovers_from_killed_stopped_and_hung_ranks(
     workspace: Workspace, tmp_path: Path, wandb_server: WandbServer
 ) -> None:
     """The trainer is started by a shell script that overwrites PYTHONPATH."""

@@ -32,7 +32,7 @@ def doctor_jobs(shell: Workspace) -> list[str]:
 
 
 @pytest.mark.timeout(240)
-def test_deep_check_passes_on_healthy_cluster(shell: Workspace) -> None:
+def test_doctor_deep_passes_on_healthy_cluster(shell: Workspace) -> None:
     # The nodes must get their settings from the profile alone, not from this shell.
     profile = shell.root / "there.yaml"
     env = {name: shell.env[name] for name in shell.env if name not in ("TFT_ENV", "TFT_DEVICE")}
@@ -52,7 +52,7 @@ def test_deep_check_passes_on_healthy_cluster(shell: Workspace) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(180)
-def test_failed_node_check_is_reported_and_network_is_still_measured(shell: Workspace) -> None:
+def test_doctor_reports_failed_node_check_and_still_measures_network(shell: Workspace) -> None:
     torchrun = f"{Path(sys.executable).parent}/torchrun"
     (shell.root / "my_train.py").touch()
     check = shell.root / "slurm/node-check.sh"
@@ -71,7 +71,7 @@ def test_failed_node_check_is_reported_and_network_is_still_measured(shell: Work
 
 @pytest.mark.release
 @pytest.mark.timeout(180)
-def test_wrong_partition_interface_host_and_environment_are_reported(shell: Workspace) -> None:
+def test_doctor_reports_wrong_partition_interface_lighthouse_host_and_environment(shell: Workspace) -> None:
     wrong_partition = shell.with_env({"SBATCH_PARTITION": "mian"})
     output = wrong_partition.launcher("doctor", "--no-job", code=1)
     assert "failed   Slurm: partition mian is not available" in output
@@ -87,7 +87,7 @@ def test_wrong_partition_interface_host_and_environment_are_reported(shell: Work
 
 @pytest.mark.release
 @pytest.mark.timeout(240)
-def test_broken_environment_on_one_node_does_not_fail_the_other(shell: Workspace, tmp_path: Path) -> None:
+def test_doctor_reports_broken_environment_on_one_node_and_passes_the_other(shell: Workspace, tmp_path: Path) -> None:
     real_environment = Path(shell.env["TFT_ENV"]).resolve()
     (tmp_path / "lib").symlink_to(real_environment / "lib")
     programs = tmp_path / "bin"
@@ -105,7 +105,7 @@ def test_broken_environment_on_one_node_does_not_fail_the_other(shell: Workspace
 
 @pytest.mark.release
 @pytest.mark.timeout(240)
-def test_array_size_and_partition_time_limits_are_reported(shell: Workspace) -> None:
+def test_doctor_reports_run_that_exceeds_array_size_or_partition_time_limit(shell: Workspace) -> None:
     """Slurm accepts a job whose time limit exceeds the partition's, but never starts it."""
     output = shell.launcher("doctor", "--no-job", "--replicas=1002", code=1)
     assert "Invalid job array specification" in output
@@ -119,7 +119,7 @@ def test_array_size_and_partition_time_limits_are_reported(shell: Workspace) -> 
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_busy_cluster_gives_unknown_result_and_leaves_no_job(shell: Workspace, sandbox: Sandbox) -> None:
+def test_doctor_on_busy_cluster_reports_unknown_and_leaves_no_job(shell: Workspace, sandbox: Sandbox) -> None:
     flags = ["--parsable", "--nodes=5", "--exclusive", "--output=/dev/null", "--wrap=sleep 600"]
     busy = int(shell.sh("sbatch", *flags))
     try:

@@ -86,7 +86,9 @@ class TimedRun:
 
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_goodput_of_replica_groups_agrees_with_the_clock(workspace: Workspace, tmp_path: Path) -> None:
+def test_reported_goodput_of_replica_groups_matches_wall_clock_after_faults(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     shell = workspace.with_env(
         {"TFT_DEVICE": "cpu", "TFT_RANKS_PER_NODE": "1", "TFT_MIN_STEP_SECONDS": str(STEP_SECONDS)}
     )
@@ -123,7 +125,9 @@ def test_goodput_of_replica_groups_agrees_with_the_clock(workspace: Workspace, t
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_goodput_of_a_command_agrees_with_the_clock(workspace: Workspace, tmp_path: Path) -> None:
+def test_reported_goodput_of_user_command_matches_wall_clock_after_rollback(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     script = tmp_path / "train.py"
     script.write_text(COMMAND.replace("state.pt", str(tmp_path / "state.pt")))
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--", sys.executable, str(script))

@@ -18,7 +18,9 @@ from tests.support.paths import REPOSITORY
 @pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("project", [".", "control"])
-def test_installed_script_runs_a_command(tmp_path: Path, project: str) -> None:
+def test_installed_launcher_executable_keeps_pythonhome_and_works_after_venv_moves(
+    tmp_path: Path, project: str
+) -> None:
     source, old, new = tmp_path / "source", tmp_path / "old", tmp_path / "new place"
     for name in subprocess.check_output(["git", "ls-files", "-z"], cwd=REPOSITORY, text=True).split("\0")[:-1]:
         (source / name).parent.mkdir(parents=True, exist_ok=True)

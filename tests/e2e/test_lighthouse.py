@@ -92,7 +92,7 @@ def test_only_one_of_two_concurrent_lighthouses_survives(
     assert winner.wait(15) == 0
 
 
-def test_server_exits_with_killed_supervisor_and_down_cleans_up(
+def test_lighthouse_server_exits_with_killed_supervisor_and_down_cleans_up(
     workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
 ) -> None:
     address_options = ["--host", "127.0.0.1", "--port", port]
@@ -168,7 +168,7 @@ def lighthouse_events(folder: LighthouseDir) -> list[tuple[str, int]]:
     ]
 
 
-def test_all_groups_rejoin_one_quorum_after_server_restart(
+def test_all_groups_rejoin_one_quorum_after_lighthouse_server_restart(
     workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
 ) -> None:
     """The new quorum IDs must exceed the old ones, and no group may train ahead of the others."""
@@ -217,7 +217,7 @@ def claim_lighthouse(folder: LighthouseDir, array_job_id: int, **manifest_fields
     folder._create_record("claim", array_job_id, {"run": array_job_id, "method": "hsdp"})
 
 
-def test_client_without_secret_is_rejected_while_run_has_secret(
+def test_lighthouse_rejects_client_without_secret_while_its_run_has_one(
     workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
 ) -> None:
     """This also applies to clients on the same host. A lighthouse that serves no run with a secret accepts torchft's

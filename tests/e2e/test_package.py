@@ -139,7 +139,7 @@ def empty_project(installation: Path, tmp_path: Path, wandb_isolation: dict[str,
 
 
 @pytest.mark.timeout(900)
-def test_installed_demo_produces_identical_weights(empty_project: Workspace) -> None:
+def test_demo_from_installed_wheel_ends_with_bit_identical_weights(empty_project: Workspace) -> None:
     assert "bit for bit" in empty_project.sh("launcher", "demo", timeout=840)
 
 

@@ -62,7 +62,7 @@ def image_file(enroot_data_dir: Path, tmp_path_factory: pytest.TempPathFactory) 
     return file
 
 
-def test_two_node_command_recovers_and_removes_unpacked_images(
+def test_two_node_command_recovers_in_pyxis_and_unpacked_images_are_removed(
     cluster: Workspace, enroot_data_dir: Path, image_file: Path, tmp_path: Path
 ) -> None:
     shell = cluster.with_env({"PYXIS_CONTAINER_MOUNTS": f"{REPOSITORY}:{REPOSITORY},{tmp_path}:{tmp_path}"})
@@ -104,7 +104,9 @@ def clone(cluster: Workspace, image_file: Path) -> Iterator[Workspace]:
     shutil.rmtree(image_environment)
 
 
-def test_replica_groups_train_and_recover_in_image(clone: Workspace, sandbox: Sandbox, enroot_data_dir: Path) -> None:
+def test_replica_groups_train_and_recover_in_pyxis_image(
+    clone: Workspace, sandbox: Sandbox, enroot_data_dir: Path
+) -> None:
     with start_run(clone, sandbox, submit=["--", "--training.steps=5000"]) as live_run:
         live_run.wait_for_full_quorum()
         rank = live_run.rank(1)
@@ -136,7 +138,7 @@ def test_replica_groups_train_and_recover_in_image(clone: Workspace, sandbox: Sa
         assert live_run.state.groups[0].failed_commits == failed
 
 
-def test_two_node_group_trains_in_image(clone: Workspace, sandbox: Sandbox) -> None:
+def test_two_node_group_trains_in_pyxis_image(clone: Workspace, sandbox: Sandbox) -> None:
     arguments = ("--nodes-per-replica=2", "--", "--training.steps=8")
     with start_run(clone, sandbox, tasks=1, submit=arguments) as live_run:
         eventually(live_run.run.finished.exists, 300, "the run finishes")

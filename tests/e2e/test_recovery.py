@@ -93,7 +93,9 @@ def live_run(cluster: Workspace, sandbox: Sandbox, folder: Path) -> Iterator[Liv
         shell.launcher("cancel", "--now", name, timeout=120)
 
 
-def test_special_characters_are_preserved_and_secret_is_not_exposed(live_run: LiveRun, folder: Path) -> None:
+def test_submitted_run_keeps_special_characters_in_arguments_and_exposes_no_secret(
+    live_run: LiveRun, folder: Path
+) -> None:
     run = live_run.run
     assert run.manifest().extra_args[0].endswith("and a second line")
     assert run.manifest().config == str(folder / "c.toml")
@@ -136,7 +138,7 @@ def test_cli_and_python_api_report_on_running_run(live_run: LiveRun, folder: Pat
     assert "replica 0 rank 0" in shell.launcher("stacks", name)
 
 
-def test_killed_rank_restarts_in_place(live_run: LiveRun) -> None:
+def test_group_restarts_on_same_node_after_rank_is_killed(live_run: LiveRun) -> None:
     before = live_run.state.groups[1].attempt
     crash = live_run.recover_from(lambda: live_run.rank(1).kill())
     assert "was killed by SIGKILL" in crash.why
@@ -254,7 +256,9 @@ def test_scale_down_removes_group_without_incident(live_run: LiveRun) -> None:
     assert (live_run.failed_commits, len(live_run.state.incidents)) == (failed, incidents)
 
 
-def test_final_weights_equal_those_of_undisturbed_run(live_run: LiveRun, workspace: Workspace, tmp_path: Path) -> None:
+def test_weights_after_many_failures_equal_those_of_undisturbed_run(
+    live_run: LiveRun, workspace: Workspace, tmp_path: Path
+) -> None:
     shell, run = live_run.workspace, live_run.run
     assert f"claimed by run {run.name}" in shell.launcher("lighthouse", "status")
     assert f"{run.name} is cancelled" in shell.launcher("cancel", timeout=120)

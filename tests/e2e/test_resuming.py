@@ -31,7 +31,9 @@ def reservation(shell: Workspace, *fields: str) -> Iterator[None]:
 
 
 @pytest.mark.timeout(200)
-def test_the_advised_time_limit_starts_a_run_before_maintenance(shell: Workspace, sandbox: Sandbox) -> None:
+def test_time_limit_that_monitor_advises_lets_pending_run_start_before_maintenance(
+    shell: Workspace, sandbox: Sandbox
+) -> None:
     with (
         reservation(shell, "starttime=now+20hours", "duration=600", "flags=maint,ignore_jobs"),
         start_run(shell, sandbox, submit=["--time-limit=1-00:00:00"]) as live_run,

@@ -39,7 +39,7 @@ def test_checkpoint_survives_kill_during_overwrite(workspace: Workspace, tmp_pat
 
 
 @pytest.mark.timeout(300)
-def test_crash_hidden_by_pipeline_restarts_command(workspace: Workspace, tmp_path: Path) -> None:
+def test_command_restarts_after_crash_that_shell_pipeline_hides(workspace: Workspace, tmp_path: Path) -> None:
     (tmp_path / "job.sh").write_text(f"{SCRIPT} {tmp_path}/out crash | tee {tmp_path}/log\n")
     terminal = submit_command(workspace, tmp_path, f"bash {tmp_path}/job.sh")
     assert terminal.process.wait(200) == 0, terminal.text
@@ -58,7 +58,9 @@ def test_checkpoint_saved_on_cancel_is_kept_unchanged(workspace: Workspace, tmp_
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_restart_from_scratch_continues_and_reports_started_over(workspace: Workspace, tmp_path: Path) -> None:
+def test_command_that_restarts_from_scratch_continues_with_started_over_alert(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     terminal = submit_command(workspace, tmp_path, f"{SCRIPT} {tmp_path}/out forget")
     assert terminal.process.wait(200) == 0, terminal.text
     assert first_steps(tmp_path) == [1, 1]
@@ -67,7 +69,7 @@ def test_restart_from_scratch_continues_and_reports_started_over(workspace: Work
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_observing_hooks_find_the_checkpoint_without_linking_it(workspace: Workspace, tmp_path: Path) -> None:
+def test_hooks_in_observe_mode_record_checkpoint_without_replacing_files(workspace: Workspace, tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     command = shlex.split(f"{SCRIPT} {tmp_path}/out crash")
     terminal = Terminal(workspace, tmp_path / "terminal", "--device=cpu", "--hooks=observe", "--", *command)

@@ -62,7 +62,7 @@ def test_a_kill_during_a_skipped_step_does_not_change_the_weights(workspace: Wor
     assert len({re.findall(r"weights after step 60: (\w+)", text)[0] for text in (undisturbed, killed)}) == 1
 
 
-def test_a_diloco_group_skips_its_own_steps(workspace: Workspace, tmp_path: Path) -> None:
+def test_diloco_group_skips_non_finite_step_and_finishes(workspace: Workspace, tmp_path: Path) -> None:
     output = train(workspace, tmp_path / "log", "--replicas=1", "--method=diloco")
     assert "step 5 was skipped" in output
     assert "weights after step 60" in output

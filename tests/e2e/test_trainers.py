@@ -80,7 +80,9 @@ def test_the_monitor_follows_torchtitans_step_after_a_resume(titan_shell: Worksp
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_torchtitan_without_fsdp_is_stopped_inside_a_shell_script(titan_shell: Workspace, tmp_path: Path) -> None:
+def test_torchtitan_without_fsdp_in_shell_script_fails_before_groups_train_separately(
+    titan_shell: Workspace, tmp_path: Path
+) -> None:
     command = " ".join(titan_command(tmp_path, 1, "--training.steps=50"))
     (tmp_path / "train.sh").write_text(command.format(replica="$REPLICA_GROUP_ID", replicas=2))
     arguments = ("--replicas=2", "--device=cpu", "--", "bash", str(tmp_path / "train.sh"))

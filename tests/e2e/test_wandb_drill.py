@@ -21,7 +21,7 @@ FLAGS = (
 
 
 @pytest.mark.timeout(400)
-def test_drill_fills_every_dashboard_panel(cluster: Workspace, sandbox: Sandbox) -> None:
+def test_run_with_node_loss_fills_every_wandb_dashboard_panel(cluster: Workspace, sandbox: Sandbox) -> None:
     with WandbServer() as server:
         shell = cluster.with_env(
             {

@@ -47,7 +47,7 @@ def clone(shell: Workspace) -> Workspace:
     return shell
 
 
-def test_commands_and_their_child_processes_ignore_modules_in_the_directory(shell: Workspace) -> None:
+def test_cli_and_its_child_processes_ignore_modules_in_working_directory(shell: Workspace) -> None:
     plant_modules(shell.root, *STANDARD_MODULES, *EARLY_MODULES, *DEPENDENCIES)
 
     shell.sh(LAUNCHER, "--version")
@@ -63,7 +63,7 @@ def test_commands_and_their_child_processes_ignore_modules_in_the_directory(shel
 
 
 @pytest.mark.parametrize("pythonpath", ["", ":/nonexistent"], ids=["no PYTHONPATH", "empty PYTHONPATH entry"])
-def test_job_script_entry_point_ignores_modules_in_the_directory(shell: Workspace, pythonpath: str) -> None:
+def test_job_script_entry_point_ignores_modules_in_working_directory(shell: Workspace, pythonpath: str) -> None:
     plant_modules(shell.root, *STANDARD_MODULES, *DEPENDENCIES)
 
     output = shell.with_env({"PYTHONPATH": pythonpath}).sh(sys.executable, "-m", "launcher.task", "wrong", code=2)
@@ -72,7 +72,7 @@ def test_job_script_entry_point_ignores_modules_in_the_directory(shell: Workspac
     assert imported_modules(shell.root) == []
 
 
-def test_own_clone_supplies_only_the_launcher_package_also_to_child_processes(clone: Workspace) -> None:
+def test_cli_and_child_processes_import_only_launcher_package_from_users_own_clone(clone: Workspace) -> None:
     plant_modules(clone.root, *STANDARD_MODULES, *DEPENDENCIES)
 
     assert clone.sh(LAUNCHER, "--version").strip() == "of-the-clone"
@@ -82,7 +82,7 @@ def test_own_clone_supplies_only_the_launcher_package_also_to_child_processes(cl
     assert imported_modules(clone.root) == []
 
 
-def test_clone_of_another_user_is_not_imported(clone: Workspace) -> None:
+def test_cli_does_not_import_launcher_from_another_users_clone(clone: Workspace) -> None:
     if os.geteuid() != 0:
         pytest.skip("changing a directory's owner needs root")
     os.chown(clone.root / "launcher", NOBODY, NOBODY)
@@ -91,7 +91,7 @@ def test_clone_of_another_user_is_not_imported(clone: Workspace) -> None:
     assert not (clone.root / "package-loads").exists()
 
 
-def test_users_module_under_python_m_keeps_its_directory_when_it_imports_the_launcher(shell: Workspace) -> None:
+def test_importing_launcher_keeps_working_directory_on_sys_path_of_users_python_m(shell: Workspace) -> None:
     (shell.root / "pipeline").mkdir()
     (shell.root / "pipeline/__init__.py").write_text("import launcher")
     (shell.root / "pipeline/__main__.py").write_text("import neighbor")
@@ -111,7 +111,7 @@ def test_users_module_under_python_m_keeps_its_directory_when_it_imports_the_lau
         ("", ["--model.name=my.recipes:small"], True),
     ],
 )
-def test_directory_is_importable_only_if_the_config_names_a_module(
+def test_working_directory_is_importable_only_if_config_names_a_module(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: str, flags: list[str], is_importable: bool
 ) -> None:
     (tmp_path / "config.toml").write_text(config)
@@ -125,9 +125,7 @@ def test_directory_is_importable_only_if_the_config_names_a_module(
 
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_trainer_imports_the_configs_module_but_no_replacement_of_a_standard_module(
-    shell: Workspace, workspace: Workspace
-) -> None:
+def test_trainer_imports_only_configured_module_from_working_directory(shell: Workspace, workspace: Workspace) -> None:
     shutil.copy(workspace.root / "tiny_llama.py", shell.root)
     config = str(workspace.root / "configs/debug-cpu.toml")
     plant_modules(shell.root, *STANDARD_MODULES, *EARLY_MODULES)

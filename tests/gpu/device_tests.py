@@ -15,7 +15,7 @@ import torch
 GPU = torch.device("cuda", 0)
 
 
-def test_gradients_equal_cpu_gradients() -> None:
+def test_simulated_gpu_gradients_equal_cpu_gradients() -> None:
     a = torch.randn(5, 4, device=GPU)
     b = torch.randn(4, 3, device=GPU, requires_grad=True)
     (a @ b).softmax(0).square().sum().backward()
@@ -27,7 +27,7 @@ def test_gradients_equal_cpu_gradients() -> None:
     assert b.grad.cpu().equal(host.grad)
 
 
-def test_non_blocking_copy_is_stale_until_synchronized() -> None:
+def test_simulated_gpu_non_blocking_copy_is_stale_until_synchronized() -> None:
     pinned = torch.zeros(3, pin_memory=True)
     pinned.copy_(torch.ones(3, device=GPU), non_blocking=True)
     assert pinned.tolist() == [0, 0, 0]
@@ -35,7 +35,7 @@ def test_non_blocking_copy_is_stale_until_synchronized() -> None:
     assert pinned.tolist() == [1, 1, 1]
 
 
-def test_non_blocking_copy_sees_later_write_to_pinned_source() -> None:
+def test_simulated_gpu_non_blocking_copy_sees_later_write_to_pinned_source() -> None:
     pinned = torch.ones(3, pin_memory=True)
     on_gpu = pinned.to(GPU, non_blocking=True)
     pinned.zero_()
@@ -43,7 +43,7 @@ def test_non_blocking_copy_sees_later_write_to_pinned_source() -> None:
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_side_stream_sees_update_only_after_waiting_for_event(waits: bool) -> None:
+def test_simulated_gpu_side_stream_sees_update_only_after_waiting_for_event(waits: bool) -> None:
     tensor = torch.ones(3, device=GPU)
     torch.accelerator.synchronize()
     tensor.add_(1)
@@ -58,7 +58,7 @@ def test_side_stream_sees_update_only_after_waiting_for_event(waits: bool) -> No
 
 
 @pytest.mark.parametrize("records_stream", [False, True])
-def test_freed_memory_is_reused_unless_record_stream_is_called(records_stream: bool) -> None:
+def test_simulated_gpu_reuses_freed_memory_unless_record_stream_is_called(records_stream: bool) -> None:
     freed = torch.ones(100, device=GPU)
     torch.accelerator.synchronize()
     side = torch.Stream(GPU)
@@ -75,12 +75,12 @@ def test_freed_memory_is_reused_unless_record_stream_is_called(records_stream: b
     assert not other.any()
 
 
-def test_mixing_cpu_and_gpu_tensors_raises() -> None:
+def test_mixing_cpu_and_simulated_gpu_tensors_raises() -> None:
     with pytest.raises(RuntimeError, match="same device"):
         torch.ones(3, device=GPU) + torch.ones(3)
 
 
-def test_a_new_thread_uses_gpu_0() -> None:
+def test_new_thread_defaults_to_simulated_gpu_0() -> None:
     torch.accelerator.set_device_index(1)
     devices: list[int] = []
     thread = threading.Thread(target=lambda: devices.append(torch.cuda.current_device()))
@@ -90,7 +90,7 @@ def test_a_new_thread_uses_gpu_0() -> None:
     assert devices == [0]
 
 
-def test_reading_gpu_memory_from_host_segfaults() -> None:
+def test_reading_simulated_gpu_memory_from_host_segfaults() -> None:
     code = "import ctypes, torch; ctypes.string_at(torch.ones(3, device='cuda').data_ptr(), 4)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == -11
     assert ctypes.string_at(torch.ones(3).data_ptr(), 4)

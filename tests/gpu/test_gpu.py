@@ -34,7 +34,7 @@ def hashes_by_scenario(gpus: dict[str, str], tmp_path_factory: pytest.TempPathFa
 @pytest.mark.gpu
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_weights_match_those_of_eager_gpu(hashes_by_scenario: Any, name: str) -> None:
+def test_weights_on_asynchronous_simulated_gpu_match_those_on_eager_one(hashes_by_scenario: Any, name: str) -> None:
     weights = hashes_by_scenario[name]
     assert all(len(hashes) == 1 for hashes in weights.values()), "the replica groups differ"
     assert len(weights) == STEPS * SCENARIOS[name].ranks
@@ -43,7 +43,7 @@ def test_weights_match_those_of_eager_gpu(hashes_by_scenario: Any, name: str) ->
 
 @pytest.mark.gpu
 @pytest.mark.timeout(600)
-def test_the_branches_outside_training_work_on_a_gpu(gpus: dict[str, str]) -> None:
+def test_gpu_only_code_outside_training_loop_passes_on_simulated_gpus(gpus: dict[str, str]) -> None:
     argv = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests/gpu/branch_tests.py"]
     env = gpus | {"TFT_DEVICE": "cuda", "CUDA_VISIBLE_DEVICES": "0,1"}
     done = subprocess.run(argv, cwd=REPOSITORY, env=env, capture_output=True, text=True, check=False)

@@ -62,7 +62,7 @@ def run_command(outputs: Path, *options: str, env: Mapping[str, str] | None = No
 
 @pytest.mark.gpu
 @pytest.mark.timeout(400)
-def test_default_checks_pass_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
+def test_gpu_check_defaults_pass_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
     report = run_command(tmp_path, "--small", env=gpus | FOUR_VISIBLE)
 
     assert report.count("None hung; all sums were correct. After 3 aborts, the groups reconnected") == 2
@@ -75,7 +75,7 @@ def test_default_checks_pass_on_simulated_gpus(gpus: dict[str, str], tmp_path: P
 
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_exchange_check_sends_messages_of_real_size(gpus: dict[str, str], tmp_path: Path) -> None:
+def test_gpu_check_exchange_sends_64_mib_messages_and_approves_overlap(gpus: dict[str, str], tmp_path: Path) -> None:
     report = run_command(tmp_path, "--only=exchange", env=gpus | {"CUDA_VISIBLE_DEVICES": "0,1"})
 
     assert report.count("messages of up to 64 MiB") == 2
@@ -84,7 +84,7 @@ def test_exchange_check_sends_messages_of_real_size(gpus: dict[str, str], tmp_pa
 
 @pytest.mark.release
 @pytest.mark.timeout(900)
-def test_trainers_reach_the_same_loss_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
+def test_gpu_check_trainers_reach_same_loss_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
     report = run_command(tmp_path, "--small", "--only=trainers", env=gpus | FOUR_VISIBLE)
 
     losses = re.findall(r"a loss of (\S+) after", report)
@@ -104,7 +104,7 @@ def test_trainers_reach_the_same_loss_on_simulated_gpus(gpus: dict[str, str], tm
         ("hang", "identified it"),
     ],
 )
-def test_optional_check_passes_on_simulated_gpus(
+def test_optional_gpu_check_passes_on_simulated_gpus(
     gpus: dict[str, str], tmp_path: Path, name: str, expected: str
 ) -> None:
     assert expected in run_command(tmp_path, "--small", f"--only={name}", env=gpus | FOUR_VISIBLE)
@@ -124,14 +124,14 @@ def test_optional_check_passes_on_simulated_gpus(
         ("parallel", ["context parallelism: skipped", "tensor parallelism MATCHES", "expert parallelism MATCHES"]),
     ],
 )
-def test_optional_check_passes_on_cpus(tmp_path: Path, name: str, patterns: list[str]) -> None:
+def test_optional_gpu_check_passes_on_cpus(tmp_path: Path, name: str, patterns: list[str]) -> None:
     report = run_command(tmp_path, "--device=cpu", f"--only={name}")
     assert [pattern for pattern in patterns if not re.search(pattern, report)] == [], report
 
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_groups_of_a_checked_run_are_separate_hosts_for_nccl(tmp_path: Path) -> None:
+def test_gpu_check_gives_each_group_its_own_nccl_host_id(tmp_path: Path) -> None:
     context = make_context(tmp_path)
     with start_run(context, context.trainer_flags(check_context.TINY)) as run:
         run.wait_for_steps(1)
@@ -152,7 +152,7 @@ def test_groups_of_a_checked_run_are_separate_hosts_for_nccl(tmp_path: Path) -> 
         ("after_backward", KeyboardInterrupt, Transport.NCCL),
     ],
 )
-def test_failed_exchange_check_vetoes_overlap_but_never_nccl(
+def test_failed_exchange_in_gpu_check_disables_overlap_but_never_nccl(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_method: str, error: type[Exception], expected: Transport
 ) -> None:
     def stress(context: CheckContext, method: str, env: object) -> StressResult:
@@ -182,7 +182,7 @@ def scripted(name: str, seconds: float = 100) -> Check:
 
 
 @pytest.mark.timeout(300)
-def test_failed_or_hung_check_does_not_affect_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_check_continues_after_one_check_fails_or_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hangs = scripted("hangs", seconds=99)
     context = make_context(tmp_path, scripted("crashes"), hangs, scripted("reports_problem"), scripted("passes"))
     child = context.folder / "child"
@@ -208,7 +208,7 @@ def test_failed_or_hung_check_does_not_affect_the_others(tmp_path: Path, monkeyp
     eventually(lambda: not process_identity(int(child.read_text())), 30, "the exit of the hung check's child")
 
 
-def test_check_that_could_exceed_the_deadline_is_not_started(tmp_path: Path) -> None:
+def test_gpu_check_skips_check_that_could_exceed_deadline(tmp_path: Path) -> None:
     lines: list[str] = []
     context = make_context(tmp_path, scripted("crashes", seconds=1000), scripted("passes"))
     assert run_checks(context, time.monotonic() + 500, lines.append) == 4
@@ -216,7 +216,7 @@ def test_check_that_could_exceed_the_deadline_is_not_started(tmp_path: Path) -> 
     assert lines[-1].endswith("gpu-check --only crashes`")
 
 
-def test_time_limits_match_the_help_and_the_manual() -> None:
+def test_gpu_check_time_limits_match_help_and_manual() -> None:
     assert total_seconds(DEFAULT_CHECKS) == 10 * 60
     full = f"{math.ceil(total_seconds(ALL_CHECKS) / 60)} minutes"
     manual = (REPOSITORY / "docs/reference/compatibility.md").read_text()
@@ -227,7 +227,7 @@ def test_time_limits_match_the_help_and_the_manual() -> None:
     assert rows == [(check.name, "Yes " * (check in DEFAULT_CHECKS)) for check in ALL_CHECKS]
 
 
-def test_checks_are_selected_by_their_released_names() -> None:
+def test_gpu_check_selects_checks_by_their_released_names() -> None:
     released = "trainers,exchange,averages,memory,torchrun,hooks,overhead,losses,gradients,weights,hang,parallel,health"
     assert [check.name for check in select_checks(released)] == released.split(",")
     assert select_checks("", full=True) == ALL_CHECKS
@@ -242,12 +242,12 @@ def test_checks_are_selected_by_their_released_names() -> None:
         ("", False, math.nan, "--patience must be"),
     ],
 )
-def test_invalid_options_are_rejected(only: str, full: bool, patience: float, message: str) -> None:
+def test_gpu_check_rejects_invalid_options(only: str, full: bool, patience: float, message: str) -> None:
     with pytest.raises(UsageError, match=message):
         build_request(resolve_settings({}, {}), only=only, full=full, patience=patience, is_small=False)
 
 
-def test_job_requests_one_node_of_the_profile_for_a_short_time() -> None:
+def test_gpu_check_job_requests_one_node_with_profile_flags_and_short_time_limit() -> None:
     options = {"nodes_per_replica": 2, "replicas": 4, "sbatch_flags": "--constraint=ib --signal=TERM@900"}
     settings = resolve_settings(options, {}, "h100")
     flags = job_flags(build_request(settings, only="", full=False, patience=1.0, is_small=False), settings)
@@ -255,7 +255,7 @@ def test_job_requests_one_node_of_the_profile_for_a_short_time() -> None:
     assert flags == expected.split()
 
 
-def test_unreachable_slurm_suggests_a_local_check(tmp_path: Path) -> None:
+def test_gpu_check_suggests_cluster_local_if_slurm_is_unreachable(tmp_path: Path) -> None:
     for name in ("sbatch", "sinfo", "scontrol", "squeue"):
         (tmp_path / name).write_text("#!/bin/sh\necho 'Unable to contact slurm controller' >&2; exit 1\n")
         (tmp_path / name).chmod(0o755)
@@ -267,7 +267,7 @@ def test_unreachable_slurm_suggests_a_local_check(tmp_path: Path) -> None:
     assert result.stderr.endswith("add --cluster local\n")
 
 
-def test_job_output_prints_each_complete_line_once(tmp_path: Path) -> None:
+def test_gpu_check_prints_each_complete_line_of_job_output_once(tmp_path: Path) -> None:
     lines: list[str] = []
     output = JobOutput(tmp_path / "job.out", lines.append)
     assert not output.poll()
@@ -278,12 +278,12 @@ def test_job_output_prints_each_complete_line_once(tmp_path: Path) -> None:
     assert (lines, output.exit_code) == (["first", "second"], 4)
 
 
-def test_checks_keep_nccl_variables_but_not_the_settings_of_runs() -> None:
+def test_gpu_check_environment_keeps_nccl_variables_and_drops_run_settings() -> None:
     env = {"NCCL_IB_HCA": "mlx5", "TFT_STORAGE": "s3://bucket", "TORCHFT_LIGHTHOUSE": "url", "WANDB_API_KEY": "key"}
     assert check_environment(env) == {"NCCL_IB_HCA": "mlx5", "NCCL_DEBUG": "WARN"}
 
 
-def test_first_failed_rank_is_reported_while_others_wait() -> None:
+def test_gpu_check_reports_first_failed_rank_while_others_wait() -> None:
     (waiting, waiting_rank), (failed, failed_rank) = Pipe(duplex=False), Pipe(duplex=False)
     failed_rank.send((None, "ValueError: no such layer"))
     with pytest.raises(RankError, match="no such layer"):
@@ -296,7 +296,7 @@ def test_first_failed_rank_is_reported_while_others_wait() -> None:
     assert collect_results([waiting, failed], 100) == [0, 1]
 
 
-def test_interrupted_check_prints_the_logs_of_its_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_interrupted_gpu_check_prints_logs_of_its_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     log = tmp_path / "run.err"
     log.write_text("replica 0 failed: no route to host\n")
     with pytest.raises(KeyboardInterrupt), print_logs_on_error(log, tmp_path / "missing"):
@@ -307,19 +307,19 @@ def test_interrupted_check_prints_the_logs_of_its_run(tmp_path: Path, capsys: py
 # -- Judging results ---------------------------------------------------------------------
 
 
-def test_ordered_sums_advice_follows_the_shuffled_results() -> None:
+def test_gpu_check_advises_ordered_sums_only_if_they_fix_shuffled_gpu_results() -> None:
     assert "not tested" in model_checks.ordered_sums_advice(None, None)
     assert model_checks.ordered_sums_advice(True, True) == "not needed"
     assert "NEEDED" in model_checks.ordered_sums_advice(False, True)
     assert "does not help" in model_checks.ordered_sums_advice(False, False)
 
 
-def test_steps_match_within_one_percent() -> None:
+def test_gpu_check_treats_step_results_within_one_percent_as_matching() -> None:
     assert model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.05, 0.995)])
     assert not model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.0, 1.1)])
 
 
-def test_gpu_without_a_process_list_counts_as_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_check_counts_zero_processes_if_nvml_cannot_list_them(monkeypatch: pytest.MonkeyPatch) -> None:
     def list_processes(gpu: str) -> list[str]:
         if gpu == "MIG-1":
             raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_SUPPORTED)
@@ -333,7 +333,7 @@ def test_gpu_without_a_process_list_counts_as_empty(monkeypatch: pytest.MonkeyPa
 # -- The machine -------------------------------------------------------------------------
 
 
-def test_missing_driver_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_check_reports_missing_nvidia_driver_as_usage_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise pynvml.NVMLError(pynvml.NVML_ERROR_LIBRARY_NOT_FOUND)
 
@@ -342,7 +342,7 @@ def test_missing_driver_is_a_usage_error(monkeypatch: pytest.MonkeyPatch) -> Non
         query_gpus()
 
 
-def test_hidden_gpus_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_check_fails_if_cuda_visible_devices_hides_all_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
     monkeypatch.setattr(pynvml, "nvmlDeviceGetCount", lambda: 8)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
@@ -350,9 +350,7 @@ def test_hidden_gpus_are_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
         query_gpus()
 
 
-def test_torch_that_cannot_use_the_gpu_is_reported_before_any_check(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_gpu_check_fails_early_if_torch_cannot_use_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys, tests.gpu.nvml as nvml; sys.modules['pynvml'] = nvml")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "99")
@@ -360,7 +358,9 @@ def test_torch_that_cannot_use_the_gpu_is_reported_before_any_check(
         detect_machine("cuda", 100)
 
 
-def test_model_fits_into_gpu_and_host_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_check_picks_largest_model_that_fits_gpu_and_host_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     context = make_context(tmp_path, machine=EIGHT_GPUS)
     monkeypatch.setattr(check_context, "host_memory_bytes", lambda: 1e12)
     assert context.largest_model().name == "8B"
@@ -371,14 +371,14 @@ def test_model_fits_into_gpu_and_host_memory(tmp_path: Path, monkeypatch: pytest
     assert context.largest_model().name == "1B"
 
 
-def test_host_memory_respects_the_job_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_check_caps_host_memory_at_rlimit_and_slurm_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (64 << 20, 64 << 20))
     assert host_memory_bytes() == 64 << 20
     monkeypatch.setenv("SLURM_MEM_PER_NODE", "32")
     assert host_memory_bytes() == 32 << 20
 
 
-def test_gpus_are_divided_between_the_groups(tmp_path: Path) -> None:
+def test_gpu_check_divides_gpus_between_two_groups(tmp_path: Path) -> None:
     assert [EIGHT_GPUS.group_gpus(0), EIGHT_GPUS.group_gpus(1)] == ["0,1,2,3", "4,5,6,7"]
     assert EIGHT_GPUS.group_gpus(1, is_shuffled=True) == "4,6,5,7"
     assert [Machine(("3",)).group_gpus(group) for group in (0, 1)] == ["3", "3"]

@@ -126,7 +126,7 @@ def test_wandb_rejection_is_reported_with_its_cause(
 
 
 @pytest.mark.release
-def test_rank_that_starts_during_an_outage_goes_online_later(
+def test_rank_that_starts_during_wandb_outage_goes_online_later(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wandb_run, "RECONNECT_BACKOFF_SECONDS", 0.5)
@@ -157,7 +157,7 @@ def test_rank_that_starts_during_an_outage_goes_online_later(
     ],
     ids=str,
 )
-def test_sync_command_uploads_everything_after_an_outage_at_the_end(
+def test_suggested_wandb_sync_uploads_all_steps_after_outage_at_end_of_run(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch, outage: dict[str, int]
 ) -> None:
     monkeypatch.setenv("WANDB_FINISH_TIMEOUT", "1")
@@ -195,7 +195,7 @@ def test_wandb_rows_survive_close_during_connection_attempt(
 
 
 @pytest.mark.release
-def test_unsent_alert_does_not_block_the_exit(
+def test_unsent_wandb_alert_does_not_block_exit(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WANDB_FINISH_TIMEOUT", wandb_run.TIMEOUT_ENV["WANDB_FINISH_TIMEOUT"])
@@ -224,7 +224,7 @@ def test_wandb_logs_repeated_steps_once(server: WandbServer, run: RunDir) -> Non
 
 
 @pytest.mark.release
-def test_stop_button_cancels_the_run(server: WandbServer, run: RunDir) -> None:
+def test_wandb_stop_button_cancels_run(server: WandbServer, run: RunDir) -> None:
     run.lease_dir(1).mkdir(parents=True, exist_ok=True)
     server.stopped.add("rank")
     rank = WandbRun(print, str(run.path))
@@ -250,7 +250,9 @@ def test_wandb_init_hook_works_in_environment_of_torchft_script(
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-def test_monitor_reports_whether_the_run_failed(server: WandbServer, run: RunDir, has_failed: bool) -> None:
+def test_monitor_marks_its_wandb_run_as_failed_only_if_training_failed(
+    server: WandbServer, run: RunDir, has_failed: bool
+) -> None:
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)
     with open_exporters(run, "", print) as publish:
@@ -287,7 +289,7 @@ rank.run("__main__", [])
     ],
     ids=["trainer", "script"],
 )
-def test_failed_rank_is_marked_as_failed_and_exits_promptly(
+def test_failed_rank_marks_wandb_run_as_failed_and_exits_promptly(
     server: WandbServer, tmp_path: Path, start: str, is_outage: bool
 ) -> None:
     env = {**os.environ, "PYTHONPATH": str(REPOSITORY), "TFT_RANKS": str(tmp_path)}
@@ -308,7 +310,7 @@ def test_failed_rank_is_marked_as_failed_and_exits_promptly(
     assert {*server.runs["rank"].exit_codes} == {1}
 
 
-def test_dashboard_finds_a_run_with_a_custom_group_and_tags(
+def test_wandb_dashboard_finds_run_with_custom_group_and_tags(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     chosen = {"WANDB_RUN_GROUP": "ablation", "WANDB_TAGS": "small"}
@@ -331,7 +333,7 @@ def test_dashboard_finds_a_run_with_a_custom_group_and_tags(
     assert not any(server.panels().values())
 
 
-def test_dashboard_of_all_runs_draws_the_latest_first(server: WandbServer) -> None:
+def test_wandb_dashboard_of_all_runs_sorts_latest_first(server: WandbServer) -> None:
     dashboard.create_dashboard("", ENTITY, "", Outputs(Path("outputs")))
     (order,) = json.loads(server.views[0]["spec"])["section"]["runSets"][0]["sort"]["keys"]
     assert (order["key"]["name"], order["ascending"]) == ("createdAt", False)
@@ -352,7 +354,9 @@ def test_missing_wandb_client_is_reported_with_fix(run: RunDir, monkeypatch: pyt
         dashboard.create_dashboard("", ENTITY, "", Outputs(Path("outputs")))
 
 
-def test_login_of_installed_wandb_client_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_login_triggers_warning_if_run_does_not_log_to_wandb(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from wandb.sdk.lib.wbauth import wbnetrc
 
     env = {"NETRC": str(tmp_path / "netrc"), "WANDB_CONFIG_DIR": str(tmp_path)}
@@ -361,7 +365,7 @@ def test_login_of_installed_wandb_client_is_detected(tmp_path: Path, monkeypatch
     assert "does not log to W&B" in wandb_run.unused_login_warning(env, is_configured=False)
 
 
-def test_tests_are_isolated_from_real_services() -> None:
+def test_wandb_client_in_tests_is_isolated_from_real_services() -> None:
     """Fails if the client renames a variable that `isolated_environment` relies on."""
     settings = wandb.Settings()
     settings.update_from_env_vars(dict(os.environ))

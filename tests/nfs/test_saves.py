@@ -25,7 +25,7 @@ def run_on_two_nodes(cluster: NfsCluster, command: str) -> str:
     return cluster.run(f"cd {folder} && sbatch --wait job.sh; cat job.log")
 
 
-def test_every_reader_on_both_nodes_loads_the_checkpoint_that_was_just_saved(cluster: NfsCluster) -> None:
+def test_checkpoint_just_saved_on_nfs_loads_on_both_nodes(cluster: NfsCluster) -> None:
     log = run_on_two_nodes(cluster, "nfs/save_and_load.py")
 
     loads = re.findall(r"rank \d, .*: saved (\d+), loaded (\d+)", log)
@@ -35,13 +35,13 @@ def test_every_reader_on_both_nodes_loads_the_checkpoint_that_was_just_saved(clu
 
 
 @pytest.mark.parametrize("failure", ["0 before dies", "1 during raises"])
-def test_both_nodes_resume_from_the_step_before_an_interrupted_save(cluster: NfsCluster, failure: str) -> None:
+def test_both_nfs_clients_resume_from_checkpoint_before_interrupted_save(cluster: NfsCluster, failure: str) -> None:
     log = run_on_two_nodes(cluster, f"trainers/overwrites_shards.py {failure}")
 
     assert sorted(re.findall(r"rank (\d) resumed from step (\d+)", log)) == [("0", "10"), ("1", "10")], log
 
 
-def test_random_scripts_lose_nothing_and_the_second_node_reads_what_it_would_without_hooks(cluster: NfsCluster) -> None:
+def test_hooks_on_nfs_lose_no_files_and_do_not_change_what_second_node_reads(cluster: NfsCluster) -> None:
     cluster.run("setsid python tests/nfs/read_files.py worker-1 29600 >/tmp/reader.log 2>&1 &", on="worker-1")
     eventually(lambda: "29600" in cluster.run("ss -ltn", on="worker-1"), 120, "the reader listens")
 

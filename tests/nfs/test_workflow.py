@@ -122,7 +122,7 @@ def test_power_loss_during_a_save_costs_no_checkpoint_and_the_group_is_replaced(
     eventually(lambda: len(run.tasks()) == 2, RECOVERY_TIMEOUT_SECONDS, "the lost task is gone", interval=5)
 
 
-def test_move_restarts_a_group_on_another_node(run: Run) -> None:
+def test_move_command_restarts_group_on_another_node(run: Run) -> None:
     node, attempt = run.node(1), run.attempt(1)
 
     run.cluster.run(f"launcher move --node {node}")
@@ -131,7 +131,7 @@ def test_move_restarts_a_group_on_another_node(run: Run) -> None:
     assert run.node(1) != node
 
 
-def test_scale_adds_and_removes_a_group(run: Run) -> None:
+def test_scale_command_advises_sbatch_to_add_group_and_removes_group_itself(run: Run) -> None:
     advice = run.cluster.run("launcher scale --replicas 3", check=False)
     assert f"TFT_RUN={run.name} sbatch --array=2" in advice  # The run was submitted with plain sbatch.
     run.cluster.run(f"TFT_RUN={run.name} {SBATCH.format(array=2)}")

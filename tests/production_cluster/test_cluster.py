@@ -14,7 +14,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.release
 
 
-def test_machines_are_isolated_and_faults_take_effect(start_cluster: StartCluster) -> None:
+def test_emulated_cluster_isolates_machines_and_applies_injected_faults(start_cluster: StartCluster) -> None:
     cluster = start_cluster(KillWait=7, PrivateData="jobs")
     assert "= 7 sec" in cluster.run("scontrol show config | grep KillWait")
     cluster.set_prolog("touch /tmp/prolog-ran", "worker-1")
@@ -53,9 +53,9 @@ def test_machines_are_isolated_and_faults_take_effect(start_cluster: StartCluste
 
 
 @pytest.mark.usefixtures("cluster_host")
-def test_cluster_runs_on_a_host_with_only_cgroup_v2() -> None:
+def test_emulated_cluster_runs_on_host_with_only_cgroup_v2() -> None:
     only_v2 = 'umount --recursive /sys/fs/cgroup; mount -t cgroup2 -o ro cgroup2 /sys/fs/cgroup; exec "$@"'
-    test = f"{__file__}::{test_machines_are_isolated_and_faults_take_effect.__name__}"
+    test = f"{__file__}::{test_emulated_cluster_isolates_machines_and_applies_injected_faults.__name__}"
 
     argv = ["unshare", "--mount", "sh", "-ec", only_v2, "sh", sys.executable, "-m", "pytest", "--numprocesses=1", test]
     result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, timeout=500, check=False)
@@ -65,14 +65,14 @@ def test_cluster_runs_on_a_host_with_only_cgroup_v2() -> None:
 
 
 @needs_cgroups
-def test_memory_limit_is_enforced(start_cluster: StartCluster) -> None:
+def test_emulated_cluster_enforces_job_memory_limit(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=1, accounting=False)
     job = cluster.sbatch("#!/bin/bash\npython -c \"b'x' * 2**29\"", "--mem=100M")
     cluster.wait_for_state(job, "OUT_OF_MEMORY")
 
 
 @pytest.mark.usefixtures("cluster_host")
-def test_cluster_is_removed_when_the_test_process_is_killed() -> None:
+def test_emulated_cluster_is_removed_when_test_process_is_killed() -> None:
     script = """
 from tests.production_cluster.cluster import Cluster
 cluster = Cluster(1)
@@ -101,7 +101,7 @@ def is_alive(process: psutil.Process) -> bool:
         return False
 
 
-def test_ordinary_user_sees_how_many_tests_need_root(start_cluster: StartCluster) -> None:
+def test_pytest_reports_how_many_tests_were_skipped_for_lack_of_root(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=1, accounting=False)
     output = cluster.run("pytest -p no:cacheprovider --numprocesses=1 tests/production_cluster/test_readme_workflow.py")
     assert "Tests skipped because they need root: 2" in output

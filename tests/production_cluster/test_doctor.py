@@ -10,7 +10,7 @@ from tests.production_cluster.cluster import ROOT, StartCluster
 pytestmark = pytest.mark.release
 
 
-def test_site_settings_that_weaken_recovery_are_reported(start_cluster: StartCluster) -> None:
+def test_doctor_warns_about_slurm_settings_that_weaken_recovery(start_cluster: StartCluster) -> None:
     settings = {"JobRequeue": 0, "KillWait": 180, "AuthInfo": "cred_expire=600"}
     version = subprocess.check_output(["chroot", ROOT, "slurmctld", "-V"], text=True, timeout=60)
     if tuple(map(int, re.findall(r"\d+", version))) >= (24, 11):

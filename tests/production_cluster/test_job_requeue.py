@@ -19,7 +19,7 @@ NODE_CHECK = '[ "$(hostname)" != worker-0 ]'
 
 @needs_cgroups
 @pytest.mark.parametrize("prefix", ["", "exec ", "trap 'exit 1' TERM\n"], ids=["plain", "exec", "trap"])
-def test_job_moves_off_a_faulty_node_within_a_minute(start_cluster: StartCluster, prefix: str) -> None:
+def test_launcher_run_moves_job_off_faulty_node_in_about_a_minute(start_cluster: StartCluster, prefix: str) -> None:
     cluster = start_cluster(short_timers=False, accounting=False, KillWait=180)
     cluster.put("slurm/node-check.sh", NODE_CHECK)
     cluster.sbatch(f"{HEADER}{prefix}launcher run {COMMAND}\n")
@@ -38,7 +38,7 @@ def test_job_moves_off_a_faulty_node_within_a_minute(start_cluster: StartCluster
     [("--reservation=team", "0", ""), ("--nodelist=worker-0", "", ""), ("--reservation=team", "[0-1]", "worker-0")],
     ids=["full reservation", "node list", "reservation with a spare"],
 )
-def test_job_never_excludes_the_only_node_that_it_may_use(
+def test_requeued_job_never_excludes_only_node_that_it_may_use(
     start_cluster: StartCluster, option: str, reserved: str, excluded: str
 ) -> None:
     cluster = start_cluster(nodes=3, accounting=False)
@@ -54,7 +54,7 @@ def test_job_never_excludes_the_only_node_that_it_may_use(
     assert cluster.job(job, "%x") == excluded
 
 
-def test_requeue_flag_overrides_the_site_default(start_cluster: StartCluster) -> None:
+def test_launcher_run_requeue_overrides_site_default_but_not_sbatch_no_requeue(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=3, accounting=False, JobRequeue=0)
     lines = {
         "flag": "launcher run --requeue",
@@ -71,7 +71,7 @@ def test_requeue_flag_overrides_the_site_default(start_cluster: StartCluster) ->
         assert count_lines("cannot be requeued.*#SBATCH --requeue", log) == (name != "flag")
 
 
-def test_job_is_requeued_after_the_controller_was_down(start_cluster: StartCluster) -> None:
+def test_requeue_decided_while_slurmctld_is_down_succeeds_when_it_returns(start_cluster: StartCluster) -> None:
     cluster = start_cluster(accounting=False)
     cluster.put("slurm/node-check.sh", NODE_CHECK)
     cluster.sbatch(f"{HEADER}echo waiting; until [ -e go ]; do sleep 1; done\nlauncher run {COMMAND}\n")

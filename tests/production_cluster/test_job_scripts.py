@@ -66,7 +66,9 @@ def submit_pair(cluster: Cluster, script: Path, trigger: str = "") -> tuple[Job,
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_launcher_run_is_never_worse_than_the_plain_script(start_cluster: StartCluster, script: Path) -> None:
+def test_launcher_run_matches_plain_job_script_and_also_survives_killed_rank(
+    start_cluster: StartCluster, script: Path
+) -> None:
     cluster = start_cluster(nodes=8, accounting=False, AuthInfo="cred_expire=5")
     cluster.put("resumable_train.py", (HERE / "resumable_train.py").read_text())
 

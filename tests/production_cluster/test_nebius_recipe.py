@@ -25,7 +25,7 @@ def submitted_job(sbatch_output: str) -> str:
     return sbatch_output.split()[-1]
 
 
-def test_documented_commands_train_and_recover_from_a_lost_node(start_cluster: StartCluster) -> None:
+def test_documented_nebius_recipe_commands_train_and_recover_from_node_loss(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=2, trainer=True, accounting=False)
     commands = documented_commands()
 
@@ -53,7 +53,7 @@ def test_documented_commands_train_and_recover_from_a_lost_node(start_cluster: S
     assert commands == {}, "the page has steps that this test does not run"
 
 
-def test_job_script_trains_with_the_recipes_own_lighthouse_command(start_cluster: StartCluster) -> None:
+def test_job_script_trains_with_stock_torchft_lighthouse_as_in_nebius_recipe(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=2, trainer=True, accounting=False)
     cluster.run("torchft_lighthouse --min_replicas 1 --quorum_tick_ms 100 --join_timeout_ms 10000 >~/stock.log 2>&1 &")
 

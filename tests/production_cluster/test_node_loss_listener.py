@@ -47,7 +47,7 @@ def requeue_delay(cluster: Cluster, job: str) -> float:
     return (eligible_at - requeued_at).total_seconds()
 
 
-def test_delay_is_shortened_only_after_a_lost_node(start_cluster: StartCluster) -> None:
+def test_requeue_delay_is_shortened_after_node_loss_but_not_after_manual_requeue(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=3, accounting=False, **DEFAULT_DELAY)
     for victim in (1, 0, None):
         job = start_job(cluster)
@@ -61,7 +61,7 @@ def test_delay_is_shortened_only_after_a_lost_node(start_cluster: StartCluster) 
         cluster.root(f"scancel {job}; scontrol update NodeName={node} State=RESUME")
 
 
-def test_job_restarts_early_after_a_power_loss(start_cluster: StartCluster) -> None:
+def test_requeue_delay_is_shortened_after_node_loses_power(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=3, accounting=False, **DEFAULT_DELAY)
     job = start_job(cluster)
     cluster.power_off(cluster.root(f"scontrol show hostnames {cluster.job(job, '%N')}").split()[1])
@@ -70,7 +70,7 @@ def test_job_restarts_early_after_a_power_loss(start_cluster: StartCluster) -> N
     eventually(lambda: count_lines("^step", cluster.home / "job.log") == 4, 100, "the restart")
 
 
-def test_step_ids_signals_exit_code_and_cancellation_are_unchanged(start_cluster: StartCluster) -> None:
+def test_node_loss_listener_changes_no_step_ids_signals_exit_code_or_cancellation(start_cluster: StartCluster) -> None:
     cluster = start_cluster(**DEFAULT_DELAY)
     log = cluster.home / "job.log"
     command = "srun bash task.sh; srun --exclusive --nodes=2 printenv SLURM_STEP_ID"

@@ -26,7 +26,7 @@ time.sleep(1000)
 JOB = f'{HEADER}launcher run srun python save.py\necho "exit code $?"\n'
 
 
-def test_cancel_sends_sigterm_only_to_the_steps_of_the_command(start_cluster: StartCluster) -> None:
+def test_cancel_sends_sigterm_only_to_slurm_steps_of_supervised_command(start_cluster: StartCluster) -> None:
     cluster = start_cluster(accounting=False)
     cluster.put("save.py", TRAINING)
     other_step = "srun --overlap -N1 -n1 sh -c 'trap \"echo other step\" TERM; sleep 1000 & wait' &"
@@ -38,7 +38,9 @@ def test_cancel_sends_sigterm_only_to_the_steps_of_the_command(start_cluster: St
     assert "other step" not in log.read_text().partition("saved after")[0]
 
 
-def test_job_script_gets_the_exit_code_after_a_signal_for_the_steps(start_cluster: StartCluster) -> None:
+def test_launcher_run_returns_commands_exit_code_without_restart_after_scancel_usr1(
+    start_cluster: StartCluster,
+) -> None:
     cluster = start_cluster(accounting=False)
     cluster.put("save.py", TRAINING)
     job = cluster.sbatch(JOB, "--nodes=2")
@@ -50,7 +52,7 @@ def test_job_script_gets_the_exit_code_after_a_signal_for_the_steps(start_cluste
     assert count_lines("^exit code 99$", log) == count_lines("launching", log) == 1
 
 
-def test_sigterm_before_the_time_limit_is_planned(start_cluster: StartCluster) -> None:
+def test_launcher_run_does_not_restart_command_after_sigterm_before_time_limit(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=1, accounting=False)
     cluster.put("save.py", TRAINING)
     job = cluster.sbatch(JOB.replace(HEADER, f"{HEADER}#SBATCH --time=10 --signal=TERM@540\n"))
@@ -60,7 +62,7 @@ def test_sigterm_before_the_time_limit_is_planned(start_cluster: StartCluster) -
 
 
 @pytest.mark.parametrize("code", [99, 0])
-def test_preempted_job_gets_the_exit_code_and_is_requeued(start_cluster: StartCluster, code: int) -> None:
+def test_preempted_job_script_gets_commands_exit_code_and_is_requeued(start_cluster: StartCluster, code: int) -> None:
     cluster = start_cluster(nodes=1)
     cluster.put("save.py", TRAINING.replace("99", str(code)))
     job = cluster.sbatch(JOB, "--qos=grace")

@@ -38,7 +38,9 @@ def blamed_nodes(cluster: Cluster) -> list[str]:
     ("death", "reason"),
     [("os.kill(os.getpid(), 9)", "was killed by SIGKILL"), ("raise ValueError('no data')", "ValueError: no data")],
 )
-def test_dead_rank_is_detected_while_srun_waits(start_cluster: StartCluster, death: str, reason: str) -> None:
+def test_dead_rank_on_second_node_restarts_command_although_srun_keeps_waiting(
+    start_cluster: StartCluster, death: str, reason: str
+) -> None:
     cluster = start_cluster(accounting=False)
     cluster.put("train.py", DYING_RANK_SCRIPT.format(death=death))
     job = cluster.sbatch(f"{HEADER}launcher run srun python train.py\n")

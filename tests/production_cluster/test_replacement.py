@@ -124,7 +124,7 @@ def user_requests(cluster: Cluster) -> int:
     return int(re.search(r"alice .* count:(\d+)", cluster.root("sdiag"))[1])
 
 
-def test_dead_node_and_stuck_task_are_replaced(start_cluster: StartCluster) -> None:
+def test_guardian_replaces_task_that_is_running_or_completing_on_dead_node(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=4, short_timers=False, trainer=True)
     run = Run(cluster)
     fields = "%q %l %k %a %P %b %m %C"
@@ -164,7 +164,7 @@ def test_dead_node_and_stuck_task_are_replaced(start_cluster: StartCluster) -> N
     eventually(lambda: not run.tasks(), 180, "the replacement is cancelled with the array")
 
 
-def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluster: StartCluster) -> None:
+def test_temporary_node_outages_leave_one_task_per_group_and_same_weights(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=3, short_timers=False, trainer=True)
     run = Run(cluster)
 
@@ -218,7 +218,9 @@ def test_false_alarms_leave_one_task_per_group_and_the_same_weights(start_cluste
     run.check_weights()
 
 
-def test_replacement_of_a_submitted_run_has_its_environment_and_never_leaks(start_cluster: StartCluster) -> None:
+def test_replacement_task_inherits_environment_and_is_tracked_despite_lost_sbatch_reply(
+    start_cluster: StartCluster,
+) -> None:
     """The lighthouse was started from a shell without the run's variables, and sbatch's reply is lost."""
     cluster = start_cluster(nodes=3, trainer=True, SlurmdTimeout=300)
     cluster.put("bin/sbatch", LOSSY_SBATCH)
@@ -247,7 +249,7 @@ def test_replacement_of_a_submitted_run_has_its_environment_and_never_leaks(star
     eventually(lambda: not cluster.queue(), 60, "no job is left")
 
 
-def test_slow_epilog_and_hold_change_no_job_id(start_cluster: StartCluster) -> None:
+def test_guardian_does_not_replace_task_in_slow_epilog_or_on_hold(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=4, trainer=True)
     cluster.set_epilog("sleep 50")
     run = Run(cluster, SUBMIT)

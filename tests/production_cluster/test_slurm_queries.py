@@ -15,7 +15,9 @@ def evaluate(cluster: Cluster, expression: str) -> str:
     return cluster.run(f"python -c {shlex.quote(f'{IMPORTS}; print({expression})')}")
 
 
-def test_copied_sbatch_flags_match_and_will_run_classifies_completing_tasks(start_cluster: StartCluster) -> None:
+def test_sbatch_flags_reproduce_job_and_will_run_predicts_requeue_of_completing_jobs(
+    start_cluster: StartCluster,
+) -> None:
     cluster = start_cluster(nodes=4)
     cluster.set_epilog("sleep 300")
     script = "#!/bin/sh\nsleep 600\n"
@@ -46,7 +48,7 @@ def test_copied_sbatch_flags_match_and_will_run_classifies_completing_tasks(star
     assert predictions().endswith(requeued), "a failed task can be requeued before its Epilog ends"
 
 
-def test_private_partitions_are_assumed_to_have_a_grace_time(start_cluster: StartCluster) -> None:
+def test_preemption_grace_time_is_assumed_if_slurm_hides_partitions(start_cluster: StartCluster) -> None:
     preemption = {"PreemptType": "preempt/partition_prio", "PreemptMode": "REQUEUE"}
     cluster = start_cluster(nodes=1, accounting=False, PrivateData="partitions", **preemption)
     assert evaluate(cluster, "Slurm().may_give_grace_time(), Slurm().nodes()") == "True []"

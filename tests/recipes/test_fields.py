@@ -43,7 +43,7 @@ def field_names(config_class: Any, sections: Any, prefix: str = "") -> Iterator[
             yield prefix + field.name
 
 
-def test_every_recipe_field_is_classified_exactly_once(titan: Any) -> None:
+def test_every_torchtitan_config_field_has_exactly_one_support_category(titan: Any) -> None:
     """If this fails after a torchtitan upgrade, check whether `launcher/train/titan4/` supports the new field."""
     from torchtitan.trainer import Trainer
 

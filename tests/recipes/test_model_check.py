@@ -11,7 +11,7 @@ from tests.support.data_files import write_tokens
 from tests.support.recipes import LLAMA, RECIPES, recipe_flags
 
 
-def test_submit_checks_the_model_of_a_recipe():
+def test_model_check_accepts_torchtitan_recipe_and_counts_its_parameters():
     settings = resolve_settings({"config": "configs/debug-recipe.toml", "device": "cpu", "replicas": "2"}, {})
 
     result = run_model_check(settings, [f"--model.name={LLAMA}"], 1)
@@ -24,7 +24,9 @@ def test_submit_checks_the_model_of_a_recipe():
 @pytest.mark.parametrize(
     "recipe", ["llama3:llama3_debugmodel", "qwen3:qwen3_debugmodel", "deepseek_v3:deepseek_v3_debugmodel"]
 )
-def test_the_check_reports_the_weights_that_a_checkpoint_has(titan: Any, recipe: str, tmp_path: Path) -> None:
+def test_model_check_of_recipe_reports_same_tensor_shapes_as_checkpoint(
+    titan: Any, recipe: str, tmp_path: Path
+) -> None:
     from launcher.train.titan4.recipe_rules import check_model
 
     write_tokens(tmp_path / "tokens", range(200))

@@ -22,7 +22,9 @@ from tests.support.workspace import Terminal, Workspace, workspace
 __all__ = ["workspace"]
 
 
-def test_a_killed_group_rejoins_with_the_same_weights(workspace: Workspace, tmp_path: Path) -> None:
+def test_killed_group_of_torchtitan_recipe_command_rejoins_with_same_weights(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     texts = (json.dumps({"text": text}) for text in debug.stdlib_documents()[:50])
     (workspace.root / "texts.json").write_text("\n".join(texts))
     shell = workspace.with_env(
@@ -50,7 +52,9 @@ def test_a_killed_group_rejoins_with_the_same_weights(workspace: Workspace, tmp_
         terminal.process.wait(120)
 
 
-def test_the_example_has_the_settings_required_for_recovery(titan: object, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_torchft_recipe_has_settings_required_for_recovery(
+    titan: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from examples.torchft_recipes import llama3_8b
 
     monkeypatch.setenv("REPLICA_GROUP_ID", "2")
@@ -68,14 +72,14 @@ def test_torch_has_no_legacy_nccl_backend(titan: object) -> None:
     assert dist.ProcessGroupNCCL is dist.ProcessGroupNCCL2
 
 
-def test_the_requirements_of_torchtitan_are_satisfied() -> None:
+def test_recipe_environment_satisfies_torchtitans_requirements() -> None:
     (package,) = distributions(path=[str(recipes.TITAN4_DIR)])
     required = [each for each in map(Requirement, package.requires or ()) if not each.marker]
     assert required
     assert [str(each) for each in required if version(each.name) not in each.specifier] == []
 
 
-def test_grain_shuffles_as_in_the_default_environment() -> None:
+def test_grain_shuffle_order_is_same_in_recipe_and_default_environments() -> None:
     """The versions differ, and a resumed run must keep its data order. These positions come from grain 0.2.19."""
     import grain
 

@@ -91,7 +91,7 @@ def test_hf_round_trip_preserves_weights_and_logits(titan: Any, recipe: str, tmp
     assert all(torch.equal(local_shard(after[name]), tensor) for name, tensor in before.items())
 
 
-def test_export_rejects_unsupported_family_by_name(titan: Any, tmp_path: Path) -> None:
+def test_export_error_names_unsupported_model_family(titan: Any, tmp_path: Path) -> None:
     config = titan.load_config(recipe_flags(f"{RECIPES}.muse_glimmer:muse_glimmer_debugmodel"))
     with pytest.raises(
         ValueError,
@@ -100,7 +100,7 @@ def test_export_rejects_unsupported_family_by_name(titan: Any, tmp_path: Path) -
         titan.convert_to_hf(config, tmp_path)
 
 
-def test_every_torchtitan_state_dict_adapter_has_a_family(titan: Any) -> None:
+def test_export_lists_every_torchtitan_model_with_state_dict_adapter(titan: Any) -> None:
     """If torchtitan adds an adapter, its model may become exportable."""
     from torchtitan import models
 

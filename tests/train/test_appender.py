@@ -13,7 +13,9 @@ from launcher.train.appender import AsyncAppender
 pytestmark = pytest.mark.filterwarnings("default")  # Python warns about forking a process that has threads.
 
 
-def test_forked_child_does_not_repeat_queued_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_does_not_write_events_queued_in_parents_appender(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     forked = threading.Event()
     loop = AsyncAppender._writer_loop
     monkeypatch.setattr(AsyncAppender, "_writer_loop", lambda file: forked.wait(60) and loop(file))

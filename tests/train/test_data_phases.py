@@ -61,7 +61,7 @@ def test_chain_of_resumes_matches_uninterrupted_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("workspace")
-def test_new_data_phase_keeps_state_and_rejects_data_changed_while_queued() -> None:
+def test_resume_with_new_seq_len_keeps_state_and_rejects_data_changed_after_submit() -> None:
     first = submit("--checkpoint.enable", "--training.dataset=a", f"--training.steps={STEPS}")
     trained = start(first)
     trained.run()
@@ -103,7 +103,7 @@ def test_read_contents_returns_step_digest_and_shapes_of_checkpoint(trainer: Mak
     assert contents.tensors["model.tok_embeddings.weight"] == (2048, 64)
 
 
-def test_announced_learning_rate_matches_torchtitan() -> None:
+def test_learning_rate_predicted_at_submit_matches_torchtitan_scheduler() -> None:
     import torch
     from torchtitan.components.lr_scheduler import build_lr_schedulers
     from torchtitan.config import LRScheduler

@@ -147,7 +147,9 @@ def test_find_culprit_ignores_ranks_aborted_by_nccl_watchdog(tmp_path: Path) -> 
     assert culprit.message == "rank 3 on w0 is in my_train.py:5"
 
 
-def test_find_culprit_ignores_ranks_in_any_waiting_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_find_culprit_blames_sleeping_rank_not_those_waiting_in_torch_or_torchft(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Rank 7 sleeps. All other ranks wait, but torch's Flight Recorder sees only one of their calls."""
     script = """\
     import time, torch, torch.distributed as dist

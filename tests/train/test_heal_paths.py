@@ -169,14 +169,16 @@ def connect_directly(port: int, run_secret: bytes) -> None:
     healing.send_request((SECOND, port), "5", run_secret, is_direct=True).close()
 
 
-def test_other_addresses_require_the_secret(nodes: tuple[Node, Node], tmp_path: Path) -> None:
+def test_heal_sender_requires_run_secret_on_its_additional_addresses(nodes: tuple[Node, Node], tmp_path: Path) -> None:
     port = int(nodes[0].call(offer, {}).rpartition(":")[2])
     nodes[1].call(connect_directly, port, secret.read(tmp_path / "secret"))
     with pytest.raises(ConnectionError, match="failed to authenticate"):
         nodes[1].call(connect_directly, port, b"another run")
 
 
-def test_sender_offers_private_addresses_and_spreads_its_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heal_sender_offers_private_addresses_and_spreads_ranks_over_fastest_links(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     fast = {"10.1.0.1": 400_000, "10.2.0.1": 400_000}
     monkeypatch.setattr(network, "link_speeds", lambda: {"10.0.0.1": 1000, "10.3.0.1": 25_000, "11.0.0.1": 1, **fast})
     monkeypatch.setattr(heal_paths, "is_interface_chosen_by_user", lambda: False)
@@ -190,7 +192,7 @@ def test_sender_offers_private_addresses_and_spreads_its_ranks(monkeypatch: pyte
     assert chosen == [*fast, *fast]
 
 
-def test_nominal_speed_only_decides_between_similar_measurements() -> None:
+def test_heal_link_choice_uses_nominal_speed_only_if_measurements_are_similar() -> None:
     default, other = Link("10.0.0.1", 25_000), Link("10.1.0.1", 400_000)
     assert heal_paths.choose_link({default: 2e9, other: 1.5e9}) == other
     assert heal_paths.choose_link({default: 2e9, other: 1e8}) == default

@@ -132,7 +132,9 @@ def test_heal_outlasts_the_timeout_while_bytes_arrive(groups: list[Group], monke
     assert (last["tries"], last["ended"]) == (0, True)
 
 
-def test_wait_ends_when_bytes_stop_arriving(groups: list[Group], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_heal_times_out_and_fails_step_of_both_groups(
+    groups: list[Group], monkeypatch: pytest.MonkeyPatch
+) -> None:
     timed_out = threading.Event()
     groups[1].gloo.on_peer_lost.append(timed_out.set)
     pause_between_bytes(monkeypatch, lambda: timed_out.wait(30))
@@ -144,7 +146,9 @@ def test_wait_ends_when_bytes_stop_arriving(groups: list[Group], monkeypatch: py
 
 
 @pytest.mark.parametrize("leaver", [0, 1])
-def test_group_that_must_leave_stops_waiting(groups: list[Group], monkeypatch: pytest.MonkeyPatch, leaver: int) -> None:
+def test_group_that_must_leave_stops_waiting_for_heal(
+    groups: list[Group], monkeypatch: pytest.MonkeyPatch, leaver: int
+) -> None:
     monkeypatch.setattr(heal_wait, "LEAVE_PATIENCE_SECONDS", 0.2)
     pause_between_bytes(monkeypatch, lambda: time.sleep(0.3))
     groups[leaver].stop_request.is_set = True
@@ -153,7 +157,9 @@ def test_group_that_must_leave_stops_waiting(groups: list[Group], monkeypatch: p
     assert not groups[1].weights.any()
 
 
-def test_joiner_with_a_pending_backoff_exits(groups: list[Group], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joiner_exits_during_slow_heal_if_heal_backoff_is_pending(
+    groups: list[Group], monkeypatch: pytest.MonkeyPatch
+) -> None:
     pause_between_bytes(monkeypatch, lambda: time.sleep(0.3))
     groups[1].waiter._streak = HealStreak(2, 100.0, time.time() + 400)
     assert [type(result) for result in join_all(groups)] == [StepFailedError, RankExit]
@@ -169,7 +175,9 @@ def restarted_waiter(folder: Path, monkeypatch: pytest.MonkeyPatch, seconds: flo
 
 
 @pytest.mark.usefixtures("groups")
-def test_backoff_lasts_while_others_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heal_backoff_is_waited_out_while_others_train_unless_group_must_leave(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     started = time.time()
     restarted_waiter(tmp_path, monkeypatch, 1.0, must_leave=False).back_off()
     assert time.time() - started >= 1.0
@@ -177,13 +185,13 @@ def test_backoff_lasts_while_others_train(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.usefixtures("address")
-def test_backoff_ends_if_no_other_group_is_alive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heal_backoff_ends_early_if_no_other_group_is_alive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     started = time.monotonic()
     restarted_waiter(tmp_path, monkeypatch, 30.0, must_leave=False).back_off()
     assert time.monotonic() - started < 29
 
 
-def test_sender_outlasts_its_socket_timeout_while_the_receiver_reads() -> None:
+def test_heal_sender_does_not_time_out_while_slow_receiver_keeps_reading() -> None:
     sender, receiver = socket.socketpair()
     with sender, receiver, ThreadPoolExecutor() as pool:
         sender.settimeout(0.8)

@@ -140,7 +140,7 @@ def test_corrupted_heal_is_rejected_and_can_be_retried(
 
 
 @pytest.mark.parametrize("fault", ["zeroed", "swapped"])
-def test_corruption_that_cancels_out_under_xor_is_detected(
+def test_heal_checksum_detects_corruption_that_cancels_out_under_xor(
     sender: HealTransport, receiver: HealTransport, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     monkeypatch.setattr(healing, "CHUNK_BYTES", 64)
@@ -157,7 +157,7 @@ def test_corruption_that_cancels_out_under_xor_is_detected(
 
 
 @pytest.mark.parametrize("size", [0, 3, 8, 21])
-def test_checksum_covers_every_byte_at_any_alignment(size: int) -> None:
+def test_heal_checksum_covers_every_byte_at_any_alignment(size: int) -> None:
     chunk = torch.arange(size + 3, dtype=torch.uint8)[3:]
     expected = healing.chunk_checksum(chunk)
     assert healing.chunk_checksum(chunk.clone()) == expected
@@ -420,7 +420,9 @@ def offer(joiner: Any, sender: HealTransport) -> list[torch.Tensor]:
     return offered
 
 
-def test_joiner_receives_state_in_place(joiner: Any, make_local_transport: Callable[..., HealTransport]) -> None:
+def test_heal_writes_directly_into_joiners_existing_tensors(
+    joiner: Any, make_local_transport: Callable[..., HealTransport]
+) -> None:
     sender = make_local_transport()
     offered = offer(joiner, sender)
     received = receive(joiner._heal_transport, sender, 5)
@@ -430,7 +432,7 @@ def test_joiner_receives_state_in_place(joiner: Any, make_local_transport: Calla
 
 
 @pytest.mark.parametrize("state", ["checkpoint", "trained"])
-def test_valid_state_survives_failed_heal(
+def test_failed_heal_leaves_joiners_trained_or_loaded_weights_intact(
     joiner: Any, make_local_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
     joiner.manager.load_state_dict({"step": 2 if state == "checkpoint" else 0})

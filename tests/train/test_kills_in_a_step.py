@@ -36,7 +36,7 @@ GROUPS, VICTIM = 3, 1
 @pytest.mark.torch
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_kills_at_eight_points_leave_the_weights_of_a_run_without_failures(tmp_path: Path) -> None:
+def test_kills_at_eight_points_in_step_give_same_weights_as_undisturbed_run(tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "tests.train.test_kills_in_a_step", str(tmp_path)]
     result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert not result.returncode, result.stdout[-3000:] + result.stderr[-3000:]

@@ -147,7 +147,7 @@ def test_lateness_watch_drops_only_late_groups_in_random_histories() -> None:
     assert seen.keys() == set(HARMLESS)
 
 
-def test_repeated_stall_causes_one_drop_out() -> None:
+def test_recurring_stall_of_group_causes_drop_out_only_the_first_time() -> None:
     cluster = Cluster(2, 1, 0.2)
     results = []
     for _ in range(3):
@@ -164,7 +164,7 @@ def test_late_group_drops_out_after_the_others_all_reduce_has_timed_out() -> Non
     assert cluster.step({1: 60.0}) == {1}
 
 
-def test_second_step_of_a_new_group_allows_for_long_steps() -> None:
+def test_slow_second_step_causes_no_drop_out_if_first_step_was_as_slow() -> None:
     cluster = Cluster(2, 1, 60.0)
     assert not cluster.step({})
     assert not cluster.step({1: 60.0})

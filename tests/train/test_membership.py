@@ -54,7 +54,9 @@ def test_step_does_not_start_if_peer_is_lost_during_heal(trainer: Make) -> None:
     assert membership.needs_quorum
 
 
-def test_ranks_of_group_agree_on_start_wait_and_heal_result(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_ranks_of_group_wait_for_queued_groups_and_fail_if_only_some_healed(
+    trainer: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The first step waits for queued groups. The deadline has passed on rank 0, but not yet on rank 1."""
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(1))
     membership._expected_groups, membership._start_deadline = 2, 0.0
@@ -79,7 +81,7 @@ def test_first_step_waits_for_all_groups_until_deadline_then_for_minimum(trainer
         assert membership._confirm_quorum() is starts
 
 
-def test_start_wait_ends_once_any_group_has_trained(trainer: Make) -> None:
+def test_wait_for_queued_groups_ends_once_any_group_has_trained(trainer: Make) -> None:
     """The group has loaded a checkpoint, or joins a run that has lost a group."""
     others = FakePeers()
     membership = simulated_membership(trainer(), others, FakeManager(3, step=50))
@@ -121,7 +123,7 @@ def test_restarted_group_loads_checkpoint_only_if_it_cannot_heal(trainer: Make) 
 
 
 @pytest.mark.parametrize(("others", "error", "all_leave"), [(1, None, True), (0, None, False), (1, OSError(), False)])
-def test_departure_is_last_only_if_all_groups_vote_to_leave(
+def test_leaving_group_counts_as_last_only_if_all_groups_vote_to_leave(
     trainer: Make, others: int, error: Exception | None, all_leave: bool
 ) -> None:
     from launcher.train.membership import Departure

@@ -186,7 +186,7 @@ def test_host_memory_limit_ignores_inherited_slurm_variable(monkeypatch: pytest.
     assert memory.host_memory_limit() > GIB
 
 
-def test_gpu_oom_message_gives_advice() -> None:
+def test_gpu_oom_message_suggests_more_nodes_activation_checkpointing_or_smaller_batch() -> None:
     import torch
 
     from launcher.train import memory

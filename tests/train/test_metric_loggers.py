@@ -57,7 +57,7 @@ def test_metrics_go_to_both_tensorboard_and_wandb(make_logger: Any, tmp_path: Pa
     assert len(tensorboard_files(tmp_path)) == 1
 
 
-def test_other_ranks_log_metrics_only_with_save_for_all_ranks(
+def test_non_logging_rank_logs_metrics_only_with_save_for_all_ranks(
     make_logger: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import os
@@ -103,7 +103,9 @@ def test_tensorboard_logger_does_not_block_on_hanging_disk(make_logger: Any) -> 
     assert written == [*range(100)]
 
 
-def test_job_config_is_printed_and_saved(make_logger: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_print_config_and_save_config_file_flags_print_and_save_job_config(
+    make_logger: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     make_logger("--job.print_config", "--job.save_config_file=all/mine.json", "--job.description=mine")
     assert '"seq_len": 128' in (tmp_path / "all/mine.json").read_text()
     output = capfd.readouterr().out

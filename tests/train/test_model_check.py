@@ -121,7 +121,7 @@ def test_model_check_explains_invalid_configuration_in_one_line(
     assert "\n" not in problem
 
 
-def test_model_check_requires_each_module_in_exactly_one_fragment(
+def test_model_check_requires_each_module_in_exactly_one_diloco_fragment(
     check_on_8_ranks: Callable[..., Any], tmp_path: Path
 ) -> None:
     """The groups would never synchronize a module that is in no fragment."""

@@ -39,7 +39,9 @@ def recorded(folder: Path, kind: str, field: str, name: str = "run") -> dict[int
 
 
 @pytest.mark.parametrize("uses_torchtitan", [False, True])
-def test_skipped_step_leaves_weights_unchanged(poisoned: Make, tmp_path: Path, uses_torchtitan: bool) -> None:
+def test_skipped_non_finite_step_leaves_weights_unchanged(
+    poisoned: Make, tmp_path: Path, uses_torchtitan: bool
+) -> None:
     from launcher.train.torchtitan_trainer import TorchtitanTrainer
 
     instance = poisoned({2, 4}, kind=TorchtitanTrainer if uses_torchtitan else None)
@@ -105,7 +107,9 @@ def test_non_finite_weights_are_not_saved(trainer: Make, tmp_path: Path) -> None
     assert saved_steps(tmp_path) == []
 
 
-def test_share_check_runs_only_when_non_finite_step_is_retried(poisoned: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_per_group_gradient_check_runs_only_when_non_finite_step_is_retried(
+    poisoned: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from launcher.train.gradients import ShareCheck
 
     instance, checked_steps = poisoned({3}), set()
@@ -136,7 +140,7 @@ def with_faults(instance: Any, replica: int, *, bad_data: int = 0, bad_gpu: int 
 
 
 @pytest.mark.parametrize(("groups", "micro_batches", "faulty"), [(2, 3, 1), (3, 2, 0)])
-def test_a_faulty_group_moves_and_bad_data_is_skipped_without_changing_the_weights(
+def test_group_whose_gpu_computes_nan_exits_and_others_match_reference_weights(
     trainer: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, groups: int, micro_batches: int, faulty: int
 ) -> None:
     from tests.support.threaded_groups import train_together
@@ -157,7 +161,7 @@ def test_a_faulty_group_moves_and_bad_data_is_skipped_without_changing_the_weigh
         assert recorded(tmp_path, "weights", "hash", str(replica)) == recorded(tmp_path, "weights", "hash")
 
 
-def test_bad_data_stops_all_groups_and_only_the_first_saves(trainer: Make, tmp_path: Path) -> None:
+def test_non_finite_gradient_from_data_stops_all_groups_and_only_first_saves(trainer: Make, tmp_path: Path) -> None:
     from tests.support.threaded_groups import train_together
 
     names = "run", "other"

@@ -93,7 +93,7 @@ class CustomAdamW(AdamW):
         partial(SGD, momentum=0.9),
     ],
 )
-def test_unsupported_optimizers_use_ordinary_step(make: MakeOptimizer) -> None:
+def test_prepared_update_falls_back_to_ordinary_step_for_unsupported_optimizers(make: MakeOptimizer) -> None:
     assert train(make, prepares=True) == train(make, prepares=False)
 
 
@@ -102,7 +102,7 @@ def reject_arguments(*arguments: object, **options: object) -> None:
 
 
 @pytest.mark.parametrize("change", ["missing", "other parameters", "other result"])
-def test_changed_fused_kernel_falls_back_to_ordinary_step(
+def test_prepared_update_falls_back_to_ordinary_step_if_torchs_fused_kernel_changed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], change: str
 ) -> None:
     expected = train(FUSED_ADAMW, prepares=False)
@@ -122,7 +122,7 @@ def test_changed_fused_kernel_falls_back_to_ordinary_step(
     assert capsys.readouterr().out.count("cannot be prepared") == 1, "the check runs once, not in each step"
 
 
-def test_discarded_prepared_update_changes_nothing() -> None:
+def test_discarded_prepared_update_does_not_affect_next_optimizer_step() -> None:
     results = []
     for fails_once in (False, True):
         parameters, optimizer = build(FUSED_ADAMW)
@@ -135,7 +135,7 @@ def test_discarded_prepared_update_changes_nothing() -> None:
     assert results[0] == results[1]
 
 
-def test_prepared_step_runs_hooks_without_dtensor_dispatch() -> None:
+def test_prepared_optimizer_step_runs_hooks_and_bypasses_dtensor_dispatch() -> None:
     parameters, optimizer = build(FUSED_ADAMW)
     set_gradients(parameters)
     optimizer.step()
@@ -155,7 +155,7 @@ def test_prepared_step_runs_hooks_without_dtensor_dispatch() -> None:
     assert [len(group["params"]) for group in optimizer.param_groups] == [2, 2]
 
 
-def test_update_is_not_prepared_if_gradient_is_sharded_differently() -> None:
+def test_optimizer_step_is_not_prepared_if_gradient_and_weight_are_sharded_differently() -> None:
     parameters, optimizer = build(FUSED_ADAMW)
     set_gradients(parameters)
     optimizer.step()

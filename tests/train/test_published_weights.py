@@ -83,7 +83,7 @@ def test_loaded_and_exported_weights_match_transformers(
     assert difference.abs().max() < 1e-4
 
 
-def test_separate_output_layer_is_kept_despite_tied_config(trainer: Make, tmp_path: Path) -> None:
+def test_published_output_layer_is_kept_although_config_declares_tied_embeddings(trainer: Make, tmp_path: Path) -> None:
     """transformers also keeps the layer when ``config.json`` declares tied embeddings."""
     import torch
     from transformers import AutoModelForCausalLM

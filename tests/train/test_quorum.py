@@ -87,7 +87,9 @@ def test_quorum_error_on_one_rank_is_raised_immediately(monkeypatch: pytest.Monk
         manager.shutdown(wait=True)
 
 
-def test_commit_vote_carries_intra_group_message(one_rank: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_vote_returns_summed_intra_group_message_even_if_step_failed(
+    one_rank: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     with lighthouse() as address, single_rank_manager(address) as manager:
         for error in None, OSError("another group is lost"):

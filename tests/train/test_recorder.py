@@ -47,7 +47,9 @@ def test_async_logging_does_not_block_on_hanging_disk(monkeypatch: pytest.Monkey
 
 
 class TestRecorder:
-    def test_events_are_retried_until_disk_has_space(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_event_writes_are_retried_until_disk_has_space(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(appender, "RETRY_INTERVAL_SECONDS", 0.01)
         path = tmp_path / "events.jsonl"
         path.symlink_to("/dev/full")
@@ -93,7 +95,9 @@ class TestRecorder:
         recorder.flush()
         assert [event.kind for event in events.read_events(path.read_bytes())] == ["commit"]
 
-    def test_record_returns_while_a_write_is_blocked(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_event_recorder_does_not_block_while_file_write_hangs(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         write_started, write_allowed, write_unblocked = (threading.Event() for _ in range(3))
         write = appender.AsyncAppender._write_pending
 
@@ -120,7 +124,7 @@ class TestRecorder:
         assert steps == [*range(100), None]
 
     @pytest.mark.parametrize("moves", [True, False])
-    def test_recorder_recreates_renamed_or_removed_file(self, tmp_path: Path, moves: bool) -> None:
+    def test_event_recorder_recreates_renamed_or_removed_file(self, tmp_path: Path, moves: bool) -> None:
         path = tmp_path / "events.jsonl"
         recorder = Recorder(str(path), replica=0, rank=0, attempt=1)
         recorder.record(BusyEvent(what="before"))
@@ -133,7 +137,9 @@ class TestRecorder:
         recorder.flush()
         assert "after" in path.read_text()
 
-    def test_recorder_is_unaffected_by_chdir(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_event_recorder_keeps_writing_to_same_file_after_chdir(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.chdir(tmp_path)
         recorder = Recorder("events.jsonl", replica=0, rank=0, attempt=1)
         (tmp_path / "data").mkdir()

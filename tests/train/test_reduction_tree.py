@@ -17,7 +17,7 @@ def as_text(share: range, count: int) -> str:
     return " ".join(f"{first}+{size}" for first, size in reduction_tree.subtrees_in(share, count))
 
 
-def test_share_splits_into_largest_subtrees() -> None:
+def test_micro_batch_range_splits_into_largest_reduction_subtrees() -> None:
     assert as_text(range(8), 8) == "0+8"
     assert as_text(range(3, 6), 8) == "3+1 4+2"
     assert as_text(range(6), 8) == "0+4 4+2"
@@ -26,7 +26,7 @@ def test_share_splits_into_largest_subtrees() -> None:
     assert as_text(range(6, 6), 6) == ""
 
 
-def test_tree_sum_is_bitwise_identical_for_any_shares() -> None:
+def test_reduction_tree_sum_is_bitwise_identical_for_any_split_of_micro_batches() -> None:
     rng = random.Random(1)
     for count in (1, 2, 3, 6, 7, 8, 13, 64):
         values = torch.randn(count, 50, generator=torch.Generator().manual_seed(count))
@@ -40,7 +40,7 @@ def test_tree_sum_is_bitwise_identical_for_any_shares() -> None:
                 assert reduce_shares(values, rotated).view(torch.int32).equal(expected.view(torch.int32))
 
 
-def test_merge_plan_has_one_operation_per_tree_level() -> None:
+def test_reduction_merge_plan_has_one_operation_per_tree_level() -> None:
     """With 512 groups, a GPU needs 9 operations for a bucket, and not 511."""
     assert len(reduction_tree.merge_plan(reduction_tree.plan_layout(512, 512))) == 9
     assert len(reduction_tree.merge_plan(reduction_tree.plan_layout(500, 500))) == 9
@@ -95,7 +95,7 @@ def test_plan_layout_balances_compute_against_exchange_cost(
     assert max(map(len, layout.parts)) == parts
 
 
-def test_plan_layout_keeps_shares_balanced() -> None:
+def test_plan_layout_balances_micro_batches_among_groups() -> None:
     for count in (8, 24, 60, 64, 128, 1000, 4096):
         for groups in (*range(1, 9), 100):
             largest = max(map(len, reduction_tree.plan_layout(count, groups).shares))

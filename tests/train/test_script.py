@@ -177,7 +177,9 @@ def test_script_records_same_events_as_built_in_trainer(lighthouse_address: str,
     assert state.groups[1].latest_attempt.ended_cleanly
 
 
-def test_diloco_script_gets_heal_state_address_and_nccl_workarounds(lighthouse_address: str, tmp_path: Path) -> None:
+def test_diloco_script_gets_patched_heal_state_heal_address_and_nccl_group(
+    lighthouse_address: str, tmp_path: Path
+) -> None:
     from torchft.checkpointing import HTTPTransport
 
     result = Group(tmp_path, DILOCO, TORCHFT_LIGHTHOUSE=lighthouse_address, GLOO_SOCKET_IFNAME="lo").run()
@@ -241,7 +243,7 @@ def test_script_exit_reason_reaches_launcher(tmp_path: Path) -> None:
     assert [event["kind"] for event in group.events()] == ["start"] * len(EXIT_REASONS)
 
 
-def test_torch_import_error_is_reported(tmp_path: Path) -> None:
+def test_torch_import_error_in_rank_is_reported_as_exit_reason(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('no libcudart.so')")
     result = Group(tmp_path, "", PYTHONPATH=str(tmp_path)).run()
     assert result.stderr.endswith("exited with code 1: ImportError: no libcudart.so\n")

@@ -90,7 +90,7 @@ def test_sdc_check_disables_itself_for_nondeterministic_gradients(sdc_check: Any
     assert event["off"].startswith("replica groups 0, 1 and 2 computed different gradients")
 
 
-def test_restarted_group_adopts_sdc_history_of_others(sdc_check: Any) -> None:
+def test_restarted_group_adopts_other_groups_record_of_sdc_check_results(sdc_check: Any) -> None:
     manager = ThreeGroups(lambda: CORRECT_DIGEST, lambda: CORRECT_DIGEST + 1)
     manager.past = 2, 0
     sdc_check.run_if_due(manager, 0, compute_digest)
@@ -100,7 +100,7 @@ def test_restarted_group_adopts_sdc_history_of_others(sdc_check: Any) -> None:
     sdc_check.run_if_due(off, 0, lambda *_: pytest.fail("nothing is compared any more"))
 
 
-def test_sdc_history_is_cleared_when_moved_group_agrees(sdc_check: Any) -> None:
+def test_sdc_check_forgets_moved_group_once_its_gradients_match(sdc_check: Any) -> None:
     manager = ThreeGroups()
     manager.past = 2, 0
     sdc_check.run_if_due(manager, 0, compute_digest)

@@ -112,7 +112,7 @@ class TestSyncs:
         assert manager.calls == ["quorum", "commit"]
 
     @pytest.mark.parametrize("make", [local_sgd, diloco])
-    def test_joiner_takes_part_in_current_sync(self, make: Any) -> None:
+    def test_semi_sync_joiner_takes_part_in_sync_already_in_progress(self, make: Any) -> None:
         manager = Peers()
         syncs = synchronizer_for(make(manager)[0])
         syncs.start_sync()
@@ -121,7 +121,7 @@ class TestSyncs:
         assert [syncs.advance(step) for step in range(5, 9)] == [False, False, False, True]
         assert manager.calls == ["commit", "quorum", "commit"]
 
-    def test_joiner_applies_delayed_sync_at_same_step_as_others(self) -> None:
+    def test_diloco_joiner_applies_delayed_sync_at_same_step_as_other_groups(self) -> None:
         """The other groups have sent a fragment, and apply the result two steps later."""
         manager = Peers()
         syncs = synchronizer_for(diloco(manager, fragment_sync_delay=2)[0])
@@ -130,7 +130,7 @@ class TestSyncs:
         assert manager.calls == ["commit", "quorum", "commit"]
 
     @pytest.mark.parametrize(("delay", "done"), [(0, 8), (0, 11), (1, 10), (1, 11), (2, 9), (2, 11)])
-    def test_sync_schedule_is_kept_after_resume_between_syncs(self, delay: int, done: int) -> None:
+    def test_diloco_sync_schedule_is_kept_after_resume_between_syncs(self, delay: int, done: int) -> None:
         """Otherwise, the steps after the last sync would be lost. A fragment must be sent before it is applied."""
         manager = Peers()
         syncs = synchronizer_for(diloco(manager, fragment_sync_delay=delay)[0])
@@ -217,7 +217,7 @@ class TestTrainer:
         assert after["weights"] == before["weights"][1:]
         assert last.is_dir()
 
-    def test_checkpoint_and_validation_use_global_weights(self, group: Make, tmp_path: Path) -> None:
+    def test_diloco_checkpoint_and_validation_use_global_weights(self, group: Make, tmp_path: Path) -> None:
         import torch
 
         from launcher.train.checkpoint import load
@@ -244,7 +244,9 @@ class TestTrainer:
         assert events["validation"] == [(4, pytest.approx(loss))]
         assert events["weights"][-1][1] == fingerprint
 
-    def test_resume_can_change_method_and_group_count(self, trainer: Make, group: Make, tmp_path: Path) -> None:
+    def test_resume_can_switch_to_and_from_diloco_and_change_group_count(
+        self, trainer: Make, group: Make, tmp_path: Path
+    ) -> None:
         """Syncs stay at the regular steps, so that the last step ends with a sync."""
         trainer(*SAVES, "--training.steps=1").run()
         manager = Peers()
@@ -256,7 +258,7 @@ class TestTrainer:
         trainer(*SAVES, "--training.steps=5").run()
         assert [step for step, _ in take_events(tmp_path)["metrics"]] == [5]
 
-    def test_run_resumed_too_late_for_delayed_sync_syncs_after_last_step(
+    def test_diloco_run_resumed_too_late_for_delayed_sync_syncs_after_last_step(
         self, trainer: Make, group: Make, tmp_path: Path
     ) -> None:
         """A fragment is normally sent two steps before it is applied."""
@@ -270,7 +272,7 @@ class TestTrainer:
         assert manager.calls[-2:] == ["quorum", "commit"]
         assert (tmp_path / "run" / "checkpoint" / "step-4").is_dir()
 
-    def test_steps_are_repeated_if_last_sync_fails(self, group: Make, tmp_path: Path) -> None:
+    def test_diloco_repeats_local_steps_if_final_sync_fails(self, group: Make, tmp_path: Path) -> None:
         manager = Peers()
         instance = group(*DILOCO, *SAVES, manager=manager)
 
@@ -299,7 +301,7 @@ class TestTrainer:
         [(LOCAL_SGD, 1), (DILOCO, 1), ((*DILOCO, "--fault_tolerance.num_fragments=2"), 2)],
         ids=["local-sgd", "diloco", "fragments"],
     )
-    def test_cancelled_run_syncs_all_fragments_and_saves(
+    def test_cancelled_semi_sync_run_syncs_all_fragments_and_saves(
         self, group: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: tuple[str, ...], syncs: int
     ) -> None:
         """Otherwise, all training since the latest checkpoint would be lost."""
@@ -316,7 +318,7 @@ class TestTrainer:
         assert [path.name for path in (tmp_path / "run" / "checkpoint").iterdir()] == ["step-2"]
         assert manager.calls == ["quorum", "commit", *syncs * ["quorum", "commit"]]
 
-    def test_group_does_not_leave_during_delayed_sync(self, group: Make) -> None:
+    def test_diloco_group_finishes_delayed_sync_before_leaving(self, group: Make) -> None:
         """The other groups would lose their updates of that fragment."""
         manager = Peers()
         delayed = ("--fault_tolerance.sync_steps=4", "--fault_tolerance.fragment_sync_delay=2")
@@ -333,7 +335,9 @@ class TestTrainer:
         assert instance._manager.current_step() == 4
 
     @pytest.mark.parametrize("method", [LOCAL_SGD, DILOCO])
-    def test_each_sync_is_reported_as_busy(self, group: Make, tmp_path: Path, method: tuple[str, ...]) -> None:
+    def test_semi_sync_records_busy_events_around_each_sync(
+        self, group: Make, tmp_path: Path, method: tuple[str, ...]
+    ) -> None:
         """A sync can take minutes on a slow network. The guardian would restart all groups if a joiner waited
         meanwhile.
         """
@@ -342,7 +346,7 @@ class TestTrainer:
         kinds = [event["what"] if event["kind"] == "busy" else event["kind"] for event in events]
         assert [kind for kind in kinds if kind in ("sync", "weights")] == ["sync", "sync", "weights"] * 2
 
-    def test_healed_group_gets_full_state_and_joins_current_sync(self, group: Make, tmp_path: Path) -> None:
+    def test_healed_diloco_group_gets_full_state_and_joins_current_sync(self, group: Make, tmp_path: Path) -> None:
         """The other groups have just started the sync when the heal happens."""
         import torch
 
@@ -394,7 +398,7 @@ class TestTrainer:
         instance._membership._load_healed_state(state)
         assert remaining == [0]
 
-    def test_group_with_older_checkpoint_heals_from_group_with_newer(
+    def test_local_sgd_group_with_older_checkpoint_heals_from_group_with_newer(
         self, group: Make, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """torchft heals the group that has fewer syncs. Here, a sync follows every second step."""
@@ -471,7 +475,7 @@ class TestJoinTimeout:
                 thread.join(20)
             return members["a"]
 
-    def test_waiting_joiner_uses_up_join_timeout_for_slower_groups(self) -> None:
+    def test_lighthouse_excludes_slow_group_if_waiting_joiner_used_up_join_timeout(self) -> None:
         with ThreadPoolExecutor() as pool:
             short, long = pool.map(self.quorum, (2000, 60_000))
         assert short == ["a", "b", "new"], "the slow group is excluded, although it is less than 2 s behind the others"

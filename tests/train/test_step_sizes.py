@@ -72,7 +72,9 @@ def test_resume_and_replay_of_batch_schedule_match_uninterrupted_run() -> None:
         _sample_positions(resumed.run, resumed.run.manifest(), resumed.phase, 3)
 
 
-def test_chain_of_resumes_with_different_schedules_reads_each_sample_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chain_of_resumes_with_different_batch_schedules_reads_each_sample_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     from launcher.train.micro_batches import MicroBatchLoader
 
     read: list[list[int]] = []
@@ -131,7 +133,7 @@ def test_restart_continues_batch_schedule_but_plain_checkpoint_load_is_rejected(
         ({"replay": "tft-3", "trainer": "torchtitan"}, "requires the built-in trainer"),
     ],
 )
-def test_submit_rejects_a_schedule_that_it_cannot_follow(options: dict[str, Any], message: str) -> None:
+def test_submit_rejects_unusable_batch_schedule(options: dict[str, Any], message: str) -> None:
     submit("--training.dataset=a", batch_schedule="elastic")
     ignored = submit("--training.dataset=a", batch_schedule="elastic", trainer="torchtitan")
     assert ignored.run.manifest().batch_schedule == "fixed"
@@ -149,7 +151,7 @@ class Peers(FakeManager):
         total[1:, 0] = total.new_tensor(self.digests) if self.digests else total[0, 0].item()
 
 
-def test_scaling_down_restores_the_full_batch_without_a_new_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scaling_down_restores_full_elastic_batch_without_new_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train import step_sizes
 
     monkeypatch.setattr(step_sizes, "RESIZE_READ_TIMEOUT_SECONDS", 60)
@@ -172,7 +174,7 @@ def test_scaling_down_restores_the_full_batch_without_a_new_quorum(monkeypatch: 
     assert [size_at(2), size_at(step_sizes.RESIZE_CHECK_STEPS)] == [4, 6]
 
 
-def test_stalled_file_system_does_not_block_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resize_event_reader_returns_last_known_size_while_file_system_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train import step_sizes
 
     run, recovered = submit("--training.dataset=a").run, threading.Event()
@@ -187,7 +189,7 @@ def test_stalled_file_system_does_not_block_quorum(monkeypatch: pytest.MonkeyPat
     assert reader.read() == (1000, 3)
 
 
-def test_only_the_minority_restarts_after_a_split_commit() -> None:
+def test_only_minority_group_restarts_if_committed_batch_schedules_differ() -> None:
     from launcher.train.quorum import StepFailedError
 
     sizes = start(submit("--training.dataset=a", batch_schedule="elastic"))._sizes

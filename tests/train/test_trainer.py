@@ -98,7 +98,7 @@ class TestDevice:
         with contextlib.nullcontext() if is_supported else pytest.raises(RankExit, match=message):
             require_driver("13.0")
 
-    def test_hung_driver_marks_node_unhealthy(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_hung_nvidia_driver_makes_rank_exit_as_unfit_node(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("launcher.common.nvml.is_driver_hung", lambda: True)
         with pytest.raises(RankExit, match="unfit node: the NVIDIA driver did not respond in time"):
             require_driver("13.0")

@@ -80,7 +80,7 @@ def test_validation_loss_is_bitwise_identical_for_any_group_count(
         assert take_losses(tmp_path)[-2:] == alone
 
 
-def test_long_validation_reduces_periodically(
+def test_long_validation_all_reduces_periodically_and_gives_same_loss(
     make_validator: Callable[[], Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_validator().run_if_due(Groups([], 0, 1), 2)

@@ -80,7 +80,9 @@ def test_old_checkpoints_are_deleted_locally_only_after_upload(bucket: Bucket, r
     assert "llama/tft-50/run.json" in bucket.files()
 
 
-def test_interrupted_upload_appears_incomplete_and_resumes(bucket: Bucket, run: RunDir) -> None:
+def test_interrupted_checkpoint_upload_appears_incomplete_and_retry_sends_only_the_rest(
+    bucket: Bucket, run: RunDir
+) -> None:
     checkpoint = save(run, 5, parts=4)
     storage = RemoteFolder(ADDRESS)
     sent: list[str] = []
@@ -104,7 +106,7 @@ def test_interrupted_upload_appears_incomplete_and_resumes(bucket: Bucket, run: 
     assert written[-1].endswith("/.metadata")
 
 
-def test_download_restores_uploaded_checkpoint_and_resumes(
+def test_checkpoint_download_restores_all_files_and_retry_skips_existing_ones(
     bucket: Bucket, run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checkpoint = save(run, 5)
@@ -258,7 +260,7 @@ def test_latest_complete_checkpoint_is_found_in_google_cloud_storage(monkeypatch
     server.shutdown()
 
 
-def test_access_probe_is_repeatable_on_bucket_without_delete_permission() -> None:
+def test_storage_access_probe_is_repeatable_on_bucket_without_delete_permission() -> None:
     """Google's buckets behave this way under a retention policy, and for users who may not delete."""
     objects: dict[str, bytes] = {}
 
@@ -295,7 +297,7 @@ def test_storage_tolerates_slow_bucket_until_idle_timeout(bucket: Bucket) -> Non
         access.run_with_timeout(f"s3://{BUCKET_NAME}/llama", access.probe_access, idle_timeout=1.0)
 
 
-def test_hanging_upload_times_out(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_checkpoint_upload_times_out(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copier, "TRANSFER_IDLE_TIMEOUT_SECONDS", 0.3)
     bucket.write_delay = 1.0
     save(run, 5)
@@ -328,7 +330,7 @@ def test_upload_reloads_credentials_after_token_expires(
     assert complete_steps(bucket) == ["step-5"]
 
 
-def test_upload_supervisors_upload_all_checkpoints_concurrently(run: RunDir, tmp_path: Path) -> None:
+def test_two_concurrent_upload_supervisors_upload_every_checkpoint(run: RunDir, tmp_path: Path) -> None:
     """Two guardians on different machines may upload at the same time."""
     address = f"file://{tmp_path}/archive/tft-50"
     run.manifest_path.unlink()

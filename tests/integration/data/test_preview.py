@@ -49,7 +49,7 @@ def import_and_preview(tmp_path: Path, tokenizer: Path, *texts: str) -> list[str
     return [*preview.preview_lines(command.import_text(tmp_path, "mine", [tmp_path / "a.jsonl"], tokenizer, print))]
 
 
-def test_preview_shows_decoded_documents_with_visible_special_tokens(tmp_path: Path) -> None:
+def test_dataset_preview_shows_decoded_documents_with_visible_special_tokens(tmp_path: Path) -> None:
     title, story, literal, long, legend, escape_hint = import_and_preview(
         tmp_path, lossless_tokenizer(tmp_path / "t"), STORY, r"a\nb<|end|>", "x " * 999
     )
@@ -64,19 +64,19 @@ def test_preview_shows_decoded_documents_with_visible_special_tokens(tmp_path: P
     assert "with --unescape" in escape_hint
 
 
-def test_preview_warns_about_serialized_records(tmp_path: Path) -> None:
+def test_dataset_preview_suggests_field_option_if_documents_are_serialized_records(tmp_path: Path) -> None:
     tokenizer = lossless_tokenizer(tmp_path / "t")
     chat = [{"role": "user", "content": "Hi"}]
     assert "--field NAME.PART" in import_and_preview(tmp_path, tokenizer, json.dumps(chat), str(chat[0]))[-1]
     assert "--field" not in import_and_preview(tmp_path, tokenizer, json.dumps(chat), "a text")[-1]
 
 
-def test_preview_lists_what_tokenizer_does_not_preserve(tmp_path: Path) -> None:
+def test_dataset_preview_lists_what_tokenizer_does_not_preserve(tmp_path: Path) -> None:
     *_, last = import_and_preview(tmp_path, bert_tokenizer(tmp_path / "t"), STORY)
     assert "does not preserve capital letters, newlines, tabs, repeated spaces, accents, non-Latin scripts; if" in last
 
 
-def test_preview_warns_about_duplicate_documents(tmp_path: Path) -> None:
+def test_dataset_preview_warns_about_duplicate_documents(tmp_path: Path) -> None:
     tokenizer = lossless_tokenizer(tmp_path / "t")
     *_, last = import_and_preview(tmp_path, tokenizer, STORY, "one", STORY)
     assert last.startswith("of 2 sampled documents, 2 occur more than once (for example, in a and a),")

@@ -26,7 +26,7 @@ def test_late_group_drops_out_and_rejoins(run: StalledRun, place: str, replica: 
     run.check_drop_out(place, replica, rank)
 
 
-def test_save_of_one_rank_causes_no_drop_out(run: StalledRun) -> None:
+def test_slow_checkpoint_save_on_one_rank_causes_no_drop_out(run: StalledRun) -> None:
     incidents = len(run.state.incidents)
     with run.stalled("save", (1, 0)):
         time.sleep(2 * DROP_OUT_TIMEOUT_SECONDS)

@@ -187,7 +187,7 @@ def recording_exchange(lengths: list[int], groups: int = 2) -> tuple[RecordingGr
     return group, exchange, totals
 
 
-def test_buckets_are_sent_in_fixed_order() -> None:
+def test_gradient_buckets_are_sent_in_fixed_order_regardless_of_completion_order() -> None:
     """Ranks may complete their buckets in different orders, and mismatched collectives would deadlock."""
     group, exchange, totals = recording_exchange([16, 32, 48, 64])
     for bucket, sent in ((1, []), (0, [16, 32, 16]), (3, [16, 32, 16]), (2, [16, 32, 16, 48, 32, 64, 48])):
@@ -277,7 +277,7 @@ def exchange_until_failure(pipe: Connection, store: str, rank: int, world: int, 
 
 
 @pytest.mark.parametrize("kind", ["tcp", "nccl"])
-def test_lost_member_promptly_fails_exchange_of_all_others(kind: str) -> None:
+def test_killed_peer_promptly_fails_gradient_exchange_of_all_other_groups(kind: str) -> None:
     with member_processes(4, exchange_until_failure, kind) as pipes:
         pids = [receive_result(pipe) for pipe in pipes]
         assert [receive_result(pipe) for pipe in pipes[1:]] == ["started"] * 3
@@ -317,7 +317,7 @@ def unsent_bytes(connection: socket.socket) -> int:
     return int.from_bytes(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
 
-def test_partial_message_to_lost_member_fails_promptly() -> None:
+def test_gloo_transfer_fails_promptly_if_peer_dies_mid_message() -> None:
     def seconds(kind: str) -> float:
         with member_processes(2, send_partial_message, kind) as (first, second):
             receive_result(second)
@@ -340,7 +340,7 @@ def report_peer_loss(pipe: Connection, store: str, rank: int, world: int) -> Non
     time.sleep(600)
 
 
-def test_graceful_leave_is_not_reported_as_lost_member() -> None:
+def test_peer_that_leaves_gloo_group_gracefully_is_not_reported_as_lost() -> None:
     with member_processes(3, report_peer_loss) as pipes:
         assert [receive_result(pipe) for pipe in pipes] == ["there"] * 3
 

@@ -146,7 +146,9 @@ def test_group_that_lost_infiniband_port_moves_without_transport_fallback(monkey
 
 
 @pytest.mark.parametrize("lost_ports", [{0, 1}, {0, 1, 2}])
-def test_no_group_moves_if_most_have_lost_a_port(monkeypatch: pytest.MonkeyPatch, lost_ports: set[int]) -> None:
+def test_transport_falls_back_to_tcp_if_most_groups_lost_infiniband_port(
+    monkeypatch: pytest.MonkeyPatch, lost_ports: set[int]
+) -> None:
     """A switch has failed. If all groups left, the run would lose the steps since its latest checkpoint."""
     run = Run(3, monkeypatch)
     run.negotiate()
@@ -154,7 +156,9 @@ def test_no_group_moves_if_most_have_lost_a_port(monkeypatch: pytest.MonkeyPatch
     assert [run.fail_step()[0] for _ in range(3)] == [NCCL, NCCL, TCP]
 
 
-def test_active_devices_include_roce_and_skip_unreadable_ports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_active_infiniband_devices_include_roce_and_skip_down_or_unreadable_ports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(infiniband, "SYSFS_DIR", tmp_path)
     states = {"ib": ("4: ACTIVE", "InfiniBand"), "roce": ("4: ACTIVE", "Ethernet"), "down": ("1: DOWN", "InfiniBand")}
     for device, (state, link_layer) in states.items():

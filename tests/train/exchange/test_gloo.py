@@ -140,7 +140,7 @@ def test_gpu_tensors_are_copied_to_host_for_gloo(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("works", [True, False])
-def test_warm_up_uses_transport_alone_and_ignores_errors(works: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exchange_warm_up_runs_without_peers_and_ignores_errors(works: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other groups then need not wait for libraries and kernels to load. The later trial with them detects a broken
     transport.
     """
@@ -163,7 +163,7 @@ def test_warm_up_uses_transport_alone_and_ignores_errors(works: bool, monkeypatc
     assert members._pg is None, "the warm-up group is still connected"
 
 
-def test_duplicating_a_descriptor_that_is_not_a_socket_leaks_nothing() -> None:
+def test_dup_inet_socket_returns_none_and_leaks_nothing_for_non_socket() -> None:
     """Another thread can close a socket and reuse its number for a file."""
     with open(os.devnull) as file:
         before = set(os.listdir("/proc/self/fd"))

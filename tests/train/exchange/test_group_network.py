@@ -145,7 +145,9 @@ def test_joiner_adopts_transport_agreement_of_other_groups(exchanges: dict[str, 
     assert network.agreement == members.others
 
 
-def test_micro_batch_time_is_taken_from_step_trained_alone(exchanges: dict[str, FakeExchange]) -> None:
+def test_transport_negotiation_reuses_micro_batch_time_of_step_trained_alone(
+    exchanges: dict[str, FakeExchange],
+) -> None:
     """The group then need not compute an extra micro-batch when the first other group joins."""
     network = make_network(known=TransportAgreement())
     network.on_step_committed(0.002)
@@ -213,7 +215,7 @@ def test_nccl_timeout_grows_with_micro_batch_time(exchanges: dict[str, FakeExcha
     assert exchanges["nccl"].timeout >= timedelta(seconds=9 + 100)
 
 
-def test_repeated_failures_fall_back_to_safer_transport(exchanges: dict[str, FakeExchange]) -> None:
+def test_repeated_exchange_failures_fall_back_from_overlap_to_nccl_to_tcp(exchanges: dict[str, FakeExchange]) -> None:
     network = make_network(known=OVERLAPPING)
     exchanges["nccl"].fails = True
     tried = [(run_step(network), network.agreement.transport) for _ in range(4)]
@@ -221,7 +223,9 @@ def test_repeated_failures_fall_back_to_safer_transport(exchanges: dict[str, Fak
     assert network._fallback_reason == "unhandled system error"
 
 
-def test_isolated_failure_after_probation_keeps_overlap(exchanges: dict[str, FakeExchange]) -> None:
+def test_overlap_transport_tolerates_one_failure_after_probation_but_not_two(
+    exchanges: dict[str, FakeExchange],
+) -> None:
     network = make_network(known=OVERLAPPING)
     assert all(run_step(network) is OVERLAP for _ in range(OVERLAP_PROBATION_STEPS))
     for expected in (OVERLAP, NCCL):
@@ -241,7 +245,7 @@ def fall_back_to_tcp(
     return network, clock
 
 
-def test_overlap_returns_after_a_short_outage(exchanges: dict[str, FakeExchange]) -> None:
+def test_overlap_transport_is_restored_after_backoff_once_nccl_works_again(exchanges: dict[str, FakeExchange]) -> None:
     network, clock = fall_back_to_tcp(exchanges)
     exchanges["nccl"].fails = False
     clock[0] += 299
@@ -270,7 +274,7 @@ def test_membership_change_retries_faster_transport(exchanges: dict[str, FakeExc
     assert run_step(network) is OVERLAP
 
 
-def test_each_connection_in_a_quorum_has_its_own_rendezvous(
+def test_each_nccl_connection_in_quorum_uses_new_rendezvous_prefix(
     exchanges: dict[str, FakeExchange], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     addresses: list[str] = []
@@ -281,7 +285,9 @@ def test_each_connection_in_a_quorum_has_its_own_rendezvous(
     assert addresses == ["first/nccl/1", "first/nccl/2", "second/nccl/1"]
 
 
-def test_fallback_after_corruption_is_permanent_despite_membership_change(exchanges: dict[str, FakeExchange]) -> None:
+def test_transport_fallback_after_corruption_is_permanent_despite_membership_change(
+    exchanges: dict[str, FakeExchange],
+) -> None:
     network = make_network(known=OVERLAPPING, members=(members := FakeMembers()))
     assert run_step(network) is OVERLAP
     network.handle_checksum_failure()
@@ -293,7 +299,9 @@ def test_fallback_after_corruption_is_permanent_despite_membership_change(exchan
 
 @pytest.mark.parametrize(("has_late_member", "expected"), [(True, OVERLAP), (False, NCCL)])
 @pytest.mark.usefixtures("exchanges")
-def test_failure_from_a_drop_out_causes_no_fallback(has_late_member: bool, expected: Transport) -> None:
+def test_exchange_failure_caused_by_drop_out_causes_no_transport_fallback(
+    has_late_member: bool, expected: Transport
+) -> None:
     members = FakeMembers()
     members.peer_watch = SimpleNamespace(has_late_member=has_late_member)
     network = make_network(known=OVERLAPPING, members=members)
@@ -338,7 +346,7 @@ def test_failures_from_lost_groups_cause_no_transport_fallback(exchanges: dict[s
     assert run_step(network) is OVERLAP
 
 
-def test_explicit_nccl_setting_prevents_fallback(exchanges: dict[str, FakeExchange]) -> None:
+def test_explicit_nccl_transport_never_falls_back_to_tcp(exchanges: dict[str, FakeExchange]) -> None:
     network, exchanges["nccl"].fails = make_network("nccl"), True
     assert not any(run_step(network) for _ in range(4))
     assert network.agreement.transport == NCCL
@@ -466,7 +474,7 @@ def test_torchtitan_trainer_falls_back_to_tcp_if_nccl_allreduce_fails(
     assert network._fallback_reason == "out of memory"
 
 
-def test_nccl_allreduce_sizes_are_tested_before_first_step(
+def test_nccl_allreduce_is_tried_at_real_sizes_before_step_and_falls_back_to_tcp(
     exchanges: dict[str, FakeExchange], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """NCCL connects separately for each collective on first use."""

@@ -31,7 +31,7 @@ def members(count: int) -> Iterator[list[tuple[PeerWatch, threading.Event]]]:
             watch.close(graceful=True)
 
 
-def test_pings_are_bounded_for_256_groups_and_reach_every_one() -> None:
+def test_peer_watch_reaches_all_256_groups_with_bounded_number_of_pings() -> None:
     watch = PeerWatch([], "127.0.0.1")
     with contextlib.ExitStack() as stack:
         stack.callback(watch.close, graceful=True)
@@ -49,7 +49,7 @@ def test_pings_are_bounded_for_256_groups_and_reach_every_one() -> None:
         assert sum(len(peer.recv(4096)) for peer in peers.values()) <= 2 * PING_FAN_OUT * intervals
 
 
-def test_pings_lose_no_member_and_keep_a_goodbye_graceful() -> None:
+def test_peer_watch_pings_report_no_loss_for_live_or_gracefully_closed_peers() -> None:
     with members(3) as ((first, first_loss), (second, second_loss), (third, _)):
         for _ in range(3 * MAX_SILENT_PINGS):  # Faster than the kernel acknowledges, so this also probes.
             first.ping(detects_silence=True)
@@ -62,7 +62,7 @@ def test_pings_lose_no_member_and_keep_a_goodbye_graceful() -> None:
         assert not first_loss.is_set()
 
 
-def test_successor_is_lost_only_if_neither_pings_nor_probes_get_through(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_watch_reports_next_peer_lost_only_if_pings_and_probes_both_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_watch, "_unacknowledged_bytes", lambda connection: 1)
     with members(2) as ((watch, loss), _):
         for _ in range(2 * MAX_SILENT_PINGS):
@@ -78,7 +78,7 @@ def test_successor_is_lost_only_if_neither_pings_nor_probes_get_through(monkeypa
         assert not watch.has_late_member
 
 
-def test_drop_out_interrupts_every_member_and_gives_the_reason() -> None:
+def test_peer_watch_notifies_every_group_of_drop_out_and_flags_late_member() -> None:
     with members(3) as watches:
         watches[1][0].disconnect()
         for watch, loss in watches:

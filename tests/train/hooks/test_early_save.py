@@ -112,7 +112,7 @@ def test_early_save_triggers_save_in_transformers_trainer(tmp_path: Path) -> Non
     assert not should_save("no")
 
 
-def test_early_save_report_error_does_not_reach_script(tmp_path: Path, capsys) -> None:
+def test_failure_to_report_early_save_does_not_raise_in_user_script(tmp_path: Path, capsys) -> None:
     rank = Rank(tmp_path, 0)
     (tmp_path / SAVED_FILE).mkdir()
     rank.early.is_due = True

@@ -66,7 +66,7 @@ def cache_waits(waits: list[float]) -> list[float]:
 @pytest.mark.parametrize(
     "write", ['torch.save(state(step), "last.pt")', 'with open("last.pt", "wb") as file: torch.save(state(step), file)']
 )
-def test_overwritten_checkpoint_keeps_its_inode_and_gets_no_hard_link(script: HookedScript, write: str) -> None:
+def test_checkpoint_backed_up_by_copy_keeps_its_inode_and_gets_no_hard_link(script: HookedScript, write: str) -> None:
     code = f"""
 def save(step):
     {write}
@@ -88,12 +88,14 @@ train(save)
     ],
     ids=["own atomic rename", "previous file deleted after", "older file deleted before", "directory deleted after"],
 )
-def test_save_that_never_endangers_the_latest_checkpoint_copies_nothing(script: HookedScript, save: str) -> None:
+def test_hooks_make_no_backup_copy_if_save_leaves_latest_checkpoint_intact(script: HookedScript, save: str) -> None:
     assert script.start(f"{PRELUDE}\ndef save(step): {save}\ntrain(save)") == 0, script.output
     assert "copying" not in script.output
 
 
-def test_rollback_restores_the_copy_and_waits_for_the_caches(script: HookedScript, waits: list[float]) -> None:
+def test_checkpoint_rollback_restores_backup_copy_and_waits_for_nfs_caches(
+    script: HookedScript, waits: list[float]
+) -> None:
     assert script.start(f"{PRELUDE}{TWO_SHARDS}\ntrain(save)") == -9
     script.resolve_open_saves()
 
@@ -102,7 +104,7 @@ def test_rollback_restores_the_copy_and_waits_for_the_caches(script: HookedScrip
     assert cache_waits(waits) == [60]
 
 
-def test_copy_beyond_the_budget_is_omitted_with_one_warning_and_an_alert(
+def test_backup_copy_over_time_budget_is_skipped_with_one_warning_and_alert(
     script: HookedScript, waits: list[float]
 ) -> None:
     assert script.start(f"{PRELUDE}{TWO_SHARDS}\ncopies['MAX_BUDGET_SECONDS'] = -1\ntrain(save)") == -9
@@ -116,7 +118,7 @@ def test_copy_beyond_the_budget_is_omitted_with_one_warning_and_an_alert(
     assert cache_waits(waits) == []
 
 
-def test_no_shard_is_restored_if_another_one_has_no_backup(script: HookedScript) -> None:
+def test_checkpoint_rollback_restores_no_shard_if_one_has_no_backup(script: HookedScript) -> None:
     code = """
 def save(step):
     for shard in range(3):
@@ -131,7 +133,9 @@ train(save)
     assert (script.folder / "shard-0.pt").read_bytes() == (script.folder / "shard-1.pt").read_bytes()
 
 
-def test_slow_copy_is_abandoned_after_its_first_chunk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_copy_that_would_miss_deadline_is_abandoned_after_first_chunk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     clock = [0.0]
     monkeypatch.setattr(copies, "CHUNK_BYTES", 10)
     monkeypatch.setattr(copies.time, "monotonic", lambda: clock[0])
@@ -155,7 +159,7 @@ def test_slow_copy_is_abandoned_after_its_first_chunk(tmp_path: Path, monkeypatc
         ("/exported/a/last.pt", ("nfs", 60)),
     ],
 )
-def test_file_system_is_that_of_the_deepest_latest_mount(tmp_path, monkeypatch, path, expected) -> None:
+def test_file_system_of_path_comes_from_deepest_and_latest_mount(tmp_path, monkeypatch, path, expected) -> None:
     (tmp_path / "mounts").write_text(
         "/dev/sda / ext4 rw 0 0\n"
         "auto /nfs\\040home autofs rw 0 0\n"

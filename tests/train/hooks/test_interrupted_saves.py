@@ -212,7 +212,9 @@ def save(step):
     assert (script.step_of("best.pt"), script.step_of("last.pt")) == (4, 2)
 
 
-def test_launcher_commits_idle_save_of_hung_rank(script: HookedScript, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_launcher_marks_idle_save_of_hung_rank_as_complete(
+    script: HookedScript, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A hung rank may hold the GIL, so none of its threads can mark the save as complete."""
     assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     monkeypatch.setattr(saved_checkpoints, "SAVE_IDLE_SECONDS", -1.0)
@@ -246,7 +248,7 @@ def save(step):
     assert script.step_of("4.pt") == 4
 
 
-def test_first_checkpoint_is_not_rolled_back(script: HookedScript) -> None:
+def test_complete_first_checkpoint_is_kept_after_kill_before_next_step(script: HookedScript) -> None:
     """A pointer file may already name the checkpoint, and the next attempt would fail to find it."""
     code = """
 def save(step):
@@ -567,7 +569,7 @@ def test_resume_flag_placeholders_expand_to_checkpoint_and_step(checkpoint: str,
 
 
 @pytest.mark.parametrize("write", ['torch.save(state, "last.pt")', 'torch.save(state, open("last.pt", "wb"))'])
-def test_hard_link_of_the_user_shows_each_new_checkpoint(script: HookedScript, write: str) -> None:
+def test_users_hard_link_to_checkpoint_stays_linked_after_overwrite(script: HookedScript, write: str) -> None:
     code = f"""
 def save(step):
     state = {FULL_STATE}
@@ -589,7 +591,7 @@ def save(step):
     ],
     ids=["orderly exit", "failing exit", "exception", "handler exits during the save", "another rank has not exited"],
 )
-def test_partial_save_counts_as_complete_only_after_all_ranks_exit_in_order(
+def test_partial_save_counts_as_complete_only_if_all_ranks_exit_normally(
     script: HookedScript, ending: str, step: int
 ) -> None:
     code = f"""

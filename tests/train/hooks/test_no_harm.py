@@ -101,7 +101,9 @@ def test_hooks_lose_no_files_of_background_saves(thread: str) -> None:
     ],
     ids=["a task renames", "a task creates a second directory", "the trainer renames an existing directory"],
 )
-def test_save_stays_open_until_pointer_file_is_written(tmp_path: Path, save: str, afterwards: str, call: str) -> None:
+def test_hooks_lose_no_checkpoint_if_killed_before_pointer_file_is_written(
+    tmp_path: Path, save: str, afterwards: str, call: str
+) -> None:
     script = tmp_path / "train.py"
     script.write_text(DELETES_FIRST.replace("SAVE", save).replace("AFTERWARDS", afterwards).replace("CALL", call))
     run_no_harm("--script", str(script))
@@ -123,14 +125,14 @@ def test_rollback_keeps_empty_directory_recreated_by_distributed_save() -> None:
 
 
 @pytest.mark.timeout(1200)
-def test_observing_hooks_make_no_difference() -> None:
+def test_hooks_in_observe_mode_do_not_change_files_of_random_scripts() -> None:
     try_scripts(1, 15, "--hooks", "observe")
 
 
 @pytest.mark.release
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("ranks", ["1", "2"])
-def test_observing_hooks_make_no_difference_in_hundreds_of_scripts(ranks: str) -> None:
+def test_hooks_in_observe_mode_do_not_change_files_of_hundreds_of_random_scripts(ranks: str) -> None:
     try_scripts(1000, 250, "--hooks", "observe", "--ranks", ranks)
 
 

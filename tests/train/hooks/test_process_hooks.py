@@ -19,7 +19,7 @@ from tests.support.paths import REPOSITORY
 
 
 @pytest.mark.parametrize("code", ["raise ValueError('no data')", "import torch; raise ValueError('no data')"])
-def test_uncaught_exception_is_printed_unchanged_and_recorded(tmp_path: Path, code: str) -> None:
+def test_hooks_record_uncaught_exception_and_print_it_unchanged(tmp_path: Path, code: str) -> None:
     result = run_with_hooks(tmp_path, code)
 
     assert result.returncode == 1
@@ -129,7 +129,9 @@ def test_end_event_is_recorded_only_if_script_finishes(tmp_path: Path, last: str
         ("os.listdir('none')", "FileNotFoundError: [Errno 2] No such file or directory: 'none'", False),
     ],
 )
-def test_caught_exception_is_recorded_as_exit_reason(tmp_path: Path, line: str, message: str, is_mistake: bool) -> None:
+def test_hooks_record_caught_exception_as_reason_if_script_then_exits_with_error(
+    tmp_path: Path, line: str, message: str, is_mistake: bool
+) -> None:
     """Hydra catches exceptions and exits with a hint. ``is_mistake`` marks an error that every attempt would repeat."""
     script = f"import os, sys, torch\ntry:\n    {line}\nexcept Exception:\n    print('Set FULL=1')\n    sys.exit(1)\n"
     assert run_with_hooks(tmp_path, script).returncode == 1
@@ -164,7 +166,9 @@ HANDLER = "import signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit
         (HANDLER, "os.kill(os.getpid(), 15)", "the process received SIGTERM"),
     ],
 )
-def test_interrupted_training_leaves_error_file(tmp_path: Path, prelude: str, last: str, message: str | None) -> None:
+def test_hooks_write_error_file_if_script_aborts_during_training(
+    tmp_path: Path, prelude: str, last: str, message: str | None
+) -> None:
     """In a shell pipeline, the exit code does not show the failure."""
     run_with_hooks(tmp_path, f"import sys\n{prelude}{TRAINING_SCRIPT}{last}\n")
     errors = [json.loads(path.read_text()) for path in tmp_path.glob("*.error")]

@@ -68,7 +68,7 @@ threading.Thread(target=work, daemon=True).start()
 """
 
 
-def test_files_queued_after_same_step_form_one_save(script: HookedScript) -> None:
+def test_checkpoint_files_queued_after_same_step_are_rolled_back_together(script: HookedScript) -> None:
     moments = "(half := Half(step)).update(param_groups=[]); files.put((half, 'optimizer.pt'))"
     code = saving(f"files.put(({MODEL}, 'model.pt'))", "files.join()", moments, "files.join()")
     assert script.start(QUEUE_WORKER + code) == -9, script.output
@@ -84,7 +84,7 @@ def test_save_completes_when_worker_thread_waits_for_next_item(script: HookedScr
     assert script.latest_save().step == 5  # The extra optimizer step after the first save counts, too.
 
 
-def test_step_between_two_files_of_thread_does_not_end_save(script: HookedScript) -> None:
+def test_checkpoint_files_of_background_thread_roll_back_together_despite_step_between(script: HookedScript) -> None:
     code = saving(
         "import threading; turn = threading.Barrier(2)",
         "def write():",
@@ -123,7 +123,7 @@ def test_directory_of_interrupted_first_save_is_rolled_back(script: HookedScript
     assert not (script.folder / "checkpoint-2").exists()
 
 
-def test_save_after_idle_commit_gets_new_record(tmp_path: Path) -> None:
+def test_save_tracker_recreates_record_that_launcher_removed_as_idle(tmp_path: Path) -> None:
     saves = save_tracker_after_one_step(tmp_path)
     saves._on_change([str(tmp_path / "model.pt")], truncates=True)
     (record,) = tmp_path.glob("ranks/*/*.saving")
@@ -140,7 +140,7 @@ def test_checkpoint_under_new_name_survives_requeue(script: HookedScript) -> Non
     assert (script.latest_save().step, script.latest_save().checkpoint) == (4, str(script.folder / "hpc_ckpt_1.ckpt"))
 
 
-def test_new_directory_with_only_small_file_is_rolled_back(script: HookedScript) -> None:
+def test_new_checkpoint_directory_with_only_rng_state_is_rolled_back(script: HookedScript) -> None:
     small = "with zipfile.ZipFile(f'{step}/rng.pth', 'w') as file: file.writestr('archive/data.pkl', '')"
     code = saving(
         "import zipfile; os.mkdir(f'{step}')", small, "dies(step)", f"torch.save({FULL_STATE}, f'{{step}}/state.pt')"
@@ -151,7 +151,7 @@ def test_new_directory_with_only_small_file_is_rolled_back(script: HookedScript)
 
 
 @pytest.mark.parametrize("first", ["pass", f"torch.save({FULL_STATE}, 'best.pt')"])
-def test_new_directory_with_only_unfinished_file_is_removed(script: HookedScript, first: str) -> None:
+def test_new_checkpoint_directory_with_only_unfinished_file_is_removed(script: HookedScript, first: str) -> None:
     code = saving(first, "os.mkdir(f'{step}')", "torch.save(Half(step), f'{step}/state.tmp')")
     assert script.start(code) == -9, script.output
     script.resolve_open_saves()
@@ -159,7 +159,7 @@ def test_new_directory_with_only_unfinished_file_is_removed(script: HookedScript
 
 
 @pytest.mark.parametrize("first", ["if step == 4: os.remove('model.pt')", f"torch.save({MODEL}, 'model.pt')"])
-def test_extra_copy_does_not_hide_incomplete_checkpoint(script: HookedScript, first: str) -> None:
+def test_saved_best_model_does_not_prevent_rollback_of_incomplete_checkpoint(script: HookedScript, first: str) -> None:
     """The most recent save, between the two checkpoints, wrote only the best model."""
     best = f"torch.save({MODEL}, 'best.pt')"
     parts = f"torch.save({MODEL}, 'model.pt'); torch.save({MOMENTS}, 'optimizer.pt')"
@@ -168,7 +168,7 @@ def test_extra_copy_does_not_hide_incomplete_checkpoint(script: HookedScript, fi
     assert (script.step_of("model.pt"), script.step_of("optimizer.pt")) == (2, 2)
 
 
-def test_only_the_truncated_copy_is_rolled_back(script: HookedScript) -> None:
+def test_rollback_restores_truncated_checkpoint_copy_and_keeps_complete_original(script: HookedScript) -> None:
     cut = "os.truncate('copy.pt', 100 if step == 4 else os.path.getsize('last.pt'))"
     code = saving(f"torch.save({FULL_STATE}, 'last.pt')", "shutil.copy('last.pt', 'copy.pt')", cut, "dies(step)")
     assert script.start(code) == -9, script.output
@@ -300,7 +300,7 @@ def test_checkpoint_is_written_in_place_if_metadata_cannot_be_copied(
 # -- Observe mode ------------------------------------------------------------------------------------
 
 
-def test_observing_hooks_detect_checkpoints_but_modify_nothing(script: HookedScript) -> None:
+def test_hooks_in_observe_mode_detect_checkpoints_but_modify_nothing(script: HookedScript) -> None:
     script.hooks = "observe"
     lock = "if step == 2: open('out.lock', 'x').close()"
     code = saving(lock, f"torch.save({MODEL}, f'model-{{step}}.pt')", "torch.save(Half(step), f'rest-{step}.pt')")
@@ -315,7 +315,7 @@ def test_observing_hooks_detect_checkpoints_but_modify_nothing(script: HookedScr
     assert "commit" in {event.kind for event in events}
 
 
-def test_observing_hooks_detect_a_complete_open_save(script: HookedScript) -> None:
+def test_hooks_in_observe_mode_detect_checkpoint_completed_just_before_kill(script: HookedScript) -> None:
     script.hooks = "observe"
     assert script.start(saving(f"torch.save({FULL_STATE}, 'last.pt')", "dies(step)")) == -9, script.output
     assert (script.folder / "last.pt").stat().st_nlink == 1
@@ -342,7 +342,7 @@ def test_rollback_keeps_empty_directory_that_save_recreated(script: HookedScript
     assert os.listdir(script.folder / "out/4") == []
 
 
-def test_idle_pool_thread_does_not_keep_last_result_alive(script: HookedScript) -> None:
+def test_hooks_do_not_keep_last_result_of_idle_pool_thread_alive(script: HookedScript) -> None:
     code = """
 import concurrent.futures, threading, torch, weakref
 pool, freed = concurrent.futures.ThreadPoolExecutor(1), threading.Event()
@@ -352,7 +352,7 @@ assert freed.wait(5)
     assert script.start(code) == 0, script.output
 
 
-def test_queue_items_that_are_never_taken_do_not_leak_memory(script: HookedScript) -> None:
+def test_hooks_leak_no_memory_for_queue_items_that_are_never_taken(script: HookedScript) -> None:
     code = """
 import queue, sys, torch
 items, sink = [object() for _ in range(50_000)], queue.Queue()

@@ -156,14 +156,14 @@ def test_global_step_continues_from_loaded_adam_state(counter: StepCounter, reco
     assert later.global_step == 6
 
 
-def test_steps_of_stateless_sgd_are_counted(counter: StepCounter) -> None:
+def test_step_counter_counts_steps_of_stateless_sgd(counter: StepCounter) -> None:
     import torch
 
     run_steps(torch.optim.SGD([torch.nn.Parameter(torch.ones(2))]), 2)
     assert counter.global_step == 2
 
 
-def test_only_one_of_several_optimizers_counts_steps(counter: StepCounter) -> None:
+def test_step_counter_follows_only_one_of_several_optimizers(counter: StepCounter) -> None:
     import torch
 
     first, second = (torch.optim.SGD([torch.nn.Parameter(torch.ones(2))]) for _ in range(2))
@@ -175,7 +175,7 @@ def test_only_one_of_several_optimizers_counts_steps(counter: StepCounter) -> No
     assert counter.global_step == 5
 
 
-def test_unreadable_optimizer_state_warns_once_and_training_continues(
+def test_step_counter_warns_once_about_unreadable_optimizer_state_and_continues(
     counter: StepCounter, capfd: pytest.CaptureFixture[str]
 ) -> None:
     import torch

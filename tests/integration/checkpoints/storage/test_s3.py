@@ -151,7 +151,7 @@ def test_s3_trusts_private_ca_in_system_store(certificate: str, monkeypatch: pyt
     assert RemoteFolder(ADDRESS).read("file") == b"one"
 
 
-def test_temporary_credentials_are_renewed(bucket: Bucket, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_renews_temporary_credentials(bucket: Bucket, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     keys = config.with_name("keys.json")
 
     def issue(token: str) -> None:
@@ -197,7 +197,7 @@ def test_s3_multipart_upload_and_download_preserve_file(bucket: Bucket, large_fi
     assert large_file.with_name("copy").read_bytes() == large_file.read_bytes()
 
 
-def test_failed_upload_leaves_no_object_or_parts(bucket: Bucket, large_file: Path) -> None:
+def test_failed_s3_multipart_upload_leaves_no_object_or_parts(bucket: Bucket, large_file: Path) -> None:
     reject(bucket, lambda request: "3" in parse_qs(request["QUERY_STRING"]).get("partNumber", ()))
     with pytest.raises(access.StorageError, match=r"denied \(Rejected\)"):
         access.run_with_timeout(ADDRESS, lambda storage, on_progress: storage.upload(large_file, "file", on_progress))
@@ -205,7 +205,7 @@ def test_failed_upload_leaves_no_object_or_parts(bucket: Bucket, large_file: Pat
     assert "Uploads" not in bucket._client.list_multipart_uploads(Bucket=BUCKET_NAME)
 
 
-def test_truncated_download_is_retried(bucket: Bucket) -> None:
+def test_truncated_s3_download_is_retried(bucket: Bucket) -> None:
     RemoteFolder(ADDRESS).write("file", b"complete")
     app = bucket._app
 
@@ -227,7 +227,9 @@ def test_s3_listing_spans_pages(bucket: Bucket, monkeypatch: pytest.MonkeyPatch)
         storage.read("missing")
 
 
-def test_variables_that_earlier_versions_honored_still_apply(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_honors_obstore_endpoint_encryption_and_request_payer_variables(
+    bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
     endpoint = os.environ["AWS_ENDPOINT_URL"]
     monkeypatch.delenv("AWS_ENDPOINT_URL")
     monkeypatch.setenv("AWS_ENDPOINT", endpoint)
@@ -248,7 +250,7 @@ def test_variables_that_earlier_versions_honored_still_apply(bucket: Bucket, mon
     assert {request.get("HTTP_X_AMZ_REQUEST_PAYER") for request in received} == {"requester"}
 
 
-def test_obstore_tuning_variables_reach_the_server(
+def test_s3_honors_obstore_payload_checksum_user_agent_and_token_variables(
     bucket: Bucket, large_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_UNSIGNED_PAYLOAD", "true")
@@ -270,7 +272,7 @@ def test_obstore_tuning_variables_reach_the_server(
         assert part["HTTP_X_AMZ_SECURITY_TOKEN"] == "session-token"
 
 
-def test_obstore_variable_skips_the_signature(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aws_skip_signature_makes_s3_requests_unsigned(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_SKIP_SIGNATURE", "true")
     received: list[Request] = []
     reject(bucket, received.append)
@@ -279,13 +281,15 @@ def test_obstore_variable_skips_the_signature(bucket: Bucket, monkeypatch: pytes
 
 
 @pytest.mark.filterwarnings("ignore:Unverified HTTPS request")
-def test_obstore_variable_allows_an_invalid_certificate(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aws_allow_invalid_certificates_makes_s3_accept_untrusted_certificate(
+    certificate: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("AWS_ALLOW_INVALID_CERTIFICATES", "true")
     RemoteFolder(ADDRESS).write("file", b"one")
     assert RemoteFolder(ADDRESS).read("file") == b"one"
 
 
-def test_obstore_timeouts_and_proxy_configure_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_honors_obstore_timeout_and_proxy_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_CONNECT_TIMEOUT", "500ms")
     monkeypatch.setenv("AWS_TIMEOUT", "1min 30 seconds")
     monkeypatch.setenv("AWS_PROXY_URL", "http://127.0.0.1:3128")
@@ -300,7 +304,7 @@ def test_obstore_timeouts_and_proxy_configure_the_client(monkeypatch: pytest.Mon
         make_client()
 
 
-def test_obstore_variable_without_an_equivalent_gets_one_warning(
+def test_s3_warns_once_about_unsupported_obstore_variable(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("AWS_POOL_IDLE_TIMEOUT", "5s")

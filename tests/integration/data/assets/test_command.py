@@ -89,7 +89,9 @@ def test_debug_corpus_contains_python_source(debug_corpus: Path) -> None:
         assert "import " in "".join(tokenizer.decode(ids) for ids in docs)
 
 
-def test_killed_dataset_download_resumes(tmp_path: Path, debug_corpus: Path, hub: FakeHub) -> None:
+def test_killed_c4_import_publishes_nothing_and_rerun_skips_finished_shards(
+    tmp_path: Path, debug_corpus: Path, hub: FakeHub
+) -> None:
     """Meanwhile, training sees neither a partial dataset nor partial token files."""
     c4 = tmp_path / "outputs" / "assets" / "c4"
 
@@ -160,7 +162,7 @@ SHARDED = ["config.json", "tokenizer.json", "model-1.safetensors", "model.safete
 
 @pytest.mark.parametrize("is_legacy", [False, True])
 @pytest.mark.parametrize("names", [SINGLE_FILE, SHARDED])
-def test_models_with_the_same_name_get_separate_folders(
+def test_downloaded_models_with_same_name_get_separate_folders(
     tmp_path: Path, hub: FakeHub, monkeypatch: pytest.MonkeyPatch, names: list[str], is_legacy: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -192,7 +194,7 @@ def test_failed_model_download_does_not_claim_folder(tmp_path: Path, hub: FakeHu
     assert command.download_model_assets(tmp_path, "mirror/Llama", weights=False).name == "Llama"
 
 
-def test_weights_of_an_earlier_revision_are_reported(tmp_path: Path, hub: FakeHub) -> None:
+def test_model_download_rejects_folder_with_weights_of_earlier_revision(tmp_path: Path, hub: FakeHub) -> None:
     add_model(hub, "alice/Llama", SINGLE_FILE)
     command.download_model_assets(tmp_path, "alice/Llama", weights=True)
     add_model(hub, "alice/Llama", SHARDED)
@@ -283,7 +285,7 @@ def test_real_gpt2_tokenizer_encodes_text_with_eos(tmp_path: Path, monkeypatch: 
     assert boundary_tokens(str(folder)) == ([], [50256])
 
 
-def test_corrupt_shard_is_downloaded_again(
+def test_corrupt_c4_shard_fails_import_and_is_deleted_so_rerun_succeeds(
     tmp_path: Path, debug_corpus: Path, hub: FakeHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -397,7 +399,7 @@ def test_changed_text_file_is_imported_again(
     assert import_texts(moved) == {"a": [document("two")]}, "the new path should be recorded"
 
 
-def test_token_files_of_version_1_are_kept(
+def test_text_import_reuses_version_1_token_files_until_source_changes(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     """Version 1 recorded only the path of the source text."""
@@ -448,7 +450,7 @@ def test_text_import_parses_special_tokens_only_on_request(
     assert read_documents(tokens)[0].count(1) == 1
 
 
-def test_folder_import_is_recursive_and_skips_non_text_files(
+def test_text_import_reads_folder_recursively_and_skips_non_text_files(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shared = hostile_dir / "data"
@@ -507,7 +509,7 @@ def test_text_import_warns_about_validation_files(tmp_path: Path) -> None:
     ]
 
 
-def test_folder_with_broken_symlink_is_rejected(tmp_path: Path) -> None:
+def test_text_import_rejects_folder_with_broken_symlink(tmp_path: Path) -> None:
     """This happens after `git clone` of a dataset whose files are stored elsewhere."""
     (tmp_path / "a.txt").write_text("one")
     os.mkfifo(tmp_path / "pipe")
@@ -517,7 +519,7 @@ def test_folder_with_broken_symlink_is_rejected(tmp_path: Path) -> None:
         list(text_folder.resolve_inputs([tmp_path], print))
 
 
-def test_folder_import_skips_few_unusable_files_but_rejects_many(
+def test_text_import_skips_few_unusable_files_in_folder_but_rejects_many(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     shared = hostile_dir / "data"
@@ -572,7 +574,7 @@ def test_text_import_skips_cached_map_results(
     assert [*import_texts(mapped, remove_others=True).values()] == [[document("one"), document("two")]]
 
 
-def test_source_code_folder_is_imported_without_lock_file(
+def test_text_import_of_source_code_folder_skips_package_lock_json(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = hostile_dir / "shop"
@@ -593,14 +595,14 @@ def test_source_code_folder_is_imported_without_lock_file(
     )
 
 
-def test_quoted_input_pattern_is_expanded_as_glob(tmp_path: Path) -> None:
+def test_text_import_expands_glob_unless_a_file_has_that_name(tmp_path: Path) -> None:
     for name in ("a1.txt", "a2.txt", "a[1].txt"):
         (tmp_path / name).write_text("one")
     assert text_folder.resolve_inputs([tmp_path / "a?.txt"], print) == [tmp_path / "a1.txt", tmp_path / "a2.txt"]
     assert text_folder.resolve_inputs([tmp_path / "a[1].txt"], print) == [tmp_path / "a[1].txt"]
 
 
-def test_git_lfs_pointer_is_rejected_before_conversion(
+def test_text_import_rejects_git_lfs_pointer_before_conversion(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     text, pointer = hostile_dir / "a.txt", hostile_dir / "z.txt"
@@ -637,7 +639,7 @@ def test_text_import_reports_all_bad_files_and_keeps_good_ones(
         command.import_text(hostile_dir, "new", texts, Path("gone"), messages.append, new_tokenizer=270)
 
 
-def test_changed_separator_splits_documents_again(
+def test_text_import_splits_documents_again_when_separator_changes(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     text = hostile_dir / "a.txt"
@@ -648,7 +650,7 @@ def test_changed_separator_splits_documents_again(
     assert len(import_texts(text)["a"]) == 1
 
 
-def test_nested_json_field_gives_one_document_per_item_but_jsonl_one_per_line(
+def test_text_import_of_nested_field_splits_json_by_item_and_jsonl_by_line(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     article = json.dumps({"id": 1, "body_text": [{"text": "One."}, {"text": "Two."}]})
@@ -663,7 +665,9 @@ def test_nested_json_field_gives_one_document_per_item_but_jsonl_one_per_line(
     assert import_texts(lines, field="body_text.text", remove_others=True) == {"all": [document("One.\nTwo.")] * 2}
 
 
-def test_non_utf8_file_name_is_imported(hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]) -> None:
+def test_text_import_accepts_non_utf8_file_name(
+    hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
+) -> None:
     text = Path(os.fsdecode(os.fsencode(hostile_dir) + b"/K\xf6ln.txt"))
     text.write_text("one")
     assert import_texts(text) == {"K_ln": [document("one")]}
@@ -671,7 +675,9 @@ def test_non_utf8_file_name_is_imported(hostile_dir: Path, import_texts: Callabl
     assert messages == []
 
 
-def test_empty_input_file_is_skipped(hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]) -> None:
+def test_text_import_skips_empty_file_and_fails_if_all_are_empty(
+    hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
+) -> None:
     """Spark writes such files."""
     empty, text = hostile_dir / "part-0.jsonl", hostile_dir / "part-1.jsonl"
     empty.write_bytes(b"")
@@ -766,7 +772,7 @@ def hub_error(status: int, kind: type[errors.HfHubHTTPError] = errors.HfHubHTTPE
         (httpx2.ConnectError("bad\nmore"), KitError, "could not download .*: ConnectError.*finished files are kept"),
     ],
 )
-def test_hub_errors_are_translated_into_one_line_advice(problem: Exception, kind: type[KitError], message: str) -> None:
+def test_hugging_face_hub_errors_become_one_line_advice(problem: Exception, kind: type[KitError], message: str) -> None:
     with pytest.raises(kind, match=message) as caught, translate_hub_errors("meta-llama/Llama-3.1-8B"):
         raise problem
     assert type(caught.value) is kind

@@ -66,7 +66,9 @@ def test_find_tokenizer_falls_back_to_torchtitan_assets_directory(
 
 
 @pytest.mark.parametrize("kind", ["gpt 2", "roberta", "llama 2", "unigram"])
-def test_chunked_text_encodes_to_same_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+def test_document_encoder_gives_same_tokens_for_chunked_and_unchunked_text(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
     tokenizer = train_tokenizer(kind)
     encoder = DocumentEncoder(save_tokenizer(tmp_path, tokenizer, eos_token="</s>"), parse_special_tokens=True)
     monkeypatch.setattr(documents, "MAX_CHUNK_CHARS", 100)
@@ -82,7 +84,7 @@ def test_special_tokens_in_document_are_encoded_as_text(tmp_path: Path, kind: st
     assert tokens[-1] == 2
 
 
-def test_boundary_tokens_come_from_tokenizer_config(tmp_path: Path) -> None:
+def test_document_encoder_takes_bos_and_eos_from_tokenizer_config(tmp_path: Path) -> None:
     tokenizer = train_tokenizer("gpt 2")
 
     def boundary_ids(end: str | None = None) -> list[int]:
@@ -162,7 +164,7 @@ def test_corrupt_tokenizer_file_is_named_in_error(tmp_path: Path) -> None:
         DocumentEncoder(tmp_path)
 
 
-def test_saved_truncation_and_padding_are_ignored(tmp_path: Path) -> None:
+def test_document_encoder_ignores_tokenizers_saved_truncation_and_padding(tmp_path: Path) -> None:
     """transformers saves the truncation and padding settings of its last batch."""
     tokenizer = train_tokenizer("gpt 2")
     expected = tokenizer.encode(TEXT).ids
@@ -173,7 +175,7 @@ def test_saved_truncation_and_padding_are_ignored(tmp_path: Path) -> None:
     ) == [*expected, 2]
 
 
-def test_bpe_dropout_is_disabled(tmp_path: Path) -> None:
+def test_document_encoder_disables_bpe_dropout(tmp_path: Path) -> None:
     """A tokenizer keeps the dropout that it was trained with, and would encode a text differently each time."""
     tokenizer = train_tokenizer("gpt 2")
     expected = tokenizer.encode(TEXT).ids
@@ -191,7 +193,9 @@ def test_bpe_dropout_is_disabled(tmp_path: Path) -> None:
     assert is_same_tokenizer(*files)
 
 
-def test_document_longer_than_index_limit_loses_no_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_writer_loses_no_tokens_of_document_longer_than_index_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(token_writer, "MAX_DOCUMENT_TOKENS", 100)
     monkeypatch.setattr(documents, "MAX_CHUNK_CHARS", 100)
     file = token_writer.TokenFileWriter(

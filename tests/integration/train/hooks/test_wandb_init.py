@@ -162,7 +162,7 @@ def test_wandb_outage_does_not_prevent_restart(shell: Shell) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(200)
-def test_stop_button_ends_the_command_without_a_restart(shell: Shell) -> None:
+def test_wandb_stop_button_cancels_user_command_without_restart(shell: Shell) -> None:
     shell.server.stopped.add("stopped")
     shell.start("wandb.init(id='stopped').log({'loss': 1}); wait_for('nothing')")
     shell.wait()
@@ -173,7 +173,7 @@ def test_stop_button_ends_the_command_without_a_restart(shell: Shell) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(200)
-def test_abandoned_command_shows_as_failed_in_wandb(shell: Shell) -> None:
+def test_command_that_launcher_gives_up_on_shows_as_failed_in_wandb(shell: Shell) -> None:
     shell.start("1 / 0", "bash", "-c", "exit 3")
     assert shell.wait() == 3
     (monitor,) = shell.server.runs_of_type("controller")
@@ -182,7 +182,7 @@ def test_abandoned_command_shows_as_failed_in_wandb(shell: Shell) -> None:
 
 @pytest.mark.release
 @pytest.mark.timeout(200)
-def test_dashboard_shows_the_loss_of_a_command_in_a_job_script(shell: Shell) -> None:
+def test_wandb_dashboard_shows_loss_printed_by_command_in_job_script(shell: Shell) -> None:
     shell.run("""
         import torch
         optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
