@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -182,4 +183,16 @@ def test_group_that_starts_after_run_finished_leaves(trainer: Make, monkeypatch:
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(1, step=500))
     assert membership.decide_departure() is Departure.STAYS
     monkeypatch.setattr("launcher.train.membership.run_has_finished", lambda: True)
+    assert membership.decide_departure() is Departure.LEAVES
+
+
+def test_group_that_dropped_out_leaves_if_the_run_has_finished(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    from launcher.train.membership import Departure
+
+    monkeypatch.setattr("launcher.train.membership.run_has_finished", lambda: True)
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(3, step=500))
+    membership.quorum_id = 1
+    membership._lateness = SimpleNamespace(has_dropped_out=False)
+    assert membership.decide_departure() is Departure.STAYS, "a member of the quorum must not wait for the file system"
+    membership._lateness.has_dropped_out = True
     assert membership.decide_departure() is Departure.LEAVES
