@@ -95,14 +95,14 @@ def test_guardian_moves_user_command_off_drained_node_unless_it_runs_in_a_job_sc
     )
 
 
-def test_guardian_updates_pending_task_without_requeue_delay_only_if_its_node_was_faulty() -> None:
+def test_guardian_sends_start_now_to_task_pending_on_priority_only_if_its_node_was_faulty() -> None:
     assert guardian_actions(state_after_sigterm("unfit node: x"), 116.0, array_task(1, "PENDING", "Priority")) == [
         ("start_now", 1)
     ]
     assert guardian_actions(state_after_sigterm(), 116.0, array_task(1, "PENDING", "Priority")) == []
 
 
-def test_failed_user_command_without_guardian_gets_advice_to_run_monitor_act() -> None:
+def test_monitor_suggests_monitor_act_for_failed_user_command_without_guardian() -> None:
     state = with_manifest(training_state(1), script="torchrun", python="python")
     snapshot = Snapshot(
         state=state, now=110.0, wall_time=200.0, slurm=ClusterStatus(200.0, [array_task(0, "FAILED")]), has_ended=True
@@ -130,7 +130,7 @@ def test_lighthouse_up_warns_about_exit_at_logout_and_active_run_whose_lighthous
     assert list(lighthouse_defaults.startup_warnings(outputs, new, slurm)) == [killed]
 
 
-def test_command_cache_expires_invalid_job_id_response(
+def test_command_cache_keeps_invalid_job_id_response_longer_than_usual_but_not_forever(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(command_cache, "CACHE_ROOT", tmp_path)

@@ -94,7 +94,7 @@ def test_outputs_find_raises_if_there_are_no_runs(tmp_path: Path) -> None:
         Outputs(tmp_path).find(None)
 
 
-def test_moved_run_reports_its_original_path(tmp_path: Path) -> None:
+def test_moved_run_reports_its_original_path_unless_a_symlink_keeps_that_path_valid(tmp_path: Path) -> None:
     outputs = Outputs(tmp_path / "old")
     original_run = outputs.run_for_array(7)
     original_run.create(dataclasses.replace(MANIFEST, folder=str(original_run.path)))

@@ -52,7 +52,7 @@ def test_task_lookup_parses_squeue_script_arguments_with_separators_and_newlines
     ],
 )
 @pytest.mark.parametrize("is_tagged", [True, False], ids=["tag", "marker of an earlier version"])
-def test_replica_group_with_several_tasks_is_represented_by_task_state_before_job_id(
+def test_task_lookup_ranks_tasks_of_one_replica_group_by_state_and_then_by_job_id(
     run: RunDir, fake_run: FakeRun, old: str, new: str, expected: list[str], is_tagged: bool
 ) -> None:
     if not is_tagged:
@@ -68,7 +68,7 @@ def test_reused_job_id_with_another_tag_does_not_belong_to_the_run(run: RunDir, 
     assert task_names(run, fake_run, line(50, JobTag.create()), line(70, JobTag.create())) == []
 
 
-def test_run_forgets_job_ids_that_slurm_has_purged(run: RunDir) -> None:
+def test_run_forgets_old_job_ids_missing_from_queue_only_if_slurm_lists_another_of_its_jobs(run: RunDir) -> None:
     for array in (60, 70, 80):
         run.register_array(array)
     for array in (60, 70):
@@ -107,7 +107,9 @@ def test_job_array_is_registered_with_run_if_sbatch_wrapper_drops_its_tag(run: R
     assert run.array_job_ids() == [7, 50]
 
 
-def test_array_is_cancelled_if_the_run_ends_during_its_submission(run: RunDir, fake_run: FakeRun) -> None:
+def test_submit_to_run_cancels_its_new_job_array_if_the_run_was_cancelled_meanwhile(
+    run: RunDir, fake_run: FakeRun
+) -> None:
     run.cancel_marker.touch()
     fake_run.on("scancel")
     with pytest.raises(KitError, match="tft-50 has ended"):

@@ -53,7 +53,7 @@ def test_empty_option_resets_a_setting_but_empty_environment_variable_does_not(t
     assert Settings.from_task_env(task_env).container == ""
 
 
-def test_cpu_run_requests_no_gpus() -> None:
+def test_cpu_run_requests_no_gpus_unless_gpus_per_node_is_set() -> None:
     settings = resolve_settings({"device": "cpu"}, {})
     assert "--gpus-per-node=" in settings.to_sbatch_flags(), "the job script asks for 8"
     assert (settings.requested_gpus, settings.local_world_size) == (0, 8)
@@ -82,7 +82,7 @@ def test_settings_survive_the_round_trip_through_task_env() -> None:
     assert task.restarts == 0
 
 
-def test_rank_count_defaults_to_the_gpus_of_the_task() -> None:
+def test_rank_count_defaults_to_slurm_gpu_count_in_a_task_but_not_at_submission() -> None:
     assert Settings.from_task_env({}).local_world_size == 8
     assert Settings.from_task_env({"SLURM_GPUS_ON_NODE": "4"}).local_world_size == 4
     assert Settings.from_task_env({"SLURM_GPUS_ON_NODE": "4", "TFT_RANKS_PER_NODE": "2"}).local_world_size == 2
@@ -211,7 +211,7 @@ def test_environment_variables_in_setting_values_are_expanded_like_in_a_shell(tm
 
 
 @pytest.mark.parametrize("reset_word", ["None", "none", "false"])
-def test_none_or_false_resets_a_setting(tmp_path: Path, reset_word: str) -> None:
+def test_setting_value_none_or_false_restores_the_default_except_in_variables(tmp_path: Path, reset_word: str) -> None:
     names = ("container", "storage", "outputs", "sbatch_flags", "modules")
     profile = write(tmp_path / "p.yaml", "container: a.sif\noutputs: /runs\nmodules: cuda\n")
     run_file = write(tmp_path / "r.yaml", "".join(f"{name}: {reset_word}\n" for name in names))
@@ -276,7 +276,7 @@ def test_the_shipped_profiles_are_valid(path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_recipes", [True, False])
-def test_tasks_use_the_recipes_environment_if_submit_does(
+def test_environment_setting_prefers_current_environment_to_dot_env_only_if_it_has_recipes(
     has_recipes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both environments may exist, and a recipe cannot be trained in the default one."""
@@ -291,7 +291,7 @@ def test_tasks_use_the_recipes_environment_if_submit_does(
 
 
 @pytest.mark.parametrize("flag", ["--wait-all-nodes=1", "--cluster-constraint=h100"])
-def test_sbatch_flag_that_only_starts_like_a_reserved_one_is_accepted(flag: str) -> None:
+def test_sbatch_flag_that_shares_a_prefix_with_a_reserved_flag_is_accepted(flag: str) -> None:
     assert resolve_settings({"sbatch_flags": flag}, {}).to_sbatch_flags()[-1] == flag
 
 

@@ -89,7 +89,9 @@ def test_unused_wandb_login_warning_has_a_working_export_command(tmp_path: Path)
 
 
 @pytest.mark.parametrize("settings_file", ["wandb/settings", ".wandb/settings", "home/settings"])
-def test_wandb_settings_files_set_the_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings_file: str) -> None:
+def test_wandb_mode_is_read_from_settings_files_unless_environment_variable_sets_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings_file: str
+) -> None:
     """`wandb offline` writes its file to the working directory or, in other versions, to the home directory."""
     monkeypatch.chdir(tmp_path)
     env = {"WANDB_CONFIG_DIR": str(tmp_path / "home")}
@@ -135,7 +137,7 @@ def test_wandb_run_id_and_name_get_a_suffix_except_in_the_first_group() -> None:
     ("project", "team", "name"),
     [("harbour/llama", "harbour", "llama"), ("llama", "", "llama"), ("/a/b/", "a", "b"), ("50%: x", "", "50- x")],
 )
-def test_wandb_project_may_include_the_team(
+def test_wandb_project_variable_is_split_into_team_and_sanitized_project_name(
     project: str, team: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WANDB_PROJECT", project)

@@ -20,7 +20,7 @@ def prune(folder: Path, keep: int, keep_every: int = 0) -> set[int]:
 
 
 @pytest.mark.parametrize("keep", [0, -1, -2, -100])
-def test_retention_keeps_all_checkpoints_unless_the_count_is_positive(tmp_path: Path, keep: int) -> None:
+def test_retention_keeps_all_checkpoints_if_keep_count_is_zero_or_negative(tmp_path: Path, keep: int) -> None:
     for step in 1, 2, 3:
         write_checkpoint(tmp_path / f"step-{step}")
     assert prune(tmp_path, keep) == {1, 2, 3}

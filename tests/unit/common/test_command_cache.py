@@ -188,7 +188,7 @@ def test_failed_slurm_query_is_cached_and_raises_blind_error_for_every_caller(
         lambda text: json.dumps([1e9, 1e9, *json.loads(text)[2:]]),  # The entry was written before a reboot.
     ],
 )
-def test_corrupt_command_cache_entry_is_ignored(
+def test_corrupt_or_pre_reboot_command_cache_entry_is_ignored(
     run: RunDir, slurm: Slurm, fake_run: FakeRun, corrupt: Callable[[str], str]
 ) -> None:
     cached_task_states(slurm, run)

@@ -75,7 +75,7 @@ def test_read_events_downsamples_old_step_timings() -> None:
     assert [event.t % 1000 for event in read_events(block, is_past=True)] == [0.5, 10.5, 0.5, 10.5]
 
 
-def test_read_events_downsamples_old_commits() -> None:
+def test_read_events_downsamples_old_commits_but_keeps_those_around_a_failed_commit() -> None:
     """Six weeks of training with 64 replica groups produce 150 million commits."""
     lines = []
     for step in range(100):

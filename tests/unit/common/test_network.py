@@ -54,7 +54,9 @@ def test_unknown_interface_is_rejected_with_list_of_available_interfaces() -> No
         network.gloo_interfaces("bond0")
 
 
-def test_advertised_host_falls_back_to_ip_address_if_hostname_does_not_resolve(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_advertised_host_of_unresolvable_hostname_is_ip_address_or_error_if_only_loopback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert network.advertised_host() == "10.0.0.5"
     assert network.advertised_host("ib") == "10.1.0.5"
     network.advertised_host.cache_clear()

@@ -33,7 +33,9 @@ def hung_driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[None]]:
     eventually(lambda: not nvml.is_driver_hung(), 30, "the abandoned query ends", 0.01)
 
 
-def test_attempt_waits_for_hung_nvidia_driver_only_once(hung_driver: list[None]) -> None:
+def test_hung_nvidia_driver_is_queried_only_once_and_later_queries_fail_without_calling_it(
+    hung_driver: list[None],
+) -> None:
     assert transport_choice.node_fingerprint() == transport_choice.library_versions()
     assert nvml.TIMEOUT_MESSAGE in health_check.check_node("cuda", 0, skip_script=True)
     with pytest.raises(nvml.DriverTimeoutError):
@@ -43,7 +45,7 @@ def test_attempt_waits_for_hung_nvidia_driver_only_once(hung_driver: list[None])
 
 
 @pytest.mark.usefixtures("hung_driver")
-def test_local_run_reports_hung_nvidia_driver() -> None:
+def test_local_run_gpu_lookup_raises_usage_error_if_nvidia_driver_hangs() -> None:
     with pytest.raises(UsageError, match="did not respond in time"):
         local._available_gpus({})
 

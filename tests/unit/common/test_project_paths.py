@@ -50,7 +50,7 @@ def test_default_config_file_does_not_count_as_explicitly_set() -> None:
     assert "config" not in settings.model_fields_set
 
 
-def test_tasks_use_submitting_python_environment_unless_directory_has_one() -> None:
+def test_tasks_use_submitting_python_environment_unless_dot_env_option_or_container_is_used() -> None:
     settings = resolve_settings({}, {})
     assert explain(settings, "environment") == (sys.prefix, "this command")
     assert settings.task_env({})["TFT_ENV"] == sys.prefix

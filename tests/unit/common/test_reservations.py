@@ -108,14 +108,16 @@ def test_reservation_overrun_time_postpones_leave_notice(monkeypatch: pytest.Mon
     ("reservation", "overrun"),
     [(replace(TEAM, flags=frozenset({"FLEX"})), "0"), (TEAM, "UNLIMITED"), (replace(TEAM, name="other"), "0")],
 )
-def test_run_continues_past_reservation_end_if_slurm_would_not_kill_it(
+def test_no_leave_notice_is_given_for_flex_or_missing_reservation_or_unlimited_overrun(
     monkeypatch: pytest.MonkeyPatch, reservation: Reservation, overrun: str
 ) -> None:
     with pytest.raises(StillWaitingError):
         wait_for_notice(Cluster(monkeypatch, {0: reservation}, overrun))
 
 
-def test_groups_leave_a_reservation_in_the_same_order_as_before_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_groups_but_one_leave_halfway_through_the_notice_before_a_reservation_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     groups = [LeaveRequests(replica, 600, lambda: None) for replica in range(4)]
     for group in groups:
         group.leave_before_reservation_ends("team", 600)

@@ -26,7 +26,7 @@ TEXT = "# größer\n[training]\nsteps = 7\n"
     ],
     ids=["plain", "mark", "utf-16", "utf-16-be", "old Mac"],
 )
-def test_config_is_read_with_any_bom_or_line_ending(tmp_path: Path, content: bytes) -> None:
+def test_config_is_read_as_utf8_or_utf16_with_bom_and_with_any_line_ending(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(content)
     assert text_files.read(path) == TEXT

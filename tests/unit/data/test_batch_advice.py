@@ -81,6 +81,6 @@ def test_monitor_reports_idle_gpus_for_target_group_count_but_not_for_lost_group
     assert describe_batch_problem(state) == ""
 
 
-def test_batch_advice_uses_micro_batches_if_manifest_lacks_sample_count() -> None:
+def test_batch_advice_gives_size_in_micro_batches_if_manifest_lacks_sample_count() -> None:
     state = with_manifest(training_state(size=6), micro_batches=8)
     assert describe_batch_problem(state).count("a training.global_batch_size of 12 micro-batches") == 1

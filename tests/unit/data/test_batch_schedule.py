@@ -105,7 +105,7 @@ def test_elastic_batch_keeps_seven_eighths_of_throughput_with_seven_of_eight_gro
     assert batch.elastic_throughput(7, 8) == pytest.approx(0.875)
 
 
-def test_elastic_batch_size_shrinks_with_group_count_down_to_half_a_batch() -> None:
+def test_elastic_batch_size_stays_between_half_and_full_batch_as_groups_leave() -> None:
     assert [elastic_size(8, groups, 8) for groups in range(9, 0, -1)] == [8, 8, 7, 6, 5, 4, 6, 4, 4]
     assert elastic_size(8, 5, 6) == 8, "five groups process the full batch as fast as six"
 
@@ -119,7 +119,7 @@ def test_batch_schedule_at_max_entries_returns_to_full_batch() -> None:
     assert BatchSchedule.parse(str(schedule.until(2 * MAX_ENTRIES)), 8) == schedule
 
 
-def test_batch_schedule_until_drops_uncommitted_steps() -> None:
+def test_batch_schedule_until_drops_entries_after_given_step_and_returns_to_full_batch() -> None:
     schedule = BatchSchedule.parse("1:8,5:7,9:6", 8)
     assert [str(schedule.until(steps)) for steps in (4, 8, 9)] == ["1:8", "1:8,5:7,9:8", "1:8,5:7,9:6,10:8"]
 

@@ -63,7 +63,7 @@ def test_submitit_job_update_raises_if_slurm_is_unreachable(submitted_run: Run, 
         first.watcher.update()
 
 
-def test_submitit_job_result_comes_from_the_latest_exit_event(
+def test_submitit_job_result_is_attempt_count_or_raises_depending_on_latest_exit_event(
     submitted_run: Run, run: RunDir, fake_run: FakeRun
 ) -> None:
     first, second = submitted_run.jobs
@@ -103,7 +103,7 @@ def test_run_wait_raises_after_timeout(submitted_run: Run) -> None:
         submitted_run.wait(timeout=0)
 
 
-def test_run_wait_continues_while_guardian_requeues(
+def test_run_wait_keeps_waiting_while_failed_tasks_may_still_be_requeued(
     submitted_run: Run, run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The guardian polls Slurm every five seconds."""
@@ -124,7 +124,9 @@ def test_run_wait_continues_while_guardian_requeues(
     assert submitted_run.wait()
 
 
-def test_run_wait_returns_after_slurm_purges_the_job(submitted_run: Run, run: RunDir, fake_run: FakeRun) -> None:
+def test_run_wait_returns_whether_run_finished_after_slurm_purges_the_job(
+    submitted_run: Run, run: RunDir, fake_run: FakeRun
+) -> None:
     query = ("squeue", "--noheader", "--array", "--states=all")
     fake_run.on(*query, "--jobs=50", err="slurm_load_jobs error: Invalid job id specified", code=1)
     fake_run.on(*query, "--all")

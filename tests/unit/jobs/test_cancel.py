@@ -65,7 +65,7 @@ def test_cancel_stops_every_array_of_the_run(run: RunDir, fake_run: FakeRun, mon
     assert calls_of(fake_run, "scancel") == [("scancel", "50", "61")]
 
 
-def test_cancel_records_the_user_for_the_monitor(
+def test_cancel_writes_event_with_user_name_and_monitor_sees_run_as_cancelled(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
@@ -112,7 +112,7 @@ def test_cancel_stops_a_failed_task_that_the_guardian_requeues(
     assert load_run_state(failed_run).cancelled
 
 
-def test_cancel_waits_for_a_final_checkpoint(
+def test_cancel_waits_for_running_task_to_save_and_cancels_other_tasks_immediately(
     checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_task_states(fake_run, "RUNNING", "PENDING", "CONFIGURING", "COMPLETING")
@@ -199,7 +199,7 @@ def test_cancel_skips_final_checkpoint_for_version_1_run(
 
 
 @pytest.mark.parametrize(("state", "now"), [("RUNNING", True), ("PENDING", False)], ids=["told to", "nothing to save"])
-def test_cancel_skips_final_checkpoint_if_forced_or_pending(
+def test_cancel_skips_final_checkpoint_with_now_option_or_if_no_task_is_running(
     checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, state: str, now: bool
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)

@@ -45,12 +45,14 @@ def test_check_cluster_accepts_default_partition_without_gpus(slurm: Slurm) -> N
         ({"time_limit": "1day"}, "invalid time limit '1day': write one day as 1-00:00:00"),
     ],
 )
-def test_check_cluster_rejects_unavailable_resources(slurm: Slurm, options: dict[str, object], message: str) -> None:
+def test_check_cluster_rejects_too_many_gpus_unknown_partition_or_invalid_time_limit(
+    slurm: Slurm, options: dict[str, object], message: str
+) -> None:
     with pytest.raises(UsageError, match=message):
         check_options(slurm, **options)
 
 
-def test_cluster_without_gpu_gres_gets_a_warning(slurm: Slurm, fake_run: FakeRun) -> None:
+def test_cluster_without_gpu_gres_gets_a_warning_but_is_rejected_for_ddp(slurm: Slurm, fake_run: FakeRun) -> None:
     fake_run.on("sinfo", out="main*|n0|idle|(null)\nmain*|n1|idle|(null)\n")
     settings = resolve_settings({"replicas": 2}, {})
     warnings = [*cluster.cluster_warnings(settings, cluster.check_cluster(settings, {}, slurm), slurm)]
@@ -61,7 +63,7 @@ def test_cluster_without_gpu_gres_gets_a_warning(slurm: Slurm, fake_run: FakeRun
         check_options(slurm, method="ddp")  # the groups on a node could not share its GPUs
 
 
-def test_more_ranks_than_gpus_are_rejected_with_the_setting_source(slurm: Slurm) -> None:
+def test_check_cluster_rejects_more_ranks_than_gpus_except_for_cpu_or_ddp_runs(slurm: Slurm) -> None:
     """Otherwise every node would fail its health check. `--dry-run` prints this variable."""
     env = {"TFT_RANKS_PER_NODE": "8"}
     with pytest.raises(UsageError, match=r"is 8 \(\$TFT_RANKS_PER_NODE\), but the run requests 4 GPUs"):
@@ -75,7 +77,7 @@ def test_unknown_partition_is_accepted_if_slurm_has_a_job_submit_plugin(slurm: S
     check_options(slurm, partition="auto")
 
 
-def test_check_cluster_raises_if_slurm_cannot_be_queried(slurm: Slurm, fake_run: FakeRun) -> None:
+def test_check_cluster_raises_if_slurm_clusters_variable_is_set_or_sinfo_fails(slurm: Slurm, fake_run: FakeRun) -> None:
     with pytest.raises(UsageError, match="unset SLURM_CLUSTERS"):
         cluster.check_cluster(resolve_settings({}, {}), {"SLURM_CLUSTERS": "gpu"}, slurm)
     fake_run.on("sinfo", err="sinfo: fatal: Could not establish a configuration source", code=1)
@@ -83,7 +85,7 @@ def test_check_cluster_raises_if_slurm_cannot_be_queried(slurm: Slurm, fake_run:
         check_options(slurm)
 
 
-def test_invalid_account_or_qos_is_rejected_with_the_valid_choices(
+def test_invalid_account_or_qos_is_rejected_with_choices_unless_user_is_operator_or_sacctmgr_fails(
     slurm: Slurm, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
@@ -152,7 +154,9 @@ def test_time_limit_minutes_parses_slurm_formats(limit: str, expected: float | N
         ("uid 1000 not in group permitted to use this partition (gpu). groups allowed: llm", True, "--account"),
     ],
 )
-def test_blocking_pending_reason_comes_with_advice(reason: str, is_permanent: bool, advice: str) -> None:
+def test_find_blocker_classifies_pending_reason_as_permanent_or_not_and_gives_advice(
+    reason: str, is_permanent: bool, advice: str
+) -> None:
     blocker = find_blocker(reason)
     assert blocker is not None
     assert (blocker.is_permanent, advice in blocker.advice) == (is_permanent, True)

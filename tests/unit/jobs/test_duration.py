@@ -48,7 +48,9 @@ def parse_hours(line: str) -> list[float]:
     return [int(match[1]) + int(match[2]) / 60 for match in re.finditer(r"(\d+) h (\d+) min", line)]
 
 
-def test_duration_estimate_assumes_typical_networks_without_a_measurement(tmp_path: Path) -> None:
+def test_duration_estimate_without_earlier_run_gives_times_and_advice_for_infiniband_and_ethernet(
+    tmp_path: Path,
+) -> None:
     time, advice = estimate(tmp_path)
     assert "10.5 billion tokens take about 7 h 41 min over InfiniBand" in time
     assert "or 47 h 14 min over 100 Gbit/s Ethernet" in time

@@ -37,7 +37,7 @@ def test_manual_contains_break_even_table_of_lost_time_script():
     assert run_script("--break-even").stdout in PAGE.read_text()
 
 
-def test_lost_time_script_needs_no_installed_package(tmp_path):
+def test_lost_time_script_runs_with_only_the_standard_library(tmp_path):
     result = subprocess.run([sys.executable, "-I", "-S", SCRIPT], cwd=tmp_path, capture_output=True, timeout=60)
     assert result.returncode == 0, result.stderr
 

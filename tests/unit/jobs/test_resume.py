@@ -16,7 +16,7 @@ from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
 
 
-def test_resume_from_plain_torchtitan_folder_uses_latest_checkpoint(tmp_path: Path) -> None:
+def test_resume_from_plain_torchtitan_folder_uses_latest_or_given_step_and_ignores_skip_steps(tmp_path: Path) -> None:
     for step in (4, 20):
         write_checkpoint(tmp_path / "checkpoint" / f"step-{step}", "layers.0.weight")
     for source, step in (tmp_path, 20), (tmp_path / "checkpoint" / "step-4", 4):

@@ -26,7 +26,7 @@ def test_checkpoint_url_is_split_into_run_and_step(monkeypatch: pytest.MonkeyPat
         assert find_or_download_run(Outputs(Path()), address, None, print) == ("s3://lake/tft-50", step)
 
 
-def test_find_checkpoint_selects_by_step(tmp_path: Path) -> None:
+def test_find_checkpoint_returns_requested_step_or_error_with_available_steps(tmp_path: Path) -> None:
     run = run_with_checkpoints(tmp_path, MANIFEST)
     assert find_checkpoint(run, 20).name == "step-20"
     with pytest.raises(UsageError, match=r"available steps are 20, 100$"):
@@ -54,13 +54,13 @@ def test_find_checkpoint_rejects_requested_corrupt_checkpoint(corrupt_run: RunDi
         find_checkpoint(corrupt_run, 2)
 
 
-def test_find_checkpoint_lists_all_checkpoints_if_none_is_intact(corrupt_run: RunDir) -> None:
+def test_find_checkpoint_raises_error_naming_each_checkpoint_if_none_is_intact(corrupt_run: RunDir) -> None:
     (corrupt_run.path / "checkpoint/step-1/.metadata").write_bytes(b"x")
     with pytest.raises(UsageError, match=r"no intact checkpoint: .*step-2.*; .*step-1.*"):
         find_checkpoint(corrupt_run)
 
 
-def test_find_checkpoint_does_not_treat_io_error_as_corruption(
+def test_find_checkpoint_propagates_io_error_instead_of_treating_it_as_corruption(
     corrupt_run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a rank would rename the checkpoint and repeat all steps since the previous one."""

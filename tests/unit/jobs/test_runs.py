@@ -45,7 +45,7 @@ def test_run_with_deleted_folder_can_be_listed_and_cancelled(
     assert messages == ["tft-50 is cancelled"]
 
 
-def test_queued_runs_are_ordered_by_creation_not_by_latest_job(
+def test_queued_runs_are_listed_latest_first_by_creation_time_not_by_job_id(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(REPOSITORY)

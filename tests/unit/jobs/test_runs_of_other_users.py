@@ -40,7 +40,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     return run
 
 
-def test_run_owner_is_the_submitter_name_if_file_owners_are_squashed(
+def test_run_ownership_follows_submitter_name_in_manifest_rather_than_file_owner(
     run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert run.other_owner == "alice"
@@ -51,7 +51,9 @@ def test_run_owner_is_the_submitter_name_if_file_owners_are_squashed(
 # -- Slurm -----------------------------------------------------------------------------------
 
 
-def test_rejected_cancel_or_scale_leaves_run_folder_unchanged(run: RunDir, fake_run: FakeRun) -> None:
+def test_cancel_or_scale_of_another_users_run_fails_and_leaves_its_folder_unchanged(
+    run: RunDir, fake_run: FakeRun
+) -> None:
     """Otherwise the guardian would treat the run as cancelled."""
     fake_run.on("squeue", out=TASK)
     fake_run.on("scontrol", "update", err="50_0: Invalid user id\n", code=1)
@@ -85,7 +87,9 @@ def test_slurm_coordinator_can_cancel_another_users_run(
     assert ("scancel", "50") in fake_run.calls
 
 
-def test_jobs_hidden_by_private_data_raise_instead_of_appearing_ended(run: RunDir, fake_run: FakeRun) -> None:
+def test_task_lookup_raises_instead_of_returning_no_tasks_if_private_data_hides_jobs(
+    run: RunDir, fake_run: FakeRun
+) -> None:
     fake_run.on("squeue", code=1, err="slurm_load_jobs error: Invalid job id specified\n")
     fake_run.on("scontrol", "show", "config", out="PrivateData             = jobs,usage\n")
     with pytest.raises(BlindError, match="Slurm shows the jobs of alice only to alice"):

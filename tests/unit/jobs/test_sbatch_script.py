@@ -45,7 +45,7 @@ def test_wrap_job_script_adds_defaults_and_one_launcher_line(tmp_path: Path, mon
         ("torchrun --nnodes 2 job.sh", "#SBATCH --time=10\n", False),
     ],
 )
-def test_read_sbatch_script_detects_only_effective_directives(
+def test_read_sbatch_script_detects_directives_only_in_header_of_script_run_by_a_shell(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, header: str, has_directives: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -84,7 +84,9 @@ def test_scale_up_drops_begin_flag_once_the_run_has_started(
     assert ["--begin=22:00" in call for call in calls_of(fake_run, "sbatch")] == [True, False]
 
 
-def test_scale_up_submits_from_the_original_clone(run: RunDir, fake_run: FakeRun, tmp_path: Path) -> None:
+def test_scale_up_submits_from_the_original_clone_and_fails_if_it_was_moved(
+    run: RunDir, fake_run: FakeRun, tmp_path: Path
+) -> None:
     """Users try changes in a second clone, and sbatch would not find the job script from a subdirectory."""
     clone, programs = tmp_path / "clone", tmp_path / "bin"
     clone.mkdir()
@@ -137,7 +139,7 @@ def test_scale_down_warns_that_groups_on_idle_nodes_remain_preemptible(
     assert "`scale --replicas 2`" in messages[0]
 
 
-def test_scale_up_waits_for_exiting_groups_before_resubmitting(
+def test_scale_up_waits_for_exiting_groups_before_resubmitting_and_reports_a_timeout(
     run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run.submission.write_text(json.dumps(SUBMISSION))

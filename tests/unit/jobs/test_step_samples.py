@@ -16,7 +16,7 @@ from tests.support.data_files import write_tokens
 from tests.support.runs import MANIFEST
 
 
-def test_print_step_samples_decodes_samples_and_rejects_changed_data(
+def test_print_step_samples_decodes_samples_and_rejects_invalid_step_or_changed_data(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_tokens(tmp_path / "data" / "a", range(100))

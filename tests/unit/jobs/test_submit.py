@@ -82,7 +82,9 @@ def test_dry_run_commands_match_golden_files(name: str, profile: str, options: d
     [("gpu:8", 0, "--gpus-per-node=8"), ("(null)", 0, "--gpus-per-node="), ("", 1, "--gpus-per-node=8")],
     ids=["with GPUs", "without", "no Slurm"],
 )
-def test_dry_run_requests_gpus_only_if_slurm_may_have_them(fake_run: FakeRun, gres: str, code: int, flag: str) -> None:
+def test_dry_run_requests_gpus_unless_slurm_reports_that_it_has_none(
+    fake_run: FakeRun, gres: str, code: int, flag: str
+) -> None:
     fake_run.on("sinfo", out=f"main*|worker-0|idle|{gres}\n", code=code)
     last = dry_run_commands(resolve_settings({"replicas": 2}, {}), {}, Slurm(fake_run))[-1]
     assert flag in last.split()
@@ -107,7 +109,7 @@ def test_user_signal_flag_does_not_replace_the_time_limit_notice(monkeypatch: py
     assert any("--signal=USR1@90 has no effect" in line for line in check_settings(settings).messages)
 
 
-def test_time_limit_that_looks_like_hours_gets_a_warning() -> None:
+def test_time_limit_in_minutes_and_seconds_that_looks_like_hours_gets_a_warning() -> None:
     def notes(limit: str) -> list[str]:
         return [
             line
@@ -254,7 +256,9 @@ def test_dry_run_reports_sbatch_rejection(
         preview_submission(make_settings(), {}, print)
 
 
-def test_dry_run_works_without_slurm(make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun) -> None:
+def test_dry_run_skips_cluster_checks_with_a_note_if_slurm_is_unreachable(
+    make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun
+) -> None:
     fake_run.on("sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G", err="Unable to contact", code=1)
     messages: list[str] = []
     preview_submission(make_settings(), {}, messages.append)
@@ -326,7 +330,7 @@ def test_submit_cancels_only_its_own_job_after_sbatch_timeout(
     assert messages[-1] == "job 78 was stopped"
 
 
-def test_submit_tries_next_lighthouse_port_after_a_race(
+def test_submit_tries_next_lighthouse_port_if_another_process_takes_the_first(
     make_settings: Callable[..., Settings], slurm: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with contextlib.ExitStack() as other_sockets:
@@ -358,7 +362,7 @@ def test_submit_warns_about_public_address_before_starting_lighthouse(
     submit(make_settings(lighthouse="", lighthouse_host="127.0.0.1", lighthouse_port=free_port()), {}, messages.append)
 
 
-def test_submit_rejects_reused_job_id_with_existing_run_directory(
+def test_submit_cancels_its_job_if_a_run_directory_with_that_job_id_already_exists(
     make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun
 ) -> None:
     old = submit(make_settings(), {}, print)
@@ -368,7 +372,7 @@ def test_submit_rejects_reused_job_id_with_existing_run_directory(
     assert fake_run.calls[-1] == ("scancel", "77")
 
 
-def test_submit_rejects_storage_folder_of_another_run(
+def test_submit_records_storage_folder_but_cancels_its_job_if_another_run_uses_that_folder(
     make_settings: Callable[..., Settings],
     slurm: object,
     fake_run: FakeRun,
@@ -418,14 +422,14 @@ def test_submit_cancels_the_job_if_claiming_the_lighthouse_fails_or_is_interrupt
         ),
     ],
 )
-def test_check_settings_rejects_invalid_combinations(
+def test_check_settings_rejects_missing_replicas_or_script_and_conflicting_settings(
     make_settings: Callable[..., Settings], options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(UsageError, match=message):
         check_settings(make_settings(**options))
 
 
-def test_submit_rejects_subdirectory_of_a_clone(
+def test_submit_rejects_working_directory_that_is_a_subdirectory_of_a_clone(
     make_settings: Callable[..., Settings], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / TORCHTITAN_JOB).touch()

@@ -67,7 +67,7 @@ def test_batch_size_of_shipped_config_is_replaced_with_note_if_it_does_not_fit_t
     assert f"which gives {samples} samples per step" in derived.messages[0]
 
 
-def test_user_defined_batch_size_is_never_replaced() -> None:
+def test_user_defined_batch_size_is_kept_even_if_it_does_not_fit_the_groups() -> None:
     assert derive(replicas=16, batch=32) == DerivedBatchSize()
     assert derive(replicas=16, config="mine.toml") == DerivedBatchSize()
     assert derive(replicas=16, flags=["--training.global-batch-size", "64"]) == DerivedBatchSize()

@@ -92,7 +92,7 @@ def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkey
     assert memory_message(100).endswith(": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
 
 
-def test_preflight_messages_summarize_run() -> None:
+def test_preflight_messages_state_batch_tokens_slowdown_reproducibility_and_unused_settings() -> None:
     training = run_preflight("--profiling.enable_profiling", "--training.steps=7", "--lr_scheduler.warmup_steps=1")
     assert (training.method, training.steps, training.tokens_per_step) == ("hsdp", 7, 65_536)
     assert training.messages == (
@@ -208,7 +208,9 @@ def test_preflight_points_out_unused_weights_in_tokenizer_folder() -> None:
     assert advice("--checkpoint.initial_load_path=tokenizer") == []
 
 
-def test_custom_module_import_error_on_login_node_is_only_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_import_error_on_login_node_is_fatal_unless_a_custom_import_is_configured(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The module may need libraries that only the compute nodes have."""
     check_result = ModelCheckResult(problems=("ImportError: libcuda.so.1: no such file",), is_loaded=False)
     monkeypatch.setattr(checks, "run_model_check", lambda *args: check_result)
@@ -345,7 +347,7 @@ def test_torchtitan_trainer_rejects_options_that_it_does_not_support() -> None:
     assert "does not support pipeline parallelism" in error_for("--parallelism.pipeline_parallel_degree=2")
 
 
-def test_preflight_rejects_more_groups_than_micro_batches() -> None:
+def test_preflight_rejects_more_groups_than_micro_batches_and_float8_sums_with_diloco() -> None:
     with pytest.raises(UsageError, match=r"micro-batches \(8\) for 16 replica groups.*global_batch_size=128`"):
         run_preflight(groups=16)
     with pytest.raises(UsageError, match="some would be idle"):
@@ -370,7 +372,7 @@ def test_float8_requires_torchao_unless_container_is_used(monkeypatch: pytest.Mo
     assert run_preflight(environment=sys.prefix, container="image.sif"), "the container may provide torchao"
 
 
-def test_float8_all_gather_is_rejected_with_float8_recipe_name_or_diloco() -> None:
+def test_float8_gets_compile_hint_and_its_all_gather_is_rejected_with_recipe_name_or_diloco() -> None:
     Path("c.toml").write_text(
         Path("c.toml").read_text().replace("[training]", 'converters = ["quantize.linear.float8"]\n[training]')
     )
@@ -463,7 +465,7 @@ def test_token_ids_outside_model_vocabulary_are_rejected(monkeypatch: pytest.Mon
         run_preflight()
 
 
-def test_preflight_warns_about_gloo_over_tcp_only_on_gpus() -> None:
+def test_preflight_warns_about_gloo_process_group_only_for_gpu_runs() -> None:
     assert not any("over TCP" in line for line in run_preflight().messages)
     assert any("over TCP" in line for line in run_preflight("--fault_tolerance.process_group=gloo").messages)
     assert not any(
@@ -471,7 +473,7 @@ def test_preflight_warns_about_gloo_over_tcp_only_on_gpus() -> None:
     )
 
 
-def test_pipeline_stages_do_not_count_as_data_parallel_ranks() -> None:
+def test_pipeline_stages_do_not_count_as_data_parallel_ranks_and_diloco_rejects_them() -> None:
     flags = ("--parallelism.pipeline_parallel_degree=2", "--training.local_batch_size=2")
     assert (
         run_preflight(*flags)
@@ -527,7 +529,7 @@ class TestMethods:
         else:
             assert run_preflight(f"--training.steps={steps}", method="diloco").sync_every == sync_interval
 
-    def test_ddp_replica_group_must_be_one_gpu(self) -> None:
+    def test_ddp_counts_one_gpu_per_replica_group_and_rejects_multi_node_groups(self) -> None:
         assert run_preflight(method="ddp", ranks_per_node=8).tokens_per_step == 8 * 1024
         with pytest.raises(UsageError, match="ddp, a replica group is one GPU, not 2: add --nodes-per-replica 1"):
             run_preflight(method="ddp", nodes_per_replica=2)
@@ -546,7 +548,7 @@ class TestMethods:
         (("--debug.deterministic",), {"method": "diloco"}, r"not bit-reproducible .* off \(method diloco", False),
     ],
 )
-def test_submit_states_reproducibility_and_warns_if_compare_every_has_no_effect(
+def test_preflight_states_reproducibility_and_warns_if_compare_every_has_no_effect(
     flags: tuple[str, ...], options: dict[str, Any], expected: str, is_checked: bool
 ) -> None:
     messages = "\n".join(run_preflight(*flags, compare_every=64, **options).messages)

@@ -33,7 +33,7 @@ def test_environment_with_supported_torch_version_is_accepted(project: Path, ver
 
 
 @pytest.mark.parametrize("version", ["2.12.1", "2.17.0"])
-def test_environment_with_unsupported_torch_version_is_rejected(
+def test_environment_with_unsupported_torch_version_is_rejected_unless_container_is_used(
     project: Path, version: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(packages, "requirements", lambda: [Requirement("torch>=2.13,<2.17")])

@@ -83,7 +83,7 @@ def test_resume_shows_changed_setting_with_its_consequence(flag: str, expected: 
     assert expected in submit(flag, resume=submit_and_save().name).text
 
 
-def test_resume_with_more_steps_within_lr_schedule_keeps_learning_rate() -> None:
+def test_resume_with_more_steps_within_lr_schedule_reports_that_learning_rate_continues() -> None:
     run = submit_and_save("--lr_scheduler.total_steps=500")
     assert "the learning rate continues at" in submit("--training.steps=200", resume=run.name).text
 
@@ -162,7 +162,7 @@ def test_resume_with_different_tokenizer_is_rejected(first_run: Submitted) -> No
         submit("--training.dataset=b", "--model.hf_assets_path=outputs/assets/b/tokenizer", resume=first_run.name)
 
 
-def test_resume_uses_checkpoint_tokenizer_if_original_was_deleted_or_overwritten() -> None:
+def test_resume_rejects_overwritten_tokenizer_but_replaces_deleted_one_with_checkpoint_copy() -> None:
     run = submit_and_save()
     write_tokenizer("tokenizer", "three")
     with pytest.raises(UsageError, match="different tokenizer") as error:
@@ -277,7 +277,7 @@ def test_format_epochs_shows_less_than_one_epoch_as_percentage(epochs: float, te
 # -- Inherited settings ------------------------------------------------------------------------
 
 
-def test_edited_config_overrides_inherited_flag_on_resume() -> None:
+def test_config_file_overrides_inherited_flag_on_resume_only_if_its_value_was_edited() -> None:
     run = submit_and_save("--optimizer.lr", "6e-4", "--training.dataset_path=outputs/assets/a")
     unedited = submit(config="c.toml", resume=run.name)
     assert unedited.config.optimizer.lr == 6e-4
@@ -330,7 +330,7 @@ def test_resume_inherits_on_alert_after_checkpoint_and_keep_every_from_users_own
     assert "--on-alert changes from './page' to none: no alerts" in submit(resume=run.name, on_alert="none").text
 
 
-def test_resume_aligns_inherited_keep_every_with_new_checkpoint_and_sync_intervals() -> None:
+def test_resume_rounds_inherited_keep_every_up_to_new_intervals_but_rejects_explicit_mismatch() -> None:
     run = submit_and_save(keep_every=50)
     assert "--keep-every changes from 50 to 60" in submit("--checkpoint.interval=30", resume=run.name).text
     assert "--keep-every changes from 50 to 100" in submit(resume=run.name, method="diloco").text
@@ -380,7 +380,7 @@ def test_run_without_own_checkpoint_resumes_from_initial_checkpoint_with_its_cha
         submit(resume=second_run.name)
 
 
-def test_checkpoint_resumes_after_its_run_directory_is_deleted() -> None:
+def test_checkpoint_moved_out_of_deleted_run_resumes_with_its_settings_and_data_position() -> None:
     second_run = submit("--optimizer.lr=1e-4", resume=submit_and_save().name, skip=3)
     expected = second_run.samples(31, 32)
     second_run.save(30).rename("best")
@@ -389,7 +389,7 @@ def test_checkpoint_resumes_after_its_run_directory_is_deleted() -> None:
     assert (third_run.config.optimizer.lr, third_run.samples(31, 32)) == (1e-4, expected)
 
 
-def test_checkpoint_moved_into_another_run_resumes_with_its_own_settings() -> None:
+def test_checkpoint_moved_into_another_run_resumes_with_the_data_of_the_run_that_saved_it() -> None:
     other = submit_and_save("--training.dataset=b")
     run = submit()
     run.save(30).rename(other.run.checkpoints / "step-30")
@@ -411,7 +411,7 @@ def test_checkpoint_of_older_release_without_run_directory_needs_matching_config
     assert submit("--debug.seed=5", config="c.toml", replicas=1, resume=checkpoint).samples(21, 21) == expected
 
 
-def test_run_of_released_version_without_config_resumes_with_explicit_config() -> None:
+def test_run_of_released_version_without_stored_config_resumes_only_with_explicit_config() -> None:
     run = submit_and_save("--debug.seed=5", is_released=True)
     run.run.config.unlink()
     with pytest.raises(UsageError, match=r"config\.toml of its run is missing\. Pass the config file"):

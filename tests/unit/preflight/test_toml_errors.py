@@ -56,7 +56,7 @@ def test_toml_syntax_error_reports_line_and_likely_cause(tmp_path: Path, line: s
         load_toml(path)
 
 
-def test_toml_path_with_backslash_escapes_is_rejected(tmp_path: Path) -> None:
+def test_toml_path_whose_backslashes_become_control_characters_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text(f'{VALID_PREFIX}dataset_path = "D:\\texts\\new"\n')
     with pytest.raises(

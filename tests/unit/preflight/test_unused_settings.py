@@ -101,7 +101,7 @@ def test_checkpoint_options_produce_a_warning_when_checkpoints_are_off():
 
 
 @pytest.mark.parametrize("cluster", ["local", "slurm"])
-def test_submit_accepts_unused_options_with_warning(cluster, tmp_path: Path):
+def test_submit_dry_run_succeeds_and_warns_about_options_that_have_no_effect(cluster, tmp_path: Path):
     (tmp_path / "job.sh").write_text("#!/bin/bash\necho training\n")
     (tmp_path / "sbatch").write_text("#!/bin/sh\necho 1\n")
     (tmp_path / "sbatch").chmod(0o755)
@@ -121,7 +121,7 @@ def test_submit_accepts_unused_options_with_warning(cluster, tmp_path: Path):
     assert ("--partition has no effect" in result.stderr) == (cluster == "local")
 
 
-def test_sandbox_shell_variables_produce_no_unused_setting_warning():
+def test_unused_setting_warning_names_environment_variables_except_those_of_the_sandbox_shell():
     env = {"TFT_CONFIG": "configs/debug-cpu.toml", "TFT_LIGHTHOUSE_HOST": "login", "TFT_KEEP_EVERY": "10"}
     settings = resolve_settings(OPTIONS_BY_KIND[PLAIN_COMMAND], env)
 

@@ -15,7 +15,9 @@ from benchmarks.support.trials import format_cell
 from launcher.tools.gpu_check.script_progress import Progress
 
 
-def test_saving_benchmark_result_replaces_previous_section(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_saving_benchmark_result_replaces_or_adds_its_section_in_results_readme(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(arena, "RESULTS", tmp_path)
     (tmp_path / "README.md").write_text("# Measured\n\n## Some heal\n\nold\n")
     (tmp_path / "soak.svg").touch()
@@ -66,7 +68,7 @@ def test_every_published_result_names_existing_benchmark_script() -> None:
         assert (arena.REPOSITORY / "benchmarks" / f"{name}.py").exists()
 
 
-def test_benchmark_progress_ignores_partial_line_and_repeated_steps(tmp_path: Path) -> None:
+def test_benchmark_progress_ignores_partial_line_and_keeps_highest_step_after_rollback(tmp_path: Path) -> None:
     progress = Progress(tmp_path)
     assert progress.latest_step == 0
     (tmp_path / "steps").write_text("100.0 14\n100.2 15\n109.0 11\n109.2 1")

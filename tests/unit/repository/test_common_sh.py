@@ -57,7 +57,7 @@ def test_tft_activate_reports_missing_image_module_command_or_environment_in_one
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_tft_activate_reports_python_symlink_that_is_broken_on_compute_node(node_dir: Path) -> None:
+def test_tft_activate_reports_broken_python_symlink_unless_container_is_used(node_dir: Path) -> None:
     python = node_dir / ".env/bin/python"
     python.symlink_to("python3")
     python.with_name("python3").symlink_to("/home/me/python3.12")
@@ -90,7 +90,7 @@ def test_tft_activate_falls_back_to_submitting_environment_without_dot_env(node_
     assert (result.stdout, result.stderr) == (f"{other_bin}/python\n", "")
 
 
-def test_tft_activate_loads_modules_in_order_before_environment(node_dir: Path) -> None:
+def test_tft_activate_loads_modules_in_order_before_environment_and_exits_if_one_fails(node_dir: Path) -> None:
     module = 'module() { echo "module $*"; [ "$2" != bad ]; }\n'
     result = bash(f"{module}tft_activate", node_dir, TFT_MODULES="cuda/12.8 openmpi")
     assert result.stdout == "module load cuda/12.8\nmodule load openmpi\nactivated\n"
@@ -127,7 +127,7 @@ def test_job_script_reenables_requeue_if_sbatch_no_requeue_is_set(node_dir: Path
         ("", "down", False),  # squeue failed.
     ],
 )
-def test_task_is_requeued_only_if_its_first_node_was_lost(
+def test_first_node_watcher_requeues_task_only_if_its_first_node_was_lost(
     node_dir: Path, task: str, first_node: str, is_requeued: bool
 ) -> None:
     programs = {
@@ -144,7 +144,7 @@ def test_task_is_requeued_only_if_its_first_node_was_lost(
 
 
 @pytest.mark.parametrize(("restarts", "output"), [(1, "requeue 7_0\n"), (2, "")])
-def test_first_node_watcher_does_not_requeue_later_attempt_of_its_task(
+def test_first_node_watcher_requeues_only_the_task_attempt_that_started_it(
     node_dir: Path, restarts: int, output: str
 ) -> None:
     programs = {

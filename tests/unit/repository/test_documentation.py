@@ -119,7 +119,7 @@ def command_line_error(command_line: str) -> str:
 
 
 @pytest.mark.parametrize("command_line", documented_commands())
-def test_documented_command_line_is_valid(command_line: str) -> None:
+def test_documented_launcher_commands_are_accepted_by_the_cli_parser(command_line: str) -> None:
     assert command_line_error(command_line) == ""
 
 

@@ -67,7 +67,7 @@ def test_make_setup_rejects_unsupported_python_or_architecture_without_changes(
         ("NVIDIA-SMI has failed", [], True),
     ],
 )
-def test_make_setup_rejects_old_nvidia_driver_before_installing_torch(
+def test_make_setup_rejects_old_nvidia_driver_unless_torch_cuda_is_given(
     clone: Path, driver: str, variables: list[str], works: bool
 ) -> None:
     write_script(clone / "programs" / "nvidia-smi", f"echo '{driver}'")
@@ -80,7 +80,7 @@ def test_make_setup_rejects_old_nvidia_driver_before_installing_torch(
 
 
 @pytest.mark.parametrize("works", [True, False])
-def test_make_setup_recreates_environment_with_unsupported_python(clone: Path, works: bool) -> None:
+def test_make_setup_recreates_environment_only_if_its_python_is_unsupported(clone: Path, works: bool) -> None:
     """An earlier attempt may have created the environment with a different Python."""
     write_script(clone / ".env" / "bin" / "pip", "true")
     write_script(clone / ".env" / "bin" / "python", "true" if works else "false")

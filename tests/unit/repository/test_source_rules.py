@@ -59,7 +59,7 @@ def test_sbatch_directives_precede_first_command(script: Path) -> None:
 
 
 @pytest.mark.parametrize("script", TRAINING_JOB_SCRIPTS, ids=lambda path: path.name)
-def test_job_scripts_keep_their_logs_over_a_requeue(script: Path) -> None:
+def test_training_job_scripts_request_requeue_whole_nodes_and_appended_logs_in_existing_folder(script: Path) -> None:
     text = script.read_text()
     for line in ("--requeue", "--open-mode=append", "--exclusive", "--mem=0"):
         assert f"#SBATCH {line}\n" in text
@@ -67,7 +67,7 @@ def test_job_scripts_keep_their_logs_over_a_requeue(script: Path) -> None:
         assert (REPOSITORY / path / ".gitkeep").exists(), "Slurm does not create this folder"
 
 
-def test_shared_node_flags_do_not_conflict_with_exclusive_directive() -> None:
+def test_ddp_run_shares_nodes_with_exclusive_oversubscribe_instead_of_oversubscribe_flag() -> None:
     """The job scripts set `--exclusive`. Since Slurm 23.02, sbatch rejects it together with `--oversubscribe`."""
     flags = resolve_settings({"method": "ddp"}, {}).to_sbatch_flags()
     assert "--exclusive=oversubscribe" in flags
@@ -75,7 +75,7 @@ def test_shared_node_flags_do_not_conflict_with_exclusive_directive() -> None:
 
 
 @pytest.mark.parametrize("script", sorted(REPOSITORY.glob("*.sh")), ids=lambda path: path.name)
-def test_job_scripts_allow_several_nodes(script: Path) -> None:
+def test_job_scripts_request_tasks_and_gpus_per_node_so_that_node_count_can_be_raised(script: Path) -> None:
     """If the header sets a task count, sbatch reduces `--nodes=2` to one node and only prints a warning."""
     text = script.read_text()
     assert "#SBATCH --ntasks-per-node=1\n#SBATCH --gpus-per-node=8\n" in text

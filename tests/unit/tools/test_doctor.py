@@ -133,7 +133,7 @@ def test_doctor_reports_node_problem_with_advice(settings: Settings, facts: dict
     assert f"-> {finding.advice}" in str(finding)
 
 
-def test_doctor_probe_looks_for_c_compiler_like_triton(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_probe_reports_missing_gcc_unless_cc_variable_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probe.shutil, "which", lambda name: None)
     monkeypatch.delenv("CC", raising=False)
     assert probe.missing_compile_dependencies().startswith("gcc")
@@ -234,7 +234,9 @@ def test_doctor_reports_job_that_fails_before_the_node_probe_starts(settings: Se
         ("ValueError: the model has no layer 7", ""),
     ],
 )
-def test_doctor_reports_network_error_with_advice(settings: Settings, error: str, advice: str) -> None:
+def test_doctor_reports_failed_network_check_with_interface_advice_only_for_connection_errors(
+    settings: Settings, error: str, advice: str
+) -> None:
     text = probe_output(NODE, {**NODE, "node": "worker-1"}) + f"{error}\n"
     finding = run_checks(settings, FakeCluster(text), count=2)["network"]
     assert (finding.status, finding.message) == (FAILED, error)
@@ -309,7 +311,7 @@ def test_doctor_warns_about_distant_job_start_time() -> None:
     assert doctor.check_start_time("Job 7 to start at 2099-01-01T00:00:00 using 2 processors").status == WARNING
 
 
-def test_doctor_node_capacity_check_counts_usable_nodes(settings: Settings) -> None:
+def test_doctor_reports_how_many_groups_fit_and_fails_if_all_nodes_are_drained(settings: Settings) -> None:
     nodes = [Node(name=str(n), state="idle", gpus=8) for n in range(4)]
     assert doctor.check_node_capacity(settings, nodes).status == OK
     large = settings.model_copy(update={"nodes_per_replica": 2})
@@ -337,7 +339,9 @@ def test_doctor_opens_placeholder_listener_if_there_is_no_lighthouse(tmp_path: P
         assert connection_problem(url) == ""
 
 
-def test_doctor_warns_about_public_lighthouse_address(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_warns_about_public_lighthouse_address_unless_lighthouse_url_is_given(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(doctor, "public_address", lambda host: "93.184.1.1")
     monkeypatch.setattr(doctor, "new_tcp_md5_key", lambda: b"key")
     (finding,) = doctor.check_lighthouse_exposure(settings)
@@ -369,7 +373,7 @@ def test_doctor_reports_skipped_model_check_as_unknown(
 
 
 @pytest.mark.parametrize(("parameters", "code"), [(NODE["parameters"], 0), (0, 4)])
-def test_doctor_exit_code_depends_only_on_requested_checks(
+def test_doctor_exits_with_4_for_skipped_model_check_but_0_for_node_checks_not_requested(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, code: int
 ) -> None:
     monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))

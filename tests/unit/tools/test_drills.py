@@ -81,7 +81,9 @@ def test_drill_skips_weight_check_if_script_reports_no_weights() -> None:
 
 
 @pytest.mark.parametrize(("step", "problems"), [(15, 0), (0, 1)])
-def test_plain_command_drill_requires_resuming_from_a_checkpoint(step: int, problems: int) -> None:
+def test_plain_command_drill_fails_if_command_restarts_from_scratch_instead_of_a_checkpoint(
+    step: int, problems: int
+) -> None:
     kind = adapt_to_plain_command(FAULTS["kill-rank"])
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
@@ -115,7 +117,7 @@ def test_hang_drill_measures_detection_time_to_the_exit_event() -> None:
     assert progress.stage_seconds == {"failure noticed": 28.0}
 
 
-def test_plain_command_drills_have_own_timeouts_and_no_lighthouse_drill() -> None:
+def test_plain_command_drills_allow_longer_detection_for_hang_and_exclude_lighthouse_drill() -> None:
     kind = adapt_to_plain_command(FAULTS["kill-rank"])
     limits = adapt_to_plain_command(FAULTS["hang"]).stage_timeouts
     assert limits["failure noticed"] > kind.stage_timeouts["failure noticed"], (
@@ -125,7 +127,7 @@ def test_plain_command_drills_have_own_timeouts_and_no_lighthouse_drill() -> Non
         adapt_to_plain_command(FAULTS["lighthouse"])
 
 
-def test_slow_drill_is_rejected_if_slow_ranks_cannot_be_identified(
+def test_slow_drill_is_rejected_for_gpu_script_whose_slow_ranks_cannot_be_identified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manifest = with_manifest(RunState(1), script="train.py", hardware={"device": "cuda"}).manifest
@@ -202,7 +204,7 @@ def test_drill_rejects_unknown_group_single_group_or_stopped_lighthouse(run: Run
         drills.describe_drill(FAULTS["lighthouse"], target_of(run, commands), 1.0)
 
 
-def test_drill_waits_until_all_groups_train() -> None:
+def test_drill_wait_for_training_times_out_with_reason_if_a_group_is_starting_or_lost() -> None:
     watcher: Any = FakeWatcher(training_state())
     drills.await_training(watcher, pytest.fail)
 
@@ -246,7 +248,7 @@ def test_node_down_drill_resumes_node_if_the_run_does_not_recover(
 @pytest.mark.parametrize(
     ("name", "srun_exit_code", "is_lost"), [("kill-rank", 0, True), ("kill-rank", 1, False), ("slow-disk", 0, False)]
 )
-def test_incident_is_marked_as_drill_only_if_injected_fault_should_lose_a_group(
+def test_incident_is_marked_as_drill_only_after_successful_injection_of_fault_that_loses_a_group(
     run: RunDir, commands: FakeRun, name: str, srun_exit_code: int, is_lost: bool
 ) -> None:
     commands.on("srun", code=srun_exit_code)

@@ -50,7 +50,7 @@ def test_sandbox_down_kills_guardians(tmp_path: Path) -> None:
         assert guardian.wait(10) == -signal.SIGKILL
 
 
-def test_disconnect_node_requires_a_sandbox_network(tmp_path: Path) -> None:
+def test_sandbox_network_is_required_to_disconnect_a_node_and_changes_the_lighthouse_host(tmp_path: Path) -> None:
     sandbox = Sandbox(tmp_path)
     with pytest.raises(KitError, match="sandbox up --network"):
         sandbox.disconnect_node("worker-0")

@@ -44,7 +44,9 @@ def test_a_cyclic_exception_chain_lists_each_error_once() -> None:
     assert list(islice(exception_chain(error), 5)) == [error, wrapper]
 
 
-def test_torch_import_failure_is_an_environment_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_failure_is_an_environment_error_only_before_torch_has_been_imported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise every group would restart repeatedly."""
 
     def fail() -> None:

@@ -99,7 +99,7 @@ def test_non_finite_step_from_bad_data_moves_no_group_and_is_skipped_up_to_the_l
 
 
 @pytest.mark.parametrize("groups", [1, 3])
-def test_micro_batches_are_not_rotated_if_every_group_computes_non_finite_gradients(groups: int) -> None:
+def test_run_stops_without_rotating_micro_batches_if_every_group_has_non_finite_gradients(groups: int) -> None:
     assert Run(3).join(*range(groups)).tries(2, bad_data(0, 1, 2)) == [FAILED, Verdict(Action.STOP)]
 
 

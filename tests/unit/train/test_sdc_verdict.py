@@ -43,7 +43,7 @@ def group_digests(digests: Digests, *joined: int) -> list[GradientDigests]:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_sdc_verdict_suspects_groups_whose_gradient_digests_are_outliers(case: str) -> None:
+def test_sdc_verdict_suspects_outlier_groups_and_none_if_gradient_digests_are_inconclusive(case: str) -> None:
     digests, suspects = CASES[case]
     verdict = decide_verdict(group_digests(digests), SdcHistory(), STEP)
     assert verdict.suspects == suspects

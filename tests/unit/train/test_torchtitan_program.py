@@ -89,12 +89,12 @@ def test_torchtitan_command_gets_warnings_about_known_checkpoint_bugs(flags: str
 
 
 @pytest.mark.parametrize("config", ["--config llama3_torchft_replica_{replica}", "--config=llama3_8b"])
-def test_torchtitan_0_4_command_is_accepted(config: str) -> None:
+def test_torchtitan_0_4_command_without_fsdp_is_accepted_without_warnings(config: str) -> None:
     assert check(f"torchrun --nproc-per-node 1 -m torchtitan.train --module recipes.llama3 {config}") == []
 
 
 @pytest.mark.parametrize("script", ["/home/me/torchtitan/train.sh", "/home/me/torchtitan_runs/train.py"])
-def test_other_scripts_in_a_torchtitan_directory_are_accepted(script: str) -> None:
+def test_torchtitan_command_check_ignores_other_scripts_in_a_torchtitan_directory(script: str) -> None:
     assert check(f"bash {script}") == []
 
 

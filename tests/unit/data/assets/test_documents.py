@@ -112,7 +112,7 @@ def test_documents_are_read_from_parquet_arrow_and_feather(
     )
 
 
-def test_plain_text_file_is_one_document(tmp_path: Path) -> None:
+def test_plain_text_file_is_one_document_unless_it_is_empty(tmp_path: Path) -> None:
     plain = tmp_path / "a.TXT"
     plain.write_bytes(b"one\r\ntwo\r\n\r\n")
     assert read_documents(plain)[0] == ["one\ntwo\n\n"]
@@ -253,7 +253,7 @@ def test_single_column_csv_may_contain_any_delimiter(tmp_path: Path) -> None:
         assert read_documents(tmp_path / name) == (["Hello, you", "One; two", "2 + 2\t4"], [])
 
 
-def test_word_list_in_csv_cell_is_joined_into_text(tmp_path: Path) -> None:
+def test_only_csv_cell_that_holds_a_list_of_strings_is_joined_into_text(tmp_path: Path) -> None:
     """pandas writes lists as Python prints them, and arrays of numpy without commas."""
     words = ["It's", "said:", '"No"', "0."]
     cells = [str(words), json.dumps(words), str(np.array(words * 9)), "['One.', 'Two words.']"]
@@ -421,7 +421,7 @@ def test_parquet_is_detected_by_magic_bytes_regardless_of_name(tmp_path: Path) -
 # -- the output of other programs --------------------------------------------------------------
 
 
-def test_json_records_on_same_line_are_read(tmp_path: Path) -> None:
+def test_json_records_on_same_line_are_read_and_truncated_ones_are_skipped(tmp_path: Path) -> None:
     """This happens if two programs wrote to the file, or if files without a final newline were concatenated."""
     good = [f'{{"text": "{number}"}}' for number in range(9)]
     file = tmp_path / "a.jsonl"
@@ -492,7 +492,7 @@ def test_records_printed_as_python_literals_are_read(tmp_path: Path, name: str) 
         assert read_documents(tmp_path / name) == (texts, [])
 
 
-def test_json_nested_in_json_strings_is_decoded(tmp_path: Path) -> None:
+def test_json_nested_in_strings_is_decoded_only_if_it_contains_the_text_field(tmp_path: Path) -> None:
     file = tmp_path / "a.jsonl"
     lines = [*map(json.dumps, ROWS)]
     for _ in range(4):
@@ -637,7 +637,7 @@ def test_csv_with_title_lines_trailing_delimiters_or_other_irregular_layout_is_r
         assert read_documents(tmp_path / name) == ([FERRY, DOOR], [])
 
 
-def test_na_value_in_table_written_by_r_language_is_skipped_and_counted(tmp_path: Path) -> None:
+def test_na_cell_is_skipped_in_table_written_by_r_language_but_kept_in_plain_csv(tmp_path: Path) -> None:
     file = tmp_path / "a.csv"
     for names in '"id" "text"', '"" "id" "text"':
         file.write_text(f'{names}\n"1" 5 "{DOOR}"\n"2" 6 NA\n')
@@ -648,7 +648,7 @@ def test_na_value_in_table_written_by_r_language_is_skipped_and_counted(tmp_path
     assert read_documents(file) == (["NA"], [])
 
 
-def test_csv_row_with_missing_trailing_cells_keeps_its_text(tmp_path: Path) -> None:
+def test_csv_row_with_missing_trailing_cells_is_read_unless_it_lacks_the_text_cell(tmp_path: Path) -> None:
     file = tmp_path / "a.csv"
     file.write_text(f"id,text,comment\n1,One.,good\n2,Two.\n3\n4,{FERRY}\n")
     texts, warnings = read_documents(file)
@@ -717,7 +717,7 @@ def test_list_of_sentences_is_joined_into_one_document(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("block", [text_decoding.BLOCK_CHARS, 40, 50, 60])
-def test_documents_are_read_from_single_json_object(
+def test_each_list_item_in_a_single_json_object_is_read_as_a_document(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block: int
 ) -> None:
     monkeypatch.setattr(text_decoding, "BLOCK_CHARS", block)  # The object may be longer than a block.

@@ -12,7 +12,7 @@ from launcher.data.assets import sources
 from launcher.data.assets.sources import SourceRecord
 
 
-def test_source_files_with_same_name_are_prefixed_with_their_folders(
+def test_token_file_names_get_folder_prefixes_if_source_files_have_the_same_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = [tmp_path / name for name in ("wiki/en/p.txt", "web/en/p.txt", "web/de/p.txt", "q.txt")]
@@ -54,7 +54,7 @@ def test_token_file_of_version_1_is_up_to_date_only_for_same_source_and_default_
     assert up_to_date(is_plain=False) == [False, False], "version 1 had no --separator, --field or --end-token"
 
 
-def test_source_files_that_differ_only_in_extension_keep_it_in_their_name(tmp_path: Path) -> None:
+def test_token_file_names_keep_the_extension_if_source_files_differ_only_in_it(tmp_path: Path) -> None:
     files = [tmp_path / "p.txt", tmp_path / "p.txt.gz", tmp_path / "p.md"]
     for file in files:
         file.touch()

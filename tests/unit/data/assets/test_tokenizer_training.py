@@ -16,7 +16,7 @@ from launcher.data.assets.tokenizer_training import ensure_tokenizer, train_on_f
 from launcher.data.tokens import is_same_tokenizer
 
 
-def test_reusing_tokenizer_with_too_small_vocabulary_warns(tmp_path: Path) -> None:
+def test_ensure_tokenizer_reuses_tokenizer_with_fewer_tokens_than_requested_and_warns(tmp_path: Path) -> None:
     tokenizer_dir = tmp_path / "tokenizer"
     count = train_tokenizer(["a part of the text"], 32_000, tokenizer_dir)
     (tokenizer_dir / "made-here.json").write_text(json.dumps({"size": 32_000}))

@@ -38,7 +38,9 @@ def test_torchrun_rendezvous_endpoint_is_overridden_unless_srun_step_covers_only
     assert launch_config(2).rdzv_endpoint == "w2:29500", "the first node may be in another step"
 
 
-def test_torchrun_with_too_few_nodes_aborts_with_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torchrun_hook_aborts_with_advice_if_torchrun_needs_more_nodes_than_the_group_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fake_exit(code: int) -> None:
         raise SystemExit(code)
 
