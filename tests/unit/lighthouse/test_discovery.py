@@ -85,7 +85,7 @@ def test_own_lighthouse_is_preferred_over_another_users(tmp_path: Path, urls: li
     assert messages == ["the lighthouse belongs to alice; its guardian cannot restart other users' replica groups"]
 
 
-def test_another_users_lighthouse_is_preferred_over_a_dead_one(tmp_path: Path, urls: list[str]) -> None:
+def test_discovery_prefers_another_users_live_lighthouse_over_own_dead_one(tmp_path: Path, urls: list[str]) -> None:
     outputs = Outputs(tmp_path)
     alice_lighthouse = Address(url=urls[0], host="login", pid=1, identity="", user="alice")
     LighthouseDir.for_url(outputs, urls[0]).publish(alice_lighthouse, "one")
@@ -128,7 +128,7 @@ def test_unpublished_lighthouse_gets_a_no_guardian_warning(tmp_path: Path) -> No
     assert messages == [f"the lighthouse {url} is not published here, so the run has no guardian"]
 
 
-def test_lighthouse_is_idle_after_its_run_ends(
+def test_find_idle_lighthouse_returns_claimed_lighthouse_only_after_its_run_ends(
     tmp_path: Path, urls: list[str], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(discovery, "status_problem", lambda url: "")

@@ -50,7 +50,7 @@ def test_default_lighthouse_port_skips_ports_used_by_other_clones_and_runs(
     )
 
 
-def test_lighthouse_down_selects_the_only_standalone_lighthouse(outputs: Outputs) -> None:
+def test_lighthouse_down_selects_default_or_only_standalone_lighthouse_and_rejects_ambiguity(outputs: Outputs) -> None:
     first, second, third = (LighthouseDir.for_url(outputs, f"http://{HOST}:{port}") for port in (1, 2, 3))
     assert lighthouse_defaults.choose_lighthouse_to_stop(outputs, first, "").path == first.path, (
         "the default is returned, so that the command can report that it is not running"

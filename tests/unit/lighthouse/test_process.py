@@ -70,7 +70,9 @@ def test_unreachable_lighthouse_gets_a_lighthouse_host_hint(tmp_path: Path) -> N
     assert process._unreachable_reason(folder, 8) == ""
 
 
-def test_name_of_another_users_running_lighthouse_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lighthouse_name_of_another_user_is_rejected_if_running_or_directory_is_unwritable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """All jobs of `slurm/lighthouse.sbatch` use the same name by default."""
     folder = LighthouseDir(tmp_path / "job")
     check_name_ownership(folder)

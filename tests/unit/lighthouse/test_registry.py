@@ -59,7 +59,7 @@ def test_run_can_claim_its_own_lighthouse_again(claimed_folder: LighthouseDir) -
     assert claimed_folder.current_claim() == Claim(50, "hsdp")
 
 
-def test_lighthouse_claim_is_rejected_while_previous_run_is_queued(
+def test_lighthouse_claim_is_rejected_while_previous_run_has_pending_task(
     claimed_folder: LighthouseDir, fake_run: FakeRun
 ) -> None:
     fake_run.on("squeue", out=task_line("PENDING"))
@@ -231,7 +231,7 @@ def test_lighthouse_secret_is_readable_only_by_users_who_can_write_its_directory
     assert folder.secret_path.stat().st_mode & 0o777 == 0o640
 
 
-def test_connect_skips_handshake_for_lighthouse_without_secret(folder: LighthouseDir) -> None:
+def test_connect_skips_handshake_for_old_lighthouse_that_ignores_existing_secret(folder: LighthouseDir) -> None:
     """A version 1.4 lighthouse was started in the folder of a newer one."""
     folder.ensure_secret()
     url = start_server("old")

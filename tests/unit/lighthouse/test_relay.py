@@ -91,7 +91,7 @@ def test_relay_disconnects_clients_when_server_exits_and_uses_next_server(server
     assert send(relay, b"2") == b"b:2"
 
 
-def test_relay_drops_request_of_disconnected_client() -> None:
+def test_relay_drops_buffered_request_if_client_disconnects_before_server_is_available() -> None:
     """The lighthouse would treat the stale request as a new one."""
     addresses: list[tuple[str, int]] = []
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -242,7 +242,7 @@ def test_node_relay_serves_only_its_own_user(servers: list[EchoServer]) -> None:
     assert as_nobody(relay.port, 30) in ("b''", "ConnectionResetError")
 
 
-def test_relay_accepts_client_if_kernel_hides_socket_owner(
+def test_relay_accepts_client_whose_socket_owner_cannot_be_determined(
     servers: list[EchoServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(network, "_socket_state_and_uid", lambda local, peer: None)

@@ -366,7 +366,7 @@ def _drain(events: queue.SimpleQueue[Event]) -> Iterator[Event]:
         yield events.get()
 
 
-def test_roll_call_connection_outlasts_handshake_timeout_and_signals_exit_on_close(
+def test_roll_call_connection_outlasts_handshake_timeout_and_closing_it_counts_as_group_exit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_TIMEOUT_SECONDS", 1.0)

@@ -106,7 +106,7 @@ def test_guardian_exit_with_missing_run_directory_does_not_mark_run_as_over(tmp_
     assert not guardian.run_is_over
 
 
-def test_guardian_restart_is_delayed_after_the_run_ends(tmp_path: Path) -> None:
+def test_guardian_exit_code_3_marks_run_as_over_and_delays_guardian_restart(tmp_path: Path) -> None:
     guardian = make_guardian(tmp_path, "raise SystemExit(3)")
     assert poll_until(guardian.ensure_running, lambda: guardian.run_is_over)
     assert guardian.start_at > time.monotonic() + 30

@@ -37,7 +37,7 @@ def test_elastic_batch_token_and_goodput_metrics_weight_steps_by_batch_size() ->
     assert (failures["useful_s"], failures["lost_to_reduced_speed_s"]) == pytest.approx((10 + 175, 25))
 
 
-def test_latest_batch_schedule_wins_when_events_arrive_out_of_order() -> None:
+def test_token_count_uses_latest_batch_schedule_even_if_events_arrive_out_of_order() -> None:
     state = state_with_missing_group("elastic")
     train_smaller_steps(state, 10)
     add_event(state, 130.0, "batch", 0, schedule="1:8")
@@ -60,7 +60,7 @@ def test_token_count_of_resumed_run_subtracts_samples_omitted_by_smaller_batches
     assert state.tokens == 20 * 800 - 300
 
 
-def test_fixed_batch_cost_is_reported_after_long_group_absence() -> None:
+def test_throughput_cost_of_fixed_batch_is_reported_after_long_group_absence_until_resize() -> None:
     state = state_with_missing_group("fixed")
     assert not describe_fixed_batch_cost(state, 100 + LONG_ABSENCE_SECONDS)
     later = 120 + LONG_ABSENCE_SECONDS

@@ -189,7 +189,7 @@ def test_following_delayed_logs_live_yields_same_incidents_as_complete_logs(
         assert incident["steps_lost"] == expected_incident["steps_lost"]
 
 
-def test_status_from_lighthouse_log_alone_shows_nodes_and_no_run_placeholder(tmp_path: Path) -> None:
+def test_status_from_lighthouse_log_alone_shows_node_names_and_omits_run_name_placeholder(tmp_path: Path) -> None:
     def quorum_line(second: int, quorum_id: int, step: int, *replicas: int) -> str:
         members = ", ".join(
             f'QuorumMember {{ replica_id: "ft_{replica}:a", address: "http://worker-{replica}:4000", '

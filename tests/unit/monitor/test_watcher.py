@@ -57,7 +57,7 @@ def compress_logs(run: RunDir) -> None:
         path.unlink()
 
 
-def test_watcher_reads_compressed_logs(recorded_run: RunDir) -> None:
+def test_watcher_gives_same_status_after_run_logs_are_rotated_and_compressed(recorded_run: RunDir) -> None:
     before = render_status(Watcher.for_run(recorded_run))
     compress_logs(recorded_run)
     assert render_status(Watcher.for_run(recorded_run)) == before
@@ -76,7 +76,7 @@ def test_finished_run_is_reported_as_finished_after_logs_are_deleted(recorded_ru
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(5.0, False), (60.0, True)])
-def test_ended_early_finding_waits_for_guardian_to_restart_run(
+def test_watcher_reports_ended_early_for_failed_tasks_only_after_grace_period(
     run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, seconds: float, expected: bool
 ) -> None:
     lines = run_with_lost_group.events(0).read_text().splitlines(keepends=True)
@@ -117,7 +117,7 @@ def test_fast_polling_after_group_loss_stays_within_slurm_rate_limit() -> None:
     )
 
 
-def test_script_run_is_not_finished_if_last_group_fails_after_finished_marker(tmp_path: Path) -> None:
+def test_script_run_does_not_reach_last_step_if_a_group_fails_despite_finished_marker(tmp_path: Path) -> None:
     """The first group to exit writes the marker, but another group of a script can still fail to save its result."""
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="my_train.py"))

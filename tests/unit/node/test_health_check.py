@@ -47,7 +47,7 @@ def write_infiniband_ports(folder: Path, **ports: tuple[str, str, int]) -> Path:
     return folder / "infiniband"
 
 
-def test_health_check_fails_on_lost_infiniband_link_unless_all_links_are_down(
+def test_health_check_fails_on_newly_lost_infiniband_link_unless_all_links_are_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(health_check, "PORTS_SEEN_ACTIVE", set())

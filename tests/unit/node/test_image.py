@@ -52,7 +52,7 @@ def test_job_scripts_and_launcher_agree_on_which_container_images_use_pyxis(
     assert bash("tft_has_pyxis_image", clone, TFT_CONTAINER=name).returncode == (0 if is_for_pyxis else 1)
 
 
-def test_pyxis_flags_contain_absolute_paths_mounts_and_overrides(clone: Path) -> None:
+def test_pyxis_flags_contain_absolute_image_path_mounts_workdir_and_variable_names(clone: Path) -> None:
     env = {"PYXIS_CONTAINER_MOUNTS": "/data:/data:ro", "PYXIS_CONTAINER_ENV": "MINE"}
     assert image.pyxis_flags(Settings(container="there.sqsh"), env, ["TFT_RUN", "JOB_ID"]) == [
         f"--container-image={clone}/there.sqsh",
@@ -86,7 +86,7 @@ def test_container_mounts_merge_user_and_launcher_mounts(clone: Path, user_flags
     assert [word for word in argv if word != flag] == ["srun", command[1], "-N", "2", "python", "train.py"]
 
 
-def test_container_prefers_python_in_clones_env_image_directory(clone: Path) -> None:
+def test_container_uses_python_from_env_image_directory_if_present_and_otherwise_python3(clone: Path) -> None:
     settings = Settings(container=PYTORCH_IMAGE, environment=Path(".env"))
     assert image.python_executable(settings) == "python3"
     image_python = clone / ".env-image" / "bin" / "python"
@@ -95,7 +95,7 @@ def test_container_prefers_python_in_clones_env_image_directory(clone: Path) -> 
     assert image.python_executable(settings) == str(image_python)
 
 
-def test_image_setup_command_requests_the_same_resources_as_the_run(clone: Path) -> None:
+def test_image_setup_command_runs_make_setup_on_one_node_with_runs_partition_and_gpus(clone: Path) -> None:
     settings = Settings(container=PYTORCH_IMAGE, partition="h100", replicas=4, environment=Path("/shared/torchft"))
     argv = shlex.split(image.setup_command(settings))
     assert argv[:4] == ["srun", "--nodes=1", "--gpus-per-node=8", "--partition=h100"]
@@ -103,7 +103,9 @@ def test_image_setup_command_requests_the_same_resources_as_the_run(clone: Path)
     assert image.setup_command(Settings(container=PYTORCH_IMAGE)).endswith(" make setup")
 
 
-def test_invalid_pyxis_settings_are_rejected_before_submission(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pyxis_check_rejects_missing_image_comma_in_clone_path_and_missing_clone(
+    clone: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(UsageError, match=r"image away\.sqsh does not exist"):
         image.check_pyxis_settings(Settings(container="away.sqsh"))
     image.check_pyxis_settings(Settings(container="there.sqsh"))

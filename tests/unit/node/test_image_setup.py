@@ -12,7 +12,9 @@ import pytest
 from launcher.node import image_setup
 
 
-def test_image_setup_keeps_installed_packages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_image_setup_skips_torch_and_does_not_pin_installed_packages_to_exact_versions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     installed = {"torch": "2.13", "pydantic": "2.0", "opentelemetry-sdk": "1.46"}
     monkeypatch.setattr(image_setup, "installed_version", lambda name: installed.get(name, ""))
     lines = "torch==2.13.0\ntorchft-nightly==1\npydantic==2.14\ngrain==3\nopentelemetry-sdk<1.46\nmatplotlib==3\n"
@@ -28,7 +30,7 @@ def test_image_setup_keeps_installed_packages(monkeypatch: pytest.MonkeyPatch) -
     "start", [image_setup.create_venv, lambda: image_setup.exec_module("launcher.task", [])], ids=["setup", "run"]
 )
 @pytest.mark.parametrize("version", ["2.9.0a0+145a3a7bda.nv25.10", "2.17.0"])
-def test_image_with_unsupported_torch_is_rejected(
+def test_setup_and_task_exit_if_container_image_has_unsupported_torch_version(
     start: Callable[[], None], version: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(image_setup, "installed_version", lambda name: version)
@@ -38,12 +40,14 @@ def test_image_with_unsupported_torch_is_rejected(
 
 
 @pytest.mark.parametrize("version", ["2.13.0a0+9186a08b2c.nv26.07", "2.16.1", ""])
-def test_image_with_supported_torch_is_accepted(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_container_image_torch_check_accepts_supported_version_or_missing_torch(
+    version: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(image_setup, "installed_version", lambda name: version)
     image_setup.check_torch()
 
 
-def test_image_with_unreleased_torchtitan_is_rejected(
+def test_task_exits_with_setup_advice_if_container_image_has_git_build_of_torchtitan(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     installed = {"torch": "2.13.0", "torchtitan": "0.2.2+gitebfceebe"}
@@ -61,7 +65,7 @@ def test_container_image_torch_and_torchtitan_version_limits_match_pyproject() -
     assert f"torch>={first},<{too_new}" in project["dependencies"]
 
 
-def test_image_setup_rejects_architecture_without_torchft(
+def test_image_setup_exits_on_aarch64_where_torchft_is_unavailable(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(platform, "machine", lambda: "aarch64")

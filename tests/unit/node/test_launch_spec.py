@@ -63,7 +63,7 @@ def test_trainer_flags_identify_run_and_replica_group(
     assert (spec.ranks, spec.folder) == (8, str(context.run.rank_log_dir(1, 2)))
 
 
-def test_rank_environment_has_identity_and_keeps_user_values(
+def test_rank_environment_identifies_run_group_and_rank_and_keeps_user_values(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     env |= {"TORCHFT_TIMEOUT_SEC": "7", "TFT_INTERFACE": "lo", "TFT_INTERFACES": "ib1,ib2", "NCCL_SOCKET_IFNAME": "ib0"}
@@ -146,7 +146,7 @@ def test_offline_wandb_gets_a_run_id_per_attempt(env: dict[str, str], join_task:
         assert len(ids) == count
 
 
-def test_diloco_defaults_apply_and_user_flags_override_them(
+def test_diloco_launch_spec_has_longer_torchft_timeout_and_users_sync_steps(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     env |= DILOCO

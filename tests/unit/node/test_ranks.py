@@ -30,7 +30,9 @@ from launcher.replica_group.all_ranks import poll_failures
 from tests.support.paths import REPOSITORY
 
 
-def test_fork_server_socket_fits_despite_long_tmpdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_server_socket_path_stays_within_length_limit_despite_long_tmpdir(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     long_tmpdir = tmp_path / ("of-this-job-" * 9)
     long_tmpdir.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(long_tmpdir))
@@ -130,7 +132,7 @@ def test_oom_kill_is_distinguished_from_other_sigkill(tmp_path: Path, monkeypatc
     assert oom_kill.ending.cause is Cause.OUT_OF_MEMORY
 
 
-def test_failed_rank_exits_despite_blocked_thread(tmp_path: Path) -> None:
+def test_failed_rank_with_blocked_thread_records_its_error_and_is_killed_by_sigalrm(tmp_path: Path) -> None:
     program = """if True:
         import threading, time
         from launcher.train import failure

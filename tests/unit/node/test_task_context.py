@@ -36,7 +36,9 @@ def test_first_array_task_creates_run_manifest(
     assert fake_run.calls == [("scontrol", "show", "config")], "the only query is for the cluster name"
 
 
-def test_later_tasks_join_the_existing_run(env: dict[str, str], join_task: Callable[..., TaskContext]) -> None:
+def test_later_array_task_reuses_run_manifest_without_repeating_preflight_checks(
+    env: dict[str, str], join_task: Callable[..., TaskContext]
+) -> None:
     first = join_task(env)
     os.remove("config.toml")
 
@@ -54,7 +56,7 @@ def test_task_rejects_mig_slices_if_node_runs_several_ranks(
     assert join_task(env | {"TFT_RANKS_PER_NODE": "1"}).replica == 1
 
 
-def test_joining_task_only_warns_about_unreachable_lighthouse(
+def test_task_joining_existing_run_only_warns_about_unreachable_lighthouse(
     env: dict[str, str], join_task: Callable[..., TaskContext], capsys: pytest.CaptureFixture[str]
 ) -> None:
     context = join_task(env)
@@ -126,7 +128,7 @@ def test_second_node_gets_its_own_ranks_and_events_file(
     assert second_node.env["TFT_EVENTS"].endswith("/tft-50_1.node-1.events.jsonl")
 
 
-def test_task_with_wrong_node_count_fails_permanently(
+def test_task_with_wrong_node_count_raises_usage_error_and_records_group_as_given_up(
     two_node_env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     context = join_task(two_node_env)

@@ -115,7 +115,7 @@ def test_transport_fallback_after_data_corruption_survives_restart() -> None:
         ("off", True, OVERLAP, NCCL),
     ],
 )
-def test_initial_transport_follows_overlap_setting_and_gpu_check(
+def test_initial_transport_follows_overlap_setting_and_on_auto_needs_gpu_check_and_pure_fsdp(
     overlap: Any, has_only_fsdp: bool, verified: Transport, expected: Transport
 ) -> None:
     settings = Settings(device="cuda", overlap=overlap)
@@ -136,7 +136,7 @@ def test_gpu_check_result_selects_transport_only_if_software_and_driver_match(tm
 
 
 @pytest.mark.parametrize(("version", "expected"), [("2.25.1", NCCL), ("2.26.2", OVERLAP), ("2.29.7", OVERLAP)])
-def test_overlap_transport_is_default_if_nccl_version_orders_kernel_launches(
+def test_overlap_transport_is_default_without_gpu_check_only_from_nccl_2_26(
     tmp_path: Path, version: str, expected: Transport
 ) -> None:
     assert (

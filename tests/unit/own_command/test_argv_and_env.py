@@ -85,7 +85,7 @@ def test_script_with_srun_or_mpirun_is_detected_as_launching_on_all_nodes(
     assert argv_and_env.launches_on_all_nodes(["env", "A=1", "bash", str(tmp_path / "job.sh"), "srun"]) is expected
 
 
-def test_accelerate_gets_machine_rank_and_rendezvous_flags() -> None:
+def test_accelerate_gets_machine_rank_and_rendezvous_flags_only_on_several_nodes() -> None:
     """accelerate checks its machine count before it starts torchrun in the same process."""
     words = ["accelerate", "launch", "--num_machines=2", "train.py"]
     env = {"TFT_EVENTS": "events"}
@@ -125,7 +125,7 @@ def test_torchrun_rendezvous_flags_are_overridden_if_hooks_are_off() -> None:
 
 
 @pytest.mark.parametrize(("flag", "sets_python_exec"), [("--nv", True), ("--writable", False)])
-def test_python_exec_is_unset_if_apptainer_cannot_mount_the_hooks(
+def test_python_exec_variable_is_set_for_apptainer_unless_container_is_writable(
     flag: str, sets_python_exec: bool, tmp_path: Path
 ) -> None:
     (tmp_path / "apptainer").touch(mode=0o755)
@@ -139,7 +139,9 @@ def test_python_exec_is_unset_if_apptainer_cannot_mount_the_hooks(
 @pytest.mark.parametrize(
     ("hooks_job", "job", "has_hooks"), [("12", "12", True), ("12", "13", False), ("", "13", False), ("", "", True)]
 )
-def test_hooks_are_disabled_in_a_job_submitted_by_the_command(hooks_job: str, job: str, has_hooks: bool) -> None:
+def test_hooks_load_only_in_their_own_slurm_job_and_not_in_one_that_inherits_their_variables(
+    hooks_job: str, job: str, has_hooks: bool
+) -> None:
     """The other job inherits the variables, and its exit would be attributed to the training."""
     env = {"PYTHONPATH": str(HOOKS_SITE_DIR), HOOKS_VARIABLE: json.dumps({"TFT_JOB": hooks_job})} | (
         {"SLURM_JOB_ID": job} if job else {}

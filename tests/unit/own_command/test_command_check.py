@@ -17,7 +17,9 @@ from tests.support.command_programs import programs
 __all__ = ["programs"]
 
 
-def test_torchrun_nnodes_range_becomes_slurm_node_range(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nnodes_range_becomes_slurm_range_for_one_group_and_maximum_for_several(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def settings_for(nnodes: str, **extra: str) -> Settings:
         words = ["torchrun", "--nnodes", nnodes, "--nproc-per-node", "8", "train.py"]
         return merge_layers(("command line", {**settings_from_command(words, {}), **extra}))

@@ -103,7 +103,9 @@ def test_accelerate_config_file_sets_node_and_rank_counts() -> None:
         ((), "apptainer exec --pwd /w x.sif torchrun only_in_the_image.py", ""),
     ],
 )
-def test_container_runner_is_prepended_to_the_command(runner: tuple[str, ...], line: str, expected: str) -> None:
+def test_container_runner_is_prepended_to_command_unless_command_already_has_one(
+    runner: tuple[str, ...], line: str, expected: str
+) -> None:
     """The command's programs exist only in the image."""
     Path("torchrun").unlink()
     settings = settings_from_command(line.split(), {}, runner)
@@ -119,7 +121,9 @@ def test_container_runner_is_prepended_to_the_command(runner: tuple[str, ...], l
         ("torchrun train.py", ""),
     ],
 )
-def test_container_python_argv_is_derived_from_the_command(line: str, python: str) -> None:
+def test_container_python_argv_reuses_container_prefix_of_torchrun_or_python_command_only(
+    line: str, python: str
+) -> None:
     assert shlex.join(container_python_argv(line.split())) == python
 
 

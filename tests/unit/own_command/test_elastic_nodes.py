@@ -46,7 +46,7 @@ def context(run: RunDir, fake_run: FakeRun) -> TaskContext:
     return TaskContext(Settings(), run, manifest, 0, ("w0", "w1"), "50_0", Slurm(fake_run))
 
 
-def test_elastic_job_may_grow_only_below_maximum_of_its_node_range(context: TaskContext) -> None:
+def test_elastic_job_may_grow_only_if_it_has_node_range_and_is_below_its_maximum(context: TaskContext) -> None:
     assert may_grow(context)
     assert not may_grow(replace(context, nodes=("w0", "w1", "w2", "w3")))
     assert not may_grow(replace(context, manifest=replace(context.manifest, fewest_nodes=4)))

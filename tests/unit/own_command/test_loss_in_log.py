@@ -41,7 +41,9 @@ from launcher.own_command.loss_in_log import parse_loss, read_latest_loss
         ("the loss is fine, and lossless: 5", None),
     ],
 )
-def test_training_loss_is_parsed_from_common_log_formats(line: str, loss: float | None, tmp_path: Path) -> None:
+def test_training_loss_is_parsed_from_common_log_formats_and_other_losses_are_ignored(
+    line: str, loss: float | None, tmp_path: Path
+) -> None:
     (tmp_path / "log").write_text(f"loss: 77\n{line}\n")
     assert read_latest_loss(str(tmp_path / "log")) == (77 if loss is None else loss)
 

@@ -123,7 +123,7 @@ def test_error_file_identifies_node_before_any_rank_registers(tmp_path: Path) ->
     assert "libcuda" in cause.reason
 
 
-def test_killed_remote_rank_is_a_failure_even_if_the_script_exits_with_0(folder: Path) -> None:
+def test_killed_remote_rank_is_failure_despite_script_exit_code_0_unless_script_restarted_it(folder: Path) -> None:
     command = command_in(folder, "bash job.sh")
     assert not command._find_masked_failures()
     srun_logs(folder, "error: n1: task 1: Killed")
@@ -233,7 +233,9 @@ def test_remote_ranks_without_node_watcher_count_as_active_in_stall_detection(fo
     assert [command.inspect_ranks()[0].works for _ in range(2)] == [1, 2]
 
 
-def test_ranks_of_an_unresponsive_node_are_reported_as_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_are_reported_as_unresponsive_if_their_node_watcher_does_not_respond(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(remote_nodes, "RESPONSE_TIMEOUT_SECONDS", 0.1)
     node = register(tmp_path, 1)
     (node / node_watcher.STARTED_MARKER).touch()

@@ -26,7 +26,7 @@ from launcher.run import Outputs
         (["python train.py 1"], ["python repair.py", "python train.py 2"], ["tft-5-2", "tft-5"]),
     ],
 )
-def test_requeued_launcher_run_reuses_run_with_most_similar_command_line(
+def test_requeued_launcher_run_reuses_run_with_most_similar_command_unless_script_differs(
     tmp_path: Path, before: list[str], after: list[str], expected: list[str]
 ) -> None:
     outputs = Outputs(tmp_path)
@@ -61,7 +61,7 @@ def test_requeued_job_runs_its_new_command_in_the_same_run(tmp_path: Path) -> No
     assert [run.name for run in Outputs(tmp_path).runs()] == ["tft-5"]
 
 
-def test_run_is_found_from_the_submit_directory_and_from_the_working_directory(tmp_path: Path) -> None:
+def test_launcher_run_directory_is_found_from_both_submit_directory_and_working_directory(tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
 

@@ -33,7 +33,7 @@ def test_stop_signal_handled_by_user_script_is_recorded_without_torch(tmp_path: 
     assert before <= stop_signal.t <= time.time()
 
 
-def test_stop_signal_hook_is_invisible_to_user_script(tmp_path: Path) -> None:
+def test_stop_signal_hook_leaves_signal_api_unchanged_and_records_no_unhandled_signal(tmp_path: Path) -> None:
     script = """
 import signal, sys
 assert signal.signal(signal.SIGUSR1, print) is signal.SIG_DFL

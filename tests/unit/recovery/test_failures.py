@@ -96,7 +96,9 @@ def test_argparse_error_is_diagnosed_as_bad_arguments_but_missing_script_as_cras
         ("train.sh: line 1: torchrun: command not found", 127),
     ],
 )
-def test_container_start_failure_is_diagnosed_as_environment_error(tmp_path: Path, log_text: str, code: int) -> None:
+def test_container_start_failure_or_missing_command_is_diagnosed_as_environment_error(
+    tmp_path: Path, log_text: str, code: int
+) -> None:
     assert diagnose_log(tmp_path, f"{log_text}\n", code).ending.cause is Cause.ENVIRONMENT
 
 

@@ -100,7 +100,7 @@ def test_second_guardian_for_same_run_is_rejected(run: RunDir, fake_run: FakeRun
 
 
 @pytest.mark.parametrize("submission_id", ["of this run", "of another run"])
-def test_guardian_submits_replacement_itself_only_with_run_environment(
+def test_guardian_submits_replacement_if_it_has_runs_environment_and_else_advises_release(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, submission_id: str
 ) -> None:
     run.submission.write_text('{"id": "of this run"}')
@@ -145,7 +145,7 @@ def test_guardian_sends_restart_request_to_launcher_of_hung_group(
     assert not must_restart(1), "the request expires"
 
 
-def test_guardian_catches_up_on_events_before_acting_after_its_own_stall(
+def test_guardian_delays_restarting_hung_group_after_guardian_itself_was_suspended(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The guardian may have been suspended, blocked on a disk or starved of CPU while the groups kept training."""

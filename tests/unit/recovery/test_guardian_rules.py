@@ -45,7 +45,7 @@ def test_guardian_takes_no_action_for_healthy_run() -> None:
 # -- Pending tasks ---------------------------------------------------------------------------
 
 
-def test_guardian_skips_requeue_delay_a_few_seconds_after_previous_attempt_exits() -> None:
+def test_guardian_starts_requeued_task_early_only_some_seconds_after_previous_attempt_exits() -> None:
     assert guardian_actions(state_after_sigterm(), 113.0, REQUEUED_TASK) == [], (
         "the node may still be killing the task, and would kill the new attempt too"
     )
@@ -85,7 +85,7 @@ def test_guardian_releases_task_held_after_launch_failure() -> None:
     ]
 
 
-def test_guardian_releases_task_held_by_expedited_requeue_but_not_by_user() -> None:
+def test_guardian_releases_expedited_requeue_hold_of_command_unless_held_by_user_or_given_up() -> None:
     """Slurm holds a failed task that was submitted with expedited requeue."""
     held = array_task(1, "PENDING", REQUEUE_HELD_REASON)
 
@@ -122,7 +122,7 @@ def test_guardian_requeues_task_whose_launcher_was_killed() -> None:
     assert guardian_actions(training_state(), 112.0, array_task(1, "FAILED")) == [("requeue", 1)]
 
 
-def test_guardian_stops_requeuing_after_max_requeues_without_progress() -> None:
+def test_guardian_stops_requeuing_after_max_requeues_until_run_makes_new_progress() -> None:
     """Steps that are repeated after loading a checkpoint do not count as progress."""
     state = training_state()
     for number in range(MAX_REQUEUES):
@@ -189,7 +189,7 @@ def test_guardian_does_not_requeue_cancelled_task() -> None:
     assert guardian_actions(state_after_sigterm(), 112.0, array_task(1, "CANCELLED")) == []
 
 
-def test_guardian_does_not_requeue_run_that_never_started() -> None:
+def test_guardian_does_not_requeue_failed_task_of_run_that_never_started() -> None:
     assert guardian_actions(RunState(2), 112.0, array_task(1, "FAILED")) == []
 
 
@@ -203,7 +203,7 @@ def test_guardian_requeues_long_task_that_timed_out_without_warning_signal() -> 
     assert guardian_actions(state, 2001.0, array_task(1, "TIMEOUT")) == [("requeue", 1)]
 
 
-def test_guardian_ignores_slurm_state_older_than_latest_launch() -> None:
+def test_guardian_does_not_requeue_failed_task_if_slurm_query_predates_latest_launch() -> None:
     state = training_state()
     add_event(state, 113.0, "launch", 1, attempt=2, host="w1")
     assert guardian_actions(state, 112.0, array_task(1, "FAILED")) == []
@@ -221,7 +221,7 @@ def test_guardian_restarts_silent_group_after_timeout() -> None:
     ]
 
 
-def test_group_dropped_from_quorum_in_first_step_gets_first_step_timeout() -> None:
+def test_guardian_restarts_group_dropped_in_first_step_only_after_first_step_timeout() -> None:
     """For example, the group reads its data from a slow disk, and the other groups continued without it."""
     state = RunState(3, 1000)
     for replica in range(3):
@@ -234,7 +234,7 @@ def test_group_dropped_from_quorum_in_first_step_gets_first_step_timeout() -> No
     ]
 
 
-def test_restarted_group_gets_first_step_timeout_again() -> None:
+def test_guardian_applies_first_step_timeout_again_before_restarting_relaunched_group() -> None:
     """A user's script may compile its model in every attempt without reporting it."""
     state = training_state()
     add_event(state, 111.0, "launch", 1, attempt=2, host="w1")
@@ -389,7 +389,7 @@ def test_group_pending_for_node_does_not_block_requeue_of_another_hung_group() -
         ("w[1-2]", 110.0, []),  # The task was already requeued, and its launcher is about to start.
     ],
 )
-def test_guardian_requeues_task_that_lost_its_launcher_node(
+def test_guardian_requeues_multi_node_task_that_lost_its_launcher_node_unless_already_requeued(
     remaining_nodes: str, start_time: float, expected: list[tuple[str, int]]
 ) -> None:
     task = replace(array_task(0, "RUNNING", start=slurm_time(start_time)), node=remaining_nodes)
@@ -422,7 +422,7 @@ def test_requeue_of_hung_group_is_recorded_as_hang_not_as_user_requeue() -> None
     assert [incident.why for incident in state.incidents] == ["hang: x"]
 
 
-def test_hang_timeout_allows_last_group_to_compute_whole_batch() -> None:
+def test_guardian_restarts_last_group_only_after_timeout_scaled_to_whole_batch() -> None:
     state = training_state(8, step_seconds=2.0)
     add_quorum(state, 112.0, 0, step=5)
     add_commits(state, 128.0, 5, 0)
@@ -431,7 +431,7 @@ def test_hang_timeout_allows_last_group_to_compute_whole_batch() -> None:
     assert guardian_actions(state, 250.0, waiting=waiting) == [("restart", 0)]
 
 
-def test_guardian_does_not_restart_healing_group() -> None:
+def test_guardian_restarts_healing_group_only_after_heal_is_overdue() -> None:
     """This also holds if the other groups stopped waiting and continued without the healing group."""
     state = training_state()
     add_event(state, 111.0, "busy", 1, what="heal", seconds=660.0)
@@ -440,7 +440,7 @@ def test_guardian_does_not_restart_healing_group() -> None:
     assert guardian_actions(state, 111.0 + 661 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == [("restart", 1)]
 
 
-def test_guardian_does_not_restart_starting_group_that_loads_checkpoint() -> None:
+def test_guardian_restarts_group_after_start_timeout_unless_it_is_loading_checkpoint() -> None:
     state = state_with_silent_group()
     add_event(state, 800.0, "launch", 1, attempt=2, host="w1")
     after_timeout = 800.0 + GROUP_START_TIMEOUT_SECONDS + 1
@@ -490,7 +490,7 @@ def test_guardian_keeps_last_training_group_on_drained_node() -> None:
     )
 
 
-def test_run_inside_maintenance_reservation_leaves_only_drained_nodes() -> None:
+def test_guardian_moves_group_inside_maintenance_reservation_only_off_drained_node() -> None:
     reserved = [replace(task, uses_reservation=True) for task in RUNNING_TASKS]
     assert guardian_actions(training_state(), 111.0, *reserved, nodes=slurm_nodes(3, w0="alloc$", w1="alloc$")) == []
     assert guardian_actions(training_state(), 111.0, *reserved, nodes=slurm_nodes(3, w0="alloc$", w1="drng$")) == [
@@ -549,7 +549,7 @@ def test_cancelled_group_does_not_block_moving_another_group_off_drained_node() 
     ) == [("move", 1)]
 
 
-def test_only_drained_nodes_are_vacated_while_another_group_is_pending() -> None:
+def test_guardian_defers_requested_move_but_vacates_drained_node_while_another_group_is_pending() -> None:
     state = training_state(3)
     add_event(state, 111.0, "move", nodes=["w0", "w1", "w2"])
     add_event(state, 112.0, "exit", 0, attempt=1, code=75, reason="it moves to another node", next="requeued")

@@ -12,7 +12,7 @@ from tests.support.guardian_decisions import guardian_actions
 TASKS = array_task(0, "RUNNING"), array_task(1, "RUNNING")
 
 
-def test_guardian_lets_heal_last_for_hours_while_it_reports_progress() -> None:
+def test_guardian_restarts_group_in_hours_long_heal_only_after_progress_reports_stop() -> None:
     state = state_after_crash()
     add_event(state, 120.0, "launch", 1, attempt=2, host="w1")
     add_quorum(state, 130.0, 0, "1b", step=20)

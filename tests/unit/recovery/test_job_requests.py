@@ -46,7 +46,9 @@ def test_sbatch_flags_request_same_resources_as_existing_job(fake_run: FakeRun, 
         ({"MemPerTres": "gres/gpu:900", "MinMemoryCPU": "1G"}, ["--mem-per-gpu=900"]),
     ],
 )
-def test_scontrol_fields_convert_to_sbatch_flags(fields: dict[str, str], expected: list[str]) -> None:
+def test_scontrol_sharing_and_per_gpu_resource_fields_convert_to_sbatch_flags(
+    fields: dict[str, str], expected: list[str]
+) -> None:
     assert sbatch_flags(fields) == [*expected, "--gpus-per-node="]
 
 
@@ -59,5 +61,5 @@ def test_current_slurm_job_fields_override_originally_submitted_sbatch_flags() -
     ]
 
 
-def test_reservation_removed_from_job_is_cleared_despite_sbatch_line_in_script() -> None:
+def test_replacement_flags_clear_scripts_sbatch_reservation_if_job_no_longer_has_one() -> None:
     assert "--reservation=" in with_current_requests([], {}, "#SBATCH --reservation=team\n")

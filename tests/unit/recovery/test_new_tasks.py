@@ -81,7 +81,7 @@ def test_replacement_task_uses_recorded_sbatch_flags_except_those_that_delay_sta
     assert argv[-1] == "train.py"
 
 
-def test_task_that_was_just_held_or_cancelled_is_not_replaced(run: RunDir, cluster: Cluster) -> None:
+def test_submit_replacements_raises_if_old_tasks_are_held_or_cancelled(run: RunDir, cluster: Cluster) -> None:
     cluster.tasks[1].hold = "JobHeldAdmin"
     cluster.stop(cluster.tasks[2], "CANCELLED")
     with pytest.raises(KitError, match="held or has ended"):
@@ -89,7 +89,7 @@ def test_task_that_was_just_held_or_cancelled_is_not_replaced(run: RunDir, clust
     assert not cluster.submissions
 
 
-def test_resubmit_accepts_request_from_older_guardian_and_restores_submitting_path(
+def test_resubmit_accepts_old_request_format_restores_path_and_rejects_invalid_node_names(
     run: RunDir, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", f"{sys.prefix}/bin:/conda/bin")

@@ -131,7 +131,7 @@ def test_task_with_slow_epilog_is_not_replaced() -> None:
     assert decide(state_after_sigterm(next="requeued"), 400.0, completing(400)) == []
 
 
-def test_requeued_task_is_replaced_if_its_node_is_silent_or_hangs() -> None:
+def test_requeued_task_stuck_in_completing_is_replaced_if_node_is_silent_or_after_timeout() -> None:
     assert decide(state_after_sigterm(next="requeued"), 145.0, completing(145), nodes=slurm_nodes(3, w1="comp*")) == [
         "submit 60_1"
     ]
@@ -139,7 +139,7 @@ def test_requeued_task_is_replaced_if_its_node_is_silent_or_hangs() -> None:
     assert decide(state_after_takeover(), 150.0, with_duplicate(NEW_TASK, completing(150))) == ["cancel 60_1"]
 
 
-def test_guardian_does_not_replace_task_held_in_slurm() -> None:
+def test_guardian_does_not_replace_held_task_and_cancels_its_queued_replacement() -> None:
     held = replace(completing(900), has_hold=True)
     assert decide(state_after_sigterm(), 900.0, held, nodes=slurm_nodes(3, w1="comp*")) == []
     assert decide(state_after_probe(), 139.0, replace(OLD_TASK, has_hold=True)) == []
@@ -163,7 +163,7 @@ def test_task_that_rejoined_gets_another_replacement_if_its_node_goes_silent_aga
     assert decide(state, 240.0, with_duplicate(OLD_TASK, cancelled(QUEUED_TASK, 202))) == ["submit 60_1"]
 
 
-def test_unconfirmed_replacement_task_is_resubmitted_only_if_absent_from_queue() -> None:
+def test_interrupted_replacement_submission_is_repeated_only_if_task_is_absent_from_queue() -> None:
     state = state_after_probe()
     assert add_event(state, 138.9, "action", 1, attempt=1, action="submit", why="", exclude=["w1"]) == ""
     assert decide(state, 220.0, OLD_TASK) == ["submit 60_1"]
@@ -188,7 +188,7 @@ def test_replacement_notice_warns_that_scancel_misses_new_job_id() -> None:
     ],
     ids=["failed Prolog", "requeue limit", "requeue delay", "failed", "second dead node"],
 )
-def test_guardian_recovers_held_or_failed_replacement_task_while_old_task_still_runs(
+def test_guardian_recovers_held_delayed_or_failed_replacement_task_while_old_task_still_runs(
     replacement: Job, expected: str
 ) -> None:
     assert decide(
@@ -214,7 +214,7 @@ def test_failed_replacement_task_is_requeued_even_if_old_task_has_higher_job_id(
     ) == ["requeue 7_1"]
 
 
-def test_fenced_task_does_not_revive_a_group_whose_replacement_was_cancelled() -> None:
+def test_guardian_ignores_failed_fenced_task_after_replacement_is_cancelled() -> None:
     state = state_after_takeover("7_1")
     assert (
         decide(
@@ -226,7 +226,7 @@ def test_fenced_task_does_not_revive_a_group_whose_replacement_was_cancelled() -
     )
 
 
-def test_failed_task_is_requeued_before_slurm_can_purge_it() -> None:
+def test_guardian_requeues_failed_task_that_stays_completing_for_a_minute() -> None:
     failed = replace(OLD_TASK, state="COMPLETING", reason="NonZeroExitCode", end=slurm_time(111), state_since=111.0)
     assert decide(state_with_silent_group(), 150.0, failed) == []
     assert decide(state_with_silent_group(), 180.0, failed) == ["requeue 60_1"]
@@ -281,7 +281,7 @@ def test_scancel_of_original_array_makes_guardian_stop_replacement_tasks() -> No
     assert decide(scaled, 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 200)) == [], "the user submitted that task"
 
 
-def test_task_cancelled_before_replacement_launched_does_not_stop_run() -> None:
+def test_guardian_does_not_stop_run_if_peer_task_was_cancelled_before_replacement_launched() -> None:
     assert decide(state_after_takeover(), 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 120)) == []
     state = state_after_replacement()
     add_event(state, 141.0, "task_ended", 0)
@@ -289,7 +289,7 @@ def test_task_cancelled_before_replacement_launched_does_not_stop_run() -> None:
     assert decide(state, 215.0, NEW_TASK, peer=cancelled(PEER_TASK, 140)) == []
 
 
-def test_task_cancelled_by_scale_down_does_not_stop_run_with_replacement_task() -> None:
+def test_guardian_does_not_mistake_scale_down_for_scancel_of_run_with_replacement_task() -> None:
     state = with_manifest(training_state(), array_job_id=60)
     add_event(state, 139.0, "action", 0, attempt=1, action="replace", why="w0 is unreachable")
     add_event(state, 146.0, "launch", 0, attempt=2, host="w2", task="7_0")
@@ -298,7 +298,7 @@ def test_task_cancelled_by_scale_down_does_not_stop_run_with_replacement_task() 
     assert decide(state, 215.0, cancelled(OLD_TASK, 200), peer=replace(NEW_TASK, task=0)) == []
 
 
-def test_queued_tasks_of_a_cancelled_run_are_cancelled() -> None:
+def test_guardian_cancels_queued_replacement_task_of_cancelled_run() -> None:
     state = state_after_replacement()
     add_event(state, 150.0, "cancel")
     assert decide(state, 151.0, with_duplicate(OLD_TASK, QUEUED_TASK)) == ["cancel 7_1"]
@@ -313,7 +313,7 @@ def test_pending_replacement_task_is_cancelled_when_run_finishes() -> None:
 # -- False alarms ----------------------------------------------------------------------------
 
 
-def test_old_task_is_cancelled_if_its_node_returns_after_replacement_launched() -> None:
+def test_old_task_is_still_cancelled_if_its_node_returns_after_replacement_launched() -> None:
     assert decide(rejoin(state_after_takeover(), 147.0), 149.0, with_duplicate(NEW_TASK, OLD_TASK)) == ["cancel 60_1"]
 
 

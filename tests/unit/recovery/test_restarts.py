@@ -62,14 +62,14 @@ def actions_until_given_up(
     return [failure.next for failure in history if failure.next]
 
 
-def test_environment_error_gives_up_immediately_unless_run_has_trained() -> None:
+def test_environment_error_gives_up_group_before_run_has_trained_and_requeues_it_afterwards() -> None:
     """If other groups have trained, the environment works on some nodes."""
     failure = failure_record(step=0, newest=0, cause=Cause.ENVIRONMENT)
     assert decision_after(failure, run_has_trained=False).next is Next.NEVER
     assert decision_after(failure, run_has_trained=True).next is Next.ELSEWHERE
 
 
-def test_argument_error_gives_up_immediately_unless_run_has_trained() -> None:
+def test_argument_error_gives_up_group_before_run_has_trained_and_restarts_it_afterwards() -> None:
     """Once the run has trained, its arguments are valid, so the script rejected something else."""
     failure = failure_record(step=0, newest=0, cause=Cause.ARGUMENTS)
     assert decision_after(failure, run_has_trained=False).next is Next.NEVER
@@ -80,7 +80,9 @@ def test_argument_error_gives_up_immediately_unless_run_has_trained() -> None:
     ("has_other_nodes", "expected"),
     [(True, [Next.HERE] * 3 + [Next.ELSEWHERE, Next.NEVER]), (False, [Next.HERE] * 2 + [Next.NEVER])],
 )
-def test_same_error_on_two_nodes_gives_up_group(has_other_nodes: bool, expected: list[Next]) -> None:
+def test_repeated_error_gives_up_group_on_second_node_or_after_three_attempts_on_only_node(
+    has_other_nodes: bool, expected: list[Next]
+) -> None:
     """With only one node, three attempts suffice. Each attempt fails before it reaches the latest step again."""
 
     def fail(number: int, node: str) -> FailureRecord:
@@ -133,7 +135,7 @@ def test_progressing_group_restarts_without_backoff_and_moves_after_restart_limi
     )
 
 
-def test_group_is_given_up_instead_of_requeued_if_run_never_trained() -> None:
+def test_group_is_given_up_instead_of_requeued_at_restart_limit_if_run_never_trained() -> None:
     failures = [failure_record(float(t), step=0, newest=0) for t in range(4)]
     assert decision_after(*failures[:3], run_has_trained=False).next is Next.HERE, (
         "the cause may be a transient file system error"
@@ -147,7 +149,7 @@ def test_resumed_run_that_never_completes_a_step_is_given_up_not_requeued() -> N
     assert decision_after(*failures, run_has_trained=False).next is Next.NEVER
 
 
-def test_diverged_training_is_not_restarted() -> None:
+def test_divergence_gives_up_group_but_non_finite_step_restarts_it_in_place() -> None:
     assert decision_after(failure_record(cause=Cause.DIVERGES)).next is Next.NEVER
     assert decision_after(failure_record(cause=Cause.NOT_FINITE)).next is Next.HERE, (
         "with a semi-sync method, the restart repeats the step"
@@ -165,7 +167,7 @@ def test_restart_backoff_grows_without_progress() -> None:
     ]
 
 
-def test_unfit_node_causes_immediate_requeue_up_to_limit() -> None:
+def test_unfit_node_requeues_group_without_restart_in_place_until_requeue_limit_gives_it_up() -> None:
     def unfit(number: int, node: str) -> FailureRecord:
         return failure_record(float(number), step=0, newest=0, host=node, cause=Cause.UNFIT_NODE)
 
@@ -175,7 +177,7 @@ def test_unfit_node_causes_immediate_requeue_up_to_limit() -> None:
     assert decision_after(unfit(0, "w0"), run_has_trained=False).next is Next.ELSEWHERE
 
 
-def test_second_failure_on_same_unfit_node_backs_off_so_it_can_be_drained() -> None:
+def test_second_failure_on_same_unfit_node_gets_one_minute_backoff() -> None:
     first, other, again = (
         failure_record(t, step=0, host=host, cause=Cause.UNFIT_NODE)
         for t, host in ((0.0, "w0"), (20.0, "w1"), (40.0, "w0"))
@@ -212,7 +214,7 @@ def test_steps_done_includes_step_reached_by_quorum_heal_or_checkpoint_load() ->
     assert steps_done([Event(t=0.0, kind="quorum", fields={"step": 0})]) == 0
 
 
-def test_checkpoint_load_failure_requeues_with_previous_node_count() -> None:
+def test_failure_after_node_count_change_requeues_with_previous_count_before_giving_up() -> None:
     """The run would otherwise be given up."""
     mistake = failure_record(step=0, mistake="RuntimeError at load.py:7")
     assert decision_after(replace(mistake, nodes_before=8)) == Decision(

@@ -54,7 +54,7 @@ def test_failed_command_is_flagged_as_possibly_finished_only_if_it_is_a_shell_sc
     assert failure.is_sudden is may_have_finished
 
 
-def test_rank_crash_before_first_step_is_detected_although_script_exits_zero(
+def test_rank_error_file_reveals_crash_although_shell_script_exits_zero(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The script's last command may be an `echo`, which hides the failure."""
@@ -98,7 +98,7 @@ def launcher_run(directory: Path, *command: str, program: str = "", **variables:
     )
 
 
-def test_launcher_run_works_without_nvml_and_with_foreign_pythonhome(tmp_path: Path) -> None:
+def test_launcher_run_survives_missing_nvml_and_foreign_pythonhome_and_warns_inside_srun(tmp_path: Path) -> None:
     shutil.copy(REPOSITORY / "launcher/bin/launcher", tmp_path / "launcher-script")
     entry_point = tmp_path / "launcher-script-python"
     entry_point.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m launcher "$@"\n')
@@ -120,7 +120,7 @@ def test_launcher_run_works_without_nvml_and_with_foreign_pythonhome(tmp_path: P
     ],
     ids=["ignored", "missing", "expected", "probe"],
 )
-def test_launcher_run_reports_python_crash_that_shell_script_ignores(
+def test_launcher_run_fails_on_python_crash_ignored_by_shell_script_unless_handled_or_probe(
     tmp_path: Path, script: str, code: int, is_reported: bool
 ) -> None:
     (tmp_path / "crash.py").write_text("import a_missing_package\n")
@@ -139,7 +139,7 @@ def test_launcher_run_reports_python_crash_that_shell_script_ignores(
     ],
     ids=["timeout", "signal", "failure"],
 )
-def test_launcher_run_does_not_restart_command_after_planned_stop(
+def test_launcher_run_restarts_command_after_failure_but_not_after_timeout_or_stop_signal(
     tmp_path: Path, command: list[str], code: int, attempts: int
 ) -> None:
     result = launcher_run(tmp_path, *command, TFT_RESTARTS="1")

@@ -232,7 +232,7 @@ def test_finishing_group_waits_for_disk_space_to_write_finished_marker(
     [("afterany:50_*(unfulfilled)", ["50_0", "60_6"]), ("afterok:50_*(unfulfilled)", ["60_6"])],
     ids=["afterany", "afterok"],
 )
-def test_finishing_group_cancels_pending_tasks_unless_job_depends_on_their_success(
+def test_finishing_group_cancels_pending_tasks_except_those_with_afterok_dependents(
     run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun, dependency: str, cancelled: list[str]
 ) -> None:
     run.register_array(60)
@@ -248,7 +248,7 @@ def test_finishing_group_cancels_pending_tasks_unless_job_depends_on_their_succe
         assert watcher.state.finished == ("50_0" in cancelled)
 
 
-def test_only_first_group_to_finish_queries_slurm_for_pending_tasks(
+def test_group_that_finishes_after_run_is_marked_finished_does_not_query_slurm(
     run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:
     """A run may have hundreds of groups, which all finish at the same time."""
@@ -274,7 +274,7 @@ def test_group_is_requeued_if_disk_stays_full(
     assert fake_run.calls == [("scontrol", "requeue", "50_1")]
 
 
-def test_group_that_leaves_without_leave_event_is_requeued_not_finished(
+def test_group_that_exits_cleanly_on_move_signal_is_requeued_even_without_leave_event(
     run_launcher: Callable[..., int], run: RunDir
 ) -> None:
     """A full disk can prevent the ranks from writing the event."""
@@ -325,7 +325,9 @@ def fails_at_step(run: RunDir, step: int) -> Callable[[FakeRanks], list[Failure]
     return poll
 
 
-def test_group_that_always_fails_at_same_step_is_given_up(run_launcher: Callable[..., int], run: RunDir) -> None:
+def test_group_that_always_fails_at_same_step_is_requeued_once_and_then_given_up(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
     fails = fails_at_step(run, 9)
     assert run_launcher(fails, fails, fails, fails) == REQUEUE_EXIT_CODE
     run.events(1).write_text("")  # In a long run, these events would no longer be among the recent ones.
@@ -358,7 +360,7 @@ def test_environment_error_gives_up_group_after_one_attempt(
     )
 
 
-def test_failing_group_is_requeued_if_other_groups_are_ready(
+def test_group_failing_before_first_step_is_requeued_not_given_up_if_another_group_is_ready(
     run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun
 ) -> None:
     launcher_log.record_event(run.events(0), ReadyEvent(), replica=0)
@@ -379,7 +381,7 @@ def test_crashing_group_is_given_up_not_requeued_if_its_ready_peer_also_crashed(
     assert run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error) == 1
 
 
-def test_script_without_step_events_is_given_up_unless_attempts_last_longer(
+def test_failing_script_without_step_events_is_given_up_unless_attempts_last_ever_longer(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The script may train without torchft, so only its running time shows progress."""
@@ -458,7 +460,7 @@ def test_unknown_network_interface_gives_up_group_and_is_named(run_launcher: Cal
     assert "has no active network interface ib7" in group_events(run)[-1]["reason"]
 
 
-def test_failed_health_check_requeues_group(
+def test_failed_health_check_requeues_group_or_gives_it_up_if_requeues_are_disabled(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(health_check, "check_node", lambda *args: "GPU 3 does not answer")
@@ -641,7 +643,9 @@ def test_script_that_exits_cleanly_on_leave_request_is_requeued_not_finished(
     assert not run.finished.exists()
 
 
-def test_sigterm_stops_group_between_steps(run_launcher: Callable[..., int], run: RunDir) -> None:
+def test_sigterm_makes_launcher_ask_ranks_to_leave_and_exit_with_code_143(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
     assert run_launcher(leaves_on_request(run, lambda: os.kill(os.getpid(), signal.SIGTERM))) == 128 + signal.SIGTERM
     assert group_events(run)[0]["reason"] == "was stopped by SIGTERM"
 
@@ -710,7 +714,7 @@ def test_superseded_attempt_cannot_reach_lighthouse(
         ([0, 1], Failure(reason="the evaluation after it exited with code 1"), 1),
     ],
 )
-def test_crash_after_all_ranks_finish_script_does_not_restart_group(
+def test_signal_crash_at_exit_counts_as_success_only_if_all_ranks_finished_script(
     run_launcher: Callable[..., int], run: RunDir, finished_ranks: list[int], failure: Failure, code: int
 ) -> None:
     def crashes_at_exit(ranks: FakeRanks) -> list[Failure]:

@@ -69,7 +69,7 @@ def test_signal_sent_to_launcher_determines_group_leave_reason_and_timeout(
     assert (leave_requests.leave_reason(), leave_requests.leave_timeout()) == (reason, timeout)
 
 
-def test_cancelled_run_gets_cancel_timeout_for_final_checkpoint(leave_requests: LeaveRequests) -> None:
+def test_run_cancellation_sets_leave_reason_and_cancel_timeout(leave_requests: LeaveRequests) -> None:
     leave_requests.run_is_cancelled = True
     assert (leave_requests.leave_reason(), leave_requests.leave_timeout()) == (CANCELLED_REASON, CANCEL_TIMEOUT_SECONDS)
 
@@ -88,7 +88,7 @@ def test_launcher_exits_immediately_on_sigterm_if_no_ranks_are_running(leave_req
     assert stop.value.code == 128 + signal.SIGTERM
 
 
-def test_groups_leave_in_staggered_order_before_time_limit() -> None:
+def test_time_limit_leave_order_has_even_groups_first_then_group_0_then_odd_groups() -> None:
     order = sorted(range(6), key=leave_delay_fraction)
     assert order == [2, 4, 0, 3, 5, 1]
     assert leave_delay_fraction(0) > leave_delay_fraction(2), (

@@ -200,7 +200,7 @@ def test_remote_ranks_are_inspected_and_aborted_through_srun(
     assert remote._step.returncode is None, "the next attempt reuses the step"
 
 
-def test_node_that_does_not_stop_its_ranks_is_excluded(
+def test_remote_node_whose_srun_step_does_not_exit_in_time_is_excluded(
     start_remote: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A command may continue without that node."""

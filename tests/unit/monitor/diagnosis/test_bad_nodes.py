@@ -54,7 +54,9 @@ def recorded_failures(state: RunState) -> list[tuple[str, str]]:
     ("reason", "expected"),
     [("unfit node: GPU 3", "unfit node: GPU 3"), ("rank 0: CUDA error", "4 failures: rank 0: CUDA error")],
 )
-def test_node_failure_is_recorded_only_after_run_trains_on_another_node(reason: str, expected: str) -> None:
+def test_crash_or_failed_health_check_counts_against_node_only_after_run_trains_elsewhere(
+    reason: str, expected: str
+) -> None:
     state = command_state_after_failures(reason)
     assert recorded_failures(state) == [], "the run might fail on every node"
     add_event(state, 200.0, "launch", 0, attempt=2, host="w1", nodes=["w1"])
@@ -70,7 +72,7 @@ def test_no_node_failure_is_recorded_if_script_fails_on_every_node() -> None:
     )
 
 
-def test_node_failure_from_slurm_or_hardware_xid_is_recorded_immediately() -> None:
+def test_hardware_xid_or_slurm_node_failure_is_recorded_immediately_unless_caused_by_drill() -> None:
     state = training_state()
     for _ in range(3):
         add_event(state, 111.0, "xid", 0, host="w0", gpu=3, xid=79)
@@ -108,7 +110,9 @@ def node_names(nodes: list[BadNode]) -> list[str]:
     return [node.name for node in nodes]
 
 
-def test_bad_node_is_listed_across_runs_until_expiry_or_repair(outputs_with_failures: Outputs) -> None:
+def test_node_that_failed_in_several_runs_is_listed_as_bad_until_expiry_or_repair(
+    outputs_with_failures: Outputs,
+) -> None:
     (node,) = find_bad_nodes(outputs_with_failures, NOW)
     assert node.name == "w1"
     assert len(node.recent_failures) == 4

@@ -75,7 +75,7 @@ def test_unfit_node_shared_by_all_groups_is_excluded_if_one_spare_node_exists() 
     assert avoided(state, 116.0, slurm_nodes(2), replica=3) == ["w0"]
 
 
-def test_node_exclusion_is_lifted_if_no_other_node_exists() -> None:
+def test_guardian_lifts_node_exclusion_of_pending_task_if_no_spare_node_exists() -> None:
     state = state_after_sigterm("unfit node: the fan is off")
     add_event(state, 113.0, "action", 1, attempt=1, action="start_now", why="x", exclude=["w1"])
     pending_task = array_task(1, "PENDING", "Resources")
@@ -156,7 +156,7 @@ def test_group_loss_caused_by_drill_does_not_count_against_its_node() -> None:
     assert losses_by_node(state, 150.0) == {"w1": 2}
 
 
-def test_simultaneous_losses_of_groups_on_one_node_count_once() -> None:
+def test_simultaneous_group_losses_on_one_node_count_once_against_that_node() -> None:
     state = training_state(4, nodes=["w0"])
     for replica in range(4):
         add_event(state, 111.0 + replica, "exit", replica, attempt=1, code=1, reason="rank 0 was killed by SIGKILL")

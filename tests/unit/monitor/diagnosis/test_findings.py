@@ -78,7 +78,7 @@ def test_replica_stalled_finding_states_whether_guardian_will_restart_group() ->
     )
 
 
-def test_lighthouse_lost_is_reported_only_while_groups_are_running() -> None:
+def test_lighthouse_lost_finding_clears_once_all_groups_have_exited() -> None:
     snapshot = replace(SNAPSHOT_BY_FINDING["lighthouse_lost"](), slurm=ClusterStatus(1.0, problem="timeout"))
     assert [finding.kind for finding in diagnose(snapshot)] == ["lighthouse_lost"]
 
@@ -150,13 +150,13 @@ def test_gpu_xid_finding_clears_when_run_finishes() -> None:
 
 
 @pytest.mark.parametrize("kind", ["slow_rank", "gpu_throttled"])
-def test_slowness_findings_clear_when_group_leaves_quorum(kind: str) -> None:
+def test_slow_rank_and_gpu_throttled_findings_clear_when_group_leaves_quorum(kind: str) -> None:
     snapshot = SNAPSHOT_BY_FINDING[kind]()
     add_quorum(snapshot.state, NOW, 0, step=20)
     assert diagnose(snapshot) == []
 
 
-def test_hung_rank_is_reported_after_other_groups_continue_without_its_group() -> None:
+def test_hung_rank_finding_outlasts_groups_quorum_membership_and_clears_on_requeue() -> None:
     """The other groups continue after half a minute, but the launcher confirms a hang only after five minutes."""
     snapshot = snapshot_of(training_state())
     add_quorum(snapshot.state, NOW - 2, 0, step=20)
@@ -209,7 +209,7 @@ def test_upload_to_different_address_does_not_clear_late_upload_finding() -> Non
     assert diagnose(replace(snapshot, wall_time=4000.0)) == []
 
 
-def test_healthy_run_has_no_findings() -> None:
+def test_healthy_or_empty_run_or_slightly_slower_group_produces_no_findings() -> None:
     assert diagnose(snapshot_of(training_state())) == []
     assert diagnose(snapshot_of(RunState())) == []
     assert diagnose(straggler(ratio=1.4)) == []
@@ -317,7 +317,7 @@ def test_slowdown_is_merged_into_finding_that_names_its_cause() -> None:
     assert [finding.kind for finding in diagnose(snapshot)] == ["slow_rank"]
 
 
-def test_slow_group_is_no_straggler_if_it_waits_for_other_groups() -> None:
+def test_slow_group_is_straggler_only_if_other_groups_wait_for_it() -> None:
     """Such a group has fewer micro-batches to compute. On CPUs, a neighboring group can slow it down."""
     for waits, expected in ((0.4, 0.0), ["straggler"]), ((0.0, 0.4), []):
         snapshot = straggler()

@@ -57,7 +57,9 @@ def test_loss_spike_advice_names_first_step_and_preceding_checkpoint() -> None:
         ({"storage": "s3://lake/tft-77"}, [500], "--resume s3://lake/tft-77/checkpoint/step-400 "),
     ],
 )
-def test_rollback_advice_skips_pruned_checkpoints(manifest: dict[str, Any], listed: list[int], expected: str) -> None:
+def test_rollback_advice_names_latest_pre_spike_checkpoint_that_still_exists_if_any(
+    manifest: dict[str, Any], listed: list[int], expected: str
+) -> None:
     assert expected in finding_message(state_with_loss_spike(**manifest), "loss_jump", listed)
 
 
@@ -84,7 +86,7 @@ def test_skipped_keep_every_checkpoint_produces_checkpoint_missing_finding() -> 
     assert not finding_message(state, "checkpoint_missing", [15]), "the event may have been lost"
 
 
-def test_retention_keeps_one_held_checkpoint_until_hold_expires(tmp_path: Path) -> None:
+def test_retention_keeps_only_most_recently_held_checkpoint_until_hold_expires(tmp_path: Path) -> None:
     def removable() -> list[int]:
         return [step for step, _ in on_disk.removable_checkpoints(tmp_path, 1, 0)]
 

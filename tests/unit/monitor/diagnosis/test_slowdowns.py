@@ -128,7 +128,7 @@ def test_slowdown_finding_names_cause_and_node_in_simulated_runs(cause: str) -> 
         assert finding.replica == 1
 
 
-def test_slowdown_is_reported_with_start_time_until_it_ends() -> None:
+def test_slowdown_in_long_run_is_reported_after_minutes_with_start_time_and_clears_when_over() -> None:
     training = SimulatedRun()
     assert not any(training.advance(100))
     start = training.t
@@ -189,7 +189,7 @@ def save(training: SimulatedRun, saves: int, *files: float) -> list[Finding]:
 
 
 @pytest.mark.parametrize("seconds", [6.0, 1.2])
-def test_slow_checkpoint_saves_are_reported_only_if_costly(seconds: float) -> None:
+def test_repeated_slow_checkpoint_saves_are_reported_only_if_they_cost_much_training_time(seconds: float) -> None:
     training = SimulatedRun()
     assert not save(training, 10, 0.5)
     assert not save(training, 2, seconds), "two slow saves must not be reported yet"
@@ -209,7 +209,7 @@ def test_slow_save_finding_counts_files_saved_after_same_step_as_one_checkpoint(
     assert ["replica 0 on w0 takes 12 s (previously 4 s)" in finding.message for finding in findings] == [True]
 
 
-def test_save_slowdown_of_half_a_second_is_not_reported() -> None:
+def test_checkpoint_save_slowdown_is_ignored_at_half_a_second_and_reported_above_one_second() -> None:
     """A small model is saved every two seconds, and the disk's speed varies."""
     saves = SlowSaveDetector()
     assert not any(saves.record_save(2.0 * n, 0.1, 0, "w0") for n in range(5))

@@ -187,7 +187,9 @@ def test_wait_for_run_start_reports_running_tasks_as_starting(
 
 
 @pytest.mark.parametrize(("width", "height"), [(120, 24), (200, 50)])
-def test_monitor_screen_with_64_groups_fits_terminal(recorded_run: RunDir, width: int, height: int) -> None:
+def test_monitor_screen_fits_64_groups_into_terminal_by_merging_rows_of_training_groups(
+    recorded_run: RunDir, width: int, height: int
+) -> None:
     """The groups that are training share one row."""
     with Watcher.for_run(recorded_run) as watcher:
         watcher.poll(final=True)

@@ -47,7 +47,7 @@ def test_exported_speed_of_stalled_run_is_zero() -> None:
     assert not Snapshot(state=state, now=111.0).is_halted
 
 
-def test_token_count_excludes_initial_sync_of_semi_sync_method() -> None:
+def test_semi_sync_token_count_includes_local_steps_but_not_initial_sync() -> None:
     state = with_manifest(state_with_data(), sync_every=10)
     assert run_metrics.training_metrics(state)["tokens"] == 190_000
 
@@ -91,7 +91,7 @@ def test_step_time_breakdown_attributes_wait_for_slow_reader_to_reading(monkeypa
     assert line.endswith("2 s per step (compute 62%, read 12%, exchange 12%, wait 12%)")
 
 
-def test_exported_validation_loss_is_named_by_dataset_only_if_there_are_several() -> None:
+def test_exported_validation_loss_metric_has_dataset_suffix_only_if_there_are_several_datasets() -> None:
     state = state_with_data()
     assert run_metrics.exported_metrics(state, [])["epochs"] == 1.0
     assert "validation_loss" not in run_metrics.exported_metrics(state, [])

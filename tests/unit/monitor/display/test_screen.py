@@ -182,7 +182,9 @@ def test_guardian_on_this_host_is_detected_by_its_lock(run: RunDir) -> None:
     assert is_guardian_running(run) is False
 
 
-def test_guardian_on_another_host_is_detected_by_its_heartbeat(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guardian_on_another_host_counts_as_running_until_its_heartbeat_expires(
+    run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lock = run.path / ".guardian.another-host.lock"
     lock.touch()
     assert is_guardian_running(run) is True

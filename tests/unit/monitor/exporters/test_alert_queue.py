@@ -85,7 +85,7 @@ def test_simultaneous_alerts_all_arrive_at_rate_limited_webhook(
 @pytest.mark.parametrize(
     ("statuses", "messages", "exit_code"), [([429], ["lost"], 0), ([429] * 2, [], 22), ([500], [], 22)]
 )
-def test_only_rate_limited_alerts_are_retried(
+def test_alert_is_retried_up_to_limit_after_http_429_but_not_after_http_500(
     webhook: Webhook, monkeypatch: pytest.MonkeyPatch, statuses: list[int], messages: list[str], exit_code: int
 ) -> None:
     monkeypatch.setattr(alert_queue, "RETRY_DELAYS_SECONDS", (0.0,))

@@ -40,7 +40,7 @@ def create_run(folder: Path, command: str) -> RunDir:
     return run
 
 
-def test_after_checkpoint_command_runs_once_per_checkpoint(hostile_dir: Path) -> None:
+def test_after_checkpoint_command_runs_once_per_saved_checkpoint_and_failure_is_reported(hostile_dir: Path) -> None:
     run = create_run(
         hostile_dir, 'echo "$STEP $(basename "$CHECKPOINT")" >> "$CHECKPOINT/../../done"; test "$STEP" = 5'
     )
@@ -197,7 +197,9 @@ def test_null_bytes_are_removed_from_alert_text(tmp_path: Path) -> None:
     assert (tmp_path / "sent").read_text() == f"{run.name}: ValueError\n"
 
 
-def test_alert_sender_that_cannot_start_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_start_alert_process_is_recorded_in_run_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert="true"))
     monkeypatch.setattr("sys.executable", str(tmp_path / "deleted-python"))

@@ -74,7 +74,9 @@ def test_old_weights_events_are_downsampled_but_latest_are_all_read(
 
 
 @pytest.mark.parametrize("is_lighthouse_log", [True, False])
-def test_status_reports_log_without_torchft_output_as_blind(tmp_path: Path, is_lighthouse_log: bool) -> None:
+def test_status_exits_with_blind_error_if_only_log_has_no_torchft_output(
+    tmp_path: Path, is_lighthouse_log: bool
+) -> None:
     log = tmp_path / "some.log"
     log.write_text("hello\n" * 6)
     output: list[str] = []

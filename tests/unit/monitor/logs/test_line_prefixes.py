@@ -54,7 +54,7 @@ def test_log_collector_prefixes_do_not_change_status(
     assert status_from_logs(*copies) == reference_status
 
 
-def test_log_line_without_timestamp_inherits_timestamp_of_log_collector_prefix() -> None:
+def test_log_line_without_timestamp_inherits_log_collector_timestamp_with_inferred_year() -> None:
     strip = PrefixStripper(NOW)
     assert strip(b"2026-05-18T16:04:20.500Z stderr F MemoryError\n") == b"2026-05-18T16:04:20.500Z MemoryError\n"
     assert PrefixStripper(NOW)(b"Nov  2 15:20:41 w app[1]: x\n") == b"2026-11-02T15:20:41 x\n"

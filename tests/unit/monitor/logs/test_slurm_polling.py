@@ -53,7 +53,9 @@ def test_unreachable_slurm_produces_critical_monitor_blind_finding(
     assert "lighthouse_lost" in findings, "the lighthouse must still be probed"
 
 
-def test_short_slurm_outage_is_not_reported_and_keeps_earlier_findings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slurm_outage_replaces_earlier_findings_with_monitor_blind_only_after_grace_period(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Clearing the earlier findings would cause them to be reported again after the outage."""
     monkeypatch.setattr("launcher.monitor.watcher.POLL_INTERVAL_SECONDS", 0.0)
     held = ClusterStatus(jobs=[array_task(1, "PENDING", "JobHeldUser")])
@@ -150,7 +152,7 @@ def test_watcher_flags_events_as_possibly_missing_for_a_while_after_full_disk(mo
     assert results == [True, True, True, True, False]
 
 
-def test_node_that_becomes_unresponsive_after_group_exit_produces_no_event() -> None:
+def test_unresponsive_node_of_lost_group_produces_event_only_if_group_did_not_exit_first() -> None:
     state = training_state()
     add_quorum(state, 112.0, 0, step=20)
     silent = ClusterStatus(113.0, nodes=slurm_nodes(2, w1="mix*"))
@@ -165,7 +167,7 @@ def test_pending_task_produces_queued_event_only_if_group_has_run() -> None:
     assert [(event.kind, event.replica) for event in events_from_status(state, status)] == [("queued", 1)]
 
 
-def test_group_suspended_by_slurm_is_reported_as_preempted() -> None:
+def test_group_suspended_by_slurm_is_reported_as_preempted_only_after_it_leaves_quorum() -> None:
     state = training_state()
     status = ClusterStatus(queried_at=112.0, jobs=[array_task(0, "RUNNING"), array_task(1, "SUSPENDED")])
     assert list(events_from_status(state, status)) == [], "the group is still in the quorum"

@@ -131,7 +131,7 @@ def test_report_shows_only_latest_50_failures(recorded_run: RunDir) -> None:
     assert "Showing the latest 50 of 300." in visible_text(report.render_html(history))
 
 
-def test_report_is_written_for_run_without_events(recorded_run: RunDir) -> None:
+def test_report_of_run_without_events_or_slurm_access_shows_needs_attention(recorded_run: RunDir) -> None:
     for path in recorded_run.path.iterdir():
         if path != recorded_run.manifest_path:
             path.unlink()
@@ -154,7 +154,7 @@ def test_report_shows_tokens_epochs_and_validation_loss(recorded_run: RunDir) ->
     assert "<script>" not in html
 
 
-def test_report_distinguishes_extra_groups_from_regular_ones(recorded_run: RunDir) -> None:
+def test_report_labels_groups_beyond_target_count_as_temporary_extras(recorded_run: RunDir) -> None:
     history = report.read_history(recorded_run)
     history.state.target_group_count = 1
     history.state.incidents.clear()

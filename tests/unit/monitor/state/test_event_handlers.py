@@ -26,7 +26,7 @@ from tests.support.events import (
 )
 
 
-def test_incident_records_cause_and_cost_and_ends_with_commit() -> None:
+def test_crash_incident_records_cause_and_cost_and_ends_when_lost_group_commits_again() -> None:
     state = state_after_crash()
     add_commits(state, 113.5, 20, 0, committed=False)
     add_commits(state, 114.0, 20, 0)
@@ -72,7 +72,7 @@ def test_repeated_steps_of_wrapped_command_lower_step_efficiency() -> None:
 
 
 @pytest.mark.parametrize(("peer_log_start", "detected_at"), [(100.0, 112.0), (111.5, None)])
-def test_detection_time_comes_from_peer_quorum_event_without_lighthouse_log(
+def test_detection_time_without_lighthouse_log_comes_from_peer_log_only_if_it_covers_loss(
     peer_log_start: float, detected_at: float | None
 ) -> None:
     """If the peer's log starts after the loss, the time is unknown, because an earlier quorum may be missing."""
@@ -96,7 +96,7 @@ def test_detection_time_comes_from_peer_quorum_event_without_lighthouse_log(
         (94, "Xid 94 on GPU 3"),
     ],
 )
-def test_hardware_xid_becomes_incident_cause_but_application_xid_does_not(xid: int, why: str) -> None:
+def test_only_fatal_hardware_xid_replaces_exit_reason_as_incident_cause(xid: int, why: str) -> None:
     state = training_state()
     add_event(state, 111.9, "xid", 1, attempt=1, host="w1", gpu=3, xid=xid)
     add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="CUDA error: an illegal memory access", cause="CRASH")
@@ -164,7 +164,7 @@ def test_incident_cause_is_derived_from_exit_reason(reason: str, cause: str) -> 
 
 
 @pytest.mark.parametrize(("due", "cause"), [("PREEMPTION", "preempted"), ("NODE FAILURE", "node down")])
-def test_late_slurm_cancellation_overrides_exit_reason_as_incident_cause(due: str, cause: str) -> None:
+def test_late_preemption_or_node_failure_event_overrides_exit_reason_as_incident_cause(due: str, cause: str) -> None:
     state = state_after_crash("was stopped by SIGTERM")
     add_event(state, 120.0, "launch", 1, attempt=2, host="w3")
     add_event(state, 111.0, "slurm_cancelled", 1, host="w1", due=due)
@@ -257,7 +257,7 @@ def test_recovery_is_reported_at_first_commit_not_at_checkpoint_load() -> None:
     assert "RECOVERED" in add_commits(state, 132.0, 500, 0, 1)
 
 
-def test_groups_are_waiting_until_all_join_first_quorum() -> None:
+def test_group_state_is_waiting_until_all_groups_join_initial_quorum() -> None:
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0)
     assert state.groups[0].state is GroupState.WAITING
@@ -335,7 +335,7 @@ def test_hang_incident_starts_at_last_commit() -> None:
     assert (incident.cause, incident.first_symptom_at) == (Cause.HANG, 110.0)
 
 
-def test_lighthouse_outage_starts_at_its_last_sign_of_life() -> None:
+def test_lighthouse_outage_duration_is_measured_from_its_last_activity_before_restart() -> None:
     state = training_state()
     add_event(state, 150.0, "listening", url="http://l:1", last=149.0)
     assert "the lighthouse recovered 1.5 s after its loss" in add_commits(state, 150.5, 21, 0)
@@ -414,7 +414,7 @@ def test_semi_sync_local_steps_do_not_count_as_pause_between_commits() -> None:
     assert state.get_or_add_group(0).latest_attempt.commit_intervals[-1] == (400.0, 403.0, 0)
 
 
-def test_gpu_throttle_reason_clears_only_after_long_cool_period() -> None:
+def test_gpu_throttle_reason_clears_only_after_ten_minutes_without_throttling() -> None:
     state = training_state()
     for t, slowed in (111.0, ["heat"]), (126.0, []), (141.0, ["heat"]), (700.0, []):
         add_event(state, t, "gpu", 1, host="w1", gpu=3, slowed=slowed)
@@ -460,14 +460,14 @@ def test_lighthouse_outage_with_unknown_start_has_no_duration() -> None:
     assert state.unknown_fields(state.incidents[0]) == {"first_sign"}
 
 
-def test_requeue_is_reported_once_even_if_exit_event_follows() -> None:
+def test_slurm_requeue_notice_is_not_repeated_after_late_exit_event() -> None:
     state = training_state()
     assert "requeued by Slurm" in add_event(state, 111.0, "queued", 1, reason="BeginTime")
     add_event(state, 112.0, "exit", 1, attempt=1, code=1, reason="was stopped by SIGTERM")
     assert not add_event(state, 113.0, "queued", 1, reason="BeginTime")
 
 
-def test_group_on_a_downed_node_is_lost_even_if_the_quorum_precedes_its_exit() -> None:
+def test_group_that_leaves_downed_node_is_reported_as_lost_even_before_its_exit_event() -> None:
     state = training_state()
     add_event(state, 130.0, "slurm_cancelled", 1, host="w1", due="NODE FAILURE")
     add_event(state, 130.3, "leave", 1, attempt=1, step=21)

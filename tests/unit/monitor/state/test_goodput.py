@@ -73,7 +73,7 @@ def test_goodput_splits_cost_of_lost_group_into_detection_reduced_speed_and_heal
     assert time_breakdown(state) == {"useful": 30, "startup": 10, "detection": 4, "heal": 3, "reduced_speed": 15}
 
 
-def test_command_rollback_costs_restart_time_and_repeated_work() -> None:
+def test_goodput_splits_cost_of_command_crash_into_detection_restart_and_repeated_work() -> None:
     state = with_manifest(RunState(1), lighthouse="", python="/bin/python", script="train.py")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0")
     train(state, 100.0, range(20), 0.5, 0)
@@ -98,7 +98,7 @@ def test_goodput_does_not_count_slower_steps_after_scale_down_as_lost_time() -> 
     assert time_breakdown(state) == {"useful": 20, "startup": 10}
 
 
-def test_goodput_counts_recorded_hang_as_detection_time() -> None:
+def test_goodput_counts_hang_in_recorded_run_as_detection_time() -> None:
     metrics = failure_metrics(load_run_state(RunDir(unpack_recording("hang"))))
     assert 0.3 < (metrics["goodput"] or 0.0) < 0.6
     assert metrics["lost_to_detection_s"] == pytest.approx(32, abs=1)

@@ -38,14 +38,14 @@ def test_stalled_state_clears_when_group_requests_quorum() -> None:
     assert stalled_groups(state, 119.5, 0, 1) == []
 
 
-def test_commit_resets_progress_timeout() -> None:
+def test_commit_resets_groups_stall_timeout_even_without_quorum_request() -> None:
     """The group's quorum request may be missing because the lighthouse is down."""
     state = training_state()
     add_commits(state, 119.0, 20, 1)
     assert stalled_groups(state, 119.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
 
 
-def test_progress_timeout_grows_with_step_time() -> None:
+def test_group_stall_timeout_grows_with_step_time() -> None:
     assert stalled_groups(training_state(step_seconds=5.0), 130.0, 0) == [], (
         "the timeout is five typical steps, or 25 s"
     )
@@ -58,7 +58,7 @@ def test_stall_detection_uses_first_step_timeout_after_quorum_change() -> None:
     assert stalled_groups(state, 110.5 + FIRST_STEP_TIMEOUT_SECONDS, 0) == [1]
 
 
-def test_last_remaining_group_is_not_overdue_while_it_computes_whole_batch() -> None:
+def test_last_remaining_group_becomes_overdue_only_after_timeout_scaled_to_whole_batch() -> None:
     """Only this group holds the run's current state."""
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0, 1)
@@ -78,7 +78,7 @@ def test_group_is_not_overdue_before_step_time_is_measured() -> None:
     assert overdue_groups(state, 340.0 + 240) == {}
 
 
-def test_healing_group_is_not_stalled_during_announced_duration() -> None:
+def test_healing_group_is_stalled_only_after_announced_duration_plus_progress_timeout() -> None:
     state = training_state()
     add_event(state, 111.0, "busy", 1, what="heal", seconds=3000.0)
     assert stalled_groups(state, 3111.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
@@ -95,7 +95,9 @@ def test_groups_in_all_reduce_get_collective_timeout_before_counting_as_stalled(
     ("end_event", "fields"),
     [("busy", {"what": ""}), ("gathered", {"seconds": 30.0}), ("commit", {"step": 20, "committed": False})],
 )
-def test_progress_timeout_resumes_after_busy_period_ends(end_event: str, fields: Any) -> None:
+def test_busy_group_is_stalled_only_once_progress_timeout_expires_after_busy_period(
+    end_event: str, fields: Any
+) -> None:
     state = training_state()
     add_event(state, 110.0, "busy", 1, what="validation")
     assert stalled_groups(state, 1000.0, 0) == []
@@ -104,7 +106,7 @@ def test_progress_timeout_resumes_after_busy_period_ends(end_event: str, fields:
     assert stalled_groups(state, 1000.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
 
 
-def test_semi_sync_group_is_not_stalled_while_it_reports_local_steps() -> None:
+def test_semi_sync_group_is_stalled_only_after_its_local_step_reports_stop() -> None:
     state = with_manifest(training_state(), sync_every=100)
     for step in range(100):
         add_event(state, 111.0 + step, "progress", 1, titan_step=step)

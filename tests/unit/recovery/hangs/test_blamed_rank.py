@@ -124,7 +124,7 @@ def test_shape_mismatch_in_cross_replica_collective_blames_no_single_rank() -> N
     assert blame.message == "ranks 0-1 on w0 are in train.py:7"
 
 
-def test_stopped_rank_is_blamed_with_collective_that_it_missed() -> None:
+def test_suspended_rank_is_blamed_for_hang_and_message_names_missed_collective() -> None:
     blame = find_culprit([waiting_rank(0), RankSnapshot(rank=1, node="w1", trouble="is stopped", stack=[LOSS_FRAME])])
     assert blame is not None
     assert blame.message == "rank 1 on w1 is stopped and did not enter all_gather 812; it is in my_loss.py:40"
@@ -183,7 +183,7 @@ def test_no_single_rank_is_blamed_if_all_wait_for_another_replica_group() -> Non
     assert not blame.as_event().line
 
 
-def test_detect_hang_ignores_short_waits_and_waits_shared_by_all_ranks() -> None:
+def test_detect_hang_reports_only_long_wait_that_is_not_shared_by_all_ranks() -> None:
     ranks = [waiting_rank(0), RankSnapshot(rank=1, calls=collective_calls(811, is_open=False))]
     assert detect_hang(ranks, now=870.0, seconds=60.0) is None
     assert detect_hang(ranks, now=873.0, seconds=60.0) is not None
@@ -243,7 +243,7 @@ def nccl_rank(rank: int, behind: float, reads: float = 0.0) -> RankSnapshot:
     return RankSnapshot(rank=rank, node="w0", calls=calls)
 
 
-def test_nccl_rank_with_constant_lag_is_not_reported_as_slow() -> None:
+def test_nccl_rank_is_reported_as_slow_for_growing_lag_but_not_for_constant_lag() -> None:
     """The rank is late for every collective of a step, but the other ranks wait for it only once."""
     healthy = [nccl_rank(0, 0.0), nccl_rank(1, 0.01), nccl_rank(2, 0.0)]
     assert detect_slow_rank([*healthy, nccl_rank(3, 0.1)]) is None

@@ -101,7 +101,7 @@ def served_rank(folder: Path, pid: int, handler: type[Handler]) -> Iterator[Rank
         server.shutdown()
 
 
-def test_rank_with_old_torch_reports_stack_but_no_collectives_or_profile(
+def test_inspecting_rank_with_old_torch_yields_stack_but_no_collectives_or_profile(
     tmp_path: Path, sleeper: subprocess.Popen[bytes]
 ) -> None:
     with served_rank(tmp_path, sleeper.pid, OldHandler) as process:
@@ -169,7 +169,7 @@ def test_rank_missing_from_gloo_collective_is_blamed_despite_higher_nccl_count()
     assert blame.message == "rank 2 did not enter all_reduce 7"
 
 
-def test_stopped_rank_is_resumed_for_its_stack_only_on_request(tmp_path: Path) -> None:
+def test_inspect_ranks_resumes_suspended_rank_to_read_its_stack_only_on_request(tmp_path: Path) -> None:
     file = tmp_path / "stacks"
     code = (
         "import faulthandler, signal, time\n"

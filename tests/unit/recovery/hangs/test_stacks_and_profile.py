@@ -60,7 +60,7 @@ def test_request_stacks_reports_group_that_is_still_starting(run: RunDir, start_
     ]
 
 
-def test_request_stacks_reports_unresponsive_launcher(
+def test_request_stacks_lists_unresponsive_launcher_and_raises_if_none_responds(
     run: RunDir, start_launchers: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stacks_and_profile, "RESPONSE_TIMEOUT_SECONDS", 0.3)

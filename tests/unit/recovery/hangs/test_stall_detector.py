@@ -84,7 +84,7 @@ def watch(
 
 
 @pytest.mark.parametrize("timeout", [10, 120, 900, 3600])
-def test_stall_detector_restarts_hung_ranks_within_five_percent_after_timeout(timeout: float) -> None:
+def test_stall_detector_restarts_hung_ranks_at_most_five_percent_later_than_timeout(timeout: float) -> None:
     for hung_at in range(500, 620, 7):
         after_step = watch(timeout, last_step=hung_at)
         after_silent_work = watch(timeout, last_step=100, works_until=hung_at)
@@ -126,7 +126,7 @@ def test_stall_detector_does_not_count_suspension_as_idle_time() -> None:
 
 
 @pytest.mark.parametrize("timeout", [900, 0])
-def test_stall_detector_reports_stall_once_before_any_restart(timeout: float) -> None:
+def test_stall_detector_reports_stall_once_and_then_restarts_unless_timeout_is_zero(timeout: float) -> None:
     result = watch(timeout, last_step=100)
     (reported_at,) = result.reports
     assert 100 + HANG_TIMEOUT_SECONDS <= reported_at < 1000
@@ -147,7 +147,7 @@ def test_stall_detector_does_not_restart_while_one_rank_is_active(works: Callabl
     assert watch(120, works_until=math.inf, works=works).restart is None
 
 
-def test_bytes_written_reports_process_output_in_mib(tmp_path: Path) -> None:
+def test_bytes_written_counts_file_writes_of_live_process_and_is_zero_after_exit(tmp_path: Path) -> None:
     """The detector compares whole MiB, so occasional log lines and a hung rank's responses do not count as activity."""
     code = "import sys, time; open('file', 'wb').write(bytes(3 << 20)); print(flush=True); time.sleep(60)"
     with subprocess.Popen([sys.executable, "-c", code], cwd=tmp_path, stdout=subprocess.PIPE) as process:
