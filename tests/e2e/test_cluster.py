@@ -94,7 +94,9 @@ def test_single_rank_groups_keep_same_weights_and_killed_rank_is_reported(cluste
     eventually(lambda: final_state(sandbox, job, task=0), 60, "the cancelled task ends")
 
 
-def test_job_script_without_array_fails_with_submit_instructions(cluster: Workspace, sandbox: Sandbox) -> None:
+def test_torchft_job_script_submitted_without_array_fails_and_suggests_sbatch_array(
+    cluster: Workspace, sandbox: Sandbox
+) -> None:
     job = int(cluster.sh("sbatch", "--parsable", SCRIPT))
     eventually(lambda: final_state(sandbox, job), 90, "the task ends")
     assert final_state(sandbox, job) == "FAILED"

@@ -76,7 +76,9 @@ def test_unmodified_user_script_recovers_from_killed_stopped_and_hung_ranks(
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_leftovers_of_killed_ranks_do_not_block_next_attempt(workspace: Workspace, tmp_path: Path) -> None:
+def test_shared_memory_left_by_killed_spawned_ranks_does_not_block_next_attempt(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     """The script spawns its ranks without torchrun."""
     schedule_signal(tmp_path, 25, 1, signal.SIGKILL)
     command = ("--device=cpu", "--", "python", str(TRAINERS / "with_spawn.py"), str(tmp_path), "80")
@@ -150,7 +152,9 @@ for step in range(1, 5000):
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_cancel_makes_all_ranks_save_after_same_step(submit_torchrun: Callable[..., Terminal], tmp_path: Path) -> None:
+def test_cancel_makes_all_ranks_of_user_command_save_after_same_step(
+    submit_torchrun: Callable[..., Terminal], tmp_path: Path
+) -> None:
     script = tmp_path / "train.py"
     script.write_text(SAVE_ON_REQUEST_SCRIPT)
     terminal = submit_torchrun(str(script), str(tmp_path))

@@ -41,7 +41,7 @@ def is_cleaned_up(demo: subprocess.Popen[str]) -> bool:
 
 
 @pytest.mark.timeout(600)
-def test_demo_weights_are_identical_after_node_loss(workspace: Workspace) -> None:
+def test_demo_run_with_node_loss_ends_with_same_weights_as_undisturbed_run(workspace: Workspace) -> None:
     with start_demo(workspace, "--cluster=slurm") as demo:
         output, _ = demo.communicate(timeout=570)
     assert demo.returncode == 0, output

@@ -77,7 +77,7 @@ def test_latest_save_finds_checkpoint_kept_by_released_version(old_workspace: Wo
 
 @pytest.mark.release  # The resume test already reads this checkpoint, and the trainer's tests cover the export.
 @pytest.mark.parametrize("format_name", NEXT_LOSSES)
-def test_checkpoint_of_released_version_is_exported(format_name: str, old_workspace: Workspace) -> None:
+def test_export_command_accepts_checkpoint_of_released_version(format_name: str, old_workspace: Workspace) -> None:
     (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]
     old_workspace.launcher("export", run)
     assert (old_workspace.outputs.torchft / run / "export" / "step-20" / "config.json").is_file()

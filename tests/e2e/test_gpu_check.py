@@ -29,7 +29,9 @@ def project(cluster: Workspace, tmp_path: Path) -> Workspace:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("where", ["slurm", "local"])
-def test_gpu_check_uses_profile_and_resource_limits_of_training(project: Workspace, where: str) -> None:
+def test_gpu_check_runs_node_check_with_profile_variables_and_raised_open_file_limit(
+    project: Workspace, where: str
+) -> None:
     script = project.root / "slurm" / "node-check.sh"
     script.write_text(
         '#!/bin/bash\necho "$NCCL_IB_HCA $(ulimit -Sn) $(ulimit -Hn) ${SLURM_JOB_ID:+job}" >seen\nexit 1\n'

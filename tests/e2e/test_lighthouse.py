@@ -74,7 +74,7 @@ def test_lighthouse_up_status_and_down_manage_a_detached_server(
     assert "no lighthouse is up" in workspace.launcher("lighthouse", "down", *address_options)
 
 
-def test_only_one_of_two_concurrent_lighthouses_survives(
+def test_one_of_two_concurrent_lighthouses_wins_port_and_exits_when_superseded(
     workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
 ) -> None:
     both = [subprocess.Popen([*LIGHTHOUSE_UP, "--port", port], cwd=workspace.root, env=workspace.env) for _ in range(2)]
@@ -217,7 +217,7 @@ def claim_lighthouse(folder: LighthouseDir, array_job_id: int, **manifest_fields
     folder._create_record("claim", array_job_id, {"run": array_job_id, "method": "hsdp"})
 
 
-def test_lighthouse_rejects_client_without_secret_while_its_run_has_one(
+def test_lighthouse_rejects_client_without_secret_only_while_its_run_has_one(
     workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
 ) -> None:
     """This also applies to clients on the same host. A lighthouse that serves no run with a secret accepts torchft's

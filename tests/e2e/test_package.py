@@ -74,7 +74,7 @@ def test_locked_packages_satisfy_wheel_requirements(environment: Path) -> None:
     assert result.returncode == 0, result.stdout
 
 
-def test_init_docs_provides_page_named_in_error_message(environment: Path, tmp_path: Path) -> None:
+def test_init_docs_command_copies_manual_page_that_submit_error_refers_to(environment: Path, tmp_path: Path) -> None:
     launcher = environment / "bin" / "launcher"
     submit = [launcher, "submit", "--recipe", "no-function", "--dry-run"]
     output = subprocess.run(submit, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False).stderr

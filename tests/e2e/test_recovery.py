@@ -115,7 +115,7 @@ def test_submitted_run_keeps_special_characters_in_arguments_and_exposes_no_secr
             assert not path.is_file() or SECRET.encode() not in path.read_bytes(), path
 
 
-def test_node_that_fails_node_check_is_excluded(live_run: LiveRun) -> None:
+def test_group_is_requeued_away_from_node_that_fails_node_check_script(live_run: LiveRun) -> None:
     events = read_events(live_run.run.events(1).read_bytes())
     unhealthy_host, host = [event.get("host") for event in events if event.kind == "launch"][:2]
     assert host != unhealthy_host
@@ -222,7 +222,7 @@ def test_group_restarts_on_another_node_after_node_loss(live_run: LiveRun, sandb
     assert live_run.state.groups[1].host != node
 
 
-def test_node_with_corrupt_gradients_is_detected_and_vacated(live_run: LiveRun) -> None:
+def test_group_that_computes_wrong_gradients_moves_off_its_node_as_unfit(live_run: LiveRun) -> None:
     live_run.wait_for_full_quorum()
     node = live_run.state.groups[2].host
     incident = live_run.recover_from(lambda: live_run.rank(2).send_signal(WRONG_GRADIENTS), replica=2)

@@ -31,7 +31,9 @@ def first_steps(tmp_path: Path) -> list[int]:
 
 
 @pytest.mark.timeout(300)
-def test_checkpoint_survives_kill_during_overwrite(workspace: Workspace, tmp_path: Path) -> None:
+def test_command_killed_while_overwriting_checkpoint_resumes_from_previous_save(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     terminal = submit_command(workspace, tmp_path, f"{SCRIPT} {tmp_path}/out kill")
     assert terminal.process.wait(200) == 0, terminal.text
     assert first_steps(tmp_path) == [1, 6]
@@ -47,7 +49,9 @@ def test_command_restarts_after_crash_that_shell_pipeline_hides(workspace: Works
 
 
 @pytest.mark.timeout(300)
-def test_checkpoint_saved_on_cancel_is_kept_unchanged(workspace: Workspace, tmp_path: Path) -> None:
+def test_launcher_does_not_alter_checkpoint_that_user_script_saves_on_cancel(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     terminal = submit_command(workspace, tmp_path, f"{SCRIPT} {tmp_path}/out")
     eventually(lambda: (tmp_path / "out/last.pt").exists(), 100, "last.pt is saved")
     workspace.launcher("cancel", terminal.run().name)

@@ -52,7 +52,9 @@ def train(workspace: Workspace, log: Path, *options: str) -> str:
     return terminal.text + terminal.run().log(0, "out").read_text()
 
 
-def test_a_kill_during_a_skipped_step_does_not_change_the_weights(workspace: Workspace, tmp_path: Path) -> None:
+def test_group_killed_during_skipped_step_recovers_and_weights_match_undisturbed_run(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     undisturbed = train(workspace, tmp_path / "one", "--replicas=1")
     killed = train(workspace, tmp_path / "two", "--replicas=2")
 

@@ -80,7 +80,7 @@ def test_the_monitor_follows_torchtitans_step_after_a_resume(titan_shell: Worksp
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_torchtitan_without_fsdp_in_shell_script_fails_before_groups_train_separately(
+def test_torchtitan_without_fsdp_in_shell_script_fails_because_groups_would_train_separately(
     titan_shell: Workspace, tmp_path: Path
 ) -> None:
     command = " ".join(titan_command(tmp_path, 1, "--training.steps=50"))
@@ -95,7 +95,7 @@ def test_torchtitan_without_fsdp_in_shell_script_fails_before_groups_train_separ
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("script", ["with_transformers.py", "with_lightning.py"])
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
-def test_transformers_and_lightning_resume_from_checkpoint(
+def test_transformers_and_lightning_scripts_resume_after_rank_is_killed_or_stopped(
     workspace: Workspace, tmp_path: Path, torchrun: Path, script: str, signal_number: int
 ) -> None:
     """Both scripts save every 50 steps."""

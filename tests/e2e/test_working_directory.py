@@ -72,7 +72,7 @@ def test_job_script_entry_point_ignores_modules_in_working_directory(shell: Work
     assert imported_modules(shell.root) == []
 
 
-def test_cli_and_child_processes_import_only_launcher_package_from_users_own_clone(clone: Workspace) -> None:
+def test_cli_in_users_own_clone_imports_its_launcher_package_but_no_other_module(clone: Workspace) -> None:
     plant_modules(clone.root, *STANDARD_MODULES, *DEPENDENCIES)
 
     assert clone.sh(LAUNCHER, "--version").strip() == "of-the-clone"

@@ -20,7 +20,7 @@ from tests.gpu import nvml
 from tests.support.short_training import CONFIG
 
 
-def test_groups_need_the_same_gpu_model_only_in_deterministic_mode() -> None:
+def test_gpu_signature_is_model_name_if_gradients_are_compared_and_otherwise_sm_count() -> None:
     load_torchtitan()
     from launcher.train.membership import gpu_signature
 
@@ -44,7 +44,7 @@ def test_debug_thread_uses_gpu_of_its_rank(monkeypatch: pytest.MonkeyPatch) -> N
         assert thread.submit(torch.accelerator.current_device_index).result() == 1
 
 
-def test_doctor_counts_gpus_and_checks_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_probe_counts_gpus_and_reports_missing_gcc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CC", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
     settings = Settings(config=CONFIG, device="cuda", outputs=tmp_path, flags=["--compile.enable"])

@@ -116,7 +116,7 @@ def test_healed_state_is_intact_when_received_on_side_stream() -> None:
     assert [bool(actual.equal(expected)) for actual, expected in zip(received, state, strict=True)] == [True, True]
 
 
-def test_a_heal_in_place_waits_for_earlier_kernels() -> None:
+def test_in_place_heal_waits_for_queued_kernels_that_write_its_destination() -> None:
     from launcher.train.healing import HealTransport
 
     timeout = timedelta(seconds=10)

@@ -31,6 +31,6 @@ def test_late_group_drops_out_without_a_transport_fallback(gpus: dict[str, str],
 
 @pytest.mark.gpu
 @pytest.mark.timeout(900)
-def test_gpu_counts_as_waiting_for_peers_only_while_gradients_are_in_transfer(gpus: dict[str, str]) -> None:
+def test_drop_out_check_sees_gpu_waiting_for_peers_only_during_gradient_transfer(gpus: dict[str, str]) -> None:
     output = subprocess.check_output([sys.executable, "-m", "tests.gpu.waiting"], cwd=REPOSITORY, env=gpus, text=True)
     assert json.loads(output.splitlines()[-1]) == {"computing": False, "transferring": True, "idle": False}

@@ -34,7 +34,9 @@ def hashes_by_scenario(gpus: dict[str, str], tmp_path_factory: pytest.TempPathFa
 @pytest.mark.gpu
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_weights_on_asynchronous_simulated_gpu_match_those_on_eager_one(hashes_by_scenario: Any, name: str) -> None:
+def test_training_gives_same_weights_on_asynchronous_and_synchronous_simulated_gpus(
+    hashes_by_scenario: Any, name: str
+) -> None:
     weights = hashes_by_scenario[name]
     assert all(len(hashes) == 1 for hashes in weights.values()), "the replica groups differ"
     assert len(weights) == STEPS * SCENARIOS[name].ranks

@@ -319,7 +319,7 @@ def test_gpu_check_treats_step_results_within_one_percent_as_matching() -> None:
     assert not model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.0, 1.1)])
 
 
-def test_gpu_check_counts_zero_processes_if_nvml_cannot_list_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_check_counts_processes_per_gpu_and_zero_if_nvml_cannot_list_them(monkeypatch: pytest.MonkeyPatch) -> None:
     def list_processes(gpu: str) -> list[str]:
         if gpu == "MIG-1":
             raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_SUPPORTED)

@@ -159,7 +159,7 @@ def test_unreachable_wandb_server_does_not_block_logging_and_data_stays_on_disk(
 
 
 @pytest.mark.usefixtures("unreachable_server")
-def test_monitor_retries_connection_to_wandb(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_run_retries_connection_to_unreachable_server(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, a long run would send no alerts after one failed connection."""
     monkeypatch.setattr("launcher.wandb_run.RECONNECT_BACKOFF_SECONDS", 0.0)
     original = WandbRun._reconnect

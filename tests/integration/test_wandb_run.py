@@ -113,7 +113,7 @@ def received_steps(server: WandbServer) -> list[int]:
         (401, "", "check WANDB_API_KEY"),  # For a new run, the client's error lacks the status.
     ],
 )
-def test_wandb_rejection_is_reported_with_its_cause(
+def test_wandb_http_401_403_and_404_are_reported_with_cause_and_without_api_key(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch, status: int, resume: str, hint: str
 ) -> None:
     if not resume:
@@ -213,7 +213,7 @@ def test_unsent_wandb_alert_does_not_block_exit(
     assert received_steps(server) == [*range(1, 61)]
 
 
-def test_wandb_logs_repeated_steps_once(server: WandbServer, run: RunDir) -> None:
+def test_resumed_wandb_run_does_not_log_repeated_steps_again(server: WandbServer, run: RunDir) -> None:
     messages: list[str] = []
     for first, last in (1, 5), (3, 7):
         rank = WandbRun(messages.append, str(run.path))
@@ -236,7 +236,7 @@ def test_wandb_stop_button_cancels_run(server: WandbServer, run: RunDir) -> None
     assert watcher.state.cancelled
 
 
-def test_wandb_init_hook_works_in_environment_of_torchft_script(
+def test_wandb_init_hook_in_torchft_script_cancels_run_on_wandb_stop_request(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     context = TaskContext(Settings.from_task_env({}), run, run.manifest(), 0, ("worker-0",), "50_0", Slurm())

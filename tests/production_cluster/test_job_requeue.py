@@ -38,7 +38,7 @@ def test_launcher_run_moves_job_off_faulty_node_in_about_a_minute(start_cluster:
     [("--reservation=team", "0", ""), ("--nodelist=worker-0", "", ""), ("--reservation=team", "[0-1]", "worker-0")],
     ids=["full reservation", "node list", "reservation with a spare"],
 )
-def test_requeued_job_never_excludes_only_node_that_it_may_use(
+def test_requeued_job_excludes_faulty_node_only_if_it_may_use_another(
     start_cluster: StartCluster, option: str, reserved: str, excluded: str
 ) -> None:
     cluster = start_cluster(nodes=3, accounting=False)

@@ -65,7 +65,7 @@ def test_example_torchft_recipe_has_settings_required_for_recovery(
     assert not recipe.fault_tolerance.use_async_quorum
 
 
-def test_torch_has_no_legacy_nccl_backend(titan: object) -> None:
+def test_torch_of_recipe_environment_has_no_legacy_nccl_backend(titan: object) -> None:
     """``TORCH_DIST_USE_NCCL2=0`` has no effect on this torch, which is why configs/recipe.toml defaults to gloo."""
     import torch.distributed as dist
 

@@ -100,7 +100,7 @@ def test_export_error_names_unsupported_model_family(titan: Any, tmp_path: Path)
         titan.convert_to_hf(config, tmp_path)
 
 
-def test_export_lists_every_torchtitan_model_with_state_dict_adapter(titan: Any) -> None:
+def test_export_families_table_covers_exactly_torchtitan_models_with_state_dict_adapter(titan: Any) -> None:
     """If torchtitan adds an adapter, its model may become exportable."""
     from torchtitan import models
 

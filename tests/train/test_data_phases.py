@@ -41,7 +41,7 @@ def workspace(one_rank: None, trainer: Make, tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.usefixtures("workspace")
-def test_chain_of_resumes_matches_uninterrupted_run(tmp_path: Path) -> None:
+def test_chain_of_resumes_with_moved_checkpoints_and_datasets_matches_uninterrupted_run(tmp_path: Path) -> None:
     rng = random.Random(0)
     flags = ("--checkpoint.enable", "--lr_scheduler.total_steps=12", "--training.dataset=a=1,b=2")
     uninterrupted = submit(*flags, "--training.steps=12")

@@ -16,7 +16,7 @@ VARIABLE = "TORCH_NCCL_DUMP_ON_TIMEOUT"
 
 
 @pytest.mark.parametrize(("has_workaround", "expected"), [(True, "0"), (False, "1")])
-def test_default_process_group_is_created_without_flight_recorder_dumps(
+def test_init_parallel_dims_keeps_flight_recorder_dumps_off_although_torchtitan_enables_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_workaround: bool, expected: str
 ) -> None:
     """If the case without the workaround fails, `preserve_dump_settings` is no longer needed."""

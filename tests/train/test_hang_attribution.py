@@ -121,7 +121,7 @@ def test_find_culprit_names_hung_rank_after_others_time_out(tmp_path: Path) -> N
     assert culprit.message == "rank 3 on w0 is in my_train.py:7"
 
 
-def test_find_culprit_ignores_ranks_aborted_by_nccl_watchdog(tmp_path: Path) -> None:
+def test_find_culprit_blames_hung_rank_not_those_aborted_by_nccl_watchdog(tmp_path: Path) -> None:
     """With gloo, the waiting ranks would raise an exception instead."""
     script = """\
     import os, pathlib, time

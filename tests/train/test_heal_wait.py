@@ -119,7 +119,9 @@ def pause_between_bytes(monkeypatch: pytest.MonkeyPatch, pause: Callable[[], obj
     monkeypatch.setattr(healing, "send_patiently", send)
 
 
-def test_heal_outlasts_the_timeout_while_bytes_arrive(groups: list[Group], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_heal_succeeds_beyond_timeout_as_long_as_bytes_arrive(
+    groups: list[Group], monkeypatch: pytest.MonkeyPatch
+) -> None:
     pause_between_bytes(monkeypatch, lambda: time.sleep(1.5 * TIMEOUT.total_seconds() / STATE_BYTES))
     assert join_all(groups) == [[1, 0, 0, 9, -9]] * 2
     assert groups[1].weights.equal(groups[0].weights)

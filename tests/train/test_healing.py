@@ -79,7 +79,7 @@ def test_heal_transport_advertises_given_address(make_transport: Callable[..., H
     assert make_transport("10.1.2.3").metadata().startswith(f"{SCHEME}10.1.2.3:")
 
 
-def test_heal_transport_reports_disabled_ipv6(
+def test_heal_transport_exits_with_advice_if_ipv6_is_disabled(
     make_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(healing, "has_ipv6", lambda: False)
@@ -215,7 +215,7 @@ def test_heal_receiver_gives_up_after_offer_is_withdrawn(
         receive(receiver, sender, 5)
 
 
-def test_truncated_heal_is_rejected(
+def test_heal_receiver_fails_if_offer_is_withdrawn_mid_transfer(
     sender: HealTransport, receiver: HealTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     withdraw_offer_mid_transfer(sender, monkeypatch)
@@ -393,7 +393,7 @@ def make_local_transport() -> Iterator[Callable[..., HealTransport]]:
 @pytest.mark.parametrize(
     "own", [[torch.zeros(3, 4).t()], [torch.zeros(12)], [torch.zeros(4, 3, dtype=torch.int32)], [torch.zeros(4, 3)] * 2]
 )
-def test_heal_does_not_overwrite_tensors_with_different_layout(
+def test_heal_receives_into_new_tensors_if_existing_ones_have_different_layout(
     make_local_transport: Callable[..., HealTransport], own: list[torch.Tensor]
 ) -> None:
     sender, receiver = make_local_transport(), make_local_transport(disposable_state=lambda: own)

@@ -11,7 +11,7 @@ from launcher.train.llama import TORCHTITAN_SIZE_NAMES, with_sizes
 pytestmark = pytest.mark.torch
 
 
-def test_zero_model_dim_is_rejected_before_hidden_size_is_derived() -> None:
+def test_with_sizes_rejects_model_dim_of_zero() -> None:
     arguments = SimpleNamespace(dim=64, n_layers=2, n_heads=4, n_kv_heads=None, rope_scaling_args=None)
     sizes = SimpleNamespace(**{**dict.fromkeys(TORCHTITAN_SIZE_NAMES), "dim": 0}, hidden_dim=128, tied_embeddings=False)
     with pytest.raises(ValueError, match="dim must be greater than 0"):

@@ -141,7 +141,9 @@ def test_leaving_group_counts_as_last_only_if_all_groups_vote_to_leave(
     assert (membership.decide_departure() is Departure.LEAVES_LAST) is all_leave
 
 
-def test_state_is_saved_if_run_is_cancelled_after_failed_step(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_leaves_as_last_after_failed_step_only_if_run_is_cancelled_and_it_has_trained(
+    trainer: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without a quorum, the groups cannot agree on which of them saves."""
     from launcher.train.membership import Departure
     from launcher.train.step_messages import StepRequests
@@ -160,7 +162,7 @@ def test_state_is_saved_if_run_is_cancelled_after_failed_step(trainer: Make, mon
     assert membership.decide_departure() is Departure.LEAVES, "a group that has not trained has nothing to save"
 
 
-def test_leaving_group_without_quorum_saves_its_state(trainer: Make) -> None:
+def test_group_without_quorum_leaves_as_last_only_if_it_has_trained(trainer: Make) -> None:
     """The lighthouse is down, and a step has failed."""
     from launcher.train.membership import Departure
     from launcher.train.quorum import NoQuorumError

@@ -148,7 +148,7 @@ def test_host_memory_estimate_includes_partial_sums(monkeypatch: pytest.MonkeyPa
     assert 4 * len(allocations) == needed(64, 1) - needed(8, 1)
 
 
-def test_node_with_too_little_host_memory_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_exits_with_advice_if_node_has_too_little_host_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     from launcher.train import memory
 
     monkeypatch.setattr(memory, "host_memory_limit", lambda: 64 * GIB)

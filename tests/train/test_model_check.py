@@ -54,7 +54,7 @@ def test_model_check_accepts_valid_configurations(check_on_8_ranks: Callable[...
     assert check_on_8_ranks(*flags)["problems"] == []
 
 
-def test_model_check_estimates_throughput(check_on_8_ranks: Callable[..., Any]) -> None:
+def test_model_check_estimates_throughput_for_h100_but_not_without_gpu(check_on_8_ranks: Callable[..., Any]) -> None:
     assert 5000 < check_on_8_ranks()["speed"] < 7000, "expected the throughput of Llama 3.1 8B on an H100"
     assert check_on_8_ranks(gpu="")["speed"] == 0
 
@@ -151,7 +151,7 @@ def test_model_check_rejects_gpu_only_features_on_cpu(check_on_8_ranks: Callable
         ),
     ],
 )
-def test_bundled_configs_match_published_models(
+def test_bundled_llama_configs_match_published_sizes_and_model_check_detects_mismatch(
     check_on_8_ranks: Callable[..., Any], tmp_path: Path, config: str, change: dict[str, Any]
 ) -> None:
     write_model(tmp_path, {**LLAMA_1B_CONFIG, **change})
@@ -162,7 +162,9 @@ def test_bundled_configs_match_published_models(
     assert "set these values under [model.sizes]: n_layers = " in problem
 
 
-def test_model_check_reports_whether_custom_import_loaded(check_on_8_ranks: Callable[..., dict[str, Any]]) -> None:
+def test_model_check_reports_not_loaded_for_missing_custom_import_but_not_for_unknown_flavor(
+    check_on_8_ranks: Callable[..., dict[str, Any]],
+) -> None:
     assert not check_on_8_ranks("--experimental.custom_import=only_on_nodes")["is_loaded"]
     assert check_on_8_ranks("--model.flavor=9B")["is_loaded"]
 

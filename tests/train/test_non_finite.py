@@ -98,7 +98,7 @@ def test_diverged_run_saves_last_good_step_and_keeps_older_checkpoints(poisoned:
     assert recorded(tmp_path, "weights", "hash", "resumed") == {4: recorded(tmp_path, "weights", "hash", "skipping")[4]}
 
 
-def test_non_finite_weights_are_not_saved(trainer: Make, tmp_path: Path) -> None:
+def test_diverged_run_saves_no_checkpoint_if_its_weights_are_non_finite(trainer: Make, tmp_path: Path) -> None:
     instance = trainer("--checkpoint.enable")
     weight = next(instance._model.parameters()).detach()
     instance._model.optimizer.optimizers[0].register_step_post_hook(lambda *_: weight.fill_(float("nan")))

@@ -183,14 +183,16 @@ def test_load_hf_weights_ignores_rotary_frequencies(tmp_path: Path) -> None:
     [([1, 7], [1, 7]), (7, [7, 1]), (1, 1), (None, 1)],
     ids=["chat", "turn", "base", "none"],
 )
-def test_export_keeps_published_stop_tokens(tmp_path: Path, published_stops: Any, expected: Any) -> None:
+def test_export_combines_published_stop_tokens_with_training_eos_token(
+    tmp_path: Path, published_stops: Any, expected: Any
+) -> None:
     from launcher.train.export import eos_token_ids
 
     (tmp_path / "config.json").write_text(json.dumps({"eos_token_id": published_stops}))
     assert eos_token_ids(ExportDefaults.from_model(tmp_path).eos_token_ids, 1) == expected
 
 
-def test_export_copies_all_tokenizer_files(tmp_path: Path) -> None:
+def test_export_copies_all_tokenizer_files_and_disables_bpe_dropout(tmp_path: Path) -> None:
     """transformers saves the chat template in a separate file, and Ollama reads the legacy files if they exist."""
     from launcher.train.export import copy_tokenizer
 
@@ -240,7 +242,9 @@ def test_tokenizer_supports_same_token_for_bos_and_eos(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_workaround", [True, False])
-def test_embeddings_stay_tied_after_sharding(trainer: Make, has_workaround: bool) -> None:
+def test_embeddings_stay_tied_after_sharding_only_with_keep_embeddings_tied(
+    trainer: Make, has_workaround: bool
+) -> None:
     """torchtitan unties the output layer. Once it stops doing that, `keep_embeddings_tied` can be removed."""
     import torch
     import torch.distributed as dist

@@ -118,7 +118,9 @@ def test_commit_fails_while_state_is_being_sent_to_joiner(monkeypatch: pytest.Mo
     assert not manager.should_commit()
 
 
-def test_lighthouse_watcher_detects_waiting_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lighthouse_watcher_reports_waiting_group_only_while_enabled_and_lighthouse_is_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(quorum, "STATUS_TIMEOUT_SECONDS", 1.0)
     monkeypatch.setattr(quorum, "POLL_INTERVAL_SECONDS", 0.1)
     native = load_native_module()

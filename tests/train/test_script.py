@@ -131,7 +131,7 @@ class Group:
         return list(map(json.loads, self.events_file.read_text().splitlines()))
 
 
-def test_forked_child_of_script_is_terminated_by_sigterm(tmp_path: Path) -> None:
+def test_sigterm_terminates_forked_child_of_script_but_not_rank_itself(tmp_path: Path) -> None:
     """A pool stops its workers with SIGTERM. Only the rank itself treats that signal as a request to leave."""
     script = """if True:
         import multiprocessing, signal, time
@@ -149,7 +149,9 @@ def test_forked_child_of_script_is_terminated_by_sigterm(tmp_path: Path) -> None
     assert "leave" not in [event["kind"] for event in group.events()]
 
 
-def test_script_records_same_events_as_built_in_trainer(lighthouse_address: str, tmp_path: Path) -> None:
+def test_torchft_script_records_start_ready_quorum_commit_and_end_events(
+    lighthouse_address: str, tmp_path: Path
+) -> None:
     group = Group(tmp_path, TRAINING, TORCHFT_LIGHTHOUSE=lighthouse_address, TFT_MIN_STEP_SECONDS="0.3")
 
     result = group.run()

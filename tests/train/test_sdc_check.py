@@ -65,7 +65,7 @@ def test_sdc_check_runs_at_interval_and_in_new_quorum(sdc_check: Any) -> None:
     assert manager.error is None
 
 
-def test_sdc_check_fails_step_and_exits_outvoted_group(sdc_check: Any) -> None:
+def test_sdc_mismatch_fails_step_in_majority_groups_and_exits_outvoted_group(sdc_check: Any) -> None:
     from launcher.train.injected_faults import WRONG_GRADIENTS
     from launcher.train.quorum import StepFailedError
 
@@ -119,7 +119,7 @@ def test_sdc_check_is_retried_after_connection_error(sdc_check: Any) -> None:
     assert manager.comparisons == 1, "the comparison should be retried"
 
 
-def test_sdc_check_on_gpu_requires_deterministic_kernels(sdc_check: Any) -> None:
+def test_sdc_check_on_gpu_is_enabled_only_in_deterministic_mode(sdc_check: Any) -> None:
     import torch
 
     from launcher.train.sdc_check import SdcCheck

@@ -144,7 +144,7 @@ class TestSyncs:
         weights = synchronizer_for(method).global_weight_tensors()
         assert [id(weight) for weight in weights] == [id(weight) for weight in method._model.parameters()]
 
-    def test_global_weights_of_diloco_are_independent_of_local_weights(self) -> None:
+    def test_diloco_global_weights_match_across_groups_whose_local_weights_differ(self) -> None:
         """Local weights differ in the fragment that was not synced and, with alpha, also in the synced fragment."""
         import torch
 
@@ -285,7 +285,7 @@ class TestTrainer:
         assert [step for step, _ in take_events(tmp_path)["metrics"]] == [1, 2, 3, 4, 3, 4]
         assert (tmp_path / "run" / "checkpoint" / "step-4").is_dir()
 
-    def test_infinite_gradient_in_semi_sync_fails_only_its_group(self, group: Make) -> None:
+    def test_infinite_gradient_in_local_sgd_exits_group_with_not_finite_cause(self, group: Make) -> None:
         """The other groups are unaffected, so this group can restart with their weights."""
         import torch
 
@@ -475,7 +475,7 @@ class TestJoinTimeout:
                 thread.join(20)
             return members["a"]
 
-    def test_lighthouse_excludes_slow_group_if_waiting_joiner_used_up_join_timeout(self) -> None:
+    def test_lighthouse_with_waiting_joiner_excludes_slow_group_only_if_join_timeout_is_short(self) -> None:
         with ThreadPoolExecutor() as pool:
             short, long = pool.map(self.quorum, (2000, 60_000))
         assert short == ["a", "b", "new"], "the slow group is excluded, although it is less than 2 s behind the others"

@@ -56,7 +56,7 @@ class TestDevice:
         assert gpu == 3
         assert str(path).endswith("/x.json")
 
-    def test_missing_gpu_does_not_fall_back_to_cpu(self) -> None:
+    def test_rank_without_gpu_exits_and_suggests_cpu_device_instead_of_falling_back(self) -> None:
         if torch.cuda.is_available():
             pytest.skip("this machine has a GPU")
         with pytest.raises(SystemExit, match="TFT_DEVICE=cpu"):
@@ -75,7 +75,7 @@ class TestDevice:
             (CUDA_13, (13, 0), True),
         ],
     )
-    def test_gpu_unsupported_by_torch_build_is_rejected(
+    def test_rank_exits_only_if_torch_build_does_not_support_its_gpu(
         self, built_for: str, capability: tuple[int, int], is_supported: bool, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(torch.cuda, "get_arch_list", built_for.split)
@@ -89,7 +89,7 @@ class TestDevice:
             require_supported_gpu(3)
 
     @pytest.mark.parametrize(("driver", "is_supported"), [(12020, False), (13000, True), (13010, True)])
-    def test_driver_too_old_for_torch_is_rejected(
+    def test_rank_exits_if_nvidia_driver_is_too_old_for_torch(
         self, driver: int, is_supported: bool, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
@@ -116,7 +116,7 @@ class TestDevice:
         assert torch.compile is original
 
 
-def test_rank_survives_log_on_full_disk(tmp_path: Path) -> None:
+def test_rank_exits_successfully_although_its_stdout_is_on_full_disk(tmp_path: Path) -> None:
     (tmp_path / "prints.py").write_text("def main():\n    print('the last step is done', flush=True)\n")
     program = "from launcher.train import rank; rank.run('prints', [])"
     single_rank = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}

@@ -133,7 +133,7 @@ def test_checkpoint_download_restores_all_files_and_retry_skips_existing_ones(
         shutil.rmtree(target)
 
 
-def test_upload_replaces_earlier_save_of_same_step(bucket: Bucket, run: RunDir) -> None:
+def test_upload_deletes_earlier_save_of_same_step_before_writing_new_shards(bucket: Bucket, run: RunDir) -> None:
     """All replica groups were lost, the latest checkpoint was corrupt, and the run has trained that step again."""
     storage = RemoteFolder(ADDRESS)
     transfer.upload_checkpoint(save(run, 5, b"one"), storage, "checkpoint/step-5", lambda count: None)
@@ -260,7 +260,7 @@ def test_latest_complete_checkpoint_is_found_in_google_cloud_storage(monkeypatch
     server.shutdown()
 
 
-def test_storage_access_probe_is_repeatable_on_bucket_without_delete_permission() -> None:
+def test_storage_access_probe_tolerates_denied_delete_but_not_denied_write() -> None:
     """Google's buckets behave this way under a retention policy, and for users who may not delete."""
     objects: dict[str, bytes] = {}
 
@@ -279,7 +279,7 @@ def test_storage_access_probe_is_repeatable_on_bucket_without_delete_permission(
         access.probe_access(fake_storage, print)  # type: ignore[arg-type]
 
 
-def test_azure_file_version_ignores_access_time() -> None:
+def test_azure_file_version_changes_with_etag_but_not_with_access_time() -> None:
     info = {"name": "a", "etag": "1", "last_accessed_on": 1}
     azure = RemoteFolder("memory://lake")
     azure._fs = SimpleNamespace(info=lambda path: info)
@@ -306,7 +306,7 @@ def test_hanging_checkpoint_upload_times_out(bucket: Bucket, run: RunDir, monkey
     assert messages == ["could not upload step 5: no response for 0.3 s"]
 
 
-def test_upload_reloads_credentials_after_token_expires(
+def test_upload_fails_on_expired_token_and_next_try_uses_credentials_file(
     bucket: Bucket, run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Single sign-on issues keys for a few hours. The renewed keys are in the AWS credentials file."""
@@ -353,7 +353,9 @@ def test_two_concurrent_upload_supervisors_upload_every_checkpoint(run: RunDir, 
     assert checkpoint_problem(tmp_path / "archive/tft-50/checkpoint/step-5") == ""
 
 
-def test_download_run_skips_incomplete_upload(bucket: Bucket, run: RunDir, tmp_path: Path) -> None:
+def test_download_run_requires_manifest_and_takes_latest_completely_uploaded_checkpoint(
+    bucket: Bucket, run: RunDir, tmp_path: Path
+) -> None:
     for step in 5, 10:
         transfer.upload_checkpoint(
             save(run, step), RemoteFolder(ADDRESS), f"checkpoint/step-{step}", lambda count: None
@@ -387,7 +389,9 @@ def test_storage_error_message_redacts_secrets(monkeypatch: pytest.MonkeyPatch) 
     assert format_storage_error(error) == "GET /lake?X-Amz-Signature=…&x=1 by …: refused"
 
 
-def test_failed_upload_of_config_file_is_retried(bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_next_uploader_sends_config_file_whose_upload_failed(
+    bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run.config.write_text("[training]\n")
     save(run, 5)
     write = RemoteFolder.write

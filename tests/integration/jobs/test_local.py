@@ -61,7 +61,7 @@ def states(run: RunDir) -> set[str]:
     return {job.state for job in Slurm(FakeRun()).tasks(run)}
 
 
-def test_local_groups_restart_after_kill_or_requeue_exit_code(run: RunDir) -> None:
+def test_local_groups_restart_after_kill_or_requeue_exit_code_but_not_after_other_exits(run: RunDir) -> None:
     again = '[ -e "$ONCE" ] && echo again && exit 0; touch "$ONCE"; '
     record_event(run.events(1), LaunchEvent(nodes=["here"]), replica=1, attempt=1)
     supervisor = start(run, "echo here", again + "kill -9 $$", again + "exit 75", "exit 3; echo no")
@@ -77,7 +77,9 @@ def test_local_groups_restart_after_kill_or_requeue_exit_code(run: RunDir) -> No
     assert states(run) == {"COMPLETED"}
 
 
-def test_repeatedly_killed_local_launcher_is_given_up(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_supervisor_gives_up_on_killed_launcher_after_max_requeues(
+    run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(local, "POLL_INTERVAL_SECONDS", 0.01)
     record_event(run.events(0), LaunchEvent(nodes=["here"]), replica=0, attempt=1)
     start(run, "kill -9 $$").join()

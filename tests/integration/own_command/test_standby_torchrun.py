@@ -18,7 +18,7 @@ from launcher.train.hooks.hook_config import HOOKS_VARIABLE
 pytestmark = pytest.mark.torch
 
 
-def test_standby_torchrun_starts_ranks_with_new_environment_and_resume_flags(tmp_path: Path) -> None:
+def test_standby_torchrun_takes_new_environment_and_resume_flags_but_exits_if_command_changed(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("import os, sys; print(sys.argv[1:], os.environ['TRY'])")
     argv = [f"{os.path.dirname(sys.executable)}/torchrun", "--nproc-per-node=2", f"{tmp_path}/train.py", "--lr=1"]
     spec = SimpleNamespace(flags=argv, folder=str(tmp_path), node=0, resume_flags=[])

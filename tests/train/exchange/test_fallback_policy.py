@@ -107,7 +107,7 @@ def test_transport_fallback_keeps_invariants_in_random_histories(monkeypatch: py
     assert set(run.negotiate()) == {corrupt + 1}, "only corruption is permanent"
 
 
-def test_failing_transport_is_retried_with_growing_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_always_failing_transport_is_tried_only_10_to_16_times_in_a_week(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Run(2, monkeypatch)
     failures = 0
     for _ in range(7 * 24 * 6):  # A week, in ticks of ten minutes.

@@ -158,7 +158,7 @@ def test_transport_negotiation_reuses_micro_batch_time_of_step_trained_alone(
     assert network.agreement.micro_batch_us == 2000, "all groups must divide a step by the same measurements"
 
 
-def test_broken_nccl_falls_back_to_tcp(
+def test_broken_nccl_falls_back_to_tcp_and_broken_tcp_raises(
     exchanges: dict[str, FakeExchange], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def no_route(*_: object) -> None:
@@ -299,7 +299,7 @@ def test_transport_fallback_after_corruption_is_permanent_despite_membership_cha
 
 @pytest.mark.parametrize(("has_late_member", "expected"), [(True, OVERLAP), (False, NCCL)])
 @pytest.mark.usefixtures("exchanges")
-def test_exchange_failure_caused_by_drop_out_causes_no_transport_fallback(
+def test_exchange_failure_causes_transport_fallback_unless_a_group_dropped_out(
     has_late_member: bool, expected: Transport
 ) -> None:
     members = FakeMembers()
@@ -355,7 +355,7 @@ def test_explicit_nccl_transport_never_falls_back_to_tcp(exchanges: dict[str, Fa
 @pytest.mark.parametrize(
     ("known", "expected"), [(OVERLAPPING, [OVERLAP, NCCL, TCP, None]), (MEASURED, [NCCL, TCP, TCP, None])]
 )
-def test_checksum_failures_fall_back_to_safer_transport(
+def test_checksum_failures_fall_back_to_safer_transports_and_finally_exit_rank(
     exchanges: dict[str, FakeExchange], known: TransportAgreement, expected: list[Transport | None]
 ) -> None:
     network = make_network(known=known)

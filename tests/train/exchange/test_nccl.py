@@ -64,7 +64,7 @@ def test_nccl_wait_blocks_host_only_for_barrier(opts: Any, waits: list[str], mon
     assert calls == waits
 
 
-def test_timer_of_earlier_quorum_does_not_abort_nccl_group() -> None:
+def test_torchft_timer_aborts_nccl_group_only_in_quorum_that_started_it() -> None:
     """torchft leaves a timer running after each failure."""
     timer_fired = threading.Event()
     with suppress(OSError), context_timeout(timer_fired.set, timedelta(seconds=0.01)):
@@ -83,7 +83,7 @@ def test_timer_of_earlier_quorum_does_not_abort_nccl_group() -> None:
     assert aborted == [1]
 
 
-def test_nccl_abort_waits_for_running_launch_until_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nccl_abort_waits_for_collective_being_launched_until_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """An abort and a launch would complete the same NCCL job, and free it twice."""
     calls: SimpleQueue[str] = SimpleQueue()
     monkeypatch.setattr(torch.cuda.nccl, "version", lambda: (2, 29, 7))
@@ -105,7 +105,7 @@ def test_nccl_abort_waits_for_running_launch_until_timeout(monkeypatch: pytest.M
         assert calls.get(timeout=10) == "ended", "a hanging launch should be aborted"
 
 
-def test_nccl_collective_timeout_overrides_connect_timeout() -> None:
+def test_nccl_work_uses_collective_timeout_if_set_and_otherwise_connect_timeout() -> None:
     group = nccl.SafeNcclGroup.__new__(nccl.SafeNcclGroup)
     group._use_abort, group._timeout = True, timedelta(seconds=30)
     assert group._wrap_work(None, None)._timeout == timedelta(seconds=30)

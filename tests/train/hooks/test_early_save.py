@@ -79,7 +79,7 @@ def test_early_save_happens_after_same_step_on_all_ranks(
     assert (tmp_path / SAVED_FILE).exists()
 
 
-def test_ignored_early_save_request_is_reported_promptly(tmp_path: Path) -> None:
+def test_hooks_write_not_saved_marker_if_script_ignores_early_save_request(tmp_path: Path) -> None:
     rank = Rank(tmp_path, 0, saves=False)
     rank.early._is_requested = True
     for _ in range(3):
@@ -97,7 +97,7 @@ def test_rank_0_detects_early_save_request_file(tmp_path: Path, monkeypatch: pyt
     assert rank.early._is_requested
 
 
-def test_early_save_triggers_save_in_transformers_trainer(tmp_path: Path) -> None:
+def test_early_save_makes_transformers_trainer_save_unless_save_strategy_is_no(tmp_path: Path) -> None:
     rank = Rank(tmp_path, 0)
     handler = type("CallbackHandler", (), {"on_step_end": lambda self, args, state, control: control})
     rank.early.on_transformers_import(SimpleNamespace(CallbackHandler=handler))

@@ -62,7 +62,7 @@ SAVES = {
 
 
 @pytest.mark.parametrize("how", SAVES)
-def test_kill_during_save_restores_previous_checkpoint(script: HookedScript, how: str) -> None:
+def test_previous_checkpoint_is_restored_after_kill_during_save(script: HookedScript, how: str) -> None:
     code = f"def save(step):\n    {SAVES[how].strip()}\n{TRAINING_LOOP}"
     assert script.start(code) == -9, script.output
     script.resolve_open_saves()
@@ -183,7 +183,7 @@ def test_rollback_never_leaves_files_of_two_different_steps(script: HookedScript
     assert {name: script.step_of(name) for name in present if name != "new.pt"} == steps
 
 
-def test_interrupted_first_save_restores_checkpoint_of_earlier_run(script: HookedScript) -> None:
+def test_rollback_of_interrupted_first_save_restores_checkpoint_of_earlier_run(script: HookedScript) -> None:
     code, steps = MIXTURES["before the second part"]
     assert script.start(f"def save(step):{code}\n{TRAINING_LOOP.replace('== 4', '== 9')}") == 0, script.output
     script.finalize_saves(has_finished=True)
@@ -293,7 +293,7 @@ def test_moving_incomplete_checkpoint_records_alert(script: HookedScript) -> Non
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_successful_run_keeps_all_files_it_wrote(script: HookedScript, is_killed: bool) -> None:
+def test_finalize_saves_rolls_nothing_back_after_successful_run(script: HookedScript, is_killed: bool) -> None:
     """In a shell pipeline, a command can succeed even though a rank was killed."""
     code = """
 def save(step):
@@ -336,7 +336,9 @@ def test_backup_hard_links_are_removed_after_save_completes(script: HookedScript
 
 
 @pytest.mark.parametrize("tries", [1, 2])
-def test_failed_save_is_not_recorded_as_checkpoint(script: HookedScript, tries: int) -> None:
+def test_save_that_raises_restores_backup_and_only_successful_retry_is_recorded(
+    script: HookedScript, tries: int
+) -> None:
     """A successful retry by the script is recorded."""
     code = f"""
 def save(step):
@@ -381,7 +383,7 @@ def save(step):
 FROM_SCRATCH = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
 
 
-def test_attempt_that_starts_from_scratch_keeps_old_checkpoint(script: HookedScript) -> None:
+def test_attempt_that_starts_from_scratch_keeps_old_checkpoint_until_it_reaches_its_step(script: HookedScript) -> None:
     """The attempt may train another model, so it continues. The old checkpoint stays until the attempt reaches its
     step.
     """

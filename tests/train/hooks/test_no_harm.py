@@ -153,5 +153,5 @@ def test_hooks_lose_no_files_in_hundreds_of_scripts_if_backups_are_copies(ranks:
 @pytest.mark.release
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("first", range(1000, 2000, 500))
-def test_hooks_lose_no_files_with_two_ranks(first: int) -> None:
+def test_hooks_lose_no_files_in_random_scripts_with_two_ranks(first: int) -> None:
     try_scripts(first, 500, "--ranks", "2")

@@ -43,7 +43,7 @@ def test_hooks_import_on_python_3_10_without_packages() -> None:
     subprocess.run(["python3.10", "-I", "-S", "-c", code], check=True)
 
 
-def test_script_without_torchft_manager_is_rejected_with_several_groups(
+def test_hooks_fail_script_without_torchft_manager_if_run_has_several_groups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(HOOK_VARIABLES, "NUM_REPLICA_GROUPS", "2")
@@ -145,7 +145,9 @@ RAY_ERROR = "e = Exception('x'); e.worker_failures = {0: ValueError(), 1: type('
 
 
 @pytest.mark.parametrize(("exception_code", "status"), [(SPAWN_ERROR, -9), (RAY_ERROR, -failure.UNKNOWN_SIGNAL)])
-def test_killed_worker_of_spawn_or_ray_is_identified(tmp_path: Path, exception_code: str, status: int) -> None:
+def test_unwrap_exit_code_recovers_signal_of_killed_spawn_or_ray_worker(
+    tmp_path: Path, exception_code: str, status: int
+) -> None:
     (tmp_path / "1.rank").write_text('{"own_pid": 7, "local": 1}')
     run_with_hooks(
         tmp_path, f"from torch.multiprocessing.spawn import ProcessExitedException\n{exception_code}\nraise e"

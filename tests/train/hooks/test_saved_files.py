@@ -76,7 +76,7 @@ def test_checkpoint_files_queued_after_same_step_are_rolled_back_together(script
     assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
 
 
-def test_save_completes_when_worker_thread_waits_for_next_item(script: HookedScript) -> None:
+def test_background_save_is_recorded_as_complete_once_its_thread_waits_on_queue(script: HookedScript) -> None:
     code = saving(
         f"files.put(({FULL_STATE}, 'last.pt'))", "files.join()", "time.sleep(0.5)", "optimizer.step()", "dies(step)"
     )
@@ -98,7 +98,7 @@ def test_checkpoint_files_of_background_thread_roll_back_together_despite_step_b
     assert script.step_of("model.pt") == script.step_of("optimizer.pt") == 2
 
 
-def test_checkpoint_indexed_at_start_of_next_save_is_kept(script: HookedScript) -> None:
+def test_rollback_keeps_checkpoint_whose_metadata_was_written_at_start_of_next_save(script: HookedScript) -> None:
     """Megatron writes the index of a checkpoint that other processes saved when it starts the next save."""
     code = saving(
         "if step == 4: open('out/2/.metadata', 'w').write('param_groups')",
@@ -132,7 +132,7 @@ def test_save_tracker_recreates_record_that_launcher_removed_as_idle(tmp_path: P
     assert record.exists()
 
 
-def test_checkpoint_under_new_name_survives_requeue(script: HookedScript) -> None:
+def test_complete_checkpoint_under_new_file_name_becomes_latest_save_after_kill(script: HookedScript) -> None:
     """Lightning saves to a separate file on SIGUSR1."""
     code = saving(f"torch.save({FULL_STATE}, 'last.ckpt' if step == 2 else 'hpc_ckpt_1.ckpt')", "dies(step)")
     assert script.start(code) == -9, script.output

@@ -163,7 +163,7 @@ def test_step_counter_counts_steps_of_stateless_sgd(counter: StepCounter) -> Non
     assert counter.global_step == 2
 
 
-def test_step_counter_follows_only_one_of_several_optimizers(counter: StepCounter) -> None:
+def test_step_counter_follows_first_optimizer_and_switches_once_it_is_unused(counter: StepCounter) -> None:
     import torch
 
     first, second = (torch.optim.SGD([torch.nn.Parameter(torch.ones(2))]) for _ in range(2))

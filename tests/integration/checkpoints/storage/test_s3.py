@@ -138,14 +138,16 @@ def certificate(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     server.server_close()
 
 
-def test_s3_trusts_aws_ca_bundle(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_trusts_private_certificate_only_with_aws_ca_bundle(
+    certificate: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(UsageError, match="CERTIFICATE_VERIFY_FAILED"):
         access.check_writable(ADDRESS)
     monkeypatch.setenv("AWS_CA_BUNDLE", certificate)
     assert_both_clients_work()
 
 
-def test_s3_trusts_private_ca_in_system_store(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_trusts_private_ca_from_ssl_cert_file(certificate: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", certificate)
     RemoteFolder(ADDRESS).write("file", b"one")
     assert RemoteFolder(ADDRESS).read("file") == b"one"

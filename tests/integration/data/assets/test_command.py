@@ -140,7 +140,9 @@ def add_model(hub: FakeHub, model: str, names: Iterable[str], content: str = "")
 
 
 @pytest.mark.parametrize("weights", [False, True])
-def test_model_download_skips_duplicate_weights(tmp_path: Path, hub: FakeHub, weights: bool) -> None:
+def test_model_download_fetches_weights_only_on_request_and_skips_duplicate_formats(
+    tmp_path: Path, hub: FakeHub, weights: bool
+) -> None:
     tokenizer_files = {"tokenizer.json", "chat_template.jinja", "tokenizer.model", "added_tokens.json"}
     weight_files = {"config.json", "model.safetensors.index.json", "model-1.safetensors"}
     names = [*tokenizer_files, *weight_files, "original/consolidated.00.pth", "README.md"]
@@ -202,7 +204,7 @@ def test_model_download_rejects_folder_with_weights_of_earlier_revision(tmp_path
         command.download_model_assets(tmp_path, "alice/Llama", weights=True)
 
 
-def test_downloaded_model_is_usable_offline(
+def test_offline_model_download_reuses_existing_files_and_fails_if_weights_are_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("launcher.data.assets.hub.list_repo_files", lambda model: None)
@@ -237,7 +239,9 @@ def test_parse_model_name_rejects_dataset_and_branch_urls() -> None:
     assert parse_model_name("https://huggingface.co/gpt2") == "gpt2"
 
 
-def test_unusable_model_is_rejected_before_download(tmp_path: Path, hub: FakeHub) -> None:
+def test_model_download_rejects_missing_or_unsupported_model_before_fetching_weights(
+    tmp_path: Path, hub: FakeHub
+) -> None:
     def error_message(model: str, *, weights: bool = False) -> str:
         with pytest.raises(UsageError) as caught:
             command.download_model_assets(tmp_path, model, weights=weights)
@@ -336,7 +340,7 @@ def document(text: str) -> str:
     return f"<|begin|>{text}<|end|>"
 
 
-def test_text_import_skips_unchanged_files(
+def test_text_import_skips_unchanged_files_and_removes_earlier_ones_only_with_replace(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     lines, plain = hostile_dir / "a [1].jsonl.gz", hostile_dir / "b.txt"
@@ -377,7 +381,7 @@ def test_dataset_is_marked_incomplete_until_all_files_are_published(
     assert not marker.exists()
 
 
-def test_changed_text_file_is_imported_again(
+def test_text_import_converts_changed_file_again_but_not_moved_file(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     text = hostile_dir / "a.txt"
@@ -538,7 +542,7 @@ def test_text_import_skips_few_unusable_files_in_folder_but_rejects_many(
         import_texts(shared)
 
 
-def test_dataset_from_save_to_disk_is_imported(
+def test_text_import_accepts_one_split_of_save_to_disk_dataset_but_not_several(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     from datasets import Dataset, DatasetDict
@@ -558,7 +562,7 @@ def test_dataset_from_save_to_disk_is_imported(
         import_texts(train / "state.json")
 
 
-def test_text_import_skips_cached_map_results(
+def test_text_import_skips_cached_map_results_unless_named_explicitly(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     """The datasets library caches both the dataset and the result of `map`."""
@@ -692,7 +696,7 @@ def test_text_import_skips_empty_file_and_fails_if_all_are_empty(
         import_texts(empty, text)
 
 
-def test_new_tokenizer_is_trained_once_from_text(tmp_path: Path) -> None:
+def test_text_import_trains_new_tokenizer_once_and_rejects_other_vocabulary_size(tmp_path: Path) -> None:
     text = tmp_path / "a.txt"
     text.write_text("hello world, hello moon. " * 100)
     messages: list[str] = []

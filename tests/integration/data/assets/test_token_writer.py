@@ -123,7 +123,7 @@ def test_shared_bos_and_eos_token_appears_once_between_documents(tmp_path: Path,
     assert (encoder.bos_ids, encoder.eos_ids) == ([], [2])
 
 
-def test_tokenizer_without_eos_token_is_rejected(tmp_path: Path) -> None:
+def test_document_encoder_rejects_tokenizer_without_eos_unless_end_token_is_empty(tmp_path: Path) -> None:
     save_tokenizer(tmp_path, Tokenizer(models.WordLevel({"a": 0, "b": 1})))
     with pytest.raises(UsageError, match=r"does not define an end-of-document token.*--end-token ''"):
         DocumentEncoder(tmp_path)

@@ -105,7 +105,7 @@ def test_restart_continues_same_wandb_run(shell: Shell) -> None:
 
 
 @pytest.mark.release
-def test_ranks_never_share_wandb_run(shell: Shell) -> None:
+def test_each_rank_continues_separate_wandb_run_in_shared_wandb_group(shell: Shell) -> None:
     both = f"RANK=0 {sys.executable} train.py & RANK=1 {sys.executable} train.py; code=$?; wait; exit $code"
     shell.run("train(wandb.init())", "bash", "-c", both)
     assert (shell.curves(), shell.groups()) == ([ALL_STEPS] * 2, {shell.name})
