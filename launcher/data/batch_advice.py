@@ -162,7 +162,7 @@ def describe_group_loss_slowdown(batch: Batch, groups: int) -> str:
     best = best_large_batch(batch, groups)
     if best.throughput_after_loss(groups) >= MIN_SUGGESTED_GAIN * batch.throughput_after_loss(groups):
         text += f", or {1 / best.throughput_after_loss(groups):.3g} times with {best.describe_option(groups)}"
-        text += f". {STEPS_REMINDER}"
+        text += f". {STEPS_REMINDER}. Alternatively, `--batch-schedule elastic` shrinks the batch meanwhile"
     return text
 
 

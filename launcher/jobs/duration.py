@@ -64,9 +64,11 @@ def describe_transport(settings: Settings, training: PreflightResult) -> str:
     if settings.kind.is_user_code or settings.replicas < 2:
         return ""
     exchanged = "weights" if training.method in SEMI_SYNC else "gradients"
-    return (
-        f"the replica groups will exchange {exchanged} over {TRANSPORT_LABELS[starting_transport(settings, training)]}"
-    )
+    transport = starting_transport(settings, training)
+    text = f"the replica groups will exchange {exchanged} over {TRANSPORT_LABELS[transport]}"
+    if transport is Transport.NCCL and exchanged == "gradients" and settings.overlap == "auto":
+        text += " (docs/guides/network.md lists when overlap is not the default; `--overlap on` enables it)"
+    return text
 
 
 def describe_duration(

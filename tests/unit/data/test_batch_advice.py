@@ -84,3 +84,8 @@ def test_monitor_reports_idle_gpus_for_target_group_count_but_not_for_lost_group
 def test_batch_advice_gives_size_in_micro_batches_if_manifest_lacks_sample_count() -> None:
     state = with_manifest(training_state(size=6), micro_batches=8)
     assert describe_batch_problem(state).count("a training.global_batch_size of 12 micro-batches") == 1
+
+
+def test_group_loss_advice_mentions_elastic_batch_only_if_the_loss_is_disproportionate() -> None:
+    assert "--batch-schedule elastic" in describe_group_loss_slowdown(DEFAULT_BATCH, 8)
+    assert "--batch-schedule elastic" not in describe_group_loss_slowdown(DEFAULT_BATCH.resized(56), 8)
