@@ -131,6 +131,7 @@ def test_optional_gpu_check_passes_on_cpus(tmp_path: Path, name: str, patterns: 
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
+@pytest.mark.filterwarnings("ignore:subprocess:ResourceWarning")  # The lighthouse is started detached.
 def test_gpu_check_gives_each_group_its_own_nccl_host_id(tmp_path: Path) -> None:
     context = make_context(tmp_path)
     with start_run(context, context.trainer_flags(check_context.TINY)) as run:
