@@ -5,7 +5,8 @@ Version 1.0 wrote format 1. Version 1.1 wrote format 2; that run is the second p
 datasets. ``2-command.tar.xz`` is from version 1.3, and contains a torchrun command that lost a rank. In
 ``2-command-kept.tar.xz``, from version 1.4, the script restarted from scratch and the run kept its checkpoint.
 
-Format 3 is that of a run whose batch is not fixed. Its sample has a mix of two datasets and steps of three sizes.
+Format 3 (commit ae36a844) is that of a run whose batch is not fixed. Its sample has a mix of two datasets and steps of
+three sizes.
 """
 
 from __future__ import annotations
