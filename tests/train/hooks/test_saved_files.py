@@ -159,7 +159,7 @@ def test_new_checkpoint_directory_with_only_unfinished_file_is_removed(script: H
 
 
 @pytest.mark.parametrize("first", ["if step == 4: os.remove('model.pt')", f"torch.save({MODEL}, 'model.pt')"])
-def test_saved_best_model_does_not_prevent_rollback_of_incomplete_checkpoint(script: HookedScript, first: str) -> None:
+def test_extra_model_copy_does_not_prevent_rollback_of_incomplete_checkpoint(script: HookedScript, first: str) -> None:
     """The most recent save, between the two checkpoints, wrote only the best model."""
     best = f"torch.save({MODEL}, 'best.pt')"
     parts = f"torch.save({MODEL}, 'model.pt'); torch.save({MOMENTS}, 'optimizer.pt')"
