@@ -7,9 +7,8 @@ of different saves correspond if their paths differ only in numbers.
 from __future__ import annotations
 
 import os
-import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from launcher.train.hooks.saved_files import FULL, OPTIMIZER, PLAIN, SMALL, WEIGHTS, path_pattern
 
@@ -21,23 +20,29 @@ def state_file_patterns(save: Roles) -> set[str]:
     return {path_pattern(path) for path, role in save.items() if role not in (SMALL, PLAIN)}
 
 
-def is_best_copy(path: str) -> bool:
-    """Return True if the name of a file or of its directory contains ``best``, as a copy of the best model does.
+def is_best_copy(path: str, tensor_files: Collection[str]) -> bool:
+    """Guess whether ``path`` is part of a copy of the best model, which is saved only after some validations.
 
-    Such a copy is saved only after some validations.
+    The name of the file or of its directory must contain ``best``. A directory counts only if some of the script's
+    ``tensor_files`` are outside it. Otherwise, it is the output directory, as in ``runs/best-lr/model.pt``.
     """
-    return bool(re.search(r"best[^/]*(/[^/]*)?$", path))
+    folder, name = os.path.split(path)
+    if "best" in name:
+        return True
+    return "best" in os.path.basename(folder) and not all(file.startswith(f"{folder}/") for file in tensor_files)
 
 
-def without_best(save: Roles) -> Roles:
-    """Return ``save`` without its copies of the best model, or unchanged if no other weights or state would remain."""
-    regular = {path: role for path, role in save.items() if not is_best_copy(path)}
-    return regular if state_file_patterns(regular) else save
+def without_best(*saves: Roles) -> Iterator[Roles]:
+    """Yield each save without its copies of the best model, or unchanged if no other weights or state would remain."""
+    tensor_files = [path for save in saves for path, role in save.items() if role != PLAIN]
+    for save in saves:
+        regular = {path: role for path, role in save.items() if not is_best_copy(path, tensor_files)}
+        yield regular if state_file_patterns(regular) else save
 
 
 def is_same_series(written: Roles, previous: Roles) -> bool:
     """Guess from the path patterns whether ``written`` is (part of) the next version of the checkpoint ``previous``."""
-    written, previous = without_best(written), without_best(previous)
+    written, previous = without_best(written, previous)
     folders = {*map(os.path.dirname, previous)}
     # In a separate directory, even a small tensor file identifies the checkpoint.
     moved = {
@@ -51,7 +56,7 @@ def lacks_files(written: Roles, previous: Roles) -> bool:
 
     Logs, metrics and additional copies of the model are not needed: a script may write them much later, or not at all.
     """
-    written, previous = without_best(written), without_best(previous)
+    written, previous = without_best(written, previous)
     have, want = (Counter(map(path_pattern, save)) for save in (written, previous))
     roles = {*written.values()} - {SMALL, PLAIN}
     folders = {os.path.dirname(path) for path in written}

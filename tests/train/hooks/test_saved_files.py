@@ -24,7 +24,10 @@ MOMENTS = '{"weight": torch.Weight(step), "param_groups": []}'
 
 @pytest.fixture
 def script(tmp_path: Path) -> HookedScript:
-    return HookedScript(tmp_path)
+    """A script whose directory has a name that must not make its checkpoints look like copies of the best model."""
+    folder = tmp_path / "best-lr"
+    folder.mkdir()
+    return HookedScript(folder)
 
 
 def saving(*lines: str) -> str:
@@ -208,6 +211,9 @@ def test_open_save_recorded_by_previous_version_is_rolled_back(script: HookedScr
         ({"last.pt": FULL}, {"export.pt": WEIGHTS, "losses.pt": SMALL, "epoch-3.pt": FULL, "log.json": PLAIN}, False),
         ({"model.pt": WEIGHTS, "optimizer.pt": OPTIMIZER}, {"export.pt": WEIGHTS}, False),
         ({"last.pt": OPTIMIZER}, {"best/model.pt": OPTIMIZER}, False),
+        ({"best-lr/last.pt": OPTIMIZER}, {"best-lr/best.pt": OPTIMIZER}, False),
+        ({"best-lr/last.pt": OPTIMIZER}, {"best-lr/best/model.pt": OPTIMIZER}, False),
+        ({"best-lr/model.pt": WEIGHTS, "best-lr/best.pt": FULL}, {"best-lr/optimizer.pt": OPTIMIZER}, True),
     ],
 )
 def test_lacks_files_counts_only_files_needed_to_resume(
