@@ -1,6 +1,6 @@
 """Run the main benchmarks in sequence: ``python -m benchmarks "2 cores, Debian 12"``.
 
-The results go to ``benchmarks/results/README.md``. Requires root and an idle machine for more than an hour.
+The results go to ``benchmarks/results/README.md``. Requires root and an idle machine for about three hours.
 """
 
 import argparse
@@ -16,7 +16,7 @@ BENCHMARKS = (
     "hooks.py",
     "recovery.py",
     "comeback.py",
-    "power_loss.py",
+    "goodput.py",
 )
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])

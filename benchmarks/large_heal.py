@@ -1,6 +1,6 @@
 """Compare the speed and extra memory of healing with torchft's HTTPTransport and with bare sockets.
 
-    python benchmarks/large_heal.py [--gigabytes 0.5 1] [--megabits 10000 0] [--repetitions 3] [--keep MACHINE]
+    python benchmarks/large_heal.py [--gigabytes 0.5 1 2] [--megabits 10000 0] [--repetitions 3] [--keep MACHINE]
 
 The sender and the receiver are one rank each, in separate network namespaces. The benchmark requires root, and six
 times as much memory as the largest state. With ``--keep`` the results go to ``benchmarks/results``.
@@ -9,7 +9,6 @@ times as much memory as the largest state. With ``--keep`` the results go to ``b
 from __future__ import annotations
 
 import argparse
-import itertools
 import multiprocessing
 import re
 import socket
@@ -17,7 +16,7 @@ import statistics
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
@@ -39,6 +38,13 @@ from launcher.train.healing import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_b
 ELEMENTS = 8 << 20
 #: The timeout argument of torchft's transport interface.
 TIMEOUT = timedelta(seconds=600)
+#: The transport of a restarted group, which is the only one that is measured at every size.
+IN_PLACE = "launcher, in place"
+#: Weights and Adam's two moments in float32.
+LLAMA_8B_GIGABYTES = 12 * 8.03
+PAUSE_INTRODUCTION = """\
+The survivors pause a second time when a group rejoins, for as long as its heal takes. That time grows with the size of
+the training state. The last column extrapolates the largest transfer, for one node that receives the whole state."""
 METHOD = """\
 Median of {repetitions} transfers between two ranks, timed until the state is in the receiver's own tensors. Only the
 launcher's time includes checksums. A restarted group receives in place, while a group that fell behind keeps its old
@@ -92,7 +98,7 @@ def http_transport(chunks: int, *_: object) -> Any:
 
 #: Each transport is created from a host address and that host's tensors.
 TRANSPORTS: dict[str, Callable[[str, list[torch.Tensor]], Any]] = {
-    "launcher, in place": lambda address, shards: HealTransport(address, disposable_state=lambda: shards),
+    IN_PLACE: lambda address, shards: HealTransport(address, disposable_state=lambda: shards),
     "launcher, keeping the old state": lambda address, shards: HealTransport(address),
     **{f"HTTPTransport, num_chunks={chunks}": partial(http_transport, chunks) for chunks in (0, 2, 4, 8, 16)},
     "bare sockets": BareSockets,
@@ -162,33 +168,44 @@ def heal(name: str, gigabytes: float, megabits: int) -> dict[str, float]:
     }
 
 
-def measure(gigabytes: float, megabits: int, repetitions: int) -> dict[str, dict[str, float]]:
+def measure(
+    transports: Sequence[str], gigabytes: float, megabits: int, repetitions: int
+) -> dict[str, dict[str, float]]:
     """Return each transport's medians. The transports take turns, so that a change in load affects all of them."""
     rounds = []
     for number in range(1, repetitions + 1):
         print(f"{gigabytes:g} GB, --megabits {megabits}: round {number} of {repetitions}", flush=True)
-        rounds.append({name: heal(name, gigabytes, megabits) for name in TRANSPORTS})
+        rounds.append({name: heal(name, gigabytes, megabits) for name in transports})
     return {
         name: {key: statistics.median(each[name][key] for each in rounds) for key in rounds[0][name]}
-        for name in TRANSPORTS
+        for name in transports
     }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("--gigabytes", type=float, nargs="+", default=[2], help="state sizes")
+    parser.add_argument("--gigabytes", type=float, nargs="+", default=[0.5, 1, 2], help="state sizes")
     parser.add_argument("--megabits", type=int, nargs="+", default=[10_000, 0], help="link speeds; 0 means no limit")
     parser.add_argument("--repetitions", type=int, default=3, help="runs per transfer; the median is reported")
     parser.add_argument("--keep", metavar="MACHINE", default="", help="save the results, labeled with MACHINE")
     options = parser.parse_args()
 
     head = ["transport", "seconds", "Gbit/s", "speed relative to the best HTTPTransport", "extra receiver memory (GB)"]
+    *smaller, gigabytes = sorted(options.gigabytes)
     results, lines = [], []
-    for gigabytes, megabits in itertools.product(options.gigabytes, options.megabits):
-        medians = measure(gigabytes, megabits, options.repetitions)
+    sizes = [f"{size:g} GB" for size in (*smaller, gigabytes)]
+    pauses = [f"| link | {' | '.join(sizes)} | Llama 3.1 8B, {LLAMA_8B_GIGABYTES:.0f} GB (calculated) |"]
+    pauses.append("|---" * (2 + len(sizes)) + "|")
+    for megabits in options.megabits:
+        in_place = [measure([IN_PLACE], size, megabits, options.repetitions)[IN_PLACE] for size in smaller]
+        medians = measure(list(TRANSPORTS), gigabytes, megabits, options.repetitions)
+        results += [{"transport": IN_PLACE, "megabits": megabits, **result} for result in in_place]
         results += [{"transport": name, "megabits": megabits, **result} for name, result in medians.items()]
         baseline = min(result["seconds"] for name, result in medians.items() if name.startswith("HTTPTransport"))
         link = f"a {megabits / 1000:g} Gbit/s link" if megabits else "a link that only the CPU limits"
+        times = [f"{result['seconds']:.2f} s" for result in (*in_place, medians[IN_PLACE])]
+        calculated = LLAMA_8B_GIGABYTES * medians[IN_PLACE]["seconds"] / medians[IN_PLACE]["state_gb"]
+        pauses.append(f"| {link} | {' | '.join(times)} | {calculated:.0f} s |")
         lines += [f"{gigabytes:g} GB over {link}:", "", f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
         for name, result in medians.items():
             seconds = result["seconds"]
@@ -196,7 +213,7 @@ def main() -> None:
             lines.append(f"| {name} | {cells} | {result['receiver_gb']:.2f} |")
         lines.append("")
 
-    text = "\n".join([*lines, METHOD.format(repetitions=options.repetitions)])
+    text = "\n".join([PAUSE_INTRODUCTION, "", *pauses, "", *lines, METHOD.format(repetitions=options.repetitions)])
     print(text)
     keep("large_heal", options.keep, {"repetitions": options.repetitions, "heals": results}, text)
 

@@ -29,6 +29,8 @@ from launcher.tools.sandbox import Sandbox
 
 REPOSITORY = Path(__file__).parents[2]
 RESULTS = REPOSITORY / "benchmarks" / "results"
+#: The sections of the results page, most important first. Other sections follow in alphabetical order.
+SECTION_ORDER = ("Goodput", "Recovery", "Step cost", "Soak", "False alarms", "Large heal", "Comeback")
 #: The default timeout of a benchmark's waits.
 TIMEOUT_SECONDS = 240.0
 #: A multiplier for the timeouts on a busy machine.
@@ -216,8 +218,9 @@ def keep(name: str, machine: str, data: Mapping[str, Any], text: str, command: s
 
     page = RESULTS / "README.md"
     head, *sections = re.split(r"(?m)^(?=## )", page.read_text())
-    by_title = {each.partition("\n")[0]: each for each in [*sections, section]}
-    page.write_text(head + "\n\n".join(by_title[title].strip() for title in sorted(by_title)) + "\n")
+    by_title = {each.partition("\n")[0].removeprefix("## "): each for each in [*sections, section]}
+    titles = [title for title in dict.fromkeys([*SECTION_ORDER, *sorted(by_title)]) if title in by_title]
+    page.write_text(head + "\n\n".join(by_title[title].strip() for title in titles) + "\n")
 
 
 def wait_for(condition: Callable[[], object], what: str, seconds: float = TIMEOUT_SECONDS) -> None:

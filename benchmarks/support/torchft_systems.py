@@ -1,4 +1,4 @@
-"""The ways to train two replica groups that the recovery benchmarks compare.
+"""The ways to train replica groups that the recovery and goodput benchmarks compare.
 
 The baseline follows the upstream guides:
 
@@ -15,6 +15,7 @@ import shlex
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -28,7 +29,7 @@ from tests.support.waiting import eventually
 
 #: Ranks per replica group. With one rank, torchtitan 0.2.2 does not exchange gradients between the groups.
 RANKS = 2
-MODEL_FLAGS = "--experimental.custom_import=benchmarks.workloads.llamas --model.flavor=tiny --training.steps=1000000"
+SEQUENCE_LENGTH = 128
 #: The debug config shortens the launcher's default all-reduce timeout, which would flatter its recovery from a hang.
 DEFAULT_TIMEOUT = "--fault_tolerance.process_group_timeout_ms=30000"
 #: How long both groups train before each failure. The launcher prepares its standby ranks in that time.
@@ -36,21 +37,23 @@ REST_SECONDS = 10.0
 OUTAGE_SECONDS = 10
 
 TITAN_FLAGS = (
-    f"{MODEL_FLAGS} --job.custom_config_module=torchtitan.components.ft.config --job.dump_folder=$HOME/dump "
-    "--model.name=llama3 --model.hf_assets_path=outputs/assets/debug/tokenizer --training.dataset=debug "
-    "--training.seq_len=128 --training.local_batch_size=1 --training.mixed_precision_param=float32 "
-    f"--metrics.log_freq=1 --parallelism.data_parallel_shard_degree={RANKS} --fault_tolerance.enable "
-    "--fault_tolerance.process_group=gloo --fault_tolerance.group_size=2 --fault_tolerance.replica_id=$1"
+    "--job.dump_folder=$HOME/dump --model.name=llama3 --model.hf_assets_path=outputs/assets/debug/tokenizer "
+    "--training.dataset=debug --training.local_batch_size=1 --training.mixed_precision_param=float32 "
+    f"--metrics.log_freq=1 --parallelism.data_parallel_shard_degree={RANKS}"
 )
+TITAN_TIMEOUT_FLAGS = "--comm.train_timeout_seconds=30 --comm.init_timeout_seconds=30"
 #: Without the variable, restarted ranks often fail to rendezvous on torch 2.13.
 TITAN_JOB = f"""#!/bin/bash
 #SBATCH --exclusive --mem=0 --no-requeue --open-mode=append
 export TORCHFT_LIGHTHOUSE=http://login-0:29510 TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 {{variables}}
 torchrun --max_restarts=10 --rdzv_backend=c10d --rdzv_endpoint=localhost:0 --local-ranks-filter=0 --role=rank --tee=3 \\
-    --nproc_per_node={RANKS} benchmarks/titan_on_cpu.py {TITAN_FLAGS} {{flags}}
+    --nproc_per_node={RANKS} benchmarks/titan_on_cpu.py {{workload.titan_flags}} {{flags}} \\
+    --job.custom_config_module=torchtitan.components.ft.config --fault_tolerance.enable \\
+    --fault_tolerance.replica_id=$1 --fault_tolerance.group_size={{workload.groups}} \\
+    --fault_tolerance.process_group=gloo
 """
 RESUBMIT_LOOP = """while :; do
-    for group in 0 1; do
+    for group in $(seq 0 {last_group}); do
         squeue --me --noheader --states=PENDING,CONFIGURING,RUNNING --format=%j | grep -qx group-$group ||
             sbatch --job-name=group-$group --output=$HOME/$group.log ~/titan.sh $group
     done
@@ -61,18 +64,39 @@ COMMIT_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:(\S+)/0 -
 #: The line that it logs for each new quorum.
 QUORUM_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:\S+/0 - step \d+\] reconfiguring for quorum_id=")
 SYSTEMS_DESCRIPTION = """\
-- The launcher runs as in the README: `launcher lighthouse up`, then `sbatch --array=0-1`. It has its default
-  30 s all-reduce timeout. Both groups train for 10 s before each failure, so its standby ranks have imported torch.
+- The launcher runs as in the README: `launcher lighthouse up`, then `sbatch --array=0-1`, with its default timeouts.
+  The groups train for 10 s before each failure, so its standby ranks have imported torch.
 - The baseline is `torchtitan.experiments.ft.train` (0.2.2) under `torchrun --max_restarts=10` with
   `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and `torchft_lighthouse --min_replicas 1 --quorum_tick_ms 100
-  --join_timeout_ms 10000`, following [its guide][guide]. A loop resubmits missing groups every ten seconds, as in
+  --join_timeout_ms 10000`, following [its guide][guide]. A loop resubmits missing groups, as in
   [torchft's Slurm example][slurm]. `benchmarks/titan_on_cpu.py` patches it to run on CPUs.
-- The tuned baseline has the launcher's 1.5 s heartbeat timeout instead of 5 s, resubmits every second, and sets
-  `TORCHFT_QUORUM_RETRIES=20`. To detect hangs sooner, `--comm.train_timeout_seconds` and `--comm.init_timeout_seconds`
-  are 30 instead of 100 and 300. torchtitan switches to the former at step 1, so a restarted group keeps the latter.
+- The baseline is tuned to the launcher's timeouts: the heartbeat timeout is 1.5 s instead of 5 s, and
+  `--comm.train_timeout_seconds` and `--comm.init_timeout_seconds` are 30 instead of 100 and 300. It also sets
+  `TORCHFT_QUORUM_RETRIES=20`, and its loop runs every second instead of every ten.
 
 [guide]: https://github.com/pytorch/torchtitan/blob/v0.2.2/torchtitan/experiments/ft/torchft.md
 [slurm]: https://github.com/meta-pytorch/torchft/tree/main/torchft/examples/slurm"""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """What every system in a comparison trains: a tiny model, with one sample per rank and step."""
+
+    step_seconds: float
+    """Steps are padded to this duration."""
+    groups: int = 2
+    module: str = "llamas"
+    """The module in ``benchmarks/workloads`` that defines the model."""
+
+    @property
+    def model_flags(self) -> str:
+        model = f"--experimental.custom_import=benchmarks.workloads.{self.module} --model.flavor=tiny"
+        return f"{model} --training.seq_len={SEQUENCE_LENGTH} --training.steps=1000000"
+
+    @property
+    def titan_flags(self) -> str:
+        """The flags for torchtitan's own program, which has no config file here."""
+        return f"{self.model_flags} {TITAN_FLAGS}"
 
 
 class Commit(NamedTuple):
@@ -82,7 +106,7 @@ class Commit(NamedTuple):
 
 
 class TorchftRun(ABC):
-    """A run of two replica groups. Group 1 is the victim, and group 0 the survivor."""
+    """A run of replica groups. Group 1 is the victim, and group 0 the survivor."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -116,13 +140,13 @@ class TorchftRun(ABC):
         self._outage_ended_at = time.time()
 
     def wait_until_ready(self) -> None:
-        """Wait until both groups have trained for `REST_SECONDS` since their start, and still commit."""
+        """Wait until both groups have trained for `REST_SECONDS` since their start or an outage, and still commit."""
         now = time.time()
 
         def is_ready(group: int) -> bool:
             commits = self.commits(group)
             latest = [commit.t for commit in commits if commit.attempt == commits[-1].attempt]
-            return bool(latest) and latest[-1] > max(now, latest[0] + REST_SECONDS)
+            return bool(latest) and latest[-1] > max(now, max(latest[0], self._outage_ended_at) + REST_SECONDS)
 
         eventually(lambda: is_ready(0) and is_ready(1), 240, "both groups train")
 
@@ -149,15 +173,15 @@ class TorchftRun(ABC):
 class LauncherRun(TorchftRun):
     """A run of the job script, under the launcher's lighthouse and guardian."""
 
-    def __init__(self, cluster: Cluster, step_seconds: float, trainer: str = "") -> None:
-        """Start the lighthouse and submit the run."""
+    def __init__(self, cluster: Cluster, workload: Workload, variables: str = "") -> None:
+        """Start the lighthouse and submit the run, with further ``variables`` in its environment."""
         super().__init__(cluster)
         self.start_lighthouse()
+        flags = f"{workload.model_flags} {DEFAULT_TIMEOUT} --training.global_batch_size={workload.groups * RANKS}"
         cluster.run(
             f"export TFT_CONFIG=configs/debug-cpu.toml TFT_RANKS_PER_NODE={RANKS} TFT_RESTARTS=1000 TFT_REQUEUES=1000\n"
-            f"export TFT_MIN_STEP_SECONDS={step_seconds} {f'TFT_TRAINER={trainer}' if trainer else ''}\n"
-            f"export TFT_EXTRA_ARGS='{MODEL_FLAGS} {DEFAULT_TIMEOUT} --training.global_batch_size={2 * RANKS}'\n"
-            "sbatch --array=0-1 llama3.1-8b-pretraining-torchft.sh"
+            f"export TFT_MIN_STEP_SECONDS={workload.step_seconds} TFT_EXTRA_ARGS='{flags}' {variables}\n"
+            f"sbatch --array=0-{workload.groups - 1} llama3.1-8b-pretraining-torchft.sh"
         )
         self._run = cluster.outputs.run_for_array(1)
 
@@ -194,15 +218,16 @@ class LauncherRun(TorchftRun):
 class TitanRun(TorchftRun):
     """The baseline: torchtitan's own trainer with a stock lighthouse."""
 
-    def __init__(self, cluster: Cluster, step_seconds: float, tuned: bool) -> None:
+    def __init__(self, cluster: Cluster, workload: Workload, tuned: bool) -> None:
         """Start the lighthouse and the loop that submits the groups."""
         super().__init__(cluster)
         self._tuned = tuned
         self.start_lighthouse()
-        variables = f"STEP_SECONDS={step_seconds} {'TORCHFT_QUORUM_RETRIES=20' if tuned else ''}"
-        flags = "--comm.train_timeout_seconds=30 --comm.init_timeout_seconds=30" if tuned else ""
-        cluster.put("titan.sh", TITAN_JOB.format(variables=variables, flags=flags))
-        cluster.run(f"bash -c {shlex.quote(RESUBMIT_LOOP.format(seconds=1 if tuned else 10))} >~/loop.log 2>&1 &")
+        variables = f"STEP_SECONDS={workload.step_seconds} {'TORCHFT_QUORUM_RETRIES=20' if tuned else ''}"
+        flags = TITAN_TIMEOUT_FLAGS if tuned else ""
+        cluster.put("titan.sh", TITAN_JOB.format(workload=workload, variables=variables, flags=flags))
+        loop = RESUBMIT_LOOP.format(last_group=workload.groups - 1, seconds=1 if tuned else 10)
+        cluster.run(f"bash -c {shlex.quote(loop)} >~/loop.log 2>&1 &")
 
     def commits(self, group: int) -> list[Commit]:
         return parse_titan_commits(self.cluster.home / f"{group}.log")
@@ -215,8 +240,7 @@ class TitanRun(TorchftRun):
         return self.cluster.root("squeue --noheader --states=RUNNING --name=group-1 --format=%N")
 
     def signal_victim(self, number: int) -> None:
-        processes = self.cluster.processes(self.victim_node())
-        next(process for process in processes if process.environ().get("RANK") == "0").send_signal(number)
+        signal_first_rank(self.cluster, self.victim_node(), number)
 
     def start_lighthouse(self) -> None:
         flags = "--bind=0.0.0.0:29510 --min_replicas=1 --quorum_tick_ms=100 --join_timeout_ms=10000"
@@ -225,6 +249,12 @@ class TitanRun(TorchftRun):
 
     def kill_lighthouse(self) -> None:
         self.cluster.run(f"kill -KILL {self._lighthouse_pid}")
+
+
+def signal_first_rank(cluster: Cluster, node: str, number: int) -> None:
+    """Send a signal to the first rank that torchrun started on a node."""
+    ranks = [process for process in cluster.processes(node) if process.environ().get("LOCAL_RANK") == "0"]
+    min(ranks, key=lambda process: process.create_time()).send_signal(number)  # Its children inherit the variable.
 
 
 def parse_titan_commits(log: Path) -> list[Commit]:
@@ -238,12 +268,14 @@ def parse_titan_time(text: str) -> float:
     return datetime.strptime(text, "%Y-%m-%d %H:%M:%S,%f").replace(tzinfo=UTC).timestamp()
 
 
-#: Each function takes a cluster and the minimum step time, and starts the run.
+#: The baseline with the same timeouts as the launcher.
+TUNED_BASELINE = "torchtitan with torchft, tuned"
+#: Each function takes a cluster and a workload, and starts the run.
 TORCHFT_SYSTEMS: dict[str, Callable[..., TorchftRun]] = {
     "launcher": LauncherRun,
-    "launcher, `--trainer torchtitan`": partial(LauncherRun, trainer="torchtitan"),
+    "launcher, `--trainer torchtitan`": partial(LauncherRun, variables="TFT_TRAINER=torchtitan"),
     "torchtitan with torchft, defaults": partial(TitanRun, tuned=False),
-    "torchtitan with torchft, tuned": partial(TitanRun, tuned=True),
+    TUNED_BASELINE: partial(TitanRun, tuned=True),
 }
 RANK_KILLED = Failure("rank killed", lambda run: run.signal_victim(9))
 RANK_HUNG = Failure("rank hung", lambda run: run.signal_victim(int(HANG_SIGNAL)))

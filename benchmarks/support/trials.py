@@ -27,15 +27,10 @@ from tests.system_packages import install_system_packages
 
 #: Two nodes for the job, and one spare.
 NODES = 3
-#: A system that makes no new step within this time has not recovered.
-RECOVERY_TIMEOUT_SECONDS = 900.0
 #: A trial may have to wait for all others to start.
 LOCK_TIMEOUT_SECONDS = 3600.0
 _CPU_LOCK = threading.Lock()
 RESUME_NODES = "scontrol update nodename=$(sinfo --noheader --states=down --format=%N) state=resume"
-CLUSTER_DESCRIPTION = """\
-The cluster is the one in `tests/production_cluster`, with three nodes, a 3 s Prolog, a 15 s Epilog and Slurm's default
-timers: a requeued job waits 121 s, and `SlurmdTimeout` is 300 s."""
 
 
 class System(Protocol):
@@ -78,6 +73,8 @@ class Trial:
     failures: Sequence[Failure]
     exclusive_seconds: float = 0.0
     """How long other trials wait for each recovery, so that they do not compete with it for the CPU."""
+    timeout_seconds: float = 900.0
+    """A system that makes no new step within this time has not recovered."""
     results: list[dict[str, Any]] = field(default_factory=list)
     """One entry per failure. Its ``seconds`` is None if the job did not recover."""
 
@@ -104,10 +101,10 @@ class Trial:
     def _record(self, system: System, since: float) -> bool:
         """Wait for the recovery, add it to `results`, and return False if the job did not recover in time."""
         result: dict[str, Any] = {"system": self.system, "failure": self.failures[len(self.results)].name}
-        if recovered_at := _wait_for_recovery(system, since, RECOVERY_TIMEOUT_SECONDS):
+        if recovered_at := _wait_for_recovery(system, since, self.timeout_seconds):
             result |= {"seconds": round(recovered_at - since, 2), **system.details(since)}
         else:
-            result["seconds"] = None
+            result |= {"seconds": None, "timeout": self.timeout_seconds}
             print(system.cluster.log_tails())
         self.results.append(result)
         print(time.strftime("%H:%M:%S"), result, flush=True)
@@ -132,9 +129,9 @@ def _wait_for_recovery(system: System, since: float, seconds: float) -> float | 
 
 
 @contextlib.contextmanager
-def production_cluster() -> Iterator[Cluster]:
+def production_cluster(nodes: int = NODES) -> Iterator[Cluster]:
     """Start a cluster that has the debug dataset, and remove it on exit. Prints its logs after an error."""
-    cluster = Cluster(NODES)
+    cluster = Cluster(nodes)
     try:
         shutil.copytree(REPOSITORY / "outputs/assets/debug", cluster.directory / "outputs/assets/debug")
         cluster.start({}, short_timers=False, accounting=False, memory_mb=6000)
@@ -146,14 +143,18 @@ def production_cluster() -> Iterator[Cluster]:
         cluster.machines.close()
 
 
-def run_trials(*phases: Sequence[Trial]) -> list[dict[str, Any]]:
-    """Run the phases one after another, overlapping the trials within each, and return all results. Requires root."""
+def prepare_host() -> None:
+    """Install Slurm, and build what the clusters share. Requires root."""
     install_system_packages()
     debug.build_debug_corpus(REPOSITORY / "outputs")
     for package in ("launcher", "benchmarks"):  # The cluster's users cannot write bytecode to the clone.
         compileall.compile_dir(REPOSITORY / package, quiet=2)
     os.umask(0o022)
 
+
+def run_trials(*phases: Sequence[Trial]) -> list[dict[str, Any]]:
+    """Run the phases one after another, overlapping the trials within each, and return all results. Requires root."""
+    prepare_host()
     for trials in filter(None, phases):
         with ThreadPoolExecutor(len(trials)) as pool:
             list(pool.map(Trial.run, trials))
@@ -169,8 +170,7 @@ def format_cell(values: Sequence[float | None]) -> str:
         spread = f"{low} to {high}, " if low != high else ""
         parts.append(f"{format_duration(statistics.median(times))} ({spread}{len(times)} run{'s' * (len(times) > 1)})")
     if len(times) < len(values):
-        limit = f"{RECOVERY_TIMEOUT_SECONDS / 60:.0f} min"
-        parts.append(f"no recovery within {limit} in {len(values) - len(times)} of {len(values)} runs")
+        parts.append(f"no recovery in {len(values) - len(times)} of {len(values)} runs")
     return "; ".join(parts) or "-"
 
 

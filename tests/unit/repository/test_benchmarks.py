@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.support import arena
+from benchmarks.support.sample_log import first_training_times
 from benchmarks.support.torchft_systems import parse_titan_commits
 from benchmarks.support.trials import format_cell
 from launcher.tools.gpu_check.script_progress import Progress
@@ -22,11 +23,11 @@ def test_saving_benchmark_result_replaces_or_adds_its_section_in_results_readme(
     (tmp_path / "README.md").write_text("# Measured\n\n## Some heal\n\nold\n")
     (tmp_path / "soak.svg").touch()
 
-    for name, text in {"some_heal": "new", "soak": "| 1 |"}.items():
+    for name, text in {"some_heal": "new", "soak": "| 1 |", "step_cost": "| 2 |"}.items():
         arena.keep(name, "2 cores", {"seconds": 1}, text)
 
     page = (tmp_path / "README.md").read_text()
-    assert [line for line in page.splitlines() if line.startswith("#")] == ["# Measured", "## Soak", "## Some heal"]
+    assert re.findall(r"(?m)^#+ (.*)", page) == ["Measured", "Step cost", "Soak", "Some heal"]
     assert "old" not in page
     assert "![Soak](soak.svg)\n\n| 1 |\n\n## Some" in page
     assert '"seconds": 1' in (tmp_path / "soak.json").read_text()
@@ -86,12 +87,32 @@ def test_successful_commits_of_rank_0_are_read_from_a_torchtitan_log(tmp_path: P
     assert parse_titan_commits(log) == [(100.25, "d0a0270f-1ef5")]
 
 
+def test_sample_that_is_repeated_after_rollback_counts_once_at_its_first_time(tmp_path: Path) -> None:
+    (tmp_path / "worker-0-7").write_text("1.0 aa\n2.0 bb\n3.0 c")  # The rank was killed while it wrote the last line.
+    (tmp_path / "worker-0-9").write_text("8.0 bb\n9.0 cc\n")
+    assert first_training_times(tmp_path) == [1.0, 2.0, 9.0]
+
+
+@pytest.mark.torch
+def test_goodput_benchmark_attributes_missing_samples_to_the_preceding_failure() -> None:
+    from benchmarks import goodput
+
+    schedule = goodput.make_schedule(seed=1)[:3]
+    lead_in, first, second = (period.failure.name for period in schedule)
+    schedule = [period._replace(seconds=20) for period in schedule]
+    # Six samples every two seconds, except for a pause from 24 s to 30 s. The last steps are after the schedule's end.
+    times = [100.0 + t for t in range(1, 70, 2) if not 24 < t < 30 for _ in range(6)]
+    result = goodput.summarize("system", times, 100.0, schedule)
+    assert result["lost_seconds"] == {lead_in: 0, first: 6, second: 0}
+    assert (result["goodput"], result["tokens"]) == (0.9, 27 * 6 * 128)
+
+
 def test_benchmark_cell_shows_run_count_and_runs_without_recovery() -> None:
     assert format_cell([]) == "-"
     assert format_cell([4.0]) == "4.0 s (1 run)"
     assert format_cell([5.18, 5.24]) == "5.2 s (2 runs)"
     assert format_cell([30.0, 20.0, 70.0]) == "30.0 s (20.0 s to 1 min 10 s, 3 runs)"
-    assert format_cell([None, 20.0, None]) == "20.0 s (1 run); no recovery within 15 min in 2 of 3 runs"
+    assert format_cell([None, 20.0, None]) == "20.0 s (1 run); no recovery in 2 of 3 runs"
 
 
 @pytest.mark.torch
