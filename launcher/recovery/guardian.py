@@ -1,7 +1,8 @@
 """The guardian (``launcher monitor --act``), which performs the actions that `guardian_rules.py` chooses.
 
 It runs with the permissions of the run's owner. Each successful action is recorded as an event, so that a later
-guardian does not repeat it. A submission is also recorded beforehand, because it can succeed without a reply.
+guardian does not repeat it. Two actions are recorded beforehand, because they can succeed without a reply and must not
+be repeated blindly: a submission, and the requeue of a task that is still ``COMPLETING``.
 """
 
 from __future__ import annotations
@@ -173,6 +174,11 @@ class Guardian:
                 for action in batch.actions:
                     attempt = snapshot.state.groups[action.replica].attempt
                     mailbox.request_restart(self._run.lease_dir(action.replica), attempt)
+            case "requeue" if any(task.state == "COMPLETING" for action in batch.actions for task in action.tasks):
+                # If a user then cancels the task, only this record distinguishes it from a task that has just failed.
+                notices = self._record(watcher, batch.actions)
+                self._slurm_actions.execute(snapshot.state, batch)
+                return notices
             case "replace":  # The task exists already.
                 pass
             case _:

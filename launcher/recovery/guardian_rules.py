@@ -274,7 +274,8 @@ def _needs_requeue(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> bool:
     """Return True if a task has failed and should run again, even if it is lingering in ``COMPLETING``.
 
     Slurm may purge such a task as soon as it leaves that state, and it could then never be requeued. The task keeps its
-    reason if it is requeued and then cancelled, so the reason counts only until the first requeue.
+    reason if it is requeued and then cancelled, so the reason counts only until the first requeue is requested. If that
+    request has no effect, the next one waits until Slurm reports the task's final state.
     """
     is_lingering = (
         task.state == "COMPLETING"
