@@ -34,7 +34,7 @@ from launcher.monitor.state.requeues import FAILED_STATES, can_requeue_group, sh
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.recovery import downed_nodes, replacements, run_end
 from launcher.recovery.group_tasks import GroupTasks
-from launcher.recovery.replacements import STUCK_TASK_TIMEOUT_SECONDS
+from launcher.recovery.replacements import SILENT_TASK_TIMEOUT_SECONDS, STUCK_TASK_TIMEOUT_SECONDS
 from launcher.slurm import LAUNCH_FAILED_REASONS, Job, first_host
 
 #: Time allowed for a node to kill the old copy of a group after its launcher reported the exit.
@@ -49,8 +49,6 @@ BEGIN_TIME_REASON = "BeginTime"
 REQUEUE_HELD_REASON = "job requeued in held state"
 #: Slurm's reasons for a task whose script failed. While it is ``COMPLETING``, they tell it from a cancelled task.
 FAILURE_REASONS = ("NonZeroExitCode", "JobLaunchFailure", "RaisedSignal", "OutOfMemory")
-#: How long a failed task may stay ``COMPLETING`` before it is requeued anyway.
-FAILED_COMPLETING_SECONDS = 60.0
 #: Maximum number of node names in a notice.
 MAX_LISTED_NODES = 8
 #: Causes after which the old copy of the group may still be running.
@@ -279,7 +277,7 @@ def _needs_requeue(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> bool:
     """
     is_lingering = (
         task.state == "COMPLETING"
-        and snapshot.now - task.state_since > FAILED_COMPLETING_SECONDS
+        and snapshot.now - task.state_since > SILENT_TASK_TIMEOUT_SECONDS
         and task not in tasks.live
         and task.reason.startswith(FAILURE_REASONS)
         and tasks.group.requeue_requested_at < (time_in(task.end) or 0.0)

@@ -35,7 +35,7 @@ from launcher.recovery.group_tasks import GroupTasks
 from launcher.slurm import CLOCK_SKEW_SECONDS, Job, first_host
 
 #: How long the guardian waits for a task's launcher if there is a sign of a failure: the group has dropped out of the
-#: quorum, or Slurm reports the node as not responding.
+#: quorum, or Slurm reports the task as failed or the node as not responding.
 SILENT_TASK_TIMEOUT_SECONDS = 20.0
 #: How long it waits if there is no such sign: the launcher ignores a restart request, or has exited while its task
 #: stays ``RUNNING`` or ``COMPLETING``. This allows for a slow Epilog or a file system outage.

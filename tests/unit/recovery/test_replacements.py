@@ -226,10 +226,10 @@ def test_guardian_ignores_failed_fenced_task_after_replacement_is_cancelled() ->
     )
 
 
-def test_guardian_requeues_failed_task_that_stays_completing_for_a_minute() -> None:
+def test_guardian_requeues_failed_task_that_stays_completing_for_20_seconds() -> None:
     failed = replace(OLD_TASK, state="COMPLETING", reason="NonZeroExitCode", end=slurm_time(111), state_since=111.0)
-    assert decide(state_with_silent_group(), 150.0, failed) == []
-    assert decide(state_with_silent_group(), 180.0, failed) == ["requeue 60_1"]
+    assert decide(state_with_silent_group(), 131.0, failed) == []
+    assert decide(state_with_silent_group(), 132.0, failed) == ["requeue 60_1"]
 
 
 @pytest.mark.parametrize(
