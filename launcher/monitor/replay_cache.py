@@ -29,12 +29,13 @@ from launcher.run import RunDir
 
 #: A log counts as unchanged if this many bytes before its previous end are the same.
 TAIL_BYTES = 512
-#: The modules and packages whose classes a cache may contain. A change in their code invalidates it.
+#: The modules and packages whose classes or constants a cache depends on. A change in their code invalidates it.
 CACHED_MODULES = (
     "launcher.checkpoints.storage.copy_progress",
     "launcher.common.event_types",
     "launcher.common.events",
     "launcher.common.exit_causes",
+    "launcher.common.hang_timeouts",
     "launcher.data.batch_schedule",
     "launcher.lighthouse.group_numbers",
     "launcher.lighthouse.log_parser",

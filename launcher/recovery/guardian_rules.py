@@ -25,11 +25,12 @@ from dataclasses import replace
 from functools import cached_property
 
 from launcher.common.exit_causes import Cause
+from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS
 from launcher.common.timestamps import time_in
 from launcher.monitor.diagnosis.exclusions import NodeExclusions
 from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.monitor.state.guardian_actions import GuardianAction
-from launcher.monitor.state.late_groups import GROUP_START_TIMEOUT_SECONDS, overdue_groups, timeout_outside_quorum
+from launcher.monitor.state.late_groups import overdue_groups, timeout_outside_quorum
 from launcher.monitor.state.requeues import FAILED_STATES, can_requeue_group, should_requeue_task
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.recovery import downed_nodes, replacements, run_end

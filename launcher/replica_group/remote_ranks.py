@@ -25,6 +25,7 @@ from launcher.common.absorbed_errors import absorb
 from launcher.common.event_types import BusyEvent
 from launcher.common.exit_causes import Cause, ExitInfo
 from launcher.common.files import exists_in_listing, write_atomic
+from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS
 from launcher.common.launcher_log import record_event
 from launcher.common.rank_settings import RankSettings
 from launcher.common.system import wait_until
@@ -39,8 +40,6 @@ from launcher.recovery.hangs.blamed_rank import UNRESPONSIVE, RankSnapshot
 from launcher.recovery.hangs.rank_stacks import PROFILE_TIMEOUT_BASE_SECONDS, PROFILE_TIMEOUT_FACTOR
 from launcher.slurm import UNREACHABLE_MESSAGES
 
-#: Timeout for srun to start a process on another node, including that node's Prolog.
-NODE_START_TIMEOUT_SECONDS = 900.0
 #: Exit code that indicates a usage error, or a missing dependency in the image.
 USAGE_EXIT_CODE = 2
 #: Timeout for another node to report the state of its ranks.
@@ -82,7 +81,7 @@ class RemoteRanks:
 
     def wait_until_reached(self) -> None:
         """Wait until the node's agent has started or srun has exited, giving up silently 15 minutes after launch."""
-        remaining = self._started_at + NODE_START_TIMEOUT_SECONDS - time.monotonic()
+        remaining = self._started_at + GROUP_START_TIMEOUT_SECONDS - time.monotonic()
         wait_until(
             lambda: self._step.returncode is not None or exists_in_listing(node_failures_path(self._spec)),
             remaining,
@@ -95,7 +94,7 @@ class RemoteRanks:
         A run with a container image uses the timeout for loading the image. Once the agent is known to have started,
         that result is cached.
         """
-        timeout = LOAD_TIMEOUT_SECONDS if self._spec.image else NODE_START_TIMEOUT_SECONDS
+        timeout = LOAD_TIMEOUT_SECONDS if self._spec.image else GROUP_START_TIMEOUT_SECONDS
         if self._has_started or time.monotonic() - self._started_at <= timeout:
             return False
         self._has_started = exists_in_listing(node_failures_path(self._spec))
@@ -219,7 +218,7 @@ class NodeAgent:
 
         The first node has an agent only if the run uses a container.
         """
-        first, seconds = (0, LOAD_TIMEOUT_SECONDS) if spec.image else (1, NODE_START_TIMEOUT_SECONDS)
+        first, seconds = (0, LOAD_TIMEOUT_SECONDS) if spec.image else (1, GROUP_START_TIMEOUT_SECONDS)
         files = [node_failures_path(spec.for_node(node)) for node in range(first, len(spec.nodes))]
         wait_until(lambda: self._kill_requested or all(map(exists_in_listing, files)), seconds, interval=0.5)
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.monitor.state.group_state import GroupState, GroupStatus
-from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS
 from launcher.monitor.state.run_state import RunState
 
 #: Training counts as stalled once no group has committed for both this many seconds and this many typical step times.
@@ -27,11 +27,11 @@ def last_commit_time(state: RunState) -> float | None:
 def stall_timeout(state: RunState, groups: Sequence[GroupStatus]) -> float:
     """Return the seconds without a commit after which the run is reported as stalled, given the groups that train.
 
-    The minimum is `FIRST_STEP_TIMEOUT_SECONDS` if none of the groups has completed a step, and for a command without
+    The minimum is `HANG_TIMEOUT_SECONDS` if none of the groups has completed a step, and for a command without
     torchft, which may validate without reporting it.
     """
     has_trained = any(group.step_durations and group.latest_attempt.has_trained for group in groups)
-    minimum = STALL_TIMEOUT_SECONDS if has_trained and state.manifest.uses_torchft else FIRST_STEP_TIMEOUT_SECONDS
+    minimum = STALL_TIMEOUT_SECONDS if has_trained and state.manifest.uses_torchft else HANG_TIMEOUT_SECONDS
     return max([minimum, *(STALL_TIMEOUT_STEPS * group.step_seconds for group in groups)])
 
 

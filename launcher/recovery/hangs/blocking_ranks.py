@@ -13,14 +13,12 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.recovery.hangs import blamed_rank
 from launcher.recovery.hangs.blamed_rank import Blame, RankFault, RankSnapshot, WaitTarget
 
 #: Interval between polls.
 POLL_INTERVAL_SECONDS = 60.0
-#: A hang is reported once a collective has been pending, or all ranks have been idle, for this long. The timeout is
-#: long because one rank may take longer than the others to compile or to load a checkpoint.
-HANG_TIMEOUT_SECONDS = 300.0
 #: To locate a slow rank's line: the samples needed in which the others are waiting for it, the maximum number of polls,
 #: and their interval. Many polls are allowed, because a single step can last as long as all of them.
 REQUIRED_SAMPLES, MAX_SAMPLE_POLLS, SAMPLE_INTERVAL_SECONDS = 15, 200, 0.07

@@ -12,8 +12,9 @@ import threading
 import time
 from collections.abc import Callable, Hashable, Sequence
 
+from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.recovery.hangs.blamed_rank import RankSnapshot
-from launcher.recovery.hangs.blocking_ranks import HANG_TIMEOUT_SECONDS, POLL_INTERVAL_SECONDS, InspectRanks, Progress
+from launcher.recovery.hangs.blocking_ranks import POLL_INTERVAL_SECONDS, InspectRanks, Progress
 
 #: Minimum number of polls of the logs within the timeout, and of inspections without a change before it can expire.
 MIN_POLLS = 5

@@ -7,11 +7,8 @@ from dataclasses import replace
 import pytest
 
 from launcher.common.event_types import QuorumWait
-from launcher.monitor.state.late_groups import (
-    FIRST_STEP_TIMEOUT_SECONDS,
-    GROUP_START_TIMEOUT_SECONDS,
-    PROGRESS_TIMEOUT_SECONDS,
-)
+from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
+from launcher.monitor.state.late_groups import PROGRESS_TIMEOUT_SECONDS
 from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
@@ -228,8 +225,8 @@ def test_guardian_restarts_group_dropped_in_first_step_only_after_first_step_tim
         add_event(state, 90.0, "launch", replica, attempt=1, host=f"w{replica}")
     add_quorum(state, 100.0, 0, 1, 2)
     add_quorum(state, 200.0, 0, 2)
-    assert guardian_actions(state, 200.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == []
-    assert guardian_actions(state, 201.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
+    assert guardian_actions(state, 200.0 + ALL_REDUCE_SECONDS + HANG_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == []
+    assert guardian_actions(state, 201.0 + ALL_REDUCE_SECONDS + HANG_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
         ("restart", 1)
     ]
 
@@ -240,8 +237,8 @@ def test_guardian_applies_first_step_timeout_again_before_restarting_relaunched_
     add_event(state, 111.0, "launch", 1, attempt=2, host="w1")
     add_quorum(state, 120.0, 0, "1b", step=20)
     add_quorum(state, 180.0, 0, step=21)
-    assert guardian_actions(state, 180.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == []
-    assert guardian_actions(state, 181.0 + ALL_REDUCE_SECONDS + FIRST_STEP_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
+    assert guardian_actions(state, 180.0 + ALL_REDUCE_SECONDS + HANG_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == []
+    assert guardian_actions(state, 181.0 + ALL_REDUCE_SECONDS + HANG_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
         ("restart", 1)
     ]
 

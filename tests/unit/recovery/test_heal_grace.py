@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from launcher.common.event_types import QuorumWait
-from launcher.monitor.state.late_groups import FIRST_STEP_TIMEOUT_SECONDS
+from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
 from launcher.monitor.state.stalls import is_stalled
-from launcher.recovery.guardian_rules import GROUP_START_TIMEOUT_SECONDS
 from tests.support.events import add_event, add_quorum, array_task, state_after_crash
 from tests.support.guardian_decisions import guardian_actions
 
@@ -25,7 +24,7 @@ def test_guardian_restarts_group_in_hours_long_heal_only_after_progress_reports_
     assert notice == "all groups are waiting for replica 1 to heal, which is 50% complete"
 
     waiting = QuorumWait(since=7250.0, requested=frozenset({0}))
-    assert guardian_actions(state, 7250.0 + 3 * FIRST_STEP_TIMEOUT_SECONDS, *TASKS, waiting=waiting) == [("restart", 1)]
+    assert guardian_actions(state, 7250.0 + 3 * HANG_TIMEOUT_SECONDS, *TASKS, waiting=waiting) == [("restart", 1)]
 
 
 def test_announced_backoff_of_starting_group_extends_guardian_start_timeout() -> None:

@@ -86,7 +86,7 @@ def test_node_is_unfit_if_srun_does_not_start_ranks_in_time(
 ) -> None:
     remote = start_remote("exec sleep 60")
     assert remote.failures() is None
-    monkeypatch.setattr(remote_ranks, "NODE_START_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(remote_ranks, "GROUP_START_TIMEOUT_SECONDS", 0.0)
     assert [failure.reason for failure in remote.failures() or ()] == ["unfit node: w1 did not start its ranks"]
     remote_ranks.node_failures_path(remote._spec).write_text("[]")
     assert remote.failures() is None, "the node has now started its ranks"

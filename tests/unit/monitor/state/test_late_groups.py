@@ -7,13 +7,9 @@ from typing import Any
 import pytest
 
 from launcher.common.event_types import QuorumWait
+from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.monitor.state.group_state import GroupState
-from launcher.monitor.state.late_groups import (
-    FIRST_STEP_TIMEOUT_SECONDS,
-    PROGRESS_TIMEOUT_SECONDS,
-    overdue_groups,
-    update_stalled_groups,
-)
+from launcher.monitor.state.late_groups import PROGRESS_TIMEOUT_SECONDS, overdue_groups, update_stalled_groups
 from launcher.monitor.state.run_state import RunState
 from tests.support.events import add_commits, add_event, add_quorum, training_state, with_manifest
 
@@ -54,8 +50,8 @@ def test_group_stall_timeout_grows_with_step_time() -> None:
 def test_stall_detection_uses_first_step_timeout_after_quorum_change() -> None:
     state = training_state()
     add_quorum(state, 110.5, 0, "1b", step=20)
-    assert stalled_groups(state, 110.0 + FIRST_STEP_TIMEOUT_SECONDS - 1, 0) == []
-    assert stalled_groups(state, 110.5 + FIRST_STEP_TIMEOUT_SECONDS, 0) == [1]
+    assert stalled_groups(state, 110.0 + HANG_TIMEOUT_SECONDS - 1, 0) == []
+    assert stalled_groups(state, 110.5 + HANG_TIMEOUT_SECONDS, 0) == [1]
 
 
 def test_last_remaining_group_becomes_overdue_only_after_timeout_scaled_to_whole_batch() -> None:

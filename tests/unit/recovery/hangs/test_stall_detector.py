@@ -14,11 +14,12 @@ from unittest import mock
 
 import pytest
 
+from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.common.system import wait_until
 from launcher.own_command.command_process import CommandProcess
 from launcher.recovery.hangs import stall_detector
 from launcher.recovery.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame
-from launcher.recovery.hangs.blocking_ranks import HANG_TIMEOUT_SECONDS, Progress
+from launcher.recovery.hangs.blocking_ranks import Progress
 from launcher.recovery.hangs.rank_stacks import bytes_written
 
 HUNG_RANK = RankSnapshot(
