@@ -1,9 +1,10 @@
 """Import this module before torch to make torch start faster.
 
 It stubs out torch's compiler, which every optimizer would import, and the meta-tensor registrations. They take longer
-to import than the rest of torch.
+to import than the rest of torch. It also makes garbage collection less frequent, because imports create no garbage.
 """
 
+import gc
 import sys
 import types
 
@@ -25,5 +26,6 @@ class StubModule(types.ModuleType):
         return False
 
 
+gc.set_threshold(100_000)
 for name in ("torch._dynamo", "torch._dynamo.utils", "torch._meta_registrations"):
     sys.modules[name] = StubModule(name)

@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 
+import before_torch  # noqa: F401
 import torch
 import torch.distributed as dist
 

@@ -14,7 +14,7 @@ from launcher.own_command.saved_checkpoints import read_saves, was_finished_by_r
 from launcher.recovery.failures import unwrap_exit_code
 from launcher.train import failure
 from launcher.train.hooks.saved_files import RESUME_RECORD, SaveRecord
-from tests.support.hooked_scripts import HOOK_VARIABLES, run_with_hooks
+from tests.support.hooked_scripts import FAKE_TORCH, HOOK_VARIABLES, run_with_hooks
 from tests.support.paths import REPOSITORY
 
 
@@ -67,6 +67,28 @@ torch.save({"weight": weight}, "ckpt.pt")
 """
 
 
+FAKE_TRAINING_SCRIPT = """
+import os, torch
+optimizer = torch.Optimizer(torch.Weight(0))
+for step in range(3):
+    optimizer.step()
+torch.save({"weight": torch.Weight(3)}, "ckpt.pt")
+"""
+
+
+@pytest.fixture(params=["fake", pytest.param("real", marks=pytest.mark.release)])
+def torch_kind(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """Select the torch that scripts in ``tmp_path`` import. The real one takes seconds for each way to exit."""
+    if request.param == "fake":
+        (tmp_path / "torch.py").write_text(FAKE_TORCH)
+    return str(request.param)
+
+
+@pytest.fixture
+def training_script(torch_kind: str) -> str:
+    return FAKE_TRAINING_SCRIPT if torch_kind == "fake" else TRAINING_SCRIPT
+
+
 CHECK_TENSORS_FREED = """
 import gc, weakref
 kept = [weakref.ref(tensor) for tensor in (weight, *optimizer.state[weight].values())]
@@ -108,10 +130,12 @@ def test_hooks_record_steps_and_saves_without_retaining_tensors(
         ("raise ValueError", False),
     ],
 )
-def test_end_event_is_recorded_only_if_script_finishes(tmp_path: Path, last: str, has_ended: bool) -> None:
+def test_end_event_is_recorded_only_if_script_finishes(
+    tmp_path: Path, training_script: str, last: str, has_ended: bool
+) -> None:
     """A process that crashes or hangs after its script has finished still counts as finished."""
     crashes = "import atexit, os, sys\natexit.register(os._exit, 7)\n"
-    result = run_with_hooks(tmp_path, f"{crashes}{TRAINING_SCRIPT}{last}\n")
+    result = run_with_hooks(tmp_path, f"{crashes}{training_script}{last}\n")
 
     assert result.returncode in (7, -11), result.stderr
     events = [*read_events((tmp_path / "events.jsonl").read_bytes())]
@@ -129,6 +153,7 @@ def test_end_event_is_recorded_only_if_script_finishes(tmp_path: Path, last: str
         ("os.listdir('none')", "FileNotFoundError: [Errno 2] No such file or directory: 'none'", False),
     ],
 )
+@pytest.mark.usefixtures("torch_kind")
 def test_hooks_record_caught_exception_as_reason_if_script_then_exits_with_error(
     tmp_path: Path, line: str, message: str, is_mistake: bool
 ) -> None:
@@ -149,9 +174,8 @@ def test_unwrap_exit_code_recovers_signal_of_killed_spawn_or_ray_worker(
     tmp_path: Path, exception_code: str, status: int
 ) -> None:
     (tmp_path / "1.rank").write_text('{"own_pid": 7, "local": 1}')
-    run_with_hooks(
-        tmp_path, f"from torch.multiprocessing.spawn import ProcessExitedException\n{exception_code}\nraise e"
-    )
+    imports = "import before_torch\nfrom torch.multiprocessing.spawn import ProcessExitedException"
+    run_with_hooks(tmp_path, f"{imports}\n{exception_code}\nraise e")
     assert unwrap_exit_code(tmp_path / "1.error", 7, 1) == status
     assert not [*tmp_path.glob("*.error")]
 
@@ -169,15 +193,15 @@ HANDLER = "import signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit
     ],
 )
 def test_hooks_write_error_file_if_script_aborts_during_training(
-    tmp_path: Path, prelude: str, last: str, message: str | None
+    tmp_path: Path, training_script: str, prelude: str, last: str, message: str | None
 ) -> None:
     """In a shell pipeline, the exit code does not show the failure."""
-    run_with_hooks(tmp_path, f"import sys\n{prelude}{TRAINING_SCRIPT}{last}\n")
+    run_with_hooks(tmp_path, f"import sys\n{prelude}{training_script}{last}\n")
     errors = [json.loads(path.read_text()) for path in tmp_path.glob("*.error")]
     assert [error["message"] for error in errors] == ([] if message is None else [message])
     assert all((tmp_path / f"{error['pid']}{parent.TRAINING_MARKER_SUFFIX}").exists() for error in errors)
     if last == "raise ValueError":
-        assert run_with_hooks(tmp_path, TRAINING_SCRIPT).returncode == 0
+        assert run_with_hooks(tmp_path, training_script).returncode == 0
         assert not [*tmp_path.glob("*.error")], "a later successful program should clear the error"
 
 
