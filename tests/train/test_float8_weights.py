@@ -28,6 +28,7 @@ FLOAT8 = [
 SMALL = ["--model.sizes.dim=32", "--model.sizes.n_heads=4", "--model.sizes.n_layers=2", "--training.seq_len=16"]
 
 
+@pytest.mark.release
 def test_float8_weights_survive_save_load_heal_and_export(tmp_path: Path) -> None:
     for results in run_on_ranks(2, partial(train_and_transfer_weights, tmp_path)):
         assert results["wrapped"], "torchao no longer wraps the weights, so `local_shard` need not unwrap them"

@@ -208,8 +208,10 @@ def test_find_culprit_blames_sleeping_rank_not_those_waiting_in_torch_or_torchft
     ("missing", "size"),
     [
         ((), "TORCH_FR_BUFFER_SIZE"),
-        (("_register_handler",), "TORCH_FR_BUFFER_SIZE"),
-        (("_register_handler", "_dump_fr_trace_json"), "TORCH_NCCL_TRACE_BUFFER_SIZE"),
+        pytest.param(("_register_handler",), "TORCH_FR_BUFFER_SIZE", marks=pytest.mark.release),
+        pytest.param(
+            ("_register_handler", "_dump_fr_trace_json"), "TORCH_NCCL_TRACE_BUFFER_SIZE", marks=pytest.mark.release
+        ),
     ],
     ids=["torch 2.10", "torch 2.8", "torch 2.4"],
 )

@@ -94,6 +94,7 @@ def training(folder: Path) -> Iterator[Training]:
         yield Training(folder, parts)
 
 
+@pytest.mark.release
 def test_injected_slowdowns_and_hang_occur_in_expected_functions(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         for number, function in (
@@ -117,6 +118,7 @@ def test_injected_slowdowns_and_hang_occur_in_expected_functions(tmp_path: Path)
         assert ranks.is_in("hang", "iter_step")
 
 
+@pytest.mark.release
 def test_injected_skipped_collective_is_attributed_to_rank(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         ranks.send(injected_faults.SKIP_COLLECTIVE)

@@ -59,6 +59,7 @@ def test_model_check_estimates_throughput_for_h100_but_not_without_gpu(check_on_
     assert check_on_8_ranks(gpu="")["speed"] == 0
 
 
+@pytest.mark.release
 def test_gpu_memory_estimate_is_close_to_published_h100_measurement(check_on_8_ranks: Callable[..., Any]) -> None:
     """torchtitan's developers published 82.4 GiB for this configuration, excluding the memory of CUDA and NCCL."""
     from launcher.train.memory import GPU_LIBRARY_BYTES
@@ -169,6 +170,7 @@ def test_model_check_reports_not_loaded_for_missing_custom_import_but_not_for_un
     assert check_on_8_ranks("--model.flavor=9B")["is_loaded"]
 
 
+@pytest.mark.release
 def test_model_check_subprocess_reports_problems_and_missing_torch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

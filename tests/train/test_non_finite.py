@@ -64,7 +64,7 @@ def test_run_stops_beyond_max_skipped_steps(poisoned: Make, limit: int, message:
         poisoned({2, 3, 4}, limit=limit).run()
 
 
-@pytest.mark.parametrize("sums", ["exact", "float8"])
+@pytest.mark.parametrize("sums", ["exact", pytest.param("float8", marks=pytest.mark.release)])
 def test_weights_after_skipped_step_are_independent_of_groups_and_resume(
     poisoned: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sums: str
 ) -> None:

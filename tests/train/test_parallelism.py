@@ -80,6 +80,7 @@ def test_sharded_initial_weights_match_single_rank(ranks: ReplicaGroup, single_r
         assert metrics == pytest.approx(single_rank_metrics[step], rel=1e-4)
 
 
+@pytest.mark.release
 def test_tensor_and_context_parallelism_match_single_rank(
     ranks: ReplicaGroup, single_rank_metrics: MetricsByStep
 ) -> None:

@@ -131,6 +131,7 @@ class Group:
         return list(map(json.loads, self.events_file.read_text().splitlines()))
 
 
+@pytest.mark.release
 def test_sigterm_terminates_forked_child_of_script_but_not_rank_itself(tmp_path: Path) -> None:
     """A pool stops its workers with SIGTERM. Only the rank itself treats that signal as a request to leave."""
     script = """if True:
@@ -179,6 +180,7 @@ def test_torchft_script_records_start_ready_quorum_commit_and_end_events(
     assert state.groups[1].latest_attempt.ended_cleanly
 
 
+@pytest.mark.release
 def test_diloco_script_gets_patched_heal_state_heal_address_and_nccl_group(
     lighthouse_address: str, tmp_path: Path
 ) -> None:
@@ -251,7 +253,7 @@ def test_torch_import_error_in_rank_is_reported_as_exit_reason(tmp_path: Path) -
     assert result.stderr.endswith("exited with code 1: ImportError: no libcudart.so\n")
 
 
-@pytest.mark.parametrize("steps", [0, 1])
+@pytest.mark.parametrize("steps", [pytest.param(0, marks=pytest.mark.release), 1])
 def test_script_group_leaves_once_run_has_finished(lighthouse_address: str, tmp_path: Path, steps: int) -> None:
     """The other groups may also finish between this group's first check and its quorum."""
     finish = f"    if manager.current_step() == {steps}: open({str(tmp_path / 'finished')!r}, 'w')\n"
@@ -298,6 +300,7 @@ def test_restart_reuses_preloaded_packages_but_reimports_user_modules(tmp_path: 
     assert result.stdout.count("the end") == 2
 
 
+@pytest.mark.release
 def test_rank_starts_without_fork_server_if_preload_initializes_cuda(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\n"
@@ -310,6 +313,7 @@ def test_rank_starts_without_fork_server_if_preload_initializes_cuda(tmp_path: P
     assert result.stdout == "False --n\n", result.stderr
 
 
+@pytest.mark.release
 def test_hung_script_dumps_stacks_and_exits_with_launcher(tmp_path: Path) -> None:
     group = Group(tmp_path, "import time\nwhile True: time.sleep(0.1)")
     log = (tmp_path / "log").open("w")

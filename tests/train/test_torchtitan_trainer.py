@@ -25,7 +25,10 @@ def titan_trainer(trainer: Callable[..., Any]) -> Callable[..., Any]:
     return lambda *flags, **kwargs: trainer(*flags, kind=TorchtitanTrainer, **kwargs)
 
 
-@pytest.mark.parametrize("model", ["--model.sizes.no_tied_embeddings", "--model.sizes.tied_embeddings"])
+@pytest.mark.parametrize(
+    "model",
+    ["--model.sizes.no_tied_embeddings", pytest.param("--model.sizes.tied_embeddings", marks=pytest.mark.release)],
+)
 def test_both_trainers_give_same_losses_and_load_each_others_checkpoints(
     trainer: Callable[..., Any], titan_trainer: Callable[..., Any], tmp_path: Path, model: str
 ) -> None:
@@ -90,7 +93,7 @@ def upstream_checkpoint(titan_trainer: Callable[..., Any], tmp_path: Path) -> Pa
     return tmp_path / "titan" / "checkpoint" / "step-2"
 
 
-@pytest.mark.parametrize("uses_built_in_trainer", [True, False])
+@pytest.mark.parametrize("uses_built_in_trainer", [True, pytest.param(False, marks=pytest.mark.release)])
 def test_upstream_torchtitan_checkpoint_resumes_with_optimizer_state(
     trainer: Callable[..., Any],
     titan_trainer: Callable[..., Any],

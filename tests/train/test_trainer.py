@@ -31,6 +31,7 @@ CUDA_12 = "sm_50 sm_60 sm_70 sm_75 sm_80 sm_86 sm_90"
 CUDA_13 = "sm_75 sm_80 sm_86 sm_90 sm_100 sm_120 compute_120"
 
 
+@pytest.mark.release
 def test_trainer_started_directly_suggests_launcher_submit() -> None:
     """torchtitan's documentation starts its trainer with torchrun."""
     argv = [sys.executable, "-m", "launcher.train.trainer", "--job.config_file=c.toml"]
@@ -116,6 +117,7 @@ class TestDevice:
         assert torch.compile is original
 
 
+@pytest.mark.release
 def test_rank_exits_successfully_although_its_stdout_is_on_full_disk(tmp_path: Path) -> None:
     (tmp_path / "prints.py").write_text("def main():\n    print('the last step is done', flush=True)\n")
     program = "from launcher.train import rank; rank.run('prints', [])"

@@ -140,6 +140,7 @@ def test_final_validation_completes_alone_after_group_is_lost(
     assert take_losses(tmp_path) == alone
 
 
+@pytest.mark.release
 def test_first_validation_does_not_recompile_model(trainer: Make, tmp_path: Path) -> None:
     """Otherwise, the other groups would wait while a group that has just joined compiles the model again."""
     from torch._dynamo.utils import counters

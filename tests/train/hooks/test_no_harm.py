@@ -75,22 +75,25 @@ def run_no_harm(*flags: str) -> None:
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("first", range(1, 151, 50))
-def test_hooks_lose_no_files_in_random_scripts(first: int) -> None:
-    try_scripts(first, 50)
+@pytest.mark.parametrize(("first", "count"), [(1, 30), pytest.param(31, 120, marks=pytest.mark.release)])
+def test_hooks_lose_no_files_in_random_scripts(first: int, count: int) -> None:
+    try_scripts(first, count)
 
 
 @pytest.mark.timeout(1200)
-def test_hooks_lose_no_files_if_backups_are_copies() -> None:
-    try_scripts(151, 50, "--copies")
+@pytest.mark.parametrize(("first", "count"), [(151, 10), pytest.param(161, 40, marks=pytest.mark.release)])
+def test_hooks_lose_no_files_if_backups_are_copies(first: int, count: int) -> None:
+    try_scripts(first, count, "--copies")
 
 
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("thread", ["thread", "pool", "queue"])
 def test_hooks_lose_no_files_of_background_saves(thread: str) -> None:
     try_scripts(1, 20, "--fix", f'{{"thread": "{thread}", "forks": false}}')
 
 
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     ("save", "afterwards", "call"),

@@ -6,6 +6,8 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.hooked_scripts import run_with_hooks
 from tests.support.paths import REPOSITORY
 
@@ -36,6 +38,7 @@ LIBRARY_STUBS = {
 }
 
 
+@pytest.mark.release
 def test_manual_lists_each_function_that_hooks_replace(tmp_path: Path) -> None:
     for name, text in LIBRARY_STUBS.items():
         (tmp_path / name).parent.mkdir()
