@@ -53,6 +53,7 @@ def shell(workspace: Workspace, image_dir: Path) -> Workspace:
     return shell
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_user_command_recovers_from_stopped_rank_in_apptainer_with_containall(
     shell: Workspace, image_dir: Path, tmp_path: Path

@@ -31,6 +31,7 @@ def final_state(sandbox: Sandbox, job: int, task: int | None = None) -> str:
     return jobs[0].state if jobs and not any(j.is_active for j in jobs) else ""
 
 
+@pytest.mark.release
 def test_the_sandbox_starts_without_a_cgroup_file_system(cluster: Workspace) -> None:
     folder = f"/run/tft-test-bare-{os.getpid()}"
     up = f"mount --bind /sys /sys && exec {sys.executable} -m launcher sandbox up --dir {folder}"

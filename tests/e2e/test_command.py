@@ -117,6 +117,7 @@ def test_script_has_same_process_environment_as_under_plain_torchrun(workspace: 
         assert launched == plain
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_command_without_torch_recovers_from_kill_rank_drill(workspace: Workspace, tmp_path: Path) -> None:
     """As with JAX, only the log shows that the command is training."""

@@ -31,6 +31,7 @@ def doctor_jobs(shell: Workspace) -> list[str]:
     return [name for name in listed if name.startswith("tft-doctor")]
 
 
+@pytest.mark.release
 @pytest.mark.timeout(240)
 def test_doctor_deep_passes_on_healthy_cluster(shell: Workspace) -> None:
     # The nodes must get their settings from the profile alone, not from this shell.

@@ -49,6 +49,7 @@ def test_gpu_check_runs_node_check_with_profile_variables_and_raised_open_file_l
     assert report in output
 
 
+@pytest.mark.release
 def test_queued_gpu_check_job_survives_wait_timeout_but_is_cancelled_on_interrupt(
     project: Workspace, sandbox: Sandbox
 ) -> None:

@@ -30,6 +30,7 @@ def cgroup_like_shell(shell: Workspace) -> Workspace:
     return shell.with_env({"PATH": f"{folder}:{shell.env['PATH']}"})
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_two_node_group_recovers_from_stopped_rank_and_leaves_cleanly_on_requeue(
     cgroup_like_shell: Workspace, sandbox: Sandbox

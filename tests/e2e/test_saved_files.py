@@ -40,6 +40,7 @@ def test_command_killed_while_overwriting_checkpoint_resumes_from_previous_save(
     assert {path.name for path in (tmp_path / "out").glob("*.pt")} == {"last.pt", "best.pt", "model.pt"}
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_command_restarts_after_crash_that_shell_pipeline_hides(workspace: Workspace, tmp_path: Path) -> None:
     (tmp_path / "job.sh").write_text(f"{SCRIPT} {tmp_path}/out crash | tee {tmp_path}/log\n")

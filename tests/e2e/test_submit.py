@@ -24,6 +24,7 @@ def shell(cluster: Workspace, hostile_dir: Path) -> Workspace:
     return cluster.with_env({"TFT_OUTPUTS": str(hostile_dir / "out"), "TFT_LIGHTHOUSE_HOST": "127.0.0.1"})
 
 
+@pytest.mark.release
 @pytest.mark.timeout(240)
 def test_each_run_gets_own_lighthouse_and_rejected_submission_leaves_none(shell: Workspace, sandbox: Sandbox) -> None:
     # A script needs no model check, which would take seconds.

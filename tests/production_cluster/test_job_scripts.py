@@ -14,7 +14,7 @@ from tests.production_cluster.cluster import Cluster, StartCluster
 from tests.support.waiting import eventually
 
 HERE = Path(__file__).parent
-QUICK = ("head_address", "one_task_per_rank")
+QUICK = ("head_address",)
 SCRIPTS = [
     pytest.param(path, id=path.stem, marks=() if path.stem in QUICK else pytest.mark.release)
     for path in sorted(HERE.glob("job_scripts/*.sh"))
