@@ -20,6 +20,7 @@ FLAGS = (
 )
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_run_with_node_loss_fills_every_wandb_dashboard_panel(cluster: Workspace, sandbox: Sandbox) -> None:
     with WandbServer() as server:
