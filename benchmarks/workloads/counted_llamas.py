@@ -43,4 +43,4 @@ def log_samples(optimizer: torch.optim.Optimizer, *_: object) -> None:
 
 register_module_forward_pre_hook(note_samples)
 register_optimizer_step_post_hook(log_samples)
-torch.optim.AdamW.zero_grad = discard_samples  # type: ignore[method-assign,assignment]
+torch.optim.AdamW.zero_grad = discard_samples
