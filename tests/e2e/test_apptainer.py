@@ -101,7 +101,7 @@ def test_replica_groups_train_and_recover_in_apptainer_image(
         assert "was killed by SIGKILL" in crash.why
 
 
-def test_tft_python_prefers_image_python_with_torchft_then_host_venv_and_otherwise_fails(
+def test_job_script_selects_image_python_if_it_has_torchft_then_host_venv_and_otherwise_fails(
     shell: Workspace, image_dir: Path, tmp_path: Path
 ) -> None:
     """The selected Python is either in the image or in the virtual environment outside it."""

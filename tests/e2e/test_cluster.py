@@ -32,7 +32,7 @@ def final_state(sandbox: Sandbox, job: int, task: int | None = None) -> str:
 
 
 @pytest.mark.release
-def test_the_sandbox_starts_without_a_cgroup_file_system(cluster: Workspace) -> None:
+def test_sandbox_starts_without_cgroup_file_system(cluster: Workspace) -> None:
     folder = f"/run/tft-test-bare-{os.getpid()}"
     up = f"mount --bind /sys /sys && exec {sys.executable} -m launcher sandbox up --dir {folder}"
     try:
@@ -45,7 +45,9 @@ def test_the_sandbox_starts_without_a_cgroup_file_system(cluster: Workspace) -> 
 @pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("lighthouse")
-def test_single_rank_groups_keep_same_weights_and_killed_rank_is_reported(cluster: Workspace, sandbox: Sandbox) -> None:
+def test_single_gpu_groups_on_one_node_keep_same_weights_and_one_continues_when_other_is_killed(
+    cluster: Workspace, sandbox: Sandbox
+) -> None:
     """One-GPU groups share a node, as in docs/guides/cluster-setup.md, although the script requests whole nodes."""
     cluster = cluster.with_env(
         {

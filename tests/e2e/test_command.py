@@ -171,7 +171,9 @@ def test_cancel_makes_all_ranks_of_user_command_save_after_same_step(
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_torchft_command_keeps_training_when_one_group_is_lost(workspace: Workspace, tmp_path: Path) -> None:
+def test_user_torchft_command_recovers_killed_group_without_restarting_the_other(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     """The command uses the tests' own environment, which has torchft."""
     torchrun = Path(sys.executable).with_name("torchrun")
     command = ("--", str(torchrun), "--nproc-per-node=1", "examples/same_weights.py", "--steps=60")

@@ -64,7 +64,7 @@ def test_demo_run_with_node_loss_ends_with_same_weights_as_undisturbed_run(works
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("cluster", ["slurm", "local"])
-def test_ctrl_c_removes_all_demo_processes_and_files(workspace: Workspace, cluster: str) -> None:
+def test_ctrl_c_stops_demo_and_removes_its_processes_and_sandbox_directory(workspace: Workspace, cluster: str) -> None:
     earlier_runs = [run.name for run in workspace.outputs.runs()]
 
     def has_tasks() -> bool:

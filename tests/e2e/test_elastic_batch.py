@@ -53,7 +53,9 @@ def train(workspace: Workspace, log: Path, *options: str) -> tuple[str, dict[str
     return name, json.loads(workspace.launcher("monitor", name, "--once", "--json"))
 
 
-def test_replay_matches_weights_of_elastic_run_that_lost_group(workspace: Workspace, tmp_path: Path) -> None:
+def test_replay_option_reproduces_weights_of_elastic_batch_run_that_lost_a_group(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     (workspace.root / "lose_a_group.py").write_text(LOSE_A_GROUP)
     options = ("configs/debug-cpu.toml", "--device=cpu", "--ranks-per-node=1", "--replicas=3")
     flags = ("--experimental.custom_import=lose_a_group", f"--training.steps={STEPS}")

@@ -43,7 +43,9 @@ def submit(shell: Workspace, groups: int, *arguments: str) -> RunDir:
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_same_weights_example_is_unaffected_by_killed_rank(workspace: Workspace, tmp_path: Path) -> None:
+def test_same_weights_example_with_killed_rank_ends_with_weights_of_single_group_run(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     """Two groups, one of which loses a rank, must reach the same weights as a single group."""
 
     def start(replicas: int, min_step_seconds: float) -> Terminal:

@@ -57,7 +57,7 @@ def test_run_of_released_version_resumes_with_expected_losses(
 
 
 @pytest.mark.parametrize("format_name", ["2-command"])
-def test_monitor_and_report_read_command_run_of_released_version(old_workspace: Workspace) -> None:
+def test_monitor_and_report_read_user_command_run_written_by_released_version(old_workspace: Workspace) -> None:
     (run,) = [path.name for path in old_workspace.outputs.torchft.glob("tft-*")]
     status = json.loads(old_workspace.launcher("monitor", run, "--once", "--json"))
     assert (status["step"], status["replicas"][0]["state"], len(status["incidents"])) == (60, "DONE", 1)

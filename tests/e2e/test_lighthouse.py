@@ -74,7 +74,7 @@ def test_lighthouse_up_status_and_down_manage_a_detached_server(
     assert "no lighthouse is up" in workspace.launcher("lighthouse", "down", *address_options)
 
 
-def test_one_of_two_concurrent_lighthouses_wins_port_and_exits_when_superseded(
+def test_one_of_two_concurrent_lighthouses_wins_port_and_exits_when_a_newer_one_is_registered(
     workspace: Workspace, port: str, lighthouse_dir: LighthouseDir
 ) -> None:
     both = [subprocess.Popen([*LIGHTHOUSE_UP, "--port", port], cwd=workspace.root, env=workspace.env) for _ in range(2)]

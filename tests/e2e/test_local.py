@@ -86,7 +86,9 @@ def test_local_run_recovers_from_drill_and_saves_on_ctrl_c(shell: Workspace, tra
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_run_resumes_from_object_storage_with_same_weights(shell: Workspace, tmp_path: Path, bucket: Bucket) -> None:
+def test_run_uploaded_after_storage_outage_resumes_from_bucket_with_same_weights(
+    shell: Workspace, tmp_path: Path, bucket: Bucket
+) -> None:
     """The first run suffers a storage outage, a killed upload process and the loss of its run directory."""
     shell = shell.with_env({**bucket.environment, "TFT_STORAGE": f"s3://{BUCKET_NAME}/llama"})
     bucket.after_request = lambda method, path: bucket.stop() if method == "DELETE" and path.endswith("trial") else None
@@ -196,7 +198,9 @@ Transformer.forward = lambda *inputs, **more: usual(*inputs, **more) * (1 + 1e-4
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_nondeterministic_model_disables_sdc_check_without_blaming_a_node(shell: Workspace, tmp_path: Path) -> None:
+def test_nondeterministic_model_disables_silent_data_corruption_check_and_restarts_no_group(
+    shell: Workspace, tmp_path: Path
+) -> None:
     (shell.root / "noisy_llama.py").write_text(NONDETERMINISTIC_MODEL)
     flags = ("--", "--experimental.custom_import=noisy_llama", "--training.steps=8")
     terminal = Terminal(

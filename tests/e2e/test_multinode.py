@@ -32,7 +32,7 @@ def cgroup_like_shell(shell: Workspace) -> Workspace:
 
 @pytest.mark.release
 @pytest.mark.timeout(400)
-def test_two_node_group_recovers_from_stopped_rank_and_leaves_cleanly_on_requeue(
+def test_two_node_group_recovers_from_stopped_rank_and_is_requeued_without_failed_commit(
     cgroup_like_shell: Workspace, sandbox: Sandbox
 ) -> None:
     with start_run(cgroup_like_shell, sandbox, submit=["--nodes-per-replica=2"]) as live_run:

@@ -84,7 +84,7 @@ def test_init_docs_command_copies_manual_page_that_submit_error_refers_to(enviro
     assert (tmp_path / "docs" / "guides" / "torchtitan.md").is_file()
 
 
-def test_init_copies_the_entire_manual_from_the_wheel(environment: Path, tmp_path: Path) -> None:
+def test_init_docs_copies_entire_manual_from_wheel(environment: Path, tmp_path: Path) -> None:
     subprocess.run([environment / "bin" / "launcher", "init", "docs"], cwd=tmp_path, timeout=60, check=True)
     tracked = subprocess.check_output(["git", "ls-files", "docs"], cwd=REPOSITORY, text=True).splitlines()
     copied = {str(path.relative_to(tmp_path)) for path in (tmp_path / "docs").rglob("*") if path.is_file()}

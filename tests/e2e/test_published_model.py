@@ -18,7 +18,9 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 @pytest.mark.filterwarnings("default")  # Packages that transformers imports emit warnings.
 @pytest.mark.timeout(1200)  # the network may be slow, and the model has 135 million parameters
 @pytest.mark.usefixtures("internet")
-def test_published_chat_model_answers_correctly_after_training_and_export(workspace: Workspace, tmp_path: Path) -> None:
+def test_hugging_face_chat_model_still_answers_correctly_after_training_and_export(
+    workspace: Workspace, tmp_path: Path
+) -> None:
     from transformers import pipeline
 
     hub_settings = {name: value for name, value in os.environ.items() if name.startswith("HF_")}

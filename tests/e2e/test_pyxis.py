@@ -145,7 +145,9 @@ def test_two_node_group_trains_in_pyxis_image(clone: Workspace, sandbox: Sandbox
         assert live_run.run.manifest().ranks_per_group == 2
 
 
-def test_doctor_reports_missing_packages_and_corrupt_image(clone: Workspace, image_file: Path, tmp_path: Path) -> None:
+def test_doctor_reports_pyxis_image_that_lacks_packages_or_is_corrupt(
+    clone: Workspace, image_file: Path, tmp_path: Path
+) -> None:
     other = clone.with_env({"TFT_ENV": str(tmp_path / ".env")})
     (tmp_path / ".env").symlink_to(sys.prefix)
     output = other.launcher("doctor", code=1, timeout=200)

@@ -124,7 +124,7 @@ def test_group_is_requeued_away_from_node_that_fails_node_check_script(live_run:
     assert f"excluding {unhealthy_host})" in output
 
 
-def test_cli_and_python_api_report_on_running_run(live_run: LiveRun, folder: Path) -> None:
+def test_cli_and_python_api_show_status_and_logs_of_active_run(live_run: LiveRun, folder: Path) -> None:
     shell, name = live_run.workspace, live_run.run.name
     assert name in shell.launcher("list")
     assert re.search(r"^ *0 +TRAINING", shell.launcher("monitor", name, "--once"), re.MULTILINE)
@@ -156,7 +156,7 @@ def test_groups_keep_training_while_lighthouse_is_down(live_run: LiveRun) -> Non
 
 
 @pytest.mark.release
-def test_out_of_memory_drill_requires_confirmation_and_passes(live_run: LiveRun) -> None:
+def test_run_recovers_from_out_of_memory_drill_which_requires_yes_flag(live_run: LiveRun) -> None:
     assert "add --yes" in live_run.workspace.launcher("drill", "out-of-memory", live_run.run.name)
     output = live_run.workspace.launcher("drill", "out-of-memory", live_run.run.name, "--yes", timeout=150)
     assert "verdict: PASSED" in output
@@ -178,7 +178,7 @@ def test_stopped_rank_is_identified_in_hang_report(live_run: LiveRun) -> None:
 
 
 @pytest.mark.release
-def test_time_limit_signal_makes_group_leave_between_steps(live_run: LiveRun) -> None:
+def test_group_leaves_on_time_limit_signal_and_rejoins_without_failed_commit(live_run: LiveRun) -> None:
     live_run.wait_for_full_quorum()
     failed = live_run.failed_commits
     time_limit_signal = (
@@ -222,7 +222,7 @@ def test_group_restarts_on_another_node_after_node_loss(live_run: LiveRun, sandb
     assert live_run.state.groups[1].host != node
 
 
-def test_group_that_computes_wrong_gradients_moves_off_its_node_as_unfit(live_run: LiveRun) -> None:
+def test_group_that_computes_wrong_gradients_moves_to_another_node(live_run: LiveRun) -> None:
     live_run.wait_for_full_quorum()
     node = live_run.state.groups[2].host
     incident = live_run.recover_from(lambda: live_run.rank(2).send_signal(WRONG_GRADIENTS), replica=2)
@@ -256,7 +256,7 @@ def test_scale_down_removes_group_without_incident(live_run: LiveRun) -> None:
     assert (live_run.failed_commits, len(live_run.state.incidents)) == (failed, incidents)
 
 
-def test_weights_after_many_failures_equal_those_of_undisturbed_run(
+def test_cancel_saves_last_step_and_weights_after_any_earlier_failures_match_undisturbed_run(
     live_run: LiveRun, workspace: Workspace, tmp_path: Path
 ) -> None:
     shell, run = live_run.workspace, live_run.run

@@ -50,7 +50,7 @@ def test_time_limit_that_monitor_advises_lets_pending_run_start_before_maintenan
 
 
 @pytest.mark.timeout(400)
-def test_a_run_saves_before_its_reservation_ends_and_resumes_from_an_archive(
+def test_run_saves_before_its_reservation_ends_and_new_run_resumes_from_moved_checkpoint(
     shell: Workspace, sandbox: Sandbox
 ) -> None:
     slurm = sandbox.slurm()

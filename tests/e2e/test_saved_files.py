@@ -63,7 +63,7 @@ def test_launcher_does_not_alter_checkpoint_that_user_script_saves_on_cancel(
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_command_that_restarts_from_scratch_continues_with_started_over_alert(
+def test_command_that_restarts_from_scratch_raises_started_over_alert_and_finishes(
     workspace: Workspace, tmp_path: Path
 ) -> None:
     terminal = submit_command(workspace, tmp_path, f"{SCRIPT} {tmp_path}/out forget")

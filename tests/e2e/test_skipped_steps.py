@@ -52,7 +52,7 @@ def train(workspace: Workspace, log: Path, *options: str) -> str:
     return terminal.text + terminal.run().log(0, "out").read_text()
 
 
-def test_group_killed_during_skipped_step_recovers_and_weights_match_undisturbed_run(
+def test_group_killed_while_retrying_nan_step_recovers_and_weights_match_undisturbed_run(
     workspace: Workspace, tmp_path: Path
 ) -> None:
     undisturbed = train(workspace, tmp_path / "one", "--replicas=1")

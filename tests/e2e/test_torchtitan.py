@@ -25,7 +25,7 @@ def live_run(shell: Workspace, sandbox: Sandbox) -> Iterator[LiveRun]:
         yield run
 
 
-def test_torchtitan_trainer_recovers_from_failures_and_saves_when_all_groups_leave(
+def test_torchtitan_trainer_recovers_from_failures_and_saves_and_resumes_at_time_limit(
     live_run: LiveRun, sandbox: Sandbox
 ) -> None:
     live_run.recover_from(lambda: live_run.rank(1).kill())
@@ -45,7 +45,9 @@ def test_torchtitan_trainer_recovers_from_failures_and_saves_when_all_groups_lea
     assert max(step_counts) == 1, "no step may be repeated"
 
 
-def test_torchtitan_trainer_validates_and_saves_with_two_node_groups(shell: Workspace, sandbox: Sandbox) -> None:
+def test_torchtitan_trainer_with_two_node_groups_recovers_from_killed_rank_validates_and_saves(
+    shell: Workspace, sandbox: Sandbox
+) -> None:
     validation_flags = "--validation.enable --validation.dataset=debug --validation.seq_len=32 --validation.freq=5"
     flags = ("--training.steps=5000", "--validation.steps=2", "--checkpoint.enable", "--checkpoint.interval=20")
     arguments = ("--nodes-per-replica=2", "--trainer=torchtitan", "--", *validation_flags.split(), *flags)

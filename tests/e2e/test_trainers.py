@@ -69,7 +69,9 @@ def test_torchtitan_train_command_heals_killed_group_with_same_weights(titan_she
 
 @pytest.mark.release
 @pytest.mark.timeout(300)
-def test_the_monitor_follows_torchtitans_step_after_a_resume(titan_shell: Workspace, tmp_path: Path) -> None:
+def test_monitor_reports_torchtitan_step_numbers_after_resume_from_checkpoint(
+    titan_shell: Workspace, tmp_path: Path
+) -> None:
     command = titan_command(tmp_path, 1, "--training.steps=12", "--checkpoint.enable", "--checkpoint.interval=4")
     shell = titan_shell.with_env({"CRASH_AT": "7"})
     terminal = Terminal(shell, tmp_path / "terminal", "--replicas=1", "--device=cpu", "--", *command)

@@ -91,7 +91,7 @@ def test_cli_does_not_import_launcher_from_another_users_clone(clone: Workspace)
     assert not (clone.root / "package-loads").exists()
 
 
-def test_importing_launcher_keeps_working_directory_on_sys_path_of_users_python_m(shell: Workspace) -> None:
+def test_user_package_run_with_python_m_still_finds_local_modules_after_importing_launcher(shell: Workspace) -> None:
     (shell.root / "pipeline").mkdir()
     (shell.root / "pipeline/__init__.py").write_text("import launcher")
     (shell.root / "pipeline/__main__.py").write_text("import neighbor")
@@ -111,7 +111,7 @@ def test_importing_launcher_keeps_working_directory_on_sys_path_of_users_python_
         ("", ["--model.name=my.recipes:small"], True),
     ],
 )
-def test_working_directory_is_importable_only_if_config_names_a_module(
+def test_working_directory_is_importable_only_if_config_or_flags_name_a_user_module(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: str, flags: list[str], is_importable: bool
 ) -> None:
     (tmp_path / "config.toml").write_text(config)

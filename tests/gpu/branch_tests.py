@@ -36,7 +36,7 @@ def test_gpu_oom_error_states_capacity() -> None:
         raise torch.OutOfMemoryError
 
 
-def test_debug_thread_uses_gpu_of_its_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_set_thread_device_switches_debug_server_thread_to_gpu_of_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOCAL_RANK", "1")
     with ThreadPoolExecutor(1) as thread:
         assert thread.submit(torch.accelerator.current_device_index).result() == 0

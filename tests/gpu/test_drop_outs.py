@@ -16,7 +16,9 @@ from tests.support.stalled_run import stalled_run
 @pytest.mark.gpu
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("overlap", ["off", "on"])
-def test_late_group_drops_out_without_a_transport_fallback(gpus: dict[str, str], tmp_path: Path, overlap: str) -> None:
+def test_late_group_drops_out_and_all_groups_keep_their_nccl_transport_and_overlap_setting(
+    gpus: dict[str, str], tmp_path: Path, overlap: str
+) -> None:
     strays = tmp_path / "strays"
     env = {**gpus, "SIMULATED_GPU": "late", "CUDA_VISIBLE_DEVICES": "0,1,2,3", "SIMULATED_GPU_STRAYS": str(strays)}
     with stalled_run(tmp_path, env, "--device=cuda", f"--overlap={overlap}") as run:
@@ -31,6 +33,8 @@ def test_late_group_drops_out_without_a_transport_fallback(gpus: dict[str, str],
 
 @pytest.mark.gpu
 @pytest.mark.timeout(900)
-def test_drop_out_check_sees_gpu_waiting_for_peers_only_during_gradient_transfer(gpus: dict[str, str]) -> None:
+def test_gpu_counts_as_waiting_for_peers_during_gradient_transfer_but_not_when_computing_or_idle(
+    gpus: dict[str, str],
+) -> None:
     output = subprocess.check_output([sys.executable, "-m", "tests.gpu.waiting"], cwd=REPOSITORY, env=gpus, text=True)
     assert json.loads(output.splitlines()[-1]) == {"computing": False, "transferring": True, "idle": False}

@@ -80,7 +80,7 @@ def assert_only_group_1_moved(result: Result, reason: str) -> None:
     assert [event.get("code") for event in result.events(0, "exit")] == [0]
 
 
-def test_nan_from_faulty_gpu_moves_its_group_and_nan_from_data_skips_step(
+def test_nan_from_faulty_gpu_requeues_its_group_and_nan_from_data_skips_step(
     submit: Submit, reference: Result, workspace: Workspace
 ) -> None:
     result = submit(*TWO_GROUPS, "--max-skipped-steps=1", "--compare-every=2", BAD_DATA="3", BAD_GPU="5")
@@ -105,7 +105,7 @@ def test_diverged_run_saves_last_good_step_and_resumes_from_it(submit: Submit, r
     assert submit(*options, BAD_DATA="3").fingerprint == reference.fingerprint
 
 
-def test_sdc_check_in_deterministic_mode_moves_only_group_whose_gpu_computes_wrong_gradients(submit: Submit) -> None:
+def test_deterministic_run_requeues_only_the_group_whose_gpu_silently_computes_wrong_gradients(submit: Submit) -> None:
     options = "configs/debug-cpu.toml", "--replicas=3", "--ranks-per-node=1", "--compare-every=2"
     result = submit(*options, flags=("--debug.deterministic",), WRONG_GPU="2")
 
@@ -114,7 +114,7 @@ def test_sdc_check_in_deterministic_mode_moves_only_group_whose_gpu_computes_wro
 
 
 @pytest.mark.release
-def test_torchtitan_trainer_moves_group_whose_gpu_computes_nan(submit: Submit) -> None:
+def test_torchtitan_trainer_requeues_group_whose_gpu_computes_nan_and_skips_step_with_nan_data(submit: Submit) -> None:
     result = submit(*TWO_GROUPS, "--trainer=torchtitan", "--max-skipped-steps=1", BAD_DATA="3", BAD_GPU="5")
 
     assert_only_group_1_moved(result, "computed a non-finite gradient in step 5")

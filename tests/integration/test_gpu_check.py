@@ -62,7 +62,9 @@ def run_command(outputs: Path, *options: str, env: Mapping[str, str] | None = No
 
 @pytest.mark.gpu
 @pytest.mark.timeout(400)
-def test_gpu_check_defaults_pass_on_simulated_gpus(gpus: dict[str, str], tmp_path: Path) -> None:
+def test_default_gpu_checks_pass_on_simulated_gpus_and_small_check_does_not_affect_later_runs(
+    gpus: dict[str, str], tmp_path: Path
+) -> None:
     report = run_command(tmp_path, "--small", env=gpus | FOUR_VISIBLE)
 
     assert report.count("None hung; all sums were correct. After 3 aborts, the groups reconnected") == 2
@@ -75,7 +77,9 @@ def test_gpu_check_defaults_pass_on_simulated_gpus(gpus: dict[str, str], tmp_pat
 
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_gpu_check_exchange_sends_64_mib_messages_and_approves_overlap(gpus: dict[str, str], tmp_path: Path) -> None:
+def test_gpu_check_exchange_sends_64_mib_messages_and_records_overlap_transport_as_verified(
+    gpus: dict[str, str], tmp_path: Path
+) -> None:
     report = run_command(tmp_path, "--only=exchange", env=gpus | {"CUDA_VISIBLE_DEVICES": "0,1"})
 
     assert report.count("messages of up to 64 MiB") == 2
@@ -153,7 +157,7 @@ def test_gpu_check_gives_each_group_its_own_nccl_host_id(tmp_path: Path) -> None
         ("after_backward", KeyboardInterrupt, Transport.NCCL),
     ],
 )
-def test_failed_exchange_in_gpu_check_disables_overlap_but_never_nccl(
+def test_gpu_check_records_overlap_transport_if_exchange_passes_and_plain_nccl_otherwise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_method: str, error: type[Exception], expected: Transport
 ) -> None:
     def stress(context: CheckContext, method: str, env: object) -> StressResult:
@@ -228,7 +232,7 @@ def test_gpu_check_time_limits_match_help_and_manual() -> None:
     assert rows == [(check.name, "Yes " * (check in DEFAULT_CHECKS)) for check in ALL_CHECKS]
 
 
-def test_gpu_check_selects_checks_by_their_released_names() -> None:
+def test_gpu_check_names_stay_backward_compatible_and_full_selects_all_checks() -> None:
     released = "trainers,exchange,averages,memory,torchrun,hooks,overhead,losses,gradients,weights,hang,parallel,health"
     assert [check.name for check in select_checks(released)] == released.split(",")
     assert select_checks("", full=True) == ALL_CHECKS
@@ -268,7 +272,7 @@ def test_gpu_check_suggests_cluster_local_if_slurm_is_unreachable(tmp_path: Path
     assert result.stderr.endswith("add --cluster local\n")
 
 
-def test_gpu_check_prints_each_complete_line_of_job_output_once(tmp_path: Path) -> None:
+def test_gpu_check_prints_each_complete_line_of_job_output_once_and_parses_exit_code(tmp_path: Path) -> None:
     lines: list[str] = []
     output = JobOutput(tmp_path / "job.out", lines.append)
     assert not output.poll()
@@ -284,7 +288,7 @@ def test_gpu_check_environment_keeps_nccl_variables_and_drops_run_settings() -> 
     assert check_environment(env) == {"NCCL_IB_HCA": "mlx5", "NCCL_DEBUG": "WARN"}
 
 
-def test_gpu_check_reports_first_failed_rank_while_others_wait() -> None:
+def test_gpu_check_reports_rank_error_without_waiting_for_other_ranks() -> None:
     (waiting, waiting_rank), (failed, failed_rank) = Pipe(duplex=False), Pipe(duplex=False)
     failed_rank.send((None, "ValueError: no such layer"))
     with pytest.raises(RankError, match="no such layer"):
@@ -308,14 +312,14 @@ def test_interrupted_gpu_check_prints_logs_of_its_run(tmp_path: Path, capsys: py
 # -- Judging results ---------------------------------------------------------------------
 
 
-def test_gpu_check_advises_ordered_sums_only_if_they_fix_shuffled_gpu_results() -> None:
+def test_gpu_check_advises_summing_in_rank_order_only_if_that_makes_results_independent_of_gpu_order() -> None:
     assert "not tested" in model_checks.ordered_sums_advice(None, None)
     assert model_checks.ordered_sums_advice(True, True) == "not needed"
     assert "NEEDED" in model_checks.ordered_sums_advice(False, True)
     assert "does not help" in model_checks.ordered_sums_advice(False, False)
 
 
-def test_gpu_check_treats_step_results_within_one_percent_as_matching() -> None:
+def test_gpu_check_treats_loss_and_gradient_norm_within_one_percent_as_matching() -> None:
     assert model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.05, 0.995)])
     assert not model_checks.steps_match([StepResult(8.0, 1.0)], [StepResult(8.0, 1.1)])
 
@@ -351,7 +355,9 @@ def test_gpu_check_fails_if_cuda_visible_devices_hides_all_gpus(monkeypatch: pyt
         query_gpus()
 
 
-def test_gpu_check_fails_early_if_torch_cannot_use_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detect_machine_suggests_other_cuda_build_if_torch_cannot_use_gpu(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys, tests.gpu.nvml as nvml; sys.modules['pynvml'] = nvml")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "99")
@@ -379,7 +385,7 @@ def test_gpu_check_caps_host_memory_at_rlimit_and_slurm_limit(monkeypatch: pytes
     assert host_memory_bytes() == 32 << 20
 
 
-def test_gpu_check_divides_gpus_between_two_groups(tmp_path: Path) -> None:
+def test_gpu_check_splits_gpus_between_two_groups_or_shares_a_single_gpu(tmp_path: Path) -> None:
     assert [EIGHT_GPUS.group_gpus(0), EIGHT_GPUS.group_gpus(1)] == ["0,1,2,3", "4,5,6,7"]
     assert EIGHT_GPUS.group_gpus(1, is_shuffled=True) == "4,6,5,7"
     assert [Machine(("3",)).group_gpus(group) for group in (0, 1)] == ["3", "3"]

@@ -120,7 +120,7 @@ def test_trailing_carriage_return_in_wandb_variables_loses_no_data(
     assert (start.project, row["loss"]) == ("llama", 5.0)
 
 
-def test_only_first_monitor_writes_controller_run_to_wandb(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_concurrent_monitors_write_only_one_wandb_run(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)

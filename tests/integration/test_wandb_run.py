@@ -195,7 +195,7 @@ def test_wandb_rows_survive_close_during_connection_attempt(
 
 
 @pytest.mark.release
-def test_unsent_wandb_alert_does_not_block_exit(
+def test_unsent_wandb_alert_does_not_block_client_exit_or_lose_steps(
     server: WandbServer, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WANDB_FINISH_TIMEOUT", wandb_run.TIMEOUT_ENV["WANDB_FINISH_TIMEOUT"])
@@ -354,7 +354,7 @@ def test_missing_wandb_client_is_reported_with_fix(run: RunDir, monkeypatch: pyt
         dashboard.create_dashboard("", ENTITY, "", Outputs(Path("outputs")))
 
 
-def test_wandb_login_triggers_warning_if_run_does_not_log_to_wandb(
+def test_saved_wandb_credentials_trigger_warning_if_run_does_not_log_to_wandb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from wandb.sdk.lib.wbauth import wbnetrc

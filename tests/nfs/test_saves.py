@@ -41,7 +41,9 @@ def test_both_nfs_clients_resume_from_checkpoint_before_interrupted_save(cluster
     assert sorted(re.findall(r"rank (\d) resumed from step (\d+)", log)) == [("0", "10"), ("1", "10")], log
 
 
-def test_hooks_on_nfs_lose_no_files_and_do_not_change_what_second_node_reads(cluster: NfsCluster) -> None:
+def test_atomic_save_hooks_on_nfs_lose_no_files_and_cause_no_extra_stale_reads_on_second_node(
+    cluster: NfsCluster,
+) -> None:
     cluster.run("setsid python tests/nfs/read_files.py worker-1 29600 >/tmp/reader.log 2>&1 &", on="worker-1")
     eventually(lambda: "29600" in cluster.run("ss -ltn", on="worker-1"), 120, "the reader listens")
 

@@ -97,7 +97,7 @@ def run(cluster: NfsCluster) -> Run:
     return run
 
 
-def test_power_loss_during_a_save_costs_no_checkpoint_and_the_group_is_replaced(run: Run) -> None:
+def test_group_that_loses_power_during_save_is_replaced_and_checkpointing_continues(run: Run) -> None:
     cluster, nodes = run.cluster, {group: run.node(group) for group in (0, 1)}
     saved = eventually(run.checkpoint_steps, 300, "the first checkpoint is saved", interval=2)
 
@@ -142,7 +142,7 @@ def test_scale_of_sbatch_run_prints_sbatch_command_to_grow_but_shrinks_directly(
     run.wait_for_steps(0)
 
 
-def test_lighthouse_on_another_machine_takes_over_while_the_first_stays_off(run: Run) -> None:
+def test_groups_survive_loss_of_lighthouse_node_and_restarted_group_rejoins_through_new_lighthouse(run: Run) -> None:
     attempts = [run.attempt(group) for group in (0, 1)]
     run.cluster.control("power-off", "worker-3")
     run.wait_for_steps(0)

@@ -54,7 +54,9 @@ def test_requeued_job_excludes_faulty_node_only_if_it_may_use_another(
     assert cluster.job(job, "%x") == excluded
 
 
-def test_launcher_run_requeue_overrides_site_default_but_not_sbatch_no_requeue(start_cluster: StartCluster) -> None:
+def test_requeue_option_makes_job_requeueable_despite_site_default_unless_script_has_no_requeue(
+    start_cluster: StartCluster,
+) -> None:
     cluster = start_cluster(nodes=3, accounting=False, JobRequeue=0)
     lines = {
         "flag": "launcher run --requeue",
@@ -85,7 +87,7 @@ def test_requeue_decided_while_slurmctld_is_down_succeeds_when_it_returns(start_
     eventually(lambda: count_lines("started on worker-1", log), 180, "the start on worker-1")
 
 
-def test_guardian_releases_a_job_that_a_failed_prolog_held(start_cluster: StartCluster) -> None:
+def test_monitor_act_releases_job_held_after_failed_prolog(start_cluster: StartCluster) -> None:
     cluster = start_cluster(nodes=3, accounting=False, SchedulerParameters="sched_interval=1")
     cluster.put("slurm/node-check.sh", NODE_CHECK)
     cluster.set_prolog("false", node="worker-1")

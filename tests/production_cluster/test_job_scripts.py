@@ -66,7 +66,7 @@ def submit_pair(cluster: Cluster, script: Path, trigger: str = "") -> tuple[Job,
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_launcher_run_matches_plain_job_script_and_also_survives_killed_rank(
+def test_job_script_gives_same_result_with_launcher_run_and_survives_killed_rank_only_with_it(
     start_cluster: StartCluster, script: Path
 ) -> None:
     cluster = start_cluster(nodes=8, accounting=False, AuthInfo="cred_expire=5")

@@ -70,7 +70,9 @@ def test_requeue_delay_is_shortened_after_node_loses_power(start_cluster: StartC
     eventually(lambda: count_lines("^step", cluster.home / "job.log") == 4, 100, "the restart")
 
 
-def test_node_loss_listener_changes_no_step_ids_signals_exit_code_or_cancellation(start_cluster: StartCluster) -> None:
+def test_node_loss_listener_does_not_affect_jobs_step_ids_signals_exit_code_or_cancellation(
+    start_cluster: StartCluster,
+) -> None:
     cluster = start_cluster(**DEFAULT_DELAY)
     log = cluster.home / "job.log"
     command = "srun bash task.sh; srun --exclusive --nodes=2 printenv SLURM_STEP_ID"

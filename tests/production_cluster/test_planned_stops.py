@@ -26,7 +26,7 @@ time.sleep(1000)
 JOB = f'{HEADER}launcher run srun python save.py\necho "exit code $?"\n'
 
 
-def test_cancel_sends_sigterm_only_to_slurm_steps_of_supervised_command(start_cluster: StartCluster) -> None:
+def test_cancel_lets_supervised_command_save_before_other_slurm_steps_get_sigterm(start_cluster: StartCluster) -> None:
     cluster = start_cluster(accounting=False)
     cluster.put("save.py", TRAINING)
     other_step = "srun --overlap -N1 -n1 sh -c 'trap \"echo other step\" TERM; sleep 1000 & wait' &"
@@ -52,7 +52,9 @@ def test_launcher_run_returns_commands_exit_code_without_restart_after_scancel_u
     assert count_lines("^exit code 99$", log) == count_lines("launching", log) == 1
 
 
-def test_launcher_run_does_not_restart_command_after_sigterm_before_time_limit(start_cluster: StartCluster) -> None:
+def test_launcher_run_does_not_restart_command_after_slurms_time_limit_warning_sigterm(
+    start_cluster: StartCluster,
+) -> None:
     cluster = start_cluster(nodes=1, accounting=False)
     cluster.put("save.py", TRAINING)
     job = cluster.sbatch(JOB.replace(HEADER, f"{HEADER}#SBATCH --time=10 --signal=TERM@540\n"))

@@ -38,7 +38,7 @@ def blamed_nodes(cluster: Cluster) -> list[str]:
     ("death", "reason"),
     [("os.kill(os.getpid(), 9)", "was killed by SIGKILL"), ("raise ValueError('no data')", "ValueError: no data")],
 )
-def test_dead_rank_on_second_node_restarts_command_although_srun_keeps_waiting(
+def test_dead_rank_on_second_node_triggers_restart_although_srun_keeps_waiting(
     start_cluster: StartCluster, death: str, reason: str
 ) -> None:
     cluster = start_cluster(accounting=False)
@@ -52,7 +52,7 @@ def test_dead_rank_on_second_node_restarts_command_although_srun_keeps_waiting(
     assert count_lines(f"failed: rank .* on worker-1 .*{reason}", cluster.home / "job.log") == 1
 
 
-def test_hang_detection_and_stacks_cover_the_second_node(start_cluster: StartCluster) -> None:
+def test_profile_stacks_and_hang_detection_cover_rank_on_second_node(start_cluster: StartCluster) -> None:
     cluster = start_cluster(accounting=False)
     log = cluster.home / "job.log"
     script = (cluster.home / "train.py").read_text()

@@ -164,7 +164,7 @@ def test_guardian_replaces_task_that_is_running_or_completing_on_dead_node(start
     eventually(lambda: not run.tasks(), 180, "the replacement is cancelled with the array")
 
 
-def test_temporary_network_and_file_system_outages_leave_one_task_per_group_and_same_weights(
+def test_outages_and_blocked_or_late_replacements_leave_one_task_per_group_and_same_weights(
     start_cluster: StartCluster,
 ) -> None:
     cluster = start_cluster(nodes=3, short_timers=False, trainer=True)

@@ -15,7 +15,7 @@ def evaluate(cluster: Cluster, expression: str) -> str:
     return cluster.run(f"python -c {shlex.quote(f'{IMPORTS}; print({expression})')}")
 
 
-def test_sbatch_flags_reproduce_job_and_will_run_predicts_requeue_of_completing_jobs(
+def test_sbatch_flags_reproduce_job_and_job_will_run_tells_requeued_from_ended_completing_jobs(
     start_cluster: StartCluster,
 ) -> None:
     cluster = start_cluster(nodes=4)
@@ -48,7 +48,7 @@ def test_sbatch_flags_reproduce_job_and_will_run_predicts_requeue_of_completing_
     assert predictions().endswith(requeued), "a failed task can be requeued before its Epilog ends"
 
 
-def test_preemption_grace_time_is_assumed_if_slurm_hides_partitions(start_cluster: StartCluster) -> None:
+def test_preemption_grace_time_is_considered_possible_if_slurm_hides_partitions(start_cluster: StartCluster) -> None:
     preemption = {"PreemptType": "preempt/partition_prio", "PreemptMode": "REQUEUE"}
     cluster = start_cluster(nodes=1, accounting=False, PrivateData="partitions", **preemption)
     assert evaluate(cluster, "Slurm().may_give_grace_time(), Slurm().nodes()") == "True []"

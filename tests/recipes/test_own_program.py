@@ -22,7 +22,7 @@ from tests.support.workspace import Terminal, Workspace, workspace
 __all__ = ["workspace"]
 
 
-def test_killed_group_of_torchtitan_recipe_command_rejoins_with_same_weights(
+def test_killed_group_of_torchtitans_own_trainer_run_as_user_command_rejoins_with_same_weights(
     workspace: Workspace, tmp_path: Path
 ) -> None:
     texts = (json.dumps({"text": text}) for text in debug.stdlib_documents()[:50])
@@ -65,7 +65,7 @@ def test_example_torchft_recipe_has_settings_required_for_recovery(
     assert not recipe.fault_tolerance.use_async_quorum
 
 
-def test_torch_of_recipe_environment_has_no_legacy_nccl_backend(titan: object) -> None:
+def test_process_group_nccl_is_alias_of_nccl2_in_recipe_environment(titan: object) -> None:
     """``TORCH_DIST_USE_NCCL2=0`` has no effect on this torch, which is why configs/recipe.toml defaults to gloo."""
     import torch.distributed as dist
 
@@ -79,7 +79,7 @@ def test_recipe_environment_satisfies_torchtitans_requirements() -> None:
     assert [str(each) for each in required if version(each.name) not in each.specifier] == []
 
 
-def test_grain_shuffle_order_is_same_in_recipe_and_default_environments() -> None:
+def test_grain_shuffle_order_in_recipe_environment_matches_order_recorded_with_default_version() -> None:
     """The versions differ, and a resumed run must keep its data order. These positions come from grain 0.2.19."""
     import grain
 

@@ -86,7 +86,7 @@ def test_resume_with_new_seq_len_keeps_state_and_rejects_data_changed_after_subm
         ("--model.name=qwen3", "--model.flavor=debugmodel"),
     ],
 )
-def test_model_check_reports_tensor_shapes_of_checkpoint(trainer: Make, flags: tuple[str, ...]) -> None:
+def test_check_model_returns_same_weight_shapes_as_built_model(trainer: Make, flags: tuple[str, ...]) -> None:
     from launcher.train import titan
     from launcher.train.titan.model_rules import check_model
 

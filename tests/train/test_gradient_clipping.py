@@ -80,7 +80,7 @@ def test_gradient_norm_is_independent_of_shard_assignment() -> None:
     assert len(set.union(*run_on_ranks(RANKS, norms))) == 1
 
 
-def test_clipping_scales_only_gradients_above_max_norm(one_rank: None) -> None:
+def test_clip_returns_gradient_norm_and_scales_gradients_only_if_it_exceeds_max_norm(one_rank: None) -> None:
     import torch
     from torch import nn
 

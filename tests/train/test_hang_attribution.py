@@ -147,7 +147,7 @@ def test_find_culprit_blames_hung_rank_not_those_aborted_by_nccl_watchdog(tmp_pa
     assert culprit.message == "rank 3 on w0 is in my_train.py:5"
 
 
-def test_find_culprit_blames_sleeping_rank_not_those_waiting_in_torch_or_torchft(
+def test_find_culprit_blames_sleeping_or_data_loading_rank_not_those_waiting_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rank 7 sleeps. All other ranks wait, but torch's Flight Recorder sees only one of their calls."""
@@ -215,7 +215,9 @@ def test_find_culprit_blames_sleeping_rank_not_those_waiting_in_torch_or_torchft
     ],
     ids=["torch 2.10", "torch 2.8", "torch 2.4"],
 )
-def test_debug_server_does_not_block_immediate_exit(tmp_path: Path, missing: Sequence[str], size: str) -> None:
+def test_debug_server_sets_buffer_size_variable_of_each_torch_version_and_does_not_block_exit(
+    tmp_path: Path, missing: Sequence[str], size: str
+) -> None:
     """The server may not have started when the rank exits."""
     code = f"""\
     import os
@@ -232,7 +234,7 @@ def test_debug_server_does_not_block_immediate_exit(tmp_path: Path, missing: Seq
     assert (tmp_path / "0").is_socket(), "the debug server did not create its socket"
 
 
-def test_nccl_recorder_query_selects_gpu_of_rank(tmp_path: Path) -> None:
+def test_nccl_flight_recorder_query_selects_gpu_of_rank(tmp_path: Path) -> None:
     """torch handles the query in a new thread, for which CUDA selects GPU 0. CPU builds lack the handler, so the test
     registers one.
     """

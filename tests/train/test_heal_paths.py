@@ -176,7 +176,7 @@ def test_heal_sender_requires_run_secret_on_its_additional_addresses(nodes: tupl
         nodes[1].call(connect_directly, port, b"another run")
 
 
-def test_heal_sender_offers_private_addresses_and_spreads_ranks_over_fastest_links(
+def test_heal_sender_offers_default_and_private_addresses_and_spreads_ranks_over_fastest_links(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fast = {"10.1.0.1": 400_000, "10.2.0.1": 400_000}

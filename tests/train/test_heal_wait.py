@@ -148,7 +148,7 @@ def test_stalled_heal_times_out_and_fails_step_of_both_groups(
 
 
 @pytest.mark.parametrize("leaver", [0, 1])
-def test_group_that_must_leave_stops_waiting_for_heal(
+def test_heal_is_abandoned_and_fails_step_of_both_groups_if_either_group_must_leave(
     groups: list[Group], monkeypatch: pytest.MonkeyPatch, leaver: int
 ) -> None:
     monkeypatch.setattr(heal_wait, "LEAVE_PATIENCE_SECONDS", 0.2)
@@ -159,7 +159,7 @@ def test_group_that_must_leave_stops_waiting_for_heal(
     assert not groups[1].weights.any()
 
 
-def test_joiner_exits_during_slow_heal_if_heal_backoff_is_pending(
+def test_joiner_exits_during_slow_heal_if_backoff_from_earlier_failed_heals_has_not_expired(
     groups: list[Group], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pause_between_bytes(monkeypatch, lambda: time.sleep(0.3))
@@ -177,7 +177,7 @@ def restarted_waiter(folder: Path, monkeypatch: pytest.MonkeyPatch, seconds: flo
 
 
 @pytest.mark.usefixtures("groups")
-def test_heal_backoff_is_waited_out_while_others_train_unless_group_must_leave(
+def test_restarted_group_waits_out_heal_backoff_while_others_train_unless_it_must_leave(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started = time.time()

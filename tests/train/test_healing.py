@@ -290,7 +290,7 @@ def receive_slowly(sender: HealTransport) -> tuple[float, bytes]:
     return seconds, received
 
 
-def test_slow_heal_receiver_does_not_block_sender(sender: HealTransport) -> None:
+def test_slow_heal_receiver_does_not_block_sender_from_withdrawing_its_offer(sender: HealTransport) -> None:
     seconds, received = receive_slowly(sender)
     assert seconds < MAX_BLOCKED_SECONDS
     assert len(received) < LARGE // NUM_STREAMS, "the stream should end when the state changes"
@@ -449,7 +449,7 @@ def test_failed_heal_leaves_joiners_trained_or_loaded_weights_intact(
     joiner._require_all_healed()
 
 
-def test_partially_healed_state_is_neither_trained_nor_saved(
+def test_group_with_partially_healed_state_neither_trains_nor_saves_until_heal_succeeds(
     joiner: Any, make_local_transport: Callable[..., HealTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sender = make_local_transport()

@@ -95,7 +95,7 @@ def training(folder: Path) -> Iterator[Training]:
 
 
 @pytest.mark.release
-def test_injected_slowdowns_and_hang_occur_in_expected_functions(tmp_path: Path) -> None:
+def test_injected_faults_slow_or_hang_their_target_functions_and_slowdowns_can_be_ended(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         for number, function in (
             (injected_faults.SLOW, "_compute_share"),
@@ -119,7 +119,7 @@ def test_injected_slowdowns_and_hang_occur_in_expected_functions(tmp_path: Path)
 
 
 @pytest.mark.release
-def test_injected_skipped_collective_is_attributed_to_rank(tmp_path: Path) -> None:
+def test_rank_that_skips_collective_after_fault_injection_is_reported_as_culprit(tmp_path: Path) -> None:
     with training(tmp_path) as ranks:
         ranks.send(injected_faults.SKIP_COLLECTIVE)
 

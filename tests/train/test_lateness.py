@@ -157,7 +157,7 @@ def test_recurring_stall_of_group_causes_drop_out_only_the_first_time() -> None:
     assert results == [{1}, set(), set()]
 
 
-def test_late_group_drops_out_after_the_others_all_reduce_has_timed_out() -> None:
+def test_late_group_still_drops_out_if_all_reduce_of_other_groups_times_out_first() -> None:
     cluster = Cluster(2, 1, 10.0)
     cluster.step({})
     cluster.all_reduce_times_out_at = cluster.now + 45
@@ -171,7 +171,7 @@ def test_slow_second_step_causes_no_drop_out_if_first_step_was_as_slow() -> None
 
 
 @pytest.mark.filterwarnings("default")
-def test_torch_compilation_causes_no_drop_out() -> None:
+def test_group_delayed_by_torch_compile_does_not_drop_out() -> None:
     cluster = Cluster(2, 1, 0.2)
     watch = cluster.groups[1][0].watch
     watch.start()

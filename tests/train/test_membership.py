@@ -55,7 +55,7 @@ def test_step_does_not_start_if_peer_is_lost_during_heal(trainer: Make) -> None:
     assert membership.needs_quorum
 
 
-def test_all_ranks_of_group_wait_for_queued_groups_and_fail_if_only_some_healed(
+def test_rank_waits_for_queued_groups_if_another_rank_does_and_fails_if_only_some_ranks_healed(
     trainer: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first step waits for queued groups. The deadline has passed on rank 0, but not yet on rank 1."""
@@ -92,7 +92,7 @@ def test_wait_for_queued_groups_ends_once_any_group_has_trained(trainer: Make) -
     assert membership._confirm_quorum()
 
 
-def test_groups_connect_once_per_quorum(trainer: Make) -> None:
+def test_group_does_not_reconnect_if_quorum_is_unchanged(trainer: Make) -> None:
     from launcher.train.step_messages import StepRequests
 
     membership = simulated_membership(trainer(), FakePeers(), FakeManager(2, step=7))
@@ -124,7 +124,7 @@ def test_restarted_group_loads_checkpoint_only_if_it_cannot_heal(trainer: Make) 
 
 
 @pytest.mark.parametrize(("others", "error", "all_leave"), [(1, None, True), (0, None, False), (1, OSError(), False)])
-def test_leaving_group_counts_as_last_only_if_all_groups_vote_to_leave(
+def test_leaving_group_counts_as_last_only_if_vote_succeeds_and_all_groups_leave(
     trainer: Make, others: int, error: Exception | None, all_leave: bool
 ) -> None:
     from launcher.train.membership import Departure
@@ -141,7 +141,7 @@ def test_leaving_group_counts_as_last_only_if_all_groups_vote_to_leave(
     assert (membership.decide_departure() is Departure.LEAVES_LAST) is all_leave
 
 
-def test_group_leaves_as_last_after_failed_step_only_if_run_is_cancelled_and_it_has_trained(
+def test_group_leaves_and_saves_after_failed_step_only_if_run_is_cancelled_and_it_has_trained(
     trainer: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a quorum, the groups cannot agree on which of them saves."""
@@ -162,7 +162,7 @@ def test_group_leaves_as_last_after_failed_step_only_if_run_is_cancelled_and_it_
     assert membership.decide_departure() is Departure.LEAVES, "a group that has not trained has nothing to save"
 
 
-def test_group_without_quorum_leaves_as_last_only_if_it_has_trained(trainer: Make) -> None:
+def test_group_without_quorum_leaves_and_saves_only_if_it_has_trained(trainer: Make) -> None:
     """The lighthouse is down, and a step has failed."""
     from launcher.train.membership import Departure
     from launcher.train.quorum import NoQuorumError

@@ -37,7 +37,7 @@ def config(
     )
 
 
-def test_host_memory_estimate_depends_on_nodes_device_and_method() -> None:
+def test_host_memory_estimate_depends_on_node_count_device_and_semi_sync_method() -> None:
     from launcher.train import memory
 
     one_node = memory.estimate_host_memory(LLAMA_8B, config(), ranks=8, nodes=1, on_gpu=True)
@@ -73,7 +73,7 @@ def test_documented_host_memory_matches_estimate() -> None:
     assert "140 GB" in text
 
 
-def test_host_memory_estimate_counts_only_buffers_in_use() -> None:
+def test_host_memory_estimate_sizes_buffers_by_dtype_semi_sync_method_and_transport() -> None:
     """A node with enough memory must not be rejected."""
     from launcher.train import memory
     from launcher.train.gradients import sum_dtype
@@ -236,7 +236,7 @@ def test_gpu_oom_during_training_step_gives_advice(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("sums", ["exact", "bfloat16", "float8"])
-def test_batch_advice_states_the_host_memory_that_the_ranks_require(sums: str) -> None:
+def test_batch_size_advice_and_trainer_estimate_same_host_buffer_memory(sums: str) -> None:
     from types import SimpleNamespace
 
     from launcher.data.batch_advice import Batch, host_buffer_bytes

@@ -163,7 +163,7 @@ def test_bundled_llama_configs_match_published_sizes_and_model_check_detects_mis
     assert "set these values under [model.sizes]: n_layers = " in problem
 
 
-def test_model_check_reports_not_loaded_for_missing_custom_import_but_not_for_unknown_flavor(
+def test_model_check_sets_is_loaded_false_for_missing_custom_import_but_true_for_unknown_flavor(
     check_on_8_ranks: Callable[..., dict[str, Any]],
 ) -> None:
     assert not check_on_8_ranks("--experimental.custom_import=only_on_nodes")["is_loaded"]

@@ -23,7 +23,7 @@ def spin_on_cpu(cpu: int, seconds: float) -> None:
         pass
 
 
-def test_node_load_reports_cpu_wait_time() -> None:
+def test_node_load_reports_cpu_wait_time_averaged_over_steps() -> None:
     before = os.sched_getaffinity(0)
     cpu = min(before)
     others = [multiprocessing.get_context("fork").Process(target=spin_on_cpu, args=(cpu, 0.6)) for _ in range(2)]
@@ -42,7 +42,7 @@ def test_node_load_reports_cpu_wait_time() -> None:
         other.join()
 
 
-def test_node_load_reports_send_rate_only_to_other_nodes() -> None:
+def test_node_load_reports_send_rate_only_for_traffic_to_other_nodes() -> None:
     load = NodeLoad()
     with socket.create_server(("127.0.0.1", 0)) as server:
         for source, is_other_node in (("127.0.0.1", False), ("127.0.0.2", True)):

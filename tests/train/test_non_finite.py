@@ -59,13 +59,15 @@ def test_skipped_non_finite_step_leaves_weights_unchanged(
     ("limit", "message"),
     [(0, r"step 2 is infinite.*submit with --max-skipped-steps N"), (2, r"step 4 is infinite.*The 2 preceding")],
 )
-def test_run_stops_beyond_max_skipped_steps(poisoned: Make, limit: int, message: str) -> None:
+def test_run_stops_if_consecutive_non_finite_steps_exceed_max_skipped_steps(
+    poisoned: Make, limit: int, message: str
+) -> None:
     with pytest.raises(SystemExit, match=message):
         poisoned({2, 3, 4}, limit=limit).run()
 
 
 @pytest.mark.parametrize("sums", ["exact", pytest.param("float8", marks=pytest.mark.release)])
-def test_weights_after_skipped_step_are_independent_of_groups_and_resume(
+def test_weights_after_skipped_step_are_same_with_one_group_two_groups_or_resume(
     poisoned: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sums: str
 ) -> None:
     monkeypatch.setenv("TFT_SUMS", sums)

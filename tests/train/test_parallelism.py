@@ -74,7 +74,9 @@ def test_pipeline_parallelism_matches_single_rank(ranks: ReplicaGroup, single_ra
     assert_same_metrics(ranks, single_rank_metrics, "goes-on", 1, *LLAMA, after="pipeline", steps=3)
 
 
-def test_sharded_initial_weights_match_single_rank(ranks: ReplicaGroup, single_rank_metrics: MetricsByStep) -> None:
+def test_first_step_from_seed_gives_same_metrics_on_two_sharded_ranks_as_on_single_rank(
+    ranks: ReplicaGroup, single_rank_metrics: MetricsByStep
+) -> None:
     """On CPU, torch would give all ranks the same random numbers."""
     for step, metrics in ranks.train("from-the-seed", 2, *COMMON_FLAGS, *LLAMA, "--training.steps=1").items():
         assert metrics == pytest.approx(single_rank_metrics[step], rel=1e-4)
@@ -100,7 +102,7 @@ def test_expert_parallelism_matches_single_rank(ranks: ReplicaGroup) -> None:
 
 @pytest.mark.filterwarnings("default")
 @pytest.mark.usefixtures("one_rank")
-def test_async_tensor_parallelism_enables_symmetric_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_enable_symmetric_memory_enables_it_for_group_that_lacks_it_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise torch compiles the model as if `parallelism.enable_async_tensor_parallel` was off."""
     import torch.distributed as dist
     from torch.distributed import _symmetric_memory

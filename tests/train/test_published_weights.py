@@ -43,7 +43,7 @@ def publish(folder: Path, *, tied: bool, **options: Any) -> Any:
 @pytest.mark.parametrize(
     ("tied", "options"), [(False, {"max_shard_size": "200KB"}), (True, {})], ids=["several-files", "tied"]
 )
-def test_loaded_and_exported_weights_match_transformers(
+def test_loaded_hf_model_gives_same_loss_and_its_export_same_logits_as_transformers(
     trainer: Make, tmp_path: Path, tied: bool, options: dict[str, Any]
 ) -> None:
     import torch
@@ -123,7 +123,7 @@ def test_published_output_layer_is_kept_although_config_declares_tied_embeddings
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
-def test_stochastic_rounding_preserves_small_updates(dtype: str) -> None:
+def test_stochastic_rounding_preserves_small_updates_on_average(dtype: str) -> None:
     import numpy as np
     import torch
 

@@ -30,7 +30,7 @@ from tests.support.quorum import ONLY_RANK, lighthouse
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 
-def test_failed_commit_aborts_process_group() -> None:
+def test_failed_commit_aborts_plain_process_group_wrapper() -> None:
     """Closing the connections keeps the other groups from waiting for this group."""
     aborts: list[bool] = []
     manager = object.__new__(FailFastManager)
@@ -104,7 +104,7 @@ def test_commit_vote_returns_summed_intra_group_message_even_if_step_failed(
         manager.shutdown()
 
 
-def test_commit_fails_while_state_is_being_sent_to_joiner(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commit_fails_if_heal_transport_times_out_withdrawing_its_offer(monkeypatch: pytest.MonkeyPatch) -> None:
     """The update would change the state during the transfer. The group is healthy, and continues training."""
     manager = object.__new__(TrainerManager)
     errors: list[Exception] = []

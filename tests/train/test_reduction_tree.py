@@ -95,7 +95,7 @@ def test_plan_layout_balances_compute_against_exchange_cost(
     assert max(map(len, layout.parts)) == parts
 
 
-def test_plan_layout_balances_micro_batches_among_groups() -> None:
+def test_plan_layout_keeps_largest_share_of_micro_batches_close_to_even_split() -> None:
     for count in (8, 24, 60, 64, 128, 1000, 4096):
         for groups in (*range(1, 9), 100):
             largest = max(map(len, reduction_tree.plan_layout(count, groups).shares))

@@ -181,7 +181,7 @@ def test_torchft_script_records_start_ready_quorum_commit_and_end_events(
 
 
 @pytest.mark.release
-def test_diloco_script_gets_patched_heal_state_heal_address_and_nccl_group(
+def test_diloco_script_heals_global_weights_over_gradient_network_and_uses_launchers_nccl_group(
     lighthouse_address: str, tmp_path: Path
 ) -> None:
     from torchft.checkpointing import HTTPTransport
@@ -314,7 +314,7 @@ def test_rank_starts_without_fork_server_if_preload_initializes_cuda(tmp_path: P
 
 
 @pytest.mark.release
-def test_hung_script_dumps_stacks_and_exits_with_launcher(tmp_path: Path) -> None:
+def test_hung_script_dumps_stacks_on_sigquit_and_exits_when_launcher_is_killed(tmp_path: Path) -> None:
     group = Group(tmp_path, "import time\nwhile True: time.sleep(0.1)")
     log = (tmp_path / "log").open("w")
     with log, subprocess.Popen(group.argv, cwd=REPOSITORY, env=group.env, stdout=log) as launcher:

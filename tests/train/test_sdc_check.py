@@ -65,7 +65,7 @@ def test_sdc_check_runs_at_interval_and_in_new_quorum(sdc_check: Any) -> None:
     assert manager.error is None
 
 
-def test_sdc_mismatch_fails_step_in_majority_groups_and_exits_outvoted_group(sdc_check: Any) -> None:
+def test_sdc_mismatch_fails_step_of_majority_and_makes_outvoted_group_exit(sdc_check: Any) -> None:
     from launcher.train.injected_faults import WRONG_GRADIENTS
     from launcher.train.quorum import StepFailedError
 
@@ -90,7 +90,7 @@ def test_sdc_check_disables_itself_for_nondeterministic_gradients(sdc_check: Any
     assert event["off"].startswith("replica groups 0, 1 and 2 computed different gradients")
 
 
-def test_restarted_group_adopts_other_groups_record_of_sdc_check_results(sdc_check: Any) -> None:
+def test_sdc_check_learns_from_peers_that_group_already_changed_node_or_check_is_disabled(sdc_check: Any) -> None:
     manager = ThreeGroups(lambda: CORRECT_DIGEST, lambda: CORRECT_DIGEST + 1)
     manager.past = 2, 0
     sdc_check.run_if_due(manager, 0, compute_digest)
@@ -100,7 +100,7 @@ def test_restarted_group_adopts_other_groups_record_of_sdc_check_results(sdc_che
     sdc_check.run_if_due(off, 0, lambda *_: pytest.fail("nothing is compared any more"))
 
 
-def test_sdc_check_forgets_moved_group_once_its_gradients_match(sdc_check: Any) -> None:
+def test_sdc_check_clears_suspect_that_changed_node_once_its_gradients_match(sdc_check: Any) -> None:
     manager = ThreeGroups()
     manager.past = 2, 0
     sdc_check.run_if_due(manager, 0, compute_digest)

@@ -417,7 +417,7 @@ class TestTrainer:
 
 
 @pytest.mark.usefixtures("one_rank")
-def test_heal_transport_cannot_read_sharded_diloco_state() -> None:
+def test_heal_transport_cannot_read_dtensor_state_of_outer_optimizer() -> None:
     """Once it can, `TrainerManager.register_state_dict_fn` can be removed."""
     import torch
     import torch.distributed as dist

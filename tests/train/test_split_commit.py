@@ -26,7 +26,7 @@ GROUPS, SPLIT_STEP = 3, 3
 @pytest.mark.torch
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_group_that_disagrees_on_commit_restarts_and_replay_still_matches_weights(tmp_path: Path) -> None:
+def test_group_that_disagrees_on_commit_restarts_and_replay_of_the_run_gives_same_weights(tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "tests.train.test_split_commit", str(tmp_path)]
     done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert not done.returncode, done.stdout[-3000:] + done.stderr[-3000:]

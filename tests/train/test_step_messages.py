@@ -11,7 +11,7 @@ from launcher.train.step_messages import DeviceResults, InterGroupMessage, Intra
 pytestmark = pytest.mark.torch
 
 
-def test_step_loss_norm_and_checksum_are_copied_from_device_to_host_unchanged() -> None:
+def test_device_results_are_copied_to_host_without_losing_precision() -> None:
     loss, is_infinite, checksum = torch.tensor([-(2**62) - 1, 1, 2**63 - 1])
     norm = torch.tensor(0.1, dtype=torch.float64)
 

@@ -106,7 +106,9 @@ def test_chain_of_resumes_with_different_batch_schedules_reads_each_sample_once(
     assert read == TokenDataset("outputs/assets/a", 16, 42).batch(0, 10 + 10 + 3 + 4 + 4 + 4).tolist()
 
 
-def test_restart_continues_batch_schedule_but_plain_checkpoint_load_is_rejected(trainer: Callable[..., Any]) -> None:
+def test_batch_schedule_survives_restart_but_loading_its_checkpoint_by_initial_load_path_is_rejected(
+    trainer: Callable[..., Any],
+) -> None:
     run = submit(*FLAGS, "--training.steps=8", batch_schedule=SIZES)
     expected = train(run)
     (run.run.checkpoints / "step-8").rename("final")
@@ -133,7 +135,7 @@ def test_restart_continues_batch_schedule_but_plain_checkpoint_load_is_rejected(
         ({"replay": "tft-3", "trainer": "torchtitan"}, "requires the built-in trainer"),
     ],
 )
-def test_submit_rejects_unusable_batch_schedule(options: dict[str, Any], message: str) -> None:
+def test_submit_rejects_unusable_batch_schedule_or_replay_option(options: dict[str, Any], message: str) -> None:
     submit("--training.dataset=a", batch_schedule="elastic")
     ignored = submit("--training.dataset=a", batch_schedule="elastic", trainer="torchtitan")
     assert ignored.run.manifest().batch_schedule == "fixed"
@@ -151,7 +153,9 @@ class Peers(FakeManager):
         total[1:, 0] = total.new_tensor(self.digests) if self.digests else total[0, 0].item()
 
 
-def test_scaling_down_restores_full_elastic_batch_without_new_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scaling_down_restores_full_elastic_batch_at_next_periodic_check_without_new_quorum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     from launcher.train import step_sizes
 
     monkeypatch.setattr(step_sizes, "RESIZE_READ_TIMEOUT_SECONDS", 60)
@@ -189,7 +193,7 @@ def test_resize_event_reader_returns_last_known_size_while_file_system_stalls(mo
     assert reader.read() == (1000, 3)
 
 
-def test_only_minority_group_restarts_if_committed_batch_schedules_differ() -> None:
+def test_differing_batch_schedules_restart_minority_group_and_only_fail_the_step_for_majority() -> None:
     from launcher.train.quorum import StepFailedError
 
     sizes = start(submit("--training.dataset=a", batch_schedule="elastic"))._sizes

@@ -29,7 +29,7 @@ def titan_trainer(trainer: Callable[..., Any]) -> Callable[..., Any]:
     "model",
     ["--model.sizes.no_tied_embeddings", pytest.param("--model.sizes.tied_embeddings", marks=pytest.mark.release)],
 )
-def test_both_trainers_give_same_losses_and_load_each_others_checkpoints(
+def test_built_in_and_torchtitan_trainers_give_same_losses_and_load_each_others_checkpoints(
     trainer: Callable[..., Any], titan_trainer: Callable[..., Any], tmp_path: Path, model: str
 ) -> None:
     saves = ("--checkpoint.enable", "--checkpoint.interval=2", model)
@@ -48,7 +48,9 @@ def test_both_trainers_give_same_losses_and_load_each_others_checkpoints(
         assert len(after) == STEPS - 2
 
 
-def test_torchtitan_trainer_repeats_failed_step(titan_trainer: Callable[..., Any], tmp_path: Path) -> None:
+def test_torchtitan_trainer_repeats_failed_steps_and_matches_failure_free_run(
+    titan_trainer: Callable[..., Any], tmp_path: Path
+) -> None:
     titan_trainer(name="usual").run()
     instance = titan_trainer("--training.gc_freq=2")
     reasons: list[str] = []

@@ -24,7 +24,7 @@ def test_concurrent_claims_get_distinct_attempt_numbers(tmp_path: Path) -> None:
     assert sorted(numbers) == list(range(1, 81))
 
 
-def test_restart_request_ignores_clock_skew_but_expires_after_a_poll_gap(
+def test_restart_request_is_accepted_despite_clock_skew_but_dropped_after_long_pause_in_polling(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a long disk outage, a request may be obsolete. The guardian repeats it if it is not."""

@@ -45,7 +45,7 @@ def test_pending_reason_invalid_account_is_fatal_only_if_slurm_enforces_associat
             cluster.wait_and_check_pending_reasons(Slurm(fake_run), 1, messages.append)
 
 
-def test_lighthouse_claim_waits_for_slow_epilog_of_previous_run(
+def test_new_run_waits_for_previous_runs_slow_epilog_before_it_claims_the_lighthouse(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lighthouse = LighthouseDir.for_url(Outputs(tmp_path), "http://127.0.0.1:1")
@@ -65,7 +65,7 @@ def test_lighthouse_claim_waits_for_slow_epilog_of_previous_run(
     assert len(fake_run.calls) < 100
 
 
-def test_task_avoids_only_its_last_faulty_node_and_submit_warns_if_slurm_hides_nodes(fake_run: FakeRun) -> None:
+def test_task_avoids_only_its_last_faulty_node_and_cluster_check_warns_if_slurm_hides_nodes(fake_run: FakeRun) -> None:
     state = state_after_sigterm("unfit node: x")
     state.avoided_nodes["w9"] = 111.0
     assert nodes_to_avoid(Snapshot(state=state, now=116.0), state.groups[1]) == ["w1"]
@@ -95,14 +95,14 @@ def test_guardian_moves_user_command_off_drained_node_unless_it_runs_in_a_job_sc
     )
 
 
-def test_guardian_sends_start_now_to_task_pending_on_priority_only_if_its_node_was_faulty() -> None:
+def test_guardian_skips_requeue_delay_of_task_pending_on_priority_only_if_it_left_a_faulty_node() -> None:
     assert guardian_actions(state_after_sigterm("unfit node: x"), 116.0, array_task(1, "PENDING", "Priority")) == [
         ("start_now", 1)
     ]
     assert guardian_actions(state_after_sigterm(), 116.0, array_task(1, "PENDING", "Priority")) == []
 
 
-def test_monitor_suggests_monitor_act_for_failed_user_command_without_guardian() -> None:
+def test_monitor_suggests_its_act_flag_if_user_command_fails_without_a_guardian() -> None:
     state = with_manifest(training_state(1), script="torchrun", python="python")
     snapshot = Snapshot(
         state=state, now=110.0, wall_time=200.0, slurm=ClusterStatus(200.0, [array_task(0, "FAILED")]), has_ended=True
@@ -111,7 +111,7 @@ def test_monitor_suggests_monitor_act_for_failed_user_command_without_guardian()
     assert "monitor --act" in finding.message
 
 
-def test_lighthouse_up_warns_about_exit_at_logout_and_active_run_whose_lighthouse_is_down(
+def test_lighthouse_startup_warns_if_logout_would_kill_it_or_an_active_run_has_no_lighthouse(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outputs, slurm = Outputs(tmp_path), Slurm(fake_run)

@@ -34,7 +34,7 @@ def test_job_arrays_tagged_for_a_run_are_found_with_one_slurm_query(run: RunDir,
     assert len(fake_run.calls) == 1
 
 
-def test_task_lookup_parses_squeue_script_arguments_with_separators_and_newlines(
+def test_task_lookup_finds_job_whose_script_arguments_contain_a_pipe_and_a_newline(
     run: RunDir, fake_run: FakeRun
 ) -> None:
     assert task_names(run, fake_run, line(7, JobTag.create(MANIFEST), arguments=" a|b\nc"), line(50)) == ["7_1", "50_1"]
@@ -52,7 +52,7 @@ def test_task_lookup_parses_squeue_script_arguments_with_separators_and_newlines
     ],
 )
 @pytest.mark.parametrize("is_tagged", [True, False], ids=["tag", "marker of an earlier version"])
-def test_task_lookup_ranks_tasks_of_one_replica_group_by_state_and_then_by_job_id(
+def test_task_lookup_sorts_duplicate_tasks_by_state_and_job_id_and_omits_those_without_an_index(
     run: RunDir, fake_run: FakeRun, old: str, new: str, expected: list[str], is_tagged: bool
 ) -> None:
     if not is_tagged:

@@ -60,7 +60,7 @@ def test_cpu_run_requests_no_gpus_unless_gpus_per_node_is_set() -> None:
     assert "--gpus-per-node=2" in resolve_settings({"device": "cpu", "gpus_per_node": 2}, {}).to_sbatch_flags()
 
 
-def test_trainer_flags_and_variables_merge_across_run_file_environment_and_options(tmp_path: Path) -> None:
+def test_trainer_flags_from_all_sources_are_concatenated_and_shell_variables_override_run_file(tmp_path: Path) -> None:
     text = "flags: [--training.steps, 5]\nvariables: {NCCL_DEBUG: INFO, A: file}\n"
     run = write(tmp_path / "r.yaml", text)
     env = {"TFT_EXTRA_ARGS": "--training.seq_len '64 '", "A": "shell"}
@@ -139,7 +139,7 @@ def test_rank_count_defaults_to_slurm_gpu_count_in_a_task_but_not_at_submission(
         ("", {"TFT_PROFILE": "h10"}, "no cluster profile .*h10.yaml; available profiles: h100"),
     ],
 )
-def test_invalid_setting_is_reported_with_its_source(
+def test_invalid_setting_or_profile_is_rejected_with_a_message_that_names_the_problem(
     tmp_path: Path, text: str, env: dict[str, str], message: str
 ) -> None:
     profile = write(tmp_path / "p.yaml", text) if text else ""
@@ -160,7 +160,7 @@ def test_run_file_rejects_a_list_of_profiles(tmp_path: Path) -> None:
         resolve_settings({"config": write(tmp_path / "r.yaml", "profile: [h100]")}, {})
 
 
-def test_profile_yaml_does_not_convert_times_or_on_to_numbers_or_booleans(tmp_path: Path) -> None:
+def test_profile_keeps_time_limit_and_the_word_on_as_strings(tmp_path: Path) -> None:
     path = write(tmp_path / "p.yaml", "time_limit: 24:00:00\nname: on\naccount:\n")
     assert {"--time=24:00:00", "--job-name=on"} < set(resolve_settings({}, {}, path).to_sbatch_flags())
 
@@ -184,7 +184,7 @@ def test_blank_run_file_value_keeps_profile_value_but_empty_string_resets_it(tmp
     assert (settings.partition, settings.container) == ("h100", "")
 
 
-def test_environment_variables_in_setting_values_are_expanded_like_in_a_shell(tmp_path: Path) -> None:
+def test_environment_variables_are_expanded_in_settings_except_on_alert_and_command_line_flags(tmp_path: Path) -> None:
     profile = """
         outputs: $HOME/runs
         storage: s3://bucket/${USER}
@@ -211,7 +211,9 @@ def test_environment_variables_in_setting_values_are_expanded_like_in_a_shell(tm
 
 
 @pytest.mark.parametrize("reset_word", ["None", "none", "false"])
-def test_setting_value_none_or_false_restores_the_default_except_in_variables(tmp_path: Path, reset_word: str) -> None:
+def test_none_or_false_resets_path_settings_but_is_kept_in_the_variables_setting(
+    tmp_path: Path, reset_word: str
+) -> None:
     names = ("container", "storage", "outputs", "sbatch_flags", "modules")
     profile = write(tmp_path / "p.yaml", "container: a.sif\noutputs: /runs\nmodules: cuda\n")
     run_file = write(tmp_path / "r.yaml", "".join(f"{name}: {reset_word}\n" for name in names))
@@ -271,12 +273,12 @@ def test_tilde_is_expanded_in_path_settings(tmp_path: Path, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("path", sorted((REPOSITORY / PROFILES_DIR).glob("*.yaml")), ids=lambda p: p.stem)
-def test_the_shipped_profiles_are_valid(path: Path) -> None:
+def test_shipped_profiles_load_and_request_8_gpus_per_node(path: Path) -> None:
     assert resolve_settings({}, {}, path.stem).gpus_per_node == 8
 
 
 @pytest.mark.parametrize("has_recipes", [True, False])
-def test_environment_setting_prefers_current_environment_to_dot_env_only_if_it_has_recipes(
+def test_active_virtual_environment_is_preferred_to_dot_env_only_if_it_has_a_recipes_directory(
     has_recipes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both environments may exist, and a recipe cannot be trained in the default one."""
@@ -310,7 +312,7 @@ def test_python_setting_without_a_script_is_ignored_with_a_warning(
     assert "--python has no effect on the built-in trainer" in warning
 
 
-def test_negative_restart_limit_gets_a_warning() -> None:
+def test_negative_restart_limit_warns_that_no_restarts_are_allowed() -> None:
     settings = resolve_settings({}, {"TFT_RESTARTS": "-1"})
     (warning,) = inapplicable_setting_warnings(settings, settings.kind)
     assert "$TFT_RESTARTS allows no restarts" in warning

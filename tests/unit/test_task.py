@@ -31,7 +31,7 @@ def test_invalid_task_invocation_prints_an_error_and_exits_with_2(
     assert message in capsys.readouterr().err
 
 
-def test_task_does_not_import_cli_dependencies() -> None:
+def test_task_entry_point_does_not_import_torch_or_cli_dependencies() -> None:
     code = (
         "import sys, launcher.task\n"
         "from launcher.replica_group import launcher_loop\n"

@@ -33,7 +33,7 @@ from launcher.wandb_run import (
         ("replica", "returned error 401", "check WANDB_API_KEY; logging to disk instead"),
     ],
 )
-def test_wandb_init_failure_message_depends_on_job_type_and_error(
+def test_wandb_init_failure_message_reports_disk_fallback_or_risk_to_the_training_script(
     job_type: str, error: str, ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = Mock(Error=RuntimeError, Settings=None, init=Mock(side_effect=[RuntimeError(error), Mock()]))
@@ -45,7 +45,7 @@ def test_wandb_init_failure_message_depends_on_job_type_and_error(
     assert lines[0].endswith(ending)
 
 
-def test_hung_or_failed_wandb_call_does_not_block_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_or_hung_wandb_call_is_reported_without_blocking_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("launcher.wandb_run.MAX_QUEUED_CALLS", 2)
     monkeypatch.setattr("launcher.wandb_run.CLOSE_TIMEOUT_SECONDS", 0.1)
     release = threading.Event()
@@ -70,7 +70,7 @@ def test_hung_or_failed_wandb_call_does_not_block_the_caller(monkeypatch: pytest
     release.set()
 
 
-def test_unused_wandb_login_warning_has_a_working_export_command(tmp_path: Path) -> None:
+def test_warning_about_unused_wandb_login_gives_a_command_that_exports_the_saved_api_key(tmp_path: Path) -> None:
     login = tmp_path / "netrc"
     env = {"NETRC": str(login), "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
     assert not unused_login_warning(env, is_configured=False)
@@ -111,7 +111,7 @@ def test_wandb_mode_is_read_from_settings_files_unless_environment_variable_sets
     assert not is_enabled(env)
 
 
-def test_unused_wandb_login_warning_covers_a_self_hosted_server(tmp_path: Path) -> None:
+def test_warning_about_unused_wandb_login_exports_the_url_of_a_self_hosted_server(tmp_path: Path) -> None:
     """`wandb login --host` writes the server's address to a settings file."""
     login = tmp_path / "netrc"
     login.write_text("machine wandb.example.org:8443\n  login user\n  password secret\n")

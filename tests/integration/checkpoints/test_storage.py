@@ -154,7 +154,7 @@ def test_upload_deletes_earlier_save_of_same_step_before_writing_new_shards(buck
     assert storage.read("checkpoint/step-5/__0_0.distcp") == b"two" * 1000
 
 
-def test_storage_check_rejects_missing_bucket_and_used_address(bucket: Bucket) -> None:
+def test_storage_check_rejects_missing_bucket_and_address_used_by_another_run(bucket: Bucket) -> None:
     access.check_writable(f"s3://{BUCKET_NAME}/llama")
     assert not bucket.files(), "the probe object is deleted"
     with pytest.raises(UsageError, match=r"s3://nobody/llama: .*bucket does not exist"):
@@ -290,7 +290,7 @@ def test_azure_file_version_changes_with_etag_but_not_with_access_time() -> None
     assert azure.version("a") != before
 
 
-def test_storage_tolerates_slow_bucket_until_idle_timeout(bucket: Bucket) -> None:
+def test_storage_check_tolerates_slow_write_unless_it_exceeds_idle_timeout(bucket: Bucket) -> None:
     bucket.write_delay = 4.0  # pyarrow would give up after three
     access.check_writable(f"s3://{BUCKET_NAME}/llama")
     with pytest.raises(StorageError, match="no response"):
@@ -376,7 +376,7 @@ def test_download_run_requires_manifest_and_takes_latest_completely_uploaded_che
 @pytest.mark.parametrize(
     "address", ["s3://AKIA:hush@lake/llama", "s3://hush@lake/llama", "s3://lake/llama?token=hush", "hush", "s3://"]
 )
-def test_storage_address_with_credentials_is_rejected_and_not_shown(address: str) -> None:
+def test_malformed_storage_address_or_one_with_credentials_is_rejected_without_being_printed(address: str) -> None:
     for use in lambda: resolve_settings({"storage": address}, {}), lambda: download.validate_address(address):
         with pytest.raises(UsageError, match="s3://BUCKET/FOLDER") as error:
             use()

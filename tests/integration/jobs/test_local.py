@@ -77,7 +77,7 @@ def test_local_groups_restart_after_kill_or_requeue_exit_code_but_not_after_othe
     assert states(run) == {"COMPLETED"}
 
 
-def test_local_supervisor_gives_up_on_killed_launcher_after_max_requeues(
+def test_local_supervisor_stops_restarting_repeatedly_killed_group_after_max_requeues(
     run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local, "POLL_INTERVAL_SECONDS", 0.01)
@@ -87,7 +87,7 @@ def test_local_supervisor_gives_up_on_killed_launcher_after_max_requeues(
     assert next_actions == ["requeued"] * MAX_REQUEUES + ["given up"]
 
 
-def test_local_launcher_killed_after_cancel_is_not_restarted(run: RunDir) -> None:
+def test_local_group_killed_after_cancel_is_not_restarted(run: RunDir) -> None:
     record_event(run.events(0), LaunchEvent(nodes=["here"]), replica=0, attempt=1)
     runs.record_user_event(run, CancelEvent(by="user"))
     start(run, "echo started; kill -9 $$").join()
@@ -137,7 +137,7 @@ def test_local_groups_exit_when_supervisor_is_killed(run: RunDir) -> None:
         time.sleep(0.05)
 
 
-def test_local_run_divides_gpus_among_groups() -> None:
+def test_local_settings_derive_ranks_per_group_from_visible_gpus_and_use_loopback() -> None:
     settings = resolve_settings({"replicas": 2}, {})
     shared, gpus = resolve_local_settings(settings, {"CUDA_VISIBLE_DEVICES": "0,2,4,6,GPU-x"})
     assert (shared.local_world_size, shared.interface, shared.node_address) == (2, "lo", "127.0.0.1")

@@ -22,7 +22,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StalledRun]:
 
 
 @pytest.mark.parametrize(("place", "replica", "rank"), [("data", 1, 1), ("gil", 0, 0), ("message", 1, 0)])
-def test_late_group_drops_out_and_rejoins(run: StalledRun, place: str, replica: int, rank: int) -> None:
+def test_stalled_group_drops_out_of_quorum_and_rejoins(run: StalledRun, place: str, replica: int, rank: int) -> None:
     run.check_drop_out(place, replica, rank)
 
 
@@ -34,7 +34,7 @@ def test_slow_checkpoint_save_on_one_rank_causes_no_drop_out(run: StalledRun) ->
     assert len(run.state.incidents) == incidents
 
 
-def test_killed_group_restarts_after_earlier_drop_outs(run: StalledRun) -> None:
+def test_killed_group_restarts_with_same_weights_while_other_group_keeps_running(run: StalledRun) -> None:
     pid = run.events(1, "start")[-1].get("pid")
     os.kill(pid, signal.SIGKILL)
     run.wait_for(lambda: run.state.groups[1].attempt == 2, "the group restarts")

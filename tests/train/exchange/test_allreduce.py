@@ -340,7 +340,7 @@ def report_peer_loss(pipe: Connection, store: str, rank: int, world: int) -> Non
     time.sleep(600)
 
 
-def test_gloo_peer_counts_as_lost_if_it_leaves_after_failure_but_not_gracefully() -> None:
+def test_gloo_peer_counts_as_lost_only_if_it_leaves_after_a_failure() -> None:
     with member_processes(3, report_peer_loss) as pipes:
         assert [receive_result(pipe) for pipe in pipes] == ["there"] * 3
 

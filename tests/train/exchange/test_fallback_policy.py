@@ -120,7 +120,9 @@ def test_always_failing_transport_is_tried_only_10_to_16_times_in_a_week(monkeyp
     assert 10 <= failures <= 16
 
 
-def test_rejoin_of_crashed_group_does_not_shorten_transport_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_stays_on_fallback_transport_for_30_minutes_after_crashed_group_rejoins(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     run = Run(3, monkeypatch)
     run.negotiate()
     run.start(1, Fallbacks().after_failure(OVERLAP, run.now, CRASH_LEVELS))
@@ -129,7 +131,9 @@ def test_rejoin_of_crashed_group_does_not_shorten_transport_backoff(monkeypatch:
     assert run.negotiate() == [NCCL] * 3
 
 
-def test_group_that_lost_infiniband_port_moves_without_transport_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_that_lost_infiniband_port_exits_as_unhealthy_node_without_transport_fallback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     run = Run(2, monkeypatch)
     run.negotiate()
     run.lost_ports = {1}

@@ -48,7 +48,7 @@ def time_failed_rendezvous(pipe: Connection, store: str, rank: int, world: int, 
 
 
 @pytest.mark.timeout(120)
-def test_gloo_rendezvous_times_out_early_if_member_is_missing() -> None:
+def test_gloo_rendezvous_with_missing_member_times_out_before_collective_timeout() -> None:
     def seconds(kind: str) -> float:
         with member_processes(1, time_failed_rendezvous, 2, kind) as (pipe,):
             return float(receive_result(pipe))

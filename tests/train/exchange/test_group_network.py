@@ -120,7 +120,7 @@ def run_step(network: GroupNetwork) -> Transport | None:
         ("nccl", "cuda", "TCP", NCCL),
     ],
 )
-def test_rank_starts_with_fastest_allowed_transport(
+def test_rank_starts_with_transport_chosen_by_setting_device_and_fastest_transport_variable(
     exchanges: dict[str, FakeExchange],
     monkeypatch: pytest.MonkeyPatch,
     wanted: str,
@@ -135,7 +135,9 @@ def test_rank_starts_with_fastest_allowed_transport(
     assert (network.agreement.fastest, network.agreement.transport) == (expected, expected)
 
 
-def test_joiner_adopts_transport_agreement_of_other_groups(exchanges: dict[str, FakeExchange]) -> None:
+def test_joining_group_adopts_transport_and_measurements_of_other_groups_without_measuring(
+    exchanges: dict[str, FakeExchange],
+) -> None:
     members = FakeMembers()
     members.others = replace(MEASURED, transport=TCP)
     members.history = Fallbacks().after_failure(NCCL, time.time())
@@ -175,7 +177,7 @@ def test_broken_nccl_falls_back_to_tcp_and_broken_tcp_raises(
         make_network(known=TransportAgreement(TCP, TCP)).negotiate()
 
 
-def test_ranks_measure_network_speed_simultaneously(
+def test_ranks_synchronize_before_each_network_speed_measurement(
     exchanges: dict[str, FakeExchange], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The ranks share the node's network, so a single rank would overestimate its speed."""
@@ -223,7 +225,7 @@ def test_repeated_exchange_failures_fall_back_from_overlap_to_nccl_to_tcp(exchan
     assert network._fallback_reason == "unhandled system error"
 
 
-def test_overlap_transport_tolerates_one_failure_after_probation_but_not_two(
+def test_overlap_transport_falls_back_only_on_second_failure_after_enough_successful_steps(
     exchanges: dict[str, FakeExchange],
 ) -> None:
     network = make_network(known=OVERLAPPING)
@@ -266,7 +268,9 @@ def test_failed_transport_retry_fails_no_step_and_doubles_backoff(exchanges: dic
         assert run_step(network) is TCP
 
 
-def test_membership_change_retries_faster_transport(exchanges: dict[str, FakeExchange]) -> None:
+def test_membership_change_restores_faster_transport_without_waiting_for_backoff(
+    exchanges: dict[str, FakeExchange],
+) -> None:
     network, _ = fall_back_to_tcp(exchanges, members := FakeMembers())
     exchanges["nccl"].fails = False
     assert run_step(network) is TCP
@@ -311,7 +315,9 @@ def test_exchange_failure_causes_transport_fallback_unless_a_group_dropped_out(
     assert run_step(network) == expected
 
 
-def test_local_error_aborts_nccl_during_backward_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_out_of_memory_error_while_sending_gradients_aborts_nccl_at_once_and_is_raised_by_finish(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Transfers that were launched but not waited for have no timer, and would block the next quorum."""
     calls: list[str] = []
 
@@ -333,7 +339,9 @@ def test_local_error_aborts_nccl_during_backward_pass(monkeypatch: pytest.Monkey
         network.finish()
 
 
-def test_failures_from_lost_groups_cause_no_transport_fallback(exchanges: dict[str, FakeExchange]) -> None:
+def test_exchange_failures_cause_no_transport_fallback_if_membership_changes_after_each(
+    exchanges: dict[str, FakeExchange],
+) -> None:
     members = FakeMembers()
     network = make_network(known=OVERLAPPING, members=members)
     exchanges["nccl"].fails = True
@@ -406,7 +414,9 @@ def test_network_event_lists_abandoned_transports(
     assert [what for what in ("overlap", "nccl") if latest.get(f"{what}_given_up")] == given_up
 
 
-def test_nccl_alltoall_gets_explicit_split_sizes_for_quantized_sums(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nccl_alltoall_replaces_empty_split_sizes_with_equal_splits_and_keeps_given_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     sizes: list[tuple[list[int], list[int]]] = []
     monkeypatch.setattr(ProcessGroupNCCL, "alltoall_base", lambda group, *args: sizes.append(args[2:4]))
     monkeypatch.setattr(nccl.SafeNcclGroup, "size", lambda group: 2)
@@ -474,7 +484,7 @@ def test_torchtitan_trainer_falls_back_to_tcp_if_nccl_allreduce_fails(
     assert network._fallback_reason == "out of memory"
 
 
-def test_nccl_allreduce_is_tried_at_real_sizes_before_step_and_falls_back_to_tcp(
+def test_failing_trial_allreduce_at_real_sizes_causes_fallback_from_nccl_to_tcp(
     exchanges: dict[str, FakeExchange], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """NCCL connects separately for each collective on first use."""

@@ -113,7 +113,9 @@ def test_nccl_work_uses_collective_timeout_if_set_and_otherwise_connect_timeout(
     assert group._wrap_work(None, None)._timeout == timedelta(seconds=260)
 
 
-def test_nccl_allreduce_of_many_weights_limits_gpu_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nccl_group_waits_periodically_so_that_fewer_than_100_allreduces_are_queued(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """LocalSGD reduces each weight separately, and Llama 3.1 8B has 291."""
     queued = [0]
 

@@ -31,7 +31,7 @@ def members(count: int) -> Iterator[list[tuple[PeerWatch, threading.Event]]]:
             watch.close(graceful=True)
 
 
-def test_peer_watch_reaches_all_256_groups_with_bounded_number_of_pings() -> None:
+def test_peer_watch_pings_all_255_peers_in_turn_with_bounded_number_of_pings() -> None:
     watch = PeerWatch([], "127.0.0.1")
     with contextlib.ExitStack() as stack:
         stack.callback(watch.close, graceful=True)
@@ -78,7 +78,7 @@ def test_peer_watch_reports_next_peer_lost_only_if_pings_and_probes_both_fail(mo
         assert not watch.has_late_member
 
 
-def test_peer_watch_notifies_every_group_of_drop_out_and_flags_late_member() -> None:
+def test_disconnect_of_one_peer_watch_reports_loss_and_sets_has_late_member_in_every_group() -> None:
     with members(3) as watches:
         watches[1][0].disconnect()
         for watch, loss in watches:

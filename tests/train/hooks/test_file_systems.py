@@ -66,7 +66,7 @@ def cache_waits(waits: list[float]) -> list[float]:
 @pytest.mark.parametrize(
     "write", ['torch.save(state(step), "last.pt")', 'with open("last.pt", "wb") as file: torch.save(state(step), file)']
 )
-def test_checkpoint_backed_up_by_copy_keeps_its_inode_and_gets_no_hard_link(script: HookedScript, write: str) -> None:
+def test_overwritten_checkpoint_on_nfs_keeps_its_inode_and_gets_no_hard_link(script: HookedScript, write: str) -> None:
     code = f"""
 def save(step):
     {write}
@@ -104,7 +104,7 @@ def test_checkpoint_rollback_restores_backup_copy_and_waits_for_nfs_caches(
     assert cache_waits(waits) == [60]
 
 
-def test_backup_copy_over_time_budget_is_skipped_with_one_warning_and_alert(
+def test_backup_copy_over_time_budget_is_skipped_with_one_warning_and_rollback_only_alerts(
     script: HookedScript, waits: list[float]
 ) -> None:
     assert script.start(f"{PRELUDE}{TWO_SHARDS}\ncopies['MAX_BUDGET_SECONDS'] = -1\ntrain(save)") == -9
@@ -159,7 +159,9 @@ def test_backup_copy_that_would_miss_deadline_is_abandoned_after_first_chunk(
         ("/exported/a/last.pt", ("nfs", 60)),
     ],
 )
-def test_file_system_of_path_comes_from_deepest_and_latest_mount(tmp_path, monkeypatch, path, expected) -> None:
+def test_file_system_type_and_cache_time_of_path_come_from_mount_and_export_tables(
+    tmp_path, monkeypatch, path, expected
+) -> None:
     (tmp_path / "mounts").write_text(
         "/dev/sda / ext4 rw 0 0\n"
         "auto /nfs\\040home autofs rw 0 0\n"

@@ -174,7 +174,7 @@ MIXTURES = {
 
 
 @pytest.mark.parametrize("how", MIXTURES)
-def test_rollback_never_leaves_files_of_two_different_steps(script: HookedScript, how: str) -> None:
+def test_rollback_never_mixes_files_of_different_steps_in_one_checkpoint(script: HookedScript, how: str) -> None:
     """Each file of a mixed checkpoint would load without an error."""
     code, steps = MIXTURES[how]
     assert script.start(f"def save(step):{code}\n{TRAINING_LOOP}") == -9, script.output
@@ -212,7 +212,7 @@ def save(step):
     assert (script.step_of("best.pt"), script.step_of("last.pt")) == (4, 2)
 
 
-def test_launcher_marks_idle_save_of_hung_rank_as_complete(
+def test_save_of_unresponsive_rank_is_marked_complete_after_idle_timeout_and_not_rolled_back(
     script: HookedScript, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A hung rank may hold the GIL, so none of its threads can mark the save as complete."""
@@ -225,7 +225,9 @@ def test_launcher_marks_idle_save_of_hung_rank_as_complete(
 
 
 @pytest.mark.parametrize("line", ["tempfile.TemporaryFile(dir='.').close()", "open('model.pt', 'xb')"])
-def test_attempt_that_only_reads_checkpoint_leaves_it_in_place(script: HookedScript, line: str) -> None:
+def test_unnamed_temporary_file_or_failed_exclusive_open_leaves_checkpoint_in_place(
+    script: HookedScript, line: str
+) -> None:
     """An unnamed temporary file is opened by the path of its directory."""
     code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0, script.output
@@ -261,7 +263,7 @@ def save(step):
     assert script.step_of((script.folder / "latest").read_text()) == 2
 
 
-def test_finalize_saves_keeps_complete_open_save(script: HookedScript) -> None:
+def test_finalize_saves_keeps_checkpoint_completed_just_before_kill(script: HookedScript) -> None:
     """The run was cancelled right after a save."""
     assert script.start(f"HALF = False\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     script.finalize_saves()
@@ -284,7 +286,7 @@ def save(step):
     assert script.step_of("last.pt") == 2
 
 
-def test_moving_incomplete_checkpoint_records_alert(script: HookedScript) -> None:
+def test_moving_incomplete_checkpoint_aside_records_event_with_old_and_new_path(script: HookedScript) -> None:
     assert script.start(f"HALF = True\n{FOLDERS}\n{TRAINING_LOOP}") == -9, script.output
     interrupted_save.prepare_attempt(script.run, 0, 2)
     (event,) = [event for event in read_events(script.run.events(0).read_bytes()) if event.kind == "incomplete"]
@@ -324,7 +326,9 @@ def save(step):
     assert script.step_of("latest/model.pt") == 2
 
 
-def test_backup_hard_links_are_removed_after_save_completes(script: HookedScript) -> None:
+def test_launcher_prunes_backup_of_completed_save_and_does_not_restore_file_deleted_by_user(
+    script: HookedScript,
+) -> None:
     code = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
     assert script.start(code) == 0, script.output
     assert script.bytes_on_disk() > 2 * 4000
@@ -383,7 +387,9 @@ def save(step):
 FROM_SCRATCH = f"def save(step): torch.save({{'weight': torch.Weight(step)}}, 'model.pt')\n{TRAINING_LOOP}"
 
 
-def test_attempt_that_starts_from_scratch_keeps_old_checkpoint_until_it_reaches_its_step(script: HookedScript) -> None:
+def test_attempt_from_scratch_alerts_and_backs_up_old_checkpoint_until_training_reaches_its_step(
+    script: HookedScript,
+) -> None:
     """The attempt may train another model, so it continues. The old checkpoint stays until the attempt reaches its
     step.
     """
@@ -496,7 +502,7 @@ def test_async_checkpoint_is_recorded_only_after_successful_write(tmp_path: Path
     ] * (not error)
 
 
-def test_forked_checkpoint_writer_updates_no_save_record(tmp_path: Path) -> None:
+def test_forked_writer_updates_no_save_record_and_rank_records_save_once_metadata_exists(tmp_path: Path) -> None:
     """Megatron forks writers that call `torch.save` for each tensor. Only the rank records the directory."""
     saves = save_tracker_after_one_step(tmp_path)
     (folder := tmp_path / "out/iter_5").mkdir(parents=True)
@@ -593,7 +599,7 @@ def save(step):
     ],
     ids=["orderly exit", "failing exit", "exception", "handler exits during the save", "another rank has not exited"],
 )
-def test_partial_save_counts_as_complete_only_if_all_ranks_exit_normally(
+def test_save_with_fewer_files_than_previous_one_is_complete_only_if_all_ranks_exit_normally(
     script: HookedScript, ending: str, step: int
 ) -> None:
     code = f"""

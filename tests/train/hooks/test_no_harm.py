@@ -112,7 +112,7 @@ def test_hooks_lose_no_checkpoint_if_killed_before_pointer_file_is_written(
     run_no_harm("--script", str(script))
 
 
-def test_checkpoint_deleted_by_killed_save_is_restored_despite_best_model() -> None:
+def test_checkpoint_deleted_by_killed_save_is_restored_even_if_best_model_file_exists() -> None:
     try_scripts(2100956, 1)
 
 
@@ -123,7 +123,7 @@ def test_killed_export_does_not_undo_rename_to_best_model(tmp_path: Path, steps:
     run_no_harm("--script", str(script))
 
 
-def test_rollback_keeps_empty_directory_recreated_by_distributed_save() -> None:
+def test_hooks_lose_no_files_if_distributed_save_recreates_empty_directory() -> None:
     try_scripts(2300166, 1)
 
 

@@ -130,7 +130,7 @@ def test_hooks_record_steps_and_saves_without_retaining_tensors(
         ("raise ValueError", False),
     ],
 )
-def test_end_event_is_recorded_only_if_script_finishes(
+def test_end_event_is_recorded_only_if_script_succeeds_even_if_exit_handler_then_fails(
     tmp_path: Path, training_script: str, last: str, has_ended: bool
 ) -> None:
     """A process that crashes or hangs after its script has finished still counts as finished."""
@@ -170,7 +170,7 @@ RAY_ERROR = "e = Exception('x'); e.worker_failures = {0: ValueError(), 1: type('
 
 
 @pytest.mark.parametrize(("exception_code", "status"), [(SPAWN_ERROR, -9), (RAY_ERROR, -failure.UNKNOWN_SIGNAL)])
-def test_unwrap_exit_code_recovers_signal_of_killed_spawn_or_ray_worker(
+def test_unwrap_exit_code_returns_signal_of_killed_spawn_worker_and_unknown_signal_for_ray(
     tmp_path: Path, exception_code: str, status: int
 ) -> None:
     (tmp_path / "1.rank").write_text('{"own_pid": 7, "local": 1}')
@@ -192,7 +192,7 @@ HANDLER = "import signal, sys\nsignal.signal(signal.SIGTERM, lambda *_: sys.exit
         (HANDLER, "os.kill(os.getpid(), 15)", "the process received SIGTERM"),
     ],
 )
-def test_hooks_write_error_file_if_script_aborts_during_training(
+def test_hooks_write_error_file_on_exception_nonzero_exit_or_sigterm_during_training(
     tmp_path: Path, training_script: str, prelude: str, last: str, message: str | None
 ) -> None:
     """In a shell pipeline, the exit code does not show the failure."""

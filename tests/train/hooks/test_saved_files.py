@@ -126,7 +126,7 @@ def test_directory_of_interrupted_first_save_is_rolled_back(script: HookedScript
     assert not (script.folder / "checkpoint-2").exists()
 
 
-def test_save_tracker_recreates_record_that_launcher_removed_as_idle(tmp_path: Path) -> None:
+def test_next_write_recreates_save_record_that_launcher_removed(tmp_path: Path) -> None:
     saves = save_tracker_after_one_step(tmp_path)
     saves._on_change([str(tmp_path / "model.pt")], truncates=True)
     (record,) = tmp_path.glob("ranks/*/*.saving")
@@ -171,7 +171,9 @@ def test_extra_model_copy_does_not_prevent_rollback_of_incomplete_checkpoint(scr
     assert (script.step_of("model.pt"), script.step_of("optimizer.pt")) == (2, 2)
 
 
-def test_rollback_restores_truncated_checkpoint_copy_and_keeps_complete_original(script: HookedScript) -> None:
+def test_rollback_replaces_truncated_copy_with_previous_version_and_keeps_complete_original(
+    script: HookedScript,
+) -> None:
     cut = "os.truncate('copy.pt', 100 if step == 4 else os.path.getsize('last.pt'))"
     code = saving(f"torch.save({FULL_STATE}, 'last.pt')", "shutil.copy('last.pt', 'copy.pt')", cut, "dies(step)")
     assert script.start(code) == -9, script.output
@@ -188,7 +190,7 @@ def test_interrupted_second_save_of_step_rolls_back_to_first(script: HookedScrip
     assert script.step_of("last.pt") == 4
 
 
-def test_open_save_recorded_by_previous_version_is_rolled_back(script: HookedScript) -> None:
+def test_interrupted_save_recorded_in_format_of_previous_version_is_rolled_back(script: HookedScript) -> None:
     code = saving(f"torch.save({MODEL}, 'model.pt')", "dies(step)", f"torch.save({MOMENTS}, 'optimizer.pt')")
     assert script.start(code) == -9, script.output
     for record in script.run.rank_log_dir(0, 1).glob("*.sav*"):
@@ -291,7 +293,7 @@ def test_overwritten_checkpoint_keeps_owner_mode_and_xattrs(
 
 
 @pytest.mark.parametrize("how", OVERWRITES)
-def test_checkpoint_is_written_in_place_if_metadata_cannot_be_copied(
+def test_checkpoint_is_overwritten_in_place_with_one_warning_if_xattrs_cannot_be_copied(
     script: HookedScript, checkpoint: Path, how: str
 ) -> None:
     before, inode = metadata_of(checkpoint), checkpoint.stat().st_ino

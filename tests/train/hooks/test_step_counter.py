@@ -54,7 +54,7 @@ def test_optimizer_calls_per_parameter_group_count_as_one_step(counter: StepCoun
     assert counter.weight_bytes == 4 * 5
 
 
-def test_step_counter_reads_nothing_during_cuda_graph_capture(
+def test_step_counter_ignores_optimizer_step_during_cuda_graph_capture(
     counter: StepCounter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import torch
@@ -116,7 +116,7 @@ def test_micro_batches_before_first_optimizer_step_do_not_count_as_steps(
     assert [event["step"] for event in recorded if event["kind"] == "commit"] == [0]
 
 
-def test_step_counter_supports_torch_without_disable_dynamo(
+def test_step_counter_setup_does_not_raise_if_torch_lacks_disable_dynamo(
     monkeypatch: pytest.MonkeyPatch, counter: StepCounter
 ) -> None:
     import torch
@@ -175,7 +175,7 @@ def test_step_counter_follows_first_optimizer_and_switches_once_it_is_unused(cou
     assert counter.global_step == 5
 
 
-def test_step_counter_warns_once_about_unreadable_optimizer_state_and_continues(
+def test_unreadable_optimizer_state_logs_one_warning_and_does_not_interrupt_training(
     counter: StepCounter, capfd: pytest.CaptureFixture[str]
 ) -> None:
     import torch

@@ -184,7 +184,7 @@ def test_invalid_model_sizes_table_is_rejected_with_key_name(tmp_path: Path, tex
         titan_config.parse_job_config(path, [])
 
 
-def test_weights_path_hint_suggests_download_command_or_correct_folder(
+def test_weights_path_hint_suggests_download_command_or_correct_folder_and_reports_gguf_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

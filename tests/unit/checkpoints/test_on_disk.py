@@ -26,7 +26,7 @@ def test_retention_keeps_all_checkpoints_if_keep_count_is_zero_or_negative(tmp_p
     assert prune(tmp_path, keep) == {1, 2, 3}
 
 
-def test_retention_deletes_nothing_if_the_latest_checkpoint_is_unreadable(
+def test_retention_deletes_nothing_if_checking_a_checkpoint_raises_os_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail(folder: Path) -> str:

@@ -50,7 +50,7 @@ def test_guardian_logs_repeated_error_once_and_continues(
     assert capsys.readouterr().err.count("could not record the node failures: OSError: disk full") == 1
 
 
-def test_watcher_logs_malformed_event_and_continues(run: RunDir, capsys: pytest.CaptureFixture[str]) -> None:
+def test_watcher_logs_malformed_event_instead_of_raising(run: RunDir, capsys: pytest.CaptureFixture[str]) -> None:
     run.events(0).write_text('{"t":100,"kind":"commit","replica":0}\n')
     with Watcher.for_run(run) as watcher:
         watcher.poll(final=True)

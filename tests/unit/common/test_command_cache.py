@@ -97,7 +97,9 @@ def clients(run: RunDir, slurm: Slurm, clock: Clock, monkeypatch: pytest.MonkeyP
         watcher.__exit__()
 
 
-def test_watchers_of_healthy_run_share_three_slurm_queries_per_minute(clients: SlurmClients, fake_run: FakeRun) -> None:
+def test_monitors_and_guardian_of_healthy_run_together_send_three_slurm_queries_per_minute(
+    clients: SlurmClients, fake_run: FakeRun
+) -> None:
     fake_run.calls.clear()
     clients.advance(60, 0, 1)
     assert sorted(call[0] for call in fake_run.calls) == ["sinfo", "squeue", "squeue"]
@@ -169,7 +171,7 @@ def test_tasks_missing_from_user_queue_are_queried_by_job_id(run: RunDir, slurm:
     assert len(fake_run.calls) == 2
 
 
-def test_failed_slurm_query_is_cached_and_raises_blind_error_for_every_caller(
+def test_failed_slurm_query_is_cached_and_raises_again_without_second_query(
     run: RunDir, slurm: Slurm, fake_run: FakeRun
 ) -> None:
     fake_run.on("squeue", err="slurm_load_jobs error: Unable to contact slurm controller", code=1)
@@ -198,7 +200,7 @@ def test_corrupt_or_pre_reboot_command_cache_entry_is_ignored(
     assert len(fake_run.calls) == 2
 
 
-def test_command_cache_is_not_shared_between_users_or_clusters(
+def test_command_cache_is_separate_per_cluster_and_ignores_directory_owned_by_another_user(
     run: RunDir, slurm: Slurm, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cached_task_states(slurm, run)

@@ -24,7 +24,7 @@ SOURCES = [path for path in (REPOSITORY / "launcher").rglob("*.py") if "packaged
 ARCHIVES = sorted([*FIXTURES.glob("*.tar.xz"), *FIXTURES.with_name("formats").glob("*.tar.xz")])
 
 
-def test_event_line_puts_replica_attempt_and_host_first_and_omits_unset_fields() -> None:
+def test_event_line_puts_replica_attempt_and_host_before_payload_and_keeps_none_but_not_omitted_fields() -> None:
     event = MetricsEvent(t=1.0, step=3, mfu=None, pid=OMITTED).with_source(replica=2, attempt=1, host="w0")
     assert as_line(event) == '{"t":1.0,"kind":"metrics","replica":2,"attempt":1,"host":"w0","step":3,"mfu":null}\n'
 
@@ -82,7 +82,7 @@ def test_source_code_uses_event_classes_instead_of_kind_and_field_strings() -> N
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name)
-def test_stored_events_have_all_required_and_no_undeclared_fields(archive: Path) -> None:
+def test_events_in_archived_fixtures_have_all_required_and_no_undeclared_fields(archive: Path) -> None:
     with tarfile.open(archive) as packed:
         logs = [packed.extractfile(member) for member in packed if member.name.endswith(".jsonl")]
         shapes = {(event.kind, *event.fields) for log in logs if log for event in read_events(log.read())}

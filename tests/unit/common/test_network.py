@@ -54,7 +54,7 @@ def test_unknown_interface_is_rejected_with_list_of_available_interfaces() -> No
         network.gloo_interfaces("bond0")
 
 
-def test_advertised_host_of_unresolvable_hostname_is_ip_address_or_error_if_only_loopback(
+def test_advertised_host_falls_back_to_ip_address_if_hostname_does_not_resolve_but_never_to_loopback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert network.advertised_host() == "10.0.0.5"

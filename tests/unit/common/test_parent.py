@@ -14,7 +14,9 @@ from launcher.common import parent
 
 
 @pytest.mark.parametrize("is_sent_to_all", [False, True])
-def test_has_pending_signal_detects_signal_sent_to_whole_process_group(tmp_path: Path, is_sent_to_all: bool) -> None:
+def test_has_pending_signal_is_true_for_wrapper_process_only_after_its_process_group_is_signaled(
+    tmp_path: Path, is_sent_to_all: bool
+) -> None:
     """Slurm sends some signals to every process of a job, whereas a shell signals only the launcher."""
     script = 'trap "echo heard" TERM; echo ready; sleep 1 & wait; wait; exit 3'
     command = subprocess.Popen(

@@ -11,7 +11,9 @@ from launcher.common import presence
 from launcher.common.presence import GroupPresence, PresenceConnection
 
 
-def test_presence_connection_sends_changes_and_resends_latest_after_reconnect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_reports_only_changed_presence_to_lighthouse_and_resends_latest_after_reconnect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(presence, "RETRY_INTERVAL_SECONDS", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(60)

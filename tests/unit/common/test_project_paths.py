@@ -50,7 +50,7 @@ def test_default_config_file_does_not_count_as_explicitly_set() -> None:
     assert "config" not in settings.model_fields_set
 
 
-def test_tasks_use_submitting_python_environment_unless_dot_env_option_or_container_is_used() -> None:
+def test_tasks_use_submitters_python_unless_environment_or_container_is_set_or_dot_env_venv_exists() -> None:
     settings = resolve_settings({}, {})
     assert explain(settings, "environment") == (sys.prefix, "this command")
     assert settings.task_env({})["TFT_ENV"] == sys.prefix
@@ -64,7 +64,7 @@ def test_tasks_use_submitting_python_environment_unless_dot_env_option_or_contai
     assert resolve_settings({}, {}).environment == Path(".env")
 
 
-def test_tft_kit_variable_points_to_package_unless_working_directory_has_common_sh() -> None:
+def test_tft_kit_variable_is_package_directory_unless_working_directory_has_its_own_common_script() -> None:
     assert resolve_settings({}, {}).task_env({})["TFT_KIT"] == str(project_paths.PACKAGED_DIR)
     write(project_paths.COMMON_SCRIPT)
     assert "TFT_KIT" not in resolve_settings({}, {}).task_env({})

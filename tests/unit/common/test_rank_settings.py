@@ -19,7 +19,7 @@ def test_rank_variables_writes_only_the_given_fields_even_if_empty() -> None:
     assert rank_variables(storage="", replica=0) == {"TFT_STORAGE": "", "REPLICA_GROUP_ID": "0"}
 
 
-def test_default_rank_environment_keeps_released_variables_and_values() -> None:
+def test_default_rank_environment_has_same_variables_and_values_as_released_versions() -> None:
     assert Settings().rank_env() == {
         "TFT_SUMS": "exact",
         "TFT_COMPARE_EVERY": "256",

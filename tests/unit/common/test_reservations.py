@@ -74,7 +74,9 @@ def test_reservations_are_parsed_from_scontrol() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_leave_notice_precedes_final_end_of_changing_reservation(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_notice_of_reservation_end_comes_ten_minutes_before_latest_end_time_if_reservation_changes(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     rng = random.Random(seed)
     t, end = 0.0, rng.uniform(2, 9) * HOUR
     history: dict[float, Reservation | None] = {t: replace(TEAM, end=end)}
@@ -95,11 +97,13 @@ def test_last_known_reservation_end_applies_while_slurm_is_unreachable(monkeypat
     assert (wait_for_notice(cluster), cluster.now) == (600, TEAM.end - 600)
 
 
-def test_leave_notice_comes_closer_to_the_end_of_a_short_reservation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notice_period_is_shortened_if_reservation_ends_too_soon_for_full_notice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert wait_for_notice(Cluster(monkeypatch, {0: replace(TEAM, end=90)})) == pytest.approx(30)
 
 
-def test_reservation_overrun_time_postpones_leave_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reservation_overrun_time_postpones_notice_of_reservation_end(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(monkeypatch, {0: TEAM}, overrun="30")
     assert (wait_for_notice(cluster), cluster.now) == (600, TEAM.end + 1200)
 
@@ -108,7 +112,7 @@ def test_reservation_overrun_time_postpones_leave_notice(monkeypatch: pytest.Mon
     ("reservation", "overrun"),
     [(replace(TEAM, flags=frozenset({"FLEX"})), "0"), (TEAM, "UNLIMITED"), (replace(TEAM, name="other"), "0")],
 )
-def test_no_leave_notice_is_given_for_flex_or_missing_reservation_or_unlimited_overrun(
+def test_no_notice_of_reservation_end_is_given_for_flex_or_missing_reservation_or_unlimited_overrun(
     monkeypatch: pytest.MonkeyPatch, reservation: Reservation, overrun: str
 ) -> None:
     with pytest.raises(StillWaitingError):
@@ -130,7 +134,9 @@ def test_all_groups_but_one_leave_halfway_through_the_notice_before_a_reservatio
     ("reservations", "expected"),
     [([], "its reservation team ended. Continue with `.* submit --resume tft-77`"), ([TEAM], "longer `--time-limit`")],
 )
-def test_timeout_finding_names_reservation_only_if_it_ended(reservations: list[Reservation], expected: str) -> None:
+def test_finding_for_timed_out_job_blames_reservation_if_it_ended_and_time_limit_otherwise(
+    reservations: list[Reservation], expected: str
+) -> None:
     jobs = [replace(array_task(task, "TIMEOUT"), reservation="team") for task in (0, 1)]
     status = ClusterStatus(1.0, jobs, reservations=reservations)
     snapshot = Snapshot(

@@ -49,7 +49,9 @@ def test_task_pids_finds_processes_by_array_task_environment() -> None:
         child.kill()
 
 
-def test_process_identity_raises_blind_error_if_access_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_identity_reports_that_it_could_not_inspect_process_if_access_is_denied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def deny_access(path: Path) -> bytes:
         raise PermissionError(1, "Operation not permitted")
 

@@ -22,7 +22,7 @@ LLAMA_BUFFER_BYTES = host_buffer_bytes(8_030_261_248, "exact", nodes=1, ranks_pe
 DEFAULT_BATCH = Batch(micro_batches=8, micro_batch_samples=8, buffer_bytes=LLAMA_BUFFER_BYTES)
 
 
-def test_idle_gpus_are_reported_for_group_counts_that_default_batch_does_not_fit() -> None:
+def test_idle_gpus_are_reported_for_group_counts_that_cannot_share_the_default_batch_evenly() -> None:
     assert [groups for groups in range(1, 9) if describe_idle_gpus(DEFAULT_BATCH, groups)] == [3, 5, 6, 7]
     text = describe_idle_gpus(DEFAULT_BATCH, 6)
     assert text.startswith("33% of the GPU time is idle")
@@ -57,7 +57,7 @@ def test_group_loss_advice_states_slowdown_batch_size_and_memory() -> None:
     assert "global_batch_size" not in describe_group_loss_slowdown(DEFAULT_BATCH.resized(56), 8)
 
 
-def test_group_loss_advice_reports_no_slowdown_for_single_group_or_surplus_groups() -> None:
+def test_group_loss_advice_is_empty_for_one_group_and_reports_no_slowdown_if_a_spare_group_takes_over() -> None:
     assert describe_group_loss_slowdown(DEFAULT_BATCH, 1) == ""
     assert "steps take as long as before" in describe_group_loss_slowdown(DEFAULT_BATCH.resized(1), 4)
 
@@ -72,7 +72,7 @@ def test_batch_size_table_in_manual_matches_calculation() -> None:
         )
 
 
-def test_monitor_reports_idle_gpus_for_target_group_count_but_not_for_lost_group() -> None:
+def test_monitor_bases_idle_gpu_advice_on_requested_group_count_rather_than_current_quorum_size() -> None:
     state = with_manifest(training_state(size=4), micro_batches=8, samples_per_step=64)
     assert describe_batch_problem(state) == ""
     state.target_group_count = 6
@@ -86,6 +86,6 @@ def test_batch_advice_gives_size_in_micro_batches_if_manifest_lacks_sample_count
     assert describe_batch_problem(state).count("a training.global_batch_size of 12 micro-batches") == 1
 
 
-def test_group_loss_advice_mentions_elastic_batch_only_if_the_loss_is_disproportionate() -> None:
+def test_group_loss_advice_mentions_elastic_batch_only_if_slowdown_exceeds_the_lost_groups_share() -> None:
     assert "--batch-schedule elastic" in describe_group_loss_slowdown(DEFAULT_BATCH, 8)
     assert "--batch-schedule elastic" not in describe_group_loss_slowdown(DEFAULT_BATCH.resized(56), 8)

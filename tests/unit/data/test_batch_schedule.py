@@ -91,7 +91,7 @@ def check_history(seed: int, case_counts: Counter[str]) -> None:
         assert replay == shard
 
 
-def test_elastic_batch_reads_each_sample_once_and_replays_in_random_histories() -> None:
+def test_elastic_batch_reads_each_sample_once_and_is_reproducible_after_random_failures() -> None:
     case_counts = Counter[str]()
     for seed in range(100):
         check_history(seed, case_counts)

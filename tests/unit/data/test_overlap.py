@@ -68,7 +68,7 @@ def test_validation_leakage_detects_excerpt_of_long_training_document(tmp_path: 
     assert overlap.find_validation_leakage(write_dataset(tmp_path / "new", new=[book[::-1]]), training)[:2] == (1, 0)
 
 
-def test_find_duplicates_skips_length_shared_by_too_many_documents(
+def test_find_duplicates_skips_documents_if_too_many_have_the_same_length(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(overlap, "MAX_DOCUMENTS_READ", 50)

@@ -98,7 +98,7 @@ def test_mixed_dataset_source_returns_file_and_offset_of_sample(dataset_dir: Pat
         assert mix.batch(position, 1)[0, :1].tolist() == first_token
 
 
-def test_dataset_digest_matches_released_versions(dataset_dir: Path) -> None:
+def test_dataset_digest_is_computed_the_same_way_as_in_released_versions(dataset_dir: Path) -> None:
     def digest(text: str) -> int:
         return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=7).digest())
 

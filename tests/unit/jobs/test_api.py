@@ -63,7 +63,7 @@ def test_submitit_job_update_raises_if_slurm_is_unreachable(submitted_run: Run, 
         first.watcher.update()
 
 
-def test_submitit_job_result_is_attempt_count_or_raises_depending_on_latest_exit_event(
+def test_submitit_job_result_returns_attempt_count_on_success_and_raises_with_exit_reason_on_failure(
     submitted_run: Run, run: RunDir, fake_run: FakeRun
 ) -> None:
     first, second = submitted_run.jobs
@@ -139,7 +139,7 @@ def test_run_wait_returns_whether_run_finished_after_slurm_purges_the_job(
     assert submitted_run.wait()
 
 
-def test_package_imports_submit_dependencies_lazily() -> None:
+def test_importing_launcher_defers_submit_dependencies_and_importing_submit_does_not_load_torch() -> None:
     code = (
         "import sys, launcher, launcher.cli\nassert not {'submitit', 'pydantic', 'rich', 'ssl'} & set(sys.modules)\n"
         "from launcher import submit, find\nassert 'torch' not in sys.modules\n"

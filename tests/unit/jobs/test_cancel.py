@@ -23,7 +23,7 @@ from tests.support.slurm_queue import calls_of, failed_run, set_task_states
 __all__ = ["failed_run"]
 
 
-def test_cancel_does_not_wait_for_a_replaced_task(
+def test_cancel_does_not_wait_for_a_completing_task_whose_replacement_is_running(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run.register_array(70)
@@ -131,7 +131,9 @@ def test_cancel_waits_for_running_task_to_save_and_cancels_other_tasks_immediate
     assert messages[-1].startswith("tft-50 is cancelled. Its state after step 7 is saved: ")
 
 
-def test_cancel_gives_a_script_time_to_save(tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_asks_a_custom_script_to_save_and_waits_before_calling_scancel(
+    tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="train.py", sums="tree"))
     fake_run.on("scancel")
@@ -148,7 +150,7 @@ def test_cancel_gives_a_script_time_to_save(tmp_path: Path, fake_run: FakeRun, m
     assert messages[0].startswith("tft-50 has up to four minutes to save its state. To stop it immediately: ")
 
 
-def test_cancel_keeps_waiting_after_squeue_timeout(
+def test_cancel_still_calls_scancel_if_squeue_times_out_while_waiting_for_the_save(
     checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_task_states(fake_run, "RUNNING")
@@ -165,7 +167,7 @@ def test_cancel_keeps_waiting_after_squeue_timeout(
     assert calls_of(fake_run, "scancel") == [("scancel", "50")]
 
 
-def test_cancel_works_on_a_full_disk(
+def test_cancel_creates_its_marker_file_and_succeeds_on_a_full_disk(
     checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_task_states(fake_run, "RUNNING")
@@ -183,7 +185,7 @@ def test_cancel_works_on_a_full_disk(
     assert messages[-1] == "tft-50 is cancelled"
 
 
-def test_cancel_skips_final_checkpoint_for_version_1_run(
+def test_cancel_skips_final_checkpoint_for_run_started_by_launcher_version_1_0(
     tmp_path: Path, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = Outputs(tmp_path).run_for_array(50)

@@ -30,7 +30,7 @@ def check_options(slurm: Slurm, **options: object) -> None:
     cluster.check_cluster(resolve_settings(options, {}), {}, slurm)
 
 
-def test_check_cluster_accepts_default_partition_without_gpus(slurm: Slurm) -> None:
+def test_check_cluster_accepts_default_partition_without_gpus_if_another_partition_has_gpus(slurm: Slurm) -> None:
     check_options(slurm)
 
 
@@ -114,7 +114,7 @@ def test_more_groups_than_nodes_get_a_warning(slurm: Slurm) -> None:
     assert "can fit 1 replica group: 2 replica groups will wait" in warnings_for(slurm, replicas=3)
 
 
-def test_short_explicit_or_partition_time_limit_gets_a_warning(slurm: Slurm, fake_run: FakeRun) -> None:
+def test_short_time_limit_set_by_user_or_partition_default_gets_a_warning(slurm: Slurm, fake_run: FakeRun) -> None:
     assert "the time limit is 20:00, " in warnings_for(slurm, time_limit="20:00")
     assert warnings_for(slurm, time_limit="1:00:00") == ""
     fake_run.on("scontrol", "--oneliner", out="PartitionName=gpu DefaultTime=00:15:00 MaxTime=1-00:00:00")

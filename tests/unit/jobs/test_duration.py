@@ -135,7 +135,7 @@ def test_duration_estimate_extrapolates_from_a_run_with_fewer_groups(tmp_path: P
     assert advice.startswith("the gradient exchange takes 26% of each step: ")
 
 
-def test_duration_estimate_does_not_reuse_step_time_of_run_with_another_transport_or_overlap(tmp_path: Path) -> None:
+def test_duration_estimate_ignores_earlier_run_with_another_transport_and_adjusts_for_overlap(tmp_path: Path) -> None:
     create_earlier_run(tmp_path, 5)  # It used NCCL without overlap.
     assert "(calculated" in estimate(tmp_path, replace(TRAINING, transport="gloo"))[0]
     assert parse_hours(estimate(tmp_path)[0]) == [pytest.approx(20_000 * (2.0 + 0.018) / 3600, abs=0.1)]
@@ -152,7 +152,7 @@ def test_duration_estimate_does_not_reuse_step_time_of_run_with_another_transpor
         ({}, {"method": "diloco", "transport": "nccl"}, "weights over NCCL, without overlap", "NCCL"),
     ],
 )
-def test_initial_gradient_transport_is_reported_and_used_for_duration_estimate(
+def test_transport_implied_by_settings_is_reported_and_used_for_duration_estimate(
     tmp_path: Path, options: dict[str, str], plan: dict[str, Any], ending: str, backend: str
 ) -> None:
     settings = resolve_settings({"outputs": str(tmp_path), "replicas": 8, **options}, {})

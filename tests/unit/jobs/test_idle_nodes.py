@@ -15,7 +15,7 @@ from tests.support.fake_commands import FakeRun
 BASE_OPTIONS = {"replicas": 2, "up_to": 5}
 
 
-def test_groups_on_idle_nodes_get_a_separate_low_priority_job_array() -> None:
+def test_extra_groups_on_idle_nodes_get_a_separate_low_priority_job_array() -> None:
     settings = resolve_settings({**BASE_OPTIONS, "idle_flags": "--partition=low --qos=spare"}, {})
     flags = idle_nodes.idle_array_flags(settings, ["--array=0-1", "--partition=main"])
     assert flags == ["--partition=main", idle_nodes.LOW_PRIORITY_FLAG, "--partition=low", "--qos=spare", "--array=2-4"]
@@ -30,7 +30,9 @@ def test_groups_on_idle_nodes_get_a_separate_low_priority_job_array() -> None:
         ({"up_to": 0, "idle_flags": "--qos=spare"}, "set the maximum number of groups with --up-to"),
     ],
 )
-def test_invalid_up_to_and_idle_flags_settings_are_rejected(options: dict[str, Any], message: str) -> None:
+def test_check_idle_settings_rejects_invalid_use_of_the_up_to_and_idle_flags_options(
+    options: dict[str, Any], message: str
+) -> None:
     with pytest.raises(UsageError, match=message):
         idle_nodes.check_idle_settings(resolve_settings({**BASE_OPTIONS, **options}, {}))
 

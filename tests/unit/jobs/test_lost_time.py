@@ -26,7 +26,7 @@ def read_percentages(output, label):
     return [float(number) for number in re.findall(r"([\d.]+)%", row)]
 
 
-def test_manual_contains_failure_and_total_tables_of_lost_time_script():
+def test_manual_contains_both_tables_that_lost_time_script_prints_by_default():
     failures, totals = run_script().stdout.split("\n\n")
     assert failures in PAGE.read_text()
     assert totals in PAGE.read_text()
@@ -88,7 +88,7 @@ def test_lost_time_of_tuned_setup_never_exceeds_that_of_default_setup():
             assert loss(scenario, is_tuned=True) <= loss(scenario)
 
 
-def test_manual_quotes_lost_time_script_result_for_a_two_hour_queue():
+def test_manual_quotes_lost_time_script_result_for_a_two_hour_queue_wait():
     assert read_percentages(run_script("--queue", "120").stdout, "--requeue")[-1] == 1.0
     assert "loses 1.0% with 256 GPUs" in " ".join(PAGE.read_text().split())
 

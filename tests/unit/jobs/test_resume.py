@@ -78,7 +78,7 @@ def test_resume_rejects_run_without_checkpoint(run: RunDir, tmp_path: Path) -> N
         resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
 
 
-def test_resume_rejects_script_run(tmp_path: Path) -> None:
+def test_resume_rejects_run_of_a_custom_script(tmp_path: Path) -> None:
     Outputs(tmp_path).run_for_array(50).create(replace(MANIFEST, script="my_train.py", config=""))
     with pytest.raises(UsageError, match=r"my_train\.py manages its own checkpoints\. To resume, submit it again"):
         resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50")
@@ -99,7 +99,7 @@ def test_resume_uses_one_rank_per_gpu_of_the_new_nodes(tmp_path: Path) -> None:
     assert resolve_run_settings({"gpus_per_node": 4}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50").local_world_size == 4
 
 
-def test_initial_weights_are_loaded_with_their_tokenizer(tmp_path: Path) -> None:
+def test_initial_weights_folder_also_supplies_the_tokenizer_if_it_contains_one(tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").touch()
     load_flags = [f"--checkpoint.initial_load_path={tmp_path}", "--checkpoint.initial_load_model_only"]
     assert resolve_run_settings({"flags": "--training.steps=9"}, {}, "", weights=tmp_path).flags == [

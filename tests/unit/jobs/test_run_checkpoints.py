@@ -14,7 +14,7 @@ from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
 
 
-def test_checkpoint_url_is_split_into_run_and_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_s3_checkpoint_url_is_split_into_run_url_and_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "launcher.checkpoints.storage.download.download_run", lambda outputs, address, echo, step: (address, step)
     )

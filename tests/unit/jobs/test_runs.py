@@ -66,7 +66,7 @@ def ended_run(run: RunDir, tmp_path: Path) -> RunDir:
     return old
 
 
-def test_run_name_defaults_to_the_only_active_run(
+def test_run_lookup_defaults_to_the_only_active_run_and_finds_an_ended_run_by_job_id(
     run: RunDir, ended_run: RunDir, fake_run: FakeRun, tmp_path: Path
 ) -> None:
     set_task_states(fake_run, "RUNNING", "PENDING")
@@ -100,7 +100,7 @@ def test_default_run_lookup_raises_if_slurm_is_unreachable(
         runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
 
-def test_default_run_is_the_local_run_if_slurm_is_unreachable(
+def test_run_lookup_defaults_to_the_active_local_run_if_slurm_is_unreachable(
     ended_run: RunDir, fake_run: FakeRun, tmp_path: Path
 ) -> None:
     fake_run.on(*QUEUED_ARRAYS_QUERY, err="fatal: Could not establish a configuration source", code=1)

@@ -75,7 +75,7 @@ def test_run_name_never_defaults_to_another_users_run(run: RunDir, fake_run: Fak
         runs.find_run_or_active(outputs, "", Slurm(fake_run))
 
 
-def test_slurm_coordinator_can_cancel_another_users_run(
+def test_slurm_account_coordinator_can_cancel_another_users_run(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cancel, "TASK_EXIT_TIMEOUT_SECONDS", 0.0)
@@ -87,7 +87,7 @@ def test_slurm_coordinator_can_cancel_another_users_run(
     assert ("scancel", "50") in fake_run.calls
 
 
-def test_task_lookup_raises_instead_of_returning_no_tasks_if_private_data_hides_jobs(
+def test_task_lookup_raises_instead_of_returning_no_tasks_if_slurm_privatedata_setting_hides_jobs(
     run: RunDir, fake_run: FakeRun
 ) -> None:
     fake_run.on("squeue", code=1, err="slurm_load_jobs error: Invalid job id specified\n")
@@ -151,7 +151,9 @@ def test_report_of_read_only_run_is_written_to_working_directory(
     assert Path("tft-5183502.html").is_file()
 
 
-def test_checkpoint_export_to_unwritable_folder_is_rejected_early(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_export_to_unwritable_folder_is_rejected_with_a_hint_to_use_the_out_option(
+    run: RunDir, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write_checkpoint(run.checkpoints / "step-7")
     run.config.touch()
     monkeypatch.setattr(os, "access", lambda path, mode: False)

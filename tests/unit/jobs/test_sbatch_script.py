@@ -17,7 +17,9 @@ from launcher.jobs.sbatch_script import (
 from launcher.settings import resolve_settings
 
 
-def test_wrap_job_script_adds_defaults_and_one_launcher_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrap_job_script_prepends_default_sbatch_directives_and_adds_one_launcher_run_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The script's directives override the launcher's defaults, and options override the directives."""
     monkeypatch.chdir(tmp_path)
     text = "#!/bin/bash\n#SBATCH -J train.sh\n#SBATCH --time=10\n\nsrun a\n"

@@ -125,7 +125,7 @@ def test_scale_up_excludes_nodes_that_the_user_moved_a_group_away_from(
     )
 
 
-def test_scale_down_warns_that_groups_on_idle_nodes_remain_preemptible(
+def test_scale_down_warns_if_it_keeps_preemptible_groups_on_idle_nodes(
     run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str]
 ) -> None:
     run.submission.write_text(json.dumps({**SUBMISSION, "idle_flags": ["--nice=1000000"]}))
@@ -139,7 +139,7 @@ def test_scale_down_warns_that_groups_on_idle_nodes_remain_preemptible(
     assert "`scale --replicas 2`" in messages[0]
 
 
-def test_scale_up_waits_for_exiting_groups_before_resubmitting_and_reports_a_timeout(
+def test_scale_up_waits_for_exiting_groups_before_resubmitting_and_warns_if_the_wait_times_out(
     run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run.submission.write_text(json.dumps(SUBMISSION))
@@ -200,7 +200,9 @@ def test_scale_rejects_more_groups_than_micro_batches(tmp_path: Path, fake_run: 
         scale.scale(small, 4, Slurm(fake_run), {}, print)
 
 
-def test_scale_rejects_growing_a_script_run(tmp_path: Path, fake_run: FakeRun) -> None:
+def test_scale_rejects_growing_a_custom_script_run_beyond_its_initial_group_count(
+    tmp_path: Path, fake_run: FakeRun
+) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="mine.py"))
     set_task_states(fake_run, "RUNNING")
@@ -234,7 +236,7 @@ def test_free_node_count_in_a_reservation_includes_only_reserved_nodes() -> None
     assert scale._count_free_nodes(nodes, ["used"], ["reserved"], ["idle", "resv"], is_reserved=True) == 0
 
 
-def test_scale_up_does_not_duplicate_a_group_that_is_being_requeued(
+def test_scale_up_does_not_resubmit_a_group_that_is_being_requeued(
     failed_run: RunDir, fake_run: FakeRun, sbatch_env: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failed_run.submission.write_text(json.dumps(SUBMISSION))

@@ -99,7 +99,9 @@ def test_required_sbatch_directives_are_repeated_as_sbatch_flags() -> None:
         assert directive in flags
 
 
-def test_user_signal_flag_does_not_replace_the_time_limit_notice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_signal_flag_is_ignored_with_a_warning_in_favor_of_the_launchers_time_limit_signal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Many job scripts have a --signal flag, and Slurm sends only one signal."""
     monkeypatch.setattr(command_check, "check_user_python", lambda python, **_: "")
     settings = resolve_settings(
@@ -156,7 +158,7 @@ def make_settings(tmp_path: Path, lighthouse_url: str) -> Callable[..., Settings
     return lambda **options: resolve_settings({**defaults, **options}, {})
 
 
-def test_submit_passes_settings_to_the_tasks(
+def test_submit_passes_settings_to_sbatch_as_flags_and_environment_variables(
     make_settings: Callable[..., Settings], slurm: Callable[[], Mapping[str, str]], fake_run: FakeRun, tmp_path: Path
 ) -> None:
     config = tmp_path / "a 'b'\n$(c).toml"
@@ -286,7 +288,7 @@ def test_job_rejected_by_sbatch_leaves_no_run_directory(
     assert Outputs(settings.outputs).runs() == []
 
 
-def test_submit_cancels_a_job_that_would_never_start(
+def test_submit_cancels_a_job_whose_pending_reason_shows_that_it_would_never_start(
     make_settings: Callable[..., Settings], slurm: object, fake_run: FakeRun
 ) -> None:
     pending_task = "77|77|0|PENDING||N/A|(null)|main|QOSMaxWallDurationPerJobLimit\n"
@@ -372,7 +374,7 @@ def test_submit_cancels_its_job_if_a_run_directory_with_that_job_id_already_exis
     assert fake_run.calls[-1] == ("scancel", "77")
 
 
-def test_submit_records_storage_folder_but_cancels_its_job_if_another_run_uses_that_folder(
+def test_submit_records_checkpoint_storage_url_and_cancels_its_job_if_another_run_uses_that_url(
     make_settings: Callable[..., Settings],
     slurm: object,
     fake_run: FakeRun,
@@ -429,7 +431,7 @@ def test_check_settings_rejects_missing_replicas_or_script_and_conflicting_setti
         check_settings(make_settings(**options))
 
 
-def test_submit_rejects_working_directory_that_is_a_subdirectory_of_a_clone(
+def test_check_settings_rejects_working_directory_that_is_a_subdirectory_of_a_clone(
     make_settings: Callable[..., Settings], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / TORCHTITAN_JOB).touch()
@@ -439,7 +441,7 @@ def test_submit_rejects_working_directory_that_is_a_subdirectory_of_a_clone(
         check_settings(make_settings())
 
 
-def test_submit_rejects_module_that_shadows_the_launcher(
+def test_check_settings_rejects_module_in_working_directory_that_shadows_the_launcher(
     make_settings: Callable[..., Settings], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

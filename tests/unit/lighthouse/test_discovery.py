@@ -37,7 +37,7 @@ def test_missing_lighthouse_error_explains_how_to_start_one(tmp_path: Path) -> N
         discover_lighthouse(Outputs(tmp_path), "")
 
 
-def test_unpublished_torchft_lighthouse_is_used_only_if_idle(tmp_path: Path) -> None:
+def test_plain_torchft_lighthouse_at_default_url_is_used_only_if_it_responds_and_is_idle(tmp_path: Path) -> None:
     server = load_native_module().LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
     url = f"http://127.0.0.1:{parse_url(server.address())[1]}"
     assert discover_lighthouse(Outputs(tmp_path), "", print, url)[0] == url
@@ -55,13 +55,17 @@ def test_unpublished_torchft_lighthouse_is_used_only_if_idle(tmp_path: Path) -> 
         discover_lighthouse(Outputs(tmp_path), "", print, url)
 
 
-def test_lighthouse_of_another_outputs_directory_is_not_used(tmp_path: Path, lighthouse_url: str) -> None:
+def test_lighthouse_at_default_url_is_rejected_if_it_belongs_to_another_outputs_directory(
+    tmp_path: Path, lighthouse_url: str
+) -> None:
     relay = Relay(lambda: socket.create_connection(parse_url(lighthouse_url)), name="one")
     with pytest.raises(NoLighthouseError, match="serves another run"):
         discover_lighthouse(Outputs(tmp_path), "", print, f"http://127.0.0.1:{relay.port}")
 
 
-def test_several_published_lighthouses_require_an_explicit_url(tmp_path: Path, urls: list[str]) -> None:
+def test_discovery_requires_an_explicit_url_if_outputs_directory_lists_several_lighthouses(
+    tmp_path: Path, urls: list[str]
+) -> None:
     with pytest.raises(UsageError, match="several lighthouses"):
         discover_lighthouse(Outputs(tmp_path), "")
     assert discover_lighthouse(Outputs(tmp_path), urls[1])[0] == urls[1]
@@ -73,7 +77,9 @@ def test_discovery_skips_lighthouse_whose_address_was_withdrawn(tmp_path: Path, 
     assert discover_lighthouse(Outputs(tmp_path), "")[0] == urls[0]
 
 
-def test_own_lighthouse_is_preferred_over_another_users(tmp_path: Path, urls: list[str]) -> None:
+def test_discovery_prefers_own_lighthouse_and_falls_back_to_another_users_with_a_warning(
+    tmp_path: Path, urls: list[str]
+) -> None:
     outputs = Outputs(tmp_path)
     alice_lighthouse, own = (LighthouseDir.for_url(outputs, url) for url in urls)
     alice_lighthouse.publish(Address(url=urls[0], host="login", pid=1, identity="", user="alice"), "one")
@@ -121,7 +127,9 @@ def test_lighthouse_is_found_by_a_host_alias(tmp_path: Path, urls: list[str]) ->
     assert (url, folder.address() is not None, messages) == (urls[0], True, [])
 
 
-def test_unpublished_lighthouse_gets_a_no_guardian_warning(tmp_path: Path) -> None:
+def test_explicit_lighthouse_url_unknown_to_outputs_directory_is_used_with_a_no_guardian_warning(
+    tmp_path: Path,
+) -> None:
     messages: list[str] = []
     url = f"http://127.0.0.1:{Relay(lambda: None, name='of another folder').port}"
     assert discover_lighthouse(Outputs(tmp_path), url, messages.append)[0] == url
@@ -144,7 +152,7 @@ def test_find_idle_lighthouse_returns_claimed_lighthouse_only_after_its_run_ends
     assert idle_lighthouse[0] in urls
 
 
-def test_find_idle_lighthouse_skips_foreign_lighthouse_on_reused_port(
+def test_find_idle_lighthouse_skips_stale_address_whose_port_another_lighthouse_now_uses(
     tmp_path: Path, urls: list[str], fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(discovery, "status_problem", lambda url: "")

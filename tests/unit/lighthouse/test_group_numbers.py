@@ -26,7 +26,7 @@ def test_group_number_is_parsed_from_replica_id(replica_id: str, expected: int) 
 
 
 @pytest.mark.parametrize("name", ["{}", "my_model:{}", "job_2025111900:{}"])
-def test_replica_ids_without_a_number_get_group_numbers_in_quorum_order(name: str) -> None:
+def test_replica_ids_without_a_number_get_lowest_free_group_number_and_keep_it(name: str) -> None:
     a, b, c, d = (name.format(uuid) for uuid in UUIDS)
     numbering = GroupNumbering()
     assert numbering.lookup(b) is None

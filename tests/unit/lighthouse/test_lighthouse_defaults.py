@@ -32,7 +32,7 @@ def publish(outputs: Outputs, port: int, *, with_run: bool = False) -> Lighthous
     return folder
 
 
-def test_default_lighthouse_port_skips_ports_used_by_other_clones_and_runs(
+def test_default_lighthouse_port_skips_used_port_unless_own_reusable_lighthouse_holds_it(
     outputs: Outputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     used_port = Relay(lambda: None, name="me").port
@@ -50,7 +50,7 @@ def test_default_lighthouse_port_skips_ports_used_by_other_clones_and_runs(
     )
 
 
-def test_lighthouse_down_selects_default_or_only_standalone_lighthouse_and_rejects_ambiguity(outputs: Outputs) -> None:
+def test_lighthouse_down_selects_default_or_only_reusable_lighthouse_and_rejects_ambiguity(outputs: Outputs) -> None:
     first, second, third = (LighthouseDir.for_url(outputs, f"http://{HOST}:{port}") for port in (1, 2, 3))
     assert lighthouse_defaults.choose_lighthouse_to_stop(outputs, first, "").path == first.path, (
         "the default is returned, so that the command can report that it is not running"

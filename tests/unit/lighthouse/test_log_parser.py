@@ -78,7 +78,7 @@ def parse_in_blocks(data: bytes, split_probability: float) -> list[Event]:
     return [*events, *parser.read(block)]
 
 
-def test_monitor_result_is_independent_of_lighthouse_log_block_size_and_format(
+def test_lighthouse_log_gives_same_result_when_read_in_chunks_or_converted_to_event_file(
     recorded_logs: Path, tmp_path: Path
 ) -> None:
     log = recorded_logs / "lighthouse.log"
@@ -97,7 +97,7 @@ def test_monitor_result_is_independent_of_lighthouse_log_block_size_and_format(
     assert monitor_json(events) == monitor_json(log)
 
 
-def test_lighthouse_restart_resets_quorum_and_waiting_groups() -> None:
+def test_log_parser_resets_quorum_and_waiting_groups_when_lighthouse_restarts() -> None:
     listening, quorum = f"{LINE_PREFIX}Lighthouse listening on: http://x:1", f"{LINE_PREFIX}{QUORUM} }}] }}"
     request_line = f"{LINE_PREFIX}Received quorum request for replica torchtitan_ft_7:u"
     _, events = parse_lines(quorum, request_line, listening, quorum, quorum)

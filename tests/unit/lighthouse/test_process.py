@@ -25,11 +25,13 @@ def _no_limits(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, fake_run: FakeRu
     fake_run.on(*KILL_USER_PROCESSES_QUERY, err="Failed to connect to bus", code=1)
 
 
-def test_lighthouse_has_no_early_exit_risk_on_default_host(fake_run: FakeRun) -> None:
+def test_no_early_exit_warning_is_given_for_lighthouse_on_unrestricted_host(fake_run: FakeRun) -> None:
     assert early_exit_risk(fake_run) == ""
 
 
-def test_lighthouse_early_exit_risk_reports_kill_at_logout(fake_run: FakeRun, tmp_path: Path) -> None:
+def test_early_exit_warning_is_given_if_systemd_will_kill_lighthouse_at_logout(
+    fake_run: FakeRun, tmp_path: Path
+) -> None:
     """Processes in a login session are killed at logout, even if lingering is enabled."""
     fake_run.on(*KILL_USER_PROCESSES_QUERY, out="b true\n")
     session = "0::/user.slice/user-1000.slice/session-3.scope\n"
@@ -45,19 +47,21 @@ def test_lighthouse_early_exit_risk_reports_kill_at_logout(fake_run: FakeRun, tm
     assert "when you log out" in early_exit_risk(fake_run)
 
 
-def test_lighthouse_early_exit_risk_reports_cpu_time_limit(fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_early_exit_warning_is_given_if_lighthouse_has_cpu_time_limit(
+    fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (3600, 3600))
     assert "limited to 60 min of CPU time" in early_exit_risk(fake_run)
 
 
-def test_lighthouse_early_exit_risk_reports_enclosing_slurm_job(
+def test_early_exit_warning_is_given_if_lighthouse_runs_inside_slurm_job(
     fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SLURMD_NODENAME", "w1")
     assert "runs inside a Slurm job" in early_exit_risk(fake_run)
 
 
-def test_unreachable_lighthouse_gets_a_lighthouse_host_hint(tmp_path: Path) -> None:
+def test_error_for_unreachable_new_lighthouse_suggests_checking_lighthouse_host_setting(tmp_path: Path) -> None:
     """The profile has the address of one login node, but the user may be on another."""
     folder = LighthouseDir(tmp_path / "job")
     folder.path.mkdir()

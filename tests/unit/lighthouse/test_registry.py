@@ -93,7 +93,7 @@ def test_lighthouse_claim_without_squeue_succeeds_once_previous_run_has_finished
     assert claimed_folder.current_claim().run == 60
 
 
-def test_lighthouse_claim_succeeds_if_task_of_same_run_claims_during_squeue_timeout(
+def test_lighthouse_claim_succeeds_despite_squeue_timeout_if_task_of_same_run_claimed_it_meanwhile(
     claimed_folder: LighthouseDir, fake_run: FakeRun
 ) -> None:
     """Slurm may rate-limit a user, and hundreds of tasks query it at the same moment."""
@@ -169,7 +169,7 @@ def test_lighthouse_is_located_at_original_url_until_new_address_is_published(fo
     assert folder.locate(first) == (later, "")
 
 
-def test_other_lighthouse_on_the_same_port_is_detected(folder: LighthouseDir) -> None:
+def test_lighthouse_is_reported_unreachable_if_another_lighthouse_responds_on_its_port(folder: LighthouseDir) -> None:
     url = start_server("of somebody else")
     generation = folder.publish(replace(ADDRESS, url=url), "ours")
     assert "another program is using its port" in folder.reachability_problem(url)
@@ -177,7 +177,9 @@ def test_other_lighthouse_on_the_same_port_is_detected(folder: LighthouseDir) ->
     assert "another program is using its port" in folder.locate(url)[1]
 
 
-def test_unnamed_version_1_1_lighthouse_is_identified_by_its_process(folder: LighthouseDir) -> None:
+def test_liveness_of_lighthouse_that_publishes_no_name_is_checked_by_its_process_on_same_host(
+    folder: LighthouseDir,
+) -> None:
     ours = Address(
         url=start_server(),
         host=socket.gethostname(),

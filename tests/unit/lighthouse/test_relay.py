@@ -120,7 +120,7 @@ def test_relay_drops_buffered_request_if_client_disconnects_before_server_is_ava
         ([], set(), ""),
     ],
 )
-def test_lighthouse_listen_address_prefers_private_local_address(
+def test_lighthouse_listen_address_prefers_private_ip_and_is_never_loopback_or_remote(
     monkeypatch: pytest.MonkeyPatch, resolved: list[str], local_addresses: set[str], expected: str
 ) -> None:
     class Probe(socket.socket):
@@ -209,7 +209,7 @@ def test_relay_disconnects_anonymous_clients_when_secret_becomes_required(protec
     assert send_authenticated(protected_relay, b"2") == b"a:2"
 
 
-def test_lighthouse_client_rejects_server_that_cannot_prove_the_secret(servers: list[EchoServer]) -> None:
+def test_lighthouse_client_times_out_if_server_does_not_complete_handshake(servers: list[EchoServer]) -> None:
     with pytest.raises(TimeoutError):  # The server responds, but with no valid proof.
         secret.connect(servers[0].address, 0.5, SECRET)
 
@@ -236,7 +236,7 @@ def as_nobody(port: int, seconds: float) -> str:
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.strip()
 
 
-def test_node_relay_serves_only_its_own_user(servers: list[EchoServer]) -> None:
+def test_relay_without_secret_rejects_connections_from_other_local_users(servers: list[EchoServer]) -> None:
     relay = Relay(lambda: socket.create_connection(servers[0].address))
     assert send(relay, b"hello") == b"a:hello"
     assert as_nobody(relay.port, 30) in ("b''", "ConnectionResetError")

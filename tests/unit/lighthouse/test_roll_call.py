@@ -43,7 +43,7 @@ A, B, C = (GroupPresence(name, 1) for name in "abc")
 LATE_B = B._replace(late_at_step=5)
 
 
-def test_stand_in_quorum_request_is_sent_once_per_round_when_all_other_groups_wait() -> None:
+def test_stand_in_request_for_late_group_is_sent_once_per_quorum_when_all_other_groups_wait() -> None:
     roll_call = roll_call_of(A, LATE_B, C)
     assert not roll_call.take_stand_ins({"a", "b", "c"}, {"a"}, 1)
     assert [roll_call.take_stand_ins({"a", "b", "c"}, {"a", "c"}, number) for number in (1, 1, 2)] == [
@@ -53,7 +53,7 @@ def test_stand_in_quorum_request_is_sent_once_per_round_when_all_other_groups_wa
     ]
 
 
-def test_stand_in_quorum_request_requires_waiting_group_with_latest_weights() -> None:
+def test_no_stand_in_request_is_sent_for_late_group_unless_a_waiting_group_has_latest_weights() -> None:
     new = GroupPresence("new")
     assert not roll_call_of(LATE_B, new).take_stand_ins({"b"}, {"new"}, 1)
     assert not roll_call_of(LATE_B, new).take_stand_ins({"new"}, {"new"}, 1)
@@ -68,7 +68,7 @@ def test_stand_in_request_arriving_after_its_quorum_does_not_count_as_waiting_gr
     assert not roll_call.take_stand_ins({"a", "b"}, {"b"}, 2)
 
 
-def test_exited_group_gets_no_stand_in_once_its_heartbeat_expires() -> None:
+def test_no_stand_in_request_is_sent_for_exited_group_once_its_heartbeat_expires() -> None:
     now = 0.0
     roll_call = roll_call_of(A, B, clock=lambda: now)
     roll_call.on_close("b", is_orderly=True)
@@ -304,7 +304,7 @@ class Member:
         self._manager.shutdown()
 
 
-def test_pinned_torchft_forms_quorums_with_stand_ins() -> None:
+def test_pinned_torchft_forms_quorum_without_late_or_exited_group_given_stand_in_request() -> None:
     """This fails if torchft changes the undocumented behavior that the roll call relies on.
 
     That is: a request is accepted under any ID and with any step, a quorum forms as soon as all previous members have

@@ -45,7 +45,7 @@ server.main()
 """
 
 
-def test_lighthouse_listening_log_line_is_not_interleaved_with_torchft_output() -> None:
+def test_lighthouse_server_prints_only_one_intact_listening_line_at_startup() -> None:
     result = subprocess.run([sys.executable, "-c", PROGRAM], cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
     lines = result.stderr.strip().splitlines()
     assert len(lines) == 1, result.stderr

@@ -45,6 +45,6 @@ def test_lighthouse_output_reader_extracts_server_host_and_port(recorded_output:
     assert recorded_output.endpoint == ("127.0.0.1", 9)
 
 
-def test_unrecognized_lighthouse_output_lines_are_logged() -> None:
+def test_lighthouse_output_reader_logs_errors_and_unrecognized_lines_but_not_listening_line() -> None:
     _, lines = read_output(b"thread panicked\n", LISTENING)
     assert lines == ["thread panicked", ERROR.decode().strip()]

@@ -137,7 +137,7 @@ def test_per_run_lighthouse_stops_if_never_claimed(folder: LighthouseDir, monkey
 @pytest.mark.parametrize(
     ("method", "join_ms"), [("hsdp", supervisor.JOIN_TIMEOUT_MS), ("diloco", supervisor.SEMI_SYNC_JOIN_TIMEOUT_MS)]
 )
-def test_lighthouse_join_timeout_depends_on_training_method_of_claiming_run(
+def test_lighthouse_join_timeout_depends_on_whether_claiming_run_uses_hsdp_or_diloco(
     folder: LighthouseDir, fake_run: FakeRun, method: str, join_ms: int
 ) -> None:
     lighthouse = make_supervisor(folder, print)
@@ -174,7 +174,7 @@ def test_reused_lighthouse_writes_no_events_of_previous_run_to_new_run(
     )
 
 
-def test_lighthouse_supervisor_logs_disk_error_once_without_raising(folder: LighthouseDir) -> None:
+def test_lighthouse_supervisor_logs_repeated_disk_error_once_without_raising(folder: LighthouseDir) -> None:
     def write() -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -193,7 +193,7 @@ def test_lighthouse_supervisor_logs_disk_error_once_without_raising(folder: Ligh
         ({}, True),  # a run of version 1.4
     ],
 )
-def test_lighthouse_allows_anonymous_clients_only_if_no_run_uses_its_secret(
+def test_lighthouse_allows_anonymous_clients_only_while_unclaimed_or_claimed_by_run_without_secret(
     folder: LighthouseDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch,
     run_json: dict[str, Any] | None, allows_anonymous: bool,
 ) -> None:  # fmt: skip

@@ -27,7 +27,7 @@ def train_smaller_steps(state: RunState, steps: int) -> None:
         add_commits(state, 110.5 + step / 2, 20 + step, *range(7))
 
 
-def test_elastic_batch_token_and_goodput_metrics_weight_steps_by_batch_size() -> None:
+def test_token_and_goodput_metrics_weight_steps_by_batch_size_with_elastic_batch() -> None:
     state = state_with_missing_group("elastic")
     train_smaller_steps(state, 400)
     assert exported_metrics(state, [])["tokens"] == 20 * 800 + 400 * 700

@@ -44,7 +44,7 @@ def command_run(request: pytest.FixtureRequest, tmp_path: Path) -> RunDir:
     return run
 
 
-def test_monitor_report_and_list_avoid_torchft_terms_for_wrapped_command(
+def test_monitor_report_and_list_commands_avoid_torchft_terms_for_wrapped_command(
     command_run: RunDir, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TFT_OUTPUTS", str(command_run.path.parent.parent))

@@ -91,7 +91,9 @@ def test_incidents_from_any_subset_of_logs_are_correct_or_marked_unknown(recorde
             assert_correct_or_unknown(analyze_logs([*itertools.chain(*subset)]), expected)
 
 
-def test_lighthouse_log_alone_reveals_all_group_losses(recorded_logs: Path) -> None:
+def test_lighthouse_log_alone_yields_attempt_counts_and_marks_missing_incident_fields_unknown(
+    recorded_logs: Path,
+) -> None:
     expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
     actual = analyze_recording(recorded_logs, "none")
     attempts = [[replica["attempts"] for replica in result["replicas"]] for result in (actual, expected)]

@@ -28,7 +28,7 @@ def read_run(run: RunDir, *, use_cache: bool = True) -> tuple[object, object]:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_replay_cache_updated_during_run_matches_uncached_result(
+def test_incrementally_updated_replay_cache_gives_same_result_as_reading_without_cache(
     recorded_logs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     run = RunDir(tmp_path / "tft-50")
@@ -82,7 +82,9 @@ CACHE_INVALIDATIONS: dict[str, Callable[[RunDir], object]] = {
 
 
 @pytest.mark.parametrize("invalidation", CACHE_INVALIDATIONS)
-def test_corrupt_or_stale_replay_cache_is_ignored(recorded_run: RunDir, invalidation: str) -> None:
+def test_missing_corrupt_stale_or_world_writable_replay_cache_is_ignored(
+    recorded_run: RunDir, invalidation: str
+) -> None:
     update_replay_cache(recorded_run)
     CACHE_INVALIDATIONS[invalidation](recorded_run)
     assert load_replay(recorded_run) is None
@@ -97,7 +99,7 @@ def test_replay_cache_from_different_code_version_is_ignored(
     assert load_replay(recorded_run) is None
 
 
-def test_replay_cache_with_unexpected_class_is_ignored(recorded_run: RunDir) -> None:
+def test_replay_cache_containing_object_of_disallowed_class_is_ignored(recorded_run: RunDir) -> None:
     update_replay_cache(recorded_run)
     replay = load_replay(recorded_run)
     assert replay is not None

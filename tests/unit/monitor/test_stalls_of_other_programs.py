@@ -63,7 +63,7 @@ def test_quorum_stalled_finding_explains_wait_for_min_replicas(
 
 
 @pytest.mark.parametrize(("waiting", "alive"), [(1, 2), (0, 0)], ids=["normal step", "all groups exited"])
-def test_min_replicas_log_line_is_no_stall_during_normal_step_or_after_exit(
+def test_min_replicas_log_line_produces_no_finding_during_normal_step_or_after_all_groups_exit(
     tmp_path: Path, waiting: int, alive: int
 ) -> None:
     watcher = watch_logs(

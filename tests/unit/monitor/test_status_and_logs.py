@@ -50,7 +50,7 @@ def crashed_run(run: RunDir) -> RunDir:
     return run
 
 
-def test_status_prints_the_verdict_first_and_no_event_log(recorded_run: RunDir, launcher: Command) -> None:
+def test_status_prints_overall_run_state_first_and_omits_event_log(recorded_run: RunDir, launcher: Command) -> None:
     code, out, _ = launcher("status", recorded_run.name)
     assert (code, out.splitlines()[0]) == (0, f"{recorded_run.name}  FINISHED")
     assert "joined" not in out

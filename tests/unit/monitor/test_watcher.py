@@ -76,7 +76,7 @@ def test_finished_run_is_reported_as_finished_after_logs_are_deleted(recorded_ru
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(5.0, False), (60.0, True)])
-def test_watcher_reports_ended_early_for_failed_tasks_only_after_grace_period(
+def test_run_with_failed_slurm_tasks_is_reported_as_ended_early_only_after_grace_period(
     run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, seconds: float, expected: bool
 ) -> None:
     lines = run_with_lost_group.events(0).read_text().splitlines(keepends=True)
@@ -104,7 +104,7 @@ def test_watcher_continues_reading_after_log_rotation(recorded_run: RunDir, rota
     assert [kind for kind in kinds if kind not in ("steps", "waiting")] == ["new", "new"]
 
 
-def test_fast_polling_after_group_loss_stays_within_slurm_rate_limit() -> None:
+def test_slurm_polling_intervals_stay_within_slurm_rate_limit() -> None:
     """With ``rl_enable``, a user may send a burst of 30 requests and then two per second.
 
     squeue and sinfo each send two requests.
@@ -117,7 +117,7 @@ def test_fast_polling_after_group_loss_stays_within_slurm_rate_limit() -> None:
     )
 
 
-def test_script_run_does_not_reach_last_step_if_a_group_fails_despite_finished_marker(tmp_path: Path) -> None:
+def test_user_script_run_does_not_count_as_complete_if_one_group_finishes_and_another_fails(tmp_path: Path) -> None:
     """The first group to exit writes the marker, but another group of a script can still fail to save its result."""
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, script="my_train.py"))

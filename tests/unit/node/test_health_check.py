@@ -30,7 +30,7 @@ def test_health_check_counts_visible_gpus_given_as_uuids_or_mig_slices(
     assert health_check.check_node("cuda", 3) == "found 2 GPUs but need 3"
 
 
-def test_health_check_passes_mig_gpu_without_memory_information(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_accepts_mig_gpu_without_memory_information(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5")
     nvml.sliced.add(5)
     assert health_check.check_node("cuda", 1) == ""
@@ -84,7 +84,7 @@ def test_health_check_reports_gpu_that_needs_reset(nvml: Nvml, monkeypatch: pyte
     assert health_check.check_node("cuda", 3) == "GPU 2 needs a reset, according to its driver"
 
 
-def test_health_check_passes_gpu_with_pending_row_remap(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_check_accepts_gpu_with_pending_row_remap(nvml: Nvml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,2,3")
     nvml.rows[2] = 0, 1, 1, 0
     assert health_check.check_node("cuda", 3) == ""
@@ -109,7 +109,7 @@ def shorten_timeouts(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
     monkeypatch.setattr(health_check, "_run_with_timeout", limited)
 
 
-def test_health_check_passes_if_disk_check_or_site_check_script_times_out(
+def test_health_check_passes_even_if_disk_check_and_site_check_script_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

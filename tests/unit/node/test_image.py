@@ -86,7 +86,7 @@ def test_container_mounts_merge_user_and_launcher_mounts(clone: Path, user_flags
     assert [word for word in argv if word != flag] == ["srun", command[1], "-N", "2", "python", "train.py"]
 
 
-def test_container_uses_python_from_env_image_directory_if_present_and_otherwise_python3(clone: Path) -> None:
+def test_container_python_comes_from_dot_env_image_venv_if_present_and_is_otherwise_python3(clone: Path) -> None:
     settings = Settings(container=PYTORCH_IMAGE, environment=Path(".env"))
     assert image.python_executable(settings) == "python3"
     image_python = clone / ".env-image" / "bin" / "python"
@@ -95,7 +95,7 @@ def test_container_uses_python_from_env_image_directory_if_present_and_otherwise
     assert image.python_executable(settings) == str(image_python)
 
 
-def test_image_setup_command_runs_make_setup_on_one_node_with_runs_partition_and_gpus(clone: Path) -> None:
+def test_image_setup_command_runs_make_setup_on_one_node_with_configured_partition_and_gpus(clone: Path) -> None:
     settings = Settings(container=PYTORCH_IMAGE, partition="h100", replicas=4, environment=Path("/shared/torchft"))
     argv = shlex.split(image.setup_command(settings))
     assert argv[:4] == ["srun", "--nodes=1", "--gpus-per-node=8", "--partition=h100"]

@@ -12,7 +12,7 @@ import pytest
 from launcher.node import image_setup
 
 
-def test_image_setup_skips_torch_and_does_not_pin_installed_packages_to_exact_versions(
+def test_image_setup_skips_torch_and_unneeded_packages_and_drops_exact_pins_of_installed_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     installed = {"torch": "2.13", "pydantic": "2.0", "opentelemetry-sdk": "1.46"}

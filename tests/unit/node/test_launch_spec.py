@@ -146,7 +146,7 @@ def test_offline_wandb_gets_a_run_id_per_attempt(env: dict[str, str], join_task:
         assert len(ids) == count
 
 
-def test_diloco_launch_spec_has_longer_torchft_timeout_and_users_sync_steps(
+def test_diloco_launch_spec_has_600_s_torchft_timeout_and_passes_user_sync_steps_last(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     env |= DILOCO

@@ -49,7 +49,9 @@ def test_alarm_timeout_interrupts_a_hung_call() -> None:
         time.sleep(20)
 
 
-def test_dead_fork_server_is_reported_as_rank_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_server_death_before_or_after_ranks_start_is_reported_as_rank_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(forkserver, "ensure_running", lambda: None)
     spec = LaunchSpec(entry="x", flags=[], env={}, folder=str(tmp_path), ranks=2, master="h:1", nodes=["w0"])
 
@@ -87,7 +89,7 @@ def failure_after_signal(
     return reported[0]
 
 
-def test_rank_aborted_by_cuda_error_reports_that_error(tmp_path: Path) -> None:
+def test_failure_reason_of_aborted_rank_names_cuda_error_from_its_error_file_or_log(tmp_path: Path) -> None:
     error = "CUDA error: uncorrectable ECC error encountered"
     line = (
         f"[rank0]:[E1] [Rank 0] Process group watchdog thread terminated with exception: {error}\n"

@@ -56,7 +56,7 @@ def test_task_rejects_mig_slices_if_node_runs_several_ranks(
     assert join_task(env | {"TFT_RANKS_PER_NODE": "1"}).replica == 1
 
 
-def test_task_joining_existing_run_only_warns_about_unreachable_lighthouse(
+def test_task_joining_existing_run_warns_instead_of_failing_if_lighthouse_is_unreachable(
     env: dict[str, str], join_task: Callable[..., TaskContext], capsys: pytest.CaptureFixture[str]
 ) -> None:
     context = join_task(env)
@@ -67,7 +67,7 @@ def test_task_joining_existing_run_only_warns_about_unreachable_lighthouse(
     assert "http://127.0.0.1:1" in capsys.readouterr().err
 
 
-def test_task_waits_for_lighthouse_to_be_published(
+def test_task_waits_until_lighthouse_address_is_published(
     env: dict[str, str],
     join_task: Callable[..., TaskContext],
     capsys: pytest.CaptureFixture[str],
@@ -86,7 +86,7 @@ def test_task_waits_for_lighthouse_to_be_published(
     assert "no lighthouse is published" in capsys.readouterr().err
 
 
-def test_lighthouse_claim_of_first_task_records_training_method(
+def test_first_task_claims_lighthouse_with_its_job_id_and_training_method(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     context = join_task(env | DILOCO)
@@ -161,7 +161,7 @@ def test_task_of_another_array_with_wrong_node_count_fails_without_recording_eve
     assert read_recent_events(context.run.events(1)) == []
 
 
-def test_task_may_join_beyond_the_initial_group_count(
+def test_task_with_array_index_beyond_initial_group_count_may_join_run(
     two_node_env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     join_task(two_node_env)

@@ -84,7 +84,9 @@ CUDA_ERROR = exits("AcceleratorError at x.py:3")
         ([*uses(TCP), *CRASH, *uses(TCP), *CRASH], TCP),
     ],
 )
-def test_transport_falls_back_only_after_failures_it_may_have_caused(events: list[Event], expected: Transport) -> None:
+def test_gradient_transport_falls_back_only_after_failures_it_may_have_caused(
+    events: list[Event], expected: Transport
+) -> None:
     assert transport_choice.inherited_fallbacks(events).history.choose(OVERLAP, TCP, now=1.0) is expected
 
 
@@ -99,7 +101,7 @@ def test_transport_fallback_after_crash_expires_and_lasts_longer_after_next_cras
     assert second.overlap == Backoff(8, 16 * 40 * 60)
 
 
-def test_transport_fallback_after_data_corruption_survives_restart() -> None:
+def test_transport_fallback_after_data_corruption_survives_restart_and_does_not_expire() -> None:
     numbers = Fallbacks().after_corruption(OVERLAP).to_numbers(0.0)
     recorded = event("network", groups=2, transport="nccl", overlap="taken", fallbacks=numbers)
     assert transport_choice.inherited_fallbacks([recorded, *KILL]).history.choose(OVERLAP, TCP, now=1e9) is NCCL
@@ -115,7 +117,7 @@ def test_transport_fallback_after_data_corruption_survives_restart() -> None:
         ("off", True, OVERLAP, NCCL),
     ],
 )
-def test_initial_transport_follows_overlap_setting_and_on_auto_needs_gpu_check_and_pure_fsdp(
+def test_overlap_transport_is_chosen_if_set_to_on_or_if_auto_with_passed_gpu_check_and_pure_fsdp(
     overlap: Any, has_only_fsdp: bool, verified: Transport, expected: Transport
 ) -> None:
     settings = Settings(device="cuda", overlap=overlap)
@@ -136,7 +138,7 @@ def test_gpu_check_result_selects_transport_only_if_software_and_driver_match(tm
 
 
 @pytest.mark.parametrize(("version", "expected"), [("2.25.1", NCCL), ("2.26.2", OVERLAP), ("2.29.7", OVERLAP)])
-def test_overlap_transport_is_default_without_gpu_check_only_from_nccl_2_26(
+def test_without_gpu_check_overlap_transport_is_default_only_for_nccl_2_26_or_newer(
     tmp_path: Path, version: str, expected: Transport
 ) -> None:
     assert (
@@ -155,7 +157,7 @@ def test_failed_or_unreadable_gpu_check_result_disables_overlap_transport(tmp_pa
 
 
 @pytest.mark.parametrize(("recorded", "expected"), [("OVERLAP", OVERLAP), ("NCCL", NCCL), ("TCP", NCCL)])
-def test_legacy_gpu_check_result_selects_transport_but_never_tcp(
+def test_legacy_gpu_check_result_applies_until_new_one_is_recorded_but_never_selects_tcp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: str, expected: Transport
 ) -> None:
     monkeypatch.setattr(transport_choice, "node_fingerprint", lambda: FINGERPRINT)

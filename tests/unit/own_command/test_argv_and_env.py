@@ -21,7 +21,7 @@ from tests.support.task_start import env, join_task
 __all__ = ["env", "join_task"]
 
 
-def test_user_command_gets_same_environment_as_under_plain_sbatch(
+def test_user_command_gets_submit_shell_environment_without_torchft_or_job_array_variables(
     env: dict[str, str], join_task: Callable[..., TaskContext]
 ) -> None:
     Path("train.py").touch()

@@ -17,7 +17,7 @@ from tests.support.command_programs import programs
 __all__ = ["programs"]
 
 
-def test_nnodes_range_becomes_slurm_range_for_one_group_and_maximum_for_several(
+def test_nnodes_range_becomes_slurm_node_range_for_one_replica_group_and_its_maximum_for_several(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def settings_for(nnodes: str, **extra: str) -> Settings:
@@ -49,7 +49,9 @@ def test_nnodes_range_becomes_slurm_range_for_one_group_and_maximum_for_several(
     assert not [line for line in command_check.check_script(settings_for("8")).messages if "nodes" in line]
 
 
-def test_script_whose_srun_needs_more_nodes_gets_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_whose_srun_needs_more_nodes_than_requested_gets_nodes_per_replica_hint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(command_check, "check_user_python", lambda python, **_: "")
     Path("slurm_train.sh").write_text("#!/bin/sh\nsrun --ntasks=4 --ntasks-per-node=2 python train.py\n")
     Path("slurm_train.sh").chmod(0o755)

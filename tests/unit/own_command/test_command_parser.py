@@ -103,7 +103,7 @@ def test_accelerate_config_file_sets_node_and_rank_counts() -> None:
         ((), "apptainer exec --pwd /w x.sif torchrun only_in_the_image.py", ""),
     ],
 )
-def test_container_runner_is_prepended_to_command_unless_command_already_has_one(
+def test_container_prefix_is_prepended_to_command_unless_command_already_has_one(
     runner: tuple[str, ...], line: str, expected: str
 ) -> None:
     """The command's programs exist only in the image."""
@@ -121,7 +121,7 @@ def test_container_runner_is_prepended_to_command_unless_command_already_has_one
         ("torchrun train.py", ""),
     ],
 )
-def test_container_python_argv_reuses_container_prefix_of_torchrun_or_python_command_only(
+def test_container_python_argv_is_built_only_for_containerized_torchrun_or_python_command(
     line: str, python: str
 ) -> None:
     assert shlex.join(container_python_argv(line.split())) == python
@@ -164,7 +164,7 @@ def test_torchtitan_flags_are_not_parsed_as_a_command() -> None:
     assert settings_from_command(["--training.steps", "5"]) == {}
 
 
-def test_guess_interpreter_uses_shebang_sibling_or_path(programs: Path) -> None:
+def test_guess_interpreter_prefers_shebang_then_python_next_to_program_then_path(programs: Path) -> None:
     program = programs / "torchrun"
     python = programs / "python3"
     program.write_text(f"#!{python}\nimport sys\n")
@@ -180,7 +180,7 @@ def test_guess_interpreter_uses_shebang_sibling_or_path(programs: Path) -> None:
     assert guess_interpreter(program) == str(programs / "python"), "the interpreter next to the program is preferred"
 
 
-def test_user_command_job_requests_one_gpu_per_rank_or_whole_node_if_unknown() -> None:
+def test_user_command_job_requests_one_gpu_per_rank_or_all_node_gpus_if_rank_count_is_unknown() -> None:
     def flags(line: str, **options: str) -> list[str]:
         return merge_layers(
             ("command line", {**settings_from_command(shlex.split(line), {}), **options})
@@ -194,7 +194,7 @@ def test_user_command_job_requests_one_gpu_per_rank_or_whole_node_if_unknown() -
     assert "--gpus-per-node=1" in flags("python3 train.py", gpus_per_node="1")
 
 
-def test_command_without_rank_count_gets_gpu_usage_hints() -> None:
+def test_torchrun_command_without_nproc_per_node_gets_hints_to_use_all_gpus_or_request_one() -> None:
     message = "\n".join(gpu_usage_hints(["/env/bin/torchrun", "train.py"], 8, None))
     assert "--nproc-per-node gpu" in message
     assert "--gpus-per-node 1" in message
@@ -211,7 +211,7 @@ def test_user_command_does_not_inherit_torchtitan_flags_from_profile() -> None:
     assert (settings.flags, settings.partition) == (["--lr", "1"], "h100")
 
 
-def test_user_module_named_launcher_enables_safe_path_only_for_tasks() -> None:
+def test_user_launcher_py_sets_pythonsafepath_for_slurm_tasks_but_not_for_user_command() -> None:
     """The tasks must import the launcher package, and the command must import the user's module."""
     settings = merge_layers(("command line", {"python": sys.executable, "script": "train.py"}))
     assert "PYTHONSAFEPATH" not in settings.task_env({})
@@ -221,7 +221,7 @@ def test_user_module_named_launcher_enables_safe_path_only_for_tasks() -> None:
     assert json.loads(task_env["TFT_SHELL"])["PYTHONSAFEPATH"] is None
 
 
-def test_an_accelerate_config_without_keys_is_rejected() -> None:
+def test_accelerate_config_that_is_not_a_yaml_mapping_is_rejected() -> None:
     Path("list.yaml").write_text("- num_machines\n")
     with pytest.raises(UsageError, match=r"list\.yaml must contain `key: value` pairs"):
         settings_from_command(["accelerate", "launch", "--config_file", "list.yaml", "train.py"], {})

@@ -22,7 +22,7 @@ def job_requeue(run: RunDir, slurm: Slurm) -> JobRequeue:
 
 @pytest.mark.parametrize("field", ["Reservation=team", "ReqNodeList=w0", "Features=ib"])
 @pytest.mark.parametrize("is_accepted", [False, True])
-def test_requeue_of_constrained_job_excludes_node_only_if_sbatch_test_only_passes(
+def test_requeue_with_reservation_nodelist_or_features_excludes_node_only_if_sbatch_test_passes(
     run: RunDir, fake_run: FakeRun, field: str, is_accepted: bool
 ) -> None:
     shown = f"JobState=RUNNING Requeue=1 BatchFlag=1 StartTime=2026-01-01T00:00:00 NumNodes=1 {field}"

@@ -86,7 +86,7 @@ def test_rank_that_lost_its_peer_is_not_blamed_even_if_its_clock_is_behind(folde
     assert command_in(folder)._diagnose_failures(1)[0].node == "n1"
 
 
-def test_killed_remote_rank_is_blamed_using_failure_file_of_its_nodes_torchrun(folder: Path) -> None:
+def test_killed_remote_rank_is_blamed_based_on_failure_file_written_by_torchrun_on_its_node(folder: Path) -> None:
     raise_error(folder, 0, "EOFError", 10.0)
     (folder / "node-0.failed").write_text(json.dumps({0: [10, 100, 1]}))
     (folder / "node-0.n1.failed").write_text(json.dumps({1: [11, 101, -9]}))
@@ -110,13 +110,13 @@ def test_killed_task_is_blamed_even_if_srun_reports_its_peer_first(folder: Path)
     assert command_in(folder)._diagnose_failures(137)[0].node == "n1"
 
 
-def test_srun_oom_message_blames_the_remote_node(folder: Path) -> None:
+def test_srun_out_of_memory_message_attributes_failure_to_oom_on_remote_node(folder: Path) -> None:
     srun_logs(folder, "error: n1: task 1: Out Of Memory")
     (cause,) = command_in(folder)._diagnose_failures(1)
     assert (cause.node, cause.ending.cause.name) == ("n1", "OUT_OF_MEMORY")
 
 
-def test_error_file_identifies_node_before_any_rank_registers(tmp_path: Path) -> None:
+def test_failure_before_any_rank_registers_is_attributed_to_node_named_in_error_file(tmp_path: Path) -> None:
     raise_error(tmp_path, 0, "ImportError: libcuda.so", 10.0, node="n1")
     (cause,) = command_in(tmp_path)._diagnose_failures(1)
     assert cause.node == "n1"
@@ -132,7 +132,7 @@ def test_killed_remote_rank_is_failure_despite_script_exit_code_0_unless_script_
     assert not command._find_masked_failures()
 
 
-def test_failed_srun_step_without_ranks_does_not_fail_shell_script(tmp_path: Path) -> None:
+def test_srun_step_that_fails_before_any_rank_registers_is_not_a_training_failure(tmp_path: Path) -> None:
     command = command_in(tmp_path, "bash job.sh")
     srun_logs(tmp_path, "error: n1: task 1: Exited with exit code 1")
     assert not command._exits.poll_srun_exits()
@@ -140,7 +140,7 @@ def test_failed_srun_step_without_ranks_does_not_fail_shell_script(tmp_path: Pat
     assert not command._find_masked_failures()
 
 
-def test_failed_shell_script_without_ranks_blames_the_killed_task(tmp_path: Path) -> None:
+def test_shell_script_failure_before_any_rank_registers_is_blamed_on_killed_srun_task(tmp_path: Path) -> None:
     raise_error(tmp_path, 0, "EOFError", 10.0)
     srun_logs(tmp_path, "error: n1: task 1: Killed", "error: n0: task 0: Exited with exit code 1")
     assert command_in(tmp_path, "bash job.sh")._diagnose_failures(137)[0].node == "n1"
@@ -172,7 +172,7 @@ def test_node_name_uses_hostname_if_slurmd_nodename_was_inherited_from_another_n
 
 
 @pytest.mark.parametrize("case", ["idle", "working", "stop signal", "independent"])
-def test_ranks_that_survive_remote_task_failure_are_stopped_only_if_idle(
+def test_ranks_surviving_remote_task_exit_count_as_stalled_unless_active_signaled_or_independent(
     folder: Path, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     for name, seconds in {"SRUN_POLL_INTERVAL_SECONDS": 0.01, "STALL_TIMEOUT_SECONDS": 0.05}.items():

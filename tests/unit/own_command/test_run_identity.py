@@ -26,7 +26,7 @@ from launcher.run import Outputs
         (["python train.py 1"], ["python repair.py", "python train.py 2"], ["tft-5-2", "tft-5"]),
     ],
 )
-def test_requeued_launcher_run_reuses_run_with_most_similar_command_unless_script_differs(
+def test_after_requeue_command_reuses_run_of_most_similar_earlier_command_unless_script_differs(
     tmp_path: Path, before: list[str], after: list[str], expected: list[str]
 ) -> None:
     outputs = Outputs(tmp_path)
@@ -81,7 +81,7 @@ def test_launcher_run_directory_is_found_from_both_submit_directory_and_working_
         assert launcher(folder, "report", "tft-5").returncode == 0
 
 
-def test_each_command_of_a_script_keeps_its_run_after_a_requeue(tmp_path: Path) -> None:
+def test_each_launcher_run_command_of_a_job_script_keeps_its_run_directory_after_requeue(tmp_path: Path) -> None:
     outputs = Outputs(tmp_path)
     first = [claim_run(outputs, "12_3", words, "0").name for words in (["a"], ["b"], ["a"])]
     assert first == ["tft-12_3", "tft-12_3-2", "tft-12_3-3"]

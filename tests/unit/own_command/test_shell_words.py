@@ -22,7 +22,9 @@ from launcher.own_command.shell_words import executable_argv
         (["./no-shebang", "a b"], "a b\n"),
     ],
 )
-def test_executable_argv_runs_assignments_builtins_and_functions(tmp_path: Path, words: list[str], output: str) -> None:
+def test_user_command_may_be_env_assignment_shell_builtin_function_or_script_without_shebang(
+    tmp_path: Path, words: list[str], output: str
+) -> None:
     (tmp_path / "no-shebang").write_text('echo "$1"\n')
     (tmp_path / "no-shebang").chmod(0o755)
     env = {**os.environ, "BASH_FUNC_greet%%": '() { echo hello "$1"; }'}

@@ -24,7 +24,9 @@ def run_script(folder: Path, script: str, **env: str) -> int:
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM])
-def test_stop_signal_handled_by_user_script_is_recorded_without_torch(tmp_path: Path, number: signal.Signals) -> None:
+def test_stop_signal_handled_by_user_script_that_does_not_import_torch_is_recorded(
+    tmp_path: Path, number: signal.Signals
+) -> None:
     before = time.time()
     assert run_script(tmp_path, HANDLER_SCRIPT.format(number)) == 99
     stop_signal = latest_stop_signal(tmp_path)

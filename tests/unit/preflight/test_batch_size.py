@@ -59,7 +59,7 @@ def test_batch_size_of_shipped_config_is_kept_for_up_to_eight_groups(replicas: i
         ({"replicas": 3, "trainer": "torchtitan"}, 72),
     ],
 )
-def test_batch_size_of_shipped_config_is_replaced_with_note_if_it_does_not_fit_the_groups(
+def test_shipped_batch_size_is_replaced_with_a_message_if_it_cannot_be_split_across_the_groups(
     options: dict[str, int], samples: int
 ) -> None:
     derived = derive(**options)
@@ -67,7 +67,7 @@ def test_batch_size_of_shipped_config_is_replaced_with_note_if_it_does_not_fit_t
     assert f"which gives {samples} samples per step" in derived.messages[0]
 
 
-def test_user_defined_batch_size_is_kept_even_if_it_does_not_fit_the_groups() -> None:
+def test_user_defined_batch_size_is_kept_even_if_too_small_for_the_number_of_groups() -> None:
     assert derive(replicas=16, batch=32) == DerivedBatchSize()
     assert derive(replicas=16, config="mine.toml") == DerivedBatchSize()
     assert derive(replicas=16, flags=["--training.global-batch-size", "64"]) == DerivedBatchSize()
@@ -80,7 +80,7 @@ def test_resumed_run_keeps_its_batch_size() -> None:
     assert "a resumed run keeps its batch size" in derived.messages[0]
 
 
-def test_micro_batches_per_group_conflicts_with_global_batch_size_flag() -> None:
+def test_setting_both_micro_batches_per_group_and_global_batch_size_flag_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"micro_batches_per_group \(command line\) both set the batch size"):
         derive(replicas=2, micro_batches_per_group=2, flags=list(batch_size_flags(64)))
 

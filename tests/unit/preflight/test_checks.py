@@ -69,7 +69,7 @@ def run_preflight(*flags: str, groups: int = 4, **options: object) -> PreflightR
     )
 
 
-def test_preflight_without_needs_data_lists_missing_tokenizer_and_data_instead_of_failing() -> None:
+def test_preflight_lists_missing_tokenizer_and_data_instead_of_failing_if_needs_data_is_false() -> None:
     shutil.rmtree("tokenizer")
     shutil.rmtree("outputs")
     settings = resolve_settings({"config": "c.toml", "replicas": 4}, {})
@@ -92,7 +92,7 @@ def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkey
     assert memory_message(100).endswith(": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
 
 
-def test_preflight_messages_state_batch_tokens_slowdown_reproducibility_and_unused_settings() -> None:
+def test_preflight_of_valid_run_returns_exactly_the_expected_summary_messages() -> None:
     training = run_preflight("--profiling.enable_profiling", "--training.steps=7", "--lr_scheduler.warmup_steps=1")
     assert (training.method, training.steps, training.tokens_per_step) == ("hsdp", 7, 65_536)
     assert training.messages == (
@@ -208,7 +208,7 @@ def test_preflight_points_out_unused_weights_in_tokenizer_folder() -> None:
     assert advice("--checkpoint.initial_load_path=tokenizer") == []
 
 
-def test_model_import_error_on_login_node_is_fatal_unless_a_custom_import_is_configured(
+def test_model_load_error_is_fatal_in_preflight_unless_custom_import_is_set_and_fails_to_load(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The module may need libraries that only the compute nodes have."""
@@ -287,7 +287,7 @@ def test_preflight_warns_about_validation_sets_that_overlap_training_data() -> N
     assert "outputs/assets/mine/a.bin" in warnings[1]
 
 
-def test_initial_load_path_must_be_complete_compatible_checkpoint() -> None:
+def test_initial_load_path_is_rejected_unless_it_is_a_complete_compatible_checkpoint() -> None:
     def error_for(path: str) -> str:
         with pytest.raises(UsageError) as caught:
             run_preflight(f"--checkpoint.initial_load_path={path}")
@@ -324,7 +324,7 @@ def test_seed_above_32_bits_is_rejected() -> None:
         run_preflight()
 
 
-def test_keep_every_must_be_multiple_of_checkpoint_and_sync_intervals() -> None:
+def test_keep_every_is_rejected_unless_multiple_of_checkpoint_and_diloco_sync_intervals() -> None:
     assert run_preflight(keep_every=1000)
     with pytest.raises(UsageError, match=r"no checkpoint is saved every 700 steps .*checkpoint.interval \(500\)"):
         run_preflight(keep_every=700)
@@ -347,7 +347,7 @@ def test_torchtitan_trainer_rejects_options_that_it_does_not_support() -> None:
     assert "does not support pipeline parallelism" in error_for("--parallelism.pipeline_parallel_degree=2")
 
 
-def test_preflight_rejects_more_groups_than_micro_batches_and_float8_sums_with_diloco() -> None:
+def test_preflight_rejects_more_groups_than_micro_batches_and_rejects_diloco_with_float8_sums() -> None:
     with pytest.raises(UsageError, match=r"micro-batches \(8\) for 16 replica groups.*global_batch_size=128`"):
         run_preflight(groups=16)
     with pytest.raises(UsageError, match="some would be idle"):
@@ -372,7 +372,7 @@ def test_float8_requires_torchao_unless_container_is_used(monkeypatch: pytest.Mo
     assert run_preflight(environment=sys.prefix, container="image.sif"), "the container may provide torchao"
 
 
-def test_float8_gets_compile_hint_and_its_all_gather_is_rejected_with_recipe_name_or_diloco() -> None:
+def test_float8_gets_compile_hint_and_its_all_gather_is_rejected_with_scaling_recipe_or_diloco() -> None:
     Path("c.toml").write_text(
         Path("c.toml").read_text().replace("[training]", 'converters = ["quantize.linear.float8"]\n[training]')
     )
@@ -389,7 +389,7 @@ def test_float8_gets_compile_hint_and_its_all_gather_is_rejected_with_recipe_nam
         run_preflight(fsdp, container="image.sif", method="diloco")
 
 
-def test_new_model_defaults_to_dataset_tokenizer_and_rejects_different_one() -> None:
+def test_training_from_scratch_defaults_to_dataset_tokenizer_and_mismatched_tokenizer_is_rejected() -> None:
     dataset_tokenizer = Path("outputs/assets/mine/tokenizer/tokenizer.json")
     dataset_tokenizer.parent.mkdir()
     dataset_tokenizer.write_text("[]")
@@ -435,7 +435,7 @@ def test_unreadable_tokenizer_config_is_rejected() -> None:
         run_preflight()
 
 
-def test_zero_diloco_fragments_are_rejected_with_default_sync_interval() -> None:
+def test_zero_diloco_fragments_are_rejected_even_if_sync_steps_is_not_set() -> None:
     with pytest.raises(UsageError, match=r"num_fragments \(0\)"):
         run_preflight("--training.steps=10000", "--fault_tolerance.num_fragments=0", method="diloco")
 
@@ -548,7 +548,7 @@ class TestMethods:
         (("--debug.deterministic",), {"method": "diloco"}, r"not bit-reproducible .* off \(method diloco", False),
     ],
 )
-def test_preflight_states_reproducibility_and_warns_if_compare_every_has_no_effect(
+def test_preflight_states_reproducibility_and_warns_if_compare_every_is_set_but_sdc_check_is_off(
     flags: tuple[str, ...], options: dict[str, Any], expected: str, is_checked: bool
 ) -> None:
     messages = "\n".join(run_preflight(*flags, compare_every=64, **options).messages)

@@ -71,7 +71,7 @@ def test_ineffective_and_unsupported_config_fields_are_listed_only_if_changed() 
     assert dict(non_default_fields(config, UNSUPPORTED_FIELDS)).keys() == {"checkpoint.load_step"}
 
 
-def test_reserved_torchtitan_flags_are_detected_in_every_spelling() -> None:
+def test_torchtitan_flags_reserved_for_launcher_are_detected_with_dashes_or_underscores() -> None:
     flags = ["--job.dump-folder=x", "--job.config_file", "--training.steps", "5", "--fault_tolerance.no-enable"]
     assert [name for name, _ in find_reserved_flags(flags)] == [
         "job.dump_folder",

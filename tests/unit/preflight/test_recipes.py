@@ -28,7 +28,7 @@ def test_recipe_not_in_module_function_form_is_rejected(invalid_recipe: str) -> 
         recipe_settings(invalid_recipe, "", [])
 
 
-def test_recipe_in_config_file_is_passed_to_trainer_as_flag(tmp_path: Path) -> None:
+def test_recipe_as_model_name_in_config_file_is_passed_to_trainer_as_flag(tmp_path: Path) -> None:
     """The trainer must select the torchtitan version to import before it reads the config file."""
     file = tmp_path / "own.toml"
     file.write_text(f'[model]\nname = "{RECIPE}"')
@@ -40,7 +40,7 @@ def test_recipe_in_config_file_is_passed_to_trainer_as_flag(tmp_path: Path) -> N
     assert not is_recipe([f"--model.name={RECIPE}", "--model.name=llama3"])
 
 
-def test_recipe_run_records_torchtitan_version_that_it_uses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recipe_run_records_torchtitan_0_4_and_other_runs_record_0_2_2(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("launcher.preflight.recipes.titan4_version", lambda: "0.4.0")
 
     assert join._package_versions([f"--model.name={RECIPE}"])["torchtitan"] == "0.4.0"

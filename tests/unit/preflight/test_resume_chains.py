@@ -135,7 +135,7 @@ def resume_argument(run: Submitted, checkpoint: Path, rng: random.Random) -> str
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_resume_chain_reads_samples_that_submit_reports_and_rejects_changed_data(seed: int) -> None:
+def test_every_resume_in_random_chain_reads_samples_that_submit_reports_and_rejects_changed_data(seed: int) -> None:
     disk = Disk(rng := random.Random(seed))
     paths = [disk.create() for _ in range(3)]
     training = Training({path: rng.randint(1, 5) for path in paths[: rng.randint(1, 3)]})
@@ -198,7 +198,9 @@ def test_manifest_size_does_not_grow_with_number_of_resumes() -> None:
     assert max(sizes) - sizes[1] < 60, "the manifest may grow only by the digits of larger numbers"
 
 
-def test_resume_chain_from_older_release_is_traversed_once_and_then_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_export_defaults_traverse_resume_chain_of_older_release_only_until_next_resume_stores_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     Path("chat").mkdir()
     Path("chat/config.json").write_text('{"max_position_embeddings": 131072, "eos_token_id": [1, 7]}')
     flags = ["--checkpoint.initial_load_path=chat"]

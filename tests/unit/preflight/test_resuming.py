@@ -88,7 +88,7 @@ def test_resume_with_more_steps_within_lr_schedule_reports_that_learning_rate_co
     assert "the learning rate continues at" in submit("--training.steps=200", resume=run.name).text
 
 
-def test_resume_by_torchtitan_flags_gets_same_plan_as_resume_option(first_run: Submitted) -> None:
+def test_resume_via_initial_load_path_gives_same_messages_and_samples_as_resume_option(first_run: Submitted) -> None:
     flags = (
         f"--checkpoint.initial_load_path={first_run.run.checkpoints}/step-20",
         FULL_STATE,
@@ -99,7 +99,7 @@ def test_resume_by_torchtitan_flags_gets_same_plan_as_resume_option(first_run: S
     assert by_flags.samples(21, 22) == by_option.samples(21, 22)
 
 
-def test_resume_accepts_phases_flag_printed_by_released_version(first_run: Submitted) -> None:
+def test_resume_takes_data_position_from_training_phases_flag_of_older_release(first_run: Submitted) -> None:
     phases = '[{"dataset":"a","dataset_path":null,"seq_len":8,"samples":4,"first":0,"last":20,"skipped":3}]'
     run = submit(
         f"--checkpoint.initial_load_path={first_run.run.checkpoints}/step-20", FULL_STATE, f"--training.phases={phases}"
@@ -114,7 +114,7 @@ def test_resume_without_remaining_steps_is_rejected(first_run: Submitted, steps:
     assert f"{steps} of {20 + steps} steps remain" in submit(*advised_flags(error), resume=first_run.name).text
 
 
-def test_resume_mentions_successor_run_with_later_checkpoint(first_run: Submitted) -> None:
+def test_resume_reports_run_that_already_continued_the_same_run_to_a_later_checkpoint(first_run: Submitted) -> None:
     second_run = submit(resume=first_run.name)
     assert "already continued" not in submit(resume=first_run.name).text
     second_run.save(30)
@@ -184,7 +184,7 @@ def test_resume_keeps_position_in_copied_or_moved_dataset(first_run: Submitted, 
     assert second_run.samples(21, 25) == expected
 
 
-def test_resume_keeps_separate_positions_for_identical_datasets() -> None:
+def test_resume_keeps_separate_positions_for_two_identical_datasets_in_a_mix() -> None:
     shutil.copytree("outputs/assets/a", "outputs/assets/twin")
     run = submit_and_save("--training.dataset=a=1,twin=3")
     text = submit("--training.dataset=outputs/assets/twin=1,a=1", resume=run.name).text
@@ -197,7 +197,9 @@ def test_resume_treats_same_size_dataset_with_different_tokens_as_new(first_run:
 
 
 @pytest.mark.parametrize("change", ["purged", "added", "incomplete copy", "resharded"])
-def test_resume_rejects_changed_token_files_and_suggests_override(first_run: Submitted, change: str) -> None:
+def test_resume_rejects_changed_token_files_unless_suggested_override_flag_is_passed(
+    first_run: Submitted, change: str
+) -> None:
     folder, flags = Path("outputs/assets/a"), []
     if change == "incomplete copy":
         Path("new").mkdir()
@@ -316,14 +318,14 @@ def test_resume_from_diloco_to_hsdp_drops_diloco_flags() -> None:
     assert "--method changes from 'diloco' to 'hsdp'" in second_run.text
 
 
-def test_effective_flags_drops_overridden_flags() -> None:
+def test_effective_flags_drops_overridden_flags_but_keeps_first_custom_config_module() -> None:
     flags = shlex.split(
         "--a.b-c 1 2 --a.no-on --job.custom_config_module=x --a.b_c=3 --a.on --job.custom-config-module y"
     )
     assert flag_lists.effective_flags(flags) == ["--a.b_c=3", "--a.on", "--job.custom_config_module=x"]
 
 
-def test_resume_inherits_on_alert_after_checkpoint_and_keep_every_from_users_own_run() -> None:
+def test_resume_of_own_run_inherits_alert_command_after_checkpoint_command_and_keep_every() -> None:
     run = submit_and_save(on_alert="./page", after_checkpoint="./evaluate", keep_every=50)
     manifest = submit(resume=run.name).run.manifest()
     assert (manifest.on_alert, manifest.after_checkpoint, manifest.keep_every) == ("./page", "./evaluate", 50)
@@ -338,14 +340,14 @@ def test_resume_rounds_inherited_keep_every_up_to_new_intervals_but_rejects_expl
         submit("--checkpoint.interval=30", resume=run.name, keep_every=50)
 
 
-def test_export_defaults_mark_unreadable_initial_model_as_missing() -> None:
+def test_export_defaults_report_initial_model_as_missing_if_its_generation_config_is_corrupt() -> None:
     Path("model").mkdir()
     Path("model/generation_config.json").write_text("{")
     assert saved_run.collect_export_defaults([Path("model")]).missing_model == "model"
 
 
 @pytest.mark.parametrize("origin", ["other submitter", "other owner", "unpacked"])
-def test_resume_lists_but_does_not_inherit_alert_and_checkpoint_commands_of_other_users(
+def test_resume_of_foreign_run_lists_but_does_not_inherit_its_commands_and_keep_every(
     origin: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = submit_and_save(on_alert="./page", after_checkpoint="./evaluate", keep_every=50)
@@ -366,7 +368,9 @@ def test_resume_lists_but_does_not_inherit_alert_and_checkpoint_commands_of_othe
 # -- Finding the checkpoint --------------------------------------------------------------------
 
 
-def test_run_without_own_checkpoint_resumes_from_initial_checkpoint_with_its_changes(first_run: Submitted) -> None:
+def test_resuming_run_that_never_saved_uses_its_initial_checkpoint_and_keeps_its_changed_settings(
+    first_run: Submitted,
+) -> None:
     second_run = submit("--optimizer.lr=1e-4", "--training.dataset=a=1,b=1", resume=first_run.name, skip=3)
     third_run = submit(resume=second_run.name)
     assert (third_run.config.optimizer.lr, third_run.samples(21, 22)) == (1e-4, second_run.samples(21, 22))
@@ -396,7 +400,7 @@ def test_checkpoint_moved_into_another_run_resumes_with_the_data_of_the_run_that
     assert submit(resume=other.name).samples(31, 31) == run.samples(31, 31)
 
 
-def test_checkpoint_of_older_release_without_run_directory_needs_matching_config() -> None:
+def test_orphaned_checkpoint_of_older_release_needs_original_config_to_resume_at_its_data_position() -> None:
     run = submit_and_save("--debug.seed=5", is_released=True)
     expected = run.samples(21, 21)
     checkpoint = (run.run.checkpoints / "step-20").rename("step-20")
@@ -411,7 +415,7 @@ def test_checkpoint_of_older_release_without_run_directory_needs_matching_config
     assert submit("--debug.seed=5", config="c.toml", replicas=1, resume=checkpoint).samples(21, 21) == expected
 
 
-def test_run_of_released_version_without_stored_config_resumes_only_with_explicit_config() -> None:
+def test_run_of_older_release_without_stored_config_resumes_only_with_explicit_config() -> None:
     run = submit_and_save("--debug.seed=5", is_released=True)
     run.run.config.unlink()
     with pytest.raises(UsageError, match=r"config\.toml of its run is missing\. Pass the config file"):
@@ -419,7 +423,9 @@ def test_run_of_released_version_without_stored_config_resumes_only_with_explici
     assert "no setting changes" in submit(config="c.toml", resume=run.name).text
 
 
-def test_loading_weights_of_untrusted_checkpoint_imports_no_module(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_only_weights_does_not_import_custom_config_module_named_in_checkpoint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     run = submit_and_save()
     checkpoint = (run.run.checkpoints / "step-20").rename("step-20")
     manifest = json.loads((checkpoint / "run.json").read_text())
@@ -429,7 +435,7 @@ def test_loading_weights_of_untrusted_checkpoint_imports_no_module(monkeypatch: 
     assert "loading only the weights" in submit(weights=checkpoint).text
 
 
-def test_resume_pins_initial_checkpoint_against_deletion_or_warns_if_it_is_read_only(
+def test_resume_pins_initial_checkpoint_against_deletion_or_warns_if_checkpoint_is_read_only(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     run = submit_and_save()

@@ -45,7 +45,7 @@ def test_invalid_torchtitan_flag_is_rejected_with_one_line_error(flags: list[str
     "text",
     ["[training]\nstpes = 5\n", "[training]\nsteps = 'x'\n", "[training]\nsteps = 1.5\n", "[training]\nsteps = true\n"],
 )
-def test_config_field_error_names_file_and_line(tmp_path: Path, text: str) -> None:
+def test_misspelled_or_wrongly_typed_config_field_is_rejected_with_file_and_line(tmp_path: Path, text: str) -> None:
     path = tmp_path / "c.toml"
     path.write_text(text)
     with pytest.raises(UsageError, match=r"c\.toml, line 2: .*(stpes|training\.steps)"):
@@ -82,7 +82,7 @@ def test_invalid_flag_error_is_one_plain_line_when_color_is_forced(monkeypatch: 
     assert re.search(r"flags: training.stepss is not a setting .*: did you mean training.steps\?$", str(raised.value))
 
 
-def test_custom_config_module_without_job_config_is_rejected(tmp_path: Path) -> None:
+def test_custom_config_module_that_defines_no_jobconfig_class_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text('[job]\ncustom_config_module = "os"\n')
     with pytest.raises(UsageError, match=r"c\.toml: module 'os' has no attribute 'JobConfig'"):

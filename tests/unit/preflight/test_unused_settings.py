@@ -52,7 +52,7 @@ VALUES = {"device": "cpu", "sbatch_flags": "--mem=1G"} | {name: value for name, 
 
 
 @pytest.mark.parametrize("kind", RunKind, ids=lambda kind: kind.name)
-def test_settings_and_manifest_agree_on_run_kind(kind):
+def test_settings_and_manifest_derive_same_run_kind_from_trainer_script_and_replicas(kind):
     settings = resolve_settings(OPTIONS_BY_KIND[kind], {})
     manifest = Manifest(
         run="tft-1",
@@ -70,7 +70,7 @@ def test_settings_and_manifest_agree_on_run_kind(kind):
 
 
 @pytest.mark.parametrize("kind", RunKind, ids=lambda kind: kind.name)
-def test_only_options_that_run_kind_ignores_produce_warning(kind):
+def test_option_produces_no_effect_warning_only_for_run_kinds_that_ignore_it(kind):
     warned = set()
     for name in OPTIONS:
         warnings = list(

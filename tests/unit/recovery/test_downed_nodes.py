@@ -34,7 +34,9 @@ def exclusions(state: RunState, now: float, nodes: dict[str, Node], reason: str 
 @pytest.mark.parametrize(
     "nodes", [slurm_nodes(3, w1="down"), slurm_nodes(3), {}], ids=["still down", "resumed", "private nodes"]
 )
-def test_guardian_excludes_downed_node_until_old_task_teardown_is_over(nodes: dict[str, Node]) -> None:
+def test_guardian_excludes_downed_node_from_requeued_task_until_old_attempt_is_cleaned_up(
+    nodes: dict[str, Node],
+) -> None:
     state = state_after_node_failure()
     assert exclusions(state, REQUEUED_AT + 1, nodes) == [["w1"]]
     add_event(state, REQUEUED_AT + 1, "action", 1, attempt=1, action="start_now", why="", exclude=["w1"])
@@ -42,12 +44,14 @@ def test_guardian_excludes_downed_node_until_old_task_teardown_is_over(nodes: di
     assert exclusions(state, LATER, nodes, "Resources") == [[]]
 
 
-def test_guardian_excludes_downed_node_before_incident_cause_is_known() -> None:
+def test_guardian_excludes_downed_node_from_requeued_task_before_failure_cause_is_known() -> None:
     assert exclusions(state_with_silent_group(), REQUEUED_AT + 1, slurm_nodes(3, w1="down")) == [["w1"]]
 
 
 @pytest.mark.parametrize("node_state", ["down", "idle"])
-def test_guardian_keeps_requeue_delay_during_teardown_on_downed_node_without_spare(node_state: str) -> None:
+def test_guardian_delays_requeued_task_until_downed_node_is_cleaned_up_if_no_other_node_is_free(
+    node_state: str,
+) -> None:
     nodes = slurm_nodes(2, w1=node_state)
     assert exclusions(state_after_node_failure(), REQUEUED_AT + 1, nodes) == []
     assert exclusions(state_after_node_failure(), LATER, nodes) == [[]]

@@ -63,7 +63,9 @@ def test_guardian_action_is_not_repeated_by_same_or_next_guardian(run: RunDir, f
     assert kinds == ["queued", "action"]
 
 
-def test_guardian_resizes_task_to_checkpoint_node_count_before_starting_it(run: RunDir, fake_run: FakeRun) -> None:
+def test_guardian_resizes_task_to_node_count_that_checkpoint_requires_before_starting_it(
+    run: RunDir, fake_run: FakeRun
+) -> None:
     fake_run.on("scontrol", "update", "JobId=60_1", "NumNodes=3-3")
     fake_run.on("scontrol", "update", "JobId=60_1", "StartTime=now")
     state = state_after_sigterm()
@@ -75,7 +77,7 @@ def test_guardian_resizes_task_to_checkpoint_node_count_before_starting_it(run: 
     assert [call[3] for call in fake_run.calls] == ["NumNodes=3-3", "StartTime=now"]
 
 
-def test_guardian_records_failed_after_checkpoint_command_as_event(
+def test_guardian_records_failure_of_after_checkpoint_command_as_event(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     problem = "the after-checkpoint command for step 5 failed (exit code 1)"
@@ -100,7 +102,7 @@ def test_second_guardian_for_same_run_is_rejected(run: RunDir, fake_run: FakeRun
 
 
 @pytest.mark.parametrize("submission_id", ["of this run", "of another run"])
-def test_guardian_submits_replacement_if_it_has_runs_environment_and_else_advises_release(
+def test_guardian_replaces_admin_held_task_if_submission_id_matches_and_else_advises_release(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch, submission_id: str
 ) -> None:
     run.submission.write_text('{"id": "of this run"}')
@@ -168,7 +170,7 @@ def test_guardian_delays_restarting_hung_group_after_guardian_itself_was_suspend
     ("fields", "test_only_code", "expected"),
     [("", 1, "bad-1,bad-2,w1"), ("Reservation=team", 0, "bad-1,bad-2,w1"), ("Features=ib", 1, "bad-1,bad-2")],
 )
-def test_guardian_adds_bad_node_to_user_exclusions_if_task_can_still_start(
+def test_guardian_adds_bad_node_to_user_exclusions_unless_task_constraints_become_unsatisfiable(
     run: RunDir, fake_run: FakeRun, fields: str, test_only_code: int, expected: str
 ) -> None:
     fake_run.on("scontrol", "show", "job", out=f"JobId=7 {fields}\n")

@@ -42,7 +42,7 @@ def test_guardian_takes_no_action_for_healthy_run() -> None:
 # -- Pending tasks ---------------------------------------------------------------------------
 
 
-def test_guardian_starts_requeued_task_early_only_some_seconds_after_previous_attempt_exits() -> None:
+def test_guardian_skips_requeue_delay_only_a_few_seconds_after_previous_attempt_exits() -> None:
     assert guardian_actions(state_after_sigterm(), 113.0, REQUEUED_TASK) == [], (
         "the node may still be killing the task, and would kill the new attempt too"
     )
@@ -55,7 +55,7 @@ def test_guardian_starts_requeued_task_immediately_if_previous_node_is_down() ->
     ]
 
 
-def test_guardian_starts_requeued_task_immediately_after_voluntary_exit() -> None:
+def test_guardian_starts_requeued_task_immediately_if_it_exited_ahead_of_its_time_limit() -> None:
     assert guardian_actions(state_after_sigterm("its time limit is near"), 113.0, REQUEUED_TASK) == [("start_now", 1)]
 
 
@@ -82,7 +82,7 @@ def test_guardian_releases_task_held_after_launch_failure() -> None:
     ]
 
 
-def test_guardian_releases_expedited_requeue_hold_of_command_unless_held_by_user_or_given_up() -> None:
+def test_guardian_releases_torchrun_task_held_by_expedited_requeue_unless_user_held_or_given_up() -> None:
     """Slurm holds a failed task that was submitted with expedited requeue."""
     held = array_task(1, "PENDING", REQUEUE_HELD_REASON)
 
@@ -148,7 +148,7 @@ def state_with_group_on_idle_node() -> RunState:
     return state
 
 
-def test_guardian_requeues_failed_extra_group_on_idle_node() -> None:
+def test_guardian_requeues_failed_task_of_extra_group_that_was_added_to_use_idle_node() -> None:
     assert guardian_actions(state_with_group_on_idle_node(), 113.0, array_task(1, "OUT_OF_MEMORY")) == [
         ("requeue", 1)
     ], "its launcher was killed"
@@ -164,7 +164,7 @@ def test_guardian_requeues_failed_extra_group_on_idle_node() -> None:
 
 
 @pytest.mark.parametrize("state", [training_state(), state_with_group_on_idle_node()])
-def test_guardian_does_not_requeue_group_that_was_given_up(state: RunState) -> None:
+def test_guardian_does_not_requeue_group_whose_launcher_gave_up_restarting_it(state: RunState) -> None:
     add_event(state, 113.0, "exit", 1, attempt=1, code=1, reason="x", next="given up")
     assert guardian_actions(state, 114.0, array_task(1, "FAILED")) == []
 
@@ -176,7 +176,7 @@ def test_guardian_does_not_requeue_group_removed_by_resize() -> None:
     assert guardian_actions(state, 114.0, array_task(1, "FAILED")) == []
 
 
-def test_guardian_requeues_group_whose_launcher_was_killed_while_leaving() -> None:
+def test_guardian_requeues_task_that_failed_while_its_group_was_leaving_the_quorum() -> None:
     state = training_state()
     add_event(state, 111.0, "leave", 1, attempt=1, step=20)
     assert guardian_actions(state, 112.0, array_task(1, "FAILED")) == [("requeue", 1)]
@@ -209,7 +209,7 @@ def test_guardian_does_not_requeue_failed_task_if_slurm_query_predates_latest_la
 # -- Silent groups ---------------------------------------------------------------------------
 
 
-def test_guardian_restarts_silent_group_after_timeout() -> None:
+def test_guardian_restarts_group_that_left_quorum_without_exiting_only_after_timeout() -> None:
     assert ("restart", 1) not in guardian_actions(
         state_with_silent_group(), 111.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]
     )
@@ -218,7 +218,7 @@ def test_guardian_restarts_silent_group_after_timeout() -> None:
     ]
 
 
-def test_guardian_restarts_group_dropped_in_first_step_only_after_first_step_timeout() -> None:
+def test_guardian_restarts_group_that_left_quorum_in_first_step_only_after_first_step_timeout() -> None:
     """For example, the group reads its data from a slow disk, and the other groups continued without it."""
     state = RunState(3, 1000)
     for replica in range(3):
@@ -252,7 +252,7 @@ def test_guardian_sends_no_restart_request_to_unresponsive_node() -> None:
     )
 
 
-def test_guardian_does_not_restart_silent_group_while_log_is_unreadable() -> None:
+def test_guardian_does_not_restart_group_missing_from_quorum_while_a_log_is_unreadable() -> None:
     assert (
         guardian_actions(
             state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1], read_errors={"a log": "gone"}
@@ -261,7 +261,7 @@ def test_guardian_does_not_restart_silent_group_while_log_is_unreadable() -> Non
     )
 
 
-def test_guardian_leaves_group_alone_while_its_launcher_restarts_it() -> None:
+def test_guardian_does_not_restart_group_that_just_exited_while_its_task_is_still_running() -> None:
     assert guardian_actions(state_after_sigterm(), 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == []
 
 
@@ -394,7 +394,7 @@ def test_guardian_requeues_multi_node_task_that_lost_its_launcher_node_unless_al
     assert guardian_actions(state, 111.0, task, nodes=slurm_nodes(3, w0="down*")) == expected
 
 
-def test_guardian_requeues_silent_group_whose_launcher_ignores_restart_request() -> None:
+def test_guardian_requeues_group_missing_from_quorum_whose_launcher_ignores_restart_request() -> None:
     state = state_after_restart_requests(120.0)
     add_quorum(state, 125.0, 0, step=20)
     on_node = replace(RUNNING_TASKS[1], node="w1")
@@ -419,7 +419,7 @@ def test_requeue_of_hung_group_is_recorded_as_hang_not_as_user_requeue() -> None
     assert [incident.why for incident in state.incidents] == ["hang: x"]
 
 
-def test_guardian_restarts_last_group_only_after_timeout_scaled_to_whole_batch() -> None:
+def test_guardian_extends_hang_timeout_for_only_surviving_group_because_it_trains_whole_batch() -> None:
     state = training_state(8, step_seconds=2.0)
     add_quorum(state, 112.0, 0, step=5)
     add_commits(state, 128.0, 5, 0)
@@ -501,14 +501,14 @@ def test_guardian_moves_group_off_node_on_user_request() -> None:
     assert guardian_actions(state, 112.0, *RUNNING_TASKS) == [("move", 1)]
 
 
-def test_extra_group_pending_for_idle_node_does_not_block_moving_another_group() -> None:
+def test_queued_extra_group_beyond_requested_replicas_does_not_block_moving_another_group() -> None:
     """The extra group has the lowest priority in the queue."""
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
     assert guardian_actions(state, 112.0, *RUNNING_TASKS, array_task(2, "PENDING", "Priority")) == [("move", 1)]
 
 
-def test_guardian_does_not_repeat_move_if_group_restarted_on_same_node() -> None:
+def test_guardian_does_not_repeat_move_if_moved_group_was_launched_on_same_node_again() -> None:
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
     add_event(state, 113.0, "launch", 1, attempt=2, host="w1")
@@ -517,7 +517,7 @@ def test_guardian_does_not_repeat_move_if_group_restarted_on_same_node() -> None
     assert guardian_actions(state, 115.0, *RUNNING_TASKS) == []
 
 
-def test_request_to_move_off_node_stays_in_effect_after_restart_in_place() -> None:
+def test_request_to_move_off_node_stays_in_effect_after_group_crashes_and_restarts_in_place() -> None:
     """After the crash, the launcher restarted the group on the same node."""
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])

@@ -27,7 +27,7 @@ def test_guardian_restarts_group_in_hours_long_heal_only_after_progress_reports_
     assert guardian_actions(state, 7250.0 + 3 * HANG_TIMEOUT_SECONDS, *TASKS, waiting=waiting) == [("restart", 1)]
 
 
-def test_announced_backoff_of_starting_group_extends_guardian_start_timeout() -> None:
+def test_guardian_extends_start_timeout_by_backoff_that_starting_group_reports() -> None:
     state = state_after_crash()
     add_event(state, 120.0, "launch", 1, attempt=2, host="w1")
     add_event(state, 130.0, "busy", 1, rank=0, attempt=2, what="backoff", seconds=5000)

@@ -52,7 +52,7 @@ def test_scontrol_sharing_and_per_gpu_resource_fields_convert_to_sbatch_flags(
     assert sbatch_flags(fields) == [*expected, "--gpus-per-node="]
 
 
-def test_current_slurm_job_fields_override_originally_submitted_sbatch_flags() -> None:
+def test_current_slurm_job_fields_override_submitted_sbatch_flags_except_partition_list() -> None:
     submitted = ["--time=4:00:00", "--partition=a,b", "--mem-per-cpu=1G", "--gres=gpu:8", "--no-kill", "--constraint=x"]
     job = {"TimeLimit": "02:00:00", "Partition": "b", "Reservation": "team", "MinMemoryNode": "0"}
     assert with_current_requests(submitted, {**job, "TresPerNode": "gres/gpu:8"}, "") == [
@@ -61,5 +61,5 @@ def test_current_slurm_job_fields_override_originally_submitted_sbatch_flags() -
     ]
 
 
-def test_replacement_flags_clear_scripts_sbatch_reservation_if_job_no_longer_has_one() -> None:
+def test_replacement_flags_clear_reservation_in_batch_script_if_job_no_longer_has_one() -> None:
     assert "--reservation=" in with_current_requests([], {}, "#SBATCH --reservation=team\n")

@@ -89,7 +89,7 @@ def test_submit_replacements_raises_if_old_tasks_are_held_or_cancelled(run: RunD
     assert not cluster.submissions
 
 
-def test_resubmit_accepts_old_request_format_restores_path_and_rejects_invalid_node_names(
+def test_resubmit_accepts_old_request_format_strips_venv_from_path_and_rejects_invalid_node_names(
     run: RunDir, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", f"{sys.prefix}/bin:/conda/bin")

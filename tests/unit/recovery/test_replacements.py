@@ -90,7 +90,7 @@ def rejoin(state: RunState, t: float) -> RunState:
     return state
 
 
-def test_task_on_silent_node_is_probed_and_then_replaced() -> None:
+def test_task_of_group_that_left_quorum_without_exiting_is_probed_and_replaced_if_unreachable() -> None:
     assert decide(state_with_silent_group(), 131.0, OLD_TASK) == []
     assert decide(state_with_silent_group(), 133.0, OLD_TASK) == ["probe"]
     assert decide(state_after_probe(), 139.0, OLD_TASK) == ["submit 60_1"]
@@ -131,7 +131,7 @@ def test_task_with_slow_epilog_is_not_replaced() -> None:
     assert decide(state_after_sigterm(next="requeued"), 400.0, completing(400)) == []
 
 
-def test_requeued_task_stuck_in_completing_is_replaced_if_node_is_silent_or_after_timeout() -> None:
+def test_requeued_task_stuck_in_completing_is_replaced_if_node_is_unresponsive_or_after_timeout() -> None:
     assert decide(state_after_sigterm(next="requeued"), 145.0, completing(145), nodes=slurm_nodes(3, w1="comp*")) == [
         "submit 60_1"
     ]
@@ -155,7 +155,7 @@ def test_cancelled_replacement_task_is_not_submitted_again() -> None:
     assert decide(state_after_replacement(), 220.0, OLD_TASK) == []
 
 
-def test_task_that_rejoined_gets_another_replacement_if_its_node_goes_silent_again() -> None:
+def test_task_that_rejoined_gets_another_replacement_if_its_node_becomes_unreachable_again() -> None:
     state = rejoin(state_after_replacement(), 200.0)
     add_quorum(state, 210.0, 0, step=21)
     add_commits(state, 210.5, 21, 0, 1, committed=False)
@@ -196,7 +196,7 @@ def test_guardian_recovers_held_delayed_or_failed_replacement_task_while_old_tas
     ) == [expected]
 
 
-def test_queued_replacement_task_drops_node_exclusions_that_leave_no_usable_node() -> None:
+def test_guardian_reschedules_queued_replacement_task_if_exclusions_leave_no_usable_node() -> None:
     state = state_after_replacement()
     state.avoided_nodes["w2"] = 100.0
     state.groups[1].excluded_nodes = ["w1", "w2"]
@@ -214,7 +214,7 @@ def test_failed_replacement_task_is_requeued_even_if_old_task_has_higher_job_id(
     ) == ["requeue 7_1"]
 
 
-def test_guardian_ignores_failed_fenced_task_after_replacement_is_cancelled() -> None:
+def test_guardian_does_not_requeue_failed_old_task_after_its_launched_replacement_is_cancelled() -> None:
     state = state_after_takeover("7_1")
     assert (
         decide(
@@ -317,7 +317,7 @@ def test_old_task_is_still_cancelled_if_its_node_returns_after_replacement_launc
     assert decide(rejoin(state_after_takeover(), 147.0), 149.0, with_duplicate(NEW_TASK, OLD_TASK)) == ["cancel 60_1"]
 
 
-def test_starting_replacement_is_requeued_before_it_can_fence_a_recovered_group() -> None:
+def test_replacement_task_that_is_starting_is_withdrawn_and_cancelled_if_old_task_rejoins() -> None:
     state = rejoin(state_after_replacement(), 143.0)
     assert decide(state, 145.0, with_duplicate(NEW_TASK, OLD_TASK)) == ["withdraw 7_1"]
     add_event(state, 145.0, "action", 1, attempt=1, action="withdraw", why="")
@@ -373,7 +373,7 @@ def test_silent_launcher_counts_as_unreachable_only_if_a_peer_responds_to_probe(
     assert ["replica 1 is unreachable" in text for text in messages] == ([True] if is_unreachable else [])
 
 
-def test_old_task_is_not_cancelled_if_submit_limit_rejects_replacement(
+def test_guardian_reports_submit_limit_that_rejects_replacement_and_does_not_cancel_old_task(
     run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests = []

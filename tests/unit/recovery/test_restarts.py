@@ -62,14 +62,14 @@ def actions_until_given_up(
     return [failure.next for failure in history if failure.next]
 
 
-def test_environment_error_gives_up_group_before_run_has_trained_and_requeues_it_afterwards() -> None:
+def test_environment_error_gives_up_group_if_run_never_trained_and_requeues_it_otherwise() -> None:
     """If other groups have trained, the environment works on some nodes."""
     failure = failure_record(step=0, newest=0, cause=Cause.ENVIRONMENT)
     assert decision_after(failure, run_has_trained=False).next is Next.NEVER
     assert decision_after(failure, run_has_trained=True).next is Next.ELSEWHERE
 
 
-def test_argument_error_gives_up_group_before_run_has_trained_and_restarts_it_afterwards() -> None:
+def test_argument_error_gives_up_group_if_run_never_trained_and_restarts_it_in_place_otherwise() -> None:
     """Once the run has trained, its arguments are valid, so the script rejected something else."""
     failure = failure_record(step=0, newest=0, cause=Cause.ARGUMENTS)
     assert decision_after(failure, run_has_trained=False).next is Next.NEVER
@@ -110,7 +110,7 @@ def test_step_that_always_fails_gives_up_group_after_one_requeue() -> None:
     assert actions == [Next.HERE] * 3 + [Next.ELSEWHERE, Next.NEVER]
 
 
-def test_group_failing_before_its_previous_step_uses_all_requeues_before_giving_up() -> None:
+def test_group_that_fails_before_regaining_its_highest_step_uses_all_requeues_before_it_is_given_up() -> None:
     """The cause may be a network outage, but the number of retries is still limited."""
     actions = actions_until_given_up(
         lambda number, node: failure_record(number * 60.0, step=0 if number else 9, host=node)
@@ -167,7 +167,7 @@ def test_restart_backoff_grows_without_progress() -> None:
     ]
 
 
-def test_unfit_node_requeues_group_without_restart_in_place_until_requeue_limit_gives_it_up() -> None:
+def test_unhealthy_node_requeues_group_at_once_and_gives_it_up_at_requeue_limit() -> None:
     def unfit(number: int, node: str) -> FailureRecord:
         return failure_record(float(number), step=0, newest=0, host=node, cause=Cause.UNFIT_NODE)
 
@@ -177,7 +177,7 @@ def test_unfit_node_requeues_group_without_restart_in_place_until_requeue_limit_
     assert decision_after(unfit(0, "w0"), run_has_trained=False).next is Next.ELSEWHERE
 
 
-def test_second_failure_on_same_unfit_node_gets_one_minute_backoff() -> None:
+def test_second_failure_on_same_unhealthy_node_gets_one_minute_backoff() -> None:
     first, other, again = (
         failure_record(t, step=0, host=host, cause=Cause.UNFIT_NODE)
         for t, host in ((0.0, "w0"), (20.0, "w1"), (40.0, "w0"))
@@ -202,7 +202,9 @@ def test_second_failure_on_same_unfit_node_gets_one_minute_backoff() -> None:
         ([commit(6, committed=False)], 0),
     ],
 )
-def test_highest_trained_step_counts_only_steps_that_group_trained(events: list[Event], expected: int) -> None:
+def test_highest_trained_step_ignores_failed_commits_and_commit_with_which_group_joins(
+    events: list[Event], expected: int
+) -> None:
     """The commit with which a group joins the others does not count."""
     assert highest_trained_step(events) == expected
 
@@ -214,7 +216,7 @@ def test_steps_done_includes_step_reached_by_quorum_heal_or_checkpoint_load() ->
     assert steps_done([Event(t=0.0, kind="quorum", fields={"step": 0})]) == 0
 
 
-def test_failure_after_node_count_change_requeues_with_previous_count_before_giving_up() -> None:
+def test_failure_after_node_count_change_requeues_with_previous_count_instead_of_giving_up() -> None:
     """The run would otherwise be given up."""
     mistake = failure_record(step=0, mistake="RuntimeError at load.py:7")
     assert decision_after(replace(mistake, nodes_before=8)) == Decision(

@@ -24,7 +24,7 @@ SAVES_ON_SIGNAL = "import os, signal, sys; signal.signal(10, lambda *_: sys.exit
 
 
 @pytest.mark.parametrize(("name", "jobs"), [("tft-12_3", ["15|12|3", "14|12|2"]), ("tft-12-2", ["12|12|N/A"])])
-def test_slurm_tasks_of_launcher_run_contain_only_its_own_job(
+def test_slurm_tasks_lists_only_own_job_of_launcher_run_and_numbers_it_task_0(
     fake_run: FakeRun, tmp_path: Path, name: str, jobs: list[str]
 ) -> None:
     fake_run.on("squeue", out="".join(f"{job}|RUNNING|n1|N/A|(null)|main|None\n" for job in jobs))
@@ -45,7 +45,7 @@ def exited_command(directory: Path, monkeypatch: pytest.MonkeyPatch, command: st
 
 
 @pytest.mark.parametrize(("command", "may_have_finished"), [("bash job.sh", True), ("python job.sh", False)])
-def test_failed_command_is_flagged_as_possibly_finished_only_if_it_is_a_shell_script(
+def test_failure_is_marked_as_possibly_after_end_of_training_only_if_command_is_a_shell_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, may_have_finished: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -98,7 +98,7 @@ def launcher_run(directory: Path, *command: str, program: str = "", **variables:
     )
 
 
-def test_launcher_run_survives_missing_nvml_and_foreign_pythonhome_and_warns_inside_srun(tmp_path: Path) -> None:
+def test_launcher_run_works_without_nvml_passes_pythonhome_to_command_and_warns_inside_srun(tmp_path: Path) -> None:
     shutil.copy(REPOSITORY / "launcher/bin/launcher", tmp_path / "launcher-script")
     entry_point = tmp_path / "launcher-script-python"
     entry_point.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m launcher "$@"\n')
@@ -120,7 +120,7 @@ def test_launcher_run_survives_missing_nvml_and_foreign_pythonhome_and_warns_ins
     ],
     ids=["ignored", "missing", "expected", "probe"],
 )
-def test_launcher_run_fails_on_python_crash_ignored_by_shell_script_unless_handled_or_probe(
+def test_launcher_run_fails_if_shell_script_ignores_python_crash_unless_handled_or_in_inline_code(
     tmp_path: Path, script: str, code: int, is_reported: bool
 ) -> None:
     (tmp_path / "crash.py").write_text("import a_missing_package\n")
@@ -139,7 +139,7 @@ def test_launcher_run_fails_on_python_crash_ignored_by_shell_script_unless_handl
     ],
     ids=["timeout", "signal", "failure"],
 )
-def test_launcher_run_restarts_command_after_failure_but_not_after_timeout_or_stop_signal(
+def test_launcher_run_restarts_failed_command_unless_timeout_program_or_sigusr1_stopped_it(
     tmp_path: Path, command: list[str], code: int, attempts: int
 ) -> None:
     result = launcher_run(tmp_path, *command, TFT_RESTARTS="1")

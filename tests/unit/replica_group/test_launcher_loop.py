@@ -182,7 +182,7 @@ LOST_CONNECTION = Failure(reason="lost a connection", node="w2")
         ("w0", LOST_CONNECTION, 0, [], "w1 is lost"),  # The command needs at least two nodes.
     ],
 )
-def test_command_restarts_on_remaining_nodes_or_requeues_if_it_cannot(
+def test_command_restarts_in_place_on_healthy_nodes_unless_first_node_is_lost_or_too_few_remain(
     run_launcher: Callable[..., int], run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch,
     remaining_nodes: str, failure: Failure, spare: int, nodes: list[str], reason: str,
 ) -> None:  # fmt: skip
@@ -274,7 +274,7 @@ def test_group_is_requeued_if_disk_stays_full(
     assert fake_run.calls == [("scontrol", "requeue", "50_1")]
 
 
-def test_group_that_exits_cleanly_on_move_signal_is_requeued_even_without_leave_event(
+def test_group_that_exits_cleanly_on_sigusr1_is_requeued_even_without_leave_event(
     run_launcher: Callable[..., int], run: RunDir
 ) -> None:
     """A full disk can prevent the ranks from writing the event."""
@@ -338,7 +338,7 @@ def test_group_that_always_fails_at_same_step_is_requeued_once_and_then_given_up
     assert run_launcher(fails, succeeds) == 0, "a manual restart must get new attempts"
 
 
-def test_repeated_error_before_first_step_gives_up_group_with_advice(
+def test_repeated_error_before_first_step_gives_up_group_and_suggests_gloo(
     run_launcher: Callable[..., int], run: RunDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error) == 1
@@ -348,7 +348,7 @@ def test_repeated_error_before_first_step_gives_up_group_with_advice(
     assert stderr.splitlines()[-1].endswith("add ` -- --fault_tolerance.process_group=gloo` to the `submit` command")
 
 
-def test_environment_error_gives_up_group_after_one_attempt(
+def test_environment_error_gives_up_group_after_one_attempt_without_suggesting_gloo(
     run_launcher: Callable[..., int], run: RunDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert (
@@ -381,7 +381,7 @@ def test_crashing_group_is_given_up_not_requeued_if_its_ready_peer_also_crashed(
     assert run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error) == 1
 
 
-def test_failing_script_without_step_events_is_given_up_unless_attempts_last_ever_longer(
+def test_failing_script_without_step_events_is_given_up_unless_attempts_get_longer_or_are_very_long(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The script may train without torchft, so only its running time shows progress."""
@@ -411,7 +411,7 @@ def test_failing_script_without_step_events_is_given_up_unless_attempts_last_eve
     )
 
 
-def test_progressing_script_is_not_given_up_when_quorum_event_is_old(
+def test_repeatedly_failing_script_that_progresses_is_not_given_up_if_quorum_event_is_far_back_in_log(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A quorum event is written only when the quorum changes, and millions of events can follow it."""
@@ -450,12 +450,16 @@ def test_script_failure_at_end_of_run_is_error_unless_another_group_got_further(
     assert ("result may not be saved" in last.get("why", "")) == bool(code)
 
 
-def test_launcher_reports_busy_while_container_image_loads(run_launcher: Callable[..., int], run: RunDir) -> None:
+def test_launcher_records_busy_event_of_30_minutes_for_loading_container_image(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
     assert run_launcher(succeeds, TFT_CONTAINER="nvcr.io#nvidia/pytorch:26.07-py3") == 0
     assert [(event["what"], event["seconds"]) for event in group_events(run, "busy")] == [("image", 1800.0)]
 
 
-def test_unknown_network_interface_gives_up_group_and_is_named(run_launcher: Callable[..., int], run: RunDir) -> None:
+def test_unknown_network_interface_gives_up_group_with_reason_that_names_interface(
+    run_launcher: Callable[..., int], run: RunDir
+) -> None:
     assert run_launcher(TFT_INTERFACE="ib7") == 1
     assert "has no active network interface ib7" in group_events(run)[-1]["reason"]
 
@@ -500,7 +504,7 @@ def test_hung_group_is_restarted_and_hang_event_names_rank_and_line(
     assert (group_events(run)[0]["reason"], group_events(run)[0]["cause"]) == (f"hung: {text}", "HANG")
 
 
-def test_collective_timeout_is_reported_as_hang_although_other_ranks_fail_first(
+def test_collective_timeout_is_reported_as_hang_although_another_rank_fails_first_on_lost_connection(
     run_launcher: Callable[..., int], run: RunDir
 ) -> None:
     """The other ranks fail because their connections to the timed-out rank are closed."""
@@ -589,7 +593,7 @@ def test_command_near_time_limit_leaves_after_next_checkpoint(
 
 
 @pytest.mark.parametrize(("lighthouse", "expected_requests"), [("", ["leave"]), ("http://login:29510", [])])
-def test_leave_request_is_sent_to_all_nodes_only_for_command_without_torchft(
+def test_leave_request_is_forwarded_to_other_nodes_of_group_only_for_command_without_torchft(
     run_launcher: Callable[..., int], run: RunDir, lighthouse: str, expected_requests: list[str]
 ) -> None:
     """Without torchft, the ranks save collectively, so a rank that missed the signal would block the others."""
@@ -733,7 +737,7 @@ def test_signal_crash_at_exit_counts_as_success_only_if_all_ranks_finished_scrip
     assert len(group_events(run)) == 1 + code
 
 
-def test_cancelled_run_kills_script_that_ignores_leave_request_and_removes_its_locks(
+def test_script_that_ignores_run_cancellation_is_stopped_and_its_lock_file_is_removed(
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """A leftover lock file would block other runs."""

@@ -126,7 +126,7 @@ def test_preemption_listener_fires_when_its_slurm_step_gets_sigterm(
 
 
 @pytest.mark.parametrize(("kind", "seconds"), [("preempt/none", 60), ("preempt/partition_prio", 0)])
-def test_preemption_listener_is_not_started_without_preemption_or_grace_time(
+def test_preemption_listener_is_not_started_if_preemption_is_disabled_or_grace_time_is_zero(
     fake_run: FakeRun, kind: str, seconds: int
 ) -> None:
     before = threading.active_count()
@@ -137,7 +137,7 @@ def test_preemption_listener_is_not_started_without_preemption_or_grace_time(
 @pytest.mark.parametrize(
     ("dependency", "is_requeue_disabled"), [("afterany:50_*", True), ("afterok:50_*(unfulfilled)", False)]
 )
-def test_prevent_requeue_disables_requeue_unless_job_depends_on_success(
+def test_prevent_requeue_disables_requeue_unless_another_job_has_afterok_dependency_on_it(
     fake_run: FakeRun, dependency: str, is_requeue_disabled: bool
 ) -> None:
     fake_run.on("squeue", out=f"{dependency}\n")

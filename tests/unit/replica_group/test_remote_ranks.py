@@ -81,7 +81,7 @@ def test_killed_remote_rank_is_listed_as_first_failure_even_if_reported_late(
     assert [failure.node for failure in failures] == ["w1", ""]
 
 
-def test_node_is_unfit_if_srun_does_not_start_ranks_in_time(
+def test_node_is_unhealthy_if_srun_does_not_start_ranks_in_time(
     start_remote: Callable[[str], RemoteRanks], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remote = start_remote("exec sleep 60")
@@ -101,7 +101,7 @@ def test_pyxis_error_appears_in_failure_reason(start_remote: Callable[[str], Rem
     assert extract_error(PYXIS_ERROR).endswith("error: pyxis: failed to create container filesystem for image: /a.sqsh")
 
 
-def test_srun_failure_before_ranks_start_marks_node_unfit_unless_controller_is_down(
+def test_srun_failure_before_ranks_start_marks_node_unhealthy_unless_controller_is_unreachable(
     start_remote: Callable[[str], RemoteRanks],
 ) -> None:
     assert wait_for_failures(start_remote("exit 1"))[0].ending.cause is Cause.UNFIT_NODE
@@ -113,7 +113,7 @@ def test_srun_failure_before_ranks_start_marks_node_unfit_unless_controller_is_d
         assert wait_for_failures(start_remote(f"echo '{controller_error}' >&2; exit 1"))[0].ending.cause is Cause.CRASH
 
 
-def test_per_task_slurm_variables_are_hidden_from_srun_but_passed_to_ranks(tmp_path: Path) -> None:
+def test_slurm_resource_variables_are_hidden_from_srun_but_passed_to_ranks(tmp_path: Path) -> None:
     """srun would treat these variables as flags. They may be inherited from the job in which `sbatch` was run."""
     srun = tmp_path / "srun"
     srun.write_text('#!/bin/bash\nenv >"$FOLDER/env"; head -n 1 >"$FOLDER/words"\n')
@@ -176,7 +176,7 @@ def test_containerized_ranks_start_only_after_all_nodes_load_image(
     assert (started_before_load, started_nodes) == ([], [0])
 
 
-def test_remote_ranks_are_inspected_and_aborted_through_srun(
+def test_remote_ranks_are_inspected_and_aborted_through_srun_step_that_keeps_running(
     start_remote: Callable[[str], RemoteRanks], tmp_path: Path
 ) -> None:
     rank = RankSnapshot(rank=1, node="w1", stack=[StackFrame(file="x.py", line=4, function="f")], calls=[CALL])

@@ -87,14 +87,14 @@ def test_successful_commits_of_rank_0_are_read_from_a_torchtitan_log(tmp_path: P
     assert parse_titan_commits(log) == [(100.25, "d0a0270f-1ef5")]
 
 
-def test_sample_that_is_repeated_after_rollback_counts_once_at_its_first_time(tmp_path: Path) -> None:
+def test_sample_repeated_after_rollback_counts_once_with_its_earliest_timestamp(tmp_path: Path) -> None:
     (tmp_path / "worker-0-7").write_text("1.0 aa\n2.0 bb\n3.0 c")  # The rank was killed while it wrote the last line.
     (tmp_path / "worker-0-9").write_text("8.0 bb\n9.0 cc\n")
     assert first_training_times(tmp_path) == [1.0, 2.0, 9.0]
 
 
 @pytest.mark.torch
-def test_goodput_benchmark_attributes_missing_samples_to_the_preceding_failure() -> None:
+def test_goodput_benchmark_attributes_lost_training_time_to_the_preceding_failure() -> None:
     from benchmarks import goodput
 
     schedule = goodput.make_schedule(seed=1)[:3]
@@ -107,7 +107,7 @@ def test_goodput_benchmark_attributes_missing_samples_to_the_preceding_failure()
     assert (result["goodput"], result["tokens"]) == (0.9, 27 * 6 * 128)
 
 
-def test_benchmark_cell_shows_run_count_and_runs_without_recovery() -> None:
+def test_benchmark_table_cell_shows_median_range_run_count_and_runs_without_recovery() -> None:
     assert format_cell([]) == "-"
     assert format_cell([4.0]) == "4.0 s (1 run)"
     assert format_cell([5.18, 5.24]) == "5.2 s (2 runs)"

@@ -48,7 +48,7 @@ def test_tft_run_executes_command_in_container_with_bind_mount(node_dir: Path) -
         ({"TFT_ENV": "elsewhere"}, "no virtual environment at elsewhere: run 'make setup'"),
     ],
 )
-def test_tft_activate_reports_missing_image_module_command_or_environment_in_one_line(
+def test_tft_activate_exits_with_one_line_error_if_image_or_module_command_or_venv_is_missing(
     node_dir: Path, env: dict[str, str], message: str
 ) -> None:
     result = bash("tft_activate", node_dir, **env)
@@ -74,7 +74,7 @@ def test_tft_activate_reports_broken_python_symlink_unless_container_is_used(nod
     )
 
 
-def test_tft_activate_falls_back_to_submitting_environment_without_dot_env(node_dir: Path) -> None:
+def test_tft_activate_uses_environment_of_launcher_on_path_if_clone_has_no_env_directory(node_dir: Path) -> None:
     other_bin = node_dir / "other" / "bin"
     other_bin.mkdir(parents=True)
     (other_bin / "launcher").write_text("#!/bin/sh\n")
@@ -144,7 +144,7 @@ def test_first_node_watcher_requeues_task_only_if_its_first_node_was_lost(
 
 
 @pytest.mark.parametrize(("restarts", "output"), [(1, "requeue 7_0\n"), (2, "")])
-def test_first_node_watcher_requeues_only_the_task_attempt_that_started_it(
+def test_first_node_watcher_does_not_requeue_task_that_slurm_has_already_restarted(
     node_dir: Path, restarts: int, output: str
 ) -> None:
     programs = {
@@ -158,7 +158,7 @@ def test_first_node_watcher_requeues_only_the_task_attempt_that_started_it(
     assert bash("tft_requeue_without w0 7_0", node_dir, SLURM_PROCID="0", SLURM_RESTART_COUNT="1").stdout == output
 
 
-def test_job_script_raises_soft_limits_to_hard_limits(node_dir: Path) -> None:
+def test_job_script_soft_limits_for_open_files_and_locked_memory_equal_hard_limits(node_dir: Path) -> None:
     result = bash("ulimit -S -n; ulimit -H -n; ulimit -S -l; ulimit -H -l", node_dir)
     files, max_files, locked, max_locked = result.stdout.split()
     assert (files, locked) == (max_files, max_locked)
@@ -175,7 +175,7 @@ def run_task(folder: Path, commands: str, target: Path) -> subprocess.CompletedP
         )  # fmt: skip
 
 
-def test_task_log_is_hard_linked_into_run_directory_and_survives_requeue(hostile_dir: Path) -> None:
+def test_task_output_appears_in_both_slurm_log_and_run_directory_and_survives_requeue(hostile_dir: Path) -> None:
     for word in ("first", "second"):
         run_task(hostile_dir, f"echo {word}; echo {word} >&2", hostile_dir / ".slurm" / "tft-5_0.out")
     for name in ("run/tft-5_0.out", "run/tft-5_0.err", ".slurm/tft-5_0.out"):

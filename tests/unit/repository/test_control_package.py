@@ -11,7 +11,7 @@ from launcher.cli import main
 from tests.support.paths import REPOSITORY
 
 
-def test_control_package_metadata_matches_full_package_with_subset_of_dependencies():
+def test_control_package_matches_full_package_metadata_and_adds_no_dependency_except_fsspec():
     full = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
     control = tomllib.loads((REPOSITORY / "control" / "pyproject.toml").read_text())
     assert control["project"]["dynamic"] == full["project"]["dynamic"] == ["version"]
@@ -23,7 +23,7 @@ def test_control_package_metadata_matches_full_package_with_subset_of_dependenci
     assert set(control["project"]["dependencies"]) - set(full["project"]["dependencies"]) == {"fsspec>=2024.6"}
 
 
-def test_version_option_prints_version_and_optional_commit(
+def test_version_option_prints_version_optionally_followed_by_commit_hash(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(sys, "argv", ["launcher", "--version"])

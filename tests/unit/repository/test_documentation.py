@@ -134,7 +134,7 @@ def test_documented_launcher_commands_are_accepted_by_the_cli_parser(command_lin
         ("drill no-such-drill", "no-such-drill"),
     ],
 )
-def test_documented_command_check_rejects_invalid_names_arguments_and_values(
+def test_checker_of_documented_commands_rejects_invalid_names_arguments_and_values(
     command_line: str, invalid_part: str
 ) -> None:
     assert invalid_part in command_line_error(command_line)

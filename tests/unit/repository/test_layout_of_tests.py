@@ -81,7 +81,7 @@ def test_test_directories_mirror_packages() -> None:
     assert not misplaced, "move these files to a directory that mirrors a package"
 
 
-def test_test_directories_are_packages() -> None:
+def test_every_test_directory_has_an_init_file() -> None:
     """Without ``__init__.py``, pytest cannot import two test files that have the same name."""
     assert not {path.parent for path in TESTS.rglob("test_*.py") if not is_package(path.parent)}
 

@@ -80,7 +80,7 @@ def test_make_setup_rejects_old_nvidia_driver_unless_torch_cuda_is_given(
 
 
 @pytest.mark.parametrize("works", [True, False])
-def test_make_setup_recreates_environment_only_if_its_python_is_unsupported(clone: Path, works: bool) -> None:
+def test_make_setup_recreates_environment_only_if_its_python_is_broken_or_unsupported(clone: Path, works: bool) -> None:
     """An earlier attempt may have created the environment with a different Python."""
     write_script(clone / ".env" / "bin" / "pip", "true")
     write_script(clone / ".env" / "bin" / "python", "true" if works else "false")

@@ -79,7 +79,9 @@ def test_released_function_signatures_stay_compatible(released: dict[str, Any]) 
 
 
 @pytest.mark.parametrize("released", RELEASED)
-def test_released_model_names_and_environment_variables_still_exist(released: dict[str, Any]) -> None:
+def test_released_names_in_model_module_and_released_environment_variables_still_exist(
+    released: dict[str, Any],
+) -> None:
     assert set(released.get("model", ())) <= set(vars(model))
     assert set(released.get("variables", ())) <= {*VARIABLES.values(), *OTHER_VARIABLES}
 

@@ -67,7 +67,7 @@ def test_training_job_scripts_request_requeue_whole_nodes_and_appended_logs_in_e
         assert (REPOSITORY / path / ".gitkeep").exists(), "Slurm does not create this folder"
 
 
-def test_ddp_run_shares_nodes_with_exclusive_oversubscribe_instead_of_oversubscribe_flag() -> None:
+def test_ddp_method_sets_sbatch_exclusive_option_to_oversubscribe_and_omits_oversubscribe_flag() -> None:
     """The job scripts set `--exclusive`. Since Slurm 23.02, sbatch rejects it together with `--oversubscribe`."""
     flags = resolve_settings({"method": "ddp"}, {}).to_sbatch_flags()
     assert "--exclusive=oversubscribe" in flags
@@ -131,7 +131,7 @@ def test_module_file_names_are_unique() -> None:
     assert sorted(names) == sorted(set(names))
 
 
-def test_docstrings_do_not_start_with_pronoun() -> None:
+def test_docstrings_do_not_start_with_those_that_or_the_same() -> None:
     """A reader who arrives by search has not read the preceding definition."""
     pronoun_start = re.compile(r'^\s*(?:"""|#: )(?:Those|The same|That)\b.*', re.MULTILINE)
     roots = LAUNCHER, REPOSITORY / "tests", REPOSITORY / "benchmarks"
@@ -176,7 +176,7 @@ def test_package_docstrings_list_only_existing_files() -> None:
         assert not missing, index
 
 
-def test_training_code_imports_only_allowed_control_plane_modules() -> None:
+def test_training_code_imports_only_allowed_launcher_modules_and_torchtitan_only_in_titan_packages() -> None:
     allowed = {
         *("checkpoints/on_disk", "checkpoints/hf_model", "preflight/extra_fields", "preflight/recipes", "wandb_run"),
         "checkpoints/export_defaults",
@@ -233,7 +233,7 @@ def test_rank_settings_and_user_settings_use_the_same_environment_variable_names
     assert {name: RANK_VARIABLES[name] for name in shared_names} == {name: VARIABLES[name] for name in shared_names}
 
 
-def test_launcher_commands_do_not_import_torch(tmp_path: Path) -> None:
+def test_help_lighthouse_status_monitor_and_doctor_do_not_import_torch_or_other_heavy_packages(tmp_path: Path) -> None:
     code = (
         "import contextlib, sys\nfrom launcher.cli import main\n"
         "for command in ('--help', 'lighthouse status', 'monitor --once', 'doctor --no-job'):\n"
@@ -256,7 +256,7 @@ def test_launcher_commands_do_not_import_torch(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stderr
 
 
-def test_tracked_files_contain_no_local_path_or_hf_token() -> None:
+def test_tracked_files_contain_no_absolute_repository_path_or_hf_token_assignment() -> None:
     tracked = subprocess.run(
         ["git", "ls-files", "-z"], cwd=REPOSITORY, capture_output=True, text=True, check=True
     ).stdout.split("\0")

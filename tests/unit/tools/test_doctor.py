@@ -153,7 +153,7 @@ def test_doctor_runs_the_alert_command_and_reports_its_failure(settings: Setting
     assert (failed.status, failed.message) == (FAILED, "exit code 22: no_text")
 
 
-def test_doctor_checks_plain_command_without_torchft_requirements(settings: Settings) -> None:
+def test_doctor_neither_requires_ipv6_nor_mentions_replica_groups_for_a_plain_command(settings: Settings) -> None:
     """The output does not mention replica groups, and nodes without IPv6 pass."""
     custom_settings = settings.model_copy(update={"replicas": 0, "nodes_per_replica": 2, "python": "/mine/bin/python"})
     facts = {**{key: NODE[key] for key in ("unreachable", "no_interface", "address")}, "has_ipv6": False}
@@ -209,7 +209,9 @@ def test_doctor_ignores_the_configured_model_for_a_script_run(settings: Settings
         ("libcudart.so.13: cannot open shared object file: No such file or directory", "run `make setup`"),
     ],
 )
-def test_doctor_reports_training_startup_error_with_advice(settings: Settings, error: str, advice: str) -> None:
+def test_doctor_reports_cuda_startup_error_and_advises_reinstalling_or_draining_the_node(
+    settings: Settings, error: str, advice: str
+) -> None:
     early_facts = {key: NODE[key] for key in ("node", "unreachable", "has_ipv6", "no_interface", "address")}
     text = (
         probe_output(early_facts)
@@ -273,7 +275,7 @@ def test_doctor_job_disables_kill_on_bad_exit(tmp_path: Path) -> None:
     assert "--kill-on-bad-exit=0" in srun_arguments
 
 
-def test_doctor_reports_missing_job_output_as_unshared_folder(
+def test_doctor_fails_if_the_output_of_its_job_does_not_appear(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
@@ -282,7 +284,7 @@ def test_doctor_reports_missing_job_output_as_unshared_folder(
     assert "the output from worker-0 did not appear in" in finding.message
 
 
-def test_doctor_does_not_report_node_failure_as_unshared_folder(
+def test_doctor_reports_lost_node_instead_of_missing_output_if_its_job_ends_in_node_fail(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
@@ -373,7 +375,7 @@ def test_doctor_reports_skipped_model_check_as_unknown(
 
 
 @pytest.mark.parametrize(("parameters", "code"), [(NODE["parameters"], 0), (0, 4)])
-def test_doctor_exits_with_4_for_skipped_model_check_but_0_for_node_checks_not_requested(
+def test_doctor_exits_with_4_if_model_check_is_skipped_but_with_0_if_only_node_checks_are(
     settings: Settings, monkeypatch: pytest.MonkeyPatch, parameters: int, code: int
 ) -> None:
     monkeypatch.setattr(doctor, "check_settings", lambda _: dataclasses.replace(TRAINING, parameters=parameters))
@@ -390,7 +392,7 @@ def test_doctor_exits_with_4_for_skipped_model_check_but_0_for_node_checks_not_r
     ("gigabits", "status", "duration"),
     [(100, OK, "8.2 s"), (25, WARNING, "32.8 s"), (10, WARNING, "1 min 22 s"), (1, WARNING, "13 min 40 s")],
 )
-def test_doctor_estimates_heal_time_from_measured_heal_bandwidth_instead_of_nccl(
+def test_doctor_estimates_heal_time_from_measured_bandwidth_and_warns_if_it_is_long(
     settings: Settings, gigabits: int, status: str, duration: str
 ) -> None:
     facts = {**NODE, **MEASURED, "heal_bytes_per_second": 0.94 * gigabits * 1e9 / 8 / NODE["gpus"]}

@@ -104,7 +104,7 @@ def test_plain_command_drill_fails_if_command_restarts_from_scratch_instead_of_a
     )
 
 
-def test_hang_drill_measures_detection_time_to_the_exit_event() -> None:
+def test_plain_command_hang_drill_counts_the_exit_event_as_detection_of_the_failure() -> None:
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     add_commits(state, 109.9, 20, 0)
@@ -117,7 +117,7 @@ def test_hang_drill_measures_detection_time_to_the_exit_event() -> None:
     assert progress.stage_seconds == {"failure noticed": 28.0}
 
 
-def test_plain_command_drills_allow_longer_detection_for_hang_and_exclude_lighthouse_drill() -> None:
+def test_plain_command_gets_longer_to_detect_a_hang_than_a_crash_and_has_no_lighthouse_drill() -> None:
     kind = adapt_to_plain_command(FAULTS["kill-rank"])
     limits = adapt_to_plain_command(FAULTS["hang"]).stage_timeouts
     assert limits["failure noticed"] > kind.stage_timeouts["failure noticed"], (
@@ -127,7 +127,7 @@ def test_plain_command_drills_allow_longer_detection_for_hang_and_exclude_lighth
         adapt_to_plain_command(FAULTS["lighthouse"])
 
 
-def test_slow_drill_is_rejected_for_gpu_script_whose_slow_ranks_cannot_be_identified(
+def test_slow_rank_drill_is_rejected_for_a_custom_script_on_gpus(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manifest = with_manifest(RunState(1), script="train.py", hardware={"device": "cuda"}).manifest
@@ -204,7 +204,7 @@ def test_drill_rejects_unknown_group_single_group_or_stopped_lighthouse(run: Run
         drills.describe_drill(FAULTS["lighthouse"], target_of(run, commands), 1.0)
 
 
-def test_drill_wait_for_training_times_out_with_reason_if_a_group_is_starting_or_lost() -> None:
+def test_waiting_for_training_before_a_drill_times_out_and_names_the_starting_or_lost_group() -> None:
     watcher: Any = FakeWatcher(training_state())
     drills.await_training(watcher, pytest.fail)
 
@@ -284,7 +284,7 @@ def test_node_down_drill_resumes_node_if_interrupted(
     assert node_updates(commands) == ["Reason=drill", "State=RESUME"]
 
 
-def test_drill_reverts_its_fault_even_if_stdout_is_closed(tmp_path: Path) -> None:
+def test_drill_runs_its_commands_even_if_stdout_is_closed(tmp_path: Path) -> None:
     """This happens after Ctrl-C, which also stops `tee`, or if the connection to the login node is lost."""
     code = (
         "import sys\n"
@@ -350,7 +350,7 @@ def test_slowdown_drill_reverts_after_failed_injection_and_reports_failed_revert
         ({}, "the groups differ", "the groups differ"),
     ],
 )
-def test_wrong_gradient_drill_is_rejected_if_sdc_check_is_off(
+def test_wrong_gradient_drill_is_rejected_if_silent_data_corruption_check_is_off(
     run: RunDir, commands: FakeRun, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], disabled: str, reason: str
 ) -> None:
     target = replace(target_of(run, commands), num_groups=3)

@@ -44,7 +44,7 @@ def test_a_cyclic_exception_chain_lists_each_error_once() -> None:
     assert list(islice(exception_chain(error), 5)) == [error, wrapper]
 
 
-def test_rank_failure_is_an_environment_error_only_before_torch_has_been_imported(
+def test_missing_shared_library_is_an_environment_error_only_before_torch_is_imported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Otherwise every group would restart repeatedly."""
@@ -72,7 +72,7 @@ def test_rank_failure_is_an_environment_error_only_before_torch_has_been_importe
         (KeyboardInterrupt(), False),
     ],
 )
-def test_rank_failure_is_classified_as_bug_only_if_its_error_is_not_transient(
+def test_key_and_value_errors_count_as_bugs_but_io_gpu_memory_and_interrupt_errors_do_not(
     error: BaseException, is_mistake: bool
 ) -> None:
     def fail() -> None:
@@ -86,7 +86,7 @@ def test_repeated_rank_failure_gets_the_same_error_identifier() -> None:
     assert classify_call(lambda: exec(code)).error == classify_call(lambda: exec(code)).error != ""
 
 
-def test_rank_exit_exception_keeps_its_explicit_cause() -> None:
+def test_rank_exit_exception_is_classified_by_the_exit_cause_it_was_given() -> None:
     def fail() -> None:
         raise RankExit("error: the node is broken", Cause.UNFIT_NODE)
 

@@ -64,6 +64,6 @@ def test_successful_heal_resets_the_streak_of_failed_heals() -> None:
     assert streak_from_events(events) == HealStreak()
 
 
-def test_heal_backoff_does_not_count_time_until_exit_of_a_later_attempt_as_stall() -> None:
+def test_failed_heal_streak_ignores_the_exit_of_a_later_attempt() -> None:
     streak = HealStreak(2, 100, 500)
     assert streak_from_events([healing(100, 1, streak), exit_event(9000, 2)]) == streak

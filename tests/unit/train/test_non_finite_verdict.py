@@ -81,7 +81,9 @@ def bad_data(*numbers: int) -> Fault:
 
 
 @pytest.mark.parametrize(("groups", "micro_batches"), [(2, 2), (2, 7), (3, 8), (8, 8), (5, 3), (2, 1)])
-def test_group_whose_gpu_computes_non_finite_gradients_moves_after_three_tries(groups: int, micro_batches: int) -> None:
+def test_group_whose_gpu_computes_non_finite_gradients_moves_to_another_node_after_three_tries(
+    groups: int, micro_batches: int
+) -> None:
     for faulty, share in enumerate(plan_layout(micro_batches, groups).shares):
         run = Run(micro_batches).join(*range(groups))
         expected = [FAILED, ROTATE, Verdict(Action.MOVE, faulty)] if share else [COMMIT] * 3
@@ -99,7 +101,7 @@ def test_non_finite_step_from_bad_data_moves_no_group_and_is_skipped_up_to_the_l
 
 
 @pytest.mark.parametrize("groups", [1, 3])
-def test_run_stops_without_rotating_micro_batches_if_every_group_has_non_finite_gradients(groups: int) -> None:
+def test_run_stops_after_one_retry_if_every_micro_batch_has_non_finite_gradients(groups: int) -> None:
     assert Run(3).join(*range(groups)).tries(2, bad_data(0, 1, 2)) == [FAILED, Verdict(Action.STOP)]
 
 
@@ -114,7 +116,7 @@ def test_non_finite_retries_find_faulty_group_in_a_step_that_also_has_bad_data()
 
 
 @pytest.mark.parametrize("change", ["join", "leave", "restart"])
-def test_membership_change_repeats_micro_batch_rotation_of_non_finite_step(change: str) -> None:
+def test_membership_change_makes_groups_swap_micro_batches_again_before_faulty_group_is_moved(change: str) -> None:
     run = Run(6).join(0, 1, 2)
     assert run.tries(2, bad_gpus(0)) == [FAILED, ROTATE]
     if change == "leave":
@@ -131,7 +133,7 @@ def test_non_finite_sum_of_finite_gradients_stops_run_or_moves_group_whose_sum_d
     assert state.decide(0, 0, [TryResult(0, 0), TryResult(0, 1)]) == Verdict(Action.MOVE, 1)
 
 
-def test_joining_group_adopts_non_finite_failures_and_skipped_steps_of_its_peers() -> None:
+def test_groups_adopt_the_latest_non_finite_failure_and_skipped_step_count_from_their_peers() -> None:
     groups = survivor, _, lagging = [RetryState(replica, 5) for replica in range(3)]
     for step in (1, 2, 3):
         lagging.record_skip(step)
@@ -209,7 +211,7 @@ def play_history(seed: int) -> Counter[Action]:
     return actions
 
 
-def test_non_finite_step_retry_invariants_hold_in_seeded_histories() -> None:
+def test_non_finite_step_retries_keep_their_invariants_in_random_simulated_runs() -> None:
     actions = Counter[Action]()
     for seed in range(1000):
         try:

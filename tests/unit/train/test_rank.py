@@ -24,7 +24,7 @@ def test_network_interfaces_are_assigned_to_local_ranks_round_robin(monkeypatch:
     assert choices == [("ib0", "10.0.0.1"), ("ib1", "10.0.1.1"), ("ib0", "10.0.0.1")]
 
 
-def test_heals_use_the_first_gloo_interface(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_address_for_heals_is_that_of_the_first_gloo_interface(monkeypatch: pytest.MonkeyPatch) -> None:
     """The host name may resolve to an address on a much slower network."""
     monkeypatch.setattr(rank, "interface_address", {"ib0": "10.0.0.1"}.get)
     monkeypatch.setenv("TFT_INTERFACES", "")

@@ -43,14 +43,14 @@ def group_digests(digests: Digests, *joined: int) -> list[GradientDigests]:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_sdc_verdict_suspects_outlier_groups_and_none_if_gradient_digests_are_inconclusive(case: str) -> None:
+def test_sdc_verdict_suspects_groups_with_outlier_gradients_and_no_group_if_inconclusive(case: str) -> None:
     digests, suspects = CASES[case]
     verdict = decide_verdict(group_digests(digests), SdcHistory(), STEP)
     assert verdict.suspects == suspects
     assert "computed" in verdict.reason
 
 
-def test_sdc_verdict_between_two_groups_moves_the_earlier_joiner() -> None:
+def test_sdc_verdict_suspects_the_earlier_joiner_if_the_only_two_groups_disagree() -> None:
     assert decide_verdict(group_digests([7, 8], 300, 200), SdcHistory(), STEP).suspects == {1}
 
 
@@ -63,7 +63,7 @@ def test_sdc_verdict_does_not_move_group_again_if_its_gradients_still_differ(dig
     assert f"group {moved} moved" in second_verdict.reason
 
 
-def test_uncertain_sdc_verdict_moves_no_group_during_cooldown() -> None:
+def test_sdc_cooldown_suppresses_uncertain_verdicts_but_not_certain_ones() -> None:
     in_cooldown, after_cooldown = (
         SdcHistory(uncertain_move_step=STEP - 5),
         SdcHistory(uncertain_move_step=STEP - UNCERTAIN_MOVE_COOLDOWN_STEPS),

@@ -130,7 +130,7 @@ def test_step_offset_leaves_events_unchanged_outside_a_torchtitan_trainer() -> N
     assert StepOffset().apply("commit", {"step": 3}) == {"step": 3}
 
 
-def test_running_torchtitan_trainer_without_fsdp_is_detected_as_training_separately() -> None:
+def test_torchtitan_groups_count_as_training_separately_unless_they_use_fsdp_or_diloco() -> None:
     sharded = SimpleNamespace(set_all_reduce_hook=None)
     assert during_step(0, 0, find_running_trainer, object()).groups_train_separately
     assert not during_step(0, 0, find_running_trainer, object(), sharded).groups_train_separately

@@ -138,7 +138,7 @@ def certificate(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     server.server_close()
 
 
-def test_s3_trusts_private_certificate_only_with_aws_ca_bundle(
+def test_s3_rejects_private_certificate_by_default_and_trusts_it_with_aws_ca_bundle(
     certificate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(UsageError, match="CERTIFICATE_VERIFY_FAILED"):

@@ -79,7 +79,7 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHub]:
         yield hub
 
 
-def test_debug_corpus_contains_python_source(debug_corpus: Path) -> None:
+def test_debug_corpus_has_tokenizer_and_tokenized_python_source_for_training_and_validation(debug_corpus: Path) -> None:
     tokenizer = Tokenizer.from_file(str(debug_corpus / "tokenizer" / "tokenizer.json"))
     assert tokenizer.get_vocab_size() == 2048
     for folder, minimum in ((debug_corpus, 140), (debug_corpus.with_name("debug_validation"), 50)):
@@ -89,7 +89,7 @@ def test_debug_corpus_contains_python_source(debug_corpus: Path) -> None:
         assert "import " in "".join(tokenizer.decode(ids) for ids in docs)
 
 
-def test_killed_c4_import_publishes_nothing_and_rerun_skips_finished_shards(
+def test_killed_c4_import_exposes_no_partial_dataset_and_rerun_skips_finished_shards(
     tmp_path: Path, debug_corpus: Path, hub: FakeHub
 ) -> None:
     """Meanwhile, training sees neither a partial dataset nor partial token files."""
@@ -187,7 +187,7 @@ def test_downloaded_models_with_same_name_get_separate_folders(
     assert hub.served["tokenizer.json"] == 2, "existing files are not downloaded again"
 
 
-def test_failed_model_download_does_not_claim_folder(tmp_path: Path, hub: FakeHub) -> None:
+def test_failed_model_download_leaves_folder_name_free_for_another_model(tmp_path: Path, hub: FakeHub) -> None:
     add_model(hub, "gated/Llama", ["tokenizer.json"])
     del hub.files[f"gated/Llama/resolve/{'0' * 40}/tokenizer.json"]
     with pytest.raises(UsageError):
@@ -196,7 +196,7 @@ def test_failed_model_download_does_not_claim_folder(tmp_path: Path, hub: FakeHu
     assert command.download_model_assets(tmp_path, "mirror/Llama", weights=False).name == "Llama"
 
 
-def test_model_download_rejects_folder_with_weights_of_earlier_revision(tmp_path: Path, hub: FakeHub) -> None:
+def test_model_download_rejects_folder_with_weight_file_that_new_revision_lacks(tmp_path: Path, hub: FakeHub) -> None:
     add_model(hub, "alice/Llama", SINGLE_FILE)
     command.download_model_assets(tmp_path, "alice/Llama", weights=True)
     add_model(hub, "alice/Llama", SHARDED)
@@ -340,7 +340,7 @@ def document(text: str) -> str:
     return f"<|begin|>{text}<|end|>"
 
 
-def test_text_import_skips_unchanged_files_and_removes_earlier_ones_only_with_replace(
+def test_text_import_skips_unchanged_files_and_removes_earlier_imports_only_with_replace(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     lines, plain = hostile_dir / "a [1].jsonl.gz", hostile_dir / "b.txt"
@@ -357,7 +357,7 @@ def test_text_import_skips_unchanged_files_and_removes_earlier_ones_only_with_re
     assert import_texts(plain, remove_others=True) == {"b": both["b"]}
 
 
-def test_dataset_is_marked_incomplete_until_all_files_are_published(
+def test_interrupted_text_import_marks_dataset_incomplete_until_rerun_finishes(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     texts = [hostile_dir / "a.txt", hostile_dir / "b.txt"]
@@ -381,7 +381,7 @@ def test_dataset_is_marked_incomplete_until_all_files_are_published(
     assert not marker.exists()
 
 
-def test_text_import_converts_changed_file_again_but_not_moved_file(
+def test_text_import_reconverts_changed_file_and_reuses_tokens_of_moved_file_with_replace(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     text = hostile_dir / "a.txt"
@@ -419,7 +419,7 @@ def test_text_import_reuses_version_1_token_files_until_source_changes(
     assert import_texts(text) == {"a": [document("two")]}
 
 
-def test_text_files_with_same_name_are_both_imported(
+def test_text_import_is_rejected_while_dataset_is_locked_and_keeps_both_files_with_same_name(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     first, second = hostile_dir / "p.txt", hostile_dir / "de" / "p.txt"
@@ -483,7 +483,7 @@ def test_text_import_reads_folder_recursively_and_skips_non_text_files(
     assert {name: len(texts) for name, texts in import_texts(shared).items()} == {"data": 3, "load.py": 1}
 
 
-def test_text_import_warns_about_validation_files(tmp_path: Path) -> None:
+def test_text_import_warns_when_validation_or_test_files_are_mixed_with_training_files(tmp_path: Path) -> None:
     def warnings_for(*names: str) -> list[str]:
         folder = tmp_path / names[-1]
         for name in names:
@@ -523,7 +523,7 @@ def test_text_import_rejects_folder_with_broken_symlink(tmp_path: Path) -> None:
         list(text_folder.resolve_inputs([tmp_path], print))
 
 
-def test_text_import_skips_few_unusable_files_in_folder_but_rejects_many(
+def test_text_import_skips_unusable_files_in_folder_but_fails_if_most_are_unusable(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     shared = hostile_dir / "data"
@@ -720,7 +720,7 @@ def test_text_import_trains_new_tokenizer_once_and_rejects_other_vocabulary_size
         make(280)
 
 
-def test_text_import_rejects_invalid_path_name_or_tokenizer(tmp_path: Path, debug_corpus: Path) -> None:
+def test_text_import_rejects_invalid_source_path_dataset_name_or_tokenizer(tmp_path: Path, debug_corpus: Path) -> None:
     def error_message(tokenizer: Path = debug_corpus / "tokenizer", name: str = "mine") -> str:
         with pytest.raises(UsageError) as caught:
             command.import_text(tmp_path, name, [text], tokenizer, print)

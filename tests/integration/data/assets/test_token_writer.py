@@ -84,7 +84,7 @@ def test_special_tokens_in_document_are_encoded_as_text(tmp_path: Path, kind: st
     assert tokens[-1] == 2
 
 
-def test_document_encoder_takes_bos_and_eos_from_tokenizer_config(tmp_path: Path) -> None:
+def test_document_encoder_takes_bos_and_eos_from_end_token_option_config_files_or_common_names(tmp_path: Path) -> None:
     tokenizer = train_tokenizer("gpt 2")
 
     def boundary_ids(end: str | None = None) -> list[int]:
@@ -175,7 +175,7 @@ def test_document_encoder_ignores_tokenizers_saved_truncation_and_padding(tmp_pa
     ) == [*expected, 2]
 
 
-def test_document_encoder_disables_bpe_dropout(tmp_path: Path) -> None:
+def test_document_encoder_disables_bpe_dropout_and_tokenizer_comparison_ignores_it(tmp_path: Path) -> None:
     """A tokenizer keeps the dropout that it was trained with, and would encode a text differently each time."""
     tokenizer = train_tokenizer("gpt 2")
     expected = tokenizer.encode(TEXT).ids
@@ -193,7 +193,7 @@ def test_document_encoder_disables_bpe_dropout(tmp_path: Path) -> None:
     assert is_same_tokenizer(*files)
 
 
-def test_token_writer_loses_no_tokens_of_document_longer_than_index_limit(
+def test_token_writer_indexes_all_tokens_of_document_longer_than_max_document_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(token_writer, "MAX_DOCUMENT_TOKENS", 100)

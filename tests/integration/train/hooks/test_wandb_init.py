@@ -112,7 +112,7 @@ def test_each_rank_continues_separate_wandb_run_in_shared_wandb_group(shell: She
 
 
 @pytest.mark.release
-def test_several_wandb_runs_of_script_are_grouped_but_not_resumed(shell: Shell) -> None:
+def test_restart_of_script_with_several_wandb_runs_starts_new_run_in_same_wandb_group(shell: Shell) -> None:
     shell.run("""
         if not is_restart:
             with wandb.init() as run:
@@ -141,7 +141,7 @@ def test_users_wandb_settings_override_launcher_defaults(shell: Shell, call: str
 
 @pytest.mark.release
 @pytest.mark.timeout(200)
-def test_wandb_outage_does_not_prevent_restart(shell: Shell) -> None:
+def test_command_restarts_during_wandb_outage_and_suggested_sync_uploads_both_attempts(shell: Shell) -> None:
     shell.start("""
         run = wandb.init(settings={"init_timeout": 3 if is_restart else 60})
         wait_for("outage")
@@ -173,7 +173,7 @@ def test_wandb_stop_button_cancels_user_command_without_restart(shell: Shell) ->
 
 @pytest.mark.release
 @pytest.mark.timeout(200)
-def test_command_that_launcher_gives_up_on_shows_as_failed_in_wandb(shell: Shell) -> None:
+def test_monitors_wandb_run_is_marked_failed_when_launcher_gives_up_on_command(shell: Shell) -> None:
     shell.start("1 / 0", "bash", "-c", "exit 3")
     assert shell.wait() == 3
     (monitor,) = shell.server.runs_of_type("controller")

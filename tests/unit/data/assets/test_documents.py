@@ -155,7 +155,9 @@ def test_document_reader_joins_text_field_and_extra_fields_into_one_document(tmp
         assert '"gone"' in read_error(path, field="gone", extra_fields=("lost",))
 
 
-def test_split_chunks_cuts_long_text_at_word_boundaries(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_chunks_cuts_text_losslessly_within_size_limit_and_prefers_spaces_or_punctuation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(documents, "MAX_CHUNK_CHARS", 40)
     text = "some words of a text, and more of them " * 5 + "A" * 90 + "他说。你好" * 20
     chunks = list(split_chunks(text[start : start + 7] for start in range(0, len(text), 7)))
@@ -247,13 +249,13 @@ def test_document_file_is_rejected_if_its_first_records_are_mostly_invalid(tmp_p
     assert "a.csv: line 2 has 3 columns, expected 2" in read_error(file)
 
 
-def test_single_column_csv_may_contain_any_delimiter(tmp_path: Path) -> None:
+def test_single_column_csv_keeps_commas_semicolons_and_tabs_as_text(tmp_path: Path) -> None:
     for name in "a.tsv", "a.csv":
         (tmp_path / name).write_text('text\nHello, you\n"One; two"\n2 + 2\t4\n')
         assert read_documents(tmp_path / name) == (["Hello, you", "One; two", "2 + 2\t4"], [])
 
 
-def test_only_csv_cell_that_holds_a_list_of_strings_is_joined_into_text(tmp_path: Path) -> None:
+def test_csv_cell_with_list_of_strings_is_joined_but_other_bracketed_text_is_unchanged(tmp_path: Path) -> None:
     """pandas writes lists as Python prints them, and arrays of numpy without commas."""
     words = ["It's", "said:", '"No"', "0."]
     cells = [str(words), json.dumps(words), str(np.array(words * 9)), "['One.', 'Two words.']"]
@@ -392,7 +394,7 @@ def test_html_document_is_accepted_only_with_html_extension(tmp_path: Path) -> N
         ("a.zst", b"\x50\x2a\x4d\x18\1\0\0\0." + ZSTD(JSON_LINES)),  # pzstd may write such a frame first
     ],
 )
-def test_multi_member_padded_or_doubly_compressed_document_files_are_read(
+def test_multi_member_padded_doubly_compressed_lzma_and_lz4_document_files_are_read(
     tmp_path: Path, name: str, content: bytes
 ) -> None:
     (tmp_path / name).write_bytes(content)
@@ -457,7 +459,7 @@ def test_concatenated_json_arrays_are_read(tmp_path: Path, monkeypatch: pytest.M
     ],
     ids=["columns", "index", "split", "series"],
 )
-def test_pandas_json_is_read_in_each_orientation(tmp_path: Path, table: dict[str, Any]) -> None:
+def test_pandas_json_is_read_in_columns_index_split_and_series_layouts(tmp_path: Path, table: dict[str, Any]) -> None:
     file = tmp_path / "a.json"
     file.write_text(json.dumps(table))
     assert read_documents(file) == (["one", "two"], [])
@@ -553,7 +555,7 @@ def test_chat_content_is_read_from_strings_and_lists_of_parts(tmp_path: Path, fi
     assert read_documents(tmp_path / "a.jsonl", field=field) == (["You are kind.\nWhen\ndoes it leave?\nAt seven."], [])
 
 
-def test_json_text_field_with_formatted_fragments_is_concatenated(tmp_path: Path) -> None:
+def test_json_text_field_that_lists_strings_and_link_objects_is_joined_without_separators(tmp_path: Path) -> None:
     """Telegram exports messages like this."""
     (tmp_path / "a.jsonl").write_text(json.dumps({"text": ["See ", {"type": "link", "text": "example.org"}, ". Bye"]}))
     assert read_documents(tmp_path / "a.jsonl") == (["See example.org. Bye"], [])
@@ -717,7 +719,7 @@ def test_list_of_sentences_is_joined_into_one_document(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("block", [text_decoding.BLOCK_CHARS, 40, 50, 60])
-def test_each_list_item_in_a_single_json_object_is_read_as_a_document(
+def test_json_file_with_single_object_yields_one_document_per_item_of_selected_list(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block: int
 ) -> None:
     monkeypatch.setattr(text_decoding, "BLOCK_CHARS", block)  # The object may be longer than a block.
@@ -745,7 +747,7 @@ def test_json_lines_with_control_characters_nan_trailing_commas_or_bom_are_accep
     assert read_documents(tmp_path / "a.jsonl") == (["a\tb\x01", "c"], [])
 
 
-def test_document_reader_suggests_likely_separator_and_splits_on_it_if_given(
+def test_document_reader_suggests_likely_document_separator_and_splits_on_it_if_given(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(text_decoding, "BLOCK_CHARS", 7)

@@ -54,7 +54,7 @@ def test_token_file_of_version_1_is_up_to_date_only_for_same_source_and_default_
     assert up_to_date(is_plain=False) == [False, False], "version 1 had no --separator, --field or --end-token"
 
 
-def test_token_file_names_keep_the_extension_if_source_files_differ_only_in_it(tmp_path: Path) -> None:
+def test_later_source_files_that_differ_only_in_extension_keep_it_in_their_token_file_names(tmp_path: Path) -> None:
     files = [tmp_path / "p.txt", tmp_path / "p.txt.gz", tmp_path / "p.md"]
     for file in files:
         file.touch()

@@ -64,7 +64,7 @@ def test_crash_or_failed_health_check_counts_against_node_only_after_run_trains_
     assert recorded_failures(state) == [("w0", expected)]
 
 
-def test_no_node_failure_is_recorded_if_script_fails_on_every_node() -> None:
+def test_no_node_failure_is_recorded_if_script_or_health_check_fails_on_every_node() -> None:
     assert (
         recorded_failures(command_state_after_failures(*["KeyError: 'x'"] * 5))
         == recorded_failures(command_state_after_failures(*["unfit node: the check is wrong"] * 5))
@@ -110,7 +110,7 @@ def node_names(nodes: list[BadNode]) -> list[str]:
     return [node.name for node in nodes]
 
 
-def test_node_that_failed_in_several_runs_is_listed_as_bad_until_expiry_or_repair(
+def test_node_that_failed_in_several_runs_is_listed_as_bad_until_failures_expire_or_it_is_repaired(
     outputs_with_failures: Outputs,
 ) -> None:
     (node,) = find_bad_nodes(outputs_with_failures, NOW)
@@ -139,13 +139,13 @@ def test_recorded_node_failure_is_kept_when_group_returns_to_node(tmp_path: Path
     assert run.node_failures.read_text() == recorded
 
 
-def test_bad_node_is_listed_even_if_other_node_failure_files_are_corrupt(outputs_with_failures: Outputs) -> None:
+def test_corrupt_failure_records_of_other_runs_do_not_hide_bad_node(outputs_with_failures: Outputs) -> None:
     (outputs_with_failures.nodes / "tft-1.json").write_text('{"failures": [{"node": 1}]}')
     (outputs_with_failures.nodes / "tft-2.json").write_text("[")
     assert node_names(find_bad_nodes(outputs_with_failures, NOW)) == ["w1"]
 
 
-def test_submission_excludes_bad_node_only_if_enough_nodes_remain(
+def test_submission_excludes_bad_node_unless_too_few_nodes_remain_or_nodelist_is_given(
     outputs_with_failures: Outputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("launcher.monitor.diagnosis.bad_nodes.time.time", lambda: NOW)

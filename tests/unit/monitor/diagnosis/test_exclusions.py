@@ -52,7 +52,7 @@ def test_node_exclusions_count_only_compatible_nodes_as_spares() -> None:
 @pytest.mark.parametrize(
     ("is_reserved", "free", "expected"), [(True, "idle", []), (True, "resv", ["w1"]), (False, "resv", [])]
 )
-def test_run_in_reservation_counts_only_reserved_nodes_as_spares(
+def test_reserved_nodes_count_as_spares_only_for_run_in_reservation_which_can_use_no_others(
     is_reserved: bool, free: str, expected: list[str]
 ) -> None:
     state = state_after_sigterm("unfit node: the fan is off")
@@ -61,14 +61,14 @@ def test_run_in_reservation_counts_only_reserved_nodes_as_spares(
     assert nodes_to_avoid(snapshot, state.groups[1]) == expected
 
 
-def test_extra_group_in_another_partition_does_not_affect_node_exclusions() -> None:
+def test_unhealthy_node_is_still_excluded_if_another_group_runs_in_different_partition() -> None:
     state = state_after_sigterm("unfit node: the fan is off")
     add_event(state, 113.0, "launch", 2, attempt=1, host="idle")
     other_nodes = {"idle": Node(name="idle", state="alloc", gpus=8, partitions=("preemptible",))}
     assert avoided(state, 116.0, slurm_nodes(3) | other_nodes) == ["w1"]
 
 
-def test_unfit_node_shared_by_all_groups_is_excluded_if_one_spare_node_exists() -> None:
+def test_unhealthy_node_shared_by_all_groups_is_excluded_if_one_spare_node_exists() -> None:
     state = training_state(4, nodes=["w0"])
     with_manifest(state, method="ddp")
     add_event(state, 111.0, "exit", 3, attempt=1, code=1, reason="unfit node: GPU 3", next="requeued")
@@ -86,7 +86,9 @@ def test_guardian_lifts_node_exclusion_of_pending_task_if_no_spare_node_exists()
 
 
 @pytest.mark.parametrize(("drill", "expected"), [("", ["w1"]), ("kill a rank", [])])
-def test_requeued_group_avoids_node_on_which_it_failed_unless_by_drill(drill: str, expected: list[str]) -> None:
+def test_requeued_group_avoids_node_on_which_it_failed_unless_drill_caused_failure(
+    drill: str, expected: list[str]
+) -> None:
     """This also holds if no attempt reached a step, so that the failures form one incident."""
     state = training_state()
     if drill:
@@ -98,7 +100,7 @@ def test_requeued_group_avoids_node_on_which_it_failed_unless_by_drill(drill: st
     assert avoided(state, 116.0, slurm_nodes(4)) == expected
 
 
-def test_requeued_command_without_peers_avoids_its_failed_node() -> None:
+def test_requeued_single_group_run_of_user_script_avoids_node_on_which_it_failed() -> None:
     state = with_manifest(RunState(1), python="/mine/bin/python", script="train.py")
     add_event(state, 100.0, "launch", 0, attempt=1, host="w0", nodes=["w0"])
     add_event(
@@ -116,7 +118,7 @@ def test_node_of_crashed_group_is_avoided_only_if_another_group_was_training() -
     )
 
 
-def test_node_on_which_launcher_never_started_is_avoided() -> None:
+def test_group_avoids_first_node_of_task_that_failed_before_launcher_started() -> None:
     """Only Slurm reports such a failure, which can happen in a group's first attempt."""
     state = RunState(3)
     for replica in (0, 1):
@@ -130,7 +132,7 @@ def test_node_on_which_launcher_never_started_is_avoided() -> None:
     assert avoided(state, 113.0, slurm_nodes(5), replica=2) == ["w2"]
 
 
-def test_group_avoids_vacated_node_even_if_it_moved_long_after_request() -> None:
+def test_moved_group_avoids_its_old_node_even_if_it_exits_long_after_move_request() -> None:
     state = training_state()
     add_event(state, 111.0, "move", nodes=["w1"])
     add_event(state, 2011.0, "exit", 1, attempt=1, code=75, reason="it moves to another node", next="requeued")

@@ -28,6 +28,6 @@ def test_fallback_advice_after_hang_suggests_next_simpler_run_configuration(
     assert suggestion in suggest_fallback(replace(MANIFEST, **manifest_fields), Cause.HANG)
 
 
-def test_no_fallback_is_suggested_for_self_explanatory_error_or_user_script() -> None:
+def test_no_simpler_configuration_is_suggested_for_oom_environment_error_or_user_script() -> None:
     assert suggest_fallback(MANIFEST, Cause.OUT_OF_MEMORY) == suggest_fallback(MANIFEST, Cause.ENVIRONMENT) == ""
     assert suggest_fallback(replace(MANIFEST, script="train.py"), Cause.CRASH) == ""

@@ -120,7 +120,7 @@ def test_xid_finding_severity_depends_on_xid_code(xid: int, severities: list[str
     assert [finding.severity for finding in findings] == severities
 
 
-def test_gpu_xid_finding_survives_later_xids_and_restart() -> None:
+def test_gpu_xid_finding_survives_later_xids_and_restart_of_group_on_another_node() -> None:
     snapshot = snapshot_after_event("xid", host="w1", gpu=3, xid=48)
     for xid in (94, 63):
         add_event(snapshot.state, NOW, "xid", 1, host="w1", gpu=3, xid=xid)
@@ -156,7 +156,7 @@ def test_slow_rank_and_gpu_throttled_findings_clear_when_group_leaves_quorum(kin
     assert diagnose(snapshot) == []
 
 
-def test_hung_rank_finding_outlasts_groups_quorum_membership_and_clears_on_requeue() -> None:
+def test_hung_rank_is_reported_after_its_group_leaves_quorum_until_group_is_requeued() -> None:
     """The other groups continue after half a minute, but the launcher confirms a hang only after five minutes."""
     snapshot = snapshot_of(training_state())
     add_quorum(snapshot.state, NOW - 2, 0, step=20)
@@ -200,7 +200,7 @@ def test_progressing_upload_is_not_reported_until_checkpoints_pile_up() -> None:
     assert "faster than they can be uploaded" in diagnose(replace(snapshot, wall_time=4000.0))[-1].message
 
 
-def test_upload_to_different_address_does_not_clear_late_upload_finding() -> None:
+def test_upload_to_different_storage_url_does_not_clear_late_upload_finding() -> None:
     snapshot = late_upload()
     add_event(snapshot.state, 116.0, "copied", None, step=10, address="s3://other/tft-77")
     assert diagnose(replace(snapshot, wall_time=4000.0))
@@ -216,7 +216,7 @@ def test_healthy_or_empty_run_or_slightly_slower_group_produces_no_findings() ->
     assert diagnose(straggler(typical_seconds=0.01)) == [], "a difference of a few milliseconds is not reported"
 
 
-def test_ended_early_is_not_reported_if_some_groups_reached_last_step() -> None:
+def test_ended_early_is_not_reported_if_one_group_was_stopped_but_the_others_finished() -> None:
     state = training_state(3)
     add_event(state, 111.0, "exit", 2, attempt=1, code=143, reason="was stopped by SIGTERM")
     assert [finding.kind for finding in diagnose(snapshot_of(state, has_ended=True))] == ["ended_early"]
@@ -268,7 +268,7 @@ def test_quorum_stalled_is_reported_if_launched_groups_never_form_quorum() -> No
     assert diagnose(Snapshot(state=state, now=800.0)) == [], "the groups are loading a large checkpoint"
 
 
-def test_ended_early_is_reported_if_last_group_is_lost_during_final_save() -> None:
+def test_ended_early_is_reported_if_group_0_is_stopped_after_last_step_although_its_peer_finished() -> None:
     state = training_state()
     state.last_step = 20
     add_event(state, 111.0, "exit", 1, attempt=1, code=0, reason="finished")
@@ -276,7 +276,7 @@ def test_ended_early_is_reported_if_last_group_is_lost_during_final_save() -> No
     assert [finding.kind for finding in diagnose(snapshot_of(state, has_ended=True))] == ["ended_early"]
 
 
-def test_quorum_stalled_is_not_reported_while_groups_gather_for_first_step() -> None:
+def test_quorum_stalled_is_not_reported_while_first_groups_wait_for_the_rest_to_start() -> None:
     state = RunState(3, 1000)
     add_quorum(state, 100.0, 0, 1)
     assert diagnose(Snapshot(state=state, now=500.0)) == []
@@ -285,7 +285,7 @@ def test_quorum_stalled_is_not_reported_while_groups_gather_for_first_step() -> 
     assert [finding.kind for finding in diagnose(Snapshot(state=state, now=900.0))] == ["quorum_stalled"]
 
 
-def test_quorum_stalled_finding_waits_longer_before_step_time_is_measured() -> None:
+def test_quorum_stalled_is_reported_only_after_five_minutes_if_step_time_is_unknown() -> None:
     """The step time has not been measured yet, and may be several minutes."""
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0, 1)
@@ -301,7 +301,7 @@ def test_preemption_does_not_count_toward_repeated_losses_of_node() -> None:
     assert [finding.kind for finding in diagnose(snapshot)] == []
 
 
-def test_slowdown_is_merged_into_finding_that_names_its_cause() -> None:
+def test_gpu_throttled_and_slow_rank_findings_replace_generic_slowdown_and_straggler_findings() -> None:
     snapshot = slow_disk()
     add_event(snapshot.state, NOW, "gpu", 1, host="w1", gpu=3, slowed=["hardware thermal slowdown"])
     for _ in range(5):

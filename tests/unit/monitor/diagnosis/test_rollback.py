@@ -42,7 +42,7 @@ def finding_message(state: RunState, kind: str, listed: Sequence[int] | None = N
     return "".join(finding.message for finding in diagnose(snapshot) if finding.kind == kind)
 
 
-def test_loss_spike_advice_names_first_step_and_preceding_checkpoint() -> None:
+def test_loss_spike_advice_names_step_of_spike_and_suggests_resuming_from_checkpoint_before_it() -> None:
     text = finding_message(state_with_loss_spike(), "loss_jump", [400, 500, 600])
     assert "text tft-77 --step 450`" in text
     assert text.index("cancel tft-77`") < text.index("submit --resume tft-77/checkpoint/step-400 --skip-steps 50`")
@@ -76,7 +76,7 @@ def test_step_fails_finding_advises_resume_if_resumed_run_fails_before_first_sav
     )
 
 
-def test_skipped_keep_every_checkpoint_produces_checkpoint_missing_finding() -> None:
+def test_checkpoint_missing_is_reported_if_multiple_of_keep_every_was_never_saved() -> None:
     state = with_manifest(training_state(), keep_every=5, extra_args=RESUME_FLAGS)
     for step in 10, 12:
         add_event(state, 111, "checkpoint", 0, step=step, problem="")
@@ -86,7 +86,7 @@ def test_skipped_keep_every_checkpoint_produces_checkpoint_missing_finding() -> 
     assert not finding_message(state, "checkpoint_missing", [15]), "the event may have been lost"
 
 
-def test_retention_keeps_only_most_recently_held_checkpoint_until_hold_expires(tmp_path: Path) -> None:
+def test_checkpoint_hold_prevents_pruning_until_it_expires_or_another_checkpoint_is_held(tmp_path: Path) -> None:
     def removable() -> list[int]:
         return [step for step, _ in on_disk.removable_checkpoints(tmp_path, 1, 0)]
 

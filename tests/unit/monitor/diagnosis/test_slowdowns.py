@@ -128,7 +128,7 @@ def test_slowdown_finding_names_cause_and_node_in_simulated_runs(cause: str) -> 
         assert finding.replica == 1
 
 
-def test_slowdown_in_long_run_is_reported_after_minutes_with_start_time_and_clears_when_over() -> None:
+def test_slowdown_in_long_run_is_reported_only_after_several_minutes_and_clears_when_it_ends() -> None:
     training = SimulatedRun()
     assert not any(training.advance(100))
     start = training.t
@@ -161,7 +161,7 @@ def test_consecutive_slowdowns_are_each_reported_with_their_cause() -> None:
         assert [message in finding.message for finding in last] == ([True] if cause else [])
 
 
-def test_slowdown_of_all_groups_is_reported_only_after_long_time() -> None:
+def test_slowdown_of_all_groups_is_reported_only_after_half_an_hour() -> None:
     """A slow file system affects all groups, but so does temporary load on a shared machine."""
     training = SimulatedRun()
     assert not any(training.advance(90))
@@ -209,7 +209,7 @@ def test_slow_save_finding_counts_files_saved_after_same_step_as_one_checkpoint(
     assert ["replica 0 on w0 takes 12 s (previously 4 s)" in finding.message for finding in findings] == [True]
 
 
-def test_checkpoint_save_slowdown_is_ignored_at_half_a_second_and_reported_above_one_second() -> None:
+def test_checkpoint_save_slowdown_is_ignored_if_it_adds_half_a_second_but_reported_above_one_second() -> None:
     """A small model is saved every two seconds, and the disk's speed varies."""
     saves = SlowSaveDetector()
     assert not any(saves.record_save(2.0 * n, 0.1, 0, "w0") for n in range(5))

@@ -73,7 +73,7 @@ def test_monitor_ends_immediately_when_local_run_has_no_processes(
     assert follow(ended_run, fake_run)[0] == CriticalError.exit_code
 
 
-def test_monitor_publishes_ended_early_finding_even_if_last_event_is_old(
+def test_monitor_exports_ended_early_finding_if_queued_run_is_cancelled_long_after_last_event(
     ended_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All groups may have been waiting in Slurm's queue since that event."""
@@ -170,7 +170,7 @@ def test_wait_for_run_start_reports_task_waiting_for_lighthouse(
     assert "was deleted" not in output[0]
 
 
-def test_wait_for_run_start_reports_running_tasks_as_starting(
+def test_wait_for_run_start_reports_run_as_starting_once_slurm_runs_its_task(
     queued_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S")

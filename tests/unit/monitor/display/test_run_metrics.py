@@ -47,7 +47,7 @@ def test_exported_speed_of_stalled_run_is_zero() -> None:
     assert not Snapshot(state=state, now=111.0).is_halted
 
 
-def test_semi_sync_token_count_includes_local_steps_but_not_initial_sync() -> None:
+def test_token_count_of_run_with_sync_every_includes_local_steps_but_not_initial_sync() -> None:
     state = with_manifest(state_with_data(), sync_every=10)
     assert run_metrics.training_metrics(state)["tokens"] == 190_000
 
@@ -74,7 +74,9 @@ def test_time_left_is_based_on_recent_speed() -> None:
     assert run_metrics.training_metrics(state)["seconds_left"] == pytest.approx(20 * (1000 - 120))
 
 
-def test_step_time_breakdown_attributes_wait_for_slow_reader_to_reading(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_time_breakdown_counts_wait_for_rank_with_slow_data_loading_as_read_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A rank that waits for a peer in its own group reports that wait as compute time."""
     state = state_with_data()
     for replica, rank, read in (0, 0, 0.0), (0, 1, 0.5), (1, 0, 0.0), (1, 1, 0.0):

@@ -130,7 +130,7 @@ def test_status_screen_matches_golden_file_and_fits_80_by_24(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["stalled", "hung", "failed"])
-def test_run_without_progress_shows_no_green_state_speed_or_time_left(name: str) -> None:
+def test_stalled_hung_or_failed_run_shows_no_training_state_green_text_speed_or_time_left(name: str) -> None:
     snapshot = SITUATIONS[name][1]()
     output = run_to_json(snapshot, [])
     assert "TRAINING" not in {group["state"] for group in output["replicas"]}
@@ -152,20 +152,22 @@ def test_status_verdict_stays_healthy_during_long_checkpoint_save() -> None:
     assert judge(observe(state, 500), []).health is Health.HEALTHY
 
 
-def test_time_left_updates_immediately_after_group_loss() -> None:
+def test_time_left_is_based_on_reduced_speed_after_group_loss() -> None:
     training = run_to_json(SITUATIONS["long-reason"][1](), [])["training"]
     assert (training["current_steps_per_second"], training["normal_steps_per_second"]) == (0.125, 0.25)
     assert training["seconds_left"] == 8 * (20000 - 45)
 
 
 @pytest.mark.parametrize(("has_guardian", "health"), [(True, Health.DEGRADED), (False, Health.NEEDS_ATTENTION)])
-def test_silently_lost_group_needs_attention_unless_guardian_runs(has_guardian: bool, health: Health) -> None:
+def test_status_after_silent_group_loss_is_degraded_with_guardian_and_needs_attention_without(
+    has_guardian: bool, health: Health
+) -> None:
     state = trained()
     form_quorum(state, START + 183, [0])
     assert judge(observe(state, 185, has_guardian=has_guardian), []).health is health
 
 
-def test_hang_that_guardian_has_not_resolved_needs_attention() -> None:
+def test_status_is_needs_attention_if_guardian_has_not_resolved_long_hang() -> None:
     snapshot = observe(add_quorum_wait(trained(), START + 181, 0), 900)
     assert judge(snapshot, diagnose(snapshot)).health is Health.NEEDS_ATTENTION
 
@@ -182,7 +184,7 @@ def test_guardian_on_this_host_is_detected_by_its_lock(run: RunDir) -> None:
     assert is_guardian_running(run) is False
 
 
-def test_guardian_on_another_host_counts_as_running_until_its_heartbeat_expires(
+def test_remote_guardian_counts_as_running_until_heartbeat_expires_then_as_unknown_if_lock_is_held(
     run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = run.path / ".guardian.another-host.lock"

@@ -34,7 +34,7 @@ def test_group_loss_triggers_alert() -> None:
     assert alert_messages(state_with_lost_group()) == ["replica 1 on w1 is lost: node down"]
 
 
-def test_group_loss_alert_waits_for_cause_until_timeout() -> None:
+def test_group_loss_alert_is_delayed_until_cause_is_known_or_timeout_expires() -> None:
     assert alert_messages(state_with_lost_group(cause=None)) == []
     assert alert_messages(state_with_lost_group(cause=None, seconds_ago=CAUSE_TIMEOUT_SECONDS + 5)) == [
         "replica 1 on w1 is lost: unknown"
@@ -48,7 +48,7 @@ def test_recovered_or_old_group_loss_triggers_no_alert() -> None:
     assert alert_messages(state_with_lost_group(seconds_ago=5000)) == []
 
 
-def test_planned_move_triggers_no_alert_and_is_no_incident() -> None:
+def test_planned_move_of_group_triggers_no_alert_and_is_not_counted_as_incident() -> None:
     state = state_with_lost_group(cause=Cause.MOVED)
     assert alert_messages(state) == []
     assert exported_metrics(state, [])["incidents"] == 0

@@ -90,7 +90,7 @@ def test_killed_after_checkpoint_command_is_run_again_by_next_guardian(tmp_path:
     assert third._running == {}
 
 
-def test_no_hook_directory_is_created_without_after_checkpoint_command(tmp_path: Path) -> None:
+def test_after_checkpoint_directory_is_not_created_if_no_command_is_configured(tmp_path: Path) -> None:
     run = create_run(tmp_path, "")
     assert list(AfterCheckpointHook(run).run_once([5, 10])) == []
     assert not (run.path / "after-checkpoint").exists()
@@ -180,7 +180,7 @@ def test_hung_alert_command_is_killed_and_later_alerts_arrive(tmp_path: Path, mo
     assert wait_until(lambda: all(process.poll() is not None for process in alerts._running), 10)
 
 
-def test_alert_is_sent_if_alert_log_cannot_be_opened(tmp_path: Path) -> None:
+def test_alert_is_sent_even_if_alert_log_cannot_be_opened(tmp_path: Path) -> None:
     run = Outputs(tmp_path).run_for_array(50)
     run.create(replace(MANIFEST, on_alert=f'echo "$ALERT_TEXT" | tee {tmp_path}/sent'))
     (run.path / "alerts.log").mkdir()  # Opening it fails, as on a full disk.

@@ -37,7 +37,7 @@ def test_prometheus_endpoint_serves_documented_metrics(recorded_run: RunDir) -> 
 
 
 @pytest.mark.parametrize("address", ["[::1]", "::1"])
-def test_prometheus_accepts_ipv6_addresses(address: str) -> None:
+def test_prometheus_endpoint_listens_on_ipv6_address_with_or_without_brackets(address: str) -> None:
     with contextlib.closing(PrometheusExporter(f"{address}:0")) as exporter:
         connection = http.client.HTTPConnection("::1", exporter.server.server_port, timeout=30)
         with contextlib.closing(connection):

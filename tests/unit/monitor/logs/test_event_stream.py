@@ -74,9 +74,7 @@ def test_old_weights_events_are_downsampled_but_latest_are_all_read(
 
 
 @pytest.mark.parametrize("is_lighthouse_log", [True, False])
-def test_status_exits_with_blind_error_if_only_log_has_no_torchft_output(
-    tmp_path: Path, is_lighthouse_log: bool
-) -> None:
+def test_status_fails_if_the_only_log_contains_no_torchft_output(tmp_path: Path, is_lighthouse_log: bool) -> None:
     log = tmp_path / "some.log"
     log.write_text("hello\n" * 6)
     output: list[str] = []
@@ -94,7 +92,9 @@ def test_status_accepts_log_without_torchft_output_if_another_log_has_some(tmp_p
         assert print_status(watcher, echo=lambda line: None) == 0
 
 
-def test_text_logs_are_polled_less_often_for_training_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_text_log_of_group_is_polled_less_often_while_group_is_training(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     logs = [tmp_path / f"tft-7_{replica}.err" for replica in (0, 1)]
     for log in logs:
         log.touch()

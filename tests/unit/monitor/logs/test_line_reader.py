@@ -61,7 +61,7 @@ LOG_FORMATS: dict[str, Callable[[str], bytes]] = {
 
 
 @pytest.mark.parametrize("kind", LOG_FORMATS)
-def test_reversed_utf16_or_docker_log_gives_same_status_as_plain_log(
+def test_log_in_reverse_order_or_utf16_or_docker_json_gives_same_status_as_plain_log(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = tmp_path / "lighthouse.log"
@@ -73,7 +73,7 @@ def test_reversed_utf16_or_docker_log_gives_same_status_as_plain_log(
 
 
 @pytest.mark.parametrize("encode", [bytes, gzip.compress])
-def test_log_in_newest_first_order_is_read_with_bounded_memory(
+def test_reversed_log_is_read_in_chronological_order_with_bounded_memory(
     tmp_path: Path, encode: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(line_reader, "CHUNK_BYTES", 1 << 14)
@@ -96,7 +96,7 @@ def test_log_in_newest_first_order_is_read_with_bounded_memory(
 @pytest.mark.parametrize("is_static", [False, True])
 @pytest.mark.parametrize("encode", [lambda text: gzip.compress(text.encode()), lambda text: text.encode("utf-16")])
 @pytest.mark.parametrize("text", ["first\nlast", "first\nlast\n", "only"])
-def test_compressed_or_utf16_log_keeps_its_last_line(
+def test_last_line_of_compressed_or_utf16_log_is_read_even_without_trailing_newline(
     text: str, encode: Callable[[str], bytes], is_static: bool, tmp_path: Path
 ) -> None:
     path = tmp_path / "a.log"

@@ -94,7 +94,7 @@ def test_slurm_events_are_logged_once_and_replayed_by_later_watcher(
     assert later.state.incidents[0].why == "node unreachable"
 
 
-def test_lighthouse_is_probed_at_its_currently_published_address(
+def test_lighthouse_probe_uses_published_address_and_detects_another_program_on_its_port(
     recorded_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slurm_polling, "status_problem", lambda url: f"{url} refuses")
@@ -119,7 +119,7 @@ def test_cluster_status_query_survives_missing_manifest(recorded_run: RunDir, fa
     assert (len(status.jobs) > 0, status.lighthouse_error) == (True, "")
 
 
-def test_full_disk_probe_leaves_run_directory_mtime_unchanged(
+def test_checking_for_full_disk_leaves_run_directory_mtime_unchanged(
     recorded_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile._O_TMPFILE_WORKS", False)  # As on NFS, where a temporary file briefly has a name.
@@ -161,7 +161,7 @@ def test_unresponsive_node_of_lost_group_produces_event_only_if_group_did_not_ex
     assert list(events_from_status(state, silent)) == []
 
 
-def test_pending_task_produces_queued_event_only_if_group_has_run() -> None:
+def test_pending_slurm_task_produces_queued_event_only_if_its_group_ran_before() -> None:
     state = training_state()
     status = ClusterStatus(113.0, jobs=[array_task(1, "PENDING", "BeginTime"), array_task(2, "PENDING", "Resources")])
     assert [(event.kind, event.replica) for event in events_from_status(state, status)] == [("queued", 1)]

@@ -72,7 +72,7 @@ def parse_log(text: str) -> list[Event]:
     return list(TextLogParser(3, EXTERNAL_PATTERNS | TRAINING_PATTERNS).read(text.encode()))
 
 
-def test_slurm_daemon_timestamps_ignore_tz_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slurm_daemon_timestamp_is_parsed_independently_of_tz_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     times = set()
     for zone in ("Europe/Berlin", "America/Los_Angeles"):
         monkeypatch.setenv("TZ", zone)

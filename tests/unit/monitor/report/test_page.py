@@ -125,7 +125,7 @@ def test_report_escapes_text_from_logs(recorded_run: RunDir) -> None:
     assert not {"\x1b", "\u202e"} & set(html)
 
 
-def test_report_shows_only_latest_50_failures(recorded_run: RunDir) -> None:
+def test_report_of_300_failures_states_that_it_shows_only_latest_50(recorded_run: RunDir) -> None:
     history = report.read_history(recorded_run)
     history.state.incidents *= 300
     assert "Showing the latest 50 of 300." in visible_text(report.render_html(history))
@@ -163,7 +163,7 @@ def test_report_labels_groups_beyond_target_count_as_temporary_extras(recorded_r
     assert "1 more temporarily" in text
 
 
-def test_report_states_reproducibility_and_corruption_check_status(recorded_run: RunDir) -> None:
+def test_report_states_whether_run_is_reproducible_and_checked_for_silent_data_corruption(recorded_run: RunDir) -> None:
     history = report.read_history(recorded_run)
     with_manifest(history.state, hardware={"device": "cuda"}, compare_every=256)
     assert "is off: -- --debug.deterministic enables both" in visible_text(report.render_html(history))

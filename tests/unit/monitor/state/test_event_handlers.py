@@ -46,7 +46,7 @@ def test_crash_incident_records_cause_and_cost_and_ends_when_lost_group_commits_
     assert (state.groups[1].attempt, state.groups[1].host) == (2, "w3")
 
 
-def test_repeated_steps_of_wrapped_command_count_as_lost() -> None:
+def test_steps_that_wrapped_command_repeats_after_restart_count_as_lost() -> None:
     """A wrapped command has no quorum events that would show the loss."""
     state = with_manifest(RunState(1), python="/mine/bin/python", lighthouse="")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0")
@@ -104,7 +104,7 @@ def test_only_fatal_hardware_xid_replaces_exit_reason_as_incident_cause(xid: int
 
 
 @pytest.mark.parametrize(("sync_every", "differ"), [(1, True), (100, False)])
-def test_weight_mismatch_after_full_restart_is_reported_only_for_synchronous_method(
+def test_weight_mismatch_after_full_restart_is_reported_only_if_groups_sync_every_step(
     sync_every: int, differ: bool
 ) -> None:
     state = with_manifest(training_state(), sync_every=sync_every)
@@ -117,7 +117,7 @@ def test_weight_mismatch_after_full_restart_is_reported_only_for_synchronous_met
     assert ("WEIGHTS DIFFER" in notice) is differ
 
 
-def test_size_of_external_run_is_inferred_from_quorum() -> None:
+def test_unknown_number_of_groups_is_inferred_from_quorum() -> None:
     state = RunState()
     add_quorum(state, 100.0, 0, 1)
     assert (state.size, len(state.members)) == (2, 2)
@@ -202,7 +202,7 @@ def test_requeue_by_launcher_is_not_attributed_to_user() -> None:
     assert state.incidents[0].why == "process crash: rank 0 exited with code 1: x"
 
 
-def test_launchers_requeue_is_not_blamed_on_a_user_if_the_quorum_precedes_the_exit_event() -> None:
+def test_requeue_by_launcher_is_not_attributed_to_user_if_quorum_precedes_exit_event() -> None:
     state = training_state()
     add_event(state, 130.0, "slurm_cancelled", 1, host="w1", due="JOB REQUEUE")
     add_quorum(state, 130.5, 0, step=21)
@@ -238,7 +238,7 @@ def test_incident_is_recorded_if_new_attempt_joins_before_old_one_leaves_quorum(
     assert (incident.first_symptom_at, incident.detected_at, incident.recovered_at) == (112.0, 113.5, 115.0)
 
 
-def test_second_copy_finding_clears_when_old_attempt_exits() -> None:
+def test_finding_about_duplicate_group_in_quorum_clears_when_old_attempt_exits() -> None:
     state = training_state()
     add_quorum(state, 111.0, 0, "1b", 1, step=20)
     assert state.duplicate_members == {1}
@@ -292,7 +292,7 @@ def test_removed_group_rejoins_after_scale_up_without_incident() -> None:
     assert (state.incidents, state.groups[2].state) == ([], GroupState.TRAINING)
 
 
-def test_groups_of_cancelled_run_cause_no_incident() -> None:
+def test_groups_that_exit_after_run_is_cancelled_cause_no_incident() -> None:
     state = training_state()
     add_event(state, 120.0, "cancel")
     for replica in (0, 1):
@@ -372,7 +372,7 @@ def test_groups_missing_after_scale_up_lower_participation_metric() -> None:
     )
 
 
-def test_extra_group_preempted_during_startup_causes_no_incident() -> None:
+def test_group_beyond_target_count_causes_no_incident_if_preempted_during_startup() -> None:
     state = training_state(1)
     add_event(state, 111.0, "launch", 1, attempt=1, host="w1")
     add_event(state, 112.0, "slurm_cancelled", 1, host="w1", due="PREEMPTION")
@@ -380,7 +380,7 @@ def test_extra_group_preempted_during_startup_causes_no_incident() -> None:
     assert state.incidents == []
 
 
-def test_extra_group_stopped_during_startup_does_not_count_as_finished() -> None:
+def test_group_beyond_target_count_does_not_count_as_finished_if_stopped_during_startup() -> None:
     state = training_state(1)
     add_event(state, 111.0, "launch", 1, attempt=1, host="w1")
     assert "left" in add_event(state, 112.0, "exit", 1, attempt=1, code=143, reason="was stopped by SIGTERM")
@@ -391,14 +391,14 @@ def test_extra_group_stopped_during_startup_does_not_count_as_finished() -> None
     assert state.get_or_add_group(1).state is GroupState.PENDING, "the group is now a regular group"
 
 
-def test_status_line_counts_extra_group_separately() -> None:
+def test_status_line_counts_group_beyond_target_count_separately() -> None:
     state = training_state(2)
     add_quorum(state, 111.0, 0, 1, 2)
     status_line = render_plain_text(Snapshot(state=state, now=112.0), [])[1]
     assert "2 of 2 replica groups, and 1 more" in status_line
 
 
-def test_last_commit_time_comes_from_group_not_from_lighthouse_steps() -> None:
+def test_last_commit_time_ignores_step_numbers_reported_by_lighthouse() -> None:
     """The lighthouse sees only the step for which a group requests the next quorum."""
     state = training_state(2)
     add_event(state, 112.0, "steps", steps=[[0, 25]])
@@ -443,7 +443,7 @@ def test_event_log_line_is_colored_and_wraps_with_indent() -> None:
     assert "\x1b[1;31mLOST" in text.getvalue()
 
 
-def test_rollback_is_reported_with_checkpoint_and_repeated_steps() -> None:
+def test_rollback_notice_names_checkpoint_step_and_number_of_repeated_steps() -> None:
     state = training_state()
     for replica in 0, 1:
         add_event(state, 111.0, "exit", replica, attempt=1, code=1, reason="crashed")
@@ -453,7 +453,7 @@ def test_rollback_is_reported_with_checkpoint_and_repeated_steps() -> None:
     assert "ROLLED BACK to the checkpoint of step 15: 5 steps are repeated" in add_commits(state, 132.0, 15, 0)
 
 
-def test_lighthouse_outage_with_unknown_start_has_no_duration() -> None:
+def test_lighthouse_outage_with_unknown_start_is_reported_with_unknown_duration() -> None:
     state = training_state()
     add_event(state, 350.0, "listening", last=350.0)
     assert add_commits(state, 350.3, 20, 0) == "the lighthouse recovered after an unknown time"

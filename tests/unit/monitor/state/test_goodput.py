@@ -73,7 +73,7 @@ def test_goodput_splits_cost_of_lost_group_into_detection_reduced_speed_and_heal
     assert time_breakdown(state) == {"useful": 30, "startup": 10, "detection": 4, "heal": 3, "reduced_speed": 15}
 
 
-def test_goodput_splits_cost_of_command_crash_into_detection_restart_and_repeated_work() -> None:
+def test_goodput_splits_cost_of_wrapped_command_crash_into_detection_restart_and_repeated_work() -> None:
     state = with_manifest(RunState(1), lighthouse="", python="/bin/python", script="train.py")
     add_event(state, 90.0, "launch", 0, attempt=1, host="w0")
     train(state, 100.0, range(20), 0.5, 0)

@@ -22,7 +22,7 @@ def test_late_group_that_leaves_quorum_and_rejoins_is_reported_as_drop_out(event
     assert [group.drop_outs for group in state.groups.values()] == [0, 1]
 
 
-def test_hang_after_drop_out_adds_blocking_rank_to_same_incident() -> None:
+def test_hang_after_drop_out_records_hung_rank_as_culprit_of_same_incident() -> None:
     state = training_state()
     add_event(state, 114.5, "dropped_out", 1, rank=0, attempt=1, seconds=4.1)
     add_quorum(state, 114.6, 0, step=20)

@@ -21,7 +21,7 @@ def stalled_groups(state: RunState, now: float, *requested: int) -> list[int]:
     return [replica for replica, group in state.groups.items() if group.state is GroupState.STALLED]
 
 
-def test_group_is_stalled_after_others_wait_for_progress_timeout() -> None:
+def test_group_is_marked_stalled_once_others_have_waited_longer_than_progress_timeout() -> None:
     state = training_state()
     assert stalled_groups(state, 110.0 + PROGRESS_TIMEOUT_SECONDS - 1, 0) == []
     assert stalled_groups(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
@@ -34,7 +34,7 @@ def test_stalled_state_clears_when_group_requests_quorum() -> None:
     assert stalled_groups(state, 119.5, 0, 1) == []
 
 
-def test_commit_resets_groups_stall_timeout_even_without_quorum_request() -> None:
+def test_commit_restarts_stall_timeout_of_group_even_without_quorum_request() -> None:
     """The group's quorum request may be missing because the lighthouse is down."""
     state = training_state()
     add_commits(state, 119.0, 20, 1)
@@ -54,7 +54,7 @@ def test_stall_detection_uses_first_step_timeout_after_quorum_change() -> None:
     assert stalled_groups(state, 110.5 + HANG_TIMEOUT_SECONDS, 0) == [1]
 
 
-def test_last_remaining_group_becomes_overdue_only_after_timeout_scaled_to_whole_batch() -> None:
+def test_stall_timeout_of_last_remaining_group_allows_for_computing_whole_batch_alone() -> None:
     """Only this group holds the run's current state."""
     state = RunState(2, 1000)
     add_quorum(state, 100.0, 0, 1)
@@ -66,7 +66,7 @@ def test_last_remaining_group_becomes_overdue_only_after_timeout_scaled_to_whole
     assert [*overdue_groups(state, 960.0 + 2 * 5 * 240)] == [0]
 
 
-def test_group_is_not_overdue_before_step_time_is_measured() -> None:
+def test_group_gets_longer_stall_timeout_while_step_time_is_unknown() -> None:
     state = RunState(3, 1000)
     add_quorum(state, 100.0, 0, 1)
     add_commits(state, 340.0, 0, 0, 1)
@@ -81,7 +81,7 @@ def test_healing_group_is_stalled_only_after_announced_duration_plus_progress_ti
     assert stalled_groups(state, 3111.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
 
 
-def test_groups_in_all_reduce_get_collective_timeout_before_counting_as_stalled() -> None:
+def test_stall_timeout_is_extended_by_collective_timeout_if_several_groups_are_late() -> None:
     state = training_state(3)
     assert stalled_groups(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds - 1, 1) == []
     assert stalled_groups(state, 110.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds + 1, 1) == [0, 2]
@@ -91,7 +91,7 @@ def test_groups_in_all_reduce_get_collective_timeout_before_counting_as_stalled(
     ("end_event", "fields"),
     [("busy", {"what": ""}), ("gathered", {"seconds": 30.0}), ("commit", {"step": 20, "committed": False})],
 )
-def test_busy_group_is_stalled_only_once_progress_timeout_expires_after_busy_period(
+def test_group_in_validation_is_marked_stalled_only_one_progress_timeout_after_validation_ends(
     end_event: str, fields: Any
 ) -> None:
     state = training_state()
@@ -102,7 +102,7 @@ def test_busy_group_is_stalled_only_once_progress_timeout_expires_after_busy_per
     assert stalled_groups(state, 1000.0 + PROGRESS_TIMEOUT_SECONDS + 1, 0) == [1]
 
 
-def test_semi_sync_group_is_stalled_only_after_its_local_step_reports_stop() -> None:
+def test_semi_sync_group_is_marked_stalled_only_after_it_stops_reporting_local_steps() -> None:
     state = with_manifest(training_state(), sync_every=100)
     for step in range(100):
         add_event(state, 111.0 + step, "progress", 1, titan_step=step)

@@ -130,7 +130,7 @@ def test_suspended_rank_is_blamed_for_hang_and_message_names_missed_collective()
     assert blame.message == "rank 1 on w1 is stopped and did not enter all_gather 812; it is in my_loss.py:40"
 
 
-def test_rank_that_exited_after_collective_timeout_is_not_blamed() -> None:
+def test_live_rank_that_missed_collective_is_blamed_instead_of_ranks_that_exited() -> None:
     exited = [RankSnapshot(rank=rank, node="w0", trouble="has ended") for rank in (0, 1)]
     sleeping_rank = RankSnapshot(rank=2, node="w0", calls=collective_calls(811, is_open=False), stack=[LOSS_FRAME])
     for ranks in ([*exited, sleeping_rank], [exited[0], waiting_rank(1), sleeping_rank]):
@@ -183,7 +183,7 @@ def test_no_single_rank_is_blamed_if_all_wait_for_another_replica_group() -> Non
     assert not blame.as_event().line
 
 
-def test_detect_hang_reports_only_long_wait_that_is_not_shared_by_all_ranks() -> None:
+def test_detect_hang_reports_wait_longer_than_timeout_unless_all_ranks_are_waiting() -> None:
     ranks = [waiting_rank(0), RankSnapshot(rank=1, calls=collective_calls(811, is_open=False))]
     assert detect_hang(ranks, now=870.0, seconds=60.0) is None
     assert detect_hang(ranks, now=873.0, seconds=60.0) is not None
@@ -209,7 +209,7 @@ def test_slow_rank_is_detected_despite_clock_offsets() -> None:
     assert detect_slow_rank([late_rank(0, 0.9)]) is None
 
 
-def test_slow_rank_is_detected_through_tensor_parallel_peer() -> None:
+def test_slow_rank_is_blamed_instead_of_tensor_parallel_peer_that_it_delays() -> None:
     """Rank 1 is slow. It delays its tensor-parallel peer, rank 0, which then delays rank 2 in another group."""
 
     def rank(number: int, tensor_group: str, shard_group: str) -> RankSnapshot:

@@ -66,14 +66,16 @@ def test_source_line_of_slow_rank_is_sampled_even_if_peers_wait_only_at_step_end
     assert str(blocking_ranks.sample_slow_line(blame, inspect).ranks[0].line) == "data.py:7"
 
 
-def test_hang_within_group_is_detected_without_other_replica_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_find_blocking_rank_names_rank_that_missed_collective_after_hang_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(blocking_ranks, "HANG_TIMEOUT_SECONDS", 10.0)
     blame = blocking_ranks.find_blocking_rank(lambda with_stacks: two_ranks(0.0, with_stacks=with_stacks))
     assert blame is not None
     assert blame.message == "rank 1 on w0 did not enter all_reduce 20; it is in data.py:7"
 
 
-def test_ranks_that_may_capture_cuda_graph_are_inspected_only_after_progress_stops(
+def test_watcher_with_progress_callback_inspects_ranks_only_after_progress_stops(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(blocking_ranks, "POLL_INTERVAL_SECONDS", 0.01)

@@ -90,7 +90,7 @@ def test_request_stacks_does_not_wait_for_group_that_left(run: RunDir, start_lau
     assert time.monotonic() - start < stacks_and_profile.RESPONSE_TIMEOUT_SECONDS / 2
 
 
-def test_request_profile_returns_path_or_raises_launcher_error(
+def test_request_profile_returns_path_or_raises_error_that_group_reported(
     run: RunDir, start_launchers: Callable[..., None]
 ) -> None:
     requests = []

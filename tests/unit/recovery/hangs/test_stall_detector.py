@@ -94,7 +94,9 @@ def test_stall_detector_restarts_hung_ranks_at_most_five_percent_later_than_time
 
 
 @pytest.mark.parametrize(("timeout", "interval"), [(120, 24), (900, 60)])
-def test_stall_detector_reads_logs_once_per_poll_and_once_before_restart(timeout: float, interval: float) -> None:
+def test_stall_detector_reads_logs_at_most_once_per_interval_and_again_just_before_restart(
+    timeout: float, interval: float
+) -> None:
     result = watch(timeout, last_step=1000)
     assert result.reads[-1] == result.restart
     assert min(after - before for before, after in pairwise(result.reads[:-1])) >= interval
@@ -122,7 +124,7 @@ def test_skewed_step_timestamp_never_shortens_stall_timeout(skew: float) -> None
     assert 120 <= watch(120, last_step=500, skew=skew).restart - 500 <= 120 + 24 + 1
 
 
-def test_stall_detector_does_not_count_suspension_as_idle_time() -> None:
+def test_stall_detector_does_not_count_time_while_job_is_suspended_toward_timeout() -> None:
     assert watch(900, last_step=100, suspended=(400, 3000)).restart > 3400
 
 
