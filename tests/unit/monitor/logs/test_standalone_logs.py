@@ -77,4 +77,4 @@ def test_log_without_events_produces_log_silent_warning(tmp_path: Path) -> None:
     empty.write_text("a warning\n")
     (finding,) = status_from_logs(LIGHTHOUSE_LOG, *GROUP_LOGS, empty)["findings"]
     assert (finding["kind"], finding["severity"]) == ("log_silent", "warning")
-    assert finding["message"] == f"found no replica group events in {empty}"
+    assert finding["message"].startswith(f"found no replica group events in {empty}: check that")
