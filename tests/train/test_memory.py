@@ -177,7 +177,7 @@ def test_host_memory_limit_respects_job_rlimit(monkeypatch: pytest.MonkeyPatch) 
     assert limit_with_rlimit(GIB // 2) == GIB // 2
 
 
-def test_host_memory_limit_ignores_inherited_slurm_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_memory_limit_ignores_slurm_mem_per_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """With --mem=0, the job inherits the variable from the shell that ran `sbatch`."""
     from launcher.train import memory
 

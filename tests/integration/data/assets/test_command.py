@@ -622,7 +622,7 @@ def test_text_import_rejects_git_lfs_pointer_before_conversion(
         import_texts(pointer)
 
 
-def test_text_import_reports_all_bad_files_and_keeps_good_ones(
+def test_text_import_fails_after_naming_every_bad_file_and_retry_skips_converted_files(
     hostile_dir: Path, import_texts: Callable[..., dict[str, list[str]]]
 ) -> None:
     texts = [hostile_dir / f"{number}.txt" for number in range(9)]
