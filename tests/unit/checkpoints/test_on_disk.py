@@ -26,17 +26,23 @@ def test_retention_keeps_all_checkpoints_if_keep_count_is_zero_or_negative(tmp_p
     assert prune(tmp_path, keep) == {1, 2, 3}
 
 
-def test_retention_deletes_nothing_if_checking_a_checkpoint_raises_os_error(
+def test_retention_deletes_nothing_if_only_the_latest_checkpoint_is_unreadable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def fail(folder: Path) -> str:
-        raise OSError("Stale file handle")
+    checkpoint_problem = on_disk.checkpoint_problem
 
-    for step in 1, 2:
+    def fail_for_latest(folder: Path) -> str:
+        if folder.name == "step-3":
+            raise OSError("Stale file handle")
+        return checkpoint_problem(folder)
+
+    for step in 1, 2, 3:
         write_checkpoint(tmp_path / f"step-{step}")
-    monkeypatch.setattr(on_disk, "checkpoint_problem", fail)
-    assert prune(tmp_path, 1) == {1, 2}
+    with monkeypatch.context() as patch:
+        patch.setattr(on_disk, "checkpoint_problem", fail_for_latest)
+        assert prune(tmp_path, 1) == {1, 2, 3}
     assert "Stale file handle" in capsys.readouterr().out
+    assert prune(tmp_path, 1) == {3}
 
 
 @pytest.mark.parametrize("seed", range(40))

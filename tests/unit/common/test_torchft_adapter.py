@@ -48,10 +48,11 @@ def private_uses(source: str) -> set[str]:
     return used & torchft_names()
 
 
-def test_train_lighthouse_and_tools_packages_use_no_private_torchft_names() -> None:
-    packages = [REPOSITORY / "launcher" / name for name in ("train", "lighthouse", "tools")]
-    modules = [path for package in packages for path in package.rglob("*.py")]
-    assert {path.name: names for path in modules if (names := private_uses(path.read_text()))} == {}
+def test_only_torchft_adapter_uses_private_torchft_names() -> None:
+    modules = (REPOSITORY / "launcher").rglob("*.py")
+    uses = {path: names for path in modules if (names := private_uses(path.read_text()))}
+    assert uses.pop(ADAPTER)
+    assert uses == {}
 
 
 @pytest.mark.parametrize(

@@ -150,13 +150,14 @@ def test_cancel_asks_a_custom_script_to_save_and_waits_before_calling_scancel(
     assert messages[0].startswith("tft-50 has up to four minutes to save its state. To stop it immediately: ")
 
 
-def test_cancel_still_calls_scancel_if_squeue_times_out_while_waiting_for_the_save(
+def test_cancel_keeps_waiting_for_the_save_after_squeue_times_out(
     checkpointed_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     set_task_states(fake_run, "RUNNING")
     states = iter(["", "COMPLETED"])
 
     def sleep(seconds: float) -> None:
+        assert calls_of(fake_run, "scancel") == []
         if state := next(states):
             set_task_states(fake_run, state)
         else:
@@ -164,6 +165,7 @@ def test_cancel_still_calls_scancel_if_squeue_times_out_while_waiting_for_the_sa
 
     monkeypatch.setattr("time.sleep", sleep)
     cancel.cancel(checkpointed_run, Slurm(fake_run), print)
+    assert list(states) == []
     assert calls_of(fake_run, "scancel") == [("scancel", "50")]
 
 

@@ -156,7 +156,7 @@ def send_authenticated(relay: Relay, text: bytes, client_secret: bytes = SECRET,
 
 
 @pytest.mark.parametrize("payload", [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"POST /replica/a/kill HTTP/1.1\r\n\r\n"])
-def test_relay_rejects_client_without_the_secret(protected_relay: Relay, payload: bytes) -> None:
+def test_relay_rejects_client_that_skips_the_handshake(protected_relay: Relay, payload: bytes) -> None:
     assert send_authenticated(protected_relay, payload) == b"a:" + payload
     with contextlib.suppress(ConnectionResetError):
         assert send(protected_relay, payload) == b""
@@ -164,10 +164,39 @@ def test_relay_rejects_client_without_the_secret(protected_relay: Relay, payload
         "the rejected address is reported for the log"
     )
 
-    with pytest.raises(ConnectionError):
-        send_authenticated(protected_relay, payload, b"x" * 64)
-    with pytest.raises(ConnectionError):  # A proxy at another address forwards the handshake.
-        send_authenticated(protected_relay, payload, host="localhost")
+
+@pytest.mark.parametrize(
+    ("client_secret", "side", "host", "is_accepted"),
+    [
+        pytest.param(SECRET, b"client", "127.0.0.1", True, id="valid"),
+        pytest.param(b"x" * 64, b"client", "127.0.0.1", False, id="wrong secret"),
+        pytest.param(SECRET, b"client", "proxy", False, id="proof for another address"),
+        pytest.param(SECRET, b"server", "127.0.0.1", False, id="server's own proof"),
+    ],
+)
+def test_relay_forwards_request_only_after_valid_client_proof(
+    protected_relay: Relay, client_secret: bytes, side: bytes, host: str, is_accepted: bool
+) -> None:
+    """The test performs the handshake itself, because `secret.connect` sends no proof to a server that it rejects."""
+    nonce, response = b"n" * secret.NONCE_BYTES, b""
+    with socket.create_connection(("127.0.0.1", protected_relay.port), timeout=5) as client:
+        client.sendall(secret.HANDSHAKE_PREFIX + nonce)
+        reply = client.recv(100)
+        assert len(reply) == 2 * secret.NONCE_BYTES
+        proof = secret._proof(client_secret, side, (host, protected_relay.port), nonce + reply[: secret.NONCE_BYTES])
+        client.sendall(proof + b"hello")
+        with contextlib.suppress(ConnectionResetError):
+            response = client.recv(100)
+
+    assert response == (b"a:hello" if is_accepted else b"")
+    assert protected_relay.set_access(allow_anonymous=False) == (() if is_accepted else ("127.0.0.1",))
+
+
+def test_lighthouse_client_rejects_server_proof_for_another_secret_or_address(protected_relay: Relay) -> None:
+    with pytest.raises(ConnectionError, match="failed to authenticate"):
+        send_authenticated(protected_relay, b"hello", b"x" * 64)
+    with pytest.raises(ConnectionError, match="failed to authenticate"):
+        send_authenticated(protected_relay, b"hello", host="localhost")  # Like a proxy that forwards the handshake.
 
 
 def test_relay_rejects_replayed_handshake(protected_relay: Relay) -> None:
@@ -210,7 +239,7 @@ def test_relay_disconnects_anonymous_clients_when_secret_becomes_required(protec
 
 
 def test_lighthouse_client_times_out_if_server_does_not_complete_handshake(servers: list[EchoServer]) -> None:
-    with pytest.raises(TimeoutError):  # The server responds, but with no valid proof.
+    with pytest.raises(TimeoutError):  # The response is too short to contain a proof.
         secret.connect(servers[0].address, 0.5, SECRET)
 
 

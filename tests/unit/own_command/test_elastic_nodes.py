@@ -5,9 +5,7 @@ from __future__ import annotations
 import signal
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -82,16 +80,20 @@ def test_elastic_job_requests_more_nodes_only_after_next_checkpoint(
     context: TaskContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = iter([20, 20, 20, 30])
-    signals: list[int] = []
-    recorded: list[tuple[str, Any]] = []
+    history: list[object] = []
+
+    def latest_save(*args: object) -> SaveRecord:
+        step = next(steps)
+        history.append(step)
+        return SaveRecord(step=step)
+
     monkeypatch.setattr(elastic_nodes, "POLL_INTERVAL_SECONDS", 0.0)
-    monkeypatch.setattr(saved_checkpoints, "latest_save", lambda *args: SaveRecord(step=next(steps)))
-    monkeypatch.setattr(elastic_nodes.os, "kill", lambda pid, number: signals.append(number))
-    record: Callable[..., None] = lambda event: recorded.append((event.kind, event.fields))  # noqa: E731
-    elastic_nodes.grow_when_nodes_free(context, 2, record, threading.Event())
-    assert signals == [signal.SIGUSR1]
-    assert recorded == [("grow", {"nodes": ["w2"]})]
-    assert list(steps) == []
+    monkeypatch.setattr(saved_checkpoints, "latest_save", latest_save)
+    monkeypatch.setattr(elastic_nodes.os, "kill", lambda pid, number: history.append(number))
+    elastic_nodes.grow_when_nodes_free(
+        context, 2, lambda event: history.append((event.kind, event.fields)), threading.Event()
+    )
+    assert history == [20, 20, 20, 30, ("grow", {"nodes": ["w2"]}), signal.SIGUSR1]
 
 
 def test_elastic_job_does_not_grow_if_slurm_hides_other_users_jobs(

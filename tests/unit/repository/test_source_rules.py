@@ -234,11 +234,13 @@ def test_rank_settings_and_user_settings_use_the_same_environment_variable_names
 
 
 def test_help_lighthouse_status_monitor_and_doctor_do_not_import_torch_or_other_heavy_packages(tmp_path: Path) -> None:
+    exit_codes = {"--help": 0, "lighthouse status": 1, "monitor --once": 2, "doctor --no-job": 1}
     code = (
-        "import contextlib, sys\nfrom launcher.cli import main\n"
-        "for command in ('--help', 'lighthouse status', 'monitor --once', 'doctor --no-job'):\n"
+        "import sys\nfrom launcher.cli import main\n"
+        f"for command, expected in {exit_codes}.items():\n"
         "    sys.argv = ['launcher', *command.split()]\n"
-        "    with contextlib.suppress(SystemExit): main()\n"
+        "    try: sys.exit(main())\n"
+        "    except SystemExit as end: assert (end.code or 0) == expected, (command, end.code)\n"
         "    heavy = {'torch', 'numpy', 'matplotlib', 'torchft', 'torchtitan', 'wandb'}\n"
         "    assert not heavy & set(sys.modules), command"
     )
@@ -256,7 +258,7 @@ def test_help_lighthouse_status_monitor_and_doctor_do_not_import_torch_or_other_
     assert result.returncode == 0, result.stderr
 
 
-def test_tracked_files_contain_no_absolute_repository_path_or_hf_token_assignment() -> None:
+def test_tracked_files_contain_no_absolute_repository_path_or_hf_token() -> None:
     tracked = subprocess.run(
         ["git", "ls-files", "-z"], cwd=REPOSITORY, capture_output=True, text=True, check=True
     ).stdout.split("\0")
@@ -267,3 +269,4 @@ def test_tracked_files_contain_no_absolute_repository_path_or_hf_token_assignmen
             text = path.read_text(errors="replace")
             assert f"{REPOSITORY}/" not in text, name
             assert "hf_" + "token=" not in text.lower(), name
+            assert not re.search(r"hf_[A-Za-z0-9]{30,}", text), name

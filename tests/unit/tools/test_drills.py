@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import pickle
 import subprocess
 import sys
 import time
@@ -284,25 +285,43 @@ def test_node_down_drill_resumes_node_if_interrupted(
     assert node_updates(commands) == ["Reason=drill", "State=RESUME"]
 
 
-def test_drill_runs_its_commands_even_if_stdout_is_closed(tmp_path: Path) -> None:
+#: Runs the node-down drill on a pickled target until it times out, and logs its commands instead of running them.
+DRILL_WITH_FAKE_COMMANDS = """
+import pickle, sys
+from pathlib import Path
+from types import SimpleNamespace
+from launcher import cli
+from launcher.common import system
+from launcher.tools import drills
+from launcher.tools.faults import FAULTS
+from tests.support.events import training_state
+
+def run_drill(name, run, replica, echo, **options):
+    target = pickle.loads(sys.stdin.buffer.read())
+    drills.run_drill(FAULTS[name], target, SimpleNamespace(state=training_state()), None, echo, timeout_factor=0.0)
+
+with Path(sys.argv[1]).open("w") as log:
+    cli._find_active_run = lambda *chosen: chosen
+    system.run_checked = lambda *command: print(*command, file=log)
+    drills.drill_command = run_drill
+    cli.drill("node-down")
+"""
+
+
+def test_drill_reverts_its_fault_even_if_stdout_is_closed(run: RunDir, commands: FakeRun, tmp_path: Path) -> None:
     """This happens after Ctrl-C, which also stops `tee`, or if the connection to the login node is lost."""
-    code = (
-        "import sys\n"
-        "from pathlib import Path\n"
-        "from launcher import cli\n"
-        "from launcher.common import system\n"
-        "from launcher.tools import drills\n"
-        "cli._find_active_run = lambda *chosen: chosen\n"
-        "system.run_checked = lambda *command: Path(sys.argv[1]).touch()\n"
-        "drills.drill_command = lambda *_, **options: drills.echo_and_run(('scontrol',), cli.echo)\n"
-        "cli.drill('node-down')\n"
-    )
+    log = tmp_path / "commands.log"
+    argv = [sys.executable, "-c", DRILL_WITH_FAKE_COMMANDS, str(log)]
+    target = pickle.dumps(target_of(run, commands))
     reader, writer = os.pipe()
     os.close(reader)
-    revert_marker = tmp_path / "back"
-    subprocess.run([sys.executable, "-c", code, revert_marker], cwd=REPOSITORY, stdout=writer, timeout=30, check=False)
-    os.close(writer)
-    assert revert_marker.exists()
+    with os.fdopen(writer, "wb") as closed_pipe:
+        subprocess.run(argv, input=target, cwd=REPOSITORY, stdout=closed_pipe, timeout=30, check=True)
+
+    assert log.read_text().splitlines() == [
+        "scontrol update NodeName=w1 State=DOWN Reason=drill",
+        "scontrol update NodeName=w1 State=RESUME",
+    ]
 
 
 @pytest.mark.parametrize(("state", "problems"), [("idle", 1), ("down", 2)])
