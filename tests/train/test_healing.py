@@ -305,14 +305,18 @@ def test_heal_rejects_sender_of_different_launcher_version(receiver: HealTranspo
 
 def test_heal_buffer_falls_back_to_host_when_gpu_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     empty = torch.empty
+    failed_allocations = []
 
     def full(shape: Any, **kwargs: Any) -> torch.Tensor:
         if kwargs.get("device") == torch.device("cuda"):
+            failed_allocations.append(shape)
             raise torch.OutOfMemoryError
         return empty(shape, **kwargs)
 
     monkeypatch.setattr(torch, "empty", full)
-    assert healing.allocate_like(empty(2, 3), torch.device("cuda")).shape == (2, 3)
+    buffer = healing.allocate_like(empty(2, 3, dtype=torch.bfloat16, device="meta"), torch.device("cuda"))
+    assert failed_allocations == [(2, 3)]
+    assert (buffer.device.type, buffer.shape, buffer.dtype) == ("cpu", (2, 3), torch.bfloat16)
 
 
 def test_heal_timeout_grows_with_state_size() -> None:

@@ -136,16 +136,22 @@ def test_rank_count_defaults_to_slurm_gpu_count_in_a_task_but_not_at_submission(
             {"TFT_INTERFACES": "ib0 ib1"},
             r"\$TFT_INTERFACES: interfaces: 'ib0 ib1' is not a valid network interface",
         ),
-        ("", {"TFT_PROFILE": "h10"}, "no cluster profile .*h10.yaml; available profiles: h100"),
     ],
 )
-def test_invalid_setting_or_profile_is_rejected_with_a_message_that_names_the_problem(
+def test_invalid_setting_is_reported_with_its_problem_and_source(
     tmp_path: Path, text: str, env: dict[str, str], message: str
 ) -> None:
     profile = write(tmp_path / "p.yaml", text) if text else ""
     with pytest.raises(UsageError, match=message) as caught:
         resolve_settings({}, env, profile)
+    for source in [str(profile)] if text else env:
+        assert source in str(caught.value)
     assert "hf_x" not in str(caught.value)
+
+
+def test_unknown_profile_is_reported_with_the_available_profiles() -> None:
+    with pytest.raises(UsageError, match=r"no cluster profile .*h10.yaml; available profiles: h100"):
+        resolve_settings({}, {"TFT_PROFILE": "h10"})
 
 
 @pytest.mark.parametrize(

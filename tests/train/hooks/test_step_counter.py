@@ -116,13 +116,23 @@ def test_micro_batches_before_first_optimizer_step_do_not_count_as_steps(
     assert [event["step"] for event in recorded if event["kind"] == "commit"] == [0]
 
 
-def test_step_counter_setup_does_not_raise_if_torch_lacks_disable_dynamo(
+def test_step_counter_counts_steps_if_torch_lacks_disable_dynamo(
     monkeypatch: pytest.MonkeyPatch, counter: StepCounter
 ) -> None:
     import torch
+    from torch.optim.optimizer import _global_optimizer_post_hooks
 
-    monkeypatch.delattr(torch, "_disable_dynamo")
-    counter.on_torch_import(torch)
+    _global_optimizer_post_hooks.clear()  # Removes the hook that the fixture registered.
+    with monkeypatch.context() as patch:
+        patch.delattr(torch, "_disable_dynamo")
+        counter.on_torch_import(torch)
+
+    weight = torch.nn.Parameter(torch.ones(2))
+    optimizer = torch.optim.SGD([weight], lr=0.1)
+    for _ in range(3):
+        weight.grad = torch.ones(2)
+        optimizer.step()
+    assert counter.local_step == 3
 
 
 def run_steps(optimizer: Any, times: int) -> None:

@@ -50,8 +50,10 @@ def test_guardian_logs_repeated_error_once_and_continues(
     assert capsys.readouterr().err.count("could not record the node failures: OSError: disk full") == 1
 
 
-def test_watcher_logs_malformed_event_instead_of_raising(run: RunDir, capsys: pytest.CaptureFixture[str]) -> None:
-    run.events(0).write_text('{"t":100,"kind":"commit","replica":0}\n')
+def test_watcher_logs_malformed_event_and_continues(run: RunDir, capsys: pytest.CaptureFixture[str]) -> None:
+    run.events(0).write_text(
+        '{"t":100,"kind":"commit","replica":0}\n{"t":101,"kind":"launch","replica":0,"attempt":1,"host":"w"}\n'
+    )
     with Watcher.for_run(run) as watcher:
-        watcher.poll(final=True)
+        assert 101 in [notice.t for notice in watcher.poll(final=True)]
     assert "could not apply a commit event: TypeError" in capsys.readouterr().err

@@ -13,7 +13,7 @@ import pytest
 
 from launcher.common import network
 from launcher.common.errors import KitError, UsageError
-from launcher.common.network import free_port, free_ports
+from launcher.common.network import free_ports
 from tests.support.paths import REPOSITORY
 
 INTERFACES = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "10.0.0.5", "eth1": "10.0.1.5", "ib0": "10.1.0.5"}
@@ -71,10 +71,10 @@ def test_advertised_host_is_hostname_if_it_resolves(monkeypatch: pytest.MonkeyPa
 
 
 def test_free_ports_are_distinct_and_exclude_bound_port(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "PORT_RANGE", range(20_000, 20_040))
-    with socket.socket() as other:
-        other.bind(("", free_port()))
+    with socket.create_server(("127.0.0.1", 0)) as other:
         taken = other.getsockname()[1]
+        monkeypatch.setattr(network, "PORT_RANGE", range(taken, taken + 40))
+        monkeypatch.setattr(network.random, "sample", lambda ports, count: list(ports))  # The bound port comes first.
         ports = free_ports(3)
     assert len({*ports, taken}) == 4
 

@@ -351,17 +351,20 @@ def test_submit_tries_next_lighthouse_port_if_another_process_takes_the_first(
 
 
 def test_submit_warns_about_public_address_before_starting_lighthouse(
-    make_settings: Callable[..., Settings], slurm: object, monkeypatch: pytest.MonkeyPatch
+    make_settings: Callable[..., Settings], slurm: object, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     messages: list[str] = []
+    last_message_at_start: list[str] = []
 
     def start(argv: Sequence[str], folder: LighthouseDir, env: object) -> Address:
-        assert "93.184.1.1, a public address" in messages[-1]
-        return Address(url="http://127.0.0.1:1", host="h", pid=1, identity="", user="me")
+        last_message_at_start.append(messages[-1])
+        return Address(url=lighthouse_url, host="h", pid=1, identity="", user="me")
 
     monkeypatch.setattr(jobs, "start_lighthouse", start)
     monkeypatch.setattr(jobs, "public_address", lambda host: "93.184.1.1")
     submit(make_settings(lighthouse="", lighthouse_host="127.0.0.1", lighthouse_port=free_port()), {}, messages.append)
+    (warning,) = last_message_at_start
+    assert "93.184.1.1, a public address" in warning
 
 
 def test_submit_cancels_its_job_if_a_run_directory_with_that_job_id_already_exists(

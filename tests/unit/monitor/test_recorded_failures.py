@@ -91,13 +91,18 @@ def test_incidents_from_any_subset_of_logs_are_correct_or_marked_unknown(recorde
             assert_correct_or_unknown(analyze_logs([*itertools.chain(*subset)]), expected)
 
 
-def test_lighthouse_log_alone_yields_attempt_counts_and_marks_missing_incident_fields_unknown(
+def test_lighthouse_log_alone_reveals_all_group_losses_and_marks_missing_incident_fields_unknown(
     recorded_logs: Path,
 ) -> None:
     expected = json.loads((FIXTURES / f"{recorded_logs.name}.json").read_text())
     actual = analyze_recording(recorded_logs, "none")
     attempts = [[replica["attempts"] for replica in result["replicas"]] for result in (actual, expected)]
     assert attempts[0] == attempts[1]
+    losses = [
+        [incident["replica"] for incident in result["incidents"] if incident["replica"] is not None]
+        for result in (actual, expected)
+    ]
+    assert losses[0] == losses[1]
     # The launcher's groups request a quorum only when membership changes. Other programs do so at every step.
     unknown = {"steps_lost", "recovered_at", "survivor_stall_s"} if recorded_logs.name == "by-hand" else {"steps_lost"}
     # The lighthouse log shows when a group was lost only if the other groups waited for it.

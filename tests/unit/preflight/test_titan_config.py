@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -15,12 +16,24 @@ from tests.support.paths import REPOSITORY
 CONFIG = REPOSITORY / "configs" / "llama3.1-8b.toml"
 
 
-def test_flags_override_config_file_and_parsing_does_not_import_torch() -> None:
+def test_flags_override_config_file() -> None:
     flags = ["--training.steps", "200", "--fault_tolerance.sync_steps=20", "--compile.enable"]
     config = parse_job_config(CONFIG, flags)
     assert (config.training.steps, config.training.global_batch_size) == (200, 64)
     assert (config.fault_tolerance.sync_steps, config.compile.enable) == (20, True)
-    assert not {"torch", "torchtitan"} & set(sys.modules) or "torch._C" in sys.modules
+
+
+def test_parsing_a_config_imports_neither_torch_nor_torchtitan() -> None:
+    """This requires a new process, because other tests import torch."""
+    code = (
+        "import sys\n"
+        "from pathlib import Path\n"
+        "from launcher.preflight.titan_config import parse_job_config\n"
+        "config = parse_job_config(Path(sys.argv[1]), ['--training.steps', '200'])\n"
+        "print(config.training.steps, *{'torch', 'torchtitan'} & set(sys.modules))"
+    )
+    output = subprocess.check_output([sys.executable, "-c", code, CONFIG], cwd=REPOSITORY, text=True, timeout=60)
+    assert output == "200\n"
 
 
 @pytest.mark.parametrize(

@@ -158,8 +158,10 @@ def test_first_node_watcher_does_not_requeue_task_that_slurm_has_already_restart
     assert bash("tft_requeue_without w0 7_0", node_dir, SLURM_PROCID="0", SLURM_RESTART_COUNT="1").stdout == output
 
 
-def test_job_script_soft_limits_for_open_files_and_locked_memory_equal_hard_limits(node_dir: Path) -> None:
-    result = bash("ulimit -S -n; ulimit -H -n; ulimit -S -l; ulimit -H -l", node_dir)
+def test_job_script_raises_soft_limits_for_open_files_and_locked_memory_to_hard_limits(node_dir: Path) -> None:
+    lower_limits = "ulimit -S -n 64; ulimit -S -l 0"
+    print_limits = "ulimit -S -n; ulimit -H -n; ulimit -S -l; ulimit -H -l"
+    result = bash(f"{lower_limits}; source {REPOSITORY}/slurm/common.sh; {print_limits}", node_dir)
     files, max_files, locked, max_locked = result.stdout.split()
     assert (files, locked) == (max_files, max_locked)
 

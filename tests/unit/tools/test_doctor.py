@@ -114,22 +114,29 @@ def test_doctor_passes_on_two_healthy_nodes(settings: Settings, monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("facts", "message"),
+    ("facts", "message", "advice"),
     [
-        ({"unreachable": "http://login:1: No route to host"}, "cannot reach http://login:1: No route"),
-        ({"has_ipv6": False}, "has no IPv6"),
-        ({"no_interface": ["eth7"]}, "has no network interface eth7"),
-        ({"address": "127.0.1.1"}, "which other nodes cannot reach"),
-        ({"gpus": 7}, "torch sees 7 of 8 GPUs"),
-        ({"unfit": "GPU 3 has 17 of 18 NVLinks"}, "GPU 3 has 17 of 18 NVLinks"),
-        ({"free_bytes": 10**11}, "100 GB .* 385 GB"),
-        ({"cannot_compile": "gcc"}, "cannot compile the model: it lacks gcc"),
+        (
+            {"unreachable": "http://login:1: No route to host"},
+            "cannot reach http://login:1: No route",
+            "`lighthouse_host`",
+        ),
+        ({"has_ipv6": False}, "has no IPv6", "ipv6.disable=1"),
+        ({"no_interface": ["eth7"]}, "has no network interface eth7", "correct `interface`"),
+        ({"address": "127.0.1.1"}, "which other nodes cannot reach", "set `interface`"),
+        ({"gpus": 7}, "torch sees 7 of 8 GPUs", "--exclude=worker-0"),
+        ({"unfit": "GPU 3 has 17 of 18 NVLinks"}, "GPU 3 has 17 of 18 NVLinks", "--exclude=worker-0"),
+        ({"free_bytes": 10**11}, "100 GB .* 385 GB", "free up space"),
+        ({"cannot_compile": "gcc"}, "cannot compile the model: it lacks gcc", "install gcc"),
     ],
 )
-def test_doctor_reports_node_problem_with_advice(settings: Settings, facts: dict[str, Any], message: str) -> None:
+def test_doctor_reports_node_problem_with_advice(
+    settings: Settings, facts: dict[str, Any], message: str, advice: str
+) -> None:
     finding = run_checks(settings, FakeCluster(probe_output({**NODE, **facts})))["worker-0"]
     assert finding.status == FAILED
     assert re.search(message, finding.message)
+    assert advice in finding.advice
     assert f"-> {finding.advice}" in str(finding)
 
 
@@ -275,13 +282,14 @@ def test_doctor_job_disables_kill_on_bad_exit(tmp_path: Path) -> None:
     assert "--kill-on-bad-exit=0" in srun_arguments
 
 
-def test_doctor_fails_if_the_output_of_its_job_does_not_appear(
+def test_doctor_advises_shared_file_system_if_the_output_of_its_job_does_not_appear(
     settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "OUTPUT_TIMEOUT_SECONDS", 0.0)
     finding = run_checks(settings, FakeCluster(None))["a node"]
     assert finding.status == FAILED
     assert "the output from worker-0 did not appear in" in finding.message
+    assert "put the repository and `outputs` on a file system that all nodes share" in str(finding)
 
 
 def test_doctor_reports_lost_node_instead_of_missing_output_if_its_job_ends_in_node_fail(

@@ -13,6 +13,7 @@ from launcher.common.errors import KitError, UsageError
 from launcher.data.assets import documents, token_writer
 from launcher.data.assets.documents import split_chunks
 from launcher.data.assets.token_writer import DocumentEncoder
+from launcher.data.document_index import load_indexes
 from launcher.data.tokens import find_tokenizer, is_same_tokenizer, token_files
 
 TEXT = "Some words of a text, and more of them: don't stop. 1,000 times </s> is enough!\n" * 30
@@ -193,7 +194,7 @@ def test_document_encoder_disables_bpe_dropout_and_tokenizer_comparison_ignores_
     assert is_same_tokenizer(*files)
 
 
-def test_token_writer_indexes_all_tokens_of_document_longer_than_max_document_tokens(
+def test_token_writer_splits_document_longer_than_max_document_tokens_without_losing_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(token_writer, "MAX_DOCUMENT_TOKENS", 100)
@@ -207,3 +208,6 @@ def test_token_writer_indexes_all_tokens_of_document_longer_than_max_document_to
     assert file.max_token_id > 2
     (token_file,) = token_files(str(tmp_path))
     assert token_file[0].stat().st_size == 2 * count
+    (index,) = load_indexes(str(tmp_path))
+    assert index.read_lengths().max() <= 100 < count
+    assert index.read_lengths().sum() == count

@@ -102,7 +102,9 @@ def test_exported_validation_loss_metric_has_dataset_suffix_only_if_there_are_se
     assert run_metrics.exported_metrics(state, [])["validation_loss"] == 2.25
 
     add_event(state, 110.0, "validation", 0, step=20, dataset="data/My-text", loss=3.0)
-    assert run_metrics.exported_metrics(state, [])["validation_loss_data_my_text"] == 3.0
+    metrics = run_metrics.exported_metrics(state, [])
+    losses = {name: value for name, value in metrics.items() if name.startswith("validation_loss")}
+    assert losses == {"validation_loss_web": 2.25, "validation_loss_data_my_text": 3.0}
 
 
 def test_nan_and_infinite_losses_become_null_in_monitor_json() -> None:

@@ -46,12 +46,12 @@ def test_partial_event_line_is_read_only_when_complete(event_file: Path) -> None
         assert len(watcher.poll(final=True)) == 1
 
 
-def test_invalid_event_lines_are_skipped(event_file: Path) -> None:
-    event_file.write_text(
-        'not an event\n{"t": 6, "kind": "commit", "replica": 0}\n'
-    )  # The commit event lacks its step.
+def test_invalid_event_lines_are_skipped_and_later_event_is_read(event_file: Path) -> None:
+    commit_without_step = json.dumps({"t": 6, "kind": "commit", "replica": 0})
+    launch = json.dumps({"t": 7, "kind": "launch", "replica": 0, "attempt": 1, "host": "w"})
+    event_file.write_text(f"not an event\n{commit_without_step}\n{launch}\n")
     with Watcher.for_log_files(None, [event_file]) as watcher:
-        assert watcher.poll(final=True) == []
+        assert [notice.t for notice in watcher.poll(final=True)] == [7]
         assert watcher.read_errors == {}
 
 

@@ -125,10 +125,14 @@ def test_report_escapes_text_from_logs(recorded_run: RunDir) -> None:
     assert not {"\x1b", "\u202e"} & set(html)
 
 
-def test_report_of_300_failures_states_that_it_shows_only_latest_50(recorded_run: RunDir) -> None:
+def test_report_of_300_failures_shows_only_latest_50(recorded_run: RunDir) -> None:
     history = report.read_history(recorded_run)
-    history.state.incidents *= 300
-    assert "Showing the latest 50 of 300." in visible_text(report.render_html(history))
+    (incident,) = history.state.incidents
+    history.state.incidents = [
+        replace(incident, name=f"group-{number}", opened_at=incident.opened_at + number) for number in range(300)
+    ]
+    table = visible_text(report.render_html(history)).partition("Showing the latest 50 of 300.")[2]
+    assert list(map(int, re.findall(r"group-(\d+)", table))) == list(range(299, 249, -1))
 
 
 def test_report_of_run_without_events_or_slurm_access_shows_needs_attention(recorded_run: RunDir) -> None:

@@ -73,6 +73,10 @@ def test_group_gets_longer_stall_timeout_while_step_time_is_unknown() -> None:
     state.waiting = QuorumWait(since=345.0, requested=[2])
     assert overdue_groups(state, 340.0 + 240) == {}
 
+    deadline = 345.0 + PROGRESS_TIMEOUT_SECONDS + state.manifest.collective_seconds + HANG_TIMEOUT_SECONDS
+    assert overdue_groups(state, deadline - 1) == {}
+    assert overdue_groups(state, deadline) == {0: deadline, 1: deadline}
+
 
 def test_healing_group_is_stalled_only_after_announced_duration_plus_progress_timeout() -> None:
     state = training_state()
