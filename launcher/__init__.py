@@ -18,7 +18,9 @@ Top-level modules (ARCHITECTURE.md describes the subpackages):
 - run.py: the layout of a run directory, and its manifest
 - settings.py: defines, merges and validates all settings
 - run_jobs.py: identifies the Slurm jobs of a run
-- slurm.py: runs Slurm's commands and parses their output
+- slurm.py: runs Slurm's commands
+- slurm_records.py: Slurm's jobs and nodes, and the parsers for its output
+- srun_commands.py: builds srun command lines
 - task.py: entry point of the job scripts
 - wandb_run.py: non-blocking logging to Weights & Biases
 """

@@ -12,9 +12,9 @@ import typer
 
 from launcher import cli
 from launcher.common.errors import KitError
+from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
 from launcher.monitor.state import late_groups, stalls
-from launcher.recovery import guardian_rules, replacements
-from launcher.recovery.hangs.blocking_ranks import HANG_TIMEOUT_SECONDS
+from launcher.recovery import replacements
 from launcher.settings import Settings, resolve_settings
 from launcher.tools.faults import ALIASES, FAULTS
 from tests.support.paths import REPOSITORY
@@ -146,15 +146,11 @@ def test_documented_table_of_timeouts_matches_the_code() -> None:
     expected = {
         "Group without progress": [
             late_groups.PROGRESS_TIMEOUT_SECONDS,
-            late_groups.FIRST_STEP_TIMEOUT_SECONDS,
-            late_groups.GROUP_START_TIMEOUT_SECONDS,
+            HANG_TIMEOUT_SECONDS,
+            GROUP_START_TIMEOUT_SECONDS,
         ],
-        "Run without a commit": [stalls.STALL_TIMEOUT_SECONDS, late_groups.FIRST_STEP_TIMEOUT_SECONDS],
+        "Run without a commit": [stalls.STALL_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS],
         "Blocked or idle ranks": [HANG_TIMEOUT_SECONDS, Settings.model_fields["hang_after"].default],
-        "Unresponsive task": [
-            replacements.SILENT_TASK_TIMEOUT_SECONDS,
-            guardian_rules.FAILED_COMPLETING_SECONDS,
-            replacements.STUCK_TASK_TIMEOUT_SECONDS,
-        ],
+        "Unresponsive task": [replacements.SILENT_TASK_TIMEOUT_SECONDS, replacements.STUCK_TASK_TIMEOUT_SECONDS],
     }
     assert {name: [*map(float, re.findall(r"([\d.]+) s\b", defaults[name]))] for name in expected} == expected

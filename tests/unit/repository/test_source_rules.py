@@ -28,6 +28,8 @@ ORDER = [
     "mailbox",
     "wandb_run",
     "run_jobs",
+    "slurm_records",
+    "srun_commands",
     "slurm",
     "checkpoints",
     "data",
