@@ -122,6 +122,8 @@ def stoppable_outputs() -> Iterator[None]:
             yield
         finally:
             bindfs.kill()
+            # A dead mount would hide `outputs` from the code that saves the results.
+            subprocess.run(["umount", "--lazy", str(outputs)], timeout=60, check=False)
 
 
 def signal_file_system(name: str) -> list[Argv]:
