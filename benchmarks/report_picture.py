@@ -1,9 +1,9 @@
-"""Render the manual's screenshot of the top of a run's HTML report. Requires Chromium.
+"""Render the screenshots of a run's HTML report for the manual and the README. Requires Chromium.
 
-Rerun this when the report changes, and check the image. In a sandbox with three nodes, run::
+Rerun this when the report changes, and check the images. In a sandbox with three nodes, run::
 
     export TFT_MIN_STEP_SECONDS=1    # keeps the step time independent of the machine's load
-    launcher submit configs/debug-cpu.toml --replicas 3 --ranks-per-node 1 -- --training.steps 110
+    launcher submit configs/debug-cpu.toml --replicas 3 --ranks-per-node 1 -- --training.steps 70
     launcher drill node-down --yes    # after step 20
     python benchmarks/report_picture.py outputs/torchft/tft-12    # after the last step
 """
@@ -11,6 +11,7 @@ Rerun this when the report changes, and check the image. In a sandbox with three
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -23,9 +24,11 @@ from launcher.monitor import report
 from launcher.run import RunDir
 
 REPOSITORY = Path(__file__).parent.parent
-PICTURE = REPOSITORY / "benchmarks" / "results" / "report.png"
-#: The size in pixels. The screenshot ends below the bars of the replica groups.
-WIDTH, HEIGHT = 1100, 1120
+RESULTS = REPOSITORY / "benchmarks" / "results"
+#: The width and heights in pixels. Each screenshot ends below the charts of the replica groups.
+WIDTH, REPORT_HEIGHT, TIMELINE_HEIGHT = 1100, 1515, 700
+#: The headings of the sections that the README shows.
+TIMELINE_SECTIONS = ("Loss by step", "Replica groups")
 BROWSER_FLAGS = (
     "--headless",
     "--disable-gpu",
@@ -47,17 +50,27 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory() as folder:
         page = report.write_report(RunDir(Path(sys.argv[1]).absolute()))
-        draw(browser, page, Path(folder))
-    print(f"{PICTURE}: {PICTURE.stat().st_size / 1000:.0f} kB")
+        timeline = Path(folder, "timeline.html")
+        timeline.write_text(select_timeline(page.read_text()))
+        draw(browser, page, RESULTS / "report.png", REPORT_HEIGHT, Path(folder))
+        draw(browser, timeline, RESULTS / "timeline.png", TIMELINE_HEIGHT, Path(folder))
 
 
-def draw(browser: str, page: Path, profile: Path) -> None:
+def select_timeline(html: str) -> str:
+    """Return a report with only its `TIMELINE_SECTIONS`."""
+    sections = re.findall(r"(?s)<section>.*?</section>", html)
+    selected = [section for section in sections if any(f"<h2>{name}</h2>" in section for name in TIMELINE_SECTIONS)]
+    return f"{html.partition('<main>')[0]}<main>{''.join(selected)}</main>"
+
+
+def draw(browser: str, page: Path, picture: Path, height: int, profile: Path) -> None:
     as_root = ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium does not start as root without it
-    size = f"--window-size={WIDTH},{HEIGHT}"
-    targets = [f"--user-data-dir={profile}", f"--screenshot={PICTURE}", page.as_uri()]
+    size = f"--window-size={WIDTH},{height}"
+    targets = [f"--user-data-dir={profile}", f"--screenshot={picture}", page.as_uri()]
     subprocess.run(
         [browser, *BROWSER_FLAGS, *as_root, size, *targets], check=True, timeout=60, stderr=subprocess.DEVNULL
     )
+    print(f"{picture}: {picture.stat().st_size / 1000:.0f} kB")
 
 
 if __name__ == "__main__":
