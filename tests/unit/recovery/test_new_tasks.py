@@ -81,7 +81,9 @@ def test_replacement_task_uses_recorded_sbatch_flags_except_those_that_delay_sta
     assert argv[-1] == "train.py"
 
 
-def test_submit_replacements_raises_if_every_task_to_replace_is_held_or_cancelled(run: RunDir, cluster: Cluster) -> None:
+def test_submit_replacements_raises_if_every_task_to_replace_is_held_or_cancelled(
+    run: RunDir, cluster: Cluster
+) -> None:
     cluster.tasks[1].hold = "JobHeldAdmin"
     cluster.stop(cluster.tasks[2], "CANCELLED")
     with pytest.raises(KitError, match="held or has ended"):
