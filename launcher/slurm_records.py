@@ -63,7 +63,7 @@ class Job:
     duplicates: tuple[Job, ...] = ()
     """Other active tasks of the same replica group, as while the guardian replaces a task."""
     ended: tuple[Job, ...] = ()
-    """Other tasks of the same replica group that have ended and are still listed."""
+    """Other tasks of the same replica group that have exited and are still listed."""
 
     @property
     def group_tasks(self) -> tuple[Job, ...]:
@@ -73,7 +73,7 @@ class Job:
     def will_run(self, queried_at: float) -> bool:
         """Return True if the job was running or could still start at the time of the query.
 
-        squeue prints ``COMPLETING`` both for a requeued job and for one that has ended. Only for a requeued job are the
+        squeue prints ``COMPLETING`` both for a requeued job and for one that exited. Only for a requeued job are the
         start and end times estimates, which do not lie in the past.
         """
         if self.state != "COMPLETING":
@@ -93,7 +93,7 @@ class Job:
 
     @property
     def is_held_by_user(self) -> bool:
-        """Whether the job has a hold that Slurm's reason does not explain, so that a person may have set it."""
+        """Whether the job has a hold that Slurm's reason does not explain, so that a user may have set it."""
         is_held_by_slurm = self.reason in (*LAUNCH_FAILED_REASONS, "BadConstraints") or self.is_held_at_requeue_limit
         return (self.has_hold or self.is_held) and not is_held_by_slurm
 

@@ -149,8 +149,8 @@ def test_invalid_setting_is_reported_with_its_problem_and_source(
     assert "hf_x" not in str(caught.value)
 
 
-def test_unknown_profile_is_reported_with_the_available_profiles() -> None:
-    with pytest.raises(UsageError, match=r"no cluster profile .*h10.yaml; available profiles: h100"):
+def test_unknown_profile_is_reported_with_its_source_and_the_available_profiles() -> None:
+    with pytest.raises(UsageError, match=r"^\$TFT_PROFILE: no cluster profile .*h10.yaml; available profiles: h100"):
         resolve_settings({}, {"TFT_PROFILE": "h10"})
 
 
@@ -162,7 +162,7 @@ def test_interfaces_setting_accepts_a_list_or_a_string(tmp_path: Path, text: str
 
 
 def test_run_file_rejects_a_list_of_profiles(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="no cluster profile"):
+    with pytest.raises(UsageError, match=r"r\.yaml: no cluster profile"):
         resolve_settings({"config": write(tmp_path / "r.yaml", "profile: [h100]")}, {})
 
 
