@@ -2,7 +2,7 @@
 
     python benchmarks/goodput.py [--runs 3] [--seed 1] [--systems …] [--keep MACHINE]
 
-Requires root and an idle machine for about 16 minutes per run.
+Requires root and an idle machine for about 20 minutes per run.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ from tests.support.waiting import eventually
 
 Job = TorchftRun | HsdpJob
 
-WORKLOAD = Workload(step_seconds=2.0, groups=3, module="counted_llamas")
+#: With shorter steps, the training of four systems leaves two cores too little time for restarts.
+WORKLOAD = Workload(step_seconds=4.0, groups=3, module="counted_llamas")
 SAMPLES_PER_SECOND = WORKLOAD.groups * RANKS / WORKLOAD.step_seconds
 SYSTEMS: dict[str, Callable[[Cluster, Workload], Job]] = {
     "launcher, elastic batch": partial(LauncherRun, variables="TFT_BATCH_SCHEDULE=elastic"),
@@ -53,11 +54,11 @@ SYSTEMS: dict[str, Callable[[Cluster, Workload], Job]] = {
     "HSDP with requeue, tuned": HsdpJob,
 }
 #: Training before the first failure, which shows whether a system reaches the full rate.
-LEAD_IN_SECONDS = 30.0
-#: The range of the time between two failures, and the time after the last one. Every system can recover in between.
-GAP_SECONDS, LAST_GAP_SECONDS = (100, 110), 480
+LEAD_IN_SECONDS = 32.0
+#: The range of the interval between failures, and the time after the last one. Every system can recover in between.
+GAP_SECONDS, LAST_GAP_SECONDS = (140, 150), 480
 #: The offset between the schedules of two systems, so that they do not restart at the same time.
-STAGGER_SECONDS = 25.0
+STAGGER_SECONDS = 35.0
 METHOD = f"""\
 {WORKLOAD.groups} replica groups with {RANKS} ranks each train a tiny model, with steps padded to \
 {WORKLOAD.step_seconds:.0f} s and one spare node.
@@ -67,11 +68,13 @@ tokens missing after each failure into seconds of training, to within one step. 
 {{runs}}.
 
 The schedule (seed {{seed}}) has {{schedule}}.
-That is far more failures than a real cluster has, so the ranking carries over, but the percentages do not. The padding
-hides each system's [step cost](#step-cost). The systems run side by side on separate clusters, with their schedules
-{STAGGER_SECONDS:.0f} s apart. The HSDP job runs torchtitan's own trainer under the tuned `torchrun` of
-[Comeback](#comeback), with 30 s collective timeouts and a checkpoint every {SAVE_EVERY} steps.
-All of its ranks restart on the same two cores, and the tiny model makes its saves almost free."""
+That is far more failures than a real cluster has, and the padding hides each system's [step cost](#step-cost), so the
+table ranks only the cost of recovery. The systems run side by side on separate clusters, with their schedules
+{STAGGER_SECONDS:.0f} s apart, and kept the CPUs {{cpu_percent:.0f}}% busy on average.
+
+The HSDP job runs torchtitan's own trainer under the tuned `torchrun` of [Comeback](#comeback), with 30 s collective
+timeouts and a checkpoint every {SAVE_EVERY} steps. The tiny model makes its saves almost free. Its restarts are slower
+than on separate nodes, because all of its ranks import torch on the same cores."""
 
 
 class Period(NamedTuple):
@@ -140,12 +143,15 @@ def follow_schedule(system: str, job: Job, start: float, schedule: Sequence[Peri
     return result
 
 
-def run_side_by_side(systems: Sequence[str], schedule: Sequence[Period]) -> list[Result]:
+def run_side_by_side(systems: Sequence[str], schedule: Sequence[Period]) -> tuple[list[Result], float]:
+    """Return each system's result, and the machine's CPU utilization during the schedules in percent."""
     with contextlib.ExitStack() as stack:
         jobs = [start_job(system, stack.enter_context(production_cluster(WORKLOAD.groups + 1))) for system in systems]
         starts = [time.time() + STAGGER_SECONDS * index for index in range(len(jobs))]
+        psutil.cpu_percent()  # Starts the measurement.
         with ThreadPoolExecutor(len(jobs)) as pool:
-            return list(pool.map(partial(follow_schedule, schedule=schedule), systems, jobs, starts))
+            results = list(pool.map(partial(follow_schedule, schedule=schedule), systems, jobs, starts))
+        return results, psutil.cpu_percent()
 
 
 def format_spread(values: Sequence[float], template: str) -> str:
@@ -154,7 +160,7 @@ def format_spread(values: Sequence[float], template: str) -> str:
     return median if low == high else f"{median} ({low} to {high})"
 
 
-def format_results(results: Sequence[Result], schedule: Sequence[Period], seed: int) -> str:
+def format_results(results: Sequence[Result], schedule: Sequence[Period], seed: int, cpu_percent: float) -> str:
     names = [period.failure.name for period in schedule]
     rows = [["", "goodput", *names], ["---"] * (2 + len(names))]
     for system in SYSTEMS:
@@ -165,7 +171,9 @@ def format_results(results: Sequence[Result], schedule: Sequence[Period], seed: 
     *times, seconds = itertools.accumulate(period.seconds for period in schedule)
     failures = ", ".join(f"{name} at {t:.0f} s" for name, t in zip(names[1:], times, strict=True))
     runs = len(results) // (len(rows) - 2)
-    method = METHOD.format(seconds=seconds, runs=f"{runs} run{'s' * (runs > 1)}", seed=seed, schedule=failures)
+    method = METHOD.format(
+        seconds=seconds, runs=f"{runs} run{'s' * (runs > 1)}", seed=seed, schedule=failures, cpu_percent=cpu_percent
+    )
     return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", method])
 
 
@@ -179,12 +187,15 @@ def main() -> None:
 
     prepare_host()
     schedule = make_schedule(options.seed)
-    results = list[Result]()
+    results, cpu_percents = list[Result](), list[float]()
     for run in range(options.runs):
         first = run % len(options.systems)  # Rotate the order, so that no system always follows the same neighbor.
-        results += run_side_by_side([*options.systems[first:], *options.systems[:first]], schedule)
-        text = format_results(results, schedule, options.seed)
-        keep("goodput", options.keep, {"seed": options.seed, "results": results}, text)
+        new_results, cpu_percent = run_side_by_side([*options.systems[first:], *options.systems[:first]], schedule)
+        results += new_results
+        cpu_percents.append(cpu_percent)
+
+        text = format_results(results, schedule, options.seed, statistics.mean(cpu_percents))
+        keep("goodput", options.keep, {"seed": options.seed, "cpu_percent": cpu_percents, "results": results}, text)
         print(text)
 
 

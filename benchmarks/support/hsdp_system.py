@@ -8,7 +8,7 @@ from benchmarks.support.command_systems import SKIP_REQUEUE_DELAY
 from benchmarks.support.torchft_systems import RANKS, TITAN_TIMEOUT_FLAGS, Workload, signal_first_rank
 from tests.production_cluster.cluster import Cluster
 
-SAVE_EVERY = 10
+SAVE_EVERY = 5
 JOB = f"""#!/bin/bash
 #SBATCH --ntasks-per-node=1 --exclusive --mem=0 --requeue --open-mode=append
 export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 WITHOUT_TORCHFT=1 STEP_SECONDS={{workload.step_seconds}}

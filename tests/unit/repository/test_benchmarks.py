@@ -100,11 +100,11 @@ def test_goodput_benchmark_attributes_lost_training_time_to_the_preceding_failur
     schedule = goodput.make_schedule(seed=1)[:3]
     lead_in, first, second = (period.failure.name for period in schedule)
     schedule = [period._replace(seconds=20) for period in schedule]
-    # Six samples every two seconds, except for a pause from 24 s to 30 s. The last steps are after the schedule's end.
-    times = [100.0 + t for t in range(1, 70, 2) if not 24 < t < 30 for _ in range(6)]
+    # Six samples every four seconds, except for a pause from 24 s to 36 s. The last steps are after the schedule's end.
+    times = [100.0 + t for t in range(1, 70, 4) if not 24 < t < 36 for _ in range(6)]
     result = goodput.summarize("system", times, 100.0, schedule)
-    assert result["lost_seconds"] == {lead_in: 0, first: 6, second: 0}
-    assert (result["goodput"], result["tokens"]) == (0.9, 27 * 6 * 128)
+    assert result["lost_seconds"] == {lead_in: 0, first: 12, second: 0}
+    assert (result["goodput"], result["tokens"]) == (0.8, 12 * 6 * 128)
 
 
 def test_benchmark_table_cell_shows_median_range_run_count_and_runs_without_recovery() -> None:
