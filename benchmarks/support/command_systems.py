@@ -45,7 +45,7 @@ SKIP_REQUEUE_DELAY = """while sleep 1; do
 done"""
 SYSTEMS_DESCRIPTION = """\
 - `launcher submit` runs `launcher submit -- torchrun …`, which starts a guardian on the login node. `launcher run`
-  prefixes `srun torchrun …` in a job script, and has no guardian.
+  prefixes `srun torchrun …` in a job script. Its guardian, if any, is `launcher monitor --act` on the login node.
 - `torchrun` (torch 2.13) and `ft_launcher` (NVIDIA's resiliency extension {version}, with heartbeats) run with
   `--max-restarts=10` in a job that Slurm requeues if it loses a node. Newer versions of `ft_launcher` require
   glibc 2.39.
@@ -121,10 +121,15 @@ def _launcher_submit(cluster: Cluster, hang_timeout: bool) -> CommandJob:
     return SubmittedJob(cluster)
 
 
-def _launcher_run(cluster: Cluster, hang_timeout: bool) -> CommandJob:
+def _launcher_run(cluster: Cluster, hang_timeout: bool, has_guardian: bool = False) -> CommandJob:
     flags = f"--hang-after={HANG_TIMEOUT_SECONDS}" if hang_timeout else ""
-    cluster.sbatch(f"{JOB_HEADER}TFT_RESTARTS=10 launcher run {flags} srun torchrun {RENDEZVOUS} {SCRIPT} ~\n")
-    return CommandJob(cluster)
+    command = f"TFT_RESTARTS=10 launcher run {flags} srun torchrun {RENDEZVOUS} {SCRIPT} ~"
+    job_id = cluster.sbatch(f"{JOB_HEADER}{command}\n")
+    job = CommandJob(cluster)
+    if has_guardian:
+        job.wait_until_ready()  # The run exists only once the job has started.
+        cluster.run(f"cd; launcher monitor --act tft-{job_id} >monitor.log 2>&1 </dev/null &")
+    return job
 
 
 def _torchrun(hang_timeout: bool) -> str:
@@ -155,6 +160,7 @@ BASELINES = {"`torchrun`": _torchrun, "`ft_launcher`": _ft_launcher, "`sbatch --
 COMMAND_SYSTEMS: dict[str, Callable[..., CommandJob]] = {
     "`launcher submit`": _launcher_submit,
     "`launcher run`": _launcher_run,
+    "`launcher run`, guardian": partial(_launcher_run, has_guardian=True),
     **{
         f"{name}, {'tuned' if tuned else 'defaults'}": partial(_baseline, command, tuned)
         for name, command in BASELINES.items()
