@@ -79,7 +79,7 @@ def train_under_load(training: Training, seconds: float, burners: int, seed: int
         "guardian actions, including node replacements": len(actions.read_text().splitlines())
         if actions.exists()
         else 0,
-        "longest time between two commits (s)": round(longest_pause, 2),
+        "longest interval between commits (s)": round(longest_pause, 2),
         "weight mismatches": int(state.weights.first_mismatch is not None),
     }
 

@@ -38,13 +38,14 @@ TIMEOUT_SECONDS, DEFAULTS_TIMEOUT_SECONDS = 180.0, 900.0
 MAX_OVERLAPPING_RUNS, PAUSE_SECONDS = 3, 10.0
 METHOD = f"""\
 Two replica groups with {RANKS} ranks each train a tiny model, with steps padded to {WORKLOAD.step_seconds} s.
-Cells show the median, the range and the number of failures. The **pause** is the longest time between two commits of
-the surviving group, from the failure until the lost group is back. The other times start just before the command that
+Cells show the median, the range and the number of failures. The **pause** is the longest interval between commits of
+the surviving group, from the failure until the lost group rejoins. The other times start just before the command that
 injects the failure. The launcher keeps the batch size, so its pause includes a repeated step with twice the work. The
 baseline halves the batch instead.
 
-A node that loses power loses its network and all of its processes, without notifying Slurm or its TCP peers. The
-baseline's runs of that failure overlap while they wait for Slurm, and all other runs have the machine to themselves.
+A node that loses power loses its network and all of its processes, without notifying Slurm or its TCP peers. If that
+happens during a step, the baseline waits for its 10 s all-reduce timeout, and otherwise for the heartbeat timeout. Its
+runs of that failure overlap while they wait for Slurm, and all other runs have the machine to themselves.
 After any other failure, a group that is not back within {TIMEOUT_SECONDS / 60:.0f} minutes counts as not recovered."""
 
 
