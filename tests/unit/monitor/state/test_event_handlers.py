@@ -476,6 +476,18 @@ def test_group_that_leaves_downed_node_is_reported_as_lost_even_before_its_exit_
     assert [(incident.why, incident.detected_at) for incident in state.incidents] == [("node down", 130.4)]
 
 
+def test_preemption_of_an_extra_group_on_an_idle_node_is_not_an_incident() -> None:
+    state = training_state()
+    add_event(state, 110.0, "launch", 2, attempt=1, host="w2", nodes=["w2"])
+    add_quorum(state, 120.0, 0, 1, 2, step=20)
+
+    add_event(state, 130.0, "slurm_cancelled", 2, host="w2", due="PREEMPTION")
+    add_event(state, 130.3, "leave", 2, attempt=1, step=21)
+    assert "replica 2 left" in add_quorum(state, 130.4, 0, 1, step=21)
+    add_event(state, 131.0, "exit", 2, attempt=1, code=143, reason="was stopped by SIGTERM")
+    assert not state.incidents
+
+
 def test_planned_node_move_has_detection_time_if_new_quorum_precedes_exit_event() -> None:
     state = training_state()
     add_event(state, 130.3, "leave", 1, attempt=1, step=21)
