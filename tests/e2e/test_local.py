@@ -177,7 +177,7 @@ def test_pipeline_parallel_weights_are_unaffected_by_killed_rank(shell: Workspac
     reference = Terminal(
         shell, tmp_path / "alone", "configs/debug-cpu.toml", "--replicas=1", "--", *flags, f"--training.steps={last}"
     )
-    assert reference.process.wait(200) == 0, reference.text
+    assert reference.wait_while_training() == 0, reference.text
     expected = hashes_and_validation_losses(reference.run())
     expected.pop((-1, last), None)  # Only a run that finishes at this step validates after it.
     assert actual == expected

@@ -256,6 +256,7 @@ def test_scale_down_removes_group_without_incident(live_run: LiveRun) -> None:
     assert (live_run.failed_commits, len(live_run.state.incidents)) == (failed, incidents)
 
 
+@pytest.mark.timeout(900)  # The reference repeats every step that the earlier tests trained.
 def test_cancel_saves_last_step_and_weights_after_any_earlier_failures_match_undisturbed_run(
     live_run: LiveRun, workspace: Workspace, tmp_path: Path
 ) -> None:
@@ -271,5 +272,5 @@ def test_cancel_saves_last_step_and_weights_after_any_earlier_failures_match_und
     reference = Terminal(
         workspace.with_env({"TFT_DEVICE": "cpu", "TFT_RANKS_PER_NODE": "1"}), tmp_path / "terminal", *arguments
     )
-    assert reference.process.wait(240) == 0, reference.text
+    assert reference.wait_while_training() == 0, reference.text
     assert assert_same_results(run, reference.run()) == last, "the last step must be saved"

@@ -100,6 +100,20 @@ class Terminal:
     def wait_for_output(self, text: str, seconds: float = 90) -> None:
         eventually(lambda: text in self.text, seconds, text)
 
+    def wait_while_training(self) -> int:
+        """Return the exit code of a run of any length. Fail if the groups' logs stop growing for two minutes."""
+        run = self.run()
+
+        def log_bytes() -> int:
+            return sum(log.stat().st_size for log in run.path.glob("*.out"))
+
+        def wait_for_progress(size: int) -> None:
+            eventually(lambda: self.process.poll() is not None or log_bytes() > size, 120, "the run makes progress")
+
+        while self.process.poll() is None:
+            wait_for_progress(log_bytes())
+        return self.process.returncode
+
     @property
     def text(self) -> str:
         return self._log.read_text()
