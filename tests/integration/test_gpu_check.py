@@ -61,7 +61,7 @@ def run_command(outputs: Path, *options: str, env: Mapping[str, str] | None = No
 
 
 @pytest.mark.gpu
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(700)  # The command itself stops after ten minutes.
 def test_default_gpu_checks_pass_on_simulated_gpus_and_small_check_does_not_affect_later_runs(
     gpus: dict[str, str], tmp_path: Path
 ) -> None:
