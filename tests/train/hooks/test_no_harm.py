@@ -116,6 +116,17 @@ def test_checkpoint_deleted_by_killed_save_is_restored_even_if_best_model_file_e
     try_scripts(2100956, 1)
 
 
+@pytest.mark.parametrize(
+    "seed", [1037, 1044, 1394], ids=["a copy to best.pt", "a save to best.pt", "a save without the optimizer"]
+)
+def test_checkpoint_is_copied_before_its_deletion_after_another_kind_of_save(seed: int) -> None:
+    try_scripts(seed, 1, "--copies")
+
+
+def test_hooks_track_rename_onto_existing_checkpoint_directory_if_backups_are_copies() -> None:
+    try_scripts(1480, 1, "--copies")
+
+
 @pytest.mark.parametrize("steps", [2, 4], ids=["the first best model", "a later best model"])
 def test_killed_export_does_not_undo_rename_to_best_model(tmp_path: Path, steps: int) -> None:
     script = tmp_path / "train.py"
