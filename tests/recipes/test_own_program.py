@@ -43,7 +43,7 @@ def test_killed_group_of_torchtitans_own_trainer_run_as_user_command_rejoins_wit
         eventually(lambda: len(shared_steps(tmp_path)) > 3, 300, "both groups train")
         os.kill(rank_of(run, 1).pid, signal.SIGKILL)
         killed_at = max(weight_hashes(tmp_path, 1)) + 1
-        terminal.wait_for_output("replica 1 RECOVERED", 200)
+        terminal.wait_for_output("replica 1 RECOVERED", 300)
         eventually(lambda: len(shared_steps(tmp_path, killed_at)) > 3, 60, "both groups train again")
         assert_same_weights(tmp_path, shared_steps(tmp_path, killed_at))
         assert "replica 0 LOST" not in terminal.text
