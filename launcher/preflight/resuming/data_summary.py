@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from launcher.data.batch_schedule import BatchSchedule
 from launcher.data.identity import Dataset
 from launcher.data.phases import Phase
 from launcher.preflight.config_type import JobConfig
 
 
 def summarize_data(
-    config: JobConfig, phase: Phase, datasets: Mapping[str, Dataset], initial_step: int
+    config: JobConfig, phase: Phase, datasets: Mapping[str, Dataset], initial_step: int, micro_batches: int
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the ``datasets`` and ``phases`` fields of a `Plan`, and lines on the tokens and epochs of the run."""
+    """Return the ``datasets`` and ``phases`` fields of a `Plan`, and lines on the tokens and epochs of the run.
+
+    ``micro_batches`` is the size of a full step.
+    """
     training, start = config.training, phase.start
-    read_before, read_at_end = phase.tokens_read(start.step), phase.tokens_read(training.steps)
+    read_before = phase.tokens_read(start.step)
     recorded = [
         {
             "name": part.name,
@@ -39,13 +43,25 @@ def summarize_data(
         **({"shortfall": start.shortfall} if start.shortfall else {}),
     }
 
-    steps = training.steps - max(initial_step, start.step)
-    tokens = steps * phase.samples * phase.seq_len
+    first_step = max(initial_step, start.step)
+    steps = training.steps - first_step
+    missing_samples = _planned_shortfall(config, first_step, micro_batches) * phase.samples // micro_batches
+    tokens = (steps * phase.samples - missing_samples) * phase.seq_len
+    read_at_end = phase.with_shortfall(start.shortfall + missing_samples).tokens_read(training.steps)
     epochs = (format_epochs(part.name, read_at_end[part.path] / datasets[part.path].tokens) for part in phase.entries)
     lines = [f"{steps:,} steps read {tokens:,} tokens. By the end, the model will have read {', '.join(epochs)}"]
     if start.step:
         lines.insert(0, f"phase {start.finished_phases + 1} of training starts after step {start.step:,}")
     return {"datasets": recorded, "phases": [*finished, current]}, lines
+
+
+def _planned_shortfall(config: JobConfig, first_step: int, micro_batches: int) -> int:
+    """Return how many micro-batches a replay's steps from ``first_step`` on lack, or 0 if the run is no replay."""
+    try:
+        schedule = BatchSchedule.parse(config.training.batch_schedule, micro_batches)
+    except ValueError:  # `schedule_rules.check_schedule` reports this.
+        return 0
+    return schedule.shortfall(config.training.steps) - schedule.shortfall(first_step)
 
 
 def format_epochs(name: str, epochs: float) -> str:

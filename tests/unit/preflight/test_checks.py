@@ -92,6 +92,12 @@ def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkey
     assert memory_message(100).endswith(": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
 
 
+def test_preflight_of_replay_counts_only_the_tokens_of_its_batch_schedule() -> None:
+    training = run_preflight("--training.steps=7", "--lr_scheduler.warmup_steps=1", batch_schedule="1:8,3:6,5:8")
+
+    assert "7 steps read 425,984 tokens. By the end, the model will have read mine 416 times" in training.messages
+
+
 def test_preflight_of_valid_run_returns_exactly_the_expected_summary_messages() -> None:
     training = run_preflight("--profiling.enable_profiling", "--training.steps=7", "--lr_scheduler.warmup_steps=1")
     assert (training.method, training.steps, training.tokens_per_step) == ("hsdp", 7, 65_536)
