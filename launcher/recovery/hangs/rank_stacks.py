@@ -7,6 +7,7 @@ are therefore kept in a node-local directory that only its owner can access.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import http.client
 import json
 import os
@@ -272,11 +273,24 @@ def dump_stacks(process: RankProcess, state: str = "", *, resume_stopped: bool =
     # The rank may be holding the GIL, which the signal handler does not need.
     with contextlib.suppress(OSError):
         before = process.stack_dump_path.stat().st_size
-        os.kill(process.pid, signal.SIGQUIT)
+        signal_main_thread(process.pid, signal.SIGQUIT)
         if state in STOPPED_STATES:
             os.kill(process.pid, signal.SIGCONT)
         return wait_for_appended_text(process.stack_dump_path, before)
     return ""
+
+
+def signal_main_thread(pid: int, sig: signal.Signals) -> None:
+    """Send a signal to a process's main thread (before glibc 2.30, to the process), or raise OSError.
+
+    When a stopped process resumes, any thread may handle a signal that was sent to the process. The main thread would
+    then keep running while its stack is dumped, so the dump could show a later line or be incomplete.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(libc, "tgkill"):
+        os.kill(pid, sig)
+    elif libc.tgkill(pid, pid, int(sig)) != 0:
+        raise OSError(ctypes.get_errno(), f"cannot send {sig.name} to process {pid}")
 
 
 def record_profile(process: RankProcess, seconds: float, path: str) -> str:

@@ -200,6 +200,37 @@ def test_inspect_ranks_resumes_suspended_rank_to_read_its_stack_only_on_request(
         stopped.kill()
 
 
+BUSY_RANK = """
+import faulthandler, signal, sys, threading
+
+def recurse(depth):
+    return depth and recurse(depth - 1)
+
+faulthandler.register(signal.SIGQUIT, file=open(sys.argv[1], "a"))
+for _ in range(8):
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+print("up", flush=True)
+while True:
+    recurse(50)
+"""
+
+
+def test_stack_of_a_stopped_rank_is_dumped_before_its_main_thread_continues(tmp_path):
+    dump = tmp_path / "0.stacks"
+    with subprocess.Popen([sys.executable, "-c", BUSY_RANK, dump], stdout=subprocess.PIPE) as rank:
+        try:
+            rank.stdout.readline()
+            process = RankProcess(rank=0, pid=rank.pid, gpu=0, socket=tmp_path / "none", stack_dump_path=dump)
+            for _ in range(10):
+                rank.send_signal(signal.SIGSTOP)
+                os.waitid(os.P_PID, rank.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+                (snapshot,) = inspect_ranks([process], resume_stopped=True)
+                assert snapshot.stacks.split("\n\n")[-1].startswith("Current thread")
+                assert snapshot.stack[-1].function == "<module>"
+        finally:
+            rank.kill()
+
+
 def test_unresponsive_rank_is_distinguished_from_exiting_rank(tmp_path: Path, sleeper: subprocess.Popen[bytes]) -> None:
     process = RankProcess(rank=0, pid=sleeper.pid, gpu=0, socket=tmp_path / "none", stack_dump_path=tmp_path / "none")
     assert inspect_ranks([process])[0].trouble == "does not answer"
