@@ -1,4 +1,4 @@
-"""Run the main benchmarks in sequence: ``python -m benchmarks "2 cores, Debian 12"``.
+"""Run the published timing benchmarks in sequence: ``python -m benchmarks "2 cores, Debian 12"``.
 
 The results go to ``benchmarks/results/README.md``. Requires root and an idle machine for about three hours.
 """
@@ -8,16 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-BENCHMARKS = (
-    "command_speed.py",
-    "status_speed.py",
-    "step_cost.py",
-    "large_heal.py",
-    "hooks.py",
-    "recovery.py",
-    "comeback.py",
-    "goodput.py",
-)
+BENCHMARKS = ("step_cost.py", "large_heal.py", "recovery.py", "comeback.py", "goodput.py")
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("machine", help="description of this machine for the results page")

@@ -24,7 +24,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.support.arena import REPOSITORY, keep
+from benchmarks.support.arena import REPOSITORY
+from benchmarks.support.results import keep
 
 #: The maximum CPU time of each command, as a multiple of its baseline's.
 LIMITS = {"launcher --help": 2.0, "launcher monitor": 12.0}

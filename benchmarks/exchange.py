@@ -29,8 +29,8 @@ from torch.distributed import AllreduceOptions, TCPStore
 from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft.process_group import ReconfigureOptions
 
-from benchmarks.support.arena import keep
 from benchmarks.support.links import Host, hosts
+from benchmarks.support.results import keep
 from launcher.train import reduction_tree
 from launcher.train.exchange import gloo
 from launcher.train.exchange.allreduce import TreeAllReduce

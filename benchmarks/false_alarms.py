@@ -22,7 +22,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.support.arena import Arena, Training, keep
+from benchmarks.support.arena import Arena, Training
+from benchmarks.support.results import keep
 from launcher.monitor.diagnosis.slowdown_messages import describe_slowdown
 
 #: The mean interval between changes of the load.

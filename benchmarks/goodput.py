@@ -24,8 +24,8 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import psutil
 
-from benchmarks.support.arena import keep
 from benchmarks.support.hsdp_system import SAVE_EVERY, HsdpJob
+from benchmarks.support.results import keep
 from benchmarks.support.sample_log import first_training_times
 from benchmarks.support.torchft_systems import (
     RANK_HUNG,
@@ -174,7 +174,8 @@ def format_results(results: Sequence[Result], schedule: Sequence[Period], seed: 
     method = METHOD.format(
         seconds=seconds, runs=f"{runs} run{'s' * (runs > 1)}", seed=seed, schedule=failures, cpu_percent=cpu_percent
     )
-    return "\n".join([*(f"| {' | '.join(row)} |" for row in rows), "", method])
+    caption = "Goodput, and the training time lost before the first failure and after each failure:"
+    return "\n".join([caption, "", *(f"| {' | '.join(row)} |" for row in rows), "", method])
 
 
 def main() -> None:

@@ -19,7 +19,8 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.support.arena import REPOSITORY, Arena, Training, keep, wait_for
+from benchmarks.support.arena import REPOSITORY, Arena, Training, wait_for
+from benchmarks.support.results import keep
 from launcher.common.timestamps import time_in
 from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs

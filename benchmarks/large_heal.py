@@ -30,8 +30,8 @@ import torch
 from torchft.checkpointing.http_transport import HTTPTransport
 
 from benchmarks.exchange import receive
-from benchmarks.support.arena import keep
 from benchmarks.support.links import Host, hosts
+from benchmarks.support.results import keep
 from launcher.train.healing import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
 
 #: Number of elements in each tensor of the state.

@@ -31,8 +31,8 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import psutil
 
-from benchmarks.support.arena import keep
 from benchmarks.support.lighthouse_traffic import RANKS, GroupSimulator
+from benchmarks.support.results import keep
 
 REPOSITORY = Path(__file__).parent.parent
 #: The lighthouse's timeouts, and how long a step waits for the last group's quorum.

@@ -2,7 +2,7 @@
 
     python benchmarks/recovery.py [--runs 5] [--systems …] [--keep MACHINE]
 
-Requires root and an idle machine for about 40 minutes.
+Requires root and an idle machine for about 45 minutes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.support.arena import keep
+from benchmarks.support.results import keep
 from benchmarks.support.torchft_systems import (
     LIGHTHOUSE_OUTAGE,
     RANK_HUNG,
@@ -63,11 +63,12 @@ def plan_trials(system: str, runs: int) -> list[list[Trial]]:
 def format_results(results: Sequence[dict[str, Any]], systems: Sequence[str]) -> str:
     losses = [result for result in results if result["failure"] != LIGHTHOUSE_OUTAGE.name]
     restarted = {f"{one['system']} ({one['failure']})": None for one in results if one.get("survivor_restarted")}
+    restart_cases = "; ".join(restarted) or "none"
     return "\n\n".join(
         [
             "Longest pause of the surviving group:",
             format_table(results, systems, "survivor_pause"),
-            f"The survivor also exited and restarted in these cases: {'; '.join(restarted) or 'none'}.",
+            f"The survivor also exited and restarted in at least one run of these cases:\n{restart_cases}.",
             "Time until the lost group commits again:",
             format_table(losses, systems),
             "Time until the surviving group has a new quorum:",

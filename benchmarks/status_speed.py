@@ -18,7 +18,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from benchmarks.support.arena import REPOSITORY, keep
+from benchmarks.support.arena import REPOSITORY
+from benchmarks.support.results import keep
 from launcher.common.events import Event, append_events
 from launcher.monitor.watcher import CACHE_INTERVAL_SECONDS, SETTLE_SECONDS, update_replay_cache
 from launcher.run import Manifest, Outputs, RunDir

@@ -1,4 +1,4 @@
-"""Shared benchmark helpers: a Slurm sandbox with a lighthouse and a run, and the code that saves results."""
+"""The Slurm sandbox, lighthouse and training run that the benchmarks share."""
 
 from __future__ import annotations
 
@@ -28,9 +28,6 @@ from launcher.run import Outputs, RunDir
 from launcher.tools.sandbox import Sandbox
 
 REPOSITORY = Path(__file__).parents[2]
-RESULTS = REPOSITORY / "benchmarks" / "results"
-#: The sections of the results page, most important first. Other sections follow in alphabetical order.
-SECTION_ORDER = ("Goodput", "Recovery", "Step cost", "Soak", "False alarms", "Large heal", "Comeback")
 #: The default timeout of a benchmark's waits.
 TIMEOUT_SECONDS = 240.0
 #: A multiplier for the timeouts on a busy machine.
@@ -179,48 +176,6 @@ class Training:
             for event in self.events(replica, "weights"):
                 hashes[event["step"]].add(event["hash"])
         return hashes
-
-
-def current_commit() -> str:
-    """Return the checked-out commit, with ``-dirty`` appended if there are uncommitted changes, or ``unknown``.
-
-    Changes in ``benchmarks/results`` are ignored, because the benchmarks themselves write there.
-    """
-
-    def git(*args: str) -> str:
-        return subprocess.check_output(["git", *args], cwd=REPOSITORY, text=True, timeout=60).strip()
-
-    try:
-        commit = git("rev-parse", "--short=8", "HEAD")
-        changes = git("status", "--porcelain", "--", ".", ":!benchmarks/results")
-    except (OSError, subprocess.SubprocessError):
-        return "unknown"
-    return f"{commit}-dirty" if changes else commit
-
-
-def keep(name: str, machine: str, data: Mapping[str, Any], text: str, command: str = "") -> None:
-    """Save a benchmark's results, with the date and commit, to ``benchmarks/results/NAME.json`` and the results page.
-
-    The page section includes the plot ``NAME.svg`` if it exists. Nothing is saved if ``machine`` is empty.
-    """
-    if not machine:
-        return
-
-    stamp = f"{time.strftime('%Y-%m-%d')}, {machine}"
-    commit = current_commit()
-    # The stamp comes last because `data` may have been loaded from the previous results, with their stamp.
-    (RESULTS / f"{name}.json").write_text(json.dumps({**data, "made": stamp, "commit": commit}, indent=1) + "\n")
-
-    title = name.replace("_", " ").capitalize()
-    picture = f"![{title}]({name}.svg)\n\n" if (RESULTS / f"{name}.svg").exists() else ""
-    command = command or f"{name}.py"
-    section = f"## {title}\n\n{stamp}; measured at commit `{commit}`; `python benchmarks/{command}`.\n\n{picture}{text}"
-
-    page = RESULTS / "README.md"
-    head, *sections = re.split(r"(?m)^(?=## )", page.read_text())
-    by_title = {each.partition("\n")[0].removeprefix("## "): each for each in [*sections, section]}
-    titles = [title for title in dict.fromkeys([*SECTION_ORDER, *sorted(by_title)]) if title in by_title]
-    page.write_text(head + "\n\n".join(by_title[title].strip() for title in titles) + "\n")
 
 
 def wait_for(condition: Callable[[], object], what: str, seconds: float = TIMEOUT_SECONDS) -> None:

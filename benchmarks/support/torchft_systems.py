@@ -65,14 +65,15 @@ COMMIT_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:(\S+)/0 -
 QUORUM_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:\S+/0 - step \d+\] reconfiguring for quorum_id=")
 SYSTEMS_DESCRIPTION = """\
 - The launcher runs as in the README: `launcher lighthouse up`, then `sbatch --array=0-1`, with its default timeouts.
-  The groups train for 10 s before each failure, so its standby ranks have imported torch.
+  The groups train for 10 s before each failure, so the spare processes that replace failed ranks have imported torch.
+  Unlike the baseline, the launcher leaves out a group that is late by 4 s or five steps, whichever is longer.
 - The baseline is `torchtitan.experiments.ft.train` (0.2.2) under `torchrun --max_restarts=10` with
   `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and `torchft_lighthouse --min_replicas 1 --quorum_tick_ms 100
   --join_timeout_ms 10000`, following [its guide][guide]. A loop resubmits missing groups, as in
   [torchft's Slurm example][slurm]. `benchmarks/titan_on_cpu.py` patches it to run on CPUs.
-- The baseline is tuned to the launcher's timeouts: the heartbeat timeout is 1.5 s instead of 5 s, and
-  `--comm.train_timeout_seconds` and `--comm.init_timeout_seconds` are 30 instead of 100 and 300. It also sets
-  `TORCHFT_QUORUM_RETRIES=20`, and its loop runs every second instead of every ten.
+- The baseline uses the launcher's heartbeat timeout, 1.5 s instead of 5 s. `--comm.train_timeout_seconds` and
+  `--comm.init_timeout_seconds` are the launcher's all-reduce timeout, 30 s instead of 100 s and 300 s. The baseline
+  also sets `TORCHFT_QUORUM_RETRIES=20`, and its loop runs every second instead of every ten.
 
 [guide]: https://github.com/pytorch/torchtitan/blob/v0.2.2/torchtitan/experiments/ft/torchft.md
 [slurm]: https://github.com/meta-pytorch/torchft/tree/main/torchft/examples/slurm"""

@@ -9,45 +9,69 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.support import arena
+from benchmarks.support import results
 from benchmarks.support.sample_log import first_training_times
 from benchmarks.support.torchft_systems import parse_titan_commits
 from benchmarks.support.trials import format_cell
 from launcher.tools.gpu_check.script_progress import Progress
 
 
-def test_saving_benchmark_result_replaces_or_adds_its_section_in_results_readme(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(arena, "RESULTS", tmp_path)
-    (tmp_path / "README.md").write_text("# Measured\n\n## Some heal\n\nold\n")
-    (tmp_path / "soak.svg").touch()
-
-    for name, text in {"some_heal": "new", "soak": "| 1 |", "step_cost": "| 2 |"}.items():
-        arena.keep(name, "2 cores", {"seconds": 1}, text)
-
-    page = (tmp_path / "README.md").read_text()
-    assert re.findall(r"(?m)^#+ (.*)", page) == ["Measured", "Step cost", "Soak", "Some heal"]
-    assert "old" not in page
-    assert "![Soak](soak.svg)\n\n| 1 |\n\n## Some" in page
-    assert '"seconds": 1' in (tmp_path / "soak.json").read_text()
+@pytest.fixture
+def page(tmp_path, monkeypatch):
+    """An empty results page, outside any git repository."""
+    page = tmp_path / "benchmarks" / "results" / "README.md"
+    page.parent.mkdir(parents=True)
+    page.write_text("# Results\n\nIntroduction.\n")
+    monkeypatch.setattr(results, "REPOSITORY", tmp_path)
+    monkeypatch.setattr(results, "RESULTS", page.parent)
+    monkeypatch.setattr("sys.argv", ["heal.py"])
+    return page
 
 
-def test_benchmark_result_records_commit_and_dirty_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    results = tmp_path / "benchmarks" / "results"
-    results.mkdir(parents=True)
-    (results / "README.md").write_text("# Results\n\n")
-    monkeypatch.setattr(arena, "REPOSITORY", tmp_path)
-    monkeypatch.setattr(arena, "RESULTS", results)
+def test_saving_benchmark_result_replaces_or_adds_its_section(page):
+    page.with_name("soak.svg").touch()
 
-    def git(*args: str) -> str:
+    for name, text in [("some_heal", "old"), ("some_heal", "new"), ("soak", "| 1 |"), ("step_cost", "| 2 |")]:
+        results.keep(name, "2 cores", {"seconds": 1}, text)
+
+    assert re.findall(r"(?m)^#+ (.*)", page.read_text()) == ["Results", "Step cost", "Soak", "Some heal"]
+    assert "old" not in page.read_text()
+    assert "![Soak](soak.svg)\n\n| 1 |\n\n## Some" in page.read_text()
+    assert '"seconds": 1' in page.with_name("soak.json").read_text()
+
+
+@pytest.mark.parametrize("keep_flag", [["--keep", "2 cores"], ["--keep=2 cores"]])
+def test_benchmark_result_shows_the_flags_that_produced_it(page, monkeypatch, keep_flag):
+    monkeypatch.setattr("sys.argv", ["/clone/benchmarks/soak.py", "--count", "30", *keep_flag, "--kinds=hang,stop"])
+    results.keep("soak", "2 cores", {}, "table")
+    assert "`python benchmarks/soak.py --count 30 --kinds=hang,stop`" in page.read_text()
+
+
+def test_results_page_lists_sections_per_run_only_while_it_mixes_runs(page, monkeypatch):
+    monkeypatch.setattr(results.time, "strftime", lambda _: "2026-01-02")
+
+    def runs_after_saving(name, machine):
+        results.keep(name, machine, {}, "table")
+        return re.findall(r"(?m)^Measured at commit `unknown` (.*)", page.read_text())
+
+    assert runs_after_saving("soak", "2 cores") == ["(2026-01-02, 2 cores)."]
+    assert runs_after_saving("goodput", "8 cores") == [
+        "(2026-01-02, 8 cores): Goodput.",
+        "(2026-01-02, 2 cores): Soak.",
+    ]
+    assert runs_after_saving("soak", "8 cores") == ["(2026-01-02, 8 cores)."]
+    assert "Introduction." in page.read_text()
+
+
+def test_benchmark_result_records_commit_and_dirty_flag(page, tmp_path):
+    def git(*args):
         identity = ["-c", "user.name=Test", "-c", "user.email=test@example.com"]
         return subprocess.check_output(["git", *identity, *args], cwd=tmp_path, text=True, timeout=60).strip()
 
-    def recorded_commit() -> str:
-        arena.keep("heal", "2 cores", {"commit": "from the previous results"}, "table")
-        commit = str(json.loads((results / "heal.json").read_text())["commit"])
-        assert f"measured at commit `{commit}`" in (results / "README.md").read_text()
+    def recorded_commit():
+        results.keep("heal", "2 cores", {"commit": "from the previous results"}, "table")
+        commit = json.loads(page.with_name("heal.json").read_text())["commit"]
+        assert f"Measured at commit `{commit}`" in page.read_text()
         return commit
 
     git("init")
@@ -61,12 +85,13 @@ def test_benchmark_result_records_commit_and_dirty_flag(tmp_path: Path, monkeypa
     assert recorded_commit() == f"{head}-dirty"
 
 
-def test_every_published_result_names_existing_benchmark_script() -> None:
-    _, *sections = re.split(r"(?m)^## ", (arena.RESULTS / "README.md").read_text())
+def test_published_results_name_their_commit_and_an_existing_benchmark_script():
+    head, *sections = re.split(r"(?m)^## ", (results.RESULTS / "README.md").read_text())
+    for run in results.describe_runs([section.partition("\n")[0] for section in sections]):
+        assert run in head
     for section in sections:
-        name = section.partition("\n")[0].lower().replace(" ", "_")
-        assert f"`python benchmarks/{name}.py`" in section
-        assert (arena.REPOSITORY / "benchmarks" / f"{name}.py").exists()
+        [script] = re.findall(r"(?m)^`python (benchmarks/\w+\.py)", section)
+        assert (results.REPOSITORY / script).exists()
 
 
 def test_benchmark_progress_ignores_partial_line_and_keeps_highest_step_after_rollback(tmp_path: Path) -> None:
