@@ -66,7 +66,7 @@ QUORUM_LINE = re.compile(r"\[titan\] (\S+ \S+) - .*\[torchtitan_ft_\d+:\S+/0 - s
 SYSTEMS_DESCRIPTION = """\
 - The launcher runs as in the README: `launcher lighthouse up`, then `sbatch --array=0-1`, with its default timeouts.
   The groups train for 10 s before each failure, so the spare processes that replace failed ranks have imported torch.
-  Unlike the baseline, the launcher leaves out a group that is late by 4 s or five steps, whichever is longer.
+  Unlike the baseline, the launcher excludes a group that is late by 4 s or five steps, whichever is longer.
 - The baseline is `torchtitan.experiments.ft.train` (0.2.2) under `torchrun --max_restarts=10` with
   `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, and `torchft_lighthouse --min_replicas 1 --quorum_tick_ms 100
   --join_timeout_ms 10000`, following [its guide][guide]. A loop resubmits missing groups, as in
