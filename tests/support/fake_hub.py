@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -23,6 +24,16 @@ class FakeHub(ThreadingHTTPServer):
         """The number of downloads, by file name."""
         self.hold = ""
         """Downloads of files whose name ends with this suffix stall."""
+
+    def add_model(self, model: str, files: Mapping[str, bytes]) -> None:
+        """Serve a model repository with these files."""
+        version = "0" * 40
+        tree = [{"type": "file", "path": name, "size": len(content), "oid": name} for name, content in files.items()]
+        info = {"id": model, "sha": version, "siblings": [{"rfilename": name} for name in files]}
+        self.files[f"api/models/{model}/revision/main"] = json.dumps(info).encode()
+        self.files[f"api/models/{model}/tree/{version}?recursive=true&expand=false"] = json.dumps(tree).encode()
+        for revision in version, "main":
+            self.files |= {f"{model}/resolve/{revision}/{name}": content for name, content in files.items()}
 
 
 class _Handler(BaseHTTPRequestHandler):

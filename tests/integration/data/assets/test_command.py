@@ -130,13 +130,7 @@ def test_killed_c4_import_exposes_no_partial_dataset_and_rerun_skips_finished_sh
 
 def add_model(hub: FakeHub, model: str, names: Iterable[str], content: str = "") -> None:
     """Add a model with these files to the hub. Each file contains its own name, followed by ``content``."""
-    version = "0" * 40
-    tree = [{"type": "file", "path": name, "size": len(name + content), "oid": name} for name in names]
-    info = {"id": model, "sha": version, "siblings": [{"rfilename": name} for name in names]}
-    hub.files[f"api/models/{model}/revision/main"] = json.dumps(info).encode()
-    hub.files[f"api/models/{model}/tree/{version}?recursive=true&expand=false"] = json.dumps(tree).encode()
-    for revision in version, "main":
-        hub.files |= {f"{model}/resolve/{revision}/{name}": f"{name}{content}".encode() for name in names}
+    hub.add_model(model, {name: f"{name}{content}".encode() for name in names})
 
 
 @pytest.mark.parametrize("weights", [False, True])
