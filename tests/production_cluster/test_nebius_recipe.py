@@ -17,8 +17,8 @@ LONG_RUN = "export TFT_MIN_STEP_SECONDS=0.5 TFT_EXTRA_ARGS='--training.steps 500
 
 
 def documented_commands() -> dict[str, str]:
-    """Return the command in the last column of the page's table for each step."""
-    return dict(re.findall(r"(?m)^\| (.+?) \| .* \| `(.+)` \|$", PAGE.read_text()))
+    """Return the command in the second column of the page's table for each step."""
+    return dict(re.findall(r"(?m)^\| ([^|]+) \| `([^`]+)` \|", PAGE.read_text()))
 
 
 def submitted_job(sbatch_output: str) -> str:
