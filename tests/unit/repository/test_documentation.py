@@ -154,3 +154,21 @@ def test_documented_table_of_timeouts_matches_the_code() -> None:
         "Unresponsive task": [replacements.SILENT_TASK_TIMEOUT_SECONDS, replacements.STUCK_TASK_TIMEOUT_SECONDS],
     }
     assert {name: [*map(float, re.findall(r"([\d.]+) s\b", defaults[name]))] for name in expected} == expected
+
+
+def test_table_of_workarounds_lists_every_module_with_a_workaround_and_names_existing_code() -> None:
+    text = (REPOSITORY / "WORKAROUNDS.md").read_text()
+    package = REPOSITORY / "launcher"
+    sources = {str(path.relative_to(package)): path.read_text() for path in package.rglob("*.py")}
+    listed = set(re.findall(r"`(?!benchmarks/)([\w/]+\.py)`", text))
+
+    assert {name for name, source in sources.items() if "Works around:" in source} - listed == set()
+    assert listed - sources.keys() == set()
+    assert [name for name, module in re.findall(r"`(\w+)` in `(\S+)`", text) if name not in sources[module]] == []
+
+
+def test_table_of_workarounds_names_existing_tests() -> None:
+    listed = set(re.findall(r"`(test_\w+)`", (REPOSITORY / "WORKAROUNDS.md").read_text()))
+    sources = "\n".join(path.read_text() for path in (REPOSITORY / "tests").rglob("test_*.py"))
+    assert listed
+    assert listed - set(re.findall(r"def (test_\w+)", sources)) == set()
