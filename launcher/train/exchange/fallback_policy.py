@@ -9,7 +9,7 @@ from collections.abc import Callable
 from launcher.common import infiniband
 from launcher.common.exit_causes import Cause, RankExit, format_reason
 from launcher.common.rank_settings import RankSettings
-from launcher.common.transport import Fallbacks, Transport, has_passed_probation, has_reached_threshold
+from launcher.common.transport import Fallbacks, Transport, has_reached_threshold
 
 
 class FallbackPolicy:
@@ -21,8 +21,6 @@ class FallbackPolicy:
         self._clock = clock
         inherited = json.loads(RankSettings.from_env().fallbacks)
         self.history = Fallbacks.from_numbers(inherited.get("numbers", ()), inherited.get("t", 0.0))
-        self._has_new_crash: bool = inherited.get("is_new", False)
-        """True if this group's latest attempt caused a fallback that the other groups have not adopted yet."""
 
         self.has_proposed_fallback = False
         """True if this rank itself proposed a safer transport in the latest negotiation."""
@@ -34,8 +32,6 @@ class FallbackPolicy:
         """Number of consecutive failures of the current transport that count toward a fallback."""
         self._has_failed = False
         """True if NCCL has failed since the latest negotiation, even if that failure does not count."""
-        self._successes = 0
-        """Number of exchanges since the latest failure or change of transport."""
 
     def choose(self, fastest: int) -> Transport:
         """Return the transport that this rank's history allows now."""
@@ -48,12 +44,10 @@ class FallbackPolicy:
     def record_success(self) -> None:
         """Reset the failure count after a completed exchange."""
         self._failures = 0
-        self._successes += 1
 
     def record_failure(self, transport: int) -> None:
-        """Count a failed exchange or connection toward a fallback, unless overlap has passed its probation."""
-        self._failures += not has_passed_probation(transport, self._successes)
-        self._successes = 0
+        """Count a failed exchange or connection toward a fallback."""
+        self._failures += 1
         self._has_failed = transport != Transport.TCP
 
     def record_failed_retry(self) -> None:
@@ -62,8 +56,9 @@ class FallbackPolicy:
         self._has_failed = True
 
     def record_corruption(self, transport: int) -> None:
-        """Rule out ``transport`` for the rest of the run."""
-        self.history = self.history.after_corruption(transport)
+        """Suspend ``transport`` at once. TCP is the last resort, so its failures change nothing."""
+        if transport != Transport.TCP:
+            self.history = self.history.after_failure(Transport(transport), self._clock())
 
     def agree(
         self,
@@ -97,20 +92,15 @@ class FallbackPolicy:
 
         groups = len(member_ids)
         has_lost_port = [bool(lost_devices) and index == member_index for index in range(groups)]
-        has_new_members = bool(previous_ids) and previous_ids != member_ids
-        any_new_failure, any_new_members, *rest = global_max(
-            falls_back or self._has_new_crash, has_new_members, *has_lost_port, *proposal.to_numbers(now)
-        )
-        _move_groups_with_lost_ports(sum(rest[:groups]), groups, lost_devices)
+        merged = global_max(*has_lost_port, *proposal.to_numbers(now))
+        _move_groups_with_lost_ports(sum(merged[:groups]), groups, lost_devices)
 
         # From here on, only the merged numbers may affect the choice. The origin of the times cancels out.
-        self.history = Fallbacks.from_numbers(rest[groups:], now)
-        if any_new_members and not any_new_failure:
-            self.history = self.history.after_member_change(now)
-        self._has_new_crash = self._has_failed = False
+        self.history = Fallbacks.from_numbers(merged[groups:], now)
+        self._has_failed = False
         chosen = self.history.choose(fastest, self._safest, now)
         if chosen != current:
-            self._failures = self._successes = 0
+            self._failures = 0
         return chosen
 
 

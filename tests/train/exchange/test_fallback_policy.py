@@ -13,7 +13,7 @@ import pytest
 from launcher.common import infiniband
 from launcher.common.exit_causes import Cause, RankExit
 from launcher.common.transport import CRASH_LEVELS, MAX_BACKOFF_SECONDS, Fallbacks, Transport
-from launcher.node.transport_choice import InheritedFallbacks
+from launcher.node.transport_choice import fallbacks_variable
 from launcher.train.exchange.fallback_policy import FallbackPolicy
 
 OVERLAP, NCCL, TCP = Transport
@@ -46,8 +46,7 @@ class Run:
         """Start or restart a group, with the ``history`` of its own crash if there is one."""
         self._starts += 1
         skew = 1.37 * index
-        inherited = InheritedFallbacks(history or Fallbacks(), is_new=history is not None)
-        self._monkeypatch.setenv("TFT_FALLBACKS", inherited.to_variable(self.now))
+        self._monkeypatch.setenv("TFT_FALLBACKS", fallbacks_variable(history or Fallbacks(), self.now))
         self.groups[index] = str(self._starts), FallbackPolicy(TCP, lambda: self.now + skew)
 
     def negotiate(self) -> list[Outcome]:
@@ -83,10 +82,9 @@ class Run:
 def test_transport_fallback_keeps_invariants_in_random_histories(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     choices = random.Random(seed)
     run = Run(3, monkeypatch)
-    corrupt = 0
     for _ in range(40):
         index = choices.randrange(3)
-        action = choices.choices(["wait", "fail", "crash", "replace", "corrupt"], [8, 8, 2, 3, 0.3])[0]
+        action = choices.choices(["wait", "fail", "crash", "replace", "corrupt"], [8, 8, 2, 3, 2])[0]
         policy = run.policies[index]
         if action == "wait":
             run.now += choices.choice([1, 298.5, 300, 3000, 50_000])
@@ -99,12 +97,12 @@ def test_transport_fallback_keeps_invariants_in_random_histories(monkeypatch: py
         elif action == "corrupt" and run.transport is not TCP:
             corrupt = run.transport
             policy.record_corruption(corrupt)
+            assert min(run.negotiate()) > corrupt
 
         assert set(run.negotiate()) == {run.transport}, "all groups choose the same transport"
-        assert run.transport > corrupt
 
     run.now += MAX_BACKOFF_SECONDS + 10
-    assert set(run.negotiate()) == {corrupt + 1}, "only corruption is permanent"
+    assert set(run.negotiate()) == {OVERLAP}, "no fallback is permanent"
 
 
 def test_always_failing_transport_is_tried_only_10_to_16_times_in_a_week(monkeypatch: pytest.MonkeyPatch) -> None:

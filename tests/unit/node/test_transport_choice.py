@@ -12,7 +12,7 @@ import pytest
 from launcher.common.events import Event, append_events
 from launcher.common.exit_causes import Cause, ExitInfo
 from launcher.common.plan import Plan
-from launcher.common.transport import OVERLAP_PROBATION_STEPS, Backoff, Fallbacks, Transport
+from launcher.common.transport import Backoff, Fallbacks, Transport
 from launcher.node import transport_choice
 from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
@@ -47,7 +47,6 @@ def exits(error: str = "", cause: Cause = Cause.CRASH) -> list[Event]:
 
 CRASH, KILL, HANG = exits("SIGSEGV"), exits("SIGKILL"), exits(cause=Cause.HANG)
 TRAINED = [event("commit", committed=True)] * transport_choice.STEPS_UNTIL_STABLE
-PROVEN = [event("commit", committed=True)] * OVERLAP_PROBATION_STEPS
 CUDA_ERROR = exits("AcceleratorError at x.py:3")
 
 
@@ -68,10 +67,7 @@ CUDA_ERROR = exits("AcceleratorError at x.py:3")
         ([*uses(OVERLAP), event("drill"), *HANG], OVERLAP),
         ([*uses(OVERLAP, groups=1), *CRASH], OVERLAP),  # nothing was sent
         ([*CRASH], OVERLAP),
-        ([*uses(OVERLAP), *PROVEN, *HANG], OVERLAP),
-        ([*uses(OVERLAP), *PROVEN, *uses(OVERLAP), *HANG], OVERLAP),  # a new quorum does not restart the probation
-        ([*uses(OVERLAP), *PROVEN, *HANG, *uses(OVERLAP), *HANG], NCCL),
-        ([*uses(OVERLAP), *PROVEN, *HANG, *uses(OVERLAP), *PROVEN, *HANG], NCCL),  # it might never reach a checkpoint
+        ([*uses(OVERLAP), *TRAINED * 50, *HANG], NCCL),
         ([*uses(OVERLAP), event("xid", xid=48), *CUDA_ERROR], OVERLAP),  # ECC error
         ([*uses(OVERLAP), event("xid", xid=79), *HANG], OVERLAP),  # the GPU fell off the bus
         ([*uses(OVERLAP), event("xid", xid=31), *CUDA_ERROR], NCCL),  # the program used a wrong address
@@ -87,24 +83,23 @@ CUDA_ERROR = exits("AcceleratorError at x.py:3")
 def test_gradient_transport_falls_back_only_after_failures_it_may_have_caused(
     events: list[Event], expected: Transport
 ) -> None:
-    assert transport_choice.inherited_fallbacks(events).history.choose(OVERLAP, TCP, now=1.0) is expected
+    assert transport_choice.inherited_fallbacks(events).choose(OVERLAP, TCP, now=1.0) is expected
 
 
 def test_transport_fallback_after_crash_expires_and_lasts_longer_after_next_crash() -> None:
-    first, is_new = transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH])
-    assert is_new
+    first = transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH])
     assert [first.choose(OVERLAP, TCP, now=60 * minutes) for minutes in (39, 41)] == [NCCL, OVERLAP]
 
     retried = event("network", groups=2, transport="nccl", overlap="taken", fallbacks=first.to_numbers(41 * 60))
-    assert not transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH, retried]).is_new
-    second, _ = transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH, retried, *CRASH])
+    assert transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH, retried]).overlap.level == first.overlap.level
+    second = transport_choice.inherited_fallbacks([*uses(OVERLAP), *CRASH, retried, *CRASH])
     assert second.overlap == Backoff(8, 16 * 40 * 60)
 
 
-def test_transport_fallback_after_data_corruption_survives_restart_and_does_not_expire() -> None:
-    numbers = Fallbacks().after_corruption(OVERLAP).to_numbers(0.0)
-    recorded = event("network", groups=2, transport="nccl", overlap="taken", fallbacks=numbers)
-    assert transport_choice.inherited_fallbacks([recorded, *KILL]).history.choose(OVERLAP, TCP, now=1e9) is NCCL
+def test_transport_fallback_is_read_from_the_five_numbers_that_version_1_8_recorded() -> None:
+    recorded = event("network", groups=2, transport="nccl", overlap="given_up", fallbacks=[1, 1, 300, 0, -10800])
+    history = transport_choice.inherited_fallbacks([recorded, *KILL])
+    assert [history.choose(OVERLAP, TCP, now=now) for now in (299, 301)] == [NCCL, OVERLAP]
 
 
 @pytest.mark.parametrize(
