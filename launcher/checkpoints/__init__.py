@@ -9,6 +9,7 @@ The code that saves a checkpoint, and the code that finds it again, depend on th
 | torchft script | The script | The script |
 
 - `on_disk.py`: lists a run's checkpoints and validates them by file names and sizes
+- `lineage.py`: recognizes a checkpoint of an abandoned history
 - `hf_model.py`: inspects a Hugging Face model that provides a run's initial weights
 - `export_defaults.py`: the transformers settings that an export inherits
 - `storage/`: uploads checkpoints to object storage and downloads them

@@ -368,6 +368,7 @@ class WeightsEvent(GroupEvent, kind="weights"):
 
     step: int
     hash: str
+    quorum_id: int | None = None
     seconds: dict[str, float] | None = None
     delayed: float | None = None
     sends: float | None = None

@@ -26,8 +26,8 @@ class GroupPresence(NamedTuple):
     """What a rank reports about its own replica group."""
 
     replica_id: str
-    committed_quorum_id: int = -1
-    """The latest quorum in which the group committed a step, or -1 if it has not trained yet."""
+    confirmed_quorum_id: int = -1
+    """The latest quorum whose weights the group is known to have, or -1 before its first quorum."""
     late_at_step: int = 0
     """The group's committed steps if it has dropped out of that quorum and has not resumed, otherwise 0."""
 
@@ -36,7 +36,7 @@ class GroupPresence(NamedTuple):
         return self.late_at_step > 0
 
     def to_line(self) -> bytes:
-        return PREFIX + f"presence {self.replica_id} {self.committed_quorum_id} {self.late_at_step}\n".encode()
+        return PREFIX + f"presence {self.replica_id} {self.confirmed_quorum_id} {self.late_at_step}\n".encode()
 
     @classmethod
     def from_line(cls, line: bytes) -> GroupPresence | None:
@@ -58,13 +58,13 @@ class PresenceConnection:
         self._closed = threading.Event()
         threading.Thread(target=self._stay_connected, name="presence", daemon=True).start()
 
-    def update(self, committed_quorum_id: int, late_at_step: int) -> None:
+    def update(self, confirmed_quorum_id: int, late_at_step: int) -> None:
         """Send the group's presence if it has changed. Without a connection, it is sent after reconnecting.
 
         The connection is opened in advance because a new one needs the shared file system, which may be why the group
         is late.
         """
-        presence = GroupPresence(self._presence.replica_id, committed_quorum_id, late_at_step)
+        presence = GroupPresence(self._presence.replica_id, confirmed_quorum_id, late_at_step)
         if presence == self._presence:
             return
         with self._lock, contextlib.suppress(OSError):

@@ -12,7 +12,7 @@ Invariants, which ``test_roll_call.py`` checks on random histories:
    the group as late (`launcher.common.presence`).
 2. The lighthouse remains the only place where quorums form, and a stand-in is sent only while every other member of the
    latest quorum is waiting. A stand-in therefore never leaves a second quorum training.
-3. A stand-in never displaces the latest weights. A waiting member must have committed a step in a quorum that is at
+3. A stand-in never displaces the latest weights. A waiting member must have the weights of a quorum that is at
    least as recent as that of every late group. That member may die before the quorum forms, so a late group's stand-in
    also claims to be one step behind that group, and the groups reject a quorum in which no real member is ahead of
    every stand-in.
@@ -44,8 +44,8 @@ def may_stand_in(members: Set[str], waiting: Set[str], exited: Set[str], reports
     remaining = members - exited - {report.replica_id for report in late}
     if not remaining <= waiting & {report.replica_id for report in alive}:
         return False
-    latest = max((report.committed_quorum_id for report in alive if report.replica_id in remaining), default=-1)
-    return latest >= 0 and all(report.committed_quorum_id <= latest for report in late)
+    latest = max((report.confirmed_quorum_id for report in alive if report.replica_id in remaining), default=-1)
+    return latest >= 0 and all(report.confirmed_quorum_id <= latest for report in late)
 
 
 class RollCall:

@@ -317,7 +317,8 @@ def _actions_for_silent_group(snapshot: Snapshot, tasks: GroupTasks, job: Job) -
     if group.replica in snapshot.state.waiting.requested:
         return  # The group is waiting for the others.
 
-    seconds = snapshot.now - max(group.since, group.latest_attempt.grace_until, task_started_at)
+    attempt = group.latest_attempt
+    seconds = snapshot.now - max(group.since, attempt.grace_until, attempt.superseded_commit_at, task_started_at)
     if group.latest_attempt.has_ended or group.state is GroupState.REQUEUED or not is_current:
         never_started = task_started_at > group.since or not is_current
         timeout = GROUP_START_TIMEOUT_SECONDS if never_started else STUCK_TASK_TIMEOUT_SECONDS

@@ -12,7 +12,6 @@ import http.client
 import math
 import os
 import time
-import urllib.parse
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -27,7 +26,7 @@ from launcher.common.rank_settings import RankSettings
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.heal_backoff import HealStreak, streak_from_events
 from launcher.train.healing import HealTransport
-from launcher.train.quorum import STATUS_BYTES, STATUS_TIMEOUT_SECONDS, max_over_ranks, run_or_fail_step
+from launcher.train.quorum import max_over_ranks, read_lighthouse_status, run_or_fail_step
 from launcher.train.rank import StopRequest
 from launcher.train.recorder import Recorder
 
@@ -191,8 +190,6 @@ class HealWaiter:
 
 def _is_idle(lighthouse: str) -> bool:
     """Return True if the lighthouse responds and receives no heartbeats. Groups continue to train while it is down."""
-    connection = http.client.HTTPConnection(urllib.parse.urlsplit(lighthouse).netloc, timeout=STATUS_TIMEOUT_SECONDS)
-    with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):
-        connection.request("GET", "/status")
-        return b"[0 heartbeating]" in connection.getresponse().read(STATUS_BYTES)
+    with contextlib.suppress(OSError, http.client.HTTPException):
+        return b"[0 heartbeating]" in read_lighthouse_status(lighthouse)
     return False

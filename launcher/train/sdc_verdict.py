@@ -9,7 +9,8 @@ disagree. Each group therefore computes the micro-batch twice, and the first mat
 2. Several groups cannot reproduce their result. No group moves, because the nodes are not the cause.
 3. One group cannot reproduce its result. That group moves to another node.
 4. A majority agrees, and each remaining group has a unique result. The remaining groups move.
-5. There are only two groups, and both results are reproducible. The group that joined the run first moves.
+5. There are only two groups, and both results are reproducible. A group that has just joined moves, because the other
+   one has trained so far. Otherwise, the group that joined the run first moves.
 6. In any other case, such as two against two, no group moves, because the nodes are probably of different types.
 
 If no group moves, comparison is disabled for the rest of the run. It is also disabled when a move did not help: the
@@ -73,7 +74,7 @@ def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step
 
     The digests must not all be equal. The module docstring lists the rules.
     """
-    verdict = _find_suspects(digests)
+    verdict = _find_suspects(digests, step)
     if history.moved_replica in verdict.suspects:
         reason = f"{verdict.reason}, even after {_format_groups([history.moved_replica])} moved to another node"
         others = [digest.replica for digest in digests if digest.replica != history.moved_replica]
@@ -92,7 +93,7 @@ def decide_verdict(digests: Sequence[GradientDigests], history: SdcHistory, step
     return verdict
 
 
-def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
+def _find_suspects(digests: Sequence[GradientDigests], step: int) -> SdcVerdict:
     """Guess which groups are faulty from this comparison alone, using rules 1 to 6 of the module docstring.
 
     The digests must not all be equal.
@@ -119,8 +120,8 @@ def _find_suspects(digests: Sequence[GradientDigests]) -> SdcVerdict:
     reason = f"{_format_groups([digest.replica for digest in digests])} computed {len(counts)} different gradients"
     if len(digests) > 2:
         return SdcVerdict(reason=reason)
-    first = min(digests, key=lambda digest: digest.join_step)
-    return SdcVerdict(suspects=frozenset({first.replica}), reason=reason, is_uncertain=True)
+    suspect = min(digests, key=lambda digest: (digest.join_step != step, digest.join_step))
+    return SdcVerdict(suspects=frozenset({suspect.replica}), reason=reason, is_uncertain=True)
 
 
 def _format_groups(replicas: Sequence[int]) -> str:

@@ -1,9 +1,14 @@
-"""Remove the stand-ins of absent replica groups from a quorum. See `launcher.lighthouse.roll_call`."""
+"""Correct the lighthouse's quorum before torchft acts on it.
+
+The stand-ins of absent replica groups are removed (`launcher.lighthouse.roll_call`). And a group heals if its weights
+differ from those of the others, whereas torchft compares only step numbers.
+"""
 
 from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -19,31 +24,41 @@ class StandInFilter:
     a stand-in or back. In both cases, the groups report a failed commit, which makes the lighthouse issue a new ID.
     """
 
-    def __init__(self, replica_id: str) -> None:
+    def __init__(self, replica_id: str, manager_address: str) -> None:
+        self.weights_digest = 0
+        """A hash of the group's weights, which must be the same on all of its ranks."""
         self._replica_id = replica_id
+        self._manager_address = manager_address
         self._quorum_id = -1
         self._member_ids: list[str] = []
         self._had_stand_ins = False
 
     def request(self, rpc: Callable[..., Any], **arguments: Any) -> Any:
-        """Call torchft's blocking quorum ``rpc`` until the quorum is usable, and return it without its stand-ins.
+        """Call torchft's blocking quorum ``rpc`` until the quorum is usable, and return it with its corrections.
 
-        A quorum is unusable if it reuses an ID for other members, or if `without_stand_ins` rejects it.
+        A quorum is unusable if `without_stand_ins` rejects it, if it `has_formed_too_early`, or if it reuses an ID
+        although its members have changed or must heal.
         """
         # The handles are the only data of the other members that a response contains, and torchft ignores extra keys.
-        handle = json.loads(arguments["reconfigure_handle"]) | {"step": arguments["step"]}
-        arguments["reconfigure_handle"] = json.dumps(handle)
-        needs_new_id = self._had_stand_ins
+        handle = json.loads(arguments["reconfigure_handle"])
+        handle |= {"step": arguments["step"], "weights": self.weights_digest, "manager": self._manager_address}
+        handle |= {"quorum": self._quorum_id, "expected": 0 if arguments["commit_failures"] else len(self._member_ids)}
+        if self._had_stand_ins:
+            arguments["commit_failures"] = 1
         while True:
-            response = rpc(**arguments | {"commit_failures": 1} if needs_new_id else arguments)
+            response = rpc(**arguments | {"reconfigure_handle": json.dumps(handle)})
             quorum = without_stand_ins(response, self._replica_id)
-            if quorum is None:
+            arguments["commit_failures"], handle["expected"] = 1, 0  # For any further request.
+            if quorum is None or (quorum is response and has_formed_too_early(quorum)):
                 time.sleep(RETRY_INTERVAL_SECONDS)
-            elif quorum.quorum_id != self._quorum_id or quorum.replica_ids == self._member_ids:
+                continue
+            had_stand_ins = quorum is not response
+            quorum = with_equal_weights(quorum, arguments["group_rank"])
+            is_unchanged = quorum.replica_ids == self._member_ids and quorum.max_world_size == len(self._member_ids)
+            if quorum.quorum_id != self._quorum_id or is_unchanged:
                 self._quorum_id, self._member_ids = quorum.quorum_id, quorum.replica_ids
-                self._had_stand_ins = quorum is not response
+                self._had_stand_ins = had_stand_ins
                 return quorum
-            needs_new_id = True
 
 
 def without_stand_ins(quorum: Any, own_id: str) -> Any:
@@ -62,8 +77,8 @@ def without_stand_ins(quorum: Any, own_id: str) -> Any:
         return None
 
     source = quorum.recover_src_replica_rank
-    fields = {name: getattr(quorum, name) for name in dir(quorum) if not name.startswith("_")}
-    fields.update(
+    return _replace_fields(
+        quorum,
         replica_ids=replica_ids,
         reconfigure_handles=handles,
         replica_rank=replica_ids.index(own_id),
@@ -71,4 +86,54 @@ def without_stand_ins(quorum: Any, own_id: str) -> Any:
         recover_src_replica_rank=None if source is None else places.index(source),
         recover_dst_replica_ranks=[places.index(one) for one in quorum.recover_dst_replica_ranks if one in places],
     )
-    return SimpleNamespace(**fields)
+
+
+def has_formed_too_early(quorum: Any) -> bool:
+    """Return True if a quorum lacks a group with which a member has just committed a step.
+
+    Works around: the lighthouse of torchft 2026.10.26 counts its join timeout from the first request. If a group has
+    waited for that long, as with steps of a minute, the quorum forms as soon as a majority has asked. The group that
+    asks a moment later then waits as long, so that one group is always missing. The groups therefore ask once more.
+    """
+    claims = [json.loads(handle) for handle in quorum.reconfigure_handles]
+    latest = max(claim.get("quorum", -1) for claim in claims)
+    expected = [claim.get("expected", 0) for claim in claims if claim.get("quorum", -1) == latest]
+    return len(expected) < max(expected)
+
+
+def with_equal_weights(quorum: Any, group_rank: int) -> Any:
+    """Return a quorum in which all members heal unless they have the most common weights of the highest step.
+
+    In a *split commit*, one group commits a step that the others repeat. Their weights then differ unless the step is
+    bit-reproducible. Both histories are valid. At step 0, the weights come from the seed or have yet to be loaded.
+    """
+    claims = [json.loads(handle) for handle in quorum.reconfigure_handles]
+    # A group with older code reports no weights, and the handshake rejects it.
+    latest = {
+        place: claim["weights"]
+        for place, claim in enumerate(claims)
+        if "weights" in claim and claim["step"] == quorum.max_step
+    }
+    votes = Counter(latest.values())
+    if len(votes) < 2 or not quorum.max_step:
+        return quorum
+
+    ((winner, _),) = votes.most_common(1)
+    sources = [place for place, weights in latest.items() if weights == winner]
+    healing = sorted(set(range(len(claims))).difference(sources))
+    source_of = {place: sources[(number + group_rank) % len(sources)] for number, place in enumerate(healing)}
+    source = source_of.get(quorum.replica_rank)
+    return _replace_fields(
+        quorum,
+        heal=source is not None,
+        max_world_size=len(sources),
+        recover_src_replica_rank=source,
+        recover_src_manager_address="" if source is None else claims[source]["manager"],
+        recover_dst_replica_ranks=[place for place in healing if source_of[place] == quorum.replica_rank],
+    )
+
+
+def _replace_fields(quorum: Any, **changes: object) -> Any:
+    """Return a copy of torchft's quorum result, which is immutable, with some fields replaced."""
+    fields = {name: getattr(quorum, name) for name in dir(quorum) if not name.startswith("_")}
+    return SimpleNamespace(**fields | changes)

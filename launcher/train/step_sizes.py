@@ -6,8 +6,6 @@ heals and checkpoints carry it together with the weights that it produced.
 
 from __future__ import annotations
 
-import contextlib
-import threading
 from pathlib import Path
 
 import torch
@@ -15,18 +13,11 @@ import torch
 from launcher.checkpoints.on_disk import SCHEDULE_KEY, SHORTFALL_KEY
 from launcher.common.event_types import BatchEvent, ResizeEvent
 from launcher.common.events import read_events
-from launcher.common.exit_causes import Cause, RankExit
 from launcher.common.rank_settings import RankSettings
-from launcher.data.batch_schedule import (
-    ELASTIC,
-    MAX_ENTRIES,
-    MIXED_HISTORY,
-    BatchSchedule,
-    HistoryVerdict,
-    history_verdict,
-)
+from launcher.data.batch_schedule import ELASTIC, MAX_ENTRIES, BatchSchedule
+from launcher.train.background_read import BackgroundRead
 from launcher.train.micro_batches import MicroBatchLoader
-from launcher.train.quorum import StepFailedError, max_over_ranks, sum_over_groups
+from launcher.train.quorum import gather_over_groups, max_over_ranks
 from launcher.train.recorder import Recorder
 from launcher.train.step_manager import StepManager
 
@@ -37,34 +28,15 @@ REPORT_INTERVAL_STEPS = 500
 #: While steps are smaller than a full batch, the groups check this often whether the run was scaled down. Removing a
 #: group that is already lost causes no new quorum.
 RESIZE_CHECK_STEPS = 100
-#: How long that check waits for the shared file system. A later check uses the late result.
-RESIZE_READ_TIMEOUT_SECONDS = 0.5
-SPLIT_COMMIT = "a replica group committed a step that the others repeated with another batch size"
 
 
-class ResizeReader:
-    """Reads the size that `launcher scale` last gave to a run, without blocking on the shared file system."""
-
-    def __init__(self, groups: int) -> None:
-        self._pattern = Path(RankSettings.from_env().command_events_pattern)
-        """Matches the event files of the user's commands. It has no name if no launcher started this rank."""
-        self._latest = 0, groups
-        self._thread: threading.Thread | None = None
-
-    def read(self) -> tuple[int, int]:
-        """Return the time of the latest known resize in milliseconds, or 0, and the run's number of replica groups."""
-        if self._pattern.name and not (self._thread and self._thread.is_alive()):
-            self._thread = threading.Thread(target=self._read_events, name="resize", daemon=True)
-            self._thread.start()
-            self._thread.join(RESIZE_READ_TIMEOUT_SECONDS)
-        return self._latest
-
-    def _read_events(self) -> None:
-        with contextlib.suppress(OSError):  # The size only affects the speed, and the next check reads it again.
-            for path in self._pattern.parent.glob(self._pattern.name):
-                for event in read_events(path.read_bytes()):
-                    if isinstance(event, ResizeEvent):
-                        self._latest = max(self._latest, (round(1000 * event.t), int(event.replicas)))
+def read_latest_resize(groups: int) -> tuple[int, int]:
+    """Return the time in milliseconds and the size of the latest `launcher scale`, or else 0 and ``groups``."""
+    pattern = Path(RankSettings.from_env().command_events_pattern)  # It has no name if no launcher started this rank.
+    paths = pattern.parent.glob(pattern.name) if pattern.name else ()
+    events = (event for path in paths for event in read_events(path.read_bytes()))
+    resizes = [(round(1000 * event.t), int(event.replicas)) for event in events if isinstance(event, ResizeEvent)]
+    return max(resizes, default=(0, groups))
 
 
 class StepSizes:
@@ -76,9 +48,9 @@ class StepSizes:
         """The schedule to replay, or None in an elastic run."""
         self._batches = batches
         self._recorder = recorder
-        self._resizes = ResizeReader(groups)
+        self._resizes = BackgroundRead(lambda: read_latest_resize(groups), (0, groups))
         self._resize = 0, groups
-        """The result of `ResizeReader.read` on which the groups agreed."""
+        """The result of `read_latest_resize` on which the groups agreed."""
         self._is_reported = False
 
         self.committed = BatchSchedule(batches.count)
@@ -93,52 +65,29 @@ class StepSizes:
         self._entries.zero_()
         self._shortfall.fill_(self._batches.phase.start.shortfall)
 
-    def require_one_history(self) -> None:
-        """Raise `RankExit` if the ranks of this group have different schedules. All ranks must call this."""
-        if self._adopt_state() == MIXED_HISTORY:
-            raise self._restart_error()
-
-    def _adopt_state(self) -> int:
-        """Set `committed` from `state` on all ranks, and return its digest or, if the ranks differ, `MIXED_HISTORY`."""
-        rows = self._entries[self._entries[:, 1] > 0].tolist()
-        self._batches.schedule = self.committed = BatchSchedule(self.committed.full, tuple(map(tuple, rows)))
-        highest, negated_lowest = max_over_ranks(self.committed.digest, -self.committed.digest)
-        return highest if highest == -negated_lowest else MIXED_HISTORY
-
-    def _restart_error(self) -> RankExit:
-        return RankExit(f"error: {SPLIT_COMMIT}, so this group must restart and heal", Cause.CRASH)
-
     def confirm_if_due(self, manager: StepManager, *, is_new_quorum: bool) -> None:
-        """Adopt a healed or loaded state, and agree with the other groups on the schedule and the size of the run.
+        """Adopt a healed or loaded state, and agree with the other groups on the size of the run.
 
         All ranks of all groups must call this before each step. It usually communicates only in a new quorum.
 
         Raises:
-            RankExit: This group's schedule differs from that of the majority.
-            StepFailedError: Another group differs or is lost.
+            StepFailedError: Another group is lost.
         """
         step = manager.current_step()
         is_reduced = self._planned is None and self.committed.size(step) < self.committed.full
         if not (is_new_quorum or (is_reduced and step % RESIZE_CHECK_STEPS == 0)):
             return
 
+        rows = self._entries[self._entries[:, 1] > 0].tolist()
+        self._batches.schedule = self.committed = BatchSchedule(self.committed.full, tuple(map(tuple, rows)))
+        self._is_reported &= not is_new_quorum
+
         group = manager.participating_rank()
-        assert group is not None
         is_reader = self._planned is None and group < NUM_REPORTERS and self._recorder.rank == 0
         # Only the reader contributes, so the maximum is a broadcast.
-        resize = max_over_ranks(*(self._resizes.read() if is_reader else (0, 0)))
-        table = torch.zeros(manager.num_participants(), 3, dtype=torch.int64)
-        table[group] = torch.tensor([self._adopt_state(), *max(self._resize, (resize[0], resize[1]))])
-        sum_over_groups(manager, table)
-
-        self._resize = max((resized_at, groups) for _, resized_at, groups in table.tolist())
-        self._is_reported &= not is_new_quorum
-        verdict = history_verdict(table[:, 0].tolist(), group)
-        if verdict is HistoryVerdict.RESTART:
-            raise self._restart_error()
-        if verdict is HistoryVerdict.WAIT:
-            manager.report_error(RuntimeError(SPLIT_COMMIT))
-            raise StepFailedError
+        resized_at, groups = max_over_ranks(*(self._resizes.refresh() if is_reader else (0, 0)))
+        known = gather_over_groups(manager, *max(self._resize, (resized_at, groups)))
+        self._resize = max((resized_at, groups) for resized_at, groups in known)
 
     def start_step(self, step: int, groups: int, group: int) -> None:
         """Set the size of ``step`` in the loader, and record the schedule as an event if that is due.

@@ -170,6 +170,10 @@ class StepThrottle:
         self._seconds_per_micro_batch = RankSettings.from_env().min_step_seconds / share
         self._previous_end = -math.inf
 
+    def reset(self) -> None:
+        """Start the step's time now, so that a wait for a quorum does not shorten it."""
+        self._previous_end = time.monotonic()
+
     def sleep(self, computed: int) -> None:
         """Sleep until the minimum time for ``computed`` micro-batches has passed since the previous call returned.
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
+import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 
@@ -18,6 +19,15 @@ def weight_hash(weights: Iterable[torch.Tensor]) -> str:
     changes the hash. The reduction runs on the device and needs only one small copy to the host.
     """
     return str(AsyncWeightHash(weights))
+
+
+def group_digest(state: Sequence[torch.Tensor]) -> int:
+    """Return one hash of the shards of ``state`` on all ranks of this replica group, which must all call this."""
+    devices = {tensor.device for tensor in state}
+    hashes = [weight_hash(tensor for tensor in state if tensor.device == device) for device in devices]
+    total = torch.tensor(sum(int(each[:11], 16) for each in hashes))  # With 44 bits each, the sum cannot overflow.
+    dist.all_reduce(total)
+    return int(total)
 
 
 class AsyncWeightHash:

@@ -73,11 +73,20 @@ def slow_disk() -> Snapshot:
     return snapshot_of(state)
 
 
-def lost_three_times() -> Snapshot:
+def superseded_commit() -> Snapshot:
+    state = training_state()
+    add_quorum(state, 112.0, 0, step=20)
+    add_event(state, 113.0, "commit", 1, rank=0, step=20, committed=True, quorum_id=1)
+    return snapshot_of(state)
+
+
+def lost_three_times(*, is_restarted: bool = True) -> Snapshot:
     state = training_state()
     for number in range(3):
         t = NOW - 10 + 2 * number
         add_quorum(state, t, 0, step=20 + number)
+        if is_restarted:
+            add_event(state, t + 0.5, "launch", 1, attempt=2 + number, host="w1")
         add_quorum(state, t + 1, 0, 1, step=20 + number)
         add_commits(state, t + 1.5, 20 + number, 0, 1)
     return snapshot_of(state, slurm=ClusterStatus(1.0, nodes={"w1": Node(name="w1", state="mix")}))
@@ -195,6 +204,7 @@ SNAPSHOT_BY_FINDING: dict[str, Callable[[], Snapshot]] = {
     "checkpoint_incomplete": lambda: snapshot_after_event(
         "incomplete", what="/out/40", place="/run/kept/incomplete/1/out/40"
     ),
+    "two_quorums": superseded_commit,
     "weights_differ": different_weights,
     "loss_nan": lambda: snapshot_after_event("metrics", loss=float("nan")),
     "step_skipped": lambda: snapshot_after_event(

@@ -45,7 +45,7 @@ class FakeManager:
         self.add_others(tensor, reduce_op)
         return _DummyWork(tensor)
 
-    def start_quorum(self) -> None:
+    def start_quorum(self, weights_digest: int = 0) -> None:
         self.calls.append("quorum")
         self.error = None
 
@@ -82,6 +82,7 @@ class FakeManager:
 class FakePeers:
     """A process group with the same rank of the other groups. By default, the peers send the same values."""
 
+    member_ids = frozenset[str]()
     num_members = 1
     """The gradient network behaves as if there were no peers."""
 

@@ -13,8 +13,9 @@ import pytest
 import torch
 from torch.distributed import HashStore
 
+from launcher.common.deadline import STUCK_SECONDS, DeadlineTracker
 from launcher.train.exchange.peer_watch import PING_INTERVAL_SECONDS
-from launcher.train.lateness import DROP_OUT_TIMEOUT_SECONDS, DROP_OUT_TIMEOUT_STEPS, LatenessWatch
+from launcher.train.lateness import LatenessWatch
 from launcher.train.recorder import Recorder
 
 pytestmark = pytest.mark.torch
@@ -51,7 +52,9 @@ class Rank:
         self.is_reported_late = False
         self.peers = Peers(cluster)
         self.recorder = Recorder(None, replica=0, rank=0, attempt=1)
+        self.deadline = DeadlineTracker(60.0, lambda: cluster.now)
         network: Any = SimpleNamespace(
+            deadline=self.deadline,
             gloo_group=SimpleNamespace(peer_watch=self.peers),
             agreement=SimpleNamespace(uses_tcp=True),
             may_be_waiting=lambda: cluster.now >= self.ready_at and not self.peers.has_lost_member,
@@ -81,9 +84,11 @@ class Cluster:
             rank.watch.on_quorum_request()
             peers = rank.peers
             peers.has_lost_member = peers.has_late_member = peers.has_dropped_out = rank.holds_gil = False
+            rank.deadline.on_quorum(0)
+            rank.deadline.expect(self.step_seconds)
             rank.watch.on_quorum(self.quorum_id, 0.1)
 
-    def step(self, delays: dict[int, float]) -> set[int]:
+    def step(self, delays: dict[int, float], *, keeps_computing: bool = False) -> set[int]:
         """Run a step in which some groups are delayed, and return the groups that were reported as late."""
         for number, group in enumerate(self.groups):
             for rank in group:  # FSDP makes all ranks of a group wait for the slowest one.
@@ -92,6 +97,8 @@ class Cluster:
             self.now += PING_INTERVAL_SECONDS
             for rank in self.ranks:
                 rank.peers.has_lost_member |= self.now > self.all_reduce_times_out_at
+                if keeps_computing:
+                    rank.watch.on_gradient()
                 if not rank.holds_gil:
                     rank.watch.poll()
 
@@ -101,6 +108,7 @@ class Cluster:
             self.form_quorum()
         else:
             for rank in self.ranks:
+                rank.deadline.on_step_committed()
                 rank.watch.on_step_committed()
         return late
 
@@ -113,7 +121,7 @@ def harmless_delays(cluster: Cluster, reason: str, rng: random.Random) -> dict[i
         case "none":
             return {}
         case "short stall":
-            return {group: rng.uniform(0, 0.9 * DROP_OUT_TIMEOUT_SECONDS)}
+            return {group: rng.uniform(0, 0.9 * STUCK_SECONDS)}
         case "stall of all groups":
             return {number: seconds * rng.uniform(1, 1.8) for number in range(len(cluster.groups))}
         case "compilation":
@@ -142,7 +150,7 @@ def test_lateness_watch_drops_only_late_groups_in_random_histories() -> None:
         late = rng.sample(range(len(cluster.groups)), rng.randint(1, len(cluster.groups) - 1))
         if len(cluster.groups[0]) > 1:
             rng.choice(cluster.groups[late[0]]).holds_gil = rng.random() < 0.5
-        timeout = max(DROP_OUT_TIMEOUT_SECONDS, DROP_OUT_TIMEOUT_STEPS * cluster.step_seconds)
+        timeout = max(STUCK_SECONDS, cluster.step_seconds)
         assert cluster.step(dict.fromkeys(late, 1.1 * timeout + 1)) == set(late), f"seed {seed}"
     assert seen.keys() == set(HARMLESS)
 
@@ -160,14 +168,20 @@ def test_recurring_stall_of_group_causes_drop_out_only_the_first_time() -> None:
 def test_late_group_still_drops_out_if_all_reduce_of_other_groups_times_out_first() -> None:
     cluster = Cluster(2, 1, 10.0)
     cluster.step({})
-    cluster.all_reduce_times_out_at = cluster.now + 45
+    cluster.all_reduce_times_out_at = cluster.now + 13
     assert cluster.step({1: 60.0}) == {1}
 
 
-def test_slow_second_step_causes_no_drop_out_if_first_step_was_as_slow() -> None:
-    cluster = Cluster(2, 1, 60.0)
-    assert not cluster.step({})
-    assert not cluster.step({1: 60.0})
+def test_slow_group_drops_out_only_at_the_deadline_while_it_produces_gradients() -> None:
+    for delay, late in ((45.0, set()), (50.0, {1})):
+        cluster = Cluster(2, 1, 4.0)
+        assert not cluster.step({})
+        assert cluster.step({1: delay}, keeps_computing=True) == late
+
+
+def test_group_drops_out_of_first_step_of_quorum_only_at_the_deadline() -> None:
+    assert not Cluster(2, 1, 4.0).step({1: 45.0})
+    assert Cluster(2, 1, 4.0).step({1: 50.0}) == {1}
 
 
 @pytest.mark.filterwarnings("default")

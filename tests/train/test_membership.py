@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -67,7 +69,7 @@ def test_rank_waits_for_queued_groups_if_another_rank_does_and_fails_if_only_som
     monkeypatch.setattr("launcher.train.membership.max_over_ranks", lambda waits: [1])
     assert not membership._confirm_quorum()
 
-    monkeypatch.setattr("launcher.train.membership.max_over_ranks", lambda step, least: [7, least])
+    monkeypatch.setattr("launcher.train.membership.max_over_ranks", lambda heals, least: [heals + 1, least])
     with pytest.raises(RuntimeError, match="only some ranks of this replica group could heal"):
         membership.try_start_step(lambda: 0)
 
@@ -123,6 +125,37 @@ def test_restarted_group_loads_checkpoint_only_if_it_cannot_heal(trainer: Make) 
     assert membership._ensure_state(lambda: pytest.fail("it has healed"))
 
 
+def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_damaged(
+    trainer: Make, tmp_path: Path
+) -> None:
+    from launcher.train.weight_hash import weight_hash
+
+    saves = ("--checkpoint.enable", "--training.steps=3")
+    late = trainer(*saves)
+    ahead = trainer(*saves)
+    ahead.run()
+    folder, initial = tmp_path / "run" / "checkpoint", weight_hash(late._model.parameters())
+    for copy in (tmp_path / "intact", folder / "step-2", folder / "step-1"):
+        shutil.copytree(folder / "step-3", copy)
+    for step in (2, 3):
+        (shard,) = (folder / f"step-{step}").glob("*.distcp")
+        data = bytearray(shard.read_bytes())
+        data[::997] = bytes(byte ^ 1 for byte in data[::997])
+        shard.write_bytes(data)
+
+    membership = simulated_membership(late, FakePeers(), manager := FakeManager(1, step=1))
+    manager.load_state_dict = lambda state: setattr(manager, "step", state["step"])
+    assert [membership.try_start_step(pytest.fail) for _ in range(2)] == [False, True]
+    assert (manager.step, weight_hash(late._model.parameters())) == (1, initial)
+    assert sorted(path.name for path in folder.iterdir()) == ["step-1", "step-2.damaged", "step-3.damaged"]
+
+    (tmp_path / "intact").rename(folder / "step-3")
+    manager.quorum_id += 1
+    assert [membership.try_start_step(pytest.fail) for _ in range(2)] == [False, True]
+    assert (manager.step, weight_hash(late._model.parameters())) == (3, weight_hash(ahead._model.parameters()))
+    assert late._saves.lineage == ahead._saves.lineage != ()
+
+
 @pytest.mark.parametrize(("others", "error", "all_leave"), [(1, None, True), (0, None, False), (1, OSError(), False)])
 def test_leaving_group_counts_as_last_only_if_vote_succeeds_and_all_groups_leave(
     trainer: Make, others: int, error: Exception | None, all_leave: bool
@@ -168,7 +201,7 @@ def test_group_without_quorum_leaves_and_saves_only_if_it_has_trained(trainer: M
     from launcher.train.quorum import NoQuorumError
 
     class NoQuorumManager(FakeManager):
-        def start_quorum(self) -> None:
+        def start_quorum(self, weights_digest: int = 0) -> None:
             raise NoQuorumError
 
     for has_trained, departure in ((True, Departure.LEAVES_LAST), (False, Departure.LEAVES)):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,7 +23,7 @@ from launcher.common.torchft_adapter import load_native_module
 from launcher.train import quorum
 from launcher.train.exchange.gloo import WatchedGlooGroup
 from launcher.train.healing import HealTransport
-from launcher.train.quorum import FailFastManager, LighthouseWatcher, TrainerManager, commit
+from launcher.train.quorum import FailFastManager, LighthouseWatcher, TrainerManager, commit, read_lighthouse_status
 from launcher.train.step_messages import IntraGroupMessage, StepRequests
 from tests.support.quorum import ONLY_RANK, lighthouse
 
@@ -139,27 +139,24 @@ def test_lighthouse_watcher_reports_waiting_group_only_while_enabled_and_lightho
 
     server = contextlib.ExitStack()
     address = server.enter_context(lighthouse())
-    watch = LighthouseWatcher(address)
-    request_quorum(0)
+    watch = LighthouseWatcher(lambda: read_lighthouse_status(address))
+    first = request_quorum(0)
 
-    def settles_at(group_waits: bool) -> bool:
-        deadline = time.monotonic() + 20
-        while watch.has_waiting_group is not group_waits and time.monotonic() < deadline:
-            time.sleep(0.01)
-        time.sleep(2 * quorum.POLL_INTERVAL_SECONDS)
-        return watch.has_waiting_group is group_waits
+    def polls_need_quorum() -> bool:
+        watch.poll()
+        return watch.needs_quorum
 
-    watch.reset(True)
-    assert settles_at(False), "no group is waiting yet"
+    assert not polls_need_quorum(), "the group has no quorum yet"
+    watch.reset(first, 0, 1)
+    assert not polls_need_quorum(), "no group is waiting yet"
+    watch.reset(first + 1, 0, 1)
+    assert polls_need_quorum(), "the lighthouse's latest quorum is another one"
+    watch.reset(first, 0, 1)
     with ThreadPoolExecutor() as pool:
         pool.submit(request_quorum, 1)  # Waits for group 0.
-        assert settles_at(True)
-        watch.reset(False)
-        assert settles_at(False), "a disabled watcher should report nothing"
-        watch.reset(True)
-        assert settles_at(True)
+        assert wait_until(polls_need_quorum, 20)
         server.close()
-        assert settles_at(False), "no quorum is possible without a lighthouse"
+        assert wait_until(lambda: not polls_need_quorum(), 20), "no quorum is possible without a lighthouse"
 
 
 def test_new_quorum_creates_no_flight_recorder_directory(tmp_path: Path) -> None:
@@ -171,24 +168,19 @@ def test_new_quorum_creates_no_flight_recorder_directory(tmp_path: Path) -> None
     assert list(tmp_path.iterdir()), "torchft no longer creates the directory, so the override can be removed"
 
 
-def test_lighthouse_watcher_remembers_waiting_group_until_reset(monkeypatch: pytest.MonkeyPatch) -> None:
-    polls: list[bool] = []
+def test_lighthouse_watchers_take_turns_and_remember_a_waiting_group_until_reset() -> None:
+    polls: list[int] = []
 
-    class Watched(LighthouseWatcher):  # A subclass, because the watchers of other tests are still polling.
-        def _query_waiting(self) -> bool:
-            polls.append(not polls)  # A group is waiting only at the first poll.
-            return polls[-1]
+    def read_status(group: int) -> bytes:
+        polls.append(group)
+        return f"Current quorum_id: 7 <br>[{int(len(polls) == 3)}/1 participants".encode()
 
-    def wait_for_polls() -> None:
-        before = len(polls)
-        assert wait_until(lambda: len(polls) > before + 2, 20)
-
-    monkeypatch.setattr(quorum, "POLL_INTERVAL_SECONDS", 0.01)
-    lighthouse = Watched("http://127.0.0.1:1")
-    lighthouse.reset(True)
-    wait_for_polls()
-    assert lighthouse.has_waiting_group
-
-    lighthouse.reset(True)
-    wait_for_polls()
-    assert not lighthouse.has_waiting_group
+    watchers = [LighthouseWatcher(partial(read_status, group)) for group in range(5)]
+    for group, watcher in enumerate(watchers):
+        watcher.reset(7, group, 5)
+    for watcher in watchers * 6:
+        watcher.poll()
+    assert polls == [0, 1, 2, 3, 4] * 2
+    assert [watcher.needs_quorum for watcher in watchers] == [False, False, True, False, False]
+    watchers[2].reset(7, 2, 5)
+    assert not watchers[2].needs_quorum

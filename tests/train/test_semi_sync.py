@@ -43,7 +43,7 @@ class Peers(FakeManager):
         """The value of every weight after averaging with the other groups."""
         self.on_quorum: Callable[[], object] = lambda: None
 
-    def start_quorum(self) -> None:
+    def start_quorum(self, weights_digest: int = 0) -> None:
         super().start_quorum()
         self.on_quorum()
 

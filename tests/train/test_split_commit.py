@@ -26,7 +26,7 @@ GROUPS, SPLIT_STEP = 3, 3
 @pytest.mark.torch
 @pytest.mark.release
 @pytest.mark.timeout(600)
-def test_group_that_disagrees_on_commit_restarts_and_replay_of_the_run_gives_same_weights(tmp_path: Path) -> None:
+def test_group_that_disagrees_on_commit_heals_and_replay_of_the_run_gives_same_weights(tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "tests.train.test_split_commit", str(tmp_path)]
     done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert not done.returncode, done.stdout[-3000:] + done.stderr[-3000:]
@@ -45,23 +45,19 @@ def recorded_schedule(folder: Path) -> str:
     return [str(event.get("schedule")) for event in events if event.kind == "batch"][-1]
 
 
-def start(folder: Path, address: str, groups: int, number: int, schedule: str, attempt: int = 1) -> Ranks:
+def start(folder: Path, address: str, groups: int, number: int, schedule: str) -> Ranks:
     flags = ("--experimental.custom_import=tests.train.split_commit", f"--training.batch_schedule={schedule}")
-    env = {"SPLIT_FOLDER": str(folder) if groups > 1 and attempt == 1 else ""}
-    return start_group(folder, address, groups, number, attempt, flags=flags, env=env)
+    env = {"SPLIT_FOLDER": str(folder) if groups > 1 else ""}
+    return start_group(folder, address, groups, number, 1, flags=flags, env=env)
 
 
 def train_with_split(folder: Path) -> None:
     with lighthouse(heartbeat_timeout_ms=5000, join_timeout_ms=5000) as address:
         odd, *others = (start(folder, address, GROUPS, number, "elastic") for number in range(GROUPS))
-        assert wait_until(odd.failures, TIMEOUT_SECONDS), "the split was not detected"
-        assert any("must restart and heal" in log.read_text() for log in (folder / "0.1").glob("*.log"))
-        stop(odd)
-
-        odd = start(folder, address, GROUPS, 0, "elastic", attempt=2)
-        target = latest_step(folder, 1) + SPLIT_STEP + 3
-        assert wait_until(lambda: latest_step(folder, 0) >= target, TIMEOUT_SECONDS), "group 0 did not rejoin"
-        assert [group.failures() for group in others] == [None, None]
+        assert wait_until(lambda: latest_step(folder, 0) >= SPLIT_STEP + 3, TIMEOUT_SECONDS), "group 0 did not rejoin"
+        heals = [event for event in read_events((folder / "0.jsonl").read_bytes()) if event.kind == "heal"]
+        assert [event.get("step") for event in heals] == [SPLIT_STEP] * RANKS
+        assert [group.failures() for group in (odd, *others)] == [None] * GROUPS
         stop(odd, *others)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -10,16 +11,17 @@ from typing import Any
 import pytest
 
 from launcher.checkpoints import on_disk
+from launcher.checkpoints.lineage import write_lineage
 from launcher.common.errors import UsageError
 from launcher.common.event_types import ResizeEvent
 from launcher.common.events import read_events
-from launcher.common.exit_causes import RankExit
 from launcher.data.samples import TokenDataset
 from launcher.jobs.runs import record_user_event
 from launcher.jobs.step_samples import _sample_positions
 from launcher.monitor.watcher import load_run_state
 from launcher.preflight import checks
 from launcher.preflight.torchtitan_check import ModelCheckResult
+from launcher.train.background_read import BackgroundRead
 from tests.support import resumes
 from tests.support.quorum import FakeManager
 from tests.support.resumes import Submitted, submit
@@ -70,6 +72,21 @@ def test_resume_and_replay_of_batch_schedule_match_uninterrupted_run() -> None:
     ] * 2
     with pytest.raises(UsageError, match="covers steps 4 to 8"):
         _sample_positions(resumed.run, resumed.run.manifest(), resumed.phase, 3)
+
+
+def test_checkpoint_of_abandoned_history_gets_a_warning_on_resume_and_is_rejected_for_replay() -> None:
+    run, other = (submit(*FLAGS, "--training.steps=8", batch_schedule=sizes) for sizes in (SIZES, "1:6,3:4"))
+    for each in (run, other):
+        train(each)
+    assert "abandoned history" not in submit(resume=run.run.checkpoints / "step-3").text
+
+    abandoned = run.run.checkpoints / "step-3"
+    shutil.rmtree(abandoned)
+    (other.run.checkpoints / "step-3").rename(abandoned)
+    write_lineage(abandoned, ((0, 2),))
+    assert f"warning: {abandoned.absolute()} belongs to an abandoned history" in submit(resume=abandoned).text
+    with pytest.raises(UsageError, match=f"not part of the history of {run.name}, in which step 2 had another"):
+        submit(replay=run.name, resume=abandoned)
 
 
 def test_chain_of_resumes_with_different_batch_schedules_reads_each_sample_once(
@@ -147,10 +164,7 @@ def test_submit_rejects_unusable_batch_schedule_or_replay_option(options: dict[s
 class Peers(FakeManager):
     """A quorum whose other groups report the given schedule digests, or else that of the first group."""
 
-    digests: tuple[int, ...] = ()
-
-    def add_others(self, total: Any, operation: Any) -> None:
-        total[1:, 0] = total.new_tensor(self.digests) if self.digests else total[0, 0].item()
+    """Other groups that know of no resize."""
 
 
 def test_scaling_down_restores_full_elastic_batch_at_next_periodic_check_without_new_quorum(
@@ -158,7 +172,7 @@ def test_scaling_down_restores_full_elastic_batch_at_next_periodic_check_without
 ) -> None:
     from launcher.train import step_sizes
 
-    monkeypatch.setattr(step_sizes, "RESIZE_READ_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr("launcher.train.background_read.READ_TIMEOUT_SECONDS", 60)
     run = submit("--training.dataset=a", batch_schedule="elastic")
     monkeypatch.setenv("TFT_COMMAND_EVENTS", str(run.run.command_events_pattern))
     assert "bit-reproducible with `--replay`" in run.text
@@ -184,23 +198,10 @@ def test_resize_event_reader_returns_last_known_size_while_file_system_stalls(mo
     run, recovered = submit("--training.dataset=a").run, threading.Event()
     record_user_event(run, ResizeEvent(t=1.0, replicas=3))
     monkeypatch.setenv("TFT_COMMAND_EVENTS", str(run.command_events_pattern))
-    monkeypatch.setattr(step_sizes, "RESIZE_READ_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr("launcher.train.background_read.READ_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(step_sizes, "read_events", lambda data: recovered.wait(60) and read_events(data))
-    reader = step_sizes.ResizeReader(8)
-    assert reader.read() == reader.read() == (0, 8)
+    reader = BackgroundRead(lambda: step_sizes.read_latest_resize(8), (0, 8))
+    assert reader.refresh() == reader.refresh() == (0, 8)
     recovered.set()
     reader._thread.join(60)
-    assert reader.read() == (1000, 3)
-
-
-def test_differing_batch_schedules_restart_minority_group_and_only_fail_the_step_for_majority() -> None:
-    from launcher.train.quorum import StepFailedError
-
-    sizes = start(submit("--training.dataset=a", batch_schedule="elastic"))._sizes
-    peers = Peers(3)
-    peers.digests = (1, 1)
-    with pytest.raises(RankExit, match="must restart and heal"):
-        sizes.confirm_if_due(peers, is_new_quorum=True)
-    peers.digests = (sizes.committed.digest, 1)
-    with pytest.raises(StepFailedError):
-        sizes.confirm_if_due(peers, is_new_quorum=True)
+    assert reader.latest == (1000, 3)

@@ -78,13 +78,13 @@ def losses_by_node(state: RunState, now: float) -> Counter[str]:
     """Count how often replica groups were lost on each node in the last 30 minutes.
 
     Consecutive losses on a node count once if they happened at the same step, or hit different groups within a minute.
-    Drills and `NON_NODE_CAUSES` are skipped.
+    Drills, `NON_NODE_CAUSES` and stalls are skipped. A hang counts as a stall unless the group had to be restarted.
     """
     count = Counter[str]()
     last_counted: dict[str, Incident] = {}
     recent = [incident for incident in state.incidents if now - incident.first_symptom_at < BAD_NODE_WINDOW_SECONDS]
     for incident in sorted(recent, key=lambda incident: incident.first_symptom_at):
-        if not incident.host or incident.is_drill or incident.cause in NON_NODE_CAUSES:
+        if not incident.host or incident.is_drill or incident.cause in NON_NODE_CAUSES or incident.is_stall:
             continue
 
         if previous := last_counted.get(incident.host):

@@ -170,6 +170,12 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Without that group",
         "Ask an administrator to check the node",
     ),
+    "two_quorums": FindingKind(
+        "A replica group trains apart from the current quorum",
+        "Yes, but one side's steps are discarded",
+        "Check the network to the lighthouse",
+        Response.LAUNCHER,
+    ),
     "weights_differ": FindingKind(
         "The replica groups have different weights",
         "Yes, but with a wrong result",

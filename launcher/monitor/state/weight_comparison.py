@@ -20,13 +20,16 @@ class WeightLedger:
     """The first step and rank whose hashes differ."""
     ranks: int = 0
     """Number of ranks per replica group, or 0 if it is unknown."""
-    _hashes: dict[int, dict[int, dict[int, str]]] = field(default_factory=dict)
-    """Hashes by step, rank and replica group."""
+    _hashes: dict[int, dict[int, dict[int, tuple[int | None, str]]]] = field(default_factory=dict)
+    """Quorum IDs and hashes, by step, rank and replica group."""
     _latest_steps: dict[tuple[int, int], int] = field(default_factory=dict)
     """The latest reported step of each (replica group, rank)."""
 
-    def add(self, replica: int, step: int, rank: int, digest: str) -> bool:
-        """Record a hash, drop old or rolled-back ones, and return True only if it reveals the run's first mismatch."""
+    def add(self, replica: int, step: int, rank: int, digest: str, quorum_id: int | None = None) -> bool:
+        """Record a hash, drop old or rolled-back ones, and return True only if it reveals the run's first mismatch.
+
+        Only the members of one quorum must agree. Groups that trained a step separately heal when they meet.
+        """
         if step < self._latest_steps.get((replica, rank), step):
             # The group rolled back, so this rank's hashes from this step onward are obsolete.
             for later in [known for known in self._hashes if known >= step]:
@@ -36,13 +39,15 @@ class WeightLedger:
         known = self._hashes.setdefault(step, {}).setdefault(rank, {})
         if len(known) == 1 and replica not in known:
             self.compared += 1
-        known[replica] = digest
+        known[replica] = quorum_id, digest
 
         if len(self._hashes) > STEPS_KEPT:
             oldest = next(iter(self._hashes))
             del self._hashes[oldest]
 
-        if self.first_mismatch is not None or len(set(known.values())) < 2:
+        if self.first_mismatch is not None or all(
+            quorum != quorum_id or other == digest for quorum, other in known.values()
+        ):
             return False
         self.first_mismatch = step, rank
         return True
@@ -58,5 +63,5 @@ class WeightLedger:
                 continue
             if complete_groups := set.intersection(*map(set, ranks.values())):
                 group = min(complete_groups)
-                return fingerprint(ranks[rank][group] for rank in sorted(ranks)), step
+                return fingerprint(ranks[rank][group][1] for rank in sorted(ranks)), step
         return None

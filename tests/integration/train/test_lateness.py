@@ -6,10 +6,11 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from launcher.train.lateness import DROP_OUT_TIMEOUT_SECONDS
+from launcher.common.deadline import STUCK_SECONDS
 from tests.support.stalled_run import StalledRun, stalled_run
 
 pytestmark = [pytest.mark.release, pytest.mark.torch, pytest.mark.timeout(400)]
@@ -29,7 +30,7 @@ def test_stalled_group_drops_out_of_quorum_and_rejoins(run: StalledRun, place: s
 def test_slow_checkpoint_save_on_one_rank_causes_no_drop_out(run: StalledRun) -> None:
     incidents = len(run.state.incidents)
     with run.stalled("save", (1, 0)):
-        time.sleep(2 * DROP_OUT_TIMEOUT_SECONDS)
+        time.sleep(2 * STUCK_SECONDS)
     run.wait_for_steps(0, 1)
     assert len(run.state.incidents) == incidents
 
@@ -41,3 +42,18 @@ def test_killed_group_restarts_with_same_weights_while_other_group_keeps_running
     run.wait_for_steps(0, 1)
     assert run.state.groups[0].attempt == 1
     assert not run.state.weights.first_mismatch
+
+
+def test_late_group_that_holds_the_only_weights_loads_the_newer_checkpoint(tmp_path: Path) -> None:
+    saves = ("--checkpoint.enable", "--checkpoint.interval=4")
+    with stalled_run(tmp_path, os.environ, "--device=cpu", flags=saves) as run:
+        with run.stalled("data", (1, 0)):
+            run.wait_for(lambda: run.events(1, "dropped_out"), "group 1 drops out")
+            late_at = run.state.groups[1].step
+            run.wait_for(lambda: max(run.state.checkpoint_steps, default=0) > late_at + 1, "group 0 saves")
+            os.kill(run.events(0, "start")[-1].get("pid"), signal.SIGKILL)
+            run.wait_for(lambda: run.state.groups[0].attempt == 2, "group 0 restarts")
+        run.wait_for_steps(0, 1)
+        assert run.state.groups[1].attempt == 1
+        resumed_at = min(event.get("step") for event in run.events(1, "commit") if event.get("step") > late_at)
+        assert resumed_at > late_at + 1

@@ -9,14 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from launcher.data.batch_advice import Batch
-from launcher.data.batch_schedule import (
-    MAX_ENTRIES,
-    MIXED_HISTORY,
-    BatchSchedule,
-    HistoryVerdict,
-    elastic_size,
-    history_verdict,
-)
+from launcher.data.batch_schedule import MAX_ENTRIES, BatchSchedule, elastic_size
 
 
 @dataclass(frozen=True)
@@ -32,30 +25,13 @@ class Shard:
         return Shard(schedule, (*self.weights, range(first, first + schedule.size(step))))
 
 
-def form_quorum(
-    groups: dict[int, list[Shard]], members: list[int], initial: Shard, case_counts: Counter[str]
-) -> list[int]:
-    """Heal each rank as torchft does, restart groups as their verdicts require, and return the groups that train."""
-    step = max(len(groups[member][0].weights) for member in members)
-    sources = [groups[member] for member in members if len(groups[member][0].weights) == step]
-    for number, member in enumerate(members):
-        if len(groups[member][0].weights) < step:
-            groups[member] = [sources[(number + rank) % len(sources)][rank] for rank in range(2)]
-
-    digests = [
-        first.schedule.digest if first.schedule == second.schedule else MIXED_HISTORY
-        for first, second in (groups[member] for member in members)
-    ]
-    case_counts["mixed"] += MIXED_HISTORY in digests
-    verdicts = {member: history_verdict(digests, number) for number, member in enumerate(members)}
-    for member, verdict in verdicts.items():
-        if verdict is HistoryVerdict.RESTART:
-            groups[member] = [initial, initial]
-            case_counts["restart"] += 1
-    training = [member for member, verdict in verdicts.items() if verdict is HistoryVerdict.TRAIN]
-    assert training in ([], members)
-    assert HistoryVerdict.WAIT in verdicts.values() or training or set(digests) == {MIXED_HISTORY}
-    return training
+def heal(groups: dict[int, Shard], members: list[int], case_counts: Counter[str]) -> Shard:
+    """Give all members one state of the highest step, and return it."""
+    step = max(len(groups[member].weights) for member in members)
+    latest = [groups[member] for member in members if len(groups[member].weights) == step]
+    case_counts["split"] += len(set(latest)) > 1
+    groups |= dict.fromkeys(members, latest[0])
+    return latest[0]
 
 
 def check_history(seed: int, case_counts: Counter[str]) -> None:
@@ -63,25 +39,23 @@ def check_history(seed: int, case_counts: Counter[str]) -> None:
     target = rng.randint(2, 6)
     full = rng.randint(target, 4 * target)
     checkpoint = initial = Shard(BatchSchedule(full))
-    groups = {group: [initial, initial] for group in range(target)}
+    groups = dict.fromkeys(range(target), initial)
     for _ in range(40):
         members = sorted(rng.sample(range(target), rng.randint(max(1, target - 3), target)))
-        if not form_quorum(groups, members, initial, case_counts):
-            continue
-        (shard,) = {shard for member in members for shard in groups[member]}  # No groups train with different weights.
+        shard = heal(groups, members, case_counts)
         shard = shard.after(shard.schedule.with_elastic_step(len(shard.weights), len(members), target))
         size = len(shard.weights[-1])
         assert full / 2 <= size <= full
         assert size == full or len(members) < target
 
         for member in members if rng.random() < 0.6 else rng.sample(members, 1):  # Otherwise the commit is split.
-            groups[member] = [shard, shard]
+            groups[member] = shard
         if rng.random() < 0.2:
             checkpoint = shard
         if rng.random() < 0.2:
-            groups[rng.randrange(target)] = [initial, initial]
+            groups[rng.randrange(target)] = initial
         if rng.random() < 0.03:
-            groups = {group: [checkpoint, checkpoint] for group in groups}
+            groups = dict.fromkeys(groups, checkpoint)
 
         positions = [position for step in shard.weights for position in step]
         assert positions == list(range(len(positions)))
@@ -95,8 +69,15 @@ def test_elastic_batch_reads_each_sample_once_and_is_reproducible_after_random_f
     case_counts = Counter[str]()
     for seed in range(100):
         check_history(seed, case_counts)
-    assert case_counts["restart"] > 25
-    assert case_counts["mixed"] > 2
+    assert case_counts["split"] > 25
+
+
+@pytest.mark.parametrize(
+    ("other", "end", "expected"),
+    [("1:8,6:4,9:8", 30, None), ("1:8,6:4", 8, None), ("1:8,6:4", 9, 8), ("1:8", 30, 5), ("7:4,9:8", 30, None)],
+)
+def test_first_difference_of_schedules_covers_only_steps_that_both_know(other: str, end: int, expected: int) -> None:
+    assert BatchSchedule.parse("1:8,6:4,9:8", 8).first_difference(BatchSchedule.parse(other, 8), end) == expected
 
 
 @pytest.mark.parametrize("share", [1, 2, 4, 7, 8, 16])

@@ -286,7 +286,7 @@ class Member:
             world_size=1, heartbeat_interval=timedelta(seconds=0.1), connect_timeout=TIMEOUT, quorum_retries=0,
         )  # fmt: skip
         self.rpc = native.ManagerClient(self._manager.address(), connect_timeout=TIMEOUT)._quorum
-        self._filter = StandInFilter(name)
+        self._filter = StandInFilter(name, self._manager.address())
         self.presence = PresenceConnection(lighthouse.url, name)
 
     def arguments(self, step: int) -> dict[str, Any]:

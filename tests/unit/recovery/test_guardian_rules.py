@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from launcher.common.deadline import PROGRESS_TIMEOUT_SECONDS
 from launcher.common.event_types import QuorumWait
 from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
-from launcher.monitor.state.late_groups import PROGRESS_TIMEOUT_SECONDS
 from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
@@ -425,7 +425,9 @@ def test_guardian_extends_hang_timeout_for_only_surviving_group_because_it_train
     add_commits(state, 128.0, 5, 0)
     waiting = QuorumWait(since=129.0, requested=[1, 2, 3, 4, 5, 6, 7])
     assert guardian_actions(state, 144.0, waiting=waiting) == []
-    assert guardian_actions(state, 250.0, waiting=waiting) == [("restart", 0)]
+    assert guardian_actions(state, 250.0, waiting=waiting) == [], "it has the only copy of the weights"
+    assert guardian_actions(state, 144.0 + HANG_TIMEOUT_SECONDS, waiting=waiting) == []
+    assert guardian_actions(state, 250.0 + HANG_TIMEOUT_SECONDS, waiting=waiting) == [("restart", 0)]
 
 
 def test_guardian_restarts_healing_group_only_after_heal_is_overdue() -> None:

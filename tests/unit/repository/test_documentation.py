@@ -11,9 +11,10 @@ import pytest
 import typer
 
 from launcher import cli
+from launcher.common.deadline import PROGRESS_TIMEOUT_SECONDS
 from launcher.common.errors import KitError
 from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
-from launcher.monitor.state import late_groups, stalls
+from launcher.monitor.state import stalls
 from launcher.recovery import replacements
 from launcher.settings import Settings, resolve_settings
 from launcher.tools.faults import ALIASES, FAULTS
@@ -144,11 +145,7 @@ def test_documented_table_of_timeouts_matches_the_code() -> None:
     text = (REPOSITORY / "docs/concepts/failure-recovery.md").read_text()
     defaults = dict(re.findall(r"(?m)^\| ([^|]+) \| ([^|]+) \|", text))
     expected = {
-        "Group without progress": [
-            late_groups.PROGRESS_TIMEOUT_SECONDS,
-            HANG_TIMEOUT_SECONDS,
-            GROUP_START_TIMEOUT_SECONDS,
-        ],
+        "Group without progress": [PROGRESS_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS, GROUP_START_TIMEOUT_SECONDS],
         "Run without a commit": [stalls.STALL_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS],
         "Blocked or idle ranks": [HANG_TIMEOUT_SECONDS, Settings.model_fields["hang_after"].default],
         "Unresponsive task": [replacements.SILENT_TASK_TIMEOUT_SECONDS, replacements.STUCK_TASK_TIMEOUT_SECONDS],

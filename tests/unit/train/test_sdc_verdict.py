@@ -42,6 +42,11 @@ def group_digests(digests: Digests, *joined: int) -> list[GradientDigests]:
     ]
 
 
+def test_of_two_groups_the_one_that_has_just_joined_moves() -> None:
+    assert decide_verdict(group_digests([1, 2], 0, STEP), SdcHistory(), STEP).suspects == {1}
+    assert decide_verdict(group_digests([1, 2], 0, STEP - 1), SdcHistory(), STEP).suspects == {0}
+
+
 @pytest.mark.parametrize("case", CASES)
 def test_sdc_verdict_suspects_groups_with_outlier_gradients_and_no_group_if_inconclusive(case: str) -> None:
     digests, suspects = CASES[case]

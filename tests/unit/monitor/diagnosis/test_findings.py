@@ -327,6 +327,10 @@ def test_slow_group_is_straggler_only_if_other_groups_wait_for_it() -> None:
         assert [finding.kind for finding in diagnose(snapshot)] == expected
 
 
+def test_stalls_that_end_without_a_restart_do_not_count_against_the_node() -> None:
+    assert diagnose(lost_three_times(is_restarted=False)) == []
+
+
 def test_findings_are_sorted_by_severity() -> None:
     snapshot = lost_three_times()
     add_event(snapshot.state, NOW, "metrics", 0, loss=float("inf"))

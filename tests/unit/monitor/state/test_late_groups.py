@@ -6,10 +6,11 @@ from typing import Any
 
 import pytest
 
+from launcher.common.deadline import PROGRESS_TIMEOUT_SECONDS
 from launcher.common.event_types import QuorumWait
 from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.monitor.state.group_state import GroupState
-from launcher.monitor.state.late_groups import PROGRESS_TIMEOUT_SECONDS, overdue_groups, update_stalled_groups
+from launcher.monitor.state.late_groups import overdue_groups, update_stalled_groups
 from launcher.monitor.state.run_state import RunState
 from tests.support.events import add_commits, add_event, add_quorum, training_state, with_manifest
 

@@ -1,0 +1,59 @@
+"""Record which quorums trained a state, in order to recognize a checkpoint of an abandoned history.
+
+Two quorums can briefly train side by side, and both save to the run's folder. The run's latest intact checkpoint
+defines its history, because every new quorum continues from that step or a later one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+
+from launcher.checkpoints.on_disk import latest_intact_checkpoint, step_in_name
+
+LINEAGE_FILE = "quorums.json"
+#: Only the latest quorums are kept, because every heal transfers the list.
+MAX_QUORUMS = 1000
+
+#: The first step (from 0) that each quorum committed, and the quorum's ID, oldest first.
+Lineage = tuple[tuple[int, int], ...]
+
+
+def with_commit(lineage: Lineage, step: int, quorum_id: int) -> Lineage:
+    """Return the lineage after quorum ``quorum_id`` has committed ``step``."""
+    return lineage if lineage and lineage[-1][1] == quorum_id else (*lineage, (step, quorum_id))[-MAX_QUORUMS:]
+
+
+def has_diverged(earlier: Lineage, steps: int, later: Lineage) -> bool:
+    """Return True if a state of ``steps`` steps is known not to be an ancestor of the state with lineage ``later``."""
+    ancestor = next((quorum_id for first, quorum_id in reversed(later) if first < steps), None)
+    return bool(earlier) and ancestor not in (None, earlier[-1][1])
+
+
+def write_lineage(checkpoint: Path, lineage: Lineage) -> None:
+    """Store a lineage, if there is one, in an unfinished checkpoint. The weights are worth saving without it."""
+    if lineage:
+        with contextlib.suppress(OSError):
+            (checkpoint / LINEAGE_FILE).write_text(json.dumps(lineage))
+
+
+def read_lineage(checkpoint: Path) -> Lineage:
+    """Return a checkpoint's lineage, which is empty if the checkpoint has no readable one."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return tuple((int(first), int(quorum)) for first, quorum in json.loads((checkpoint / LINEAGE_FILE).read_text()))
+    return ()
+
+
+def find_superseding_checkpoint(checkpoint: Path) -> Path | None:
+    """Return the latest intact checkpoint next to ``checkpoint`` if it continues another history, or else None."""
+    with contextlib.suppress(OSError):
+        latest, _ = latest_intact_checkpoint(checkpoint.parent)
+        step = step_in_name(checkpoint)
+        if (
+            latest
+            and step_in_name(latest) > step
+            and has_diverged(read_lineage(checkpoint), step, read_lineage(latest))
+        ):
+            return latest
+    return None
