@@ -30,7 +30,9 @@ FILE_SYSTEM_STALL = "file-system-stall"
 FILE_SYSTEM_STALL_SECONDS = 100
 PARTITION_SECONDS = 15
 #: One stall is shorter than the drop-out timeout. The other is longer, but ends before the guardian acts.
-SHORT_STALL_SECONDS, LONG_STALL_SECONDS = 2, 14
+SHORT_STALL_SECONDS, LONG_STALL_SECONDS = 2, 10
+#: Longer than the guardian's timeout for a group whose weights another group has.
+SURVIVOR_STALL_SECONDS = 40
 #: A drill's commands time out after 30 s.
 MAX_SLEEP_SECONDS = 25
 CLONE_NEWNS = 0x20000
@@ -80,6 +82,28 @@ def stall(seconds: int, *, may_lose_groups: bool) -> Disturbance:
         lambda target: [("rm", marker(target), f"{marker(target)}.reached")],  # This fails if the rank did not stall.
         may_lose_groups=may_lose_groups,
     )
+
+
+def next_group_pid(target: DrillTarget) -> int:
+    """Return the pid of a rank of the group after the target."""
+    events = read_events(target.run.events((target.replica + 1) % target.num_groups).read_bytes())
+    return int([event.get("pid") for event in events if event.kind == "start"][-1])
+
+
+def stall_survivors(target: DrillTarget) -> list[Argv]:
+    """Return the commands that kill a rank, and stall all other groups until it has restarted and waits for them."""
+    others = [number for number in range(target.num_groups) if number != target.replica]
+    markers = [f"{os.environ['STALLS']}/data.{number}.0" for number in others]
+    kill = ("kill", "-KILL", str(target.first_rank.pid))
+    remove = ("rm", "-f", *markers, *(f"{marker}.reached" for marker in markers))
+    return [kill, ("sleep", "1"), ("touch", *markers), *_sleep(SURVIVOR_STALL_SECONDS), remove]
+
+
+def pause_lighthouse_during_return(target: DrillTarget) -> list[Argv]:
+    """Return the commands that kill a rank, and pause the lighthouse repeatedly while its group restarts."""
+    server = faults.kill_lighthouse_commands(target)[0][-1]
+    pauses = f"for turn in 1 2 3; do kill -STOP {server}; sleep 3; kill -CONT {server}; sleep 1; done; true"
+    return [("kill", "-KILL", str(target.first_rank.pid)), ("sh", "-c", pauses)]
 
 
 def interruption(seconds: float, *, may_lose_groups: bool) -> Disturbance:
@@ -151,6 +175,25 @@ DISTURBANCES = {
     "lighthouse-during-loss": Disturbance(
         "kill a rank, and the lighthouse before the next quorum",
         lambda target: [(*faults.kill_lighthouse_commands(target)[0], str(target.first_rank.pid))],
+        may_restart_groups=True,
+    ),
+    "lighthouse-pause-during-return": Disturbance(
+        "kill a rank, and pause the lighthouse while it restarts",
+        pause_lighthouse_during_return,
+        may_restart_groups=True,
+    ),
+    "stall-of-survivors": Disturbance(
+        f"kill a rank, and stall the other groups for {SURVIVOR_STALL_SECONDS} s",
+        stall_survivors,
+        may_restart_groups=True,
+    ),
+    "loss-during-recovery": Disturbance(
+        "kill a rank, and one of another group 3 s later",
+        lambda target: [
+            ("kill", "-KILL", str(target.first_rank.pid)),
+            ("sleep", "3"),
+            ("kill", "-KILL", str(next_group_pid(target))),
+        ],
         may_restart_groups=True,
     ),
 }

@@ -16,6 +16,7 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
 from launcher.run import RunDir
 from launcher.tools.sandbox import Sandbox
+from tests.support.invariants import run_violations
 from tests.support.processes import rank_of
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
@@ -73,6 +74,7 @@ class LiveRun:
             "the groups' weights are compared",
         )
         assert not weights.first_mismatch
+        assert not run_violations(self.run)
         return incident
 
 

@@ -16,6 +16,7 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
 from launcher.run import Outputs
 from launcher.slurm import Slurm
+from tests.support.invariants import run_violations
 from tests.support.paths import REPOSITORY
 
 TIMEOUT_SECONDS = 150.0
@@ -111,6 +112,7 @@ def stalled_run(
             with run.watcher:
                 run.wait_for_steps(0, 1)
                 yield run
+            assert not run_violations(run.dir)
         finally:
             subprocess.run([*launcher, "cancel", "--now"], cwd=folder, env=env, timeout=TIMEOUT_SECONDS, check=False)
             job.wait(TIMEOUT_SECONDS)
