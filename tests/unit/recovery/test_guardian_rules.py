@@ -213,9 +213,10 @@ def test_guardian_restarts_group_that_left_quorum_without_exiting_only_after_tim
     assert ("restart", 1) not in guardian_actions(
         state_with_silent_group(), 111.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]
     )
-    assert guardian_actions(state_with_silent_group(), 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == [
-        ("restart", 1)
-    ]
+    state = state_with_silent_group()
+    assert guardian_actions(state, 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == [], "group 0 may be lost too"
+    add_commits(state, 113.0, 20, 0)
+    assert guardian_actions(state, 113.0 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == [("restart", 1)]
 
 
 def test_guardian_restarts_group_that_left_quorum_in_first_step_only_after_first_step_timeout() -> None:
@@ -397,6 +398,7 @@ def test_guardian_requeues_multi_node_task_that_lost_its_launcher_node_unless_al
 def test_guardian_requeues_group_missing_from_quorum_whose_launcher_ignores_restart_request() -> None:
     state = state_after_restart_requests(120.0)
     add_quorum(state, 125.0, 0, step=20)
+    add_commits(state, 126.0, 20, 0)
     on_node = replace(RUNNING_TASKS[1], node="w1")
     assert guardian_actions(state, 119.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("restart", 1)]
     assert guardian_actions(state, 121.0 + STUCK_TASK_TIMEOUT_SECONDS, on_node) == [("probe", 1), ("requeue", 1)]
@@ -430,11 +432,26 @@ def test_guardian_extends_hang_timeout_for_only_surviving_group_because_it_train
     assert guardian_actions(state, 250.0 + HANG_TIMEOUT_SECONDS, waiting=waiting) == [("restart", 0)]
 
 
+def test_guardian_restarts_dropped_out_group_early_only_twice_in_half_an_hour() -> None:
+    state, restarts = training_state(), []
+    for number, t in enumerate((120.0, 220.0, 320.0, 2200.0)):
+        step = 20 + 2 * number
+        add_event(state, t, "dropped_out", 1, seconds=4.0)
+        add_quorum(state, t + 0.1, 0, step=step)
+        add_commits(state, t + 1, step, 0)
+        restarts.append(guardian_actions(state, t + PROGRESS_TIMEOUT_SECONDS + 1, RUNNING_TASKS[1]))
+        add_event(state, t + 20, "launch", 1, attempt=2 + number, host="w1")
+        add_quorum(state, t + 21, 0, f"1{number}", step=step + 1)
+        add_commits(state, t + 22, step + 1, 0, 1)
+    assert restarts == [[("restart", 1)], [("restart", 1)], [], [("restart", 1)]]
+
+
 def test_guardian_restarts_healing_group_only_after_heal_is_overdue() -> None:
     """This also holds if the other groups stopped waiting and continued without the healing group."""
     state = training_state()
     add_event(state, 111.0, "busy", 1, what="heal", seconds=660.0)
     add_quorum(state, 112.0, 0, step=20)
+    add_commits(state, 113.0, 20, 0)
     assert guardian_actions(state, 111.0 + 660, RUNNING_TASKS[1]) == []
     assert guardian_actions(state, 111.0 + 661 + DROPPED_OUT_SECONDS, RUNNING_TASKS[1]) == [("restart", 1)]
 
