@@ -21,9 +21,9 @@ MAX_CUT_POINTS = 4096
 MAX_SUBTREES_PER_GROUP = 3
 #: Assumed time to send one part, in units of a micro-batch. It sizes the buffers until the real time is measured.
 DEFAULT_SEND_COST = 0.5
-#: Partial sums of fewer micro-batches than this stay on the device, because they are needed soon. The others are
-#: offloaded to host memory.
-OFFLOAD_THRESHOLD = 8
+#: Limit on the partial sums on the device, which are those of the fewest micro-batches because they are needed soon.
+#: The others are offloaded to host memory.
+MAX_DEVICE_SUMS = 3
 
 
 class Subtree(NamedTuple):
@@ -158,18 +158,18 @@ def _try_partition(cut_points: Sequence[int], groups: int, max_size: int, max_pa
 # -- Buffers for the sums ---------------------------------------------------------------------
 
 
-def num_device_sums(micro_batches: int) -> int:
-    """Return how many full-size partial sums a step with ``micro_batches`` keeps on the device."""
-    return min(max(1, (micro_batches - 1).bit_length()), OFFLOAD_THRESHOLD.bit_length() - 1)
+def num_device_sums(micro_batches: int, groups: int) -> int:
+    """Return how many full-size partial sums a group keeps on the device: enough for its share if one group is lost."""
+    share = max(layout.largest_share for layout in expected_layouts(micro_batches, groups))
+    return min(max(1, (share - 1).bit_length()), MAX_DEVICE_SUMS)
 
 
-def num_host_sums(micro_batches: int) -> int:
-    """Return how many full-size partial sums a step with ``micro_batches`` keeps in host memory.
+def num_host_sums(micro_batches: int, groups: int = 1) -> int:
+    """Return how many full-size partial sums a group keeps in host memory if it trains alone.
 
-    There is one for `OFFLOAD_THRESHOLD` micro-batches, one for twice as many, and so on.
+    ``groups`` is the number of groups for which its device sums are sized.
     """
-    levels = (micro_batches - 1).bit_length()
-    return max(0, levels - (OFFLOAD_THRESHOLD.bit_length() - 1))
+    return max(0, (micro_batches - 1).bit_length() - num_device_sums(micro_batches, groups))
 
 
 def max_subtrees_per_group(micro_batches: int, groups: int) -> int:

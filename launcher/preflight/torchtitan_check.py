@@ -55,10 +55,11 @@ def run_model_check(settings: Settings, flags: Sequence[str], ranks: int) -> Mod
     command = [*module_argv("launcher.train.model_check"), str(ranks)]
     command.append("cpu" if settings.device == "cpu" else settings.gpu_type or DEFAULT_GPU_TYPE)
     extra_flags = ["--fault_tolerance.enable"] if settings.replicas else []  # The tasks get this flag too.
+    variables = rank_variables(sums=settings.sums, num_groups=max(1, settings.replicas))
     try:
         process = subprocess.run(
             [*command, f"--job.config_file={settings.config}", *flags, *extra_flags],
-            env={**settings.variables, **os.environ, "OMP_NUM_THREADS": "1", **rank_variables(sums=settings.sums)},
+            env={**settings.variables, **os.environ, "OMP_NUM_THREADS": "1", **variables},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

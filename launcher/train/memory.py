@@ -16,13 +16,7 @@ import torch
 
 from launcher.common.exit_causes import Cause, RankExit
 from launcher.common.rank_settings import RankSettings
-from launcher.data.step_layout import (
-    OFFLOAD_THRESHOLD,
-    max_subtrees_per_group,
-    num_device_sums,
-    num_host_sums,
-    pinned_block_bytes,
-)
+from launcher.data.step_layout import max_subtrees_per_group, num_device_sums, num_host_sums, pinned_block_bytes
 from launcher.preflight.config_type import JobConfig
 from launcher.train import float8_blocks
 from launcher.train.gradients import sum_dtype
@@ -59,6 +53,7 @@ def estimate_host_memory(
     on_gpu: bool,
     micro_batches: int = 1,
     groups: int = 1,
+    planned_groups: int = 1,
     sums: torch.dtype = torch.float32,
 ) -> dict[str, float]:
     """Estimate each node's host memory in bytes by purpose, omitting purposes that this configuration does not need.
@@ -68,6 +63,7 @@ def estimate_host_memory(
         nodes: Nodes per replica group.
         micro_batches: Micro-batches per step.
         groups: Number of replica groups that share a step.
+        planned_groups: Number of replica groups for which the sums on the device are sized.
         sums: The dtype to which gradient sums are rounded. It applies only if the groups sum gradients in every step.
     """
     fault_tolerance = config.fault_tolerance
@@ -99,8 +95,8 @@ def estimate_host_memory(
     if exchanged:
         needs["gradient exchange"] = exchanged
 
-    if count := num_host_sums(micro_batches):
-        needs[f"sums of {OFFLOAD_THRESHOLD} or more micro-batches"] = buffers(sum_bytes * local_parameters) * count
+    if count := num_host_sums(micro_batches, planned_groups if shares_steps else 1):
+        needs["partial gradient sums"] = buffers(sum_bytes * local_parameters) * count
     if has_outer:
         needs["global weights"] = OUTER_BYTES_PER_PARAM * width * local_parameters
     if config.checkpoint.enable:
@@ -117,6 +113,7 @@ def estimate_gpu_memory(
     *,
     ranks: int,
     micro_batches: int,
+    groups: int = 1,
     sums: torch.dtype = torch.float32,
 ) -> dict[str, float]:
     """Estimate each GPU's memory in bytes by purpose, assuming that the model is sharded evenly over ``ranks``.
@@ -125,6 +122,7 @@ def estimate_gpu_memory(
         activations: Size of one micro-batch's activations, in bytes.
         ranks: Ranks per replica group.
         micro_batches: Micro-batches per step.
+        groups: Number of replica groups that share a step.
         sums: The dtype to which gradient sums are rounded. It applies only if the groups sum gradients in every step.
     """
     fault_tolerance = config.fault_tolerance
@@ -138,14 +136,17 @@ def estimate_gpu_memory(
         )
         * width
         * local_parameters,
-        "gradient sums": sum_bytes * local_parameters * (num_device_sums(micro_batches) if shares_steps else 1),
+        "gradient sums": sum_bytes * local_parameters * (num_device_sums(micro_batches, groups) if shares_steps else 1),
         "activations": FRAGMENTATION_FACTOR * activations,
         "libraries": float(GPU_LIBRARY_BYTES + EXCHANGE_BUFFER_BYTES * fault_tolerance.enable),
     }
 
 
-def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, micro_batches: int) -> None:
-    """Raise `RankExit` if the estimated host memory exceeds the node's total memory or the Slurm job's limit.
+def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, micro_batches: int) -> int:
+    """Return the number of groups for which to size the sums on the device, or raise `RankExit` without enough memory.
+
+    Sums that are sized for one group's share free GPU memory, but a group that loses its peers then needs more host
+    memory. If the node or the Slurm job's limit has no room for that, the result is 1.
 
     Call this before allocating. The numbers of ranks, nodes and groups and the dtype of the sums come from the
     environment.
@@ -154,21 +155,21 @@ def require_host_memory(parameters: int, config: JobConfig, *, on_gpu: bool, mic
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or "1")
     groups = RankSettings.from_env().num_groups
 
-    needs = estimate_host_memory(
-        parameters,
-        config,
-        ranks=ranks,
-        nodes=nodes,
-        on_gpu=on_gpu,
-        micro_batches=micro_batches,
-        groups=groups,
-        sums=sum_dtype(RankSettings.from_env().sums),
-    )
-
-    needed = sum(needs.values())
     available = host_memory_limit()
-    if needed <= available:
-        return
+    for planned_groups in (groups, 1):
+        needs = estimate_host_memory(
+            parameters,
+            config,
+            ranks=ranks,
+            nodes=nodes,
+            on_gpu=on_gpu,
+            micro_batches=micro_batches,
+            groups=groups,
+            planned_groups=planned_groups,
+            sums=sum_dtype(RankSettings.from_env().sums),
+        )
+        if (needed := sum(needs.values())) <= available:
+            return planned_groups
 
     parts = ", ".join(f"{what} {size / 2**30:.0f}" for what, size in needs.items())
     raise out_of_memory_error(

@@ -95,7 +95,7 @@ def test_host_memory_estimate_sizes_buffers_by_dtype_semi_sync_method_and_transp
     assert needs(exchange) == 4, "two of the three groups have two parts, which are sent together"
     assert needs(exchange, sums="bfloat16") == 2
     assert needs(exchange, sums="float8") == 2, "pinned memory is rounded up to a power of two"
-    assert needs("sums of 8 or more micro-batches", sums="float8", count=16) == 2, "partial sums are stored as bfloat16"
+    assert needs("partial gradient sums", sums="float8", count=16) == 2, "partial sums are stored as bfloat16"
     assert needs(exchange, method="diloco") == 8, "DiLoCo groups do not share steps"
     with pytest.raises(KeyError):
         needs(exchange, method="diloco", transport="nccl")
@@ -160,8 +160,23 @@ def test_rank_exits_with_advice_if_node_has_too_little_host_memory(monkeypatch: 
     assert exit_info.value.exit_info.cause is Cause.OUT_OF_MEMORY  # type: ignore[attr-defined]
 
     memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=8)
-    with pytest.raises(SystemExit, match=r"sums of 8 or more micro-batches 96.*larger --training.local_batch_size"):
+    with pytest.raises(SystemExit, match=r"partial gradient sums 96.*larger --training.local_batch_size"):
         memory.require_host_memory(LLAMA_8B, config(saves=False), on_gpu=True, micro_batches=64)
+
+
+@pytest.mark.parametrize(("available", "planned_groups"), [(162, 8), (161, 1)])
+def test_gpu_memory_is_freed_only_if_the_host_could_hold_the_sums_of_a_group_that_trains_alone(
+    monkeypatch: pytest.MonkeyPatch, available: int, planned_groups: int
+) -> None:
+    from launcher.train import memory
+
+    monkeypatch.setattr(memory, "host_memory_limit", lambda: available * GIB)
+    monkeypatch.setitem(os.environ, "LOCAL_WORLD_SIZE", "8")
+    monkeypatch.setitem(os.environ, "NUM_REPLICA_GROUPS", "8")
+    assert memory.require_host_memory(LLAMA_8B, config(), on_gpu=True, micro_batches=8) == planned_groups
+
+    on_gpu = [memory.estimate_gpu_memory(LLAMA_8B, config(), 0, ranks=8, micro_batches=8, groups=n) for n in (1, 8)]
+    assert round((on_gpu[0]["gradient sums"] - on_gpu[1]["gradient sums"]) / 1e9) == 8
 
 
 def test_host_memory_limit_respects_job_rlimit(monkeypatch: pytest.MonkeyPatch) -> None:
