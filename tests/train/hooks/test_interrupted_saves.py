@@ -632,3 +632,87 @@ def save(step):
     script.resolve_open_saves()
 
     assert script.latest_save().step == 4
+
+
+# -- Saves that the launcher cannot or must not roll back ----------------------------------------------
+
+TWO_FILES = """
+def save(step):
+    torch.save({"weight": torch.Weight(step)}, "first.pt")
+    torch.save(Half(step), "second.pt")
+"""
+
+
+def alerted_paths(script: HookedScript) -> list[str]:
+    """Return the base names of the paths in the ``incomplete`` events."""
+    lines = script.run.events(0).read_text().splitlines() if script.run.events(0).exists() else []
+    return [os.path.basename(event["what"]) for event in map(json.loads, lines) if event["kind"] == "incomplete"]
+
+
+def test_kill_inside_second_file_leaves_it_truncated_if_launcher_is_killed_too(script: HookedScript) -> None:
+    """An intact old version next to the new first file would load without an error."""
+    assert script.start(TWO_FILES + TRAINING_LOOP) == -9, script.output
+    assert script.step_of("first.pt") == 4
+    assert is_truncated(str(script.folder / "second.pt"))
+
+
+def test_alert_is_raised_if_second_network_is_restored_to_an_earlier_step(script: HookedScript) -> None:
+    code = TWO_FILES.replace('{"weight": torch.Weight(step)}', FULL_STATE)
+    assert script.start(code + TRAINING_LOOP) == -9, script.output
+    script.resolve_open_saves()
+    assert alerted_paths(script) == ["second.pt"]
+
+
+def test_alert_is_raised_if_rollback_fails(script: HookedScript) -> None:
+    assert script.start(TWO_FILES + TRAINING_LOOP) == -9, script.output
+    (script.run.path / "kept" / "incomplete").touch()  # The rollback needs a directory here.
+    interrupted_save.prepare_attempt(script.run, 0, 2)
+    assert alerted_paths(script) == ["the latest checkpoint"]
+
+
+def test_exported_model_stays_and_deleted_checkpoint_is_restored_if_script_then_fails(script: HookedScript) -> None:
+    code = f"""
+def save(step):
+    if step == 2:
+        return torch.save({FULL_STATE}, "checkpoint-2.pt")
+    torch.save({{"weight": torch.Weight(step)}}, "final.pt")
+    os.remove("checkpoint-2.pt")
+    raise ValueError("the upload failed")
+"""
+    assert script.start(code + TRAINING_LOOP) == 1, script.output
+    script.finalize_saves()
+    assert (script.step_of("final.pt"), script.step_of("checkpoint-2.pt")) == (4, 2)
+    assert alerted_paths(script) == ["final.pt"]
+
+
+def test_kill_while_sampling_into_another_directory_keeps_complete_checkpoint(script: HookedScript) -> None:
+    code = f"""
+def save(step):
+    torch.save({FULL_STATE}, "model.pt")
+    os.makedirs(f"samples/{{step}}")
+    for number in range(2):
+        with open(f"samples/{{step}}/{{number}}.png", "w") as file:
+            file.write("image")
+        dies(step)
+"""
+    assert script.start(code + TRAINING_LOOP) == -9, script.output
+    script.resolve_open_saves()
+    assert script.step_of("model.pt") == 4
+
+
+def test_previous_checkpoint_survives_if_write_to_file_object_exceeds_quota(script: HookedScript) -> None:
+    """The free space does not show the quota, and the hooks cannot repeat a write that the script makes itself."""
+    code = f"""
+def save(step):
+    with open("last.pth.tar", "wb") as file:
+        if step == 4 and not os.path.exists("failed"):
+            open("failed", "a").close()
+            file.write(b"PK" + bytes(100))
+            raise OSError(122, "Disk quota exceeded")
+        torch.save({FULL_STATE}, file)
+"""
+    assert script.start(code + TRAINING_LOOP) == 1, script.output
+    script.resolve_open_saves()
+    assert script.step_of("last.pth.tar") == 2
+    assert script.start(code + TRAINING_LOOP) == 0, script.output
+    assert script.step_of("last.pth.tar") == 4

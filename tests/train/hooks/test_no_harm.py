@@ -70,6 +70,8 @@ def try_scripts(first: int, count: int, *flags: str) -> None:
 
 def run_no_harm(*flags: str) -> None:
     argv = [sys.executable, "tests/train/no_harm.py", *flags]
+    if "--site" in flags:  # The script mounts small file systems, which no other process should see.
+        argv = ["unshare", "--map-root-user", "--mount", *argv]
     result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
 
@@ -84,6 +86,20 @@ def test_hooks_lose_no_files_in_random_scripts(first: int, count: int) -> None:
 @pytest.mark.parametrize(("first", "count"), [(151, 10), pytest.param(161, 40, marks=pytest.mark.release)])
 def test_hooks_lose_no_files_if_backups_are_copies(first: int, count: int) -> None:
     try_scripts(first, count, "--copies")
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("site", ["scratch", "full-disk", "stop-signal"])
+def test_hooks_do_no_harm_on_second_file_system_on_full_disk_and_after_stop_signal(site: str) -> None:
+    try_scripts(8, 10, "--site", site)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("flags", ["--ranks=1", "--ranks=2", "--copies"])
+@pytest.mark.parametrize("site", ["scratch", "full-disk", "stop-signal"])
+def test_hooks_do_no_harm_in_hundreds_of_scripts_at_each_kind_of_site(site: str, flags: str) -> None:
+    try_scripts(1000, 100, "--site", site, flags)
 
 
 @pytest.mark.release

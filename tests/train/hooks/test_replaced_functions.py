@@ -49,7 +49,7 @@ def test_manual_lists_each_function_that_hooks_replace(tmp_path: Path) -> None:
     replaced = [set(names) for names in json.loads(result.stdout)]
 
     manual = (REPOSITORY / "docs/concepts/hooks.md").read_text()
-    _, _, table = manual.partition("| Function | When it is wrapped | Purpose |\n")
+    _, _, table = manual.partition("| Function | Purpose |\n")
     rows = table.partition("\n\n")[0].splitlines()[1:]
     listed = {name for row in rows for name in re.findall(r"`([\w.]+)`", row.split("|")[1])}
     assert [names for names in replaced if not names & listed] == [], "not in the manual"
