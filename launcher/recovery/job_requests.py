@@ -1,6 +1,8 @@
 """Rebuild the sbatch flags of an existing job, and test whether Slurm could still run it on other nodes.
 
-The input is the output of ``scontrol show job``, so it includes changes made with ``scontrol update``.
+The input is the output of ``scontrol show job``, so it includes changes made with ``scontrol update``. It also includes
+the site's defaults, and values that only an administrator or a ``job_submit`` plugin may set. Flags that were recorded
+at submission therefore remain the basis of a request, and are the fallback if Slurm rejects it.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from launcher.common import job_script
 from launcher.slurm import Slurm
+from launcher.slurm_records import time_limit_minutes
 
 #: Fields of ``scontrol show job``, and the sbatch flags that set them.
 SBATCH_FLAG_BY_FIELD = {
@@ -39,6 +42,10 @@ SBATCH_FLAG_BY_FIELD = {
 ZERO_BY_DEFAULT = ("SegmentSize", "MinTmpDiskNode")
 #: Fields that restrict a job to certain nodes, which sinfo's partitions do not reveal.
 PLACEMENT_FIELDS = ("Reservation", "ReqNodeList", "Features")
+#: Fields that hide a request: a satisfied preference replaces the constraint, and with ``DefMemPerGPU``, newer versions
+#: of Slurm print that default in place of the job's memory.
+HIDING_FIELDS = ("Features", "MinMemoryTRES")
+MEMORY_FLAGS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
 #: Values of the field ``Exclusive``, and the flags that set them.
 EXCLUSIVE_FLAGS = {
     "NODE": "--exclusive",
@@ -46,12 +53,6 @@ EXCLUSIVE_FLAGS = {
     "MCS": "--exclusive=mcs",
     "TOPO": "--exclusive=topo",
 }
-#: Sets of flags that request the same thing in different ways, so that one of them overrides all others.
-ALTERNATIVE_FLAGS = (
-    {"--mem", "--mem-per-cpu", "--mem-per-gpu"},
-    {"--cpus-per-task", "--cpus-per-gpu"},
-    {"--gres", "--gpus-per-node"},
-)
 
 
 def sbatch_flags(job: Mapping[str, str]) -> list[str]:
@@ -59,8 +60,25 @@ def sbatch_flags(job: Mapping[str, str]) -> list[str]:
 
     The last flag is always ``--gpus-per-node``, with an empty value if the job has no GPUs per node.
     """
+    return [*_scheduling_flags(job), *resource_flags(job)]
+
+
+def _scheduling_flags(job: Mapping[str, str]) -> list[str]:
+    """Return the flags of `SBATCH_FLAG_BY_FIELD`, without a negative ``--nice``, which requires an administrator."""
     flags = [f"{flag}={job[field]}" for field, flag in SBATCH_FLAG_BY_FIELD.items() if _is_requested(job, field)]
-    return [*flags, *_sharing_flags(job), *_cpu_flags(job), *_memory_flags(job), *_gres_flags(job)]
+    return [_in_megabytes(flag) for flag in flags if not flag.startswith("--nice=-")]
+
+
+def resource_flags(job: Mapping[str, str], script: str = "") -> list[str]:
+    """Return the flags for a job's share of each node. ``script`` is the text of its job script, if known."""
+    memory = map(_in_megabytes, _memory_flags(job, script))
+    return [*_sharing_flags(job), *_cpu_flags(job), *memory, *_gres_flags(job)]
+
+
+def _in_megabytes(flag: str) -> str:
+    """Convert a size such as ``--mem=2.50G``, which scontrol prints and sbatch rejects, and leave other flags alone."""
+    match = re.fullmatch(r"(--mem|--mem-per-cpu|--tmp)=(\d+\.\d+)([MGTP])", flag)
+    return f"{match[1]}={round(float(match[2]) * 1024 ** 'MGTP'.index(match[3]))}M" if match else flag
 
 
 def _is_requested(job: Mapping[str, str], field: str) -> bool:
@@ -90,12 +108,16 @@ def _cpu_flags(job: Mapping[str, str]) -> list[str]:
     return [] if cpus == "1" else [f"--cpus-per-task={cpus}"]  # An explicit 1 would also restrict srun.
 
 
-def _memory_flags(job: Mapping[str, str]) -> list[str]:
-    """Return the flag for the job's memory per GPU, CPU or node. sbatch accepts only one of them."""
-    if match := re.search(r"gpu[:=](\d+)", job.get("MemPerTres", "")):
-        return [f"--mem-per-gpu={match[1]}"]
+def _memory_flags(job: Mapping[str, str], script: str) -> list[str]:
+    """Return the flag for the job's memory per CPU, node or GPU. sbatch accepts only one of them.
+
+    ``MemPerTres`` shows the site's ``DefMemPerGPU`` even if the job requests its memory in another way.
+    """
     if "MinMemoryCPU" in job:
         return [f"--mem-per-cpu={job['MinMemoryCPU']}"]
+    per_gpu = re.search(r"gpu[:=](\d+)", job.get("MemPerTres", ""))
+    if per_gpu and job.get("MinMemoryNode", "0") == "0" and not re.search(r"(?m)^#SBATCH.* --mem[= ]0", script):
+        return [f"--mem-per-gpu={per_gpu[1]}"]
     return [f"--mem={job['MinMemoryNode']}"] if "MinMemoryNode" in job else []
 
 
@@ -114,7 +136,7 @@ def _gres_flags(job: Mapping[str, str]) -> list[str]:
 
 
 def with_current_requests(flags: Sequence[str], job: Mapping[str, str], defaults: str) -> list[str]:
-    """Return the ``flags`` with which a job was submitted, overridden by the job's current requests.
+    """Return the ``flags`` with which a job was submitted, overridden by its fields in `SBATCH_FLAG_BY_FIELD`.
 
     Args:
         defaults: Text that mentions the flags which apply in addition to ``flags``, such as the job script. A
@@ -125,27 +147,56 @@ def with_current_requests(flags: Sequence[str], job: Mapping[str, str], defaults
     if job.get("Partition") in submitted.get("--partition", "").split(","):
         job.pop("Partition", None)  # A running job shows only the partition in which it started.
 
-    current = sbatch_flags(job)
-    for field in PLACEMENT_FIELDS:
-        flag = SBATCH_FLAG_BY_FIELD[field]
-        if field not in job and (flag in submitted or flag in defaults):
-            current.append(f"{flag}=")
+    removed = [SBATCH_FLAG_BY_FIELD[field] for field in PLACEMENT_FIELDS if field not in job]
+    preferred = submitted.get("--prefer") or _last_value("--prefer", defaults)
+    if preferred and job.get("Features") == preferred:
+        del job["Features"]  # A job that runs on preferred nodes shows the preference in place of its constraint.
 
-    overridden = {flag.partition("=")[0] for flag in current}
-    overridden = overridden.union(*(names for names in ALTERNATIVE_FLAGS if names & overridden))
-    kept = [flag for flag in flags if "=" not in flag or job_script.without_flags([flag], overridden)]
-    return [*kept, *current]
+    current = [*_scheduling_flags(job), *(f"{flag}=" for flag in removed if flag in submitted or flag in defaults)]
+    return [*job_script.without_flags(flags, {flag.partition("=")[0] for flag in current}), *current]
+
+
+def with_hidden_requests(flags: Sequence[str], command_line: str) -> list[str]:
+    """Return ``flags`` with the features and the memory that an sbatch command line requests, if it has any."""
+    values = {flag: _last_value(flag, command_line) for flag in ("--constraint", "--prefer", *MEMORY_FLAGS)}
+    kept = job_script.without_flags(flags, MEMORY_FLAGS if any(map(values.get, MEMORY_FLAGS)) else ())
+    return [*kept, *(f"{flag}={value}" for flag, value in values.items() if value)]
+
+
+def _last_value(flag: str, text: str) -> str:
+    """Return the last value that ``text`` gives a flag, without quotes, or "" if there is none."""
+    values: list[str] = re.findall(rf"\s{flag}[= ](\S+)", re.sub(r"\s-C ?", " --constraint=", text))
+    return values[-1].strip("'\"") if values else ""
+
+
+def within_partition_limit(job: Mapping[str, str], max_time: str, *, has_own_limit: bool) -> dict[str, str]:
+    """Return a job's fields without an extension of its time limit beyond ``max_time``, the limit of its partition.
+
+    Slurm accepts a copy of such a job, but never starts it. The field is omitted if the job's flags include their own
+    limit, and is otherwise reduced to ``max_time``.
+    """
+    limit, maximum = (time_limit_minutes(text) for text in (job.get("TimeLimit", ""), max_time))
+    if limit is None or maximum is None or limit <= maximum:
+        return dict(job)
+    others = {field: value for field, value in job.items() if field != "TimeLimit"}
+    return others if has_own_limit else others | {"TimeLimit": max_time}
 
 
 def allows_placement(slurm: Slurm, job: Mapping[str, str], flag: str) -> bool:
     """Return True unless a job's reservation, node list or constraint conflicts with an additional sbatch flag.
 
-    Only a job with such a restriction is tested, with ``sbatch --test-only``. Any rejection counts as a conflict.
-    Raises BlindError if Slurm is unreachable.
+    Only a job with such a restriction is tested, with ``sbatch --test-only``. If Slurm rejects the job even without
+    ``flag``, the test is repeated without the partition and the time limit, which the site may have set. Raises
+    BlindError if Slurm is unreachable.
     """
     if not any(field in job for field in PLACEMENT_FIELDS):
         return True
-    return slurm.accepts([*sbatch_flags(job), f"--nodes={job.get('NumNodes', '1')}", flag])
+    flags = [*sbatch_flags(job), f"--nodes={job.get('NumNodes', '1')}"]
+    if slurm.accepts([*flags, flag]):
+        return True
+    return not slurm.accepts(flags) and slurm.accepts(
+        [*job_script.without_flags(flags, ["--partition", "--time"]), flag]
+    )
 
 
 def allows_exclusion(slurm: Slurm, task: str, nodes: Collection[str]) -> bool:

@@ -8,7 +8,10 @@ written to disk. A replacement is therefore submitted by a process that has inhe
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
+import re
+import shlex
 import tempfile
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -16,10 +19,18 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 from launcher.common import job_script
-from launcher.common.errors import KitError, UsageError
+from launcher.common.absorbed_errors import absorb
+from launcher.common.errors import BlindError, KitError, UsageError
 from launcher.common.files import exists_in_listing, read_json
+from launcher.common.launcher_log import log_error
 from launcher.common.project_paths import TORCHTITAN_JOB
-from launcher.recovery.job_requests import with_current_requests
+from launcher.recovery.job_requests import (
+    HIDING_FIELDS,
+    resource_flags,
+    with_current_requests,
+    with_hidden_requests,
+    within_partition_limit,
+)
 from launcher.run import RunDir
 from launcher.settings import Settings, without_job_variables
 from launcher.slurm import Job, Slurm, sbatch_variables
@@ -106,11 +117,13 @@ def submit_replacements(
     """Submit a copy of the present task of each group in ``replicas``, or raise KitError.
 
     A copy has the task's job script, its recorded sbatch flags and its current requests, and it excludes exactly the
-    nodes in ``exclude``. Tasks with the same requests share one array. A task that was just held or cancelled is
-    skipped. ``env`` must be the run's environment.
+    nodes in ``exclude``. Tasks with the same requests share one array. If Slurm rejects the current requests, the
+    recorded flags are submitted alone. A task that was just held or cancelled is skipped. ``env`` must be the run's
+    environment.
     """
     manifest = run.manifest()
-    submission = Submission.load(run) or Submission(
+    record = Submission.load(run)
+    submission = record or Submission(
         flags=[
             f"--nodes={manifest.nodes_per_group}",
             f"--signal=B:USR2@{Settings.from_task_env(env).notice:.0f}",
@@ -129,9 +142,14 @@ def submit_replacements(
     variables = " ".join(map(job_script.flag_of_variable, sbatch_variables({**submission.sbatch, **env})))
     recorded = submission.task_flags(on_idle_nodes=on_idle_nodes, dropped=[*START_FLAGS, "--exclude"])
     exclusion = [f"--exclude={','.join(exclude)}"] if exclude else []
+    max_times = _max_times(slurm, {job["Partition"] for job in requests.values() if "Partition" in job})
+    has_own_limit = any(flag.startswith("--time=") for flag in recorded)
     arrays: dict[tuple[str, ...], list[int]] = {}
     for task in old_tasks:
-        flags = with_current_requests(recorded, requests[task.name], f"{text} {variables}")
+        job = requests[task.name]
+        job = within_partition_limit(job, max_times.get(job.get("Partition", ""), ""), has_own_limit=has_own_limit)
+        flags = recorded if record else [*recorded, *_unrecorded_flags(slurm, task.name, job, text)]
+        flags = with_current_requests(flags, job, f"{text} {variables}")
         arrays.setdefault(tuple(flags), []).append(task.task or 0)
 
     with tempfile.TemporaryDirectory(prefix="tft-job-") as directory:
@@ -139,8 +157,56 @@ def submit_replacements(
         script = job_script.path_in(Path(directory), command)
         script.write_text(job_script.without_directives(text, START_FLAGS), encoding="utf-8")
         for array_flags, indices in arrays.items():
-            flags = [*array_flags, *exclusion, _array_flag(indices)]
-            slurm.submit_to_run(run, flags, str(script), submission.job[1:])
+            placement = [*exclusion, _array_flag(indices)]
+            try:
+                slurm.submit_to_run(run, [*array_flags, *placement], str(script), submission.job[1:])
+            except KitError as error:
+                if isinstance(error, BlindError) or run.has_ended():
+                    raise
+                fallback = recorded if record else _without_site_partition(slurm, array_flags, str(script))
+                # Slurm also rejects a preference that only the excluded nodes satisfy.
+                fallback = job_script.without_flags(fallback, ["--prefer"])
+                if not (omitted := [flag for flag in array_flags if flag not in fallback]):
+                    raise
+                log_error(f"{error}; submitting the replacement again without {shlex.join(omitted)}")
+                slurm.submit_to_run(run, [*fallback, *placement], str(script), submission.job[1:])
+
+
+def _max_times(slurm: Slurm, partitions: Iterable[str]) -> dict[str, str]:
+    """Query the ``MaxTime`` of each partition, omitting those that the site hides."""
+    limits = {}
+    for partition in partitions:
+        with absorb("query the partition's time limit", KitError):
+            limits[partition] = slurm.partition_fields(partition).get("MaxTime", "")
+    return limits
+
+
+def _unrecorded_flags(slurm: Slurm, task: str, job: Mapping[str, str], script: str) -> list[str]:
+    """Rebuild the resources and features that a task requested with plain sbatch, which leaves no record of its flags.
+
+    Only the accounting database has the requests that `HIDING_FIELDS` hide. Without it, a preference that the task
+    obtained becomes a constraint, and the memory may be that of the job script.
+    """
+    flags = resource_flags(job, script)
+    if any(name in job for name in HIDING_FIELDS):
+        with absorb("query the job's sbatch command", KitError):
+            flags = with_hidden_requests(flags, slurm.submit_line(task))
+    return flags
+
+
+def _without_site_partition(slurm: Slurm, flags: Sequence[str], script: str) -> Sequence[str]:
+    """Return ``flags`` without ``--partition`` if Slurm then chooses the same partition, and otherwise unchanged.
+
+    A ``job_submit`` plugin may choose the partition, and reject jobs that name it.
+    """
+    others = job_script.without_flags(flags, ["--partition"])
+    with contextlib.suppress(KitError):  # The caller reports the original rejection.
+        chosen = (
+            re.search(r" in partition (\S+)", slurm.test_submission(others, script)) if others != [*flags] else None
+        )
+        if chosen and f"--partition={chosen[1]}" in flags:
+            return others
+    return flags
 
 
 def _task_to_copy(job: Job) -> Job | None:

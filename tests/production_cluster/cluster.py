@@ -4,6 +4,7 @@
 - ``alice`` and ``bob`` are ordinary users that exist only inside the cluster.
 - slurmdbd enforces the account and QOS limits in ``etc/accounts.txt``, with PrivateData and preemption by QOS.
 - Slurm's cgroup plugins limit memory, cores and devices if the host has cgroup v1.
+- With Slurm 24.05 or later, the cluster has Soperator's step manager and `KillWait`.
 - The clone is read-only, except for ``outputs/``, which is private to the cluster and belongs to alice.
 
 Not simulated: cgroup v2, job_container/tmpfs, a network file system, systemd and working GPUs.
@@ -44,6 +45,9 @@ SHORT_TIMERS = {
     "SlurmdTimeout": "30",
     "SchedulerParameters": "sched_min_interval=0,batch_sched_delay=0,sched_interval=1,bf_interval=1",
 }
+#: Settings of Soperator, which apply from the first Slurm version that has a step manager. It requires cgroups.
+SOPERATOR = {"SlurmctldParameters": "enable_stepmgr", "KillWait": "180"}
+STEP_MANAGER_VERSION = (24, 5)
 WITHOUT_CGROUPS = {
     "ProctrackType": "proctrack/linuxproc",
     "TaskPlugin": "task/affinity",
@@ -66,6 +70,12 @@ CGROUPS_OMITTED = (
     "jobacct_gather/cgroup and PrologFlags=Contain. Jobs had no memory or device limits."
 )
 needs_cgroups = pytest.mark.skipif(os.geteuid() == 0 and not own_cgroups(), reason="needs cgroup v1")
+
+
+def slurm_version() -> tuple[int, ...]:
+    """Return the major and minor version of the machines' Slurm."""
+    output = subprocess.check_output(["chroot", ROOT, "/usr/sbin/slurmctld", "-V"], text=True, timeout=60)
+    return tuple(map(int, re.findall(r"\d+", output)[:2]))
 
 
 def count_lines(pattern: str, *paths: Path) -> int:
@@ -171,6 +181,15 @@ class Cluster:
     def restore_network(self, machine: str) -> None:
         self.machines.set_link(machine, "up")
 
+    def set_submit_plugin(self, lua: str) -> None:
+        """Restart the controller with a ``job_submit`` plugin whose function has the body ``lua``."""
+        functions = f"function slurm_job_submit(job)\n{lua}\nreturn slurm.SUCCESS\nend\n"
+        (self._etc / "job_submit.lua").write_text(f"{functions}function slurm_job_modify() return slurm.SUCCESS end\n")
+        self.stop_controller()
+        with (self._etc / "slurm.conf").open("a") as config:
+            config.write("JobSubmitPlugins=lua\nDebugFlags=NO_CONF_HASH\n")
+        self.start_controller()
+
     def stop_controller(self) -> None:
         self.root("scontrol shutdown slurmctld")
         eventually(lambda: not self.root("grep -sx slurmctld /proc/[0-9]*/comm", code=None), 60, "slurmctld exits")
@@ -219,6 +238,7 @@ class Cluster:
         self._configure_slurm(
             {
                 **(SHORT_TIMERS if short_timers else {}),
+                **(SOPERATOR if self.machines.cgroups and slurm_version() >= STEP_MANAGER_VERSION else {}),
                 **({} if accounting else WITHOUT_ACCOUNTING),
                 **({} if self.machines.cgroups else WITHOUT_CGROUPS),
                 **settings,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from launcher.recovery.job_requests import sbatch_flags, with_current_requests
+from launcher.recovery.job_requests import sbatch_flags, with_current_requests, with_hidden_requests
 from launcher.slurm import Slurm
 from tests.support.fake_commands import FakeRun
 
@@ -43,7 +43,10 @@ def test_sbatch_flags_request_same_resources_as_existing_job(fake_run: FakeRun, 
         ({"OverSubscribe": "YES", "Exclusive": "NO"}, ["--oversubscribe"]),
         ({"SegmentSize": "4", "Prefer": "ib", "MinTmpDiskNode": "1G"}, ["--prefer=ib", "--segment=4", "--tmp=1G"]),
         ({"CpusPerTres": "gres/gpu:12", "CPUs/Task": "96"}, ["--cpus-per-gpu=12"]),
-        ({"MemPerTres": "gres/gpu:900", "MinMemoryCPU": "1G"}, ["--mem-per-gpu=900"]),
+        ({"MemPerTres": "gres/gpu:900", "MinMemoryNode": "0"}, ["--mem-per-gpu=900"]),
+        ({"MemPerTres": "gpu:200", "MinMemoryCPU": "1.50G"}, ["--mem-per-cpu=1536M"]),
+        ({"MemPerTres": "gpu:200", "MinMemoryNode": "1.50T"}, ["--mem=1572864M"]),
+        ({"Nice": "-5", "MinTmpDiskNode": "2.50G"}, ["--tmp=2560M"]),
     ],
 )
 def test_scontrol_sharing_and_per_gpu_resource_fields_convert_to_sbatch_flags(
@@ -52,14 +55,21 @@ def test_scontrol_sharing_and_per_gpu_resource_fields_convert_to_sbatch_flags(
     assert sbatch_flags(fields) == [*expected, "--gpus-per-node="]
 
 
-def test_current_slurm_job_fields_override_submitted_sbatch_flags_except_partition_list() -> None:
+def test_current_slurm_job_fields_override_submitted_sbatch_flags_except_partition_list_and_resources() -> None:
     submitted = ["--time=4:00:00", "--partition=a,b", "--mem-per-cpu=1G", "--gres=gpu:8", "--no-kill", "--constraint=x"]
     job = {"TimeLimit": "02:00:00", "Partition": "b", "Reservation": "team", "MinMemoryNode": "0"}
     assert with_current_requests(submitted, {**job, "TresPerNode": "gres/gpu:8"}, "") == [
-        *("--partition=a,b", "--no-kill", "--time=02:00:00", "--reservation=team", "--mem=0", "--gpus-per-node=8"),
+        *("--partition=a,b", "--mem-per-cpu=1G", "--gres=gpu:8", "--no-kill", "--time=02:00:00", "--reservation=team"),
         "--constraint=",
     ]
 
 
 def test_replacement_flags_clear_reservation_in_batch_script_if_job_no_longer_has_one() -> None:
     assert "--reservation=" in with_current_requests([], {}, "#SBATCH --reservation=team\n")
+
+
+def test_sbatch_command_line_supplies_constraint_and_memory_that_scontrol_hides() -> None:
+    flags = with_hidden_requests(["--mem=0"], "sbatch -C h100 --prefer fast --mem-per-cpu=2G job.sh")
+    assert with_current_requests(flags, {"Features": "fast"}, "") == [
+        *("--constraint=h100", "--prefer=fast", "--mem-per-cpu=2G")
+    ]

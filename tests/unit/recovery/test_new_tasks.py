@@ -76,7 +76,7 @@ def test_replacement_task_uses_recorded_sbatch_flags_except_those_that_delay_sta
     run.submission.write_text(json.dumps(record))
     submit_replacements(run, [1], ENV, [], on_idle_nodes=on_idle_nodes)
     ((argv, _),) = cluster.submissions
-    current = ["--job-name=tft", "--time=04:00:00", "--gpus-per-node=", "--array=1"]
+    current = ["--job-name=tft", "--time=04:00:00", "--array=1"]
     assert argv[2:-2] == ["--no-kill", *["--overcommit"] * on_idle_nodes, *current]
     assert argv[-1] == "train.py"
 
