@@ -103,6 +103,8 @@ class RankSnapshot:
 
     It is determined only when stacks are captured, and is `WaitTarget.NOTHING` otherwise.
     """
+    is_off_cpu: bool = False
+    """True if the main thread was sleeping or blocked when its stack was captured, rather than running."""
     calls: Sequence[CollectiveCall] = ()
     """The rank's latest collectives, oldest first."""
     stack: Sequence[StackFrame] = ()
@@ -269,16 +271,24 @@ def find_culprit(ranks: Sequence[RankSnapshot]) -> Blame | None:
     stopped = [rank for rank in known if rank.trouble]
     behind = [rank for rank in known if rank.wait_target is not WaitTarget.OTHERS]
     busy = [rank for rank in known if rank.seems_to_wait is WaitTarget.NOTHING]
+    # Without records, a rank that spins while it waits for its GPU looks busier than the rank that blocks it.
+    is_ambiguous = not any(rank.calls for rank in ranks) and len({rank.line for rank in behind}) > 1
+    is_ambiguous = is_ambiguous and not all(rank.is_off_cpu for rank in least_blocked_ranks(behind))
     return (
         blame_not_running(stopped, ranks)
         or blame_mismatched(ranks)
         or blame_absent(known, behind)
-        or blame_lagging(known, behind)
+        or (None if is_ambiguous else blame_lagging(known, behind))
         or blame_absent(known, busy)  # For example, loading a checkpoint inside distributed code.
         or blame_not_running(exited, ranks)
         or blame_not_running(silent, ranks)
-        or blame_equally(least_blocked_ranks(running))
+        or (blame_without_evidence(running) if is_ambiguous else blame_equally(least_blocked_ranks(running)))
     )
+
+
+def blame_without_evidence(ranks: Sequence[RankSnapshot]) -> Blame:
+    """Return a diagnosis that lists all ``ranks``, for a hang without evidence against any of them."""
+    return Blame(fault=RankFault.ALONE, ranks=ranks, description="make no progress, and torch recorded no collectives")
 
 
 def blame_equally(ranks: Sequence[RankSnapshot]) -> Blame:

@@ -41,6 +41,9 @@ DUMP_SETTLE_SECONDS = 0.1
 WAIT_COUNTERS_HANDLER, STORE_COUNTER_PREFIX = "wait_counter_values", "pytorch.wait_counter.TCPStore__"
 #: Name prefixes of NCCL collectives, and of the NCCL process groups that torchft creates.
 NCCL, TORCHFT_GROUP_PREFIX = "nccl", "torchft_"
+#: The handler that returns one backend's Flight Recorder, by default gloo's, and the NCCL backend of torch 2.15 and
+#: later, which has its own recorder.
+RECORDER_HANDLER, REWRITTEN_NCCL = "fr_trace_json", "nccl2"
 #: The timeout for a profile is its duration times the factor, plus the base.
 PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 30.0
 #: Matches the message that torch prints before it aborts a rank because of a GPU error, an NCCL failure or an NCCL
@@ -52,6 +55,8 @@ PEER_EXITED_TEXT = "remote process exited"
 #: Number of bytes at the end of a rank's log to search for its error. The stacks of all threads follow the error, and
 #: weeks of output may precede it.
 TAIL_BYTES = 1 << 20
+#: The ``ps`` state of a running process.
+RUNNING_STATE = "R"
 #: The ``ps`` states of a stopped process.
 STOPPED_STATES = ("T", "t")
 #: The ``ps`` state of a waiting process. A process in sleep() has it too, and is recognized by its kernel wait channel.
@@ -168,7 +173,8 @@ def _capture_stack(process: RankProcess, rank: RankSnapshot, *, is_last: bool) -
     with contextlib.suppress(OSError):  # The stack dumps that SIGQUIT triggers are not progress.
         written = max(0, written - process.stack_dump_path.stat().st_size)
     text = dump_stacks(process, state, resume_stopped=is_last)
-    return replace(rank, seems_to_wait=waits, stack=parse_main_stack(text), stacks=text, main_thread_bytes=written)
+    rank = replace(rank, seems_to_wait=waits, is_off_cpu=state != RUNNING_STATE)
+    return replace(rank, stack=parse_main_stack(text), stacks=text, main_thread_bytes=written)
 
 
 def read_abort_reason(log: Path) -> str:
@@ -225,10 +231,13 @@ def fetch_collectives(process: RankProcess, state: str = "") -> list[CollectiveC
 
     calls = list[CollectiveCall]()
     try:
-        # The first recorder is gloo's.
-        for query_recorder in (partial(query_rank, question="fr_trace_json"), query_nccl_recorder):
+        for query_recorder in (partial(query_rank, question=RECORDER_HANDLER), query_nccl_recorder):
             with contextlib.suppress(UnknownHandlerError, ValueError, LookupError):
                 calls += parse_collectives(json.loads(query_recorder(process.socket)))
+        with contextlib.suppress(UnknownHandlerError, ValueError, LookupError):
+            recorded = json.loads(query_rank(process.socket, f"{RECORDER_HANDLER}?backend={REWRITTEN_NCCL}"))
+            # Before torch 2.15, the handler ignores the parameter and returns gloo's collectives again.
+            calls += [call for call in parse_collectives(recorded) if call.group.endswith(blamed_rank.NCCL_SUFFIX)]
     except OSError:
         return None
     return sorted(calls, key=lambda call: call.t)
@@ -372,7 +381,7 @@ def _parse_entry(entry: Mapping[str, Any], ranks: Mapping[str, str]) -> Collecti
         group = f"{group} {ranks[group]}"  # Different parts of a mesh can have the same name with NCCL.
 
     network, _, name = entry["profiling_name"].rpartition(":")
-    if network == NCCL:
+    if network.startswith(NCCL):
         group += blamed_rank.NCCL_SUFFIX
 
     tensors = zip(entry["input_dtypes"], entry["input_sizes"], strict=False)

@@ -258,3 +258,14 @@ def test_summarize_stacks_groups_ranks_at_same_line() -> None:
     summary = summarize_stacks(ranks, first=[ranks[2]])
     assert [(entry["ranks"], entry["line"]) for entry in summary] == [("2", "my_loss.py:40"), ("0-1, 3", "train.py:7")]
     assert summary[1]["lines"][1] == "/home/me/train.py:7 in <module>"
+
+
+def test_no_rank_is_singled_out_without_records_if_ranks_wait_on_different_lines() -> None:
+    """Rank 5 waits for its data loader. The others spin while they wait for their GPUs, so they look busy."""
+    spinning = [RankSnapshot(rank=rank, stack=[LOSS_FRAME]) for rank in range(5)]
+    loading = RankSnapshot(rank=5, stack=[TRAIN_FRAME], seems_to_wait=WaitTarget.SOMETHING)
+    in_store = RankSnapshot(rank=6, stack=[TORCH_FRAME], seems_to_wait=WaitTarget.OTHERS)
+    for ranks in ([*spinning, loading], [*spinning, loading, in_store]):
+        blame = find_culprit(ranks)
+        assert blame is not None
+        assert (blame.fault, blame.ranks) == (RankFault.ALONE, ranks)

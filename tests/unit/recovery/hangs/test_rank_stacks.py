@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import socketserver
@@ -244,3 +245,21 @@ def test_unresponsive_rank_is_distinguished_from_exiting_rank(tmp_path: Path, sl
         "torch is aborting the rank, which may be writing a core dump"
     )
     assert unresponsive_reason(process, "D") == "has ended"
+
+
+@pytest.mark.parametrize("has_recorder", [True, False], ids=["torch 2.15 or later", "torch ignores the backend"])
+def test_inspect_ranks_reads_recorder_of_rewritten_nccl_backend_and_repeats_no_gloo_call(
+    tmp_path: Path, sleeper: subprocess.Popen[bytes], has_recorder: bool
+) -> None:
+    nccl = json.dumps({"entries": [entry("nccl2:all_gather", 812, "scheduled")]})
+
+    class RewrittenHandler(Handler):
+        bodies: ClassVar = Handler.bodies | {
+            "/handler/fr_trace_json?backend=nccl2": nccl if has_recorder else FLIGHT_RECORDER_JSON
+        }
+
+    with served_rank(tmp_path, sleeper.pid, RewrittenHandler) as process:
+        (rank,) = inspect_ranks([process])
+
+    expected = [("0 over NCCL", "all_gather 812")] * has_recorder + [("0", "all_reduce 7")]
+    assert [(call.group, str(call)) for call in rank.calls] == expected
