@@ -67,7 +67,7 @@ def describe_transport(settings: Settings, training: PreflightResult) -> str:
     transport = starting_transport(settings, training)
     text = f"the replica groups will exchange {exchanged} over {TRANSPORT_LABELS[transport]}"
     if transport is Transport.NCCL and exchanged == "gradients" and settings.overlap == "auto":
-        text += " (docs/guides/network.md lists when overlap is not the default; `--overlap on` enables it)"
+        text += " (docs/guides/network.md lists when overlap is not the default)"
     return text
 
 

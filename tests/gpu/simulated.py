@@ -35,7 +35,7 @@ def missing_prerequisite() -> str:
     import torch
 
     if torch.version.cuda:
-        return "the build of torch for CPUs"
+        return "the CPU build of torch; install it with `make setup TORCH_CUDA=cpu`"
     headers = Path(sysconfig.get_paths()["include"], "Python.h")
     if not shutil.which("g++"):
         return "g++"

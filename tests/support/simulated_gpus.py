@@ -20,22 +20,21 @@ SUPPORTED_TORCH = "2.13."
 def gpus() -> dict[str, str]:
     """The environment of a process with simulated GPUs. Builds the device, and runs its own tests first."""
     if missing := simulated.missing_prerequisite():
-        pytest.skip(f"the simulated GPU requires {missing}")
+        pytest.fail(f"the simulated GPU requires {missing}", pytrace=False)
     try:
         simulated.build()
     except subprocess.CalledProcessError as error:
-        fail_or_skip(error.stderr)
+        fail(error.stderr)
 
     environment = simulated.environment()
     tests = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "tests/gpu/device_tests.py"]
     result = subprocess.run(tests, cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False)
     if result.returncode:
-        fail_or_skip(result.stdout + result.stderr)
+        fail(result.stdout + result.stderr)
     return environment
 
 
-def fail_or_skip(error: str) -> NoReturn:
-    """Fail if the device is broken on the supported torch. Otherwise skip, so that a torch upgrade is not blocked."""
-    if version("torch").startswith(SUPPORTED_TORCH):
-        pytest.fail(error)
-    pytest.skip(f"the simulated GPU does not support torch {version('torch')}: {error[-300:]}")
+def fail(error: str) -> NoReturn:
+    """Fail because the device is broken, and name the torch version to install if this is another one."""
+    advice = f"\nThe simulated GPU was written for torch {SUPPORTED_TORCH}x. Install that version, or port the device."
+    pytest.fail(error + ("" if version("torch").startswith(SUPPORTED_TORCH) else advice), pytrace=False)

@@ -62,7 +62,7 @@ def check_exchange(context: CheckContext) -> Iterator[str]:
                 f"`{LAUNCHER} doctor --deep` tests the connections between two nodes"
             )
         if is_recorded:
-            yield "- later runs start with NCCL without overlap, unless you pass `--overlap on`"
+            yield "- later runs start with NCCL without overlap, until this check passes"
         raise
 
     if is_recorded:

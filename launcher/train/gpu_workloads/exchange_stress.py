@@ -6,7 +6,6 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable
 from datetime import timedelta
 
 import torch
@@ -80,7 +79,7 @@ class StressRank:
             self._peers = ProcessGroupNCCL(self._timeout)
         else:
             self._peers = nccl.create_group(self._timeout)
-        self._connections = 0
+        self._connections = self._computed_layers = 0
         self._tree = TreeAllReduce(self._peers, device, over_tcp=False)
         self._tree.overlaps = plan.method == "during_backward"
         self._tree.timeout = self._timeout
@@ -100,7 +99,7 @@ class StressRank:
 
     def verified_step(self) -> None:
         """Exchange all buckets while a layer is computed, and raise RuntimeError if a sum is wrong."""
-        self._exchange(before_bucket=self._compute_layer)
+        self._exchange()
         # Group 0 sends the bucket's index, and group 1 sends one more.
         is_wrong = torch.stack([(total != 2 * bucket + 1).any() for bucket, total in enumerate(self.totals)])
         if wrong := [bucket for bucket, flag in enumerate(is_wrong.tolist()) if flag]:
@@ -112,10 +111,24 @@ class StressRank:
         is_torchft = self._method == "torchft_allreduce"
         timer = threading.Timer(delay, self._peers.abort if is_torchft else self._peers.abort_in_background)
         timer.start()
-        with contextlib.suppress(Exception):  # The abort surfaces as any of torch's errors.
-            while True:
-                self._exchange(before_bucket=lambda: None)
+        while not self.any_rank(self._run_abortable_step()):
+            pass
         timer.join()
+
+    def _run_abortable_step(self) -> bool:
+        """Exchange all buckets alongside the FSDP traffic, and return True if the exchange failed.
+
+        As in training, the backward pass continues after a failure. The ranks of a group detect the abort at different
+        buckets, and would otherwise call different numbers of FSDP collectives.
+        """
+        final_layer = self._computed_layers + len(self.totals)
+        has_failed = True
+        with contextlib.suppress(Exception):  # The abort surfaces as any of torch's errors.
+            self._exchange()
+            has_failed = False
+        while self._computed_layers < final_layer:
+            self._compute_layer()
+        return has_failed
 
     def any_rank(self, condition: bool) -> bool:
         """Return True in all ranks if ``condition`` holds in any of them. This is a collective."""
@@ -123,11 +136,11 @@ class StressRank:
         dist.all_reduce(flag, op=dist.ReduceOp.MAX, group=self.all_ranks)
         return bool(flag)
 
-    def _exchange(self, before_bucket: Callable[[], None]) -> None:
-        """Sum each bucket over both groups into `totals`, or raise if the connections fail."""
+    def _exchange(self) -> None:
+        """Compute a layer and sum a bucket into `totals` in turn, or raise if the connections fail."""
         if self._method in ("allreduce", "torchft_allreduce"):
             for bucket, total in enumerate(self.totals):
-                before_bucket()
+                self._compute_layer()
                 self._peers.allreduce([total.fill_(bucket + self._group_index)], dist.AllreduceOptions()).wait()
             if error := self._peers.errored():
                 raise error
@@ -135,7 +148,7 @@ class StressRank:
 
         self._tree.start_step(reduction_tree.plan_layout(GROUPS, GROUPS), self._group_index, self.totals)
         for bucket, total in enumerate(self.totals):
-            before_bucket()
+            self._compute_layer()
             self._tree.send(bucket, total.fill_(bucket + self._group_index))
         self._tree.finish()
 
@@ -144,3 +157,4 @@ class StressRank:
         dist.all_gather_single(self._layer, self._shard, group=self._fsdp_group)
         dist.reduce_scatter_single(self._shard, self._layer @ self._layer, group=self._fsdp_group)
         self._shard.fill_(1)
+        self._computed_layers += 1

@@ -178,3 +178,10 @@ def test_duration_advice_suggests_one_larger_batch_size_that_divides_among_group
         (samples,) = set(re.findall(r"global_batch_size=(\d+)", text))
         assert int(samples) > training.samples_per_step
         assert int(samples) % (8 * groups) == 0
+
+
+def test_submit_does_not_suggest_forcing_overlap_after_failed_gpu_check(tmp_path: Path) -> None:
+    transport_choice.record_gpu_check(Outputs(tmp_path), overlap_passed=False)
+    text = describe_transport(resolve_settings({"outputs": str(tmp_path), "replicas": 2}, {}), TRAINING)
+    assert "without overlap" in text
+    assert "--overlap on" not in text
