@@ -55,8 +55,8 @@ class Deadline:
 
     @property
     def all_reduce(self) -> float:
-        """When the all-reduce times out. Its timer already runs during the last backward pass."""
-        return self.seconds + self.step_seconds / 2
+        """When the all-reduce times out. Its timer may run for most of a step before a group counts as late."""
+        return self.seconds + self.step_seconds
 
     @property
     def progress_timeout(self) -> float:

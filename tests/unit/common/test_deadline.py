@@ -14,8 +14,8 @@ def test_drop_out_comes_before_all_reduce_timeout_and_that_before_restart(step_s
     for timeout, failures in itertools.product([2, 10, 30, 290], range(MAX_DOUBLINGS + 2)):
         deadline = Deadline(timeout, step_seconds, failures)
         assert deadline.stuck_drop_out(0) <= deadline.stuck_drop_out(1e6) == deadline.drop_out
-        # The all-reduce's timer may start two thirds of a step before the groups begin to wait.
-        assert deadline.drop_out < deadline.all_reduce - 2 / 3 * step_seconds
+        # The all-reduce's timer may start a step before the groups begin to wait.
+        assert deadline.drop_out < deadline.all_reduce - step_seconds
         assert timeout < deadline.all_reduce < deadline.restart
 
 

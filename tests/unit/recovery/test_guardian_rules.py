@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from launcher.common.deadline import PROGRESS_TIMEOUT_SECONDS
+from launcher.common.deadline import PROGRESS_TIMEOUT_SECONDS, Deadline
 from launcher.common.event_types import QuorumWait
 from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
 from launcher.monitor.state.requeues import MAX_REQUEUES
@@ -31,7 +31,7 @@ from tests.support.guardian_decisions import guardian_actions, slurm_time, state
 
 #: The default all-reduce timeout, and how long a group may be silent after it has dropped out of the quorum.
 ALL_REDUCE_SECONDS = RunState(2).manifest.collective_seconds
-DROPPED_OUT_SECONDS = ALL_REDUCE_SECONDS + PROGRESS_TIMEOUT_SECONDS
+DROPPED_OUT_SECONDS = Deadline(ALL_REDUCE_SECONDS, 0.5).restart
 RUNNING_TASKS = array_task(0, "RUNNING"), array_task(1, "RUNNING")
 
 
