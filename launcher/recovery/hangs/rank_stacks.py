@@ -81,12 +81,12 @@ def temporary_socket_dir() -> Iterator[Path]:
     If the launcher is killed, the directory and its empty socket files remain.
     """
     with tempfile.TemporaryDirectory(
-        prefix="tft-ranks-", dir=socket_parent_dir(), ignore_cleanup_errors=True
+        prefix="tft-ranks-", dir=_socket_parent_dir(), ignore_cleanup_errors=True
     ) as folder:
         yield Path(folder)  # mode 0700
 
 
-def socket_parent_dir() -> str:
+def _socket_parent_dir() -> str:
     """Return the first writable directory in `SOCKET_DIR_CANDIDATES`, or the last one if none is writable."""
     return next((path for path in SOCKET_DIR_CANDIDATES if os.access(path, os.W_OK)), SOCKET_DIR_CANDIDATES[-1])
 

@@ -30,18 +30,33 @@ from launcher.replica_group.all_ranks import poll_failures
 from tests.support.paths import REPOSITORY
 
 
-def test_fork_server_socket_path_stays_within_length_limit_despite_long_tmpdir(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ranks_restart_after_the_socket_directory_is_emptied_and_despite_a_long_tmpdir(tmp_path: Path) -> None:
+    """systemd's RemoveIPC empties /dev/shm at logout. A socket path is limited to 107 bytes."""
     long_tmpdir = tmp_path / ("of-this-job-" * 9)
     long_tmpdir.mkdir()
-    monkeypatch.setattr(tempfile, "tempdir", str(long_tmpdir))
-    tmpdirs: list[str] = []
-    monkeypatch.setattr(forkserver, "ensure_running", lambda: tmpdirs.append(tempfile.gettempdir()))
+    (tmp_path / "run_entry.py").write_text(
+        "import multiprocessing.connection\ndef run(*args): multiprocessing.connection.Listener().close()\n"
+    )
+    code = f"""if True:
+        import os, shutil, sys
+        from launcher.node import ranks
+        from launcher.node.launch_spec import LaunchSpec
+        from launcher.recovery.hangs import rank_stacks
 
-    ranks.start_forkserver(LaunchSpec(entry="x", flags=[], env={}, folder="", ranks=1, master="h:1", nodes=["w0"]))
-    assert len(f"{tmpdirs[0]}/pymp-12345678/listener-12345678") <= 107
-    assert tempfile.gettempdir() == str(long_tmpdir)
+        rank_stacks.SOCKET_DIR_CANDIDATES = (shm := sys.argv[1],)
+        ranks.rank.run_forked = __import__("run_entry").run
+        spec = LaunchSpec(entry="", flags=[], env={{}}, folder={str(tmp_path)!r}, ranks=1, master="h:1", nodes=["w0"])
+        for attempt in range(2):
+            node_ranks = ranks.Ranks(spec)
+            node_ranks.fork()
+            assert node_ranks.failures(30) == []
+            shutil.rmtree(shm)
+            os.mkdir(shm)
+            node_ranks.wait()
+    """
+    with tempfile.TemporaryDirectory(dir="/tmp") as shm:
+        env = {**os.environ, "TMPDIR": str(long_tmpdir), "PYTHONPATH": str(tmp_path)}
+        subprocess.run([sys.executable, "-c", code, shm], env=env, check=True, timeout=60)
 
 
 def test_alarm_timeout_interrupts_a_hung_call() -> None:
