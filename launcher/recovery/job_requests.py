@@ -65,6 +65,8 @@ def sbatch_flags(job: Mapping[str, str]) -> list[str]:
 
 def _scheduling_flags(job: Mapping[str, str]) -> list[str]:
     """Return the flags of `SBATCH_FLAG_BY_FIELD`, without a negative ``--nice``, which requires an administrator."""
+    # sbatch cannot parse the UTC offset that the launcher has scontrol print.
+    job = {**job, "Deadline": re.sub(r"(?<=:\d\d)[+-]\d{4}$", "", job.get("Deadline", "N/A"))}
     flags = [f"{flag}={job[field]}" for field, flag in SBATCH_FLAG_BY_FIELD.items() if _is_requested(job, field)]
     return [_in_megabytes(flag) for flag in flags if not flag.startswith("--nice=-")]
 

@@ -73,3 +73,8 @@ def test_sbatch_command_line_supplies_constraint_and_memory_that_scontrol_hides(
     assert with_current_requests(flags, {"Features": "fast"}, "") == [
         *("--constraint=h100", "--prefer=fast", "--mem-per-cpu=2G")
     ]
+
+
+@pytest.mark.parametrize("deadline", ["2026-10-25T02:30:00+0100", "2026-10-25T02:30:00-0500", "2026-10-25T02:30:00"])
+def test_deadline_loses_the_utc_offset_that_sbatch_cannot_parse(deadline: str) -> None:
+    assert "--deadline=2026-10-25T02:30:00" in sbatch_flags({"Deadline": deadline, "OverSubscribe": "OK"})
