@@ -14,6 +14,8 @@ import torch
 from torch import nn
 from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo, ProcessGroupNCCL
 
+from launcher.train import telemetry  # reports to the monitor; remove it to run without the launcher
+
 steps = int(sys.argv[1]) if sys.argv[1:] else 1000
 device = "cuda" if torch.cuda.is_available() else "cpu"
 network = nn.Sequential(nn.Linear(16, 128), nn.ReLU(), nn.Linear(128, 1)).to(device)
@@ -44,6 +46,8 @@ while manager.current_step() < steps:
     loss = nn.functional.mse_loss(model(values), values.sum(dim=1, keepdim=True))
     loss.backward()
     optimizer.step()
+    if manager.current_step() % 10 == 0:
+        telemetry.weights(manager.current_step(), network)  # the monitor compares the groups' weights
 
 print(
     f"done after step {manager.current_step()}: loss {loss.item():.4f}, weights "

@@ -18,7 +18,7 @@ from launcher.jobs.resume import resolve_run_settings
 from launcher.node import image
 from launcher.own_command.command_parser import settings_from_command
 from launcher.preflight import recipes, unused_settings
-from launcher.settings import Settings, resolve_settings
+from launcher.settings import Settings, profile_path, read_yaml, resolve_settings
 from launcher.slurm import Slurm
 
 
@@ -89,6 +89,8 @@ def run_submit_command(request: SubmitRequest, echo: Echo) -> int:
         return 0
 
     env_overrides = [f"{source}={value}" for _, value, source in settings.explain() if source[0] == "$"]
+    if (profile := line.profile or os.environ.get("TFT_PROFILE")) and not read_yaml(profile_path(profile)):
+        _print_note(f"warning: the profile {profile_path(profile)} is empty, so the default settings apply")
     if line.profile and env_overrides:
         _print_note(f"environment variables override the profile: {', '.join(env_overrides)}")
 

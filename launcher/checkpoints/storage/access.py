@@ -153,7 +153,8 @@ def format_storage_error(error: Exception) -> str:
         return str(error)
     text = " ".join(str(error).partition("Debug source:")[0].split()) or type(error).__name__
     response = re.search(r"<Code>(.+?)</Code>.*?<Message>(.+?)</Message>", text)  # XML error body
-    if response := response or re.match(r"An error occurred \((.+?)\) when calling .*?: (.+)", text):  # boto3's format
+    boto3_format = r"An error occurred \((.+?)\) when calling [^:(]*(?:\(reached max retries: \d+\))?: (.+)"
+    if response := response or re.match(boto3_format, text):
         text = f"{response[2]} ({response[1]})"
     for name, value in os.environ.items():
         if SECRET_NAME_PATTERN.search(name) and len(value) >= MIN_SECRET_CHARS:

@@ -389,6 +389,12 @@ def test_storage_error_message_redacts_secrets(monkeypatch: pytest.MonkeyPatch) 
     assert format_storage_error(error) == "GET /lake?X-Amz-Signature=…&x=1 by …: refused"
 
 
+@pytest.mark.parametrize("retries", ["", " (reached max retries: 2)"])
+def test_storage_error_message_keeps_only_the_reason_and_code_of_a_boto3_error(retries: str) -> None:
+    error = OSError(f"An error occurred (ExpiredToken) when calling the PutObject operation{retries}: it expired")
+    assert format_storage_error(error) == "it expired (ExpiredToken)"
+
+
 def test_next_uploader_sends_config_file_whose_upload_failed(
     bucket: Bucket, run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -128,3 +128,16 @@ def test_unused_setting_warning_names_environment_variables_except_those_of_the_
     (warning,) = unused_settings.inapplicable_setting_warnings(settings, settings.kind)
 
     assert warning.endswith(": keep_every (from $TFT_KEEP_EVERY)")
+
+
+def test_minimum_step_time_applies_to_a_script() -> None:
+    settings = resolve_settings({"script": "train.py", "replicas": "2"}, {"TFT_MIN_STEP_SECONDS": "0.1"})
+    assert not [*unused_settings.inapplicable_setting_warnings(settings, settings.kind)]
+
+
+def test_submit_warns_about_an_empty_profile(tmp_path: Path) -> None:
+    (tmp_path / "mine.yaml").write_text("# partition: h100\n")
+    options = ["--dry-run", "--profile=mine.yaml", "--cluster=local", "--device=cpu"]
+    command = [sys.executable, "-m", "launcher", "submit", *options, "--", "true"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100, check=True)
+    assert "warning: the profile mine.yaml is empty" in result.stderr
