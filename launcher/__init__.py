@@ -17,6 +17,7 @@ Top-level modules (ARCHITECTURE.md describes the subpackages):
 - options.py: generates options from the settings, and groups the help into sections
 - run.py: the layout of a run directory, and its manifest
 - settings.py: defines, merges and validates all settings
+- run_code.py: starts a run's processes from a copy of this package
 - run_jobs.py: identifies the Slurm jobs of a run
 - slurm.py: runs Slurm's commands
 - slurm_records.py: Slurm's jobs and nodes, and the parsers for its output

@@ -2,7 +2,8 @@
 #
 # Shared setup that every job script sources first. It changes to the submission directory and defines:
 #
-#   tft_replica_group ARG…    run this array task as a replica group: `python -m launcher.task ARG…`
+#   tft_replica_group ARG…    run this array task as a replica group: `python -m launcher.task ARG…`, from the
+#                             run's copy of the launcher
 #   tft_may_come_back         make sure that Slurm requeues this task if it loses its node
 #   tft_outlive_first_node    requeue a task that loses its first node but keeps the others
 #   tft_keep_logs DIR NAME    link this task's Slurm logs as DIR/NAME.out and .err
@@ -50,9 +51,21 @@ tft_replica_group() {
     local run=${TFT_RUN:-tft-$SLURM_ARRAY_JOB_ID}
     tft_keep_logs "${TFT_OUTPUTS:-outputs}/torchft/$run" "${run}_$SLURM_ARRAY_TASK_ID"
     tft_activate
-    local python
+    local python code
     python=$(tft_python)
-    tft_run "$python" -m launcher.task "$@"
+    if code=$(tft_run_code "${TFT_OUTPUTS:-outputs}/torchft" "$run" 2>/dev/null); then
+        tft_run "$python" -P "$code/start.py" launcher.task "$@"
+    fi
+    tft_run "$python" -m launcher.task "$@" # creates or repairs the copy, and switches to it
+}
+
+# Print the directory of the copy of the launcher that run $2 in directory $1 uses, or fail unless that copy is intact
+# and belongs to this user. See launcher/run_code.py.
+tft_run_code() {
+    local copies=$1/.code-$EUID digest
+    read -r digest <"$1/$2/code.txt" && [[ $digest =~ ^[0-9a-f]+$ ]] && [ -O "$1/$2" ] || return
+    [ -O "$copies" ] && [ ! -L "$copies" ] && (cd "$copies/$digest" && sha256sum --status --check SHA256SUMS) &&
+        echo "$copies/$digest"
 }
 
 # SBATCH_NO_REQUEUE in the submitting shell overrides `#SBATCH --requeue`, so turn requeuing back on.

@@ -39,6 +39,7 @@ class Cause(enum.Enum):
     DIVERGES = "the training diverges"
     STARTS_OVER = "the script begins anew"  # Version 1.4 stopped runs for this cause.
     GROUPS_APART = "the replica groups train apart"
+    MISMATCH = "its code, data or settings differ from the run's"
     UNKNOWN = "unknown"
 
 

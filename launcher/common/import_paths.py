@@ -1,7 +1,8 @@
-"""Keep the working directory off the import path of the launcher's processes, except where a user's module is needed.
+"""Start the launcher's processes from this process's code, and keep the working directory off their import path.
 
-Python searches the working directory first for ``-m`` and ``-c``. A ``secrets.py`` or ``random.py`` there would replace
-the standard module, and on a shared login node, the directory may belong to another user.
+The working directory is added only where a user's module is needed. Python searches it first for ``-m`` and ``-c``. A
+``secrets.py`` or ``random.py`` there would replace the standard module, and on a shared login node, the directory may
+belong to another user.
 """
 
 from __future__ import annotations
@@ -12,6 +13,9 @@ import sys
 import sysconfig
 from collections.abc import Iterator
 from importlib.machinery import PathFinder
+from pathlib import Path
+
+from launcher.common.package_copy import RUNNING_COPY, START_FILE, repair_running_copy
 
 #: The directory that contains the running ``launcher`` package.
 PACKAGE_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -21,8 +25,16 @@ SAFE_PATH_VARIABLE = "PYTHONSAFEPATH"
 ONLY_AT_STARTUP = "launcher"
 
 
-def module_argv(module: str) -> list[str]:
-    """Return the command that runs one of the launcher's modules without importing from the working directory."""
+def module_argv(module: str, copy: Path | None = None) -> list[str]:
+    """Return the command that runs one of the launcher's modules without importing from the working directory.
+
+    The module comes from the copy of the package in ``copy``, and by default from the code of this process. If this
+    process runs from a copy, the call also repairs that copy. If the copy is unavailable, the installed package runs,
+    so that an alert about a lost file system can still be sent.
+    """
+    repair_running_copy()
+    if (folder := copy or RUNNING_COPY) and os.path.exists(folder / START_FILE):
+        return [sys.executable, "-P", str(folder / START_FILE), module]
     return [sys.executable, *([] if runs_from_working_directory() else ["-P"]), "-m", module]
 
 
@@ -44,6 +56,8 @@ def safe_multiprocessing() -> Iterator[None]:
         add_working_directory()  # A spawned process imports the launcher from this process's `sys.path`.
     elif not is_set:
         os.environ[SAFE_PATH_VARIABLE] = ONLY_AT_STARTUP
+    if RUNNING_COPY:  # A fork server does not receive this process's `sys.path` before it imports the launcher.
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(RUNNING_COPY), os.environ.get("PYTHONPATH")]))
     try:
         yield
     finally:
@@ -52,7 +66,12 @@ def safe_multiprocessing() -> Iterator[None]:
 
 
 def end_safe_startup() -> None:
-    """Unset the variable of `safe_multiprocessing`, so that a user's code and its child processes do not inherit it."""
+    """Undo the variables of `safe_multiprocessing`, so that a user's code and its child processes do not see them."""
+    first, _, others = os.environ.get("PYTHONPATH", "").partition(os.pathsep)
+    if RUNNING_COPY and first == str(RUNNING_COPY):
+        os.environ["PYTHONPATH"] = others
+        if not others:
+            del os.environ["PYTHONPATH"]
     if os.environ.get(SAFE_PATH_VARIABLE) == ONLY_AT_STARTUP:
         del os.environ[SAFE_PATH_VARIABLE]
 

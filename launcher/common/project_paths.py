@@ -9,12 +9,24 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import sys
 from collections.abc import Iterator, Sequence
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 from launcher.common.errors import LAUNCHER, UsageError
+from launcher.common.package_copy import PACKAGE_DIR, RUNNING_COPY
 
-PACKAGED_DIR = Path(__file__).parents[1] / "packaged"
+
+def _original_package_dir() -> Path:
+    """Return this package's directory or, in a run's copy, the installed package's or else the working directory's."""
+    if RUNNING_COPY is None:
+        return PACKAGE_DIR
+    spec = PathFinder.find_spec("launcher", [entry for entry in sys.path if entry != str(RUNNING_COPY)])
+    return Path(spec.origin).parent if spec and spec.origin else Path("launcher").absolute()
+
+
+PACKAGED_DIR = _original_package_dir() / "packaged"
 #: Job scripts for replica groups that run torchtitan, and for those that run a user's script.
 TORCHTITAN_JOB, SCRIPT_JOB = "llama3.1-8b-pretraining-torchft.sh", "slurm/replica-group.sbatch"
 #: Directory in which Slurm opens task logs, relative to the repository root.

@@ -58,6 +58,8 @@ class RankSettings:
     command_events_pattern: str = _variable("TFT_COMMAND_EVENTS", "")
     """Matches the event files of commands such as `launcher scale`. It is set only for the elastic batch schedule."""
     secret_file: str = _variable("TFT_SECRET", "")
+    signature_file: str = _variable("TFT_SIGNATURE", "")
+    script_copy: str = _variable("TFT_SCRIPT_COPY", "")
     finished_marker: str = _variable("TFT_FINISHED", "")
     cancel_marker: str = _variable("TFT_ENDING", "")
     fastest_transport: str = _variable("TFT_FASTEST_TRANSPORT", "NCCL")

@@ -13,20 +13,25 @@ TRAINING_PACKAGES = ("torch", "torchft", "torchtitan")
 #: Allocations between garbage collections. Imports create many long-lived objects: with Python's default of 700,
 #: collection takes a seventh of the time needed to import torch.
 GC_THRESHOLD = 100_000
+#: Whether this process was started as the launcher or one of its modules, rather than as a program that imports it.
+is_launcher_program = False
 
 
 def configure_interpreter() -> None:
     """Make garbage collection less frequent, drop the working directory from ``sys.path``, and demote PYTHONPATH.
 
-    This does nothing unless the program is ``launcher``, or one of its modules under ``python -m``. In `launcher.train`
-    processes, PYTHONPATH entries that contain one of `TRAINING_PACKAGES` keep their precedence.
+    This does nothing unless the program is ``launcher``, or one of its modules under ``python -m`` or a copy's
+    ``start.py``. In `launcher.train` processes, PYTHONPATH entries that contain one of `TRAINING_PACKAGES` keep their
+    precedence.
     """
+    global is_launcher_program
     program = os.path.basename(sys.argv[0]) if sys.argv else ""
     if program == "-m" and sys.version_info >= (3, 11):
         program = sys.orig_argv[-len(sys.argv)].removeprefix("-m")
         if program.partition(".")[0] == "launcher" and not sys.flags.safe_path:
             del sys.path[0]
     if program.partition(".")[0] in ("launcher", "launcher-python"):
+        is_launcher_program = True
         gc.set_threshold(GC_THRESHOLD)
         demote_pythonpath(also_for_torch=not program.startswith("launcher.train"))
 

@@ -20,6 +20,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
+from launcher import run_code
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.files import create_once
 from launcher.common.import_paths import module_argv
@@ -220,6 +221,7 @@ def submit_job_script(
             return
     run = outputs.run_for_array(job_id)
     run.groups.mkdir(parents=True, exist_ok=True)
+    run_code.pin_code(run)
     create_once(run.command_file, json.dumps({"words": [*argv]}))
     start_guardian(run, {**settings.variables, **without_job_variables(os.environ)}, echo)
     for line in next_step_hints(run, format_command(argv[0], argv[1:])):

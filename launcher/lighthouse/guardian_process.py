@@ -13,7 +13,9 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from launcher import run_code
 from launcher.common.import_paths import module_argv
+from launcher.common.package_copy import remember_running_copy, repair_running_copy
 from launcher.common.system import start_detached, terminate_processes
 from launcher.run import Outputs, RunDir
 
@@ -65,6 +67,7 @@ class GuardianProcess:
 
         has_finished = self.run_is_over and self._run.finished.exists()  # A finished run needs no guardian.
         if self._process is None and not has_finished and time.monotonic() >= self.start_at:
+            repair_running_copy()
             with self._log_path.open("ab") as log:
                 self._process = start_detached(self._command, log)
 
@@ -80,7 +83,7 @@ class GuardianProcess:
 def start_standalone(run: RunDir, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
     """Start a detached process that keeps the guardian of ``run`` running until the run is over."""
     with guardian_log_path(run).open("ab") as log:
-        return start_detached([*module_argv(__name__), str(run.path)], log, env)
+        return start_detached([*module_argv(__name__, run_code.find_code(run)), str(run.path)], log, env)
 
 
 def guardian_for_run(run: RunDir) -> GuardianProcess:
@@ -95,6 +98,7 @@ def guardian_log_path(run: RunDir) -> Path:
 
 def main(folder: str) -> None:
     """Start the guardian of the run in ``folder``, and keep restarting it until it reports that the run is over."""
+    remember_running_copy()
     guardian = guardian_for_run(RunDir(Path(folder)))
     while not guardian.run_is_over:
         guardian.ensure_running()

@@ -16,6 +16,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn
 
+from launcher.common.package_copy import RUNNING_COPY, START_FILE
+
 #: Packages that the ranks need, by import name. The rest of requirements.txt is needed only on the login node.
 REQUIRED_PACKAGES = {
     "torchft": "torchft-nightly",
@@ -73,7 +75,12 @@ def exec_module(module: str, args: list[str]) -> None:
             "(docs/guides/containers.md)"
         )
     os.environ["PYTHONNOUSERSITE"] = "1"  # the user's site-packages belong to the host's Python
-    os.execv(sys.executable, [sys.executable, "-m", module, *args])  # noqa: S606
+    os.execv(sys.executable, [sys.executable, *start_arguments(module), *args])  # noqa: S606
+
+
+def start_arguments(module: str) -> list[str]:
+    """Return the arguments with which an image's Python runs ``module`` from the run's copy, or else from the clone."""
+    return [str(RUNNING_COPY / START_FILE), module] if RUNNING_COPY else ["-m", module]
 
 
 def fail(message: str) -> NoReturn:

@@ -15,9 +15,40 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from launcher import run_code
+from launcher.common.errors import KitError
 from launcher.common.files import create_once, exists_in_listing, read_json
 from launcher.common.project_paths import default_outputs
 from launcher.run import Outputs, RunDir
+from launcher.train.hooks.hook_config import HOOKS_VARIABLE, read_hook_config
+
+
+def job_id(env: Mapping[str, str]) -> str:
+    """Return the ID of this Slurm job or array task, or "" outside a job."""
+    if "SLURM_ARRAY_TASK_ID" in env:
+        return f"{env['SLURM_ARRAY_JOB_ID']}_{env['SLURM_ARRAY_TASK_ID']}"
+    return env.get("SLURM_JOB_ID", "")
+
+
+def is_supervised(env: Mapping[str, str]) -> bool:
+    """Return True if an outer launcher already supervises this job script."""
+    return HOOKS_VARIABLE in env and read_hook_config(env).get("TFT_JOB") == env.get("SLURM_JOB_ID", "")
+
+
+def switch_to_job_code(env: Mapping[str, str]) -> None:
+    """Restart `launcher run` from a copy of the launcher, unless it runs from that copy or will not supervise anything.
+
+    A run can be claimed only once, so the switch comes first, and all runs of a job use the copy of its first run.
+    """
+    with contextlib.suppress(KitError, OSError, ValueError):  # Claiming the run fails too, which is reported.
+        if is_supervised(env):
+            return
+        job = job_id(env)
+        outputs = outputs_for(Path(env.get("TFT_OUTPUTS") or "outputs"), job, env)
+        outputs.torchft.mkdir(parents=True, exist_ok=True)
+        first_run = outputs.run_in_job_script(job, 1)
+        code = run_code.pin_code(first_run) if job else run_code.copy_current_code(outputs.code_copies)
+        run_code.switch_to(code, "launcher")
 
 
 def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:

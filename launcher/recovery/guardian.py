@@ -237,36 +237,19 @@ class Guardian:
         if peer is None:
             submit_replacements(self._run, replicas, self._env, exclude, on_idle_nodes=batch.is_surplus)
         else:
-            replicas = self._submit_through_peer(peer, replicas, exclude, on_idle_nodes=batch.is_surplus)
+            self._submit_through_peer(peer, replicas, exclude, on_idle_nodes=batch.is_surplus)
 
-        submitted = [action._replace(exclude=()) for action in batch.actions if action.replica in replicas]
+        submitted = [action._replace(exclude=()) for action in batch.actions]
         return self._record(watcher, submitted, "replace" if batch.kind == "submit" else "renew")
 
-    def _submit_through_peer(
-        self, peer: int, replicas: list[int], exclude: list[str], *, on_idle_nodes: bool
-    ) -> list[int]:
-        """Have a group's launcher submit replacements, and return the groups that it handled, or raise KitError.
-
-        A launcher of an earlier version handles one group per request. Groups that are left after the timeout are
-        omitted.
-        """
-        handled: list[int] = []
-        deadline = time.monotonic() + RESUBMIT_TIMEOUT_SECONDS
-        while (rest := replicas[len(handled) :]) and time.monotonic() < deadline:
-            request = {
-                "do": "resubmit",
-                "replica": rest[0],
-                "replicas": rest,
-                "exclude": exclude,
-                "idle": on_idle_nodes,
-            }
-            reply = mailbox.query_groups(self._run, request, [peer], RESUBMIT_TIMEOUT_SECONDS).get(peer)
-            if not isinstance(reply, dict) or "error" not in reply:  # Even older launchers lack this request.
-                raise KitError(f"the launcher of replica {peer} did not confirm that it submitted a new task")
-            if reply["error"]:
-                raise KitError(reply["error"])
-            handled += rest if "replicas" in reply else rest[:1]
-        return handled
+    def _submit_through_peer(self, peer: int, replicas: list[int], exclude: list[str], *, on_idle_nodes: bool) -> None:
+        """Have a group's launcher submit replacements for the groups in ``replicas``, or raise KitError."""
+        request = {"do": "resubmit", "replicas": replicas, "exclude": exclude, "idle": on_idle_nodes}
+        reply = mailbox.query_groups(self._run, request, [peer], RESUBMIT_TIMEOUT_SECONDS).get(peer)
+        if not isinstance(reply, dict) or "error" not in reply:
+            raise KitError(f"the launcher of replica {peer} did not confirm that it submitted a new task")
+        if reply["error"]:
+            raise KitError(reply["error"])
 
 
 def _is_due(snapshot: Snapshot, action: GuardianAction) -> bool:

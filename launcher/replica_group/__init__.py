@@ -9,6 +9,7 @@
 - `leave_requests.py`: tracks when the group must leave its nodes, and how long it may take
 - `reservation_end.py`: waits for the end of the task's reservation
 - `guardian_requests.py`: responds to the guardian's probe, and submits a replacement task for another group
+- `lighthouse_outage.py`: sends the alert if the lighthouse is lost together with the guardian
 - `classic.py`: runs a job without replica groups
 - `in_job_script.py`: implements `launcher run`, which wraps a command in the user's job script
 """

@@ -20,11 +20,8 @@ def ping(context: TaskContext, request: Mapping[str, Any]) -> bool:
 
 
 def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, object]:
-    """Submit replacements with this task's environment, and return an ``error`` or the ``replicas`` that were handled.
-
-    A guardian of an earlier version requests only one ``replica``.
-    """
-    replicas = [int(replica) for replica in request.get("replicas") or [request["replica"]]]
+    """Submit replacements with this task's environment, and return an ``error``, which is empty on success."""
+    replicas = [int(replica) for replica in request["replicas"]]
     exclude = [str(node) for node in request["exclude"]]
     if any("/" in node for node in exclude):  # sbatch would read that file.
         return {"error": f"invalid node names: {exclude}"}
@@ -34,7 +31,7 @@ def resubmit(context: TaskContext, request: Mapping[str, Any]) -> dict[str, obje
         submit_replacements(context.run, replicas, env, exclude, on_idle_nodes=bool(request.get("idle")))
     except (KitError, OSError) as error:
         return {"error": str(error)}
-    return {"error": "", "replicas": replicas}
+    return {"error": "", "replicas": replicas}  # The guardian of version 1.8 reads ``replicas``.
 
 
 #: Handlers by the field ``do`` of a request.

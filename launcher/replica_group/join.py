@@ -68,8 +68,7 @@ def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -
             "per process; submit with --gpus-per-node=1 or --method=ddp"
         )
 
-    outputs = Outputs(settings.outputs)
-    run = outputs.find(settings.run) if settings.run else outputs.run_for_array(array)
+    run = Outputs(settings.outputs).run_for_task(settings.run, array)
     if not exists_in_listing(run.manifest_path):
         script_settings = {"script": script[0], "flags": list(script[1:])} if script else {"script": ""}
         size = {"nodes_per_replica": len(nodes)} if "nodes_per_replica" not in settings.model_fields_set else {}

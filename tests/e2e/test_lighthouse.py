@@ -253,7 +253,7 @@ def test_lighthouse_rejects_client_without_secret_only_while_its_run_has_one(
         address = lighthouse_dir.address()
         assert address is not None
         children = psutil.Process(address.pid).children()
-        (server,) = [child for child in children if child.cmdline()[1].endswith("server.py")]
+        (server,) = [child for child in children if "launcher.lighthouse.server" in child.cmdline()]
         (server_endpoint,) = [each.laddr for each in server.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
         if new_tcp_md5_key():
             with pytest.raises(TimeoutError):

@@ -29,6 +29,7 @@ NON_NODE_CAUSES = {
     Cause.KILL_REQUEST,
     Cause.LIGHTHOUSE_LOST,
     Cause.MOVED,
+    Cause.MISMATCH,
 }
 
 

@@ -52,7 +52,7 @@ class WandbSender:
 
         for alert in new:
             if alert.kind == "replica_lost" or alert.severity == "critical":
-                self._wandb.alert(f"{self._run.name}: {alert_title(alert)}", alert.message)
+                self.send_alert(alert)
 
         is_given_up = bool(state.fatal_error) and not (
             state.active_replicas or state.reached_last_step or state.cancelled
@@ -68,7 +68,7 @@ class WandbSender:
             self._wandb.log(row, int(self._logged_at - self._run_created_at))
 
     def _try_start_run(self) -> WandbRun | None:
-        """Take the W&B lock, set defaults in ``os.environ`` and start the W&B run, or return None without the lock.
+        """Take the W&B lock and start the W&B run, or return None without the lock.
 
         `publish` keeps retrying, because the monitor that holds the lock may exit.
         """
@@ -79,6 +79,15 @@ class WandbSender:
             return None
 
         self._stack.enter_context(lock)
+        return self._start_run()
+
+    def send_alert(self, alert: Finding) -> None:
+        """Send one alert without taking the W&B lock, which a machine that is down may still hold."""
+        self._wandb = self._wandb or self._start_run()
+        self._wandb.alert(f"{self._run.name}: {alert_title(alert)}", alert.message)
+
+    def _start_run(self) -> WandbRun:
+        """Set defaults in ``os.environ``, and start the W&B run."""
         os.environ.update(TIMEOUT_ENV | {"WANDB_SILENT": "true"} | os.environ)
         manifest = self._run.manifest()
         self._run_created_at = manifest.created

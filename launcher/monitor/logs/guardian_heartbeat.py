@@ -17,10 +17,11 @@ HEARTBEAT_INTERVAL_SECONDS = 10.0
 HEARTBEAT_TIMEOUT_SECONDS = 120.0
 
 
-def is_guardian_running(run: RunDir) -> bool | None:
+def is_guardian_running(run: RunDir, timeout: float = HEARTBEAT_TIMEOUT_SECONDS) -> bool | None:
     """Return whether a guardian is running for the run, or None if that cannot be determined.
 
-    It is unknown if another host holds its lock without a heartbeat, as the guardians of earlier versions do.
+    It is unknown if another host holds its lock without a heartbeat in the last ``timeout`` seconds, as the guardians
+    of earlier versions do.
     """
     is_uncertain = False
     try:
@@ -30,7 +31,7 @@ def is_guardian_running(run: RunDir) -> bool | None:
                     return True
                 continue
             with lock.open() as file:  # Opening the file refreshes the attributes that NFS has cached.
-                if time.time() - os.fstat(file.fileno()).st_mtime < HEARTBEAT_TIMEOUT_SECONDS:
+                if time.time() - os.fstat(file.fileno()).st_mtime < timeout:
                     return True
             is_uncertain |= is_lock_held(lock)
     except OSError:

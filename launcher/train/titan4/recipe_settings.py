@@ -24,7 +24,9 @@ from torchtitan.tools.utils import device_type
 
 from launcher.preflight import titan_config
 from launcher.preflight.config_type import JobConfig
+from launcher.preflight.recipes import titan4_version
 from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
+from launcher.train.rank_signature import note_user_module, note_version
 from launcher.train.titan4 import fields
 
 #: The ``sys.path`` entry that contains torchtitan 0.4.
@@ -106,6 +108,8 @@ def _load_recipe(name: str, seq_len: int) -> Any:
             f"cannot find module {module_name} for recipe {name}; put it in the working directory or on PYTHONPATH"
         ) from None
 
+    note_user_module(module_name)
+    note_version("torchtitan for recipes", titan4_version())
     recipe_fn = getattr(module, function_name, None)
     if not callable(recipe_fn):
         known = [

@@ -91,11 +91,11 @@ def test_submit_replacements_raises_if_every_task_to_replace_is_held_or_cancelle
     assert not cluster.submissions
 
 
-def test_resubmit_accepts_old_request_format_strips_venv_from_path_and_rejects_invalid_node_names(
+def test_resubmit_strips_venv_from_path_and_rejects_invalid_node_names(
     run: RunDir, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", f"{sys.prefix}/bin:/conda/bin")
     context = TaskContext(Settings(), run, run.manifest(), 0, ("w0",), "50_0", Slurm())
-    assert resubmit(context, {"replica": 1, "exclude": []}) == {"error": "", "replicas": [1]}
+    assert resubmit(context, {"replicas": [1], "exclude": []}) == {"error": "", "replicas": [1]}
     assert cluster.tasks[-1].env["PATH"] == "/conda/bin"
-    assert "invalid node names" in resubmit(context, {"replica": 1, "exclude": ["/a/file"]})["error"]
+    assert "invalid node names" in resubmit(context, {"replicas": [1], "exclude": ["/a/file"]})["error"]
