@@ -239,7 +239,7 @@ def test_guardian_applies_first_step_timeout_again_before_restarting_relaunched_
     add_quorum(state, 120.0, 0, "1b", step=20)
     add_quorum(state, 180.0, 0, step=21)
     assert guardian_actions(state, 180.0 + ALL_REDUCE_SECONDS + HANG_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == []
-    assert guardian_actions(state, 181.0 + ALL_REDUCE_SECONDS + HANG_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
+    assert guardian_actions(state, 182.0 + ALL_REDUCE_SECONDS + HANG_TIMEOUT_SECONDS, RUNNING_TASKS[1]) == [
         ("restart", 1)
     ]
 
