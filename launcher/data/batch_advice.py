@@ -17,7 +17,7 @@ MAX_IDLE_FRACTION = 0.1
 MAX_SUGGESTED_SHARE = 8
 #: Such a suggestion must raise the throughput after the loss by at least this factor.
 MIN_SUGGESTED_GAIN = 1.2
-#: Follows every suggestion of another batch size.
+#: Follows a suggestion of another batch size.
 STEPS_REMINDER = "With another batch size, adjust training.steps to keep the number of tokens"
 
 
@@ -77,6 +77,13 @@ class Batch:
         """Return True if at most `MAX_IDLE_FRACTION` of the GPU time is idle with ``groups`` groups."""
         return round(self.idle_fraction(groups), 9) <= MAX_IDLE_FRACTION
 
+    def fewest_groups(self, groups: int) -> int:
+        """Return the number of groups to which a run with ``groups`` groups can shrink without slower steps."""
+        enough = groups
+        while enough > 1 and self.rounds(enough - 1) <= self.rounds(groups):
+            enough -= 1
+        return enough
+
     def throughput_after_loss(self, groups: int) -> float:
         """Return the fraction of the throughput that remains while one of ``groups`` groups is down."""
         return self.rounds(groups) / self.rounds(groups - 1)
@@ -128,9 +135,7 @@ def describe_idle_gpus(batch: Batch, groups: int) -> str:
     """Return a warning with the nearest batch sizes that fit ``groups`` groups, or "" if ``batch`` fits them."""
     if batch.fits(groups):
         return ""
-    enough = groups
-    while enough > 1 and batch.rounds(enough - 1) <= batch.rounds(groups):
-        enough -= 1
+    enough = batch.fewest_groups(groups)
     no_faster = f", and are no faster than {enough}" if enough < groups else ""
     options = " or ".join(each.describe_option(groups) for each in nearest_fitting(batch, groups))
     return (
@@ -141,10 +146,7 @@ def describe_idle_gpus(batch: Batch, groups: int) -> str:
 
 
 def describe_group_loss_slowdown(batch: Batch, groups: int) -> str:
-    """Describe how much longer a step takes while 1 to 3 of ``groups`` groups are down, or return "" for one group.
-
-    If a moderately larger batch would soften the loss of one group, the best such batch is suggested.
-    """
+    """Describe how much longer a step takes while 1 to 3 of ``groups`` groups are down, or return "" for one group."""
     factors = [batch.rounds(groups - lost) / batch.rounds(groups) for lost in (1, 2, 3) if lost < groups]
     if not factors:
         return ""
@@ -157,13 +159,18 @@ def describe_group_loss_slowdown(batch: Batch, groups: int) -> str:
         f"with {lost} lost, {factor:.3g} times" for lost, factor in enumerate(factors, 1) if factor > factors[0]
     )
     duration = "as long as before" if factors[0] == 1 else f"{factors[0]:.3g} times as long until it rejoins"
-    text = f"if a replica group is lost, a step takes {duration}{more and f' ({more})'}"
+    return f"if a replica group is lost, a step takes {duration}{more and f' ({more})'}"
 
+
+def suggest_batch_for_group_loss(batch: Batch, groups: int) -> str:
+    """Suggest a moderately larger batch if it softens the loss of one of several ``groups``, or else return ""."""
     best = best_large_batch(batch, groups)
-    if best.throughput_after_loss(groups) >= MIN_SUGGESTED_GAIN * batch.throughput_after_loss(groups):
-        text += f", or {1 / best.throughput_after_loss(groups):.3g} times with {best.describe_option(groups)}"
-        text += f". {STEPS_REMINDER}. Alternatively, `--batch-schedule elastic` shrinks the batch meanwhile"
-    return text
+    if best.throughput_after_loss(groups) < MIN_SUGGESTED_GAIN * batch.throughput_after_loss(groups):
+        return ""
+    return (
+        f"to keep {best.throughput_after_loss(groups):.0%} of the speed while a group is lost, add "
+        f"{best.describe_option(groups)} and lower training.steps to match, or use `--batch-schedule elastic`"
+    )
 
 
 def best_large_batch(batch: Batch, groups: int) -> Batch:

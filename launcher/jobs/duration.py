@@ -67,8 +67,19 @@ def describe_transport(settings: Settings, training: PreflightResult) -> str:
     transport = starting_transport(settings, training)
     text = f"the replica groups will exchange {exchanged} over {TRANSPORT_LABELS[transport]}"
     if transport is Transport.NCCL and exchanged == "gradients" and settings.overlap == "auto":
-        text += " (docs/guides/network.md lists when overlap is not the default)"
+        text += f" ({_no_overlap_reason(settings, training)})"
     return text
+
+
+def _no_overlap_reason(settings: Settings, training: PreflightResult) -> str:
+    """Return why ``--overlap auto`` selects NCCL without overlap."""
+    if settings.container:
+        return "the image's NCCL version is unknown"
+    if not training.has_only_fsdp:
+        return "overlap requires a model that uses only FSDP"
+    if Outputs(settings.outputs).gpu_check_result.exists() or transport_choice.LEGACY_GPU_CHECK_RESULT.exists():
+        return f"`{LAUNCHER} gpu-check` did not verify overlap for these libraries"
+    return "this environment has no NCCL wheel that supports overlap"
 
 
 def describe_duration(

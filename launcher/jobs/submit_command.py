@@ -150,6 +150,7 @@ def _start_on_slurm(settings: Settings, echo: Echo, *, dry_run: bool) -> None:
     """Submit the run and print the next steps, or with ``dry_run`` check it and print the equivalent commands."""
     if dry_run:
         submit.preview_submission(settings, os.environ, _print_note)
+        _print_note("")
         lines = submit.dry_run_commands(settings, os.environ, Slurm(env=os.environ))
     else:
         run = submit.submit(settings, os.environ, echo)

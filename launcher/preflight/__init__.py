@@ -1,6 +1,7 @@
 """Reject a training configuration that would fail, before anything starts. Only one subprocess imports torch.
 
 - `checks.py`: runs all checks in order
+- `summary.py`: the labelled lines that describe a run
 - `titan_config.py`: parses a config file as torchtitan does
 - `config_type.py`: the static type of a parsed config
 - `extra_fields.py`: the fields that the launcher adds to torchtitan's configuration

@@ -35,7 +35,7 @@ def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
     nodes = job_node_names(env, slurm)
     training = checks.check_training(settings.model_copy(update={"nodes_per_replica": len(nodes)}))
     log_line(f"launching on {', '.join(nodes)}")
-    for line in training.messages:
+    for line in training.log_lines:
         log_line(line)
 
     with launch_ranks(_build_launch_spec(settings, training, nodes, env)) as node_ranks:

@@ -180,7 +180,7 @@ def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: 
         )
         folder.claim(run.array_job_id, training.method, slurm)
     write_manifest(settings, training, run, lighthouse, env.get("SLURM_JOB_USER", ""))
-    for line in (*training.messages, *unused_settings.inapplicable_setting_warnings(settings, settings.kind)):
+    for line in (*training.log_lines, *unused_settings.inapplicable_setting_warnings(settings, settings.kind)):
         log_line(line)
 
 

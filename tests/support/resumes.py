@@ -24,6 +24,7 @@ from launcher.data.samples import MixedDataset
 from launcher.jobs.resume import resolve_run_settings
 from launcher.preflight import checks, flag_lists, titan_config
 from launcher.preflight.extra_fields import with_datasets_as_strings
+from launcher.preflight.summary import Topic
 from launcher.preflight.torchtitan_check import ModelCheckResult
 from launcher.replica_group.join import write_manifest
 from launcher.run import Outputs, RunDir
@@ -189,4 +190,5 @@ def submit(
     number = 1 + max((int(path.name[4:]) for path in outputs.torchft.glob("tft-*")), default=0)
     run = outputs.run_for_array(number)
     write_manifest(settings, training, run, ("http://127.0.0.1:1", None), getpass.getuser())
-    return Submitted(run, "\n".join([*lines, *training.messages]))
+    facts = [line.text for line in training.summary if line.topic is not Topic.MODEL]
+    return Submitted(run, "\n".join([*lines, *facts, *training.messages]))

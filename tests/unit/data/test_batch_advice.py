@@ -12,6 +12,7 @@ from launcher.data.batch_advice import (
     describe_idle_gpus,
     host_buffer_bytes,
     nearest_fitting,
+    suggest_batch_for_group_loss,
 )
 from launcher.data.step_layout import plan_layout
 from launcher.monitor.diagnosis.idle_gpus import describe_batch_problem
@@ -49,12 +50,10 @@ def test_suggested_batch_sizes_leave_at_most_ten_percent_of_gpu_time_idle() -> N
 
 def test_group_loss_advice_states_slowdown_batch_size_and_memory() -> None:
     assert [DEFAULT_BATCH.resized(count).throughput_after_loss(8) for count in (8, 56, 64)] == [0.5, 0.875, 0.8]
-    assert (
-        "2 times as long until it rejoins, or 1.14 times with `-- --training.global_batch_size=448` (needs 160 GiB"
-        in (describe_group_loss_slowdown(DEFAULT_BATCH, 8))
-    )
+    assert "2 times as long until it rejoins" in describe_group_loss_slowdown(DEFAULT_BATCH, 8)
+    assert re.search(r"88% .*global_batch_size=448` \(needs 160 GiB", suggest_batch_for_group_loss(DEFAULT_BATCH, 8))
     assert "1.25 times as long" in describe_group_loss_slowdown(DEFAULT_BATCH.resized(64), 8)
-    assert "global_batch_size" not in describe_group_loss_slowdown(DEFAULT_BATCH.resized(56), 8)
+    assert "global_batch_size" not in suggest_batch_for_group_loss(DEFAULT_BATCH.resized(56), 8)
 
 
 def test_group_loss_advice_is_empty_for_one_group_and_reports_no_slowdown_if_a_spare_group_takes_over() -> None:
@@ -87,5 +86,5 @@ def test_batch_advice_gives_size_in_micro_batches_if_manifest_lacks_sample_count
 
 
 def test_group_loss_advice_mentions_elastic_batch_only_if_slowdown_exceeds_the_lost_groups_share() -> None:
-    assert "--batch-schedule elastic" in describe_group_loss_slowdown(DEFAULT_BATCH, 8)
-    assert "--batch-schedule elastic" not in describe_group_loss_slowdown(DEFAULT_BATCH.resized(56), 8)
+    assert "--batch-schedule elastic" in suggest_batch_for_group_loss(DEFAULT_BATCH, 8)
+    assert "--batch-schedule elastic" not in suggest_batch_for_group_loss(DEFAULT_BATCH.resized(56), 8)

@@ -184,4 +184,5 @@ def test_submit_does_not_suggest_forcing_overlap_after_failed_gpu_check(tmp_path
     transport_choice.record_gpu_check(Outputs(tmp_path), overlap_passed=False)
     text = describe_transport(resolve_settings({"outputs": str(tmp_path), "replicas": 2}, {}), TRAINING)
     assert "without overlap" in text
+    assert "gpu-check` did not verify" in text
     assert "--overlap on" not in text

@@ -223,11 +223,9 @@ def test_dry_run_describes_the_run_and_submits_nothing(
     fake_run.on("sbatch", "--test-only", err="sbatch: Job 7 to start at 2026-11-21T16:41:36 on nodes w0")
     messages: list[str] = []
     preview_submission(make_settings(), {}, messages.append)
-    assert messages[:2] == [
-        "Slurm would start it at 2026-11-21T16:41:36 on nodes w0 (the first replica group)",
-        "8 samples",
-    ]
-    assert "before you submit: no tokenizer" in messages
+    assert messages[0] == "blocker:         no tokenizer"
+    assert "8 samples" in messages
+    assert "Slurm would start it at 2026-11-21T16:41:36 on nodes w0 (the first replica group)" in messages
     assert not [call for call in fake_run.calls if call[0] == "sbatch" and "--test-only" not in call]
 
 
@@ -264,8 +262,8 @@ def test_dry_run_skips_cluster_checks_with_a_note_if_slurm_is_unreachable(
     fake_run.on("sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G", err="Unable to contact", code=1)
     messages: list[str] = []
     preview_submission(make_settings(), {}, messages.append)
-    assert messages[0].startswith("partition, account and nodes were not checked: ")
-    assert "before you submit: no tokenizer" in messages
+    assert any(line.startswith("partition, account and nodes were not checked: ") for line in messages)
+    assert messages[0] == "blocker:         no tokenizer"
 
 
 def test_submit_rejects_unwritable_slurm_log_directory(

@@ -99,4 +99,4 @@ def test_preflight_stores_derived_batch_size_and_warns_about_idle_gpus() -> None
     assert batch_size_flags(128)[0] in sixteen_groups.flags
     assert "uses --micro-batches-per-group 1" in sixteen_groups.messages[0]
     assert six_groups.micro_batches == 8
-    assert any(line.startswith("warning: 33% of the GPU time is idle") for line in six_groups.messages)
+    assert any(line.startswith("suggestion: 33% of the GPU time is idle") for line in six_groups.log_lines)

@@ -77,16 +77,16 @@ def test_preflight_lists_missing_tokenizer_and_data_instead_of_failing_if_needs_
         check_training(settings)
 
     training = check_training(settings, needs_data=False)
-    assert training.messages[0].endswith("65,536 tokens a step, in 8 micro-batches on 4 replica groups")
+    assert training.log_lines[2].endswith("65,536 tokens a step, in 8 micro-batches")
     assert [line[:14] for line in training.data_problems] == ["no tokenizer i", "no token files"]
 
 
 def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     def memory_message(gibibytes: int, **options: object) -> str:
         monkeypatch.setattr(checks, "run_model_check", lambda *args: ModelCheckResult(gpu_memory=gibibytes * 2.0**30))
-        return next(line for line in run_preflight(**options).messages if "memory per GPU" in line)
+        return next(line for line in run_preflight(**options).log_lines if line.startswith("memory:"))
 
-    assert memory_message(62) == "training needs about 62 of the 79 GiB of memory per GPU (calculated)"
+    assert memory_message(62) == "memory: about 62 of the 79 GiB per GPU (calculated)"
     assert "100 of the 140 GiB" in memory_message(100, gpu_type="nvidia_h200")
     assert "about 100 GiB" in memory_message(100, gpu_type="a100"), "the A100 exists with two memory sizes"
     assert memory_message(100).endswith(": use `-- --activation_checkpoint.mode=full`, or --nodes-per-replica")
@@ -95,28 +95,32 @@ def test_preflight_estimates_gpu_memory_and_advises_if_model_does_not_fit(monkey
 def test_preflight_of_replay_counts_only_the_tokens_of_its_batch_schedule() -> None:
     training = run_preflight("--training.steps=7", "--lr_scheduler.warmup_steps=1", batch_schedule="1:8,3:6,5:8")
 
-    assert "7 steps read 425,984 tokens. By the end, the model will have read mine 416 times" in training.messages
+    assert (
+        "data: 7 steps read 425,984 tokens. By the end, the model will have read mine 416 times" in training.log_lines
+    )
 
 
 def test_preflight_of_valid_run_returns_exactly_the_expected_summary_messages() -> None:
     training = run_preflight("--profiling.enable_profiling", "--training.steps=7", "--lr_scheduler.warmup_steps=1")
     assert (training.method, training.steps, training.tokens_per_step) == ("hsdp", 7, 65_536)
-    assert training.messages == (
-        "method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches on 4 replica groups",
-        "7 steps read 458,752 tokens. By the end, the model will have read mine 448 times",
+    assert training.log_lines == (
+        "model: llama3 debugmodel (c.toml)",
+        "resources: 4 replica groups, each with 8 GPUs; method hsdp",
+        "batch: 64 samples = 65,536 tokens a step, in 8 micro-batches",
         (
-            "if a replica group is lost, a step takes 1.5 times as long until it rejoins "
+            "batch: if a replica group is lost, a step takes 1.5 times as long until it rejoins "
             "(with 2 lost, 2 times; with 3 lost, 4 times)"
         ),
+        "data: 7 steps read 458,752 tokens. By the end, the model will have read mine 448 times",
+        "checkpoints: off, so the weights will be lost when the run ends: add `-- --checkpoint.enable`",
         (
-            "the run is not bit-reproducible, and the check for silent data corruption is off: "
+            "reproducibility: the run is not bit-reproducible, and the check for silent data corruption is off: "
             "`-- --debug.deterministic` enables both, but may slow down the steps"
         ),
         (
             "these settings have no effect in the built-in trainer: profiling.enable_profiling "
             f"(use `{LAUNCHER} profile` to trace a rank)"
         ),
-        "checkpoints are off, so the weights will be lost when the run ends: add --checkpoint.enable",
     )
     assert run_preflight(groups=0).messages == ()
 
@@ -344,7 +348,7 @@ def test_torchtitan_trainer_rejects_options_that_it_does_not_support() -> None:
             run_preflight(*flags, trainer="torchtitan", **options)
         return str(caught.value)
 
-    assert "while a replica group is down, steps have fewer samples" in run_preflight(trainer="torchtitan").messages[2]
+    assert "while a replica group is down, steps have fewer samples" in run_preflight(trainer="torchtitan").log_lines[3]
     assert "`-- --training.global_batch_size=72`" in error_for(groups=3)
     assert "diloco does not: remove one of them" in error_for(method="diloco")
     assert "remove --up-to" in error_for(up_to=8)
@@ -401,7 +405,7 @@ def test_training_from_scratch_defaults_to_dataset_tokenizer_and_mismatched_toke
     dataset_tokenizer.write_text("[]")
     training = run_preflight()
     assert training.flags[-1] == "--model.hf_assets_path=outputs/assets/mine/tokenizer"
-    assert "using the dataset's tokenizer: outputs/assets/mine/tokenizer" in training.messages
+    assert "data: using the dataset's tokenizer: outputs/assets/mine/tokenizer" in training.log_lines
 
     with pytest.raises(UsageError, match="created with a different tokenizer than tokenizer/tok"):
         run_preflight("--model.hf_assets_path=tokenizer")
@@ -481,11 +485,7 @@ def test_preflight_warns_about_gloo_process_group_only_for_gpu_runs() -> None:
 
 def test_pipeline_stages_do_not_count_as_data_parallel_ranks_and_diloco_rejects_them() -> None:
     flags = ("--parallelism.pipeline_parallel_degree=2", "--training.local_batch_size=2")
-    assert (
-        run_preflight(*flags)
-        .messages[0]
-        .startswith("method hsdp: 64 samples = 65,536 tokens a step, in 8 micro-batches")
-    )
+    assert run_preflight(*flags).log_lines[2].startswith("batch: 64 samples = 65,536 tokens a step, in 8 micro-batches")
     with pytest.raises(UsageError, match="method diloco does not support pipeline parallelism: use hsdp"):
         run_preflight(*flags, method="diloco")
 
@@ -500,7 +500,7 @@ class TestMethods:
             "--fault_tolerance.sync_steps=20",
             "--fault_tolerance.semi_sync_method=diloco",
         )
-        assert (training.sync_every, len(training.messages)) == (20, 5)
+        assert (training.sync_every, len(training.log_lines)) == (20, 7)
 
     def test_config_file_selects_semi_sync_method_and_must_match_method_option(self) -> None:
         with Path("c.toml").open("a") as file:
@@ -557,7 +557,7 @@ class TestMethods:
 def test_preflight_states_reproducibility_and_warns_if_compare_every_is_set_but_sdc_check_is_off(
     flags: tuple[str, ...], options: dict[str, Any], expected: str, is_checked: bool
 ) -> None:
-    messages = "\n".join(run_preflight(*flags, compare_every=64, **options).messages)
+    messages = "\n".join(run_preflight(*flags, compare_every=64, **options).log_lines)
     assert re.search(expected, messages)
     assert ("warning: --compare-every 64 has no effect" in messages) is not is_checked
 
