@@ -332,9 +332,9 @@ def _actions_for_silent_group(snapshot: Snapshot, tasks: GroupTasks, job: Job) -
             snapshot.now - group.latest_attempt.action_times.get("probe", -math.inf) < STUCK_TASK_TIMEOUT_SECONDS
         )
         if group.state is GroupState.LOST and not is_being_replaced:
-            yield _action_for_hung_group(snapshot, group, f"stopped: silent for {seconds:.0f} s")
+            yield _action_for_hung_group(snapshot, group, f"hung: no progress for {seconds:.0f} s")
         elif group.state is GroupState.STARTING and not snapshot.state.may_train_alone:
-            yield _action_for_hung_group(snapshot, group, f"stuck: starting for {seconds:.0f} s")
+            yield _action_for_hung_group(snapshot, group, f"hung: still starting after {seconds:.0f} s")
 
 
 def _action_for_hung_group(snapshot: Snapshot, group: GroupStatus, why: str) -> GuardianAction:

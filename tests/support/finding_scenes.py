@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from launcher.monitor.diagnosis.findings import FIRST_STEP_WARNING_SECONDS
+from launcher.monitor.diagnosis.findings import FIRST_STEP_WARNING_SECONDS, STRAGGLER_WARMUP_SECONDS
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.slurm import Node
@@ -24,7 +24,7 @@ NOW = 120.0
 
 
 def snapshot_of(state: RunState, **fields: Any) -> Snapshot:
-    return Snapshot(state=with_manifest(state, run="tft-77"), now=NOW, **fields)
+    return Snapshot(state=with_manifest(state, run="tft-77", lighthouse_name="login-29510"), now=NOW, **fields)
 
 
 def snapshot_after_event(kind: str, replica: int = 1, **fields: Any) -> Snapshot:
@@ -59,6 +59,8 @@ def straggler(ratio: float = 2.0, typical_seconds: float = 0.2) -> Snapshot:
     for replica, seconds in ((0, typical_seconds), (1, typical_seconds * ratio)):
         for _ in range(5):
             add_event(state, NOW - 1, "metrics", replica, busy_seconds=seconds)
+    for group in state.groups.values():
+        group.since = NOW - STRAGGLER_WARMUP_SECONDS
     return snapshot_of(state)
 
 
@@ -177,6 +179,16 @@ def completing_task() -> Snapshot:
     return replace(snapshot_of(state, slurm=ClusterStatus(300.0, [task])), now=300.0)
 
 
+def requeued_group(reason: str = "Resources", **node_states: str) -> Snapshot:
+    """Group 1 is pending again after its node w1 went down."""
+    state = training_state()
+    add_quorum(state, 112.0, 0, step=20)
+    states = {"w0": "alloc", "w1": "down", **node_states}
+    nodes = {name: Node(name=name, state=text, partitions=("main",)) for name, text in states.items()}
+    tasks = [array_task(0, "RUNNING"), array_task(1, "PENDING", reason)]
+    return snapshot_of(state, slurm=ClusterStatus(NOW, tasks, nodes))
+
+
 SNAPSHOT_BY_FINDING: dict[str, Callable[[], Snapshot]] = {
     "monitor_blind": lambda: snapshot_of(training_state(), read_errors={"Slurm": "timeout"}),
     "step_fails": failing_step,
@@ -189,7 +201,8 @@ SNAPSHOT_BY_FINDING: dict[str, Callable[[], Snapshot]] = {
     ),
     "copies_late": late_upload,
     "folder_moved": lambda: snapshot_of(
-        training_state(), slurm=ClusterStatus(1.0, moved_from="/home/me/old/outputs/torchft/tft-50")
+        training_state(),
+        slurm=ClusterStatus(1.0, moved_from="/home/me/old/outputs/torchft/tft-50", run_path="/home/me/new/tft-50"),
     ),
     "disk_full": lambda: snapshot_of(training_state(), slurm=ClusterStatus(1.0, disk_error="Disk quota exceeded")),
     "lighthouse_lost": lambda: snapshot_of(training_state(), lighthouse_error="Connection refused"),
@@ -241,6 +254,7 @@ SNAPSHOT_BY_FINDING: dict[str, Callable[[], Snapshot]] = {
     "never_starts": lambda: snapshot_of(
         training_state(), slurm=ClusterStatus(1.0, [array_task(1, "PENDING", "PartitionTimeLimit")])
     ),
+    "no_free_node": requeued_group,
     "task_completing": completing_task,
     "held_by_slurm": lambda: snapshot_of(
         training_state(), slurm=ClusterStatus(1.0, [array_task(1, "PENDING", "JobHeldUser")])

@@ -4,6 +4,7 @@
 - `finding_kinds.py`: the meaning of each kind of finding, and who resolves it
 - `verdict.py`: summarizes a run as healthy, degraded, in need of attention and so on
 - `pending_tasks.py`: identifies pending tasks that Slurm will not start without intervention
+- `node_shortage.py`: detects replica groups that wait while nodes are out of service
 - `rollback.py`: finds the checkpoint to roll back to, and missing permanent checkpoints
 - `slowdowns.py`: detects that a run is slower than in its first hour, and finds the cause
 - `slowdown_messages.py`: formats slowdowns as messages

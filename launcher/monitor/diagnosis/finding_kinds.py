@@ -121,6 +121,12 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Change the limit, account or partition that the message names",
         Response.USER_IF_CRITICAL,
     ),
+    "no_free_node": FindingKind(
+        "No node is available for a replica group",
+        "Without that group",
+        "Have the node that the message names resumed",
+        Response.USER_IF_CRITICAL,
+    ),
     "no_steps": FindingKind(
         "Your command has stopped reporting steps", "Unknown", "Run `launcher stacks`", Response.USER
     ),
@@ -154,7 +160,10 @@ FINDING_KINDS: Mapping[str, FindingKind] = {
         "Make the script load its checkpoint, or pass `--resume-args`",
     ),
     "step_fails": FindingKind(
-        "A replica group fails repeatedly without progress", "No", "Fix the error in `launcher logs`", Response.USER
+        "A replica group fails repeatedly without progress",
+        "No",
+        "Cancel the run, fix the error in `launcher logs`, and resume",
+        Response.USER,
     ),
     "step_skipped": FindingKind(
         "A step was skipped because its gradient is not finite", "Yes", "Inspect its data with `launcher text`"

@@ -25,7 +25,8 @@ def describe_fixed_batch_cost(state: RunState, now: float) -> str:
     fixed, elastic = batch.rounds(target) / batch.rounds(groups), batch.elastic_throughput(groups, target)
     if seconds < LONG_ABSENCE_SECONDS or elastic < MIN_SUGGESTED_GAIN * fixed:
         return ""
-    switch = f": cancel the run, and run `{LAUNCHER} submit --resume {manifest.run} --batch-schedule elastic`"
+    resume = f"{LAUNCHER} submit --resume {manifest.run} --batch-schedule elastic"
+    switch = f": run `{LAUNCHER} cancel {manifest.run}`, and then `{resume}`"
     return (
         f"replica groups have been missing for {format_duration(seconds)}. With {groups} of {target} groups, the fixed "
         f"batch size leaves {fixed:.0%} of the throughput. `--batch-schedule elastic` would keep {elastic:.0%} with "

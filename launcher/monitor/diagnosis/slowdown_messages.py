@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from launcher.common.errors import LAUNCHER
 from launcher.monitor.diagnosis.slowdowns import Slowdown
 from launcher.monitor.display.formatting import format_time
 
@@ -10,10 +11,10 @@ SINGLE_GROUP_MESSAGES = {
     "read": ("reads data for {}", "check its disk and its connection to the file system that holds the token files"),
     "compute": (
         "computes for {}",
-        "check for thermal throttling and other processes, or `move` the group to another node",
+        "check for thermal throttling and other processes, or move the group to another node",
     ),
     "processors": ("is waiting for CPUs and computes for {}", "check the node for other processes (`top`)"),
-    "other": ("spends {} between steps", "run `stacks` to see what it is doing"),
+    "other": ("spends {} between steps", f"run `{LAUNCHER} stacks` to see what it is doing"),
     "exchange": (
         "sends slowly, and the exchange takes {}",
         "check the link speed and error counters of its network card, cable and switch",
@@ -24,7 +25,7 @@ ALL_GROUPS_MESSAGES = {
     "read": ("all replica groups read data for {}", "check the load on the file system that holds the token files"),
     "compute": ("all replica groups compute for {}", "check for other processes and for thermal or power throttling"),
     "processors": ("all replica groups are waiting for CPUs and compute for {}", "check for other processes (`top`)"),
-    "other": ("all replica groups spend {} between steps", "run `stacks` to see what they are doing"),
+    "other": ("all replica groups spend {} between steps", f"run `{LAUNCHER} stacks` to see what they are doing"),
     "exchange": ("the gradient exchange takes {}", "check the load on the network between the nodes"),
 }
 

@@ -88,11 +88,17 @@ def shorten(text: str, width: int) -> str:
 
 
 def wrap_text(text: str, width: int, max_lines: int | None = None, indent: str = "") -> list[str]:
-    """Wrap text at spaces, or at commas in a long list, and end it with an ellipsis if it exceeds ``max_lines``."""
-    text = re.sub(rf"\S{{{width - len(indent)},}}", lambda word: word[0].replace(",", ", "), text)
-    return textwrap.wrap(
+    """Wrap text at spaces, or at commas in a long list, and end it with an ellipsis if it exceeds ``max_lines``.
+
+    A command in backticks stays on one line if it fits, so that it can be copied.
+    """
+    space = width - len(indent)
+    text = re.sub(rf"\S{{{space},}}", lambda word: word[0].replace(",", ", "), text)
+    text = re.sub(r"\(?`[^`]+`\S*", lambda code: code[0].replace(" ", "\0") if len(code[0]) <= space else code[0], text)
+    lines = textwrap.wrap(
         text, width, subsequent_indent=indent, break_on_hyphens=False, max_lines=max_lines, placeholder=" …"
     )
+    return [line.replace("\0", " ") for line in lines]
 
 
 def lead_with_error(cause: str) -> str:

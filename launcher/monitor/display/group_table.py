@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from launcher.common.timestamps import time_in
+from launcher.monitor.diagnosis.pending_tasks import expected_start, is_waiting_for_nodes
 from launcher.monitor.display.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
 from launcher.monitor.state.group_state import GroupState, GroupStatus
 from launcher.monitor.state.snapshot import Snapshot
@@ -87,11 +87,10 @@ def _collect_rows(snapshot: Snapshot) -> list[_Row]:
 def _describe(snapshot: Snapshot, group: GroupStatus, state: GroupState, job: Job | None) -> str:
     """Describe what a group is waiting for, with Slurm's expected start, or return "" if there is nothing to add."""
     if job is not None and job.state == "PENDING":
-        start = time_in(job.start)
-        expected = "no start time estimated yet"
-        if start and start > snapshot.now:
+        expected = "needs a free node" if is_waiting_for_nodes(job.reason) else "no start time estimated yet"
+        if start := expected_start(job, snapshot.now):
             when = format_time(start, date=start - snapshot.now > 12 * 3600)
-            expected = f"expected to start at {when}"
+            expected = f"cannot start before {when}" if job.reason == "BeginTime" else f"expected to start at {when}"
         return expected if job.reason == "None" else f"{expected}; Slurm: {job.reason}"
     if job is not None and job.state != "RUNNING" and state is not GroupState.DONE:
         return f"its task is {job.state}"

@@ -57,6 +57,7 @@ def query_cluster_status(run: RunDir, slurm: Slurm, max_age: float = 0.0) -> Clu
         disk_error=probe_disk_full(run.groups if os.path.isdir(run.groups) else run.path),
         has_guardian=is_guardian_running(run),
         moved_from=run.moved_from if may_run else "",
+        run_path=str(run.path.absolute()),
     )
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from launcher.common.reservations import Reservation
 from launcher.monitor.state import stalls
-from launcher.monitor.state.group_state import GroupState
+from launcher.monitor.state.group_state import IN_QUORUM, GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.slurm import Job, Node
 
@@ -31,6 +31,8 @@ class ClusterStatus(NamedTuple):
     """The error message if the run's disk is full or its quota is exceeded, otherwise empty."""
     moved_from: str = ""
     """The path at which the tasks expect the run directory, if it was moved after they started."""
+    run_path: str = ""
+    """The absolute path at which the monitor found the run directory."""
     reservations: Sequence[Reservation] = ()
     """The cluster's reservations. They are queried only if one may explain why a task is pending or timed out."""
     checkpoint_steps: Sequence[int] | None = None
@@ -76,14 +78,27 @@ class Snapshot:
         return max(self.now, self.wall_time) if self.slurm.problem else self.now
 
     @property
+    def is_waiting_for_lighthouse(self) -> bool:
+        """Whether the lighthouse is down and the groups need a new quorum, because a step failed or a member left."""
+        if not self.lighthouse_error or self.state.reached_last_step:
+            return False
+        members = [self.state.group(replica) for replica in self.state.active_replicas]
+        return not members or any(
+            group.state not in IN_QUORUM or group.latest_attempt.failed_commit_times for group in members
+        )
+
+    @property
     def is_stalled(self) -> bool:
         """Whether the groups that should be training do not commit steps."""
-        return not self.has_ended and stalls.is_stalled(self.state, self.observed_at)
+        return not self.has_ended and (
+            self.is_waiting_for_lighthouse or stalls.is_stalled(self.state, self.observed_at)
+        )
 
     @property
     def is_halted(self) -> bool:
         """Whether the run has not finished and has no current speed."""
-        return (self.has_ended and not self.state.reached_last_step) or stalls.is_halted(self.state, self.observed_at)
+        has_failed = self.has_ended and not self.state.reached_last_step
+        return has_failed or self.is_waiting_for_lighthouse or stalls.is_halted(self.state, self.observed_at)
 
     def reported_states(self) -> dict[int, GroupState]:
         """Return the state to show for each replica group."""

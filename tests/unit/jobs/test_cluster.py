@@ -159,7 +159,7 @@ def test_find_blocker_classifies_pending_reason_as_permanent_or_not_and_gives_ad
 ) -> None:
     blocker = find_blocker(reason)
     assert blocker is not None
-    assert (blocker.is_permanent, advice in blocker.advice) == (is_permanent, True)
+    assert (blocker.is_permanent, advice in blocker.advice_for(7)) == (is_permanent, True)
 
 
 @pytest.mark.parametrize(

@@ -57,12 +57,17 @@ def test_status_prints_overall_run_state_first_and_omits_event_log(recorded_run:
     assert json.loads(launcher("status", recorded_run.name, "--json")[1])["verdict"] == "finished"
 
 
-def test_status_of_queued_run_shows_pending_reason_and_start_time(tmp_path: Path, fake_run: FakeRun) -> None:
-    fake_run.on("squeue", "--noheader", out="77|77|0|PENDING||2099-11-20T15:00:00|(null)|main|Resources\n")
+@pytest.mark.parametrize(("days", "is_estimate"), [(2, True), (365, False)])
+def test_status_of_queued_run_shows_pending_reason_and_start_time(
+    tmp_path: Path, fake_run: FakeRun, days: int, is_estimate: bool
+) -> None:
+    date = time.strftime("%Y-%m-%d", time.localtime(time.time() + days * 86400))
+    fake_run.on("squeue", "--noheader", out=f"77|77|0|PENDING||{date}T15:00:00|(null)|main|Resources\n")
     lines: list[str] = []
     assert print_pending_status(RunDir(tmp_path / "tft-77"), Slurm(fake_run), echo=lines.append) == 0
     assert lines[0].startswith("tft-77  STARTING: ")
-    assert "PENDING (Resources). Slurm expects it to start at 2099-11-20 15:00:00" in lines[0]
+    assert "PENDING (Resources)" in lines[0]
+    assert (f"Slurm expects it to start at {date} 15:00:00" in lines[0]) == is_estimate
 
 
 def test_logs_command_defaults_to_rank_that_caused_latest_failure(crashed_run: RunDir, launcher: Command) -> None:

@@ -134,7 +134,7 @@ def test_guardian_sends_restart_request_to_launcher_of_hung_group(
         Guardian.acquire_for_run(run, Slurm(fake_run)) as guardian,
     ):
         (notice,) = guardian.run_once(watcher)
-    assert "stopped: silent for " in notice.text
+    assert "hung: no progress for " in notice.text
 
     def must_restart(attempt: int) -> bool:
         attempt_mailbox = mailbox.Mailbox(run.lease_dir(1), attempt, lambda request: None)

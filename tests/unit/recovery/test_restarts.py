@@ -62,6 +62,12 @@ def actions_until_given_up(
     return [failure.next for failure in history if failure.next]
 
 
+def test_failing_step_gets_five_attempts_unless_the_restarts_fail_before_they_reach_it() -> None:
+    assert len(actions_until_given_up(lambda number, host: failure_record(host=host))) == 5
+    actions = actions_until_given_up(lambda number, host: failure_record(host=host, step=0 if number else 9))
+    assert actions.count(Next.ELSEWHERE) == 10
+
+
 def test_environment_error_gives_up_group_if_run_never_trained_and_requeues_it_otherwise() -> None:
     """If other groups have trained, the environment works on some nodes."""
     failure = failure_record(step=0, newest=0, cause=Cause.ENVIRONMENT)

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import replace
 
 import pytest
+import typer
 
+from launcher import cli
 from launcher.common.exit_causes import Cause
 from launcher.monitor.diagnosis.findings import diagnose
+from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from tests.support.events import add_commits, add_event, add_quorum, array_task, training_state
+from tests.support.advice import commands_in
+from tests.support.events import add_commits, add_event, add_quorum, array_task, training_state, with_manifest
 from tests.support.finding_scenes import (
     NOW,
     SNAPSHOT_BY_FINDING,
     failing_step,
     late_upload,
     lost_three_times,
+    requeued_group,
     slow_disk,
     snapshot_after_event,
     snapshot_of,
@@ -36,6 +42,76 @@ def test_every_finding_is_detected_with_its_documented_severity(kind: str) -> No
     assert set(documented) == set(SNAPSHOT_BY_FINDING)
     (finding,) = [finding for finding in diagnose(SNAPSHOT_BY_FINDING[kind]()) if finding.kind == kind]
     assert finding.severity == documented[kind]
+
+
+def assert_runnable_commands(snapshot: Snapshot) -> None:
+    """Assert that the commands in all findings parse, name the run, and contain no placeholder."""
+    snapshot = replace(snapshot, state=with_manifest(snapshot.state, run="tft-77"))
+    for line in (line for finding in diagnose(snapshot) for line in commands_in(finding.message)):
+        assert not re.search(r"[…<>{}]|''|\bNone\b|(?<!State)[ =][A-Z]+\b", line), line
+        program, *arguments = shlex.split(line)
+        if program != "launcher":
+            assert program in ("scontrol", "sinfo", "squeue", "ln", "cp"), line
+            continue
+        command, arguments = typer.main.get_command(cli.app), cli.normalize_argv(arguments)
+        while hasattr(command, "commands"):
+            command = command.commands[arguments.pop(0)]
+        command.make_context(command.name, arguments)
+        assert "tft-77" in line or command.name in ("doctor", "up"), line
+
+
+@pytest.mark.parametrize("kind", SNAPSHOT_BY_FINDING)
+def test_commands_in_every_finding_can_be_run_as_printed(kind: str) -> None:
+    assert_runnable_commands(SNAPSHOT_BY_FINDING[kind]())
+    assert_runnable_commands(replace(SNAPSHOT_BY_FINDING[kind](), has_ended=True))
+
+
+@pytest.mark.parametrize(
+    "reason",
+    ["JobArrayTaskLimit", "QOSMaxNodePerUserLimit", "PartitionConfig", "launch failure limit exceeded requeued held"],
+)
+def test_commands_for_pending_tasks_can_be_run_as_printed(reason: str) -> None:
+    (finding,) = diagnose(requeued_group(reason))
+    assert commands_in(finding.message)
+    assert_runnable_commands(requeued_group(reason))
+
+
+@pytest.mark.parametrize(
+    ("reason", "nodes", "expected"),
+    [
+        ("Resources", {}, [("critical", "w1")]),
+        ("BeginTime", {}, [("critical", "w1")]),
+        ("Resources", {"w2": "drain"}, [("critical", "w1")]),
+        ("Priority", {"w2": "alloc"}, [("warning", "w1")]),
+        ("BeginTime", {"w2": "idle"}, []),
+        ("BeginTime", {"w0": "mix"}, []),
+        ("Resources", {"w1": "alloc", "w2": "down"}, []),
+    ],
+)
+def test_group_without_a_node_names_the_node_to_resume(
+    reason: str, nodes: dict[str, str], expected: list[tuple[str, str]]
+) -> None:
+    findings = diagnose(requeued_group(reason, **nodes))
+    assert [(each.severity, *re.findall(r"NodeName=(\S+)", each.message)) for each in findings] == expected
+
+
+def test_run_without_lighthouse_is_shown_as_blocked_as_soon_as_a_group_is_lost() -> None:
+    snapshot = SNAPSHOT_BY_FINDING["lighthouse_lost"]()
+    assert not snapshot.is_halted
+
+    add_event(snapshot.state, NOW, "exit", 1, attempt=1, code=143, reason="was stopped by SIGTERM")
+    screen = " ".join(render_plain_text(snapshot, diagnose(snapshot)))
+    assert re.search("1 of 2 replica groups .*training is blocked.* up --detach --name login-29510`", screen)
+    assert not re.search("TRAINING|steps/s|s/step", screen)
+
+
+def test_group_that_has_just_healed_is_no_straggler() -> None:
+    snapshot = straggler()
+    add_quorum(snapshot.state, NOW, 0, "1b", step=20)
+    for step, seconds, expected in (20, 1, []), (21, 8, []), (22, 62, ["straggler"]):
+        add_commits(snapshot.state, NOW + seconds, step, 0, 1)
+        snapshot.state.groups[1].step_durations.clear()
+        assert [finding.kind for finding in diagnose(replace(snapshot, now=NOW + seconds))] == expected
 
 
 def test_stall_finding_names_group_that_cannot_reach_its_peer() -> None:
@@ -92,7 +168,8 @@ def test_step_fails_finding_reports_error_and_advises_resume_with_skipped_steps(
     (finding,) = diagnose(snapshot)
     assert "4 times after step 20" in finding.message
     assert "ValueError: token 99" in finding.message
-    assert "submit --resume tft-77`" in finding.message
+    assert commands_in(finding.message) == ["launcher cancel tft-77", "launcher submit --resume tft-77"]
+    assert not any("cancel" in each.message for each in diagnose(replace(snapshot, has_ended=True)))
     assert "--skip-steps 3`" in finding.message
 
     add_commits(snapshot.state, 116.0, 20, 0, 1)
