@@ -34,8 +34,10 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
         if name.partition("/")[0] not in ("tests", "benchmarks"):
             (source / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(REPOSITORY / name, source / name, follow_symlinks=False)
-    build = [*PIP, "wheel", "--quiet", "--no-deps", "--no-build-isolation", f"--wheel-dir={wheel_dir}", str(source)]
-    subprocess.run(build, timeout=60, check=True)
+    build = [*PIP, "wheel", "-v", "--no-deps", "--no-build-isolation", f"--wheel-dir={wheel_dir}", str(source)]
+    result = subprocess.run(build, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    assert "Package would be ignored" not in result.stdout + result.stderr
     return next(wheel_dir.iterdir())
 
 
