@@ -69,6 +69,7 @@ def render_html(history: RunHistory) -> str:
         surplus=sum(state.is_surplus(group) for group in state.groups.values()),
         outages=outage_times,
         incidents=incidents,
+        has_restarts=bool(_restart_phases(state)),
         startup_phases=median_startup_phases(state),
         loss=_plot_each_width(partial(plots.plot_by_step, history.losses, outage_steps, history.validation)),
         gradient_norm=history.gradient_norms
@@ -171,13 +172,9 @@ def _restart_began_at(incident: Incident) -> float:
     return detected_at if incident.cause in SILENT_CAUSES else incident.first_symptom_at
 
 
-def median_startup_phases(state: RunState) -> dict[str, float]:
-    """Return the seconds spent in each startup phase during a typical restart.
-
-    This is the recovery with the median total duration. If no recovery was timed, it is the median among the groups'
-    latest starts. The result is empty if no start was timed either.
-    """
-    recoveries = [
+def _restart_phases(state: RunState) -> list[dict[str, float]]:
+    """Return the seconds spent in each startup phase, for each recovery that was timed."""
+    return [
         {
             "waiting for the restart": max(0.0, incident.started_at - _restart_began_at(incident)),
             **incident.startup_phases,
@@ -185,8 +182,16 @@ def median_startup_phases(state: RunState) -> dict[str, float]:
         for incident in state.incidents
         if incident.started_at is not None and incident.recovered_at is not None and incident.startup_phases
     ]
+
+
+def median_startup_phases(state: RunState) -> dict[str, float]:
+    """Return the seconds spent in each startup phase during a typical restart.
+
+    This is the recovery with the median total duration. If no recovery was timed, it is the median among the groups'
+    latest starts. The result is empty if no start was timed either.
+    """
     first_starts = [
         group.latest_attempt.startup_phases for group in state.groups.values() if group.latest_attempt.startup_phases
     ]
-    starts = sorted(recoveries or first_starts, key=lambda start: sum(start.values()))
+    starts = sorted(_restart_phases(state) or first_starts, key=lambda start: sum(start.values()))
     return starts[len(starts) // 2] if starts else {}

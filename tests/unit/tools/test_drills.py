@@ -189,6 +189,13 @@ def test_describe_drill_prints_the_exact_commands(run: RunDir, commands: FakeRun
     ]
 
 
+def test_description_of_a_confirmed_drill_omits_the_command_that_is_printed_when_it_runs(
+    run: RunDir, commands: FakeRun
+) -> None:
+    lines = drills.describe_drill(FAULTS["kill-rank"], target_of(run, commands), 1.0, with_commands=False)
+    assert not any("$ " in line for line in lines)
+
+
 def test_drill_signals_rank_of_local_run_without_srun(run: RunDir, commands: FakeRun) -> None:
     run.local_lock.touch()
     job = Job(job_id=50, array_job_id=50, task=1, state="RUNNING", node="vm", reason="")

@@ -91,6 +91,12 @@ def test_report_timeline_shows_group_activities_and_throughput(recorded_run: Run
     assert sum(speed for _, speed in speeds) / len(speeds) == pytest.approx(mean, rel=0.2)
 
 
+def test_report_shows_failures_before_charts_and_tells_restarts_from_the_startup() -> None:
+    html = page.render_html(report.read_history(RunDir(unpack_recording("hang"))))
+    assert html.index("Failures and moves") < html.index("<svg")
+    assert "A typical restart took" in html
+
+
 def test_report_timeline_shows_hang_as_stalled() -> None:
     history = report.read_history(RunDir(unpack_recording("hang")))
     for lane in history.lanes.values():
