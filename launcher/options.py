@@ -6,24 +6,43 @@ import functools
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import make_dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, NoReturn
 
 import typer
 import typer.core
 import typer.main
 
 from launcher.common.errors import LAUNCHER, UsageError
-from launcher.common.run_kind import ALL_KINDS, TRAINER_KINDS, describe_kinds
+from launcher.common.run_kind import ALL_KINDS, TORCHFT_KINDS, TRAINER_KINDS
 
-#: Help sections for the options that apply to all kinds of runs. Other settings are grouped by their kinds.
-OPTION_SECTIONS: Mapping[str, Sequence[str]] = {
-    "Common options": (
-        *("replicas", "profile", "partition", "account", "time_limit", "on_alert", "dry_run", "explain", "deep"),
-        *("no_job", "full", "only", "help"),
-    ),
-    "Nodes": ("nodes_per_replica", "gpus_per_node", "gpu_type", "ranks_per_node", "device", "cluster"),
-    "Slurm": ("qos", "name", "sbatch_flags", "wait"),
-    "Environment, network and output": ("environment", "modules", "container", "interface", "outputs"),
+#: The options that ``-h`` lists if the command has them, each with a description that fits on one line.
+SHORT_HELP_OPTIONS = {
+    "--replicas N": "Number of replica groups.",
+    "--nodes-per-replica N": "Number of nodes per replica group.",
+    "--gpus-per-node N": "Number of GPUs per node.",
+    "--partition NAME": "Slurm partition.",
+    "--account NAME": "Slurm account to charge.",
+    "--time LIMIT": "Slurm time limit, such as 1-00:00:00.",
+    "--profile NAME": "Cluster profile in configs/clusters, or a YAML file.",
+    "--resume RUN": "Start from the latest checkpoint of this run.",
+    "--from PATH": "Start from the weights of this model or checkpoint.",
+    "--on-alert COMMAND": "Shell command to run for each alert.",
+    "--cluster local": "Run on this machine, without Slurm.",
+    "--dry-run": "Describe the run without submitting it.",
+    "--deep": "Test two nodes and the network between them.",
+}
+#: Example arguments for `submit` and `doctor`.
+EXAMPLES = (
+    "configs/llama3.1-8b.toml --replicas 4 -- --training.steps 500",
+    "-- torchrun --nnodes 8 --nproc-per-node 8 train.py",
+)
+#: Additional spellings of options, as in sbatch.
+OPTION_ALIASES = {"time_limit": ("--time",)}
+#: Sections of ``--help`` after "General". An option is in the first one that covers all of its kinds of runs.
+OPTION_SECTIONS = {
+    "Trainer": TRAINER_KINDS,
+    "Your own script or command": ALL_KINDS - TRAINER_KINDS,
+    "Lighthouse and synchronization": TORCHFT_KINDS,
 }
 #: Options of `submit` that are not settings and apply only to the trainers.
 TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps", "replay")
@@ -47,10 +66,31 @@ COMMAND_SECTIONS: Mapping[str, Sequence[str]] = {
     "Managing runs": ("list", "scale", "move", "export", "upload"),
     "Debugging": ("stacks", "profile", "text"),
 }
+#: The commands that `launcher -h` lists, each with a description that fits on one line.
+SHORT_HELP_COMMANDS = {
+    "demo": "Train a small model through a node failure.",
+    "doctor": "Check the requirements of a run.",
+    "submit": "Submit the built-in trainer or your own command.",
+    "lighthouse": "Start or stop a lighthouse, for jobs submitted with sbatch.",
+    "list": "List the runs.",
+    "status": "Show whether a run needs attention.",
+    "monitor": "Follow a run's failures and recoveries.",
+    "logs": "Show the log of the latest failure.",
+    "drill": "Inject a fault, and check that the run recovers.",
+    "report": "Write an HTML report.",
+    "cancel": "Save a checkpoint and stop a run.",
+    "export": "Export a checkpoint as a Hugging Face model.",
+}
 
 
 class GroupedCommands(typer.core.TyperGroup):
     """The top-level command, whose help lists the subcommands in sections."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments or, for ``-h``, print the core commands with examples and exit."""
+        if args[:1] == ["-h"] and not ctx.resilient_parsing:
+            _exit_with_short_help(ctx, "COMMAND [ARGS]...", "submit", "Commands", SHORT_HELP_COMMANDS)
+        return super().parse_args(ctx, args)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the subcommands to the help in sections, omitting any that `COMMAND_SECTIONS` does not list."""
@@ -67,6 +107,9 @@ class SettingsCommand(typer.core.TyperCommand):
     arguments after ` -- ` (torchtitan flags, script flags or a command) are stored unparsed in ``ctx.args``. A
     torchtitan flag or a common sbatch flag before ` -- ` raises UsageError.
     """
+
+    has_short_help = True
+    """Whether ``-h`` prints a summary instead of the text of ``--help``."""
 
     def settings_options(self) -> list[Any]:
         """Return the options of the settings that this command accepts."""
@@ -88,6 +131,11 @@ class SettingsCommand(typer.core.TyperCommand):
         The returned arguments are also stored in ``ctx.args``. A rejected flag raises UsageError.
         """
         end = args.index("--") if "--" in args else len(args)
+        if self.has_short_help and "-h" in args[:end] and not ctx.resilient_parsing:
+            flags = {flag for param in self.get_params(ctx) for flag in param.opts}
+            rows = {usage: text for usage, text in SHORT_HELP_OPTIONS.items() if usage.split()[0] in flags}
+            usage = "[OPTIONS] [CONFIG] [-- TORCHTITAN FLAGS | -- COMMAND]"
+            _exit_with_short_help(ctx, usage, ctx.info_name, "Options", rows)
         if titan_flag := next((arg for arg in args[:end] if re.match(r"--\w+\.\w", arg)), ""):
             raise UsageError(f"{titan_flag} is a torchtitan flag; use `{LAUNCHER} {ctx.info_name} … -- {titan_flag} …`")
         if flag := next(filter(None, map(SBATCH_FLAG_PATTERN.match, args[:end])), None):
@@ -97,19 +145,18 @@ class SettingsCommand(typer.core.TyperCommand):
         return list(ctx.args)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """Write the arguments and options to the help in sections, with the remaining ones as "Advanced options"."""
-        params = {param.name: param for param in self.get_params(ctx)}
-        arguments = [name for name, param in params.items() if param.param_type_name == "argument"]
-        sections = {"Arguments": arguments, **OPTION_SECTIONS, **_sections_by_kind()}
-        others = [name for name in params if not any(name in names for names in sections.values())]
-        for heading, names in {**sections, "Advanced options": others}.items():
-            if rows := [params[name].get_help_record(ctx) for name in names if name in params]:
+        """Write the arguments and options to the help in sections."""
+        for heading in ("General", *OPTION_SECTIONS):
+            params = [param for param in self.get_params(ctx) if _section_of(param.name) == heading]
+            if rows := [param.get_help_record(ctx) for param in params]:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
 
 
 class ClusterSettingsCommand(SettingsCommand):
     """A command that trains none of the user's models, and therefore accepts only the `CLUSTER_SETTINGS`."""
+
+    has_short_help = False
 
     def settings_options(self) -> list[Any]:
         """Return the options of the `CLUSTER_SETTINGS`."""
@@ -122,17 +169,27 @@ class ClusterSettingsCommand(SettingsCommand):
         return []
 
 
-def _sections_by_kind() -> dict[str, list[str]]:
-    """Group the options that apply only to some kinds of runs, under headings that name those kinds."""
-    from launcher.settings import APPLICABLE_KINDS, OPTIONS
+def _section_of(name: str) -> str:
+    """Return the heading under which ``--help`` lists a parameter."""
+    from launcher.settings import APPLICABLE_KINDS
 
-    sections: dict[str, list[str]] = {}
-    for name, kinds in (
-        dict.fromkeys(TRAINER_OPTIONS, TRAINER_KINDS) | {name: APPLICABLE_KINDS[name] for name in OPTIONS}
-    ).items():
-        if kinds != ALL_KINDS:
-            sections.setdefault(f"Options for {describe_kinds(kinds)}", []).append(name)
-    return sections
+    kinds = TRAINER_KINDS if name in TRAINER_OPTIONS else APPLICABLE_KINDS.get(name, ALL_KINDS)
+    return next((heading for heading, covered in OPTION_SECTIONS.items() if kinds <= covered), "General")
+
+
+def _exit_with_short_help(
+    ctx: typer.Context, usage: str, command: str, heading: str, rows: Mapping[str, str]
+) -> NoReturn:
+    """Print one screen of help, with the `EXAMPLES` for ``command``, and exit."""
+    width = max(map(len, rows))
+    print(f"Usage: {ctx.command_path} {usage}\n\nExamples:")
+    for example in EXAMPLES:
+        print(f"  {LAUNCHER} {command} {example}")
+    print(f"\n{heading}:")
+    for name, text in rows.items():
+        print(f"  {name:<{width}}  {text}")
+    print(f"\nRun `{ctx.command_path} --help` for all {heading.lower()}.")
+    raise typer.Exit
 
 
 @functools.cache
@@ -140,8 +197,9 @@ def _settings_options() -> list[Any]:
     """Build a Typer option for each setting in `OPTIONS`. The values remain strings until `Settings` validates them."""
     from launcher.settings import OPTIONS  # Imported lazily: it takes 0.25 s, and most commands do not need it.
 
+    flags = {name: (f"--{name.replace('_', '-')}", *OPTION_ALIASES.get(name, ())) for name in OPTIONS}
     arguments = [
-        (name, Annotated[str | None, typer.Option(help=text, metavar=value)], None)
+        (name, Annotated[str | None, typer.Option(*flags[name], help=text, metavar=value)], None)
         for name, (value, text) in OPTIONS.items()
     ]
     app = typer.Typer(add_completion=False)

@@ -41,8 +41,12 @@ tft_fail() {
 
 tft_replica_group() {
     trap '' USR1 USR2 # for the launcher: USR1 requests a move to another node, USR2 warns of the time limit
-    [ -n "${SLURM_ARRAY_JOB_ID:-}" ] ||
+    if [ -z "${SLURM_ARRAY_JOB_ID:-}" ]; then
+        # `launcher status` and `launcher logs` find the error only in a run directory.
+        [ -z "${SLURM_JOB_ID:-}" ] ||
+            tft_keep_logs "${TFT_OUTPUTS:-outputs}/torchft/tft-$SLURM_JOB_ID" "tft-${SLURM_JOB_ID}_0"
         tft_fail "not in an array: submit with 'sbatch --array=0-3 …' for four replica groups"
+    fi
     tft_may_come_back
     tft_outlive_first_node
     # pyxis names an unpacked image after its job and step. After a requeue, the old copy may still exist and must be

@@ -28,12 +28,14 @@ def choose_port(outputs: Outputs, host: str, name: str) -> int:
     The search for a free port starts at `DEFAULT_PORT`, skips ports whose lighthouse directory is not writable, and
     returns `DEFAULT_PORT` if it finds none.
 
-    If the search reaches one of this user's running, reusable lighthouses, its port is returned, so that starting
-    another one fails. Manually submitted jobs could not choose between two lighthouses, so a second one requires an
-    explicit port. If ``name`` is set, only the lighthouse with that name counts, and the result is then `DEFAULT_PORT`.
+    If the search reaches one of this user's running, reusable lighthouses, its port is returned, so that no second one
+    starts. Manually submitted jobs could not choose between two lighthouses, so a second one requires an explicit port.
+    If ``name`` is set, only the lighthouse with that name counts.
     """
-    own_paths = {
-        folder.path for folder, address in reusable_lighthouses(outputs) if not folder.reachability_problem(address.url)
+    own_ports = {
+        folder.path: parse_url(address.url)[1]
+        for folder, address in reusable_lighthouses(outputs)
+        if not folder.reachability_problem(address.url)
     }
     for port in range(DEFAULT_PORT, DEFAULT_PORT + PORT_SEARCH_RANGE):
         folder = (
@@ -43,7 +45,9 @@ def choose_port(outputs: Outputs, host: str, name: str) -> int:
         )
         if folder.path.exists() and not os.access(folder.path, os.W_OK):  # It belongs to another user.
             continue
-        if folder.path in own_paths or _is_port_free(host, port):
+        if folder.path in own_ports:
+            return own_ports[folder.path]
+        if _is_port_free(host, port):
             return port
     return DEFAULT_PORT  # Binding to this port will fail with an explanatory error.
 

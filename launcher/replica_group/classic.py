@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
 
 from launcher.common.errors import UsageError
 from launcher.common.launcher_log import log_error, log_line
@@ -18,8 +20,8 @@ from launcher.node.launch_spec import (
 from launcher.preflight import checks
 from launcher.preflight.checks import PreflightResult
 from launcher.replica_group.all_ranks import launch_ranks, poll_failures
-from launcher.replica_group.join import job_node_names
-from launcher.run import Outputs
+from launcher.replica_group.join import job_node_names, write_manifest
+from launcher.run import Outputs, RunDir
 from launcher.settings import Settings
 from launcher.slurm import Slurm
 
@@ -38,7 +40,10 @@ def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
     for line in training.log_lines:
         log_line(line)
 
-    with launch_ranks(_build_launch_spec(settings, training, nodes, env)) as node_ranks:
+    folder = Outputs(settings.outputs).conventional_job(env["SLURM_JOB_ID"])
+    _record_settings(settings, training, folder, len(nodes), env.get("SLURM_JOB_USER", ""))
+
+    with launch_ranks(_build_launch_spec(settings, training, folder, nodes, env)) as node_ranks:
         while (failures := poll_failures(node_ranks, 1.0)) is None:
             pass
 
@@ -49,11 +54,19 @@ def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
     return 0
 
 
+def _record_settings(settings: Settings, training: PreflightResult, folder: Path, nodes: int, user: str) -> None:
+    """Write the manifest and the config copy for `export` and `--resume`, which then uses one group per node."""
+    as_groups = settings.model_copy(update={"replicas": nodes, "nodes_per_replica": 1, "storage": ""})
+    if training.phases:  # Without replica groups, only the data phase records the batch size.
+        phase = training.phases[-1]
+        training = replace(training, tokens_per_step=phase["samples"] * phase["seq_len"])
+    write_manifest(as_groups, training, RunDir(folder), ("", None), user)
+
+
 def _build_launch_spec(
-    settings: Settings, training: PreflightResult, nodes: Sequence[str], env: Mapping[str, str]
+    settings: Settings, training: PreflightResult, folder: Path, nodes: Sequence[str], env: Mapping[str, str]
 ) -> LaunchSpec:
     """Return a spec for the built-in trainer on ``nodes`` with a free master port, and with torchft and uploads off."""
-    folder = Outputs(settings.outputs).conventional_job(env["SLURM_JOB_ID"])
     attempt = int(env.get("SLURM_RESTART_COUNT") or "0") + 1
     job_env = classic_identity(folder / "classic.events.jsonl", attempt)
     wandb = wandb_flags(env, training.file_values)

@@ -277,7 +277,7 @@ class NodeAgent:
         if ranks := self._ranks:
             ranks.abort()
             ranks.wait()
-        os._exit(1)
+        os._exit(1 if ranks else 0)  # srun logs a nonzero code as an error.
 
     def _handle_request(self, request: Mapping[str, Any]) -> None:
         """Send SIGTERM to the ranks, or respond with a profile or snapshots, which are empty if no ranks run."""

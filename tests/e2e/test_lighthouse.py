@@ -57,7 +57,13 @@ def test_lighthouse_up_status_and_down_manage_a_detached_server(
     assert address is not None
     try:
         assert ": responding; serves no run yet" in workspace.launcher("lighthouse", "status")
-        second = workspace.launcher("lighthouse", "up", *address_options, code=2)
+        for mode in [], ["--detach"]:
+            repeated = workspace.launcher("lighthouse", "up", *address_options, *mode)
+            assert f"(pid {address.pid}); it was already running" in repeated
+        assert "with other options" in workspace.launcher("lighthouse", "up", *address_options, "--no-act", code=2)
+        # A requeued lighthouse job must wait for its previous instance.
+        second = workspace.with_env({"SLURM_JOB_ID": "7"}).launcher("lighthouse", "up", *address_options, code=2)
+        assert "lighthouse down" not in second
         assert f"port {port} is taken by pid {address.pid} " in second
         # The supervisor and the server listen only on the requested address.
         listening = [
@@ -81,7 +87,7 @@ def test_one_of_two_concurrent_lighthouses_wins_port_and_exits_when_a_newer_one_
     eventually(lambda: any(p.poll() is not None for p in both), 30, "one lighthouse exits")
     (loser,) = [process for process in both if process.poll() is not None]
     (winner,) = [process for process in both if process is not loser]
-    assert loser.returncode == 2
+    assert loser.returncode in (0, 2), "0 if the winner already responds, and 2 if it has only bound the port"
     # The winner binds the port before it publishes its address.
     eventually(lighthouse_dir.address, 20, "the other lighthouse publishes its address")
     address = lighthouse_dir.address()

@@ -372,3 +372,22 @@ def test_wandb_client_in_tests_is_isolated_from_real_services() -> None:
     assert settings.base_url.startswith("http://127.0.0.1:")
     assert settings.x_stats_coreweave_metadata_base_url == settings.base_url
     assert not wandb.env.error_reporting_enabled()
+
+
+def test_process_whose_wandb_service_was_killed_exits_without_a_traceback(tmp_path: Path) -> None:
+    code = f"""
+import psutil
+from launcher.wandb_run import WandbRun
+run = WandbRun(print, {str(tmp_path)!r})
+assert run._connect_done.wait(60)
+[service] = [child for child in psutil.Process().children() if child.name() == "wandb-core"]
+service.kill()
+service.wait(10)
+run.close()
+"""
+    env = {**os.environ, **wandb_run.TIMEOUT_ENV, "WANDB_MODE": "offline"}
+    result = subprocess.run(
+        [sys.executable, "-c", code], cwd=REPOSITORY, env=env, capture_output=True, text=True, timeout=90, check=True
+    )
+    assert "does not affect training" in result.stdout
+    assert "Traceback" not in result.stderr

@@ -61,7 +61,7 @@ def test_failed_or_hung_wandb_call_is_reported_without_blocking_the_caller(monke
         run.log({}, step)
         while step == 0 and not messages:
             time.sleep(0.01)
-    assert messages == ["W&B failed (JSONDecodeError)"]
+    assert messages == ["W&B failed (JSONDecodeError), which does not affect training"]
 
     for step in range(5):
         run.log({}, step)

@@ -27,7 +27,7 @@ def select_logs(
     those of group 0. To ``follow``, the group's logs are the default, because a failed rank's log no longer grows.
     """
     if not os.path.exists(run.manifest_path):  # The tasks may have failed before they wrote the manifest.
-        return _group_logs(run, replica or 0)
+        return _group_logs(run, min(run.replicas_with_logs(), default=0) if replica is None else replica)
     state = load_run_state(run)
     if replica is not None and replica not in state.groups:
         raise UsageError(f"{run.name} has no replica {replica}; specify --replica 0 to {max(state.groups, default=0)}")

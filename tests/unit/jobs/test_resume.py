@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.common.locks import acquire_lock
 from launcher.jobs import local
 from launcher.jobs.resume import resolve_run_settings
 from launcher.run import Outputs, RunDir
@@ -136,3 +137,12 @@ def test_initial_weights_folder_without_weight_files_is_rejected(tmp_path: Path)
 def test_resume_cannot_be_combined_with_initial_weights(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot be combined with --from"):
         resolve_run_settings({}, {}, "", "50", weights=tmp_path)
+
+
+def test_resume_warns_only_while_the_old_run_is_active(tmp_path: Path) -> None:
+    run = run_with_checkpoints(tmp_path, MANIFEST)
+    warnings: list[str] = []
+    with acquire_lock(run.local_lock) or pytest.fail("the lock is taken"):
+        resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50_1", warnings.append)
+    assert [f"cancel {run.cli_argument}`" in line for line in warnings] == [True]
+    resolve_run_settings({}, {"TFT_OUTPUTS": str(tmp_path)}, "", "50", pytest.fail)

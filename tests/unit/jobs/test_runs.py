@@ -119,3 +119,24 @@ def test_failed_run_counts_as_active_while_it_may_be_requeued(failed_run: RunDir
     record_event(failed_run.events(0), ExitEvent(code=1, may_pass=False, next=Next.NEVER.value), replica=0, attempt=1)
     with pytest.raises(UsageError, match="no run is active"):
         runs.find_run_or_active(outputs, "", Slurm(fake_run))
+
+
+def test_list_shows_a_job_that_failed_before_its_manifest_only_with_all(tmp_path: Path, fake_run: FakeRun) -> None:
+    outputs = Outputs(tmp_path)
+    outputs.run_for_array(50).path.mkdir(parents=True)
+    fake_run.on("squeue")
+    lines: list[str] = []
+    runs.print_run_table(outputs, Slurm(fake_run), lines.append, with_ended=False)
+    assert lines[1] == "no run is active"
+    assert "list --all" in lines[2]
+    runs.print_run_table(outputs, Slurm(fake_run), lines.append, with_ended=True)
+    assert lines[4].split() == ["tft-50", "-", "-", "-", "FAILED"]
+
+
+@pytest.mark.timeout(20)
+def test_list_shows_active_runs_before_ended_ones(ended_run: RunDir, tmp_path: Path, fake_run: FakeRun) -> None:
+    set_task_states(fake_run, "RUNNING", "RUNNING")
+    fake_run.on("sinfo")
+    lines: list[str] = []
+    runs.print_run_table(Outputs(tmp_path), Slurm(fake_run), lines.append, with_ended=True)
+    assert [line.split()[0] for line in lines] == ["RUN", "tft-50", "tft-40"]

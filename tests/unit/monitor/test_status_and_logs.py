@@ -50,6 +50,16 @@ def crashed_run(run: RunDir) -> RunDir:
     return run
 
 
+def test_logs_of_a_task_id_are_those_of_its_group(launcher: Command, crashed_run: RunDir) -> None:
+    assert launcher("logs", "50_0")[:2] == (0, "output of replica 0\n")
+
+
+def test_logs_of_a_rejected_array_are_found_without_task_0(launcher: Command, run: RunDir) -> None:
+    run.manifest_path.unlink()
+    run.log(1, "err").write_text("error: wrong indices\n")
+    assert launcher("logs", "50")[:2] == (0, "error: wrong indices\n")
+
+
 def test_status_prints_overall_run_state_first_and_omits_event_log(recorded_run: RunDir, launcher: Command) -> None:
     code, out, _ = launcher("status", recorded_run.name)
     assert (code, out.splitlines()[0]) == (0, f"{recorded_run.name}  FINISHED")

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from launcher.monitor.logs.event_stream import RunDirSource
+from launcher.run import Outputs
 from tests.support.job_shell import bash
 from tests.support.paths import REPOSITORY
 
@@ -218,3 +219,8 @@ def test_lighthouse_job_forwards_sigterm_and_exits_cleanly(node_dir: Path) -> No
         job.terminate()  # Like Slurm, signal only the shell and not its children.
         assert job.communicate(timeout=20)[0] == "down\n"
     assert job.returncode == 0
+
+
+def test_job_without_an_array_leaves_its_error_in_a_run_directory(tmp_path: Path) -> None:
+    assert bash("exec 2>slurm.err; tft_replica_group replica", tmp_path, SLURM_JOB_ID="7").returncode == 2
+    assert "not in an array" in Outputs(tmp_path / "outputs").find("7").last_error_line()

@@ -1,0 +1,49 @@
+"""Resolve the job IDs that squeue prints to runs and replica groups."""
+
+from __future__ import annotations
+
+import contextlib
+
+from launcher.common.errors import BlindError, KitError, UsageError
+from launcher.run import JOB_ID_PATTERN, Outputs, RunDir
+from launcher.run_jobs import RunJobs
+from launcher.slurm import Slurm
+
+
+def find_existing_run(outputs: Outputs, name: str | None, slurm: Slurm) -> RunDir:
+    """Find a run as `Outputs.find` does, or else query Slurm for the run of a job ID, or raise UsageError.
+
+    Replacements and `launcher scale` add arrays whose IDs are not part of the run's name.
+    """
+    try:
+        return outputs.find(name)
+    except UsageError:
+        if match := JOB_ID_PATTERN.fullmatch(name or ""):
+            with contextlib.suppress(BlindError):  # The original error lists the run names, which need no query.
+                arrays = {job.array_job_id: job.tag for job in slurm.jobs(int(match["job"]))}
+                for run in reversed(outputs.runs()):
+                    if run.array_index is None and RunJobs.load(run).includes_any(arrays):
+                        return run
+        raise
+
+
+def resolve_run_name(outputs: Outputs, name: str, slurm: Slurm) -> str:
+    """Return the name of the run that a job ID belongs to, even if the run is unknown. Other names are unchanged."""
+    if not (job_id := JOB_ID_PATTERN.fullmatch(name)):
+        return name
+    with contextlib.suppress(KitError):
+        return find_existing_run(outputs, name, slurm).name
+    return outputs.run_for_array(int(job_id["job"])).name
+
+
+def select_replica(run: RunDir, name: str, replica: int | None = None) -> int | None:
+    """Return ``replica`` if it is given, or else the replica group in a task ID such as ``12_1``, or else None."""
+    match = JOB_ID_PATTERN.fullmatch(name)
+    if replica is None and match and match["task"] and run.array_index is None:
+        return int(match["task"])
+    return replica
+
+
+def is_part_of_run(run: RunDir, name: str) -> bool:
+    """Return True if ``name`` is a job ID that, to Slurm, may mean only some of the run's tasks."""
+    return bool(JOB_ID_PATTERN.fullmatch(name)) and name not in (run.slurm_job_id, run.name)
