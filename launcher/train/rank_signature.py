@@ -29,11 +29,13 @@ GPU_PART = "the GPU type"
 
 
 def _package_versions() -> dict[str, str]:
-    versions = {}
+    """Return the installed versions by package, so that a nightly build is compared with a release."""
+    versions: dict[str, list[str]] = {}
     for name in COMPARED_PACKAGES:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            versions[name] = importlib.metadata.version(name)
-    return versions
+            version = importlib.metadata.version(name)
+            versions.setdefault(name.removesuffix("-nightly"), []).append(version)
+    return {package: " and ".join(installed) for package, installed in versions.items()}
 
 
 _imported_code = _package_versions()

@@ -35,6 +35,17 @@ def test_other_gpus_move_a_group_and_other_code_stops_it(
     assert error.value.exit_info.cause is cause
 
 
+@pytest.mark.parametrize("distribution", ["torchft", "torchft_nightly"])
+def test_release_and_nightly_build_of_torchft_are_the_same_part(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, distribution: str
+) -> None:
+    folder = tmp_path / f"{distribution}-7.dist-info"
+    folder.mkdir()
+    (folder / "METADATA").write_text(f"Name: {distribution}\nVersion: 7\n")
+    monkeypatch.setattr(sys, "path", [str(tmp_path)])
+    assert rank_signature._package_versions() == {"torchft": "7"}
+
+
 def test_signature_has_the_imported_modules_of_the_users_package_as_they_were_at_import(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
