@@ -14,12 +14,14 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from launcher.common.errors import LAUNCHER, KitError
-from launcher.common.files import create_once, exists_in_listing, read_json
+from launcher.common.files import create_once, exists_in_listing, read_json, write_atomic
 from launcher.common.launcher_log import log_error
 
 Signature = Mapping[str, str]
 #: Prefix of a hash in a signature. Messages show only the other values.
 HASH_PREFIX = "sha256:"
+#: Key that the record has once a second group has joined a run that started with one.
+GROWN_KEY = "has grown"
 #: Maximum number of differences that a message names.
 MAX_LISTED_DIFFERENCES = 4
 
@@ -41,18 +43,34 @@ def hash_files(paths: Mapping[str, str]) -> Signature:
 def compare_with_run(record: Path, own: Signature, *, replica: int, num_groups: int) -> dict[str, str]:
     """Store ``own`` in ``record`` unless that exists, and return a message for each part that differs from the record.
 
-    Parts that only one side has are skipped. The result is empty if the record is unavailable, which is logged, and for
-    the only group of a run, whose changes cannot mix with another group's code.
+    The result is empty if the record is unavailable, which is logged. The only group of a run cannot mix with other
+    code, so it replaces the record instead, until an added group has joined.
+
+    Args:
+        num_groups: The number of groups with which the run started.
     """
     try:
-        if not exists_in_listing(record) and create_once(record, json.dumps(own, indent=2) + "\n"):
-            return {}
-        recorded = read_json(record) or {}
+        is_first = not exists_in_listing(record) and create_once(record, _as_json(own))
+        recorded = own if is_first else read_json(record) or {}
+        differences = _find_differences(own, recorded)
+        if num_groups == 1 and GROWN_KEY not in recorded:
+            if replica == 0 and differences:
+                write_atomic(record, _as_json(own))
+                return {}
+            if replica > 0 and not differences:
+                write_atomic(record, _as_json({**recorded, GROWN_KEY: "yes"}))
     except KitError as error:
         log_error(f"warning: could not compare this replica group's code with the run's: {error}")
         return {}
-    if (replica, num_groups) == (0, 1):
-        return {}
+    return differences
+
+
+def _as_json(signature: Signature) -> str:
+    return json.dumps(signature, indent=2) + "\n"
+
+
+def _find_differences(own: Signature, recorded: Signature) -> dict[str, str]:
+    """Return a message for each part that differs, skipping the parts that only one side has."""
     return {
         name: name if value.startswith(HASH_PREFIX) else f"{name} ({value} instead of {recorded[name]})"
         for name, value in own.items()

@@ -23,7 +23,7 @@ from tests.support.workspace import Terminal, Workspace
 
 __all__ = ["bucket"]
 
-pytestmark = [pytest.mark.slurm, pytest.mark.release]
+pytestmark = [pytest.mark.slurm, pytest.mark.release, pytest.mark.timeout(400)]
 PORT = "29647"
 
 
@@ -119,6 +119,32 @@ def test_group_with_an_edited_model_reports_it_once_without_disturbing_the_other
                 new_run.wait_for_full_quorum()
         finally:
             shell.launcher("cancel", "--now", resumed.name)
+
+
+def test_first_group_of_a_grown_run_is_rejected_and_rejoins_after_the_edit_is_undone(
+    clone: Workspace, sandbox: Sandbox
+) -> None:
+    model = clone.root / "tiny_llama.py"
+    original = model.read_text()
+    job = submit_run(clone.with_env({"TFT_LIGHTHOUSE_PORT": PORT}), "configs/debug-cpu.toml", "--replicas=1")
+    live_run = LiveRun(clone, sandbox, clone.outputs.run_for_array(job), 2)
+    try:
+        with live_run.watcher:
+            eventually(live_run.run.signature.exists, 90, "the first group starts")
+            clone.launcher("scale", live_run.run.name, "--replicas=2")
+            live_run.wait_for_full_quorum()
+
+            model.write_text(original + 'llama3_args["tiny"].rope_theta = 7\n')
+            sandbox.slurm().requeue(f"{job}_0")
+            eventually(lambda: alerts(clone, "replica_missing"), 120, "the alert")
+            (alert,) = alerts(clone, "replica_missing")
+            assert "changed since the run started: module tiny_llama." in alert
+
+            model.write_text(original)
+            clone.sh("bash", "-ec", re.findall(r"run `(.*?)`", alert)[-1])
+            live_run.wait_for_full_quorum()
+    finally:
+        clone.launcher("cancel", "--now", live_run.run.name)
 
 
 def test_edited_script_restarts_from_its_copy_with_its_own_path_and_imports(clone: Workspace, sandbox: Sandbox) -> None:

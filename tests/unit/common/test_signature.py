@@ -27,7 +27,17 @@ def test_only_group_of_a_run_may_change_but_an_added_group_may_not(tmp_path: Pat
     record = tmp_path / "signature.json"
     compare_with_run(record, FIRST, replica=0, num_groups=1)
     assert not compare_with_run(record, {"torch": "2.14.0"}, replica=0, num_groups=1)
-    assert compare_with_run(record, {"torch": "2.14.0"}, replica=1, num_groups=1)
+    assert compare_with_run(record, FIRST, replica=1, num_groups=1), "group 0 no longer trains with that version"
+    assert not compare_with_run(record, {"torch": "2.15.0"}, replica=0, num_groups=1), "group 1 has not joined"
+    assert not compare_with_run(record, {"torch": "2.15.0"}, replica=1, num_groups=1)
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_first_group_may_not_change_after_the_run_has_grown(tmp_path: Path, order: tuple[int, int]) -> None:
+    record = tmp_path / "signature.json"
+    for replica in order:
+        assert not compare_with_run(record, FIRST, replica=replica, num_groups=1)
+    assert compare_with_run(record, {"torch": "2.14.0"}, replica=0, num_groups=1)
 
 
 def test_unreadable_record_does_not_stop_a_group(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
