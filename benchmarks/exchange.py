@@ -31,8 +31,7 @@ from torchft.process_group import ReconfigureOptions
 
 from benchmarks.support.links import Host, hosts
 from benchmarks.support.results import keep
-from launcher.train import reduction_tree
-from launcher.train.exchange import gloo
+from launcher.train.exchange import gloo, reduction_tree
 from launcher.train.exchange.allreduce import TreeAllReduce
 from launcher.train.exchange.gloo import WatchedGlooGroup
 

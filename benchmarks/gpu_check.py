@@ -4,7 +4,7 @@ import os
 import sys
 from pathlib import Path
 
-from launcher import cli
+from launcher.cli import main as cli
 
 if __name__ == "__main__":
     os.chdir(Path(__file__).parents[1])

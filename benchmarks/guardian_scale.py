@@ -33,12 +33,12 @@ import psutil
 
 from launcher.common.events import Event, append_events
 from launcher.common.system import wait_until
-from launcher.mailbox import Mailbox
+from launcher.config.settings import Settings
 from launcher.node.task_context import TaskContext
 from launcher.replica_group import guardian_requests
-from launcher.run import Manifest, Outputs
-from launcher.settings import Settings
-from launcher.slurm import Slurm
+from launcher.run.directory import Manifest, Outputs
+from launcher.run.mailbox import Mailbox
+from launcher.slurm.commands import Slurm
 from tests.simulation.slurm_model import SlurmModel
 
 ARRAY, RANKS, STEP_SECONDS = 1000, 8, 2.0

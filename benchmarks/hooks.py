@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from benchmarks.support.arena import Arena, wait_for
 from benchmarks.support.results import keep
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR
 
 SCRIPT = SCRIPTS_DIR / "busy_train.py"

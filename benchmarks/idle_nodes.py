@@ -23,7 +23,7 @@ from benchmarks.support.arena import REPOSITORY, Arena, Training, wait_for
 from benchmarks.support.results import keep
 from launcher.common.timestamps import time_in
 from launcher.monitor.watcher import Watcher
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 
 NODES = 4
 #: The step time of a single group, padded to resemble a GPU's.

@@ -32,7 +32,7 @@ from torchft.checkpointing.http_transport import HTTPTransport
 from benchmarks.exchange import receive
 from benchmarks.support.links import Host, hosts
 from benchmarks.support.results import keep
-from launcher.train.healing import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
+from launcher.train.membership.heal_transport import CHUNK_BYTES, NUM_STREAMS, HealTransport, as_bytes, split_chunks
 
 #: Number of elements in each tensor of the state.
 ELEMENTS = 8 << 20

@@ -20,8 +20,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from launcher.monitor import report
-from launcher.run import RunDir
+from launcher.extras import report
+from launcher.run.directory import RunDir
 
 REPOSITORY = Path(__file__).parent.parent
 RESULTS = REPOSITORY / "benchmarks" / "results"

@@ -8,22 +8,7 @@ Importing this package never imports torch. To use it from a notebook or pipelin
     run.jobs[0].state        # submitit jobs, one per replica group
     run.wait(timeout=3600)   # True once the run has finished
 
-Top-level modules (ARCHITECTURE.md describes the subpackages):
-
-- __main__.py: entry point of ``python -m launcher`` and the ``launcher`` executable
-- cli.py: the commands and their help text
-- mailbox.py: file-based requests to a replica group's launcher, and fencing
-- model.py: re-exports for programs written against version 1.0
-- options.py: generates options from the settings, and groups the help into sections
-- run.py: the layout of a run directory, and its manifest
-- settings.py: defines, merges and validates all settings
-- run_code.py: starts a run's processes from a copy of this package
-- run_jobs.py: identifies the Slurm jobs of a run
-- slurm.py: runs Slurm's commands
-- slurm_records.py: Slurm's jobs and nodes, and the parsers for its output
-- srun_commands.py: builds srun command lines
-- task.py: entry point of the job scripts
-- wandb_run.py: non-blocking logging to Weights & Biases
+ARCHITECTURE.md describes the packages.
 """
 
 from launcher.common import startup

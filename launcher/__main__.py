@@ -50,7 +50,7 @@ def main() -> None:
             "In a clone, run `source .env/bin/activate`"
         )
     try:
-        from launcher.cli import main as run
+        from launcher.cli.main import main as run
 
         run()
     except ModuleNotFoundError as error:

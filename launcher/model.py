@@ -2,7 +2,7 @@
 
 from launcher.common.errors import LAUNCHER, BlindError, CriticalError, KitError, UsageError
 from launcher.common.events import Event, append_events, as_line, fingerprint, parse_event, read_events
-from launcher.common.exit_causes import MOVES, RESTART_SECONDS, TIME_IS_UP, Cause, Next
+from launcher.common.protocol.exit_causes import MOVES, RESTART_SECONDS, TIME_IS_UP, Cause, Next
 from launcher.common.timestamps import time_in
 from launcher.monitor.state.group_state import GroupState
 

@@ -64,7 +64,7 @@ tft_replica_group() {
 }
 
 # Print the directory of the copy of the launcher that run $2 in directory $1 uses, or fail unless that copy is intact
-# and belongs to this user. See launcher/run_code.py.
+# and belongs to this user. See launcher/run/run_code.py.
 tft_run_code() {
     local copies=$1/.code-$EUID digest
     read -r digest <"$1/$2/code.txt" && [[ $digest =~ ^[0-9a-f]+$ ]] && [ -O "$1/$2" ] || return

@@ -24,7 +24,7 @@ from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.data.assets import debug
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
-from launcher.run import Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
 from launcher.tools.sandbox import Sandbox
 
 REPOSITORY = Path(__file__).parents[2]

@@ -94,7 +94,8 @@ def attach(device: IdleDevice) -> None:
     from torchtitan.components.optimizer import OptimizersContainer
     from torchtitan.distributed import utils
 
-    from launcher.train import loop, step_messages, titan
+    from launcher.train import loop, titan
+    from launcher.train.quorum import step_messages
 
     @contextlib.contextmanager
     def optimizer_step() -> Iterator[None]:

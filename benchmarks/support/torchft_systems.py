@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.support.trials import Failure
 from launcher.common.events import Event, read_events
-from launcher.train.injected_faults import HANG as HANG_SIGNAL
+from launcher.train.runtime.injected_faults import HANG as HANG_SIGNAL
 from tests.production_cluster.cluster import Cluster
 from tests.support.waiting import eventually
 

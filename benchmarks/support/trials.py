@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from benchmarks.support.arena import REPOSITORY
 from launcher.data.assets import debug
-from launcher.monitor.display.formatting import format_duration
+from launcher.monitor.formatting import format_duration
 from tests.production_cluster.cluster import Cluster
 from tests.system_packages import install_system_packages
 

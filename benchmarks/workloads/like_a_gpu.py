@@ -7,7 +7,7 @@ Enable it with ``--experimental.custom_import=benchmarks.workloads.like_a_gpu``.
 import os
 import time
 
-from launcher.train import injected_faults
+from launcher.train.runtime import injected_faults
 
 SECONDS = float(os.environ.get("MICRO_BATCH_SECONDS", "0.2"))
 

@@ -10,7 +10,7 @@ import nvidia_resiliency_ext.fault_tolerance as fault_tolerance
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from launcher.train.gpu_workloads import plain_train
+from launcher.train.extras.gpu_workloads import plain_train
 
 client = fault_tolerance.RankMonitorClient()
 client.init_workload_monitoring()

@@ -6,7 +6,7 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from launcher.common.launcher_log import log_error
+from launcher.common.events.launcher_log import log_error
 
 #: Each operation logs at most one error within this interval, because most of them are retried at every poll.
 LOG_INTERVAL_SECONDS = 600.0

@@ -1,4 +1,4 @@
-"""Write, verify and repair copies of the ``launcher`` package. `launcher/run_code.py` decides which copy runs.
+"""Write, verify and repair copies of the ``launcher`` package. `launcher/run/run_code.py` decides which copy runs.
 
 ::
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 from itertools import count as count_from
 from typing import NamedTuple
 
-from launcher.common.plan import Plan
 from launcher.data.batch_schedule import elastic_size
 from launcher.data.step_layout import max_subtrees_per_group, num_host_sums, pinned_block_bytes, plan_layout
+from launcher.run.training_plan import Plan
 
 #: A batch size fits a number of groups if at most this fraction of the GPU time is idle.
 MAX_IDLE_FRACTION = 0.1

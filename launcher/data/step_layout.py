@@ -1,8 +1,8 @@
 """Assign a step's micro-batches to replica groups, and count the buffers that their gradient sums need.
 
-Gradients are added along a fixed binary tree (`launcher.train.reduction_tree`). Each group computes a contiguous range
-of micro-batches, its *share*, and sends its *parts*: the largest subtrees inside the share. This module needs no torch,
-so that the launcher's estimates and advice use the same layout as the trainer.
+Gradients are added along a fixed binary tree (`launcher.train.exchange.reduction_tree`). Each group computes a
+contiguous range of micro-batches, its *share*, and sends its *parts*: the largest subtrees inside the share. This
+module needs no torch, so that the launcher's estimates and advice use the same layout as the trainer.
 """
 
 from __future__ import annotations

@@ -12,9 +12,9 @@ import re
 from collections.abc import Iterator, Sequence
 
 from launcher.common.errors import KitError, UsageError
-from launcher.common.plan import SEMI_SYNC
-from launcher.settings import Settings
-from launcher.slurm import Slurm
+from launcher.config.settings import Settings
+from launcher.run.training_plan import SEMI_SYNC
+from launcher.slurm.commands import Slurm
 
 #: Lets other jobs of the same priority start first.
 LOW_PRIORITY_FLAG = "--nice=1000000"

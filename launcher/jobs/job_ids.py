@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 
 from launcher.common.errors import BlindError, KitError, UsageError
-from launcher.run import JOB_ID_PATTERN, Outputs, RunDir
-from launcher.run_jobs import RunJobs
-from launcher.slurm import Slurm
+from launcher.run.directory import JOB_ID_PATTERN, Outputs, RunDir
+from launcher.slurm.commands import Slurm
+from launcher.slurm.run_jobs import RunJobs
 
 
 def find_existing_run(outputs: Outputs, name: str | None, slurm: Slurm) -> RunDir:

@@ -1,7 +1,7 @@
 """Calculate the share of paid GPU time that a training run loses to failures and to its gradient exchange.
 
-The time of a step comes from `launcher.jobs.step_time`. ``docs/getting-started/need.py`` prints the results. Times are
-in minutes unless another unit is given.
+The time of a step comes from `launcher.extras.estimates.step_time`. ``docs/getting-started/need.py`` prints the
+results. Times are in minutes unless another unit is given.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
 from launcher.data.batches import DEFAULT_MICRO_BATCHES
-from launcher.jobs.step_time import (
+from launcher.extras.estimates.step_time import (
     BACKWARD_FRACTION,
     ETHERNET_NODE_BANDWIDTH,
     INFINIBAND_GPU_BANDWIDTH,

@@ -6,11 +6,11 @@ import os
 import sys
 from collections.abc import Iterator
 
-from launcher.jobs.duration import describe_duration, describe_transport
-from launcher.monitor.display.formatting import wrap_text
+from launcher.config.settings import Settings
+from launcher.extras.estimates.duration import describe_duration, describe_transport
+from launcher.monitor.formatting import wrap_text
 from launcher.preflight.checks import PreflightResult
 from launcher.preflight.summary import SummaryLine, Topic
-from launcher.settings import Settings
 
 LABEL_WIDTH = max(len(topic.value) for topic in Topic) + 2
 

@@ -20,18 +20,27 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
-from launcher import run_code
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.files import create_once
 from launcher.common.import_paths import module_argv
 from launcher.common.system import Echo, format_command
+from launcher.config.settings import SBATCH_FLAGS, Settings, without_job_variables
+from launcher.extras.own_command.parsing.command_parser import read_command_script, shell_index
+from launcher.extras.own_command.parsing.script_copy import (
+    COPY_MARKER_VARIABLE,
+    command_script_index,
+    rewrite_bash_source,
+)
+from launcher.extras.own_command.parsing.shell_script import (
+    MULTI_NODE_LAUNCH_PATTERN,
+    SHELLS,
+    ParsedFlags,
+    script_index,
+)
+from launcher.extras.own_command.saves.interrupted_save import PROTECTION_NOTE
 from launcher.jobs.submit import create_outputs_dir, next_step_hints, start_guardian
-from launcher.own_command.command_parser import read_command_script, shell_index
-from launcher.own_command.interrupted_save import PROTECTION_NOTE
-from launcher.own_command.script_copy import COPY_MARKER_VARIABLE, command_script_index, rewrite_bash_source
-from launcher.own_command.shell_script import MULTI_NODE_LAUNCH_PATTERN, SHELLS, ParsedFlags, script_index
-from launcher.settings import SBATCH_FLAGS, Settings, without_job_variables
-from launcher.slurm import Slurm
+from launcher.run import run_code
+from launcher.slurm.commands import Slurm
 
 #: Options that make the launcher start the command on every node from its built-in job script, as for containers.
 GROUP_OPTIONS = {"replicas", "up_to", "nodes_per_replica", "spare_nodes", "ranks_per_node"}

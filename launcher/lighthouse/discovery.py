@@ -14,8 +14,8 @@ from launcher.lighthouse.client import (
     unreachable_message,
 )
 from launcher.lighthouse.registry import LighthouseDir, published_lighthouses, reusable_lighthouses
-from launcher.run import Outputs
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs
+from launcher.slurm.commands import Slurm
 
 
 class NoLighthouseError(UsageError):

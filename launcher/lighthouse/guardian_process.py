@@ -13,11 +13,11 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from launcher import run_code
 from launcher.common.import_paths import module_argv
 from launcher.common.package_copy import remember_running_copy, repair_running_copy
 from launcher.common.system import start_detached, terminate_processes
-from launcher.run import Outputs, RunDir
+from launcher.run import run_code
+from launcher.run.directory import Outputs, RunDir
 
 #: Guardian exit codes that mean that the run is over.
 RUN_OVER_EXIT_CODES = (0, 3)

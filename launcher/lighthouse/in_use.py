@@ -8,8 +8,8 @@ import shlex
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.lighthouse.client import parse_url, status_problem
 from launcher.lighthouse.registry import SECOND_LIGHTHOUSE_HINT, LighthouseDir, is_known_dead
-from launcher.run import Outputs
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs
+from launcher.slurm.commands import Slurm
 
 
 def format_options(heartbeat_ms: int, *, act: bool) -> str:

@@ -7,16 +7,16 @@ import os
 import socket
 from collections.abc import Iterator
 
-from launcher.common import cli_defaults
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.files import exists_in_listing
 from launcher.common.project_paths import lighthouse_job_command
+from launcher.config import cli_defaults
 from launcher.lighthouse.client import format_url, parse_url
 from launcher.lighthouse.process import early_exit_risk
 from launcher.lighthouse.registry import LighthouseDir, is_known_dead, reusable_lighthouses
 from launcher.lighthouse.relay import listen_address, open_listener
-from launcher.run import Outputs
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs
+from launcher.slurm.commands import Slurm
 
 #: The first port to try, and the number of consecutive ports to try.
 DEFAULT_PORT, PORT_SEARCH_RANGE = cli_defaults.LIGHTHOUSE_PORT, 200

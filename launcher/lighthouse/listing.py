@@ -5,7 +5,7 @@ from __future__ import annotations
 from launcher.common.system import Echo
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import is_known_dead, published_lighthouses
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 
 
 def prune_and_list(outputs: Outputs, echo: Echo) -> bool:

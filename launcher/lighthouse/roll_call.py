@@ -3,13 +3,13 @@
 Works around: the lighthouse of torchft 2026.10.26 cannot forget a replica group. It waits for a dead group until the
 heartbeat timeout, and for a hung group indefinitely unless the others are a majority. But it forms a quorum at once
 when all previous members have requested one, and it accepts a request under any ID. The server process therefore sends
-a *stand-in* request for each absent group, and `launcher.train.stand_ins` removes the stand-ins from the response.
-If any of this fails, the lighthouse's timeouts apply.
+a *stand-in* request for each absent group, and `launcher.train.quorum.stand_ins` removes the stand-ins from the
+response. If any of this fails, the lighthouse's timeouts apply.
 
 Invariants, which ``test_roll_call.py`` checks on random histories:
 
 1. No group evicts another. A group is absent only if one of its own ranks has closed its connection or has reported
-   the group as late (`launcher.common.presence`).
+   the group as late (`launcher.common.protocol.presence`).
 2. The lighthouse remains the only place where quorums form, and a stand-in is sent only while every other member of the
    latest quorum is waiting. A stand-in therefore never leaves a second quorum training.
 3. A stand-in never displaces the latest weights. A waiting member must have the weights of a quorum that is at
@@ -24,7 +24,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Set
 
-from launcher.common.presence import GroupPresence
+from launcher.common.protocol.presence import GroupPresence
 
 #: No stand-in is sent for a group whose heartbeat expires this soon. The quorum could form before the stand-in arrives,
 #: which would then cause an unnecessary quorum.

@@ -20,28 +20,26 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from launcher.common.event_types import Event
+from launcher.common.events.event_types import Event
 from launcher.common.files import write_atomic
 from launcher.monitor.logs.event_stream import RunDirSource, unrotated_name
 from launcher.monitor.state.event_handlers import MonitorNotice
 from launcher.monitor.state.run_state import RunState
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 
 #: A log counts as unchanged if this many bytes before its previous end are the same.
 TAIL_BYTES = 512
 #: The modules and packages whose classes or constants a cache depends on. A change in their code invalidates it.
 CACHED_MODULES = (
-    "launcher.checkpoints.storage.copy_progress",
-    "launcher.common.event_types",
     "launcher.common.events",
-    "launcher.common.exit_causes",
-    "launcher.common.hang_timeouts",
+    "launcher.common.protocol.exit_causes",
+    "launcher.common.protocol.hang_timeouts",
     "launcher.data.batch_schedule",
     "launcher.lighthouse.group_numbers",
     "launcher.lighthouse.log_parser",
     "launcher.lighthouse.registry",
     "launcher.monitor",
-    "launcher.run",
+    "launcher.run.directory",
 )
 #: The only other objects that a cache may refer to.
 STANDARD_OBJECTS = {("collections", "Counter"), ("collections", "deque"), ("re", "_compile")}

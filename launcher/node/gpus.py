@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from launcher.common.event_types import GpuEvent, RecordEvent, XidEvent
+from launcher.common.events.event_types import GpuEvent, RecordEvent, XidEvent
+from launcher.common.hardware.xids import CLEANUP_XID
 from launcher.common.system import background_thread, wait_until
-from launcher.common.xids import CLEANUP_XID
 
 #: Interval between GPU samples.
 SAMPLE_INTERVAL_SECONDS = 15.0

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from launcher.common import infiniband, nvml
-from launcher.common.launcher_log import log_error
+from launcher.common.events.launcher_log import log_error
+from launcher.common.hardware import infiniband, nvml
 from launcher.common.system import run
 from launcher.node import gpus
 

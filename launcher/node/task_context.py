@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from launcher.run import Manifest, RunDir
-from launcher.settings import Settings
-from launcher.slurm import Slurm
+from launcher.config.settings import Settings
+from launcher.run.directory import Manifest, RunDir
+from launcher.slurm.commands import Slurm
 
 
 @dataclass(frozen=True, slots=True)

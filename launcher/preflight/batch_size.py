@@ -9,11 +9,11 @@ import math
 from typing import NamedTuple
 
 from launcher.common.errors import UsageError
-from launcher.common.run_kind import RunKind
+from launcher.config.config_type import JobConfig
+from launcher.config.ignored_fields import fields_set_by
+from launcher.config.settings import Settings
 from launcher.data.batches import data_parallel_size
-from launcher.preflight.config_type import JobConfig
-from launcher.preflight.ignored_fields import fields_set_by
-from launcher.settings import Settings
+from launcher.run.run_kind import RunKind
 
 FIELD = "training.global_batch_size"
 #: The batch size of each shipped config, by file name. Any other batch size is the user's choice and is never changed.

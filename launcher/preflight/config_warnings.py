@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 
 from launcher.checkpoints.hf_model import has_safetensors
-from launcher.preflight.config_type import JobConfig
+from launcher.config.config_type import JobConfig
 
 
 def find_suspicious_values(config: JobConfig) -> Iterator[str]:

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from launcher.common.errors import UsageError
-from launcher.common.plan import SEMI_SYNC
-from launcher.common.run_kind import RunKind
+from launcher.config.settings import Settings
 from launcher.data.batch_advice import Batch
 from launcher.data.batch_schedule import ELASTIC, FIXED, BatchSchedule
-from launcher.settings import Settings
+from launcher.run.run_kind import RunKind
+from launcher.run.training_plan import SEMI_SYNC
 
 FIELD = "training.batch_schedule"
 

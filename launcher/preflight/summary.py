@@ -5,8 +5,8 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
-from launcher.preflight.config_type import JobConfig
-from launcher.settings import Settings
+from launcher.config.config_type import JobConfig
+from launcher.config.settings import Settings
 
 #: A checkpoint contains the weights and Adam's two moments in float32.
 CHECKPOINT_BYTES_PER_PARAMETER = 12

@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from launcher.common.import_paths import module_argv
-from launcher.common.rank_settings import rank_variables
-from launcher.settings import Settings
+from launcher.common.protocol.rank_settings import rank_variables
+from launcher.config.settings import Settings
 
 #: The GPU type to assume if none is configured.
 DEFAULT_GPU_TYPE = "h100"

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from launcher.common.run_kind import RunKind, describe_kinds
-from launcher.settings import APPLICABLE_KINDS, COMMAND_LINE_LAYER, SBATCH_FLAGS, Settings
+from launcher.config.settings import APPLICABLE_KINDS, COMMAND_LINE_LAYER, SBATCH_FLAGS, Settings
+from launcher.run.run_kind import RunKind, describe_kinds
 
 #: Settings that only affect what is requested from Slurm.
 SLURM_SETTINGS = (*SBATCH_FLAGS, "sbatch_flags", "gpu_type", "spare_nodes")

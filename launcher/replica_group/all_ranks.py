@@ -9,12 +9,12 @@ from pathlib import Path
 
 from launcher.common.errors import LAUNCHER
 from launcher.common.system import wait_until
+from launcher.extras.own_command.processes.argv_and_env import launches_on_all_nodes
+from launcher.extras.own_command.processes.command_process import create_node_ranks
+from launcher.node.exit_diagnosis import Failure, sort_root_cause_first
+from launcher.node.hangs.blamed_rank import RankSnapshot
 from launcher.node.launch_spec import LaunchSpec
 from launcher.node.ranks import Ranks
-from launcher.own_command.argv_and_env import launches_on_all_nodes
-from launcher.own_command.command_process import create_node_ranks
-from launcher.recovery.failures import Failure, sort_root_cause_first
-from launcher.recovery.hangs.blamed_rank import RankSnapshot
 from launcher.replica_group.remote_ranks import RemoteRanks
 
 #: How long to wait after a failure for the other nodes to report theirs, and the polling interval.

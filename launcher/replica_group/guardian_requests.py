@@ -1,4 +1,4 @@
-"""Handle the requests that the guardian sends to a launcher when it replaces a task (`recovery/replacements.py`)."""
+"""Handle the requests that the guardian sends to a launcher when it replaces a task (`guardian/replacements.py`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from launcher.common.errors import KitError
 from launcher.lighthouse import LighthouseDir
 from launcher.node.task_context import TaskContext
-from launcher.recovery.new_tasks import submit_replacements
+from launcher.slurm.new_tasks import submit_replacements
 
 
 def ping(context: TaskContext, request: Mapping[str, Any]) -> bool:

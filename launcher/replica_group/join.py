@@ -9,23 +9,24 @@ from functools import cache
 from pathlib import Path
 
 from launcher.common.errors import UsageError
-from launcher.common.event_types import ExitEvent
-from launcher.common.exit_causes import ExitInfo, Next
+from launcher.common.events.event_types import ExitEvent
+from launcher.common.events.launcher_log import log_error, log_line, record_event
 from launcher.common.files import exists_in_listing
-from launcher.common.launcher_log import log_error, log_line, record_event
 from launcher.common.project_paths import SCRIPT_JOB, TORCHTITAN_JOB
+from launcher.common.protocol.exit_causes import ExitInfo, Next
+from launcher.config import recipes
+from launcher.config.settings import Settings
+from launcher.extras.own_command import command_check
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import format_url, unreachable_message
 from launcher.lighthouse.discovery import NoLighthouseError, discover_lighthouse
 from launcher.node import gpus
 from launcher.node.image_setup import installed_version
 from launcher.node.task_context import TaskContext
-from launcher.own_command import command_check
-from launcher.preflight import checks, recipes, unused_settings
+from launcher.preflight import checks, unused_settings
 from launcher.preflight.checks import PreflightResult
-from launcher.run import Manifest, Outputs, RunDir
-from launcher.settings import Settings
-from launcher.slurm import Slurm
+from launcher.run.directory import Manifest, Outputs, RunDir
+from launcher.slurm.commands import Slurm
 
 #: Settings that a run inherits when it continues from another run's checkpoint.
 HARDWARE_SETTINGS = {"device", "gpus_per_node", "gpu_type", "partition"}

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import LAUNCHER, KitError
+from launcher.common.events.launcher_log import log_error
 from launcher.common.files import create_once, exists_in_listing
-from launcher.common.launcher_log import log_error
 from launcher.lighthouse import LighthouseDir
 from launcher.monitor.logs.guardian_heartbeat import is_guardian_running
 from launcher.node.task_context import TaskContext

@@ -22,23 +22,23 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from launcher.common.absorbed_errors import absorb
-from launcher.common.event_types import BusyEvent
-from launcher.common.exit_causes import Cause, ExitInfo
+from launcher.common.events.event_types import BusyEvent
+from launcher.common.events.launcher_log import record_event
 from launcher.common.files import exists_in_listing, write_atomic
-from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS
-from launcher.common.launcher_log import record_event
-from launcher.common.rank_settings import RankSettings
+from launcher.common.protocol.exit_causes import Cause, ExitInfo
+from launcher.common.protocol.hang_timeouts import GROUP_START_TIMEOUT_SECONDS
+from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.system import wait_until
+from launcher.extras.own_command.processes.command_process import create_node_ranks
 from launcher.node import gpus, health_check
+from launcher.node.exit_diagnosis import Failure
+from launcher.node.hangs.blamed_rank import UNRESPONSIVE, RankSnapshot
+from launcher.node.hangs.rank_stacks import PROFILE_TIMEOUT_BASE_SECONDS, PROFILE_TIMEOUT_FACTOR
 from launcher.node.image import LOAD_TIMEOUT_SECONDS
 from launcher.node.launch_spec import LaunchSpec
 from launcher.node.ranks import EXIT_TIMEOUT_SECONDS, POLL_INTERVAL_SECONDS, Ranks
 from launcher.node.slurm_step import RESPONSE_PREFIX, SlurmStep, read_pipe_lines
-from launcher.own_command.command_process import create_node_ranks
-from launcher.recovery.failures import Failure
-from launcher.recovery.hangs.blamed_rank import UNRESPONSIVE, RankSnapshot
-from launcher.recovery.hangs.rank_stacks import PROFILE_TIMEOUT_BASE_SECONDS, PROFILE_TIMEOUT_FACTOR
-from launcher.slurm import UNREACHABLE_MESSAGES
+from launcher.slurm.commands import UNREACHABLE_MESSAGES
 
 #: Exit code that indicates a usage error, or a missing dependency in the image.
 USAGE_EXIT_CODE = 2

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Mapping
 
 from launcher.common.errors import KitError
-from launcher.common.launcher_log import log_error
-from launcher.slurm import Slurm, time_limit_minutes
+from launcher.common.events.launcher_log import log_error
+from launcher.slurm.commands import Slurm, time_limit_minutes
 
 #: Longest interval between queries. An administrator can shorten a reservation at any time.
 QUERY_INTERVAL_SECONDS = 1800.0

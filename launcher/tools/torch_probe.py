@@ -17,7 +17,7 @@ import time
 from datetime import timedelta
 from typing import Any
 
-from launcher.common.rank_settings import RankSettings
+from launcher.common.protocol.rank_settings import RankSettings
 
 #: Timeout for the rendezvous and for each all-reduce.
 PROCESS_GROUP_TIMEOUT = timedelta(minutes=3)
@@ -97,7 +97,7 @@ def measure_heal(ranks: int, device: str) -> None:
     import torch.distributed as dist
 
     from launcher.common.network import advertised_host
-    from launcher.train.healing import HealTransport
+    from launcher.train.membership.heal_transport import HealTransport
     from launcher.train.rank import select_network_interface
 
     select_network_interface()

@@ -10,7 +10,7 @@ from pathlib import Path
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.data.tokens import TOKENIZER_FILE, tokenizer_files
 
-#: The manifest and the config copy, as `launcher.run.RunDir` names them.
+#: The manifest and the config copy, as `launcher.run.directory.RunDir` names them.
 RUN_FILES = ("run.json", "config.toml")
 
 

@@ -19,9 +19,9 @@ from contextlib import AbstractContextManager
 
 import torch
 
-from launcher.common.event_types import Event, MetricsEvent, WeightsEvent
-from launcher.train.recorder import recorder
-from launcher.train.weight_hash import weight_hash
+from launcher.common.events.event_types import Event, MetricsEvent, WeightsEvent
+from launcher.train.gradients.weight_hash import weight_hash
+from launcher.train.runtime.recorder import recorder
 
 
 def weights(step: int, *models: torch.nn.Module) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from launcher.tools.sandbox import Sandbox
 from tests.support.advice import commands_in
 from tests.support.slurm_training import JOB_SCRIPT, LiveRun, running_lighthouse

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.recovery.failures import IMAGE_ERROR_PATTERN
+from launcher.node.exit_diagnosis import IMAGE_ERROR_PATTERN
 from launcher.tools.sandbox import Sandbox
 from tests.support import container_image as image
 from tests.support.paths import REPOSITORY

@@ -199,7 +199,7 @@ def test_slurm_times_are_correct_in_the_hour_that_repeats_when_summer_time_ends(
     job = cluster.sh("sbatch", "--parsable", "--time=10", "--output=/dev/null", "--wrap=sleep 600").strip()
     try:
         eventually(lambda: sandbox.slurm().jobs(int(job))[0].state == "RUNNING", 30, "the job starts")
-        code = f"from launcher.slurm import Slurm; print(Slurm().end_time({job!r}))"
+        code = f"from launcher.slurm.commands import Slurm; print(Slurm().end_time({job!r}))"
         end = float(cluster.with_env({"TZ": zone}).sh(sys.executable, "-c", code))
     finally:
         sandbox.slurm().cancel(int(job))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.train import injected_faults
+from launcher.train.runtime import injected_faults
 from tests.support.paths import REPOSITORY
 from tests.support.processes import rank_of
 from tests.support.user_command import TRAINERS, committed_steps, schedule_signal

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.workspace import Terminal, Workspace
 
 pytestmark = pytest.mark.release

@@ -18,8 +18,8 @@ STEPS, SEQ_LEN = 60, 32
 LOSE_A_GROUP = """
 import os, pathlib, time
 import tiny_llama
-from launcher.train.membership import Membership
-from launcher.train.micro_batches import MicroBatchLoader
+from launcher.train.membership.membership import Membership
+from launcher.train.step.micro_batches import MicroBatchLoader
 
 original, original_join = MicroBatchLoader.iter_step, Membership.join
 

@@ -15,7 +15,7 @@ import pytest
 
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from launcher.tools.sandbox import Sandbox
 from tests.support.paths import REPOSITORY
 from tests.support.processes import rank_of

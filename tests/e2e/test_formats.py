@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.own_command.saved_checkpoints import latest_save
+from launcher.extras.own_command.saves.saved_checkpoints import latest_save
 from tests.support.paths import REPOSITORY
 from tests.support.recorded_logs import unpack
 from tests.support.workspace import Terminal, Workspace

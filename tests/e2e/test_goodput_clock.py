@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.processes import rank_of
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from launcher.tools.sandbox import Sandbox
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace

@@ -21,12 +21,12 @@ import pytest
 
 from launcher.common.events import read_events
 from launcher.common.network import free_port, new_tcp_md5_key
-from launcher.common.torchft_adapter import load_native_module
+from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import connection_problem
 from launcher.lighthouse.registry import is_supervisor_alive
 from launcher.lighthouse.relay import Relay
-from launcher.run import Manifest, Outputs
+from launcher.run.directory import Manifest, Outputs
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace
 

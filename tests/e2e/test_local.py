@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.processes import processes_mentioning
 from tests.support.s3_server import BUCKET_NAME, Bucket, bucket
 from tests.support.waiting import eventually
@@ -102,7 +102,9 @@ def test_run_uploaded_after_storage_outage_resumes_from_bucket_with_same_weights
     assert output == ["True [1, 1]\n"]
     old = shell.outputs.find(name)
     copiers = [
-        int(line.split()[0]) for line in processes_mentioning(old.name) if "launcher.checkpoints.storage.copier" in line
+        int(line.split()[0])
+        for line in processes_mentioning(old.name)
+        if "launcher.extras.object_storage.uploader" in line
     ]
     for pid in copiers:
         os.kill(pid, signal.SIGKILL)

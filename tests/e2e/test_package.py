@@ -62,7 +62,7 @@ def create_environment(folder: Path, requirement: str) -> Path:
 
 
 def test_wheel_contains_hooks_and_executable_python_wrapper(environment: Path) -> None:
-    (site,) = environment.glob("lib/python*/site-packages/launcher/train/hooks/site")
+    (site,) = environment.glob("lib/python*/site-packages/launcher/extras/hooks/site")
     assert (site / "sitecustomize.py").is_file()
     assert os.access(site / "python", os.X_OK)
 

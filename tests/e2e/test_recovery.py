@@ -21,11 +21,11 @@ import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.events import read_events
-from launcher.common.exit_causes import Cause
+from launcher.common.protocol.exit_causes import Cause
 from launcher.monitor.state.group_state import GroupState
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from launcher.tools.sandbox import Sandbox
-from launcher.train.injected_faults import HANG, WRONG_GRADIENTS
+from launcher.train.runtime.injected_faults import HANG, WRONG_GRADIENTS
 from tests.support.paths import HOSTILE_NAME
 from tests.support.processes import processes_mentioning, task_processes
 from tests.support.slurm_training import LiveRun, assert_same_results

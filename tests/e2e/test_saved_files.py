@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.train.hooks.saved_files import SAVED_SUFFIX, TEMP_LIST_SUFFIX, read_record
+from launcher.extras.hooks.saved_files import SAVED_SUFFIX, TEMP_LIST_SUFFIX, read_record
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 from tests.support.workspace import Terminal, Workspace

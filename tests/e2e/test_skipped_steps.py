@@ -16,7 +16,7 @@ POISON = """
 import os, pathlib, time
 import torch
 import tiny_llama
-from launcher.train.micro_batches import MicroBatchLoader
+from launcher.train.step.micro_batches import MicroBatchLoader
 
 original_each, steps = MicroBatchLoader.iter_step, []
 

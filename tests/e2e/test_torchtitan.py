@@ -8,7 +8,7 @@ import pytest
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.tools.sandbox import Sandbox
-from launcher.train.injected_faults import HANG
+from launcher.train.runtime.injected_faults import HANG
 from tests.support.slurm_training import LiveRun, recorded_results, shell, start_run
 from tests.support.waiting import eventually
 from tests.support.workspace import Workspace

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.preflight.user_modules import allow_user_modules
+from launcher.config.user_modules import allow_user_modules
 from tests.support.paths import REPOSITORY
 from tests.support.workspace import Workspace
 
@@ -103,7 +103,7 @@ def test_user_package_run_with_python_m_still_finds_local_modules_after_importin
 @pytest.mark.parametrize(
     ("config", "flags", "is_importable"),
     [
-        ('[model]\nname = "llama3"', ["--job.custom_config_module=launcher.preflight.extra_fields"], False),
+        ('[model]\nname = "llama3"', ["--job.custom_config_module=launcher.config.extra_fields"], False),
         ('# custom_import = "mine"\ncustom_import = ""', [], False),
         ('[experimental]\ncustom_import = "mine"', [], True),
         ("job.custom_config_module = 'mine'", [], True),

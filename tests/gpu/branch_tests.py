@@ -12,9 +12,10 @@ import pytest
 import torch
 
 from launcher.common.network import free_port
-from launcher.settings import Settings
+from launcher.config.settings import Settings
 from launcher.tools import probe, torch_probe
-from launcher.train import debug_server, memory
+from launcher.train.models import memory_estimate
+from launcher.train.runtime import debug_server
 from launcher.train.trainer import load_torchtitan
 from tests.gpu import nvml
 from tests.support.short_training import CONFIG
@@ -22,7 +23,7 @@ from tests.support.short_training import CONFIG
 
 def test_gpu_signature_is_model_name_if_gradients_are_compared_and_otherwise_sm_count() -> None:
     load_torchtitan()
-    from launcher.train.membership import gpu_signature
+    from launcher.train.membership.membership import gpu_signature
 
     assert gpu_signature(torch.device("cuda", 0), is_compared=True) == nvml.MODEL
     assert gpu_signature(torch.device("cuda", 0), is_compared=False) == "132 multiprocessors"
@@ -32,7 +33,10 @@ def test_gpu_oom_error_states_capacity() -> None:
     config: Any = SimpleNamespace(
         activation_checkpoint=SimpleNamespace(mode="none"), training=SimpleNamespace(local_batch_size=1)
     )
-    with pytest.raises(SystemExit, match=r"does not fit in GPU memory \(\d+ GiB\)"), memory.explain_gpu_oom(config):
+    with (
+        pytest.raises(SystemExit, match=r"does not fit in GPU memory \(\d+ GiB\)"),
+        memory_estimate.explain_gpu_oom(config),
+    ):
         raise torch.OutOfMemoryError
 
 

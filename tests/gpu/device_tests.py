@@ -98,7 +98,7 @@ def test_reading_simulated_gpu_memory_from_host_segfaults() -> None:
 
 def test_healed_state_is_intact_when_received_on_side_stream() -> None:
     """torchft receives the state on a separate stream, on which the reused memory may still have pending writes."""
-    from launcher.train.healing import HealTransport
+    from launcher.train.membership.heal_transport import HealTransport
 
     timeout = timedelta(seconds=10)
     sender, receiver = (HealTransport("127.0.0.1") for _ in range(2))
@@ -117,7 +117,7 @@ def test_healed_state_is_intact_when_received_on_side_stream() -> None:
 
 
 def test_in_place_heal_waits_for_queued_kernels_that_write_its_destination() -> None:
-    from launcher.train.healing import HealTransport
+    from launcher.train.membership.heal_transport import HealTransport
 
     timeout = timedelta(seconds=10)
     state, destination = torch.arange(300_000.0, device=GPU), torch.empty(300_000, device=GPU)

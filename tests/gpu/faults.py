@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from launcher.train.injected_faults import WRONG_GRADIENTS
-from launcher.train.micro_batches import MicroBatchLoader
+from launcher.train.runtime.injected_faults import WRONG_GRADIENTS
+from launcher.train.step.micro_batches import MicroBatchLoader
 
 original_iter_step = MicroBatchLoader.iter_step
 factor = 1.0

@@ -17,8 +17,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from launcher.train import gradients, reduction_tree
+from launcher.train.exchange import reduction_tree
 from launcher.train.exchange.allreduce import TreeAllReduce
+from launcher.train.gradients import gradient_sum
 
 GPU = torch.device("cuda", 0)
 LAYERS, WIDTH = 24, 8
@@ -60,10 +61,10 @@ class WatchedExchange(TreeAllReduce):
 
 def main() -> None:
     torch.cuda.set_device(GPU)
-    gradients.BUCKET_NUMEL = WIDTH * WIDTH
+    gradient_sum.BUCKET_NUMEL = WIDTH * WIDTH
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))).to(GPU)
     exchange: Any = WatchedExchange()
-    sums = gradients.GradientSum(model.parameters(), 2, exchange)
+    sums = gradient_sum.GradientSum(model.parameters(), 2, exchange)
     sums.start_step(reduction_tree.plan_layout(2, 2), 0)
     sums.start_micro_batch(0)
     loss = model(torch.ones(1, WIDTH, device=GPU)).sum()

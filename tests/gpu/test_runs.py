@@ -12,7 +12,7 @@ import pytest
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.errors import CriticalError
 from launcher.common.events import Event, read_events
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.html import visible_text
 from tests.support.paths import REPOSITORY
 from tests.support.workspace import Workspace, workspace

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import torch
 
-from launcher.train import reduction_tree
+from launcher.train.exchange import reduction_tree
 from launcher.train.exchange.allreduce import TreeAllReduce
 from tests.gpu.stalls import GPU, Echo
 

@@ -17,11 +17,11 @@ import pynvml
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.common.protocol.transport import Transport
 from launcher.common.system import process_identity
-from launcher.common.transport import Transport
+from launcher.config.settings import resolve_settings
 from launcher.node import transport_choice
-from launcher.run import Outputs
-from launcher.settings import resolve_settings
+from launcher.run.directory import Outputs
 from launcher.tools.gpu_check import check_context, exchange_checks, model_checks, script_checks
 from launcher.tools.gpu_check.catalog import ALL_CHECKS, DEFAULT_CHECKS, Check, select_checks, total_seconds
 from launcher.tools.gpu_check.check_context import CheckContext, CheckRequest
@@ -31,7 +31,7 @@ from launcher.tools.gpu_check.machine import Machine, detect_machine, host_memor
 from launcher.tools.gpu_check.observed_run import start_run
 from launcher.tools.gpu_check.rank_pool import RankError, collect_results
 from launcher.tools.gpu_check.suite import EXIT_CODE_PREFIX, check_environment, run_checks
-from launcher.train.gpu_workloads.workload_types import StepResult, StressResult
+from launcher.train.extras.gpu_workloads.workload_types import StepResult, StressResult
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually
 
@@ -225,7 +225,7 @@ def test_gpu_check_time_limits_match_help_and_manual() -> None:
     assert total_seconds(DEFAULT_CHECKS) == 10 * 60
     full = f"{math.ceil(total_seconds(ALL_CHECKS) / 60)} minutes"
     manual = (REPOSITORY / "docs/reference/compatibility.md").read_text()
-    for text in (manual, (REPOSITORY / "launcher/cli.py").read_text()):
+    for text in (manual, (REPOSITORY / "launcher/cli/main.py").read_text()):
         assert "at most 10 minutes" in text
         assert full in text
     rows = re.findall(r"(?m)^\| `(\w+)` \| (Yes )?\|", manual)

@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 import wandb
 
+from launcher.config.settings import Settings
 from launcher.monitor.exporters.alerts import open_exporters
 from launcher.monitor.watcher import Watcher
 from launcher.node.launch_spec import build_launch_spec
 from launcher.node.task_context import TaskContext
-from launcher.run import Outputs, RunDir
-from launcher.settings import Settings
-from launcher.slurm import Slurm
-from launcher.wandb_run import WandbRun
+from launcher.run.directory import Outputs, RunDir
+from launcher.run.wandb_run import WandbRun
+from launcher.slurm.commands import Slurm
 from tests.support.recorded_logs import unpack_recording
 from tests.support.waiting import eventually
 from tests.support.wandb_file import records
@@ -32,7 +32,7 @@ from tests.support.wandb_file import records
 @pytest.fixture(autouse=True)
 def _long_close_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Allow for a busy machine, on which W&B starts and stops slowly."""
-    monkeypatch.setattr("launcher.wandb_run.CLOSE_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr("launcher.run.wandb_run.CLOSE_TIMEOUT_SECONDS", 60.0)
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ def test_unreachable_wandb_server_does_not_block_logging_and_data_stays_on_disk(
 @pytest.mark.usefixtures("unreachable_server")
 def test_wandb_run_retries_connection_to_unreachable_server(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, a long run would send no alerts after one failed connection."""
-    monkeypatch.setattr("launcher.wandb_run.RECONNECT_BACKOFF_SECONDS", 0.0)
+    monkeypatch.setattr("launcher.run.wandb_run.RECONNECT_BACKOFF_SECONDS", 0.0)
     original = WandbRun._reconnect
 
     def reconnect(monitor: WandbRun) -> None:

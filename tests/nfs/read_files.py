@@ -1,4 +1,4 @@
-"""Read files on request, for `tests/train/no_harm.py --second-node`: `read_files.py HOST PORT`."""
+"""Read files on request, for `tests/integration/extras/hooks/no_harm.py --second-node`: `read_files.py HOST PORT`."""
 
 import hashlib
 import json

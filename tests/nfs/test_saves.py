@@ -48,7 +48,8 @@ def test_atomic_save_hooks_on_nfs_lose_no_files_and_cause_no_extra_stale_reads_o
     eventually(lambda: "29600" in cluster.run("ss -ltn", on="worker-1"), 120, "the reader listens")
 
     output = cluster.run(
-        "TMPDIR=$(mktemp -d ~/no-harm-XXXX) python tests/train/no_harm.py --scripts 12 --second-node worker-1:29600 "
+        "TMPDIR=$(mktemp -d ~/no-harm-XXXX) python tests/integration/extras/hooks/no_harm.py --scripts 12 "
+        "--second-node worker-1:29600 "
         """--fix '{"thread": "", "forks": false}'""",
         on="worker-0",
     )

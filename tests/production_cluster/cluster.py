@@ -27,7 +27,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from tests.production_cluster.machines import CONTROLLER, HERE, Machines, own_cgroups
 from tests.support.paths import REPOSITORY
 from tests.support.waiting import eventually

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.recovery.restarts import FailureRecord, load_failures
-from launcher.run import Outputs
+from launcher.replica_group.restart_policy import FailureRecord, load_failures
+from launcher.run.directory import Outputs
 from tests.production_cluster.cluster import Cluster, StartCluster
 from tests.support.waiting import eventually
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from launcher.recovery.restarts import load_failures
-from launcher.run import Outputs
+from launcher.replica_group.restart_policy import load_failures
+from launcher.run.directory import Outputs
 from tests.production_cluster.cluster import Cluster, StartCluster, count_lines
 from tests.support.waiting import eventually
 

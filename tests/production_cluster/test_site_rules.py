@@ -24,10 +24,10 @@ job.partition = "gpu"
 REPLACE = """
 import os, sys
 from pathlib import Path
-from launcher.recovery.job_requests import allows_exclusion
-from launcher.recovery.new_tasks import submit_replacements
-from launcher.run import RunDir
-from launcher.slurm import Slurm
+from launcher.slurm.job_requests import allows_exclusion
+from launcher.slurm.new_tasks import submit_replacements
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
 
 run, task, node = sys.argv[1:]
 print("may exclude:", allows_exclusion(Slurm(), task, ["worker-1"]))

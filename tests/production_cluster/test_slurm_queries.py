@@ -8,7 +8,7 @@ from tests.production_cluster.cluster import Cluster, StartCluster
 
 pytestmark = pytest.mark.release
 
-IMPORTS = "import time; from launcher.slurm import Slurm; from launcher.recovery.job_requests import sbatch_flags"
+IMPORTS = "import time; from launcher.slurm.commands import Slurm; from launcher.slurm.job_requests import sbatch_flags"
 
 
 def evaluate(cluster: Cluster, expression: str) -> str:

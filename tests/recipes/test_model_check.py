@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from launcher.config.settings import resolve_settings
 from launcher.preflight.torchtitan_check import run_model_check
-from launcher.settings import resolve_settings
 from tests.support.data_files import write_tokens
 from tests.support.recipes import LLAMA, RECIPES, recipe_flags
 
@@ -27,7 +27,7 @@ def test_model_check_accepts_torchtitan_recipe_and_counts_its_parameters():
 def test_model_check_of_recipe_reports_same_tensor_shapes_as_checkpoint(
     titan: Any, recipe: str, tmp_path: Path
 ) -> None:
-    from launcher.train.titan4.recipe_rules import check_model
+    from launcher.train.extras.titan4.recipe_rules import check_model
 
     write_tokens(tmp_path / "tokens", range(200))
     arguments = recipe_flags(f"{RECIPES}.{recipe}", f"--training.dataset_path={tmp_path}")

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from launcher.config import recipes
 from launcher.data.assets import debug
-from launcher.preflight import recipes
 from tests.support.paths import REPOSITORY
 from tests.support.processes import rank_of
 from tests.support.waiting import eventually

@@ -24,7 +24,7 @@ def tiny_llama() -> Any:
     from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
     from examples.torchft_recipes import fault_tolerant
-    from launcher.train.titan4 import cpu_fallbacks
+    from launcher.train.extras.titan4 import cpu_fallbacks
 
     recipe = llama3_debugmodel(32)
     recipe.model.layers = recipe.model.layers[:1]
@@ -43,7 +43,7 @@ def main() -> None:
     from torchtitan import train
     from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
 
-    from launcher.train.weight_hash import weight_hash
+    from launcher.train.gradients.weight_hash import weight_hash
 
     original_step = FaultTolerantTrainer.train_step
 

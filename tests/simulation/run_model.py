@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from launcher.common.events import Event, append_events
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.simulation.slurm_model import SlurmModel, Task
 
 #: Seconds from a launch until the group has healed.

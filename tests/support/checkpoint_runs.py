@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from launcher.run import Manifest, Outputs, RunDir
+from launcher.run.directory import Manifest, Outputs, RunDir
 from tests.support.data_files import write_checkpoint
 
 

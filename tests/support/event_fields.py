@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from launcher.common.event_types import DeclaredEvent
+from launcher.common.events.event_types import DeclaredEvent
 
 
 def declared_fields(event_type: type[DeclaredEvent], except_from: type | None = None) -> dict[str, bool]:

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from launcher.common.network import free_port
+from launcher.config.settings import Settings
 from launcher.node.launch_spec import (
     TORCHFT_ENV_DEFAULTS,
     TRAINER_MODULE,
@@ -18,7 +19,6 @@ from launcher.node.launch_spec import (
     trainer_flags,
 )
 from launcher.node.ranks import Ranks
-from launcher.settings import Settings
 from tests.gpu.training import steps
 from tests.support.paths import REPOSITORY
 

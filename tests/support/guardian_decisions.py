@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from launcher.common.event_types import QuorumWait
+from launcher.common.events.event_types import QuorumWait
+from launcher.guardian.guardian_rules import required_actions
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.recovery.guardian_rules import required_actions
-from launcher.slurm import Job
+from launcher.slurm.commands import Job
 from tests.support.events import add_quorum, slurm_nodes, training_state
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from launcher.own_command import interrupted_save, saved_checkpoints
-from launcher.own_command.argv_and_env import HOOKS_SITE_DIR
-from launcher.run import RunDir
-from launcher.train.hooks.hook_config import HOOKS_VARIABLE
-from launcher.train.hooks.saved_files import SaveRecord
-from launcher.train.hooks.script_saves import SaveTracker
+from launcher.extras.hooks.hook_config import HOOKS_VARIABLE
+from launcher.extras.hooks.saved_files import SaveRecord
+from launcher.extras.hooks.script_saves import SaveTracker
+from launcher.extras.own_command.processes.argv_and_env import HOOKS_SITE_DIR
+from launcher.extras.own_command.saves import interrupted_save, saved_checkpoints
+from launcher.run.directory import RunDir
 from tests.support.paths import REPOSITORY
 
 #: The parts of torch that the hooks use. Importing the real torch takes seconds.

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from launcher.common.events import Event, read_events
-from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
+from launcher.common.protocol.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 
 #: Events do not show when a group can reach the lighthouse or is healthy, so the checks of a superseded quorum and of
 #: progress allow this many seconds, which must exceed the longest injected fault.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.paths import REPOSITORY
 
 NANOGPT_SCRIPT = REPOSITORY / "tests" / "trainers" / "like_nanogpt.py"

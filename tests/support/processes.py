@@ -7,7 +7,7 @@ import os
 import psutil
 
 from launcher.common.events import read_events
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 
 
 def rank_of(run: RunDir, replica: int, node: int = 0) -> psutil.Process:

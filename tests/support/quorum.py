@@ -112,7 +112,7 @@ def lighthouse(**options: Any) -> Iterator[str]:
     Args:
         options: Overrides of the defaults, whose timeouts are long enough that no group is ever dropped.
     """
-    from launcher.common.torchft_adapter import load_native_module
+    from launcher.common.protocol.torchft_adapter import load_native_module
 
     defaults = {"min_replicas": 1, "heartbeat_timeout_ms": 60_000, "join_timeout_ms": 60_000, "quorum_tick_ms": 50}
     server = load_native_module().LighthouseServer(bind="127.0.0.1:0", **{**defaults, **options})

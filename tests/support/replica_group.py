@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common.network import free_port
-from launcher.settings import Settings
+from launcher.config.settings import Settings
 from tests.support.data_files import write_tokens
 from tests.support.paths import REPOSITORY
 
@@ -121,7 +121,7 @@ def run_rank(connection: Connection, run_dir: Path, rank: int, ranks: int, port:
         {key: str(value) for key, value in rank_env.items()}, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port)
     )
     from launcher.train.loop import Trainer
-    from launcher.train.recorder import Recorder
+    from launcher.train.runtime.recorder import Recorder
 
     with Path(f"{run_dir}.{rank}.log").open("w") as log:
         os.dup2(log.fileno(), sys.stdout.fileno())

@@ -19,15 +19,16 @@ from typing import Any
 
 import pytest
 
+from launcher.config import flag_lists, titan_config
+from launcher.config.extra_fields import with_datasets_as_strings
 from launcher.data.phases import Phase
 from launcher.data.samples import MixedDataset
 from launcher.jobs.resume import resolve_run_settings
-from launcher.preflight import checks, flag_lists, titan_config
-from launcher.preflight.extra_fields import with_datasets_as_strings
+from launcher.preflight import checks
 from launcher.preflight.summary import Topic
 from launcher.preflight.torchtitan_check import ModelCheckResult
 from launcher.replica_group.join import write_manifest
-from launcher.run import Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
 from launcher.train.checkpoint_files import copy_run_files
 from tests.support.data_files import write_tokens
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.run import Manifest, Outputs, RunDir
+from launcher.run.directory import Manifest, Outputs, RunDir
 
 MANIFEST = Manifest(
     run="tft-50", array_job_id=50, group_size=2, ranks_per_group=1, config="c.toml",

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from launcher.common.event_types import Event
+from launcher.common.events.event_types import Event
 from tests.support.paths import REPOSITORY
 
 CONFIG = REPOSITORY / "configs" / "debug-cpu.toml"
@@ -16,7 +16,7 @@ STEPS = 4
 
 def flushing_recorder(path: Path, *, replica: int = 0) -> Any:
     """Return a recorder that writes each event immediately, instead of in a background thread."""
-    from launcher.train.recorder import Recorder
+    from launcher.train.runtime.recorder import Recorder
 
     class FlushingRecorder(Recorder):
         def record(self, event: Event) -> None:

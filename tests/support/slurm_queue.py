@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from launcher.common.event_types import LaunchEvent
-from launcher.common.launcher_log import record_event
+from launcher.common.events.event_types import LaunchEvent
+from launcher.common.events.launcher_log import record_event
 from launcher.monitor.state.requeues import FAILED_STATES
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.fake_commands import FakeRun
 
 QUEUED_ARRAYS_QUERY = ("squeue", "--all", "--noheader", "--format=%F|%o")

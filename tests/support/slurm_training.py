@@ -14,7 +14,7 @@ import pytest
 from launcher.monitor.state.incidents import Incident
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from launcher.tools.sandbox import Sandbox
 from tests.support.invariants import run_violations
 from tests.support.processes import rank_of

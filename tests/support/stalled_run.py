@@ -14,8 +14,8 @@ from launcher.common.system import wait_until
 from launcher.data.assets import debug
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
-from launcher.run import Outputs
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs
+from launcher.slurm.commands import Slurm
 from tests.support.invariants import run_violations
 from tests.support.paths import REPOSITORY
 

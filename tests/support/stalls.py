@@ -11,10 +11,12 @@ import time
 from functools import partial
 from pathlib import Path
 
-from launcher.train import lateness, loop, micro_batches
+from launcher.train import loop
 from launcher.train.exchange.group_network import GroupNetwork
-from launcher.train.injected_faults import add_pre_hook
-from launcher.train.recorder import recorder
+from launcher.train.membership import lateness
+from launcher.train.runtime.injected_faults import add_pre_hook
+from launcher.train.runtime.recorder import recorder
+from launcher.train.step import micro_batches
 
 if os.environ.get("FORGET_DELAYS"):  # Otherwise each stall doubles the timeout for the next one.
     lateness.DELAY_MEMORY_SECONDS = 0.0

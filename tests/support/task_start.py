@@ -10,7 +10,7 @@ import pytest
 from launcher.node.launch_spec import LaunchSpec, build_launch_spec
 from launcher.node.task_context import TaskContext
 from launcher.replica_group.join import join_run
-from launcher.slurm import Slurm
+from launcher.slurm.commands import Slurm
 from tests.support.data_files import write_tokens
 from tests.support.fake_commands import FakeRun
 

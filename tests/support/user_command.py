@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.paths import REPOSITORY
 
 TRAINERS = REPOSITORY / "tests" / "trainers"

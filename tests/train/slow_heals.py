@@ -9,7 +9,7 @@ import os
 import socket
 import time
 
-from launcher.train import heal_backoff, heal_wait, healing
+from launcher.train.membership import heal_backoff, heal_transport, heal_wait
 
 TIMEOUT_SECONDS = 6.0
 SLOW_HEAL_SECONDS, FAILING_HEAL_SECONDS = 2.5 * TIMEOUT_SECONDS, 1.5
@@ -31,7 +31,7 @@ def send_slowly(connection: socket.socket, data: memoryview) -> None:
 
 _delayed: list[socket.socket] = []
 if "FAILING_HEALS" in os.environ:
-    healing.send_patiently = send_slowly
-    healing.BASE_TIMEOUT_SECONDS = TIMEOUT_SECONDS
+    heal_transport.send_patiently = send_slowly
+    heal_transport.BASE_TIMEOUT_SECONDS = TIMEOUT_SECONDS
     heal_wait.PROGRESS_INTERVAL_SECONDS = 1.0
     heal_backoff.FREE_STALL_SECONDS = 1.0

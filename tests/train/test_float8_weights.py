@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from launcher.settings import Settings
+from launcher.config.settings import Settings
 from tests.support.rank_processes import run_on_ranks
 from tests.support.short_training import CONFIG
 
@@ -47,9 +47,9 @@ def train_and_transfer_weights(folder: Path, rank: int) -> dict[str, Any]:
 
     from launcher.train import titan
     from launcher.train.checkpoint import AsyncCheckpointer
-    from launcher.train.gradients import local_shard
-    from launcher.train.membership import Membership
-    from launcher.train.weight_hash import weight_hash
+    from launcher.train.gradients.gradient_sum import local_shard
+    from launcher.train.gradients.weight_hash import weight_hash
+    from launcher.train.membership.membership import Membership
 
     def model(seed: int) -> Any:
         flags = [f"--job.config_file={CONFIG}", f"--debug.seed={seed}", *SMALL, *FLOAT8]

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.exit_causes import Cause
 from launcher.common.network import free_port
+from launcher.common.protocol.exit_causes import Cause
 from launcher.common.system import wait_until
+from launcher.node.hangs import blamed_rank
 from launcher.node.launch_spec import SCRIPT_MODULE, LaunchSpec
-from launcher.recovery.hangs import blamed_rank
 from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks, poll_failures, profile_rank
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
@@ -221,7 +221,7 @@ def test_debug_server_sets_buffer_size_variable_of_each_torch_version_and_does_n
     """The server may not have started when the rank exits."""
     code = f"""\
     import os
-    from launcher.train.debug_server import serve_debug_requests
+    from launcher.train.runtime.debug_server import serve_debug_requests
     from torch._C import _distributed_c10d
     for name in {missing}:
         delattr(_distributed_c10d, name)
@@ -242,8 +242,8 @@ def test_nccl_flight_recorder_query_selects_gpu_of_rank(tmp_path: Path) -> None:
     import torch
     from pathlib import Path
     from torch._C import _distributed_c10d
-    from launcher.recovery.hangs.rank_stacks import query_nccl_recorder
-    from launcher.train.debug_server import serve_debug_requests
+    from launcher.node.hangs.rank_stacks import query_nccl_recorder
+    from launcher.train.runtime.debug_server import serve_debug_requests
     chosen = []
     torch.accelerator.is_available, torch.accelerator.device_count = lambda: True, lambda: 8
     torch.accelerator.set_device_index = chosen.append

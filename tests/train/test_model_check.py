@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from launcher.config.settings import resolve_settings
 from launcher.preflight import torchtitan_check
-from launcher.settings import resolve_settings
 from tests.support.hf_models import LLAMA_1B_CONFIG, write_model
 from tests.support.paths import REPOSITORY
 
@@ -62,7 +62,7 @@ def test_model_check_estimates_throughput_for_h100_but_not_without_gpu(check_on_
 @pytest.mark.release
 def test_gpu_memory_estimate_is_close_to_published_h100_measurement(check_on_8_ranks: Callable[..., Any]) -> None:
     """torchtitan's developers published 82.4 GiB for this configuration, excluding the memory of CUDA and NCCL."""
-    from launcher.train.memory import GPU_LIBRARY_BYTES
+    from launcher.train.models.memory_estimate import GPU_LIBRARY_BYTES
 
     published = ("--training.local_batch_size=2", "--training.global_batch_size=16")
     assert (check_on_8_ranks(*published)["gpu_memory"] - GPU_LIBRARY_BYTES) / 2**30 == pytest.approx(82.4, rel=0.03)

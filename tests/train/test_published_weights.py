@@ -149,7 +149,7 @@ def test_read_weight_does_not_memory_map_file(tmp_path: Path, dtype: str) -> Non
     import torch
     from safetensors.torch import save_file
 
-    from launcher.train.llama import read_weight
+    from launcher.train.models.model_extensions import read_weight
 
     weight = torch.arange(6).to(getattr(torch, dtype)).view(2, 3)
     save_file({hf_model.LM_HEAD_KEY: torch.ones(3), hf_model.EMBEDDINGS_KEY: weight}, tmp_path / "model.safetensors")
@@ -166,7 +166,7 @@ def test_load_hf_weights_ignores_rotary_frequencies(tmp_path: Path) -> None:
     from torchtitan.models.llama3.model.args import TransformerModelArgs
     from torchtitan.models.llama3.model.state_dict_adapter import Llama3StateDictAdapter
 
-    from launcher.train.llama import load_hf_weights
+    from launcher.train.models.model_extensions import load_hf_weights
 
     weights = {
         "model.norm.weight": torch.full((3,), 2.0),
@@ -251,7 +251,7 @@ def test_embeddings_stay_tied_after_sharding_only_with_keep_embeddings_tied(
     from torch.distributed.fsdp import FSDPModule
     from torchtitan.models.llama3.infra import parallelize
 
-    from launcher.train import llama
+    from launcher.train.models import model_extensions
 
     instance = trainer("--model.sizes.tied_embeddings")
     samples = torch.from_numpy(instance._batches._samples.batch(0, 2))
@@ -259,7 +259,7 @@ def test_embeddings_stay_tied_after_sharding_only_with_keep_embeddings_tied(
     instance._model.forward_backward(samples, 100)  # The trainer removes and sums the gradients immediately.
     module = instance._model.module
     context = (
-        llama.keep_embeddings_tied(parallelize.parallelize_llama, module)
+        model_extensions.keep_embeddings_tied(parallelize.parallelize_llama, module)
         if has_workaround
         else contextlib.nullcontext()
     )

@@ -23,7 +23,8 @@ from launcher.common.events import parse_event
 from launcher.common.system import process_identity, wait_until
 from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import RunState
-from launcher.train import injected_faults, rank
+from launcher.train import rank
+from launcher.train.runtime import injected_faults
 from tests.support.paths import REPOSITORY
 from tests.support.quorum import lighthouse
 

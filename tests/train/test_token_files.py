@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("default")]
 
 def first_sample(folder: str, rank: int) -> object:
     """Return the first sample that a rank reads, or its error message. Only rank 0 may list the files."""
-    from launcher.train import micro_batches
+    from launcher.train.step import micro_batches
 
     if rank != 0:
         vars(micro_batches)["token_files"] = None

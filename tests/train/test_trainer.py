@@ -13,9 +13,9 @@ import pynvml
 import pytest
 import torch
 
-from launcher.common.exit_causes import RankExit
 from launcher.common.network import free_port
-from launcher.train.debug_server import handle_profile_request
+from launcher.common.protocol.exit_causes import RankExit
+from launcher.train.runtime.debug_server import handle_profile_request
 from launcher.train.trainer import (
     prepare_device,
     require_driver,
@@ -100,7 +100,7 @@ class TestDevice:
             require_driver("13.0")
 
     def test_hung_nvidia_driver_makes_rank_exit_as_unfit_node(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("launcher.common.nvml.is_driver_hung", lambda: True)
+        monkeypatch.setattr("launcher.common.hardware.nvml.is_driver_hung", lambda: True)
         with pytest.raises(RankExit, match="unfit node: the NVIDIA driver did not respond in time"):
             require_driver("13.0")
 

@@ -17,7 +17,7 @@ titan_on_cpu.register_debug_dataset()
 from torchtitan.experiments.ft.train import FTTrainer  # noqa: E402
 from torchtitan.train import main  # noqa: E402
 
-from launcher.train.weight_hash import weight_hash  # noqa: E402
+from launcher.train.gradients.weight_hash import weight_hash  # noqa: E402
 
 original_step = FTTrainer.train_step
 

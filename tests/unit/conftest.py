@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.torchft_adapter import load_native_module
+from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.lighthouse.client import parse_url
 from launcher.preflight import checks
 from launcher.preflight.torchtitan_check import ModelCheckResult
-from launcher.run import Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
 from tests.support.paths import FIXTURES
 from tests.support.recorded_logs import unpack_recording
 from tests.support.runs import run

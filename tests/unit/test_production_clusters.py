@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common import command_cache
 from launcher.common.errors import UsageError
+from launcher.config.settings import Settings
 from launcher.jobs import cluster
 from launcher.lighthouse import Address, LighthouseDir, lighthouse_defaults, registry
 from launcher.monitor.diagnosis.exclusions import nodes_to_avoid
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.run import Outputs
-from launcher.settings import Settings
-from launcher.slurm import Node, Slurm
+from launcher.run.directory import Outputs
+from launcher.slurm import command_cache
+from launcher.slurm.commands import Node, Slurm
 from tests.support.events import (
     array_task,
     slurm_nodes,

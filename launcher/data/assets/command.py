@@ -14,10 +14,10 @@ from launcher.common.errors import LAUNCHER, UsageError
 from launcher.common.system import Echo
 from launcher.data.assets import hub, sources
 from launcher.data.assets.convert import TextInput, build_token_files
-from launcher.data.assets.documents import DEFAULT_READ_OPTIONS, ReadOptions
+from launcher.data.assets.formats.documents import DEFAULT_READ_OPTIONS, ReadOptions
+from launcher.data.assets.formats.text_decoding import check_encoding
 from launcher.data.assets.publish import STAGING_DIR, dataset_lock
 from launcher.data.assets.sources import SourceRecord
-from launcher.data.assets.text_decoding import check_encoding
 from launcher.data.assets.text_folder import resolve_inputs
 from launcher.data.assets.tokenizer_training import ensure_tokenizer
 

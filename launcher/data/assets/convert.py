@@ -12,8 +12,9 @@ from typing import Any
 
 from launcher.common.errors import KitError
 from launcher.common.system import Echo
-from launcher.data.assets import file_types, sources
-from launcher.data.assets.documents import DEFAULT_READ_OPTIONS, ReadOptions
+from launcher.data.assets import sources
+from launcher.data.assets.formats import file_types
+from launcher.data.assets.formats.documents import DEFAULT_READ_OPTIONS, ReadOptions
 from launcher.data.assets.publish import (
     MAX_LISTED_FILES,
     STAGING_DIR,

@@ -15,8 +15,8 @@ from typing import Any
 
 from launcher.common.errors import UsageError
 from launcher.common.files import write_atomic
-from launcher.data.assets.documents import DEFAULT_READ_OPTIONS, ReadOptions
-from launcher.data.assets.file_types import stem_and_format
+from launcher.data.assets.formats.documents import DEFAULT_READ_OPTIONS, ReadOptions
+from launcher.data.assets.formats.file_types import stem_and_format
 from launcher.data.assets.text_folder import small_text_files
 from launcher.data.tokens import read_source
 

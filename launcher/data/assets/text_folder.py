@@ -16,9 +16,9 @@ from pathlib import Path
 from launcher.common.errors import KitError, UsageError
 from launcher.common.files import read_json
 from launcher.common.system import Echo
-from launcher.data.assets.documents import DEFAULT_READ_OPTIONS, Chunk, DocumentReader, ReadOptions
-from launcher.data.assets.file_types import open_decompressed, stem_and_format
-from launcher.data.assets.unsupported import SNIFF_BYTES
+from launcher.data.assets.formats.documents import DEFAULT_READ_OPTIONS, Chunk, DocumentReader, ReadOptions
+from launcher.data.assets.formats.file_types import open_decompressed, stem_and_format
+from launcher.data.assets.formats.unsupported import SNIFF_BYTES
 from launcher.data.tokens import map_in_threads
 
 #: Metadata that `datasets` writes next to its Arrow files. `state.json` lists the files that belong to the dataset.

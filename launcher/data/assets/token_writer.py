@@ -12,8 +12,8 @@ from pathlib import Path
 
 from launcher.checkpoints.hf_model import parse_hub_repo_id
 from launcher.common.errors import LAUNCHER, KitError, UsageError
-from launcher.data.assets import file_types
-from launcher.data.assets.documents import Chunk
+from launcher.data.assets.formats import file_types
+from launcher.data.assets.formats.documents import Chunk
 from launcher.data.tokens import HEADER, MAGIC, tokenizer_conversion_hint
 
 #: Common names of the EOS token, for tokenizers that do not declare one.

@@ -11,7 +11,7 @@ from launcher.common.errors import KitError, UsageError
 from launcher.common.files import read_json, write_atomic
 from launcher.common.system import Echo
 from launcher.data.assets.convert import raise_file_errors
-from launcher.data.assets.documents import ReadOptions
+from launcher.data.assets.formats.documents import ReadOptions
 from launcher.data.assets.publish import has_tokens
 from launcher.data.assets.text_folder import document_reader
 from launcher.data.assets.token_writer import DocumentEncoder

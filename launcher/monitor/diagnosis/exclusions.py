@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from functools import cached_property
 
-from launcher.common.exit_causes import Cause
+from launcher.common.protocol.exit_causes import Cause
 from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.incidents import Incident
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm import Node
+from launcher.slurm.commands import Node
 
 #: A node is considered bad if replica groups are lost on it this many times within the window.
 BAD_NODE_LOSS_THRESHOLD = 3

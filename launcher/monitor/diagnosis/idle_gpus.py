@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from launcher.common.errors import LAUNCHER
-from launcher.common.run_kind import RunKind
 from launcher.data.batch_advice import Batch, describe_idle_gpus
 from launcher.monitor.state.run_state import RunState
+from launcher.run.run_kind import RunKind
 
 
 def describe_batch_problem(state: RunState, *, can_scale: bool = False) -> str:

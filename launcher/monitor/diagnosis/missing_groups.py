@@ -5,7 +5,7 @@ from __future__ import annotations
 from launcher.common.errors import LAUNCHER
 from launcher.data.batch_advice import MIN_SUGGESTED_GAIN, Batch
 from launcher.data.batch_schedule import FIXED
-from launcher.monitor.display.formatting import format_duration
+from launcher.monitor.formatting import format_duration
 from launcher.monitor.state.run_state import RunState
 
 #: How long groups must be missing. A restart or a requeue takes less, and changing the schedule requires a resume.

@@ -10,10 +10,10 @@ from typing import NamedTuple
 from rich.text import Text
 
 from launcher.monitor.diagnosis.pending_tasks import expected_start, is_waiting_for_nodes
-from launcher.monitor.display.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
+from launcher.monitor.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
 from launcher.monitor.state.group_state import GroupState, GroupStatus
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm import Job
+from launcher.slurm.commands import Job
 
 #: With more groups than this, those in the same situation share a row.
 MAX_SEPARATE_ROWS = 8

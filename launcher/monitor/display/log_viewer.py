@@ -9,10 +9,10 @@ from pathlib import Path
 
 from launcher.common.errors import UsageError
 from launcher.common.system import Echo
-from launcher.monitor.display.formatting import printable
+from launcher.monitor.formatting import printable
 from launcher.monitor.logs.rank_logs import find_latest_failure, find_rank_log, read_tail
 from launcher.monitor.watcher import load_run_state
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 
 #: Interval between reads of a followed log.
 FOLLOW_INTERVAL_SECONDS = 0.5

@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.diagnosis.verdict import judge
-from launcher.monitor.display.formatting import format_iso_time
+from launcher.monitor.formatting import format_iso_time
 from launcher.monitor.state import stalls
 from launcher.monitor.state.goodput import TimeLoss
 from launcher.monitor.state.group_state import GroupState, GroupStatus

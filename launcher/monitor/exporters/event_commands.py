@@ -23,13 +23,13 @@ from typing import IO
 
 from launcher.common.absorbed_errors import absorb
 from launcher.common.errors import KitError
-from launcher.common.event_types import OnAlertEvent
 from launcher.common.events import append_events
+from launcher.common.events.event_types import OnAlertEvent
 from launcher.common.import_paths import module_argv
 from launcher.common.locks import Lock, acquire_lock
 from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.findings import Finding
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 
 #: Timeout of one alert command, and how long to wait for outstanding alerts when the run ends.
 ALERT_TIMEOUT_SECONDS = 60

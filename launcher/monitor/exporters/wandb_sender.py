@@ -7,13 +7,13 @@ import os
 import time
 from collections.abc import Callable, Sequence
 
-from launcher import wandb_run
 from launcher.common.locks import acquire_lock
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.monitor.display.run_metrics import exported_metrics
 from launcher.monitor.state.run_state import RunState
-from launcher.run import RunDir
-from launcher.wandb_run import TIMEOUT_ENV, WandbRun, run_id
+from launcher.run import wandb_run
+from launcher.run.directory import RunDir
+from launcher.run.wandb_run import TIMEOUT_ENV, WandbRun, run_id
 
 #: Interval between rows logged to W&B while the quorum is unchanged.
 LOG_INTERVAL_SECONDS = 10.0

@@ -13,12 +13,12 @@ from itertools import chain
 from operator import attrgetter
 from pathlib import Path
 
-from launcher.common.event_types import Event
 from launcher.common.events import read_events
+from launcher.common.events.event_types import Event
 from launcher.lighthouse.log_parser import LighthouseLogParser
 from launcher.monitor.logs.line_reader import LineReader
 from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TextLogParser
-from launcher.run import CANCELLED_FILE, FINISHED_FILE
+from launcher.run.directory import CANCELLED_FILE, FINISHED_FILE
 
 #: The suffix that logrotate or a user adds to a rotated or compressed log.
 _ROTATION_SUFFIX = re.compile(r"(?:[.-]\d+)*(?:\.(?:gz|bz2|xz))?$")

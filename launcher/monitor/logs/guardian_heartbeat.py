@@ -10,7 +10,7 @@ import os
 import time
 
 from launcher.common.locks import is_lock_held
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 
 HEARTBEAT_INTERVAL_SECONDS = 10.0
 #: Age at which a heartbeat expires. It allows for clock skew and for a guardian that waits for Slurm.

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from launcher.common.errors import UsageError
 from launcher.monitor.state.incidents import Evidence
 from launcher.monitor.state.run_state import RunState
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 
 #: A log's tail is searched in blocks of this size, and in at most this many blocks.
 BLOCK_BYTES, MAX_TAIL_BLOCKS = 1 << 16, 256

@@ -9,18 +9,18 @@ from collections.abc import Iterator
 
 from launcher.checkpoints.on_disk import list_checkpoints
 from launcher.common.errors import KitError
-from launcher.common.event_types import Event, NodeEvent, QueuedEvent, SuspendedEvent, TaskEndedEvent
-from launcher.common.exit_causes import Cause
+from launcher.common.events.event_types import Event, NodeEvent, QueuedEvent, SuspendedEvent, TaskEndedEvent
 from launcher.common.files import probe_disk_full
-from launcher.common.reservations import is_waiting_for_maintenance
+from launcher.common.protocol.exit_causes import Cause
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import LighthouseDir
 from launcher.monitor.logs.guardian_heartbeat import is_guardian_running
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus
-from launcher.run import RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
+from launcher.slurm.reservations import is_waiting_for_maintenance
 
 #: Maximum age of cached task and node data while the run is healthy. Detecting a drained node is less urgent.
 IDLE_CACHE_SECONDS, NODE_CACHE_SECONDS = 30.0, 60.0

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
-from launcher.common.event_types import Event
+from launcher.common.events.event_types import Event
 from launcher.common.timestamps import time_in
 from launcher.lighthouse.group_numbers import GroupNumbering
 from launcher.lighthouse.log_parser import LighthouseLogParser

@@ -1,6 +1,6 @@
 """The rank that caused a hang or slowdown, and the stack traces of its replica group.
 
-The group's launcher identifies that rank (`launcher/recovery/hangs/blamed_rank.py`) and reports it in an event.
+The group's launcher identifies that rank (`launcher/node/hangs/blamed_rank.py`) and reports it in an event.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Self
 
-from launcher.common.event_types import BlameEvent, HangEvent
+from launcher.common.events.event_types import BlameEvent, HangEvent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from launcher.common.exit_causes import RESTART_SECONDS, Cause
-from launcher.slurm import Job
+from launcher.common.protocol.exit_causes import RESTART_SECONDS, Cause
+from launcher.slurm.commands import Job
 
 
 class ActionKind(NamedTuple):

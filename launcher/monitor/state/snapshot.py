@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import NamedTuple
 
-from launcher.common.reservations import Reservation
 from launcher.monitor.state import stalls
 from launcher.monitor.state.group_state import IN_QUORUM, GroupState
 from launcher.monitor.state.run_state import RunState
-from launcher.slurm import Job, Node
+from launcher.slurm.commands import Job, Node
+from launcher.slurm.reservations import Reservation
 
 
 class ClusterStatus(NamedTuple):

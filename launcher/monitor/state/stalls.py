@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
+from launcher.common.protocol.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.monitor.state.group_state import GroupState, GroupStatus
 from launcher.monitor.state.run_state import RunState
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from launcher.config.config_type import JobConfig
 from launcher.data.batch_schedule import BatchSchedule
 from launcher.data.identity import Dataset
 from launcher.data.phases import Phase
-from launcher.preflight.config_type import JobConfig
 
 
 def summarize_data(

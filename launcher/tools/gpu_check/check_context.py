@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from launcher.common.project_paths import PACKAGED_DIR
 from launcher.common.system import wait_until
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from launcher.tools.gpu_check.catalog import Check, total_seconds
 from launcher.tools.gpu_check.machine import Machine, host_memory_bytes
 

@@ -17,11 +17,11 @@ from launcher.common import project_paths
 from launcher.common.errors import BlindError, KitError, UsageError
 from launcher.common.files import exists_in_listing
 from launcher.common.system import Echo, signals_ignored, stop_on_signals, wait_until
+from launcher.config.settings import Settings, without_job_variables
 from launcher.jobs import cluster, local, submit
 from launcher.node import image
 from launcher.preflight.unused_settings import slurm_option_warnings
-from launcher.settings import Settings, without_job_variables
-from launcher.slurm import Slurm
+from launcher.slurm.commands import Slurm
 from launcher.tools.gpu_check import suite
 from launcher.tools.gpu_check.catalog import select_checks
 from launcher.tools.gpu_check.check_context import CheckRequest

@@ -16,10 +16,10 @@ from pathlib import Path
 from launcher.common.errors import LAUNCHER
 from launcher.node.launch_spec import NO_WATCHDOG_ENV
 from launcher.node.transport_choice import ORDERED_LAUNCH_ENV, record_gpu_check
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from launcher.tools.gpu_check.check_context import EXCHANGE_TIMEOUT_SECONDS, CheckContext, Problem
 from launcher.tools.gpu_check.rank_pool import RankError, call_in_ranks
-from launcher.train.gpu_workloads.workload_types import ExchangeMethod, StressPlan, StressResult
+from launcher.train.extras.gpu_workloads.workload_types import ExchangeMethod, StressPlan, StressResult
 
 #: Maximum numbers of exchanges and of aborts in each stress test.
 EXCHANGES, ABORTS = 20_000, 50
@@ -108,7 +108,7 @@ def stress(context: CheckContext, method: ExchangeMethod, env: Mapping[str, str]
 
 
 def _stress_rank(plan: StressPlan) -> StressResult:
-    from launcher.train.gpu_workloads.exchange_stress import stress_exchange
+    from launcher.train.extras.gpu_workloads.exchange_stress import stress_exchange
 
     return stress_exchange(plan)
 

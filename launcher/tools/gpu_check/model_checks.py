@@ -22,7 +22,7 @@ from launcher.tools.gpu_check.check_context import (
 )
 from launcher.tools.gpu_check.rank_pool import IMPORTS_MODULE, RankError, call_in_ranks, use_rank_environment
 from launcher.tools.probe import missing_compile_dependencies
-from launcher.train.gpu_workloads.workload_types import GradientResult, StepResult
+from launcher.train.extras.gpu_workloads.workload_types import GradientResult, StepResult
 
 DEBUG_CONFIG_FLAG = f"--job.config_file={DEBUG_CONFIG}"
 
@@ -37,7 +37,7 @@ def check_memory(context: CheckContext) -> Iterator[str]:
     use_rank_environment(context)
     os.environ["LOCAL_RANK"] = "0"
     importlib.import_module(IMPORTS_MODULE)
-    from launcher.train.gpu_workloads.model_steps import measure_memory
+    from launcher.train.extras.gpu_workloads.model_steps import measure_memory
 
     if context.request.is_small:
         model_flags = [DEBUG_CONFIG_FLAG, *context.trainer_flags(TINY)]
@@ -163,7 +163,7 @@ def _compute_gradients(
 
 
 def _repeat_gradient(flags: Sequence[str], repetitions: int) -> GradientResult:
-    from launcher.train.gpu_workloads.model_steps import repeat_gradient
+    from launcher.train.extras.gpu_workloads.model_steps import repeat_gradient
 
     return repeat_gradient(flags, repetitions)
 
@@ -248,7 +248,7 @@ def _train_layout(
 
 
 def _train_steps(flags: Sequence[str], initial_weights: Path) -> list[StepResult]:
-    from launcher.train.gpu_workloads.model_steps import train_steps
+    from launcher.train.extras.gpu_workloads.model_steps import train_steps
 
     return train_steps(flags, COMPARED_STEPS, initial_weights)
 

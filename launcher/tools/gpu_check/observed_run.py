@@ -11,16 +11,16 @@ from typing import TypeVar
 
 import psutil
 
-from launcher.common.event_types import Event, HealEvent, StartEvent
 from launcher.common.events import read_events
+from launcher.common.events.event_types import Event, HealEvent, StartEvent
+from launcher.config.settings import resolve_settings
 from launcher.data.assets.debug import build_debug_corpus
 from launcher.jobs.cancel import cancel
 from launcher.jobs.local import start_local_run
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
-from launcher.run import RunDir
-from launcher.settings import resolve_settings
-from launcher.slurm import Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
 from launcher.tools.gpu_check.check_context import DEBUG_CONFIG, CheckContext
 from launcher.tools.gpu_check.check_process import print_logs_on_error
 

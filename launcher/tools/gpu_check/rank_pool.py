@@ -16,11 +16,11 @@ from typing import TypeVar
 
 from launcher.common.import_paths import safe_multiprocessing
 from launcher.common.network import free_ports
+from launcher.config.settings import Settings
 from launcher.node.launch_spec import common_environment
-from launcher.settings import Settings
 from launcher.tools.gpu_check.check_context import CheckContext
 
-IMPORTS_MODULE = "launcher.train.gpu_workloads.warm_imports"
+IMPORTS_MODULE = "launcher.train.extras.gpu_workloads.warm_imports"
 #: Maximum length of an error's summary.
 SUMMARY_CHARS = 300
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import median
 
 from launcher.common.import_paths import module_argv
-from launcher.recovery.hangs.blocking_ranks import POLL_INTERVAL_SECONDS
+from launcher.node.hangs.blocking_ranks import POLL_INTERVAL_SECONDS
 from launcher.tools.gpu_check.check_context import CheckContext, Problem
 from launcher.tools.gpu_check.check_process import print_logs_on_error
 from launcher.tools.gpu_check.machine import nvml_handle

@@ -1,4 +1,4 @@
-"""Read the progress of `launcher/train/gpu_workloads/plain_train.py` from its files, and inject failures into it."""
+"""Read the progress of `gpu_workloads/plain_train.py` from its files, and inject failures into it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from launcher.train import gpu_workloads
+from launcher.train.extras import gpu_workloads
 
 #: The directory of the plain torchrun scripts.
 SCRIPTS_DIR = Path(gpu_workloads.__file__).parent

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from launcher.common.errors import LAUNCHER, BlindError, KitError, UsageError
 from launcher.common.locks import acquire_lock
 from launcher.common.system import Echo, stop_on_signals
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from launcher.tools.gpu_check.catalog import GRACE_SECONDS
 from launcher.tools.gpu_check.check_context import CheckContext, CheckRequest
 from launcher.tools.gpu_check.check_process import run_check

@@ -11,13 +11,20 @@ from collections.abc import Iterator, Sequence
 
 import psutil
 
-from launcher.common.event_types import HangEvent, HealEvent, MetricsEvent, NetworkEvent, StartEvent, WeightsEvent
+from launcher.common.events.event_types import (
+    HangEvent,
+    HealEvent,
+    MetricsEvent,
+    NetworkEvent,
+    StartEvent,
+    WeightsEvent,
+)
 from launcher.common.system import background_thread, wait_until
 from launcher.tools.gpu_check.check_context import LLAMA_1B, LLAMA_94M, CheckContext, Problem
 from launcher.tools.gpu_check.machine import nvml_handle
 from launcher.tools.gpu_check.model_checks import DETERMINISTIC, ORDERED
 from launcher.tools.gpu_check.observed_run import GROUPS, ObservedRun, start_run
-from launcher.train.injected_faults import HANG_IN_DATA
+from launcher.train.runtime.injected_faults import HANG_IN_DATA
 
 #: The step after which the loss is reported.
 LOSS_STEP = 5

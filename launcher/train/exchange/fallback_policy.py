@@ -1,4 +1,4 @@
-"""Decide with the other replica groups which transport to use. See `launcher.common.transport` for the rules."""
+"""Decide with the other replica groups which transport to use. See `launcher.common.protocol.transport`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import json
 import time
 from collections.abc import Callable
 
-from launcher.common import infiniband
-from launcher.common.exit_causes import Cause, RankExit, format_reason
-from launcher.common.rank_settings import RankSettings
-from launcher.common.transport import Fallbacks, Transport, has_reached_threshold
+from launcher.common.hardware import infiniband
+from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
+from launcher.common.protocol.rank_settings import RankSettings
+from launcher.common.protocol.transport import Fallbacks, Transport, has_reached_threshold
 
 
 class FallbackPolicy:

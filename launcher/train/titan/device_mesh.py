@@ -13,9 +13,9 @@ from torchtitan.config.job_config import Comm
 from torchtitan.distributed import ParallelDims, utils
 from torchtitan.tools.utils import device_type
 
-from launcher.preflight.config_type import JobConfig
-from launcher.train.debug_server import FLIGHT_RECORDER_SIZE
-from launcher.train.flight_recorder import preserve_dump_settings
+from launcher.config.config_type import JobConfig
+from launcher.train.runtime.debug_server import FLIGHT_RECORDER_SIZE
+from launcher.train.runtime.flight_recorder import preserve_dump_settings
 
 
 def init_parallel_dims(config: JobConfig) -> ParallelDims:

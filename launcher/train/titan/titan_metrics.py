@@ -10,9 +10,9 @@ from torchtitan.components import metrics as titan_metrics
 from torchtitan.components.metrics import DeviceMemStats, LoggerContainer, MetricsProcessor, _build_metric_logger
 from torchtitan.tools.utils import device_type
 
-from launcher.preflight.config_type import JobConfig
-from launcher.train.metric_loggers import MetricLoggers
-from launcher.train.recorder import Recorder
+from launcher.config.config_type import JobConfig
+from launcher.train.metrics.metric_loggers import MetricLoggers
+from launcher.train.runtime.recorder import Recorder
 from launcher.train.titan.titan_model import TitanModel
 
 if device_type == "cpu":

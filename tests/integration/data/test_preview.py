@@ -11,7 +11,7 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 from typer.testing import CliRunner
 
-from launcher.cli import app
+from launcher.cli.main import app
 from launcher.data import preview
 from launcher.data.assets import command, convert, tokenizer_training
 

@@ -15,17 +15,17 @@ from typing import Any
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.common.event_types import CancelEvent, LaunchEvent
-from launcher.common.launcher_log import record_event
+from launcher.common.events.event_types import CancelEvent, LaunchEvent
+from launcher.common.events.launcher_log import record_event
 from launcher.common.locks import acquire_lock
 from launcher.common.system import process_identity
+from launcher.config.settings import resolve_settings
 from launcher.jobs import local, runs, scale
 from launcher.jobs.cancel import cancel
 from launcher.jobs.local import resolve_local_settings
 from launcher.monitor.state.requeues import MAX_REQUEUES
-from launcher.run import Outputs, RunDir
-from launcher.settings import resolve_settings
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
 from tests.support.runs import MANIFEST

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from launcher.common.protocol.torchft_adapter import load_native_module, request_quorum
 from launcher.common.system import wait_until
-from launcher.common.torchft_adapter import load_native_module, request_quorum
-from launcher.train.quorum import read_lighthouse_status
+from launcher.train.quorum.manager import read_lighthouse_status
 from tests.simulation.protocol.lighthouse_model import LighthouseModel, Request
 from tests.support.quorum import lighthouse
 

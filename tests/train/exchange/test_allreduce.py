@@ -21,12 +21,11 @@ from torch.distributed import HashStore
 from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft.process_group import ProcessGroupGloo
 
-from launcher.train import reduction_tree
-from launcher.train.exchange import allreduce
+from launcher.train.exchange import allreduce, reduction_tree
 from launcher.train.exchange.allreduce import TreeAllReduce
+from launcher.train.exchange.float8_blocks import pack, unpack
 from launcher.train.exchange.gloo import WatchedGlooGroup
-from launcher.train.float8_blocks import pack, unpack
-from launcher.train.weight_hash import weight_hash
+from launcher.train.gradients.weight_hash import weight_hash
 from tests.support.exchange import (
     MESSAGE_TIMEOUT_SECONDS,
     exchange_over,

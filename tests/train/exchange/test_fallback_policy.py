@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common import infiniband
-from launcher.common.exit_causes import Cause, RankExit
-from launcher.common.transport import CRASH_LEVELS, MAX_BACKOFF_SECONDS, Fallbacks, Transport
+from launcher.common.hardware import infiniband
+from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.common.protocol.transport import CRASH_LEVELS, MAX_BACKOFF_SECONDS, Fallbacks, Transport
 from launcher.node.transport_choice import fallbacks_variable
 from launcher.train.exchange.fallback_policy import FallbackPolicy
 

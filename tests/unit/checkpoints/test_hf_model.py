@@ -13,7 +13,7 @@ import pytest
 from launcher.checkpoints import hf_model
 from launcher.checkpoints.hf_model import weights_path_hint
 from launcher.common.errors import UsageError
-from launcher.preflight import titan_config
+from launcher.config import titan_config
 from tests.support.hf_models import LLAMA_1B_CONFIG, ROPE, llama_weight_shapes, write_model
 
 ROPE_PARAMETERS = {"rope_type": "llama3", "rope_theta": 500000.0, **ROPE}

@@ -6,11 +6,11 @@ import pytest
 
 from launcher.common import absorbed_errors
 from launcher.common.absorbed_errors import LOG_INTERVAL_SECONDS, absorb
+from launcher.guardian.guardian import Guardian
 from launcher.monitor.diagnosis.bad_nodes import NodeFailureLog
 from launcher.monitor.watcher import Watcher
-from launcher.recovery.guardian import Guardian
-from launcher.run import RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
 

@@ -11,7 +11,7 @@ import pytest
 from launcher.common import project_paths
 from launcher.common.errors import UsageError
 from launcher.common.project_paths import TORCHTITAN_JOB
-from launcher.settings import Settings, resolve_settings
+from launcher.config.settings import Settings, resolve_settings
 from tests.support.clone import project
 from tests.support.paths import REPOSITORY
 

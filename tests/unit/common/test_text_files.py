@@ -9,8 +9,8 @@ import pytest
 
 from launcher.common import text_files
 from launcher.common.errors import UsageError
-from launcher.preflight import titan_config
-from launcher.settings import resolve_settings
+from launcher.config import titan_config
+from launcher.config.settings import resolve_settings
 
 TEXT = "# größer\n[training]\nsteps = 7\n"
 

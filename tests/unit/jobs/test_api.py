@@ -13,8 +13,8 @@ import submitit
 from launcher.common.errors import BlindError
 from launcher.jobs import api
 from launcher.jobs.api import Run
-from launcher.run import RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
 from tests.support.slurm_queue import set_task_states
@@ -141,7 +141,8 @@ def test_run_wait_returns_whether_run_finished_after_slurm_purges_the_job(
 
 def test_importing_launcher_defers_submit_dependencies_and_importing_submit_does_not_load_torch() -> None:
     code = (
-        "import sys, launcher, launcher.cli\nassert not {'submitit', 'pydantic', 'rich', 'ssl'} & set(sys.modules)\n"
+        "import sys, launcher, launcher.cli.main\n"
+        "assert not {'submitit', 'pydantic', 'rich', 'ssl'} & set(sys.modules)\n"
         "from launcher import submit, find\nassert 'torch' not in sys.modules\n"
     )
     subprocess.run([sys.executable, "-c", code], cwd=REPOSITORY, timeout=60, check=True)

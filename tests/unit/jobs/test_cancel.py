@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from launcher import mailbox
 from launcher.jobs import cancel
 from launcher.monitor.watcher import Watcher, load_run_state
-from launcher.run import Outputs, RunDir
-from launcher.slurm import Slurm
+from launcher.run import mailbox
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 from tests.support.slurm_queue import calls_of, failed_run, set_task_states

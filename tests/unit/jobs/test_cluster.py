@@ -9,12 +9,12 @@ import os
 import pytest
 
 from launcher.common.errors import BlindError, UsageError
+from launcher.config.settings import resolve_settings
 from launcher.jobs import cluster
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.diagnosis.pending_tasks import find_blocker, is_aggregate_limit
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.settings import resolve_settings
-from launcher.slurm import Slurm, time_limit_minutes
+from launcher.slurm.commands import Slurm, time_limit_minutes
 from tests.support.events import array_task, training_state
 from tests.support.fake_commands import FakeRun
 

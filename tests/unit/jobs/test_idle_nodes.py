@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.config.settings import resolve_settings
 from launcher.jobs import idle_nodes
-from launcher.settings import resolve_settings
-from launcher.slurm import Slurm
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
 BASE_OPTIONS = {"replicas": 2, "up_to": 5}

@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from launcher.jobs import lost_time, step_time
+from launcher.extras.estimates import step_time
+from launcher.jobs import lost_time
 from launcher.jobs.lost_time import Assumptions, Scenario
 from tests.support.paths import REPOSITORY
 

@@ -11,7 +11,7 @@ from launcher.common.errors import UsageError
 from launcher.common.locks import acquire_lock
 from launcher.jobs import local
 from launcher.jobs.resume import resolve_run_settings
-from launcher.run import Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
 from tests.support.checkpoint_runs import run_with_checkpoints
 from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST

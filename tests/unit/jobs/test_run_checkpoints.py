@@ -8,7 +8,7 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.jobs.run_checkpoints import find_checkpoint, find_or_download_run
-from launcher.run import Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
 from tests.support.checkpoint_runs import run_with_checkpoints
 from tests.support.data_files import write_checkpoint
 from tests.support.runs import MANIFEST
@@ -16,7 +16,7 @@ from tests.support.runs import MANIFEST
 
 def test_s3_checkpoint_url_is_split_into_run_url_and_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "launcher.checkpoints.storage.download.download_run", lambda outputs, address, echo, step: (address, step)
+        "launcher.extras.object_storage.download.download_run", lambda outputs, address, echo, step: (address, step)
     )
     for address, step in (
         ("s3://lake/tft-50/checkpoint/step-5", 5),

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import BlindError, UsageError
-from launcher.common.event_types import ExitEvent
-from launcher.common.exit_causes import Next
-from launcher.common.launcher_log import record_event
+from launcher.common.events.event_types import ExitEvent
+from launcher.common.events.launcher_log import record_event
 from launcher.common.locks import acquire_lock
 from launcher.common.project_paths import TORCHTITAN_JOB
+from launcher.common.protocol.exit_causes import Next
 from launcher.jobs import cancel, runs
-from launcher.run import Outputs, RunDir
-from launcher.run_jobs import JobTag
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
+from launcher.slurm.run_jobs import JobTag
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
 from tests.support.runs import MANIFEST

@@ -16,12 +16,12 @@ import pytest
 from launcher.common.errors import BlindError, UsageError
 from launcher.common.files import owner_hint
 from launcher.data.assets.hub import translate_hub_errors
+from launcher.extras import report
 from launcher.jobs import cancel, run_checkpoints, runs, scale
-from launcher.monitor import report
 from launcher.monitor.display.follow import wait_for_run_start
 from launcher.monitor.exporters import alerts
-from launcher.run import Outputs, RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.data_files import write_checkpoint
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST

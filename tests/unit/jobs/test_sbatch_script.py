@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.config.settings import resolve_settings
 from launcher.jobs.sbatch_script import (
     per_node_settings,
     read_sbatch_script,
@@ -14,7 +15,6 @@ from launcher.jobs.sbatch_script import (
     sbatch_flags_for,
     wrap_job_script,
 )
-from launcher.settings import resolve_settings
 
 
 def test_wrap_job_script_prepends_default_sbatch_directives_and_adds_one_launcher_run_line(

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.common.event_types import LaunchEvent, MoveEvent
-from launcher.common.launcher_log import record_event
+from launcher.common.events.event_types import LaunchEvent, MoveEvent
+from launcher.common.events.launcher_log import record_event
 from launcher.jobs import runs, scale
 from launcher.monitor.watcher import load_run_state
-from launcher.recovery import new_tasks
-from launcher.run import Outputs, RunDir
-from launcher.slurm import Node, Slurm
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm import new_tasks
+from launcher.slurm.commands import Node, Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 from tests.support.slurm_queue import calls_of, failed_run, set_task_states

@@ -17,6 +17,8 @@ import pytest
 from launcher.common.errors import LAUNCHER, BlindError, KitError, UsageError
 from launcher.common.network import free_port
 from launcher.common.project_paths import SLURM_LOGS, TORCHTITAN_JOB
+from launcher.config.settings import Settings, resolve_settings
+from launcher.extras.own_command import command_check
 from launcher.jobs import submit as jobs
 from launcher.jobs.submit import (
     base_sbatch_flags,
@@ -29,14 +31,12 @@ from launcher.jobs.submit import (
 )
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.registry import Address
-from launcher.own_command import command_check
 from launcher.preflight import checks
 from launcher.preflight.checks import PreflightResult
-from launcher.recovery import new_tasks
-from launcher.run import Outputs, RunDir
-from launcher.run_jobs import JobTag
-from launcher.settings import Settings, resolve_settings
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm import new_tasks
+from launcher.slurm.commands import Slurm
+from launcher.slurm.run_jobs import JobTag
 from tests.support.fake_commands import FakeRun
 from tests.support.golden import assert_matches_golden
 from tests.support.paths import REPOSITORY

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.common.torchft_adapter import load_native_module
+from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.lighthouse import Address, LighthouseDir, discovery
 from launcher.lighthouse.client import parse_url, status_problem
 from launcher.lighthouse.discovery import NoLighthouseError, discover_lighthouse, find_idle_lighthouse
 from launcher.lighthouse.relay import Relay
-from launcher.run import Outputs
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
 

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
-from launcher import cli
+from launcher.cli import main as cli
 from launcher.lighthouse import Address, LighthouseDir
-from launcher.run import Outputs, RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.slurm_queue import set_task_states
 

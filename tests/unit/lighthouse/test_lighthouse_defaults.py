@@ -13,7 +13,7 @@ from launcher.common.errors import UsageError
 from launcher.common.system import process_identity
 from launcher.lighthouse import Address, LighthouseDir, lighthouse_defaults
 from launcher.lighthouse.relay import Relay
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 
 HOST = "127.0.0.1"
 

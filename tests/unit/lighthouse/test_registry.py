@@ -13,14 +13,14 @@ from subprocess import CompletedProcess
 import pytest
 
 from launcher.common.errors import BlindError, UsageError
+from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.common.system import process_identity
-from launcher.common.torchft_adapter import load_native_module
 from launcher.lighthouse import Address, LighthouseDir
 from launcher.lighthouse.client import parse_url
 from launcher.lighthouse.registry import Claim, Quorum
 from launcher.lighthouse.relay import Relay
-from launcher.run import Outputs
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
 ADDRESS = Address(url="http://a:1", host="a", pid=1, identity="", user="")

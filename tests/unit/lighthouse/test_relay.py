@@ -17,7 +17,8 @@ from typing import Any
 import psutil
 import pytest
 
-from launcher.common import network, secret
+from launcher.common import network
+from launcher.common.protocol import secret
 from launcher.common.system import wait_until
 from launcher.lighthouse import relay
 from launcher.lighthouse.client import query_name, status_problem

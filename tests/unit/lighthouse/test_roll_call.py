@@ -19,13 +19,13 @@ from typing import Any
 import pytest
 
 from launcher.common.events import Event
-from launcher.common.presence import GroupPresence, PresenceConnection
+from launcher.common.protocol.presence import GroupPresence, PresenceConnection
 from launcher.common.system import start_detached, wait_until
 from launcher.lighthouse import relay, server
 from launcher.lighthouse.client import query_group_count
 from launcher.lighthouse.roll_call import RollCall
 from launcher.lighthouse.server_output import ServerOutputReader
-from launcher.train.stand_ins import StandInFilter, without_stand_ins
+from launcher.train.quorum.stand_ins import StandInFilter, without_stand_ins
 
 HEARTBEAT_SECONDS = 1.5
 TIMEOUT = timedelta(seconds=60)

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from launcher.cli import main
+from launcher.cli.main import main
 from launcher.jobs.submit import describe_run_size
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display import screen
 from launcher.monitor.state.run_state import RunState
-from launcher.run import Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
 from tests.support import events as event_builders
 from tests.support import finding_scenes
 from tests.support.finding_scenes import SNAPSHOT_BY_FINDING

@@ -15,7 +15,7 @@ from launcher.monitor import replay_cache
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.replay_cache import load_replay, save_replay
 from launcher.monitor.watcher import SETTLE_SECONDS, Watcher, update_replay_cache
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.recorded_logs import timestamped_lines
 from tests.support.runs import MANIFEST
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from launcher.cli import main
+from launcher.cli.main import main
 from launcher.common.events import Event, append_events
+from launcher.extras.report import read_history, render_html
 from launcher.monitor.display.follow import print_pending_status
 from launcher.monitor.display.log_viewer import print_logs
 from launcher.monitor.logs.rank_logs import read_tail
-from launcher.monitor.report import read_history, render_html
-from launcher.run import RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
 Command = Callable[..., tuple[int, str, str]]

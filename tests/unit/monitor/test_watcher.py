@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from launcher.common import launcher_log
-from launcher.common.event_types import CommitEvent, ExitEvent, LaunchEvent
+from launcher.common.events import launcher_log
+from launcher.common.events.event_types import CommitEvent, ExitEvent, LaunchEvent
 from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.watcher import (
     FAST_POLL_INTERVAL_SECONDS,
@@ -21,8 +21,8 @@ from launcher.monitor.watcher import (
     Watcher,
     load_run_state,
 )
-from launcher.run import Outputs, RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.events import squeue_line
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST

@@ -6,7 +6,7 @@ import threading
 import types
 from typing import Any
 
-from launcher.common.event_types import Event
+from launcher.common.events.event_types import Event
 from launcher.node import gpus
 from tests.support.nvml import Nvml, nvml
 

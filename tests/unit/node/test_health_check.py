@@ -60,7 +60,7 @@ def test_health_check_fails_on_newly_lost_infiniband_link_unless_all_links_are_d
         mlx5_3=(up, "InfiniBand", 0),
         mlx5_4=(down, "InfiniBand", 1),  # unplugged, possibly long ago
     )
-    monkeypatch.setattr("launcher.common.infiniband.SYSFS_DIR", folder)
+    monkeypatch.setattr("launcher.common.hardware.infiniband.SYSFS_DIR", folder)
     assert health_check.check_node("cpu", 1) == ""
     assert "link on mlx5_4 went down" in capsys.readouterr().err
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.config.settings import Settings
+from launcher.extras.own_command.processes import argv_and_env
 from launcher.node import image
-from launcher.own_command import argv_and_env
-from launcher.settings import Settings
 from tests.support.job_shell import bash
 
 PYTORCH_IMAGE = "nvcr.io#nvidia/pytorch:26.07-py3"

@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from launcher.extras.hooks.saved_files import SaveRecord
+from launcher.extras.own_command.processes import argv_and_env
+from launcher.extras.own_command.saves import saved_checkpoints
 from launcher.node.launch_spec import SCRIPT_MODULE, TRAINER_MODULE, LaunchSpec, build_launch_spec
 from launcher.node.task_context import TaskContext
-from launcher.own_command import argv_and_env, saved_checkpoints
-from launcher.train.hooks.saved_files import SaveRecord
 from tests.support.task_start import env, join_task, launch_spec_of
 
 __all__ = ["env", "join_task"]

@@ -6,9 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from launcher.common.exit_causes import Cause
-from launcher.node import ranks
-from launcher.recovery import failures
+from launcher.common.protocol.exit_causes import Cause
+from launcher.node import exit_diagnosis, ranks
 
 
 @pytest.mark.parametrize(
@@ -25,7 +24,7 @@ def test_oom_kill_count_is_read_from_cgroup_v1_and_v2(
     for name, text in {"proc/self/cgroup": membership, f"sys/fs/cgroup/{file}": "oom 5\noom_kill 2\n"}.items():
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)
-    assert failures.cgroup_oom_kill_count(tmp_path) == expected
+    assert exit_diagnosis.cgroup_oom_kill_count(tmp_path) == expected
 
 
 @pytest.mark.parametrize(
@@ -34,7 +33,7 @@ def test_oom_kill_count_is_read_from_cgroup_v1_and_v2(
 def test_cgroup_oom_count_takes_precedence_over_node_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: int | None, after: int | None, cause: Cause
 ) -> None:
-    monkeypatch.setattr(failures, "oom_kill_count", lambda: 4)
+    monkeypatch.setattr(exit_diagnosis, "oom_kill_count", lambda: 4)
     monkeypatch.setattr(ranks, "cgroup_oom_kill_count", lambda: after)
     node = SimpleNamespace(
         _initial_oom_kills=3,

@@ -18,14 +18,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from launcher.common.exit_causes import Cause, ExitInfo
+from launcher.common.protocol.exit_causes import Cause, ExitInfo
 from launcher.common.system import wait_until
-from launcher.node import ranks
+from launcher.node import exit_diagnosis, ranks
+from launcher.node.exit_diagnosis import Failure
+from launcher.node.hangs.rank_stacks import process_state
 from launcher.node.launch_spec import LaunchSpec
 from launcher.node.ranks import Ranks
-from launcher.recovery import failures
-from launcher.recovery.failures import Failure
-from launcher.recovery.hangs.rank_stacks import process_state
 from launcher.replica_group.all_ranks import poll_failures
 from tests.support.paths import REPOSITORY
 
@@ -41,7 +40,7 @@ def test_ranks_restart_after_the_socket_directory_is_emptied_and_despite_a_long_
         import os, shutil, sys
         from launcher.node import ranks
         from launcher.node.launch_spec import LaunchSpec
-        from launcher.recovery.hangs import rank_stacks
+        from launcher.node.hangs import rank_stacks
 
         rank_stacks.SOCKET_DIR_CANDIDATES = (shm := sys.argv[1],)
         ranks.rank.run_forked = __import__("run_entry").run
@@ -135,7 +134,7 @@ def test_rank_aborted_by_nccl_peer_loss_is_marked_as_possible_secondary_failure(
 def test_oom_kill_is_distinguished_from_other_sigkill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     events = tmp_path / "vmstat"
     events.write_text("drop_slab 0\noom_kill 3\n")
-    monkeypatch.setattr(failures, "VMSTAT_PATH", events)
+    monkeypatch.setattr(exit_diagnosis, "VMSTAT_PATH", events)
     monkeypatch.setattr(ranks, "cgroup_oom_kill_count", lambda: None)  # See test_oom_attribution.py for cgroups.
 
     plain_kill = failure_after_signal(signal.SIGKILL, tmp_path)
@@ -152,11 +151,11 @@ def test_oom_kill_is_distinguished_from_other_sigkill(tmp_path: Path, monkeypatc
 def test_failed_rank_with_blocked_thread_records_its_error_and_is_killed_by_sigalrm(tmp_path: Path) -> None:
     program = """if True:
         import threading, time
-        from launcher.train import failure
+        from launcher.train.runtime import error_file
 
-        failure.EXIT_TIMEOUT_SECONDS = 1
+        error_file.EXIT_TIMEOUT_SECONDS = 1
         threading.Thread(target=time.sleep, args=[60]).start()
-        with failure.record_failures():
+        with error_file.record_failures():
             raise ValueError("x")
     """
     env = {**os.environ, "TFT_RANKS": str(tmp_path), "RANK": "0"}

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from launcher.common.errors import UsageError
-from launcher.common.launcher_log import read_recent_events
+from launcher.common.events.launcher_log import read_recent_events
 from launcher.lighthouse.registry import Address, Claim, LighthouseDir
 from launcher.lighthouse.relay import Relay
 from launcher.node.task_context import TaskContext
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from tests.support.fake_commands import FakeRun
 from tests.support.task_start import env, join_task, launch_spec_of
 

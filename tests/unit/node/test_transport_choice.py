@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from launcher.common.events import Event, append_events
-from launcher.common.exit_causes import Cause, ExitInfo
-from launcher.common.plan import Plan
-from launcher.common.transport import Backoff, Fallbacks, Transport
+from launcher.common.protocol.exit_causes import Cause, ExitInfo
+from launcher.common.protocol.transport import Backoff, Fallbacks, Transport
+from launcher.config.settings import Settings
 from launcher.node import transport_choice
-from launcher.run import Outputs, RunDir
-from launcher.settings import Settings
+from launcher.run.directory import Outputs, RunDir
+from launcher.run.training_plan import Plan
 
 OVERLAP, NCCL, TCP = Transport
 FINGERPRINT = {"torch": "2.13.0", "gpu": "H100", "driver": "580.65"}

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from launcher.common.errors import UsageError
+from launcher.config.settings import resolve_settings
 from launcher.preflight.batch_size import SHIPPED_BATCH_SIZES, DerivedBatchSize, derive_batch_size
 from launcher.preflight.checks import check_training
-from launcher.settings import resolve_settings
 from tests.support.paths import REPOSITORY
 
 LLAMA_CONFIG = str(REPOSITORY / "configs" / "llama3.1-8b.toml")

@@ -16,11 +16,12 @@ import pytest
 
 from launcher.common.errors import LAUNCHER, UsageError
 from launcher.common.text_files import reject_empty_config
+from launcher.config import titan_config
+from launcher.config.settings import resolve_settings
 from launcher.data.tokens import INCOMPLETE_MARKER
-from launcher.preflight import checks, data_rules, titan_config
+from launcher.preflight import checks, data_rules
 from launcher.preflight.checks import PreflightResult, check_training
 from launcher.preflight.torchtitan_check import ModelCheckResult
-from launcher.settings import resolve_settings
 from tests.support.data_files import write_checkpoint, write_tokens
 
 

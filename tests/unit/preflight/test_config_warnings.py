@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from launcher.config.titan_config import parse_job_config
 from launcher.preflight.config_warnings import find_suspicious_values
-from launcher.preflight.titan_config import parse_job_config
 from tests.support.paths import REPOSITORY
 
 CONFIG = REPOSITORY / "configs" / "llama3.1-8b.toml"

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.preflight import defaults, titan_config
+from launcher.config import titan_config
+from launcher.preflight import defaults
 from launcher.preflight.number_ranges import find_out_of_range
 
 HUGE = 10**30

@@ -11,9 +11,9 @@ import pytest
 from packaging.requirements import Requirement
 
 from launcher.common.errors import UsageError
+from launcher.config.settings import Settings
 from launcher.preflight import packages
 from launcher.preflight.packages import check_packages, check_user_python
-from launcher.settings import Settings
 from tests.support.clone import project
 
 __all__ = ["project"]

@@ -17,7 +17,7 @@ from launcher.common.errors import UsageError
 from launcher.data.mix import parse_mix
 from launcher.data.phases import Phase
 from launcher.data.samples import MixedDataset, TokenDataset
-from launcher.preflight.resuming import saved_run
+from launcher.preflight import saved_run
 from tests.support import resumes
 from tests.support.resumes import Submitted, submit, write_dataset
 

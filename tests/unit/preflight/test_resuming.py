@@ -13,14 +13,14 @@ import pytest
 
 from launcher.checkpoints import on_disk
 from launcher.common.errors import UsageError
+from launcher.config import flag_lists
 from launcher.data.phases import DataPosition
 from launcher.jobs.resume import resolve_run_settings
 from launcher.jobs.run_checkpoints import export_checkpoint, locate_checkpoint
 from launcher.jobs.submit import pin_initial_checkpoint
-from launcher.preflight import flag_lists
-from launcher.preflight.resuming import saved_run
+from launcher.preflight import saved_run
 from launcher.preflight.resuming.data_summary import format_epochs
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from tests.support import resumes
 from tests.support.data_files import write_tokens
 from tests.support.resumes import CONFIG, Submitted, submit, write_dataset, write_tokenizer
@@ -431,7 +431,7 @@ def test_loading_only_weights_does_not_import_custom_config_module_named_in_chec
     manifest = json.loads((checkpoint / "run.json").read_text())
     manifest["extra_args"] = ["--job.custom_config_module=planted", "--planted.field=1", "--optimizer.lr=1"]
     (checkpoint / "run.json").write_text(json.dumps(manifest))
-    monkeypatch.setattr("launcher.preflight.titan_config.parse_job_config", resumes.parse_with_torchtitan)
+    monkeypatch.setattr("launcher.config.titan_config.parse_job_config", resumes.parse_with_torchtitan)
     assert "loading only the weights" in submit(weights=checkpoint).text
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.run_kind import RunKind
+from launcher.config.settings import OPTIONS, resolve_settings
 from launcher.preflight import unused_settings
-from launcher.run import Manifest
-from launcher.settings import OPTIONS, resolve_settings
+from launcher.run.directory import Manifest
+from launcher.run.run_kind import RunKind
 
 BUILTIN, TITAN, SCRIPT, TORCHFT_COMMAND, PLAIN_COMMAND = RunKind
 OPTIONS_BY_KIND = {

@@ -17,10 +17,9 @@ from typing import Any
 
 import pytest
 
-from launcher import mailbox
-from launcher.common import launcher_log
 from launcher.common.errors import BlindError, KitError
-from launcher.common.event_types import (
+from launcher.common.events import Event, append_events, launcher_log
+from launcher.common.events.event_types import (
     CommitEvent,
     EndEvent,
     LeaveEvent,
@@ -29,25 +28,25 @@ from launcher.common.event_types import (
     StartEvent,
     WeightsEvent,
 )
-from launcher.common.events import Event, append_events
-from launcher.common.exit_causes import TIME_IS_UP, Cause, ExitInfo, Next
+from launcher.common.protocol.exit_causes import TIME_IS_UP, Cause, ExitInfo, Next
+from launcher.config.settings import Settings
+from launcher.extras.hooks.saved_files import SaveRecord
+from launcher.extras.own_command import attempts
+from launcher.extras.own_command.processes import stall_detector
 from launcher.lighthouse.client import parse_url
 from launcher.lighthouse.registry import LighthouseDir
 from launcher.monitor.watcher import Watcher
 from launcher.node import health_check
+from launcher.node.exit_diagnosis import Failure
+from launcher.node.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame, WaitTarget
 from launcher.node.launch_spec import LaunchSpec
 from launcher.node.slurm_step import SlurmStep
 from launcher.node.task_context import TaskContext
-from launcher.recovery import restarts
-from launcher.recovery.failures import Failure
-from launcher.recovery.hangs import stall_detector
-from launcher.recovery.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame, WaitTarget
-from launcher.replica_group import attempt, launcher_loop, training_kinds
+from launcher.replica_group import attempt, launcher_loop, restart_policy
 from launcher.replica_group.launcher_loop import REQUEUE_EXIT_CODE, GroupLauncher
-from launcher.run import Manifest, RunDir
-from launcher.settings import Settings
-from launcher.slurm import Slurm
-from launcher.train.hooks.saved_files import SaveRecord
+from launcher.run import mailbox
+from launcher.run.directory import Manifest, RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 
@@ -106,9 +105,9 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
     """Return a function that runs replica group 1 with one poll function per attempt, and returns its exit code."""
     monkeypatch.setattr(attempt, "POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(attempt, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(training_kinds, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(attempts, "MAILBOX_POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(launcher_loop, "REQUEUE_TIMEOUT_SECONDS", 0.01)
-    monkeypatch.setattr(restarts, "BACKOFF_SECONDS", (0.0,))
+    monkeypatch.setattr(restart_policy, "BACKOFF_SECONDS", (0.0,))
     fake_run.on("scontrol", "requeue", "50_1")
     fake_run.on("squeue")
     previous_handlers = {number: signal.getsignal(number) for number in (1, 2, 10, 12, 15)}
@@ -375,9 +374,9 @@ def test_crashing_group_is_given_up_not_requeued_if_its_ready_peer_also_crashed(
     run_launcher: Callable[..., int], run: RunDir
 ) -> None:
     launcher_log.record_event(run.events(0), ReadyEvent(), replica=0)
-    failed = restarts.FailureRecord(t=time.time(), host="w0", cause=Cause.CRASH, step=0, newest=0, next=Next.HERE)
+    failed = restart_policy.FailureRecord(t=time.time(), host="w0", cause=Cause.CRASH, step=0, newest=0, next=Next.HERE)
     mailbox.claim_next_attempt(run.lease_dir(0), "w0")
-    restarts.save_failure(run.lease_dir(0), 1, failed)
+    restart_policy.save_failure(run.lease_dir(0), 1, failed)
     assert run_launcher(raises_import_error, raises_import_error, raises_import_error, raises_import_error) == 1
 
 
@@ -395,9 +394,9 @@ def test_failing_script_without_step_events_is_given_up_unless_attempts_get_long
 
         return poll
 
-    for module in attempt, training_kinds:
+    for module in attempt, attempts:
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now, time=time.time))
-    monkeypatch.setattr(restarts, "NODE_FAILURE_WINDOW_SECONDS", 0.0)
+    monkeypatch.setattr(restart_policy, "NODE_FAILURE_WINDOW_SECONDS", 0.0)
     script = replace(MANIFEST, script="my_train.py")
     assert run_launcher(*[fails_after(11.0 * number) for number in range(1, 20)], succeeds, manifest=script) == 0
     run.finished.unlink()
@@ -415,7 +414,7 @@ def test_repeatedly_failing_script_that_progresses_is_not_given_up_if_quorum_eve
     run_launcher: Callable[..., int], run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A quorum event is written only when the quorum changes, and millions of events can follow it."""
-    monkeypatch.setattr(restarts, "NODE_FAILURE_WINDOW_SECONDS", 0.0)
+    monkeypatch.setattr(restart_policy, "NODE_FAILURE_WINDOW_SECONDS", 0.0)
     monkeypatch.setattr(launcher_log, "RECENT_EVENTS_BYTES", 200)
 
     def fails_later(step: int) -> Callable[[FakeRanks], list[Failure]]:
@@ -481,7 +480,7 @@ def test_failure_record_counts_steps_of_earlier_clean_attempt_as_progress(
     fields = {"attempt": 0, "step": 899, "committed": True}
     append_events(run.events(1), Event(t=time.time(), kind="commit", replica=1, fields=fields))
     run_launcher()
-    assert restarts.load_failures(run.lease_dir(1))[-1].newest == 900
+    assert restart_policy.load_failures(run.lease_dir(1))[-1].newest == 900
 
 
 def test_hung_group_is_restarted_and_hang_event_names_rank_and_line(
@@ -564,7 +563,7 @@ def test_command_near_time_limit_leaves_after_next_checkpoint(
         "launcher.replica_group.leave_requests.leave_delay_fraction", lambda replica: 1e9
     )  # The time limit itself is far away.
     monkeypatch.setattr(
-        "launcher.replica_group.training_kinds.SAVE_REQUEST_TIMEOUT_SECONDS", 0.0
+        "launcher.extras.own_command.attempts.SAVE_REQUEST_TIMEOUT_SECONDS", 0.0
     )  # These ranks do not support save requests.
     run.rank_log_dir(1, 1).mkdir(parents=True)
     save_step = 30
@@ -745,7 +744,7 @@ def test_script_that_ignores_run_cancellation_is_stopped_and_its_lock_file_is_re
     def keeps_training(ranks: FakeRanks) -> None:
         mailbox.request_shutdown(run, [1])
 
-    monkeypatch.setattr(training_kinds.ScriptAttempt, "cancel_timeout", 0.05)
+    monkeypatch.setattr(attempts.ScriptAttempt, "cancel_timeout", 0.05)
     run.rank_log_dir(1, 1).mkdir(parents=True)
     (lock := tmp_path / "lock").touch()
     created_file = {"path": str(lock), "at": time.time(), "meets": False}

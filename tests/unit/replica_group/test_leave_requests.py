@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from launcher.common.exit_causes import CANCELLED_REASON, MOVES, TIME_IS_UP
+from launcher.common.protocol.exit_causes import CANCELLED_REASON, MOVES, TIME_IS_UP
 from launcher.common.system import wait_until
 from launcher.replica_group.leave_requests import (
     CANCEL_TIMEOUT_SECONDS,
@@ -24,7 +24,7 @@ from launcher.replica_group.leave_requests import (
     listen_for_preemption,
     prevent_requeue,
 )
-from launcher.slurm import Slurm
+from launcher.slurm.commands import Slurm
 from tests.support.fake_commands import FakeRun
 
 #: A fake srun that records its PID and executes the command after its flags.

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from launcher.config.settings import Settings
 from launcher.monitor.diagnosis.findings import Finding
 from launcher.node.task_context import TaskContext
 from launcher.replica_group import lighthouse_outage
 from launcher.replica_group.lighthouse_outage import OutageAlert
-from launcher.run import RunDir
-from launcher.settings import Settings
-from launcher.slurm import Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.runs import run
 
 __all__ = ["run"]

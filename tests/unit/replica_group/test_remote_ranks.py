@@ -13,11 +13,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from launcher.common.exit_causes import Cause, ExitInfo
+from launcher.common.protocol.exit_causes import Cause, ExitInfo
 from launcher.node import health_check, slurm_step
+from launcher.node.exit_diagnosis import Failure
+from launcher.node.hangs.blamed_rank import UNRESPONSIVE, CollectiveCall, RankSnapshot, StackFrame
 from launcher.node.launch_spec import LaunchSpec
-from launcher.recovery.failures import Failure
-from launcher.recovery.hangs.blamed_rank import UNRESPONSIVE, CollectiveCall, RankSnapshot, StackFrame
 from launcher.replica_group import all_ranks, remote_ranks
 from launcher.replica_group.all_ranks import poll_failures
 from launcher.replica_group.remote_ranks import RemoteRanks

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from launcher.monitor.logs.event_stream import RunDirSource
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from tests.support.job_shell import bash
 from tests.support.paths import REPOSITORY
 

@@ -7,7 +7,7 @@ import tomllib
 import pytest
 
 from launcher import __version__
-from launcher.cli import main
+from launcher.cli.main import main
 from tests.support.paths import REPOSITORY
 
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import typer
 
-from launcher import cli
-from launcher.common.deadline import PROGRESS_TIMEOUT_SECONDS
+from launcher.cli import main as cli
 from launcher.common.errors import KitError
-from launcher.common.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
+from launcher.common.protocol.deadline import PROGRESS_TIMEOUT_SECONDS
+from launcher.common.protocol.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
+from launcher.config.settings import Settings, resolve_settings
+from launcher.guardian import replacements
 from launcher.monitor.state import stalls
-from launcher.recovery import replacements
-from launcher.settings import Settings, resolve_settings
 from launcher.tools.faults import ALIASES, FAULTS
 from tests.support.paths import REPOSITORY
 
@@ -57,7 +57,8 @@ def test_paths_mentioned_in_code_and_documents_exist() -> None:
     pattern = rf"\b({FOLDERS})/[a-z][[:alnum:]_/.-]*\.(md|py|sh|sbatch|yaml)\b"
     command = ["git", "grep", "-IhoE", pattern, "--", "."]
     result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=True)
-    missing = {name for name in result.stdout.split() if not (REPOSITORY / name).exists()}
+    roots = REPOSITORY, REPOSITORY / "launcher"  # Both contain a folder slurm/.
+    missing = {name for name in result.stdout.split() if not any((root / name).exists() for root in roots)}
     assert missing <= USER_PROVIDED_FILES
 
 

@@ -16,20 +16,21 @@ MIRRORS = {"unit": "launcher", "integration": "launcher", "train": "launcher/tra
 REPOSITORY_TESTS = TESTS / "unit" / "repository"
 #: Files that test a feature of several modules, and are named after the feature. Keep the list sorted.
 FEATURE_TESTS = {
+    "integration/extras/hooks/test_interrupted_saves.py",
+    "integration/extras/hooks/test_no_harm.py",
+    "integration/extras/hooks/test_replaced_functions.py",
     "integration/test_gpu_check.py",
     "integration/test_wandb_offline.py",
-    "train/hooks/test_interrupted_saves.py",
-    "train/hooks/test_no_harm.py",
-    "train/hooks/test_replaced_functions.py",
+    "train/membership/test_slow_heals.py",
+    "train/membership/test_split_commit.py",
     "train/test_data_phases.py",
     "train/test_float8_weights.py",
     "train/test_hang_attribution.py",
     "train/test_kills_in_a_step.py",
     "train/test_parallelism.py",
     "train/test_published_weights.py",
-    "train/test_split_commit.py",
-    "train/test_slow_heals.py",
     "train/test_token_files.py",
+    "unit/guardian/test_heal_grace.py",
     "unit/jobs/test_runs_of_other_users.py",
     "unit/monitor/test_batch_schedules.py",
     "unit/monitor/test_own_command_wording.py",
@@ -38,7 +39,6 @@ FEATURE_TESTS = {
     "unit/monitor/test_status_and_logs.py",
     "unit/node/test_oom_attribution.py",
     "unit/preflight/test_resume_chains.py",
-    "unit/recovery/test_heal_grace.py",
     "unit/test_production_clusters.py",
 }
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import typer.main
 
-from launcher import cli
-from launcher.common import event_types
-from launcher.common.run_kind import describe_kinds
+from launcher.cli import main as cli
+from launcher.cli.options import CLUSTER_SETTINGS, COMMAND_SECTIONS, ClusterSettingsCommand, SettingsCommand
+from launcher.common.events import event_types
+from launcher.config.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
 from launcher.monitor.diagnosis.finding_kinds import FINDING_KINDS
-from launcher.options import CLUSTER_SETTINGS, COMMAND_SECTIONS, ClusterSettingsCommand, SettingsCommand
-from launcher.settings import APPLICABLE_KINDS, VARIABLES, Settings, to_env_value
+from launcher.run.run_kind import describe_kinds
 from tests.support.event_fields import declared_fields
 from tests.support.finding_scenes import SNAPSHOT_BY_FINDING
 from tests.support.golden import assert_matches_golden

@@ -17,20 +17,26 @@ import typer.main
 from typer import Context
 
 import launcher
-from launcher import cli, model
-from launcher.settings import OTHER_VARIABLES, VARIABLES
+from launcher import model
+from launcher.cli import main as cli
+from launcher.config.settings import OTHER_VARIABLES, VARIABLES
 from tests.support.paths import REPOSITORY
 
 RELEASED = [json.loads(path.read_text()) for path in sorted((REPOSITORY / "tests" / "formats").glob("api-*.json"))]
 
 #: Modules that job scripts, the Makefile, the documentation or users' scripts refer to by name.
 EXTERNALLY_USED_MODULES = [
+    "launcher.checkpoints.storage.copier",
     "launcher.common.events",
+    "launcher.jobs.lost_time",
+    "launcher.model",
     "launcher.node.image",
     "launcher.node.image_setup",
     "launcher.task",
+    "launcher.tools.gpu_check.suite",
     "launcher.tools.moved",
     "launcher.tools.probe",
+    "launcher.train.hooks.process_hooks",
     "launcher.train.telemetry",
     "launcher.train.tell",
 ]

@@ -25,7 +25,7 @@ MISTAKES = {
     "config field": Mistake("train/loop.py", "self._config.training.steps", "self._config.training.max_steps"),
     "rank setting read": Mistake("train/loop.py", "RankSettings.from_env().sums", "RankSettings.from_env().sum"),
     "rank setting written": Mistake("node/launch_spec.py", "(log_dir=self.folder)", "(log_folder=self.folder)"),
-    "hook configuration key": Mistake("train/hooks/made_files.py", 'env["TFT_RANKS"]', 'env["TFT_RANK"]'),
+    "hook configuration key": Mistake("extras/hooks/made_files.py", 'env["TFT_RANKS"]', 'env["TFT_RANK"]'),
     "event field": Mistake("train/loop.py", "LeaveEvent(step=step)", "LeaveEvent(steps=step)"),
     "event reader": Mistake("monitor/state/event_handlers/attempt_lifecycle.py", "event.finished", "event.is_finished"),
     "missing argument": Mistake(

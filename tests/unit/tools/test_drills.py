@@ -20,12 +20,12 @@ from launcher.common.errors import UsageError
 from launcher.common.events import read_events
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
-from launcher.run import RunDir
-from launcher.slurm import Job, Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Job, Slurm
 from launcher.tools import drills
 from launcher.tools.drills import DrillProgress
 from launcher.tools.faults import FAULTS, DrillTarget, adapt_to_plain_command
-from launcher.train.injected_faults import END_SLOWDOWNS
+from launcher.train.runtime.injected_faults import END_SLOWDOWNS
 from tests.support.events import add_commits, add_event, add_quorum, apply_all, training_state, with_manifest
 from tests.support.fake_commands import FakeRun
 from tests.support.paths import REPOSITORY
@@ -297,7 +297,7 @@ DRILL_WITH_FAKE_COMMANDS = """
 import pickle, sys
 from pathlib import Path
 from types import SimpleNamespace
-from launcher import cli
+from launcher.cli import main as cli
 from launcher.common import system
 from launcher.tools import drills
 from launcher.tools.faults import FAULTS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from launcher.slurm import Slurm
+from launcher.slurm.commands import Slurm
 from launcher.tools import doctor
 from tests.support.fake_commands import FakeRun
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from launcher.common.event_types import (
+from launcher.common.events.event_types import (
     AfterCheckpointEvent,
     CancelEvent,
     CopiedEvent,

@@ -25,7 +25,7 @@ from tokenizers import Tokenizer
 from launcher.checkpoints.hf_model import ORIGIN_FILE, weights_path_hint
 from launcher.common.errors import KitError, UsageError
 from launcher.data.assets import command, convert, debug, publish, text_folder
-from launcher.data.assets.documents import ReadOptions
+from launcher.data.assets.formats.documents import ReadOptions
 from launcher.data.assets.hub import parse_model_name, translate_hub_errors
 from launcher.data.tokens import INCOMPLETE_MARKER, boundary_tokens
 from tests.support.fake_hub import FakeHub, serving

@@ -10,8 +10,9 @@ import pytest
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
 
 from launcher.common.errors import KitError, UsageError
-from launcher.data.assets import documents, token_writer
-from launcher.data.assets.documents import split_chunks
+from launcher.data.assets import token_writer
+from launcher.data.assets.formats import documents
+from launcher.data.assets.formats.documents import split_chunks
 from launcher.data.assets.token_writer import DocumentEncoder
 from launcher.data.document_index import load_indexes
 from launcher.data.tokens import find_tokenizer, is_same_tokenizer, token_files

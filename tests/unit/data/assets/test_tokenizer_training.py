@@ -10,7 +10,7 @@ import pytest
 from tokenizers import Tokenizer
 
 from launcher.data.assets import tokenizer_training
-from launcher.data.assets.documents import DEFAULT_READ_OPTIONS
+from launcher.data.assets.formats.documents import DEFAULT_READ_OPTIONS
 from launcher.data.assets.token_writer import DocumentEncoder
 from launcher.data.assets.tokenizer_training import ensure_tokenizer, train_on_files, train_tokenizer
 from launcher.data.tokens import is_same_tokenizer

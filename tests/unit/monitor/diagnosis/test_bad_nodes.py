@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.exit_causes import Cause
+from launcher.common.protocol.exit_causes import Cause
+from launcher.config.settings import resolve_settings
 from launcher.jobs import cluster
 from launcher.monitor.diagnosis.bad_nodes import (
     DAY_SECONDS,
@@ -17,8 +18,7 @@ from launcher.monitor.diagnosis.bad_nodes import (
     find_bad_nodes,
 )
 from launcher.monitor.state.run_state import NodeFailure, RunState
-from launcher.run import Outputs
-from launcher.settings import resolve_settings
+from launcher.run.directory import Outputs
 from tests.support.events import add_commits, add_event, add_quorum, slurm_nodes, training_state, with_manifest
 
 NOW = 1_800_000_000.0

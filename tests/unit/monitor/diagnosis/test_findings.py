@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 import typer
 
-from launcher import cli
-from launcher.common.exit_causes import Cause
+from launcher.cli import main as cli
+from launcher.common.protocol.exit_causes import Cause
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display.screen import render_plain_text
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from launcher.checkpoints import on_disk
+from launcher.guardian.guardian import Guardian
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.logs.event_stream import EventSource
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.monitor.watcher import Watcher
-from launcher.recovery.guardian import Guardian
-from launcher.run import RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.data_files import write_checkpoint
 from tests.support.events import add_event, training_state, with_manifest
 from tests.support.fake_commands import FakeRun

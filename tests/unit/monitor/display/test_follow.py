@@ -16,8 +16,8 @@ from launcher.monitor.display import follow as monitor
 from launcher.monitor.display.screen import render_screen
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.watcher import Watcher
-from launcher.run import Outputs, RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.events import squeue_line
 from tests.support.fake_commands import FakeRun
 

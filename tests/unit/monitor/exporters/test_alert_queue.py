@@ -19,7 +19,7 @@ from launcher.common.system import wait_until
 from launcher.monitor.diagnosis.findings import Finding, warning
 from launcher.monitor.exporters import alert_queue
 from launcher.monitor.exporters.event_commands import AlertHook
-from launcher.run import Outputs
+from launcher.run.directory import Outputs
 from tests.support.runs import MANIFEST
 
 pytestmark = pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")

@@ -4,15 +4,15 @@ import time
 
 import pytest
 
-from launcher.common.exit_causes import Cause
+from launcher.common.protocol.exit_causes import Cause
 from launcher.monitor.diagnosis.findings import Finding, critical
 from launcher.monitor.display.run_metrics import exported_metrics
 from launcher.monitor.exporters.alerts import CAUSE_TIMEOUT_SECONDS, collect_alerts, open_exporters
 from launcher.monitor.exporters.wandb_sender import alert_title
 from launcher.monitor.state.incidents import Evidence, EvidenceWeight, Incident
 from launcher.monitor.state.run_state import RunState
-from launcher.run import RunDir
-from launcher.wandb_run import WandbRun
+from launcher.run.directory import RunDir
+from launcher.run.wandb_run import WandbRun
 
 
 def state_with_lost_group(*, seconds_ago: float = 5.0, cause: Cause | None = Cause.NODE_DOWN) -> RunState:

@@ -25,7 +25,7 @@ from launcher.monitor.exporters.alerts import open_exporters
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook, AlertHook, send_test_alert
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
-from launcher.run import Outputs, RunDir
+from launcher.run.directory import Outputs, RunDir
 from tests.support.events import add_event, training_state
 from tests.support.paths import REPOSITORY
 from tests.support.runs import MANIFEST

@@ -11,7 +11,7 @@ import pytest
 
 from launcher.monitor.exporters.prometheus import PrometheusExporter
 from launcher.monitor.watcher import Watcher
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.paths import REPOSITORY
 
 

@@ -21,8 +21,8 @@ from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.monitor.watcher import Watcher
-from launcher.run import RunDir
-from launcher.slurm import Slurm
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
 from tests.support.events import add_quorum, array_task, slurm_nodes, squeue_line, training_state
 from tests.support.fake_commands import FakeRun
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from launcher.common.events import Event
-from launcher.common.exit_causes import Cause
+from launcher.common.protocol.exit_causes import Cause
 from launcher.monitor.logs.text_logs import EXTERNAL_PATTERNS, TRAINING_PATTERNS, TextLogParser
 from launcher.monitor.state.incidents import evidence_from_event
 

@@ -7,8 +7,8 @@ import io
 import pytest
 from rich.console import Console
 
-from launcher.common.event_types import QuorumWait
-from launcher.common.exit_causes import Cause
+from launcher.common.events.event_types import QuorumWait
+from launcher.common.protocol.exit_causes import Cause
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.display import run_metrics
 from launcher.monitor.display.screen import render_log_line, render_plain_text

@@ -11,7 +11,7 @@ from launcher.monitor.display.run_metrics import exported_metrics, failure_metri
 from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import load_run_state
-from launcher.run import RunDir
+from launcher.run.directory import RunDir
 from tests.support.events import add_commits, add_event, add_quorum, training_state, with_manifest
 from tests.support.recorded_logs import unpack_recording
 

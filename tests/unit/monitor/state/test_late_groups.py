@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from launcher.common.deadline import PROGRESS_TIMEOUT_SECONDS
-from launcher.common.event_types import QuorumWait
-from launcher.common.hang_timeouts import HANG_TIMEOUT_SECONDS
+from launcher.common.events.event_types import QuorumWait
+from launcher.common.protocol.deadline import PROGRESS_TIMEOUT_SECONDS
+from launcher.common.protocol.hang_timeouts import HANG_TIMEOUT_SECONDS
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.late_groups import overdue_groups, update_stalled_groups
 from launcher.monitor.state.run_state import RunState

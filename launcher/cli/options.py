@@ -1,0 +1,207 @@
+"""Typer command classes that add options for the settings and group the help into sections."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import make_dataclass
+from typing import Annotated, Any, NoReturn
+
+import typer
+import typer.core
+import typer.main
+
+from launcher.common.errors import LAUNCHER, UsageError
+from launcher.run.run_kind import ALL_KINDS, TORCHFT_KINDS, TRAINER_KINDS
+
+#: The options that ``-h`` lists if the command has them, each with a description that fits on one line.
+SHORT_HELP_OPTIONS = {
+    "--replicas N": "Number of replica groups.",
+    "--nodes-per-replica N": "Number of nodes per replica group.",
+    "--gpus-per-node N": "Number of GPUs per node.",
+    "--partition NAME": "Slurm partition.",
+    "--account NAME": "Slurm account to charge.",
+    "--time LIMIT": "Slurm time limit, such as 1-00:00:00.",
+    "--profile NAME": "Cluster profile in configs/clusters, or a YAML file.",
+    "--resume RUN": "Start from the latest checkpoint of this run.",
+    "--from PATH": "Start from the weights of this model or checkpoint.",
+    "--on-alert COMMAND": "Shell command to run for each alert.",
+    "--cluster local": "Run on this machine, without Slurm.",
+    "--dry-run": "Describe the run without submitting it.",
+    "--deep": "Test two nodes and the network between them.",
+}
+#: Example arguments for `submit` and `doctor`.
+EXAMPLES = (
+    "configs/llama3.1-8b.toml --replicas 4 -- --training.steps 500",
+    "-- torchrun --nnodes 8 --nproc-per-node 8 train.py",
+)
+#: Additional spellings of options, as in sbatch.
+OPTION_ALIASES = {"time_limit": ("--time",)}
+#: Sections of ``--help`` after "General". An option is in the first one that covers all of its kinds of runs.
+OPTION_SECTIONS = {
+    "Trainer": TRAINER_KINDS,
+    "Your own script or command": ALL_KINDS - TRAINER_KINDS,
+    "Lighthouse and synchronization": TORCHFT_KINDS,
+}
+#: Options of `submit` that are not settings and apply only to the trainers.
+TRAINER_OPTIONS = ("recipe", "resume", "weights", "skip_steps", "replay")
+#: Settings that select a node and the environment on it.
+CLUSTER_SETTINGS = (
+    *("partition", "account", "qos", "sbatch_flags", "gpus_per_node", "gpu_type", "device"),
+    *("environment", "modules", "container", "interface", "outputs"),
+)
+#: Matches commonly used sbatch flags that have no launcher option.
+SBATCH_FLAG_PATTERN = re.compile(
+    r"--(mem|gres|constraint|cpus-per-task|exclude|nodelist|reservation|dependency)(?![\w-])"
+)
+
+#: Sections of `launcher --help`, with the core workflow first.
+COMMAND_SECTIONS: Mapping[str, Sequence[str]] = {
+    "Core workflow": (
+        *("submit", "run", "status", "monitor", "logs"),
+        *("drill", "report", "dashboard", "cancel", "lighthouse"),
+    ),
+    "Setup": ("demo", "doctor", "gpu-check", "assets", "init", "sandbox"),
+    "Managing runs": ("list", "scale", "move", "export", "upload"),
+    "Debugging": ("stacks", "profile", "text"),
+}
+#: The commands that `launcher -h` lists, each with a description that fits on one line.
+SHORT_HELP_COMMANDS = {
+    "demo": "Train a small model through a node failure.",
+    "doctor": "Check the requirements of a run.",
+    "submit": "Submit the built-in trainer or your own command.",
+    "lighthouse": "Start or stop a lighthouse, for jobs submitted with sbatch.",
+    "list": "List the runs.",
+    "status": "Show whether a run needs attention.",
+    "monitor": "Follow a run's failures and recoveries.",
+    "logs": "Show the log of the latest failure.",
+    "drill": "Inject a fault, and check that the run recovers.",
+    "report": "Write an HTML report.",
+    "cancel": "Save a checkpoint and stop a run.",
+    "export": "Export a checkpoint as a Hugging Face model.",
+}
+
+
+class GroupedCommands(typer.core.TyperGroup):
+    """The top-level command, whose help lists the subcommands in sections."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments or, for ``-h``, print the core commands with examples and exit."""
+        if args[:1] == ["-h"] and not ctx.resilient_parsing:
+            _exit_with_short_help(ctx, "COMMAND [ARGS]...", "submit", "Commands", SHORT_HELP_COMMANDS)
+        return super().parse_args(ctx, args)
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write the subcommands to the help in sections, omitting any that `COMMAND_SECTIONS` does not list."""
+        width = max(map(len, self.commands))
+        for heading, names in COMMAND_SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(200)) for name in names])
+
+
+class SettingsCommand(typer.core.TyperCommand):
+    """A command that collects its settings options in ``ctx.obj`` and rejects misplaced torchtitan and sbatch flags.
+
+    Each setting in `OPTIONS` becomes an option, whose value is not passed to the command's function as a parameter. The
+    arguments after ` -- ` (torchtitan flags, script flags or a command) are stored unparsed in ``ctx.args``. A
+    torchtitan flag or a common sbatch flag before ` -- ` raises UsageError.
+    """
+
+    has_short_help = True
+    """Whether ``-h`` prints a summary instead of the text of ``--help``."""
+
+    def settings_options(self) -> list[Any]:
+        """Return the options of the settings that this command accepts."""
+        return _settings_options()
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        """Return the command's own parameters, then the options generated from the settings, then ``--help``."""
+        *own, help_option = super().get_params(ctx)
+        return [*own, *self.settings_options(), help_option]
+
+    def invoke(self, ctx: Any) -> Any:
+        """Move the values of the settings options from ``ctx.params`` to ``ctx.obj``, then run the command."""
+        ctx.obj = {option.name: ctx.params.pop(option.name) for option in self.settings_options()}
+        return super().invoke(ctx)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments before ` -- `, rejecting torchtitan and common sbatch flags, and return those after it.
+
+        The returned arguments are also stored in ``ctx.args``. A rejected flag raises UsageError.
+        """
+        end = args.index("--") if "--" in args else len(args)
+        if self.has_short_help and "-h" in args[:end] and not ctx.resilient_parsing:
+            flags = {flag for param in self.get_params(ctx) for flag in param.opts}
+            rows = {usage: text for usage, text in SHORT_HELP_OPTIONS.items() if usage.split()[0] in flags}
+            usage = "[OPTIONS] [CONFIG] [-- TORCHTITAN FLAGS | -- COMMAND]"
+            _exit_with_short_help(ctx, usage, ctx.info_name, "Options", rows)
+        if titan_flag := next((arg for arg in args[:end] if re.match(r"--\w+\.\w", arg)), ""):
+            raise UsageError(f"{titan_flag} is a torchtitan flag; use `{LAUNCHER} {ctx.info_name} … -- {titan_flag} …`")
+        if flag := next(filter(None, map(SBATCH_FLAG_PATTERN.match, args[:end])), None):
+            raise UsageError(f"{flag[0]} is an sbatch flag; use --sbatch-flags={flag[0]}=…")
+        super().parse_args(ctx, args[:end])
+        ctx.args = list(args[end + 1 :])
+        return list(ctx.args)
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the arguments and options to the help in sections."""
+        for heading in ("General", *OPTION_SECTIONS):
+            params = [param for param in self.get_params(ctx) if _section_of(param.name) == heading]
+            if rows := [param.get_help_record(ctx) for param in params]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
+
+
+class ClusterSettingsCommand(SettingsCommand):
+    """A command that trains none of the user's models, and therefore accepts only the `CLUSTER_SETTINGS`."""
+
+    has_short_help = False
+
+    def settings_options(self) -> list[Any]:
+        """Return the options of the `CLUSTER_SETTINGS`."""
+        return [option for option in _settings_options() if option.name in CLUSTER_SETTINGS]
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the options, and raise UsageError for any argument after ` -- `."""
+        if extra := super().parse_args(ctx, args):
+            raise UsageError(f"`{LAUNCHER} {ctx.info_name}` takes no arguments after ` -- `: remove {extra[0]}")
+        return []
+
+
+def _section_of(name: str) -> str:
+    """Return the heading under which ``--help`` lists a parameter."""
+    from launcher.config.settings import APPLICABLE_KINDS
+
+    kinds = TRAINER_KINDS if name in TRAINER_OPTIONS else APPLICABLE_KINDS.get(name, ALL_KINDS)
+    return next((heading for heading, covered in OPTION_SECTIONS.items() if kinds <= covered), "General")
+
+
+def _exit_with_short_help(
+    ctx: typer.Context, usage: str, command: str, heading: str, rows: Mapping[str, str]
+) -> NoReturn:
+    """Print one screen of help, with the `EXAMPLES` for ``command``, and exit."""
+    width = max(map(len, rows))
+    print(f"Usage: {ctx.command_path} {usage}\n\nExamples:")
+    for example in EXAMPLES:
+        print(f"  {LAUNCHER} {command} {example}")
+    print(f"\n{heading}:")
+    for name, text in rows.items():
+        print(f"  {name:<{width}}  {text}")
+    print(f"\nRun `{ctx.command_path} --help` for all {heading.lower()}.")
+    raise typer.Exit
+
+
+@functools.cache
+def _settings_options() -> list[Any]:
+    """Build a Typer option for each setting in `OPTIONS`. The values remain strings until `Settings` validates them."""
+    from launcher.config.settings import OPTIONS  # Imported lazily: it takes 0.25 s, and most commands do not need it.
+
+    flags = {name: (f"--{name.replace('_', '-')}", *OPTION_ALIASES.get(name, ())) for name in OPTIONS}
+    arguments = [
+        (name, Annotated[str | None, typer.Option(*flags[name], help=text, metavar=value)], None)
+        for name, (value, text) in OPTIONS.items()
+    ]
+    app = typer.Typer(add_completion=False)
+    app.command()(make_dataclass("SettingsOptions", arguments))
+    return list(typer.main.get_command(app).params)

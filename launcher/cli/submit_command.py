@@ -1,0 +1,176 @@
+"""`launcher submit`: turn a command line into settings, and then explain, preview, submit or locally start the run.
+
+A user's job script that Slurm can run as it is bypasses the built-in job scripts (`sbatch_script.py`).
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from launcher.common.errors import LAUNCHER, UsageError
+from launcher.common.system import Echo
+from launcher.config import recipes
+from launcher.config.settings import Settings, profile_path, read_yaml, resolve_settings
+from launcher.extras.own_command.parsing.command_parser import settings_from_command
+from launcher.jobs import sbatch_script, submit
+from launcher.jobs.resume import resolve_run_settings
+from launcher.node import image
+from launcher.preflight import unused_settings
+from launcher.run.run_kind import RunKind
+from launcher.slurm.commands import Slurm
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CommandLine:
+    """The arguments that describe a run, as given to `launcher submit` or `launcher doctor`."""
+
+    options: Mapping[str, str | None]
+    """The value of each setting's option, or None if the option was not given."""
+    args: Sequence[str]
+    """The arguments after ``--``."""
+    config: str
+    recipe: str
+    profile: str
+
+    @property
+    def given_options(self) -> dict[str, str]:
+        """The settings options that the user gave."""
+        return {name: text for name, text in self.options.items() if text is not None}
+
+    def to_settings(self) -> dict[str, object]:
+        """Return the command line's layer of the settings, including those derived from `args`.
+
+        `args` is a command if there is no config, recipe or script and its first word is not a flag. Otherwise it
+        contains trainer flags. Explicit options override the settings derived from a command. With a container, such a
+        command starts the container itself, and ``container`` is cleared.
+        """
+        args, options = list(self.args), self.given_options
+        trainer_flags = [arg for arg in args if arg != "--"]  # Messages advise adding `-- --flag`, even after a `--`.
+        if self.recipe:
+            return {**self.options, **recipes.recipe_settings(self.recipe, self.config, trainer_flags)}
+        if self.config or options.get("script") or not args or args[0].startswith("-"):
+            return {"config": self.config, "flags": args if options.get("script") else trainer_flags, **self.options}
+
+        container = resolve_settings({"container": options.get("container")}, os.environ, self.profile).container
+        command = settings_from_command(args, runner=image.command_prefix(container))
+        # The command starts the container itself, so the launcher runs outside it.
+        return {**self.options, **command, **options, **({"container": ""} if container else {})}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubmitRequest:
+    """A run's description, and the options of `launcher submit` that decide how to start it."""
+
+    line: CommandLine
+    resume: str
+    weights: str
+    skip_steps: int
+    replay: str = ""
+    is_local: bool
+    dry_run: bool
+    explain: bool
+
+
+def run_submit_command(request: SubmitRequest, echo: Echo) -> int:
+    """Carry out `launcher submit` and return its exit code. This returns when a local run exits, or else at once."""
+    submit.require_repo_root()
+    _reject_script_as_config(request.line.config)
+    line = replace(request.line, args=sbatch_script.prepare_command(list(request.line.args)))
+    request = replace(request, line=line)
+    job_script = "" if line.config or line.recipe else sbatch_script.read_sbatch_script(line.args)
+
+    unchanged = _unchanged_script_settings(request, job_script)
+    settings = unchanged or _resolve_settings(request, job_script, echo)
+    if request.explain:
+        for name, value, source in settings.explain():
+            echo(f"{name:<18} {value:<45} {source}")
+        return 0
+
+    env_overrides = [f"{source}={value}" for _, value, source in settings.explain() if source[0] == "$"]
+    if (profile := line.profile or os.environ.get("TFT_PROFILE")) and not read_yaml(profile_path(profile)):
+        _print_note(f"warning: the profile {profile_path(profile)} is empty, so the default settings apply")
+    if line.profile and env_overrides:
+        _print_note(f"environment variables override the profile: {', '.join(env_overrides)}")
+
+    if request.is_local:
+        return _start_locally(settings, job_script, echo, dry_run=request.dry_run)
+    if unchanged:
+        for warning in unused_settings.inapplicable_setting_warnings(settings, RunKind.PLAIN_COMMAND):
+            _print_note(warning)
+        options = line.given_options
+        sbatch_script.submit_job_script(line.args, job_script, settings, options, echo, dry_run=request.dry_run)
+    else:
+        _start_on_slurm(settings, echo, dry_run=request.dry_run)
+    return 0
+
+
+def _print_note(text: str) -> None:
+    """Print to stderr, so that the output of ``--dry-run`` remains a valid shell script."""
+    print(text, file=sys.stderr)
+
+
+def _reject_script_as_config(config: str) -> None:
+    """Raise UsageError if the config argument names a shell or Python script."""
+    if config.endswith((".sh", ".py")):
+        command = f"{'bash' if config.endswith('.sh') else 'python'} {config}"
+        raise UsageError(f"{config} is a script, not a config file; run `{LAUNCHER} submit -- {command}`")
+
+
+def _unchanged_script_settings(request: SubmitRequest, job_script: str) -> Settings | None:
+    """Return the settings for submitting the user's job script unchanged, or None if it needs a built-in job script."""
+    options = request.line.given_options
+    if not job_script or request.is_local or request.replay or sbatch_script.runs_on_each_node(job_script, options):
+        return None
+    settings = resolve_settings(options, os.environ, request.line.profile)
+    return None if settings.container else settings
+
+
+def _resolve_settings(request: SubmitRequest, job_script: str, echo: Echo) -> Settings:
+    """Resolve the settings of a run that a built-in job script starts, printing how it differs from a resumed run."""
+    line = request.line
+    values = line.to_settings()
+    if job_script and not request.is_local:
+        values |= sbatch_script.per_node_settings(job_script, line.given_options)
+    note = _print_note if request.dry_run else echo
+    return resolve_run_settings(
+        values,
+        os.environ,
+        line.profile,
+        request.resume,
+        note,
+        weights=request.weights,
+        skip_steps=request.skip_steps,
+        replay=request.replay,
+    )
+
+
+def _start_on_slurm(settings: Settings, echo: Echo, *, dry_run: bool) -> None:
+    """Submit the run and print the next steps, or with ``dry_run`` check it and print the equivalent commands."""
+    if dry_run:
+        submit.preview_submission(settings, os.environ, _print_note)
+        _print_note("")
+        lines = submit.dry_run_commands(settings, os.environ, Slurm(env=os.environ))
+    else:
+        run = submit.submit(settings, os.environ, echo)
+        lines = submit.next_step_hints(run, submit.describe_run_size(run))
+    for text in lines:
+        echo(text)
+
+
+def _start_locally(settings: Settings, job_script: str, echo: Echo, *, dry_run: bool) -> int:
+    """Run on this machine and return the run's exit code, or with ``dry_run`` print its commands and return 0."""
+    from launcher.cli import local_foreground  # These load the monitor, which a Slurm submission does not need.
+    from launcher.jobs import local
+
+    for warning in unused_settings.slurm_option_warnings(settings):
+        _print_note(warning)
+    if dry_run:
+        for text in local.preview_local_run(settings, os.environ, _print_note):
+            echo(text)
+        return 0
+    if directives := sbatch_script.sbatch_directives(job_script):
+        echo(f"without Slurm, the script runs once on this machine; ignoring its directives: {' '.join(directives)}")
+    return local_foreground.run_locally(settings, echo)

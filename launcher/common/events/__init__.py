@@ -1,0 +1,153 @@
+"""The event log of a run: append-only files with one JSON object per line. `event_types.py` declares the events."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import itertools
+import json
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, is_dataclass
+from pathlib import Path
+from typing import Any
+
+from launcher.common.events.event_types import Event as Event  # Part of this module's released API.
+
+#: JSON has no non-finite numbers, so they are stored as these strings.
+_NON_FINITE_STRINGS = ("NaN", "Infinity", "-Infinity")
+
+
+def as_line(event: Event) -> str:
+    """Serialize an event as a JSON line, rounding its time and turning non-finite or unsupported values into strings.
+
+    The line includes the newline, and `parse_event` reads it back.
+    """
+    raw = {"t": round(event.t, 3), "kind": event.kind, "replica": event.replica, **event.fields}
+    line = json.dumps(raw, default=_json_default, separators=(",", ":"))
+    if "NaN" in line or "Infinity" in line:  # Not valid JSON, so quote them. `float` parses these strings.
+        line = json.dumps(json.loads(line, parse_constant=str), separators=(",", ":"))
+    return f"{line}\n"
+
+
+def _json_default(value: Any) -> Any:
+    """Convert a dataclass to a dict, and any other value that JSON does not support (from a script) to a string."""
+    return asdict(value) if is_dataclass(value) and not isinstance(value, type) else str(value)
+
+
+def append_events(path: Path, *events: Event) -> None:
+    """Append events to a file. Raises OSError unless all of them were written."""
+    lines = "".join(map(as_line, events)).encode()
+    if append_lines(path, lines) < len(lines):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
+
+
+def append_lines(path: Path | str, lines: bytes) -> int:
+    """Append lines to a file with a single write, and return the number of bytes written as complete lines.
+
+    The write may be partial. The file is closed after each call, because a network file system only then shows the new
+    data to other nodes.
+    """
+    with open(path, "ab", buffering=0) as file:
+        written = file.write(lines)
+    return lines.rfind(b"\n", 0, written) + 1
+
+
+#: The start of every event. It cannot occur inside a string value, where quotes are escaped.
+_EVENT_PREFIX = b'{"t":'
+#: The end of a successful commit event.
+_COMMITTED_SUFFIX = b'"committed":true}'
+#: Matches the events to skip when reading history: GPU samples, and most `weights` events. The `weights` of every 100th
+#: step are kept, and so are those with a step time breakdown that fall in the first 20 s of each 1000 s.
+_STALE = re.compile(
+    rb'\{"t":(?!\d{7}0[01]\d[.,].*"seconds":)[\d.]+,"kind":"(?:gpu"|weights".*"step":\d*(?:[1-9]\d|\d[1-9]),)'
+)
+#: Matches the events, other than commits, that a replica group writes during normal training.
+_ROUTINE_EVENT = re.compile(rb'\{"t":[\d.]+,"kind":"(?:metrics|weights)"')
+#: In an uninterrupted sequence of commits, keep this many at each end, and every Nth in between. That is enough to
+#: measure the step time and the pause that followed.
+_EDGE_COMMITS, _COMMIT_STRIDE = 3, 20
+#: The commits on both sides of a gap of more than this many median steps are kept too, because the gap is lost time.
+_PAUSE_STEPS = 2.0
+_EVENT_TIME = re.compile(rb'\{"t":(\d+\.?\d*),')
+
+
+def read_events(block: bytes, *, is_past: bool = False) -> Iterator[Event]:
+    """Yield the events in a block of complete log lines, skipping invalid lines.
+
+    Set ``is_past`` when reading history, to also skip GPU samples and most ``weights`` and ``commit`` events. These no
+    longer matter, and a long run has hundreds of millions of them.
+    """
+    lines = block.splitlines()
+    yield from filter(None, map(parse_event, _downsample_history(lines) if is_past else lines))
+
+
+def _downsample_history(lines: Iterable[bytes]) -> Iterator[bytes]:
+    """Drop GPU samples, most weight hashes, and most commits in the middle of each uninterrupted sequence."""
+    kept: list[bytes] = []
+    streak: list[int] = []  # Indices in ``kept`` of the commits since the last non-routine event.
+    for line in [*lines, b""]:
+        if _STALE.match(line) and line.rfind(_EVENT_PREFIX) == 0:
+            continue
+
+        if line.endswith(_COMMITTED_SUFFIX):
+            streak.append(len(kept))
+        elif not _ROUTINE_EVENT.match(line):
+            for position in _redundant_commits([kept[index] for index in streak]):
+                kept[streak[position]] = b""
+            streak = []
+        kept.append(line)
+    return filter(None, kept)
+
+
+def _redundant_commits(commits: Sequence[bytes]) -> Iterator[int]:
+    """Yield the positions of the consecutive commit lines that are not required to measure step times and pauses."""
+    if len(commits) <= 2 * _EDGE_COMMITS:
+        return
+    times = [float(match[1]) if (match := _EVENT_TIME.match(line)) else 0.0 for line in commits]
+    gaps = [later - earlier for earlier, later in itertools.pairwise(times)]
+    longest_step = _PAUSE_STEPS * sorted(gaps)[len(gaps) // 2]
+    for number, position in enumerate(range(_EDGE_COMMITS, len(commits) - _EDGE_COMMITS), 1):
+        if number % _COMMIT_STRIDE and gaps[position - 1] <= longest_step >= gaps[position]:
+            yield position
+
+
+def parse_event(line: bytes) -> Event | None:
+    """Return the event on a log line, or None if the line contains no valid event.
+
+    A full disk can truncate an event. The next event, from any writer, then continues on the same line, and this last
+    event on the line is returned.
+    """
+    event = _parse(line)
+    if event is None and (start := line.rfind(_EVENT_PREFIX)) > 0:
+        event = _parse(line[start:])
+    return event
+
+
+_decode_json = json.JSONDecoder().decode  # `json.loads` would detect the encoding of every line.
+
+
+def _parse(line: bytes) -> Event | None:
+    """Parse a line that consists of exactly one event, or return None if it is invalid."""
+    try:
+        raw = _decode_json(line.decode(errors="surrogatepass"))
+        t, kind, replica = float(raw.pop("t")), str(raw.pop("kind")), raw.pop("replica", None)
+        replica = None if replica is None else int(replica)
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return None
+    if b'"NaN"' in line or b'Infinity"' in line:  # Restore the non-finite numbers that `as_line` quoted.
+        raw = {name: float(value) if value in _NON_FINITE_STRINGS else value for name, value in raw.items()}
+    return Event(t=t, kind=kind, replica=replica, fields=raw)
+
+
+def fingerprint(hashes: Iterable[str]) -> str:
+    """Combine the hashes in the ``weights`` events of all ranks, in rank order, into a fingerprint of the model."""
+    return hashlib.blake2b(" ".join(hashes).encode(), digest_size=8).hexdigest()
+
+
+def node_events_path(first: Path, node: int) -> Path:
+    """Return the event log path for one node of a replica group, given the path ``first`` for its node 0."""
+    if node == 0:
+        return first
+    return first.with_name(f"{first.name.removesuffix('.events.jsonl')}.node-{node}.events.jsonl")

@@ -1,0 +1,1 @@
+"""Query this node's GPUs and InfiniBand ports, and interpret their errors."""

@@ -1,0 +1,124 @@
+"""The deadline of a step, from which every timer for a late replica group is derived.
+
+The timers expire in this order, so that the cheapest remedy comes first:
+
+1. The late group drops out of the quorum (`launcher.train.membership.lateness`), and the others repeat the step without
+   it.
+2. If it cannot, the other groups' all-reduce times out (`launcher.train.exchange.group_network`).
+3. The guardian restarts it (`launcher.monitor.state.late_groups`).
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+
+#: A late group drops out after this fraction of the deadline, which leaves its peers time to notice.
+DROP_OUT_FRACTION = 0.75
+#: A group that has stopped computing drops out sooner, but not before the others have waited this long.
+STUCK_SECONDS = 4.0
+#: How long the guardian waits after the all-reduce timeout, in seconds and in steps. The longer of the two applies. It
+#: is short because the other groups wait for a hung group that cannot drop out.
+PROGRESS_TIMEOUT_SECONDS, PROGRESS_TIMEOUT_STEPS = 8.0, 5.0
+#: The deadline doubles at most this often. By then, the guardian has restarted a group that is merely slow.
+MAX_DOUBLINGS = 5
+#: Number of recent steps from which the typical duration is computed.
+DURATIONS_KEPT = 15
+
+
+@dataclass(frozen=True, slots=True)
+class Deadline:
+    """How long replica groups wait for a late one. All values are seconds from the time at which they start waiting."""
+
+    timeout: float
+    """The setting ``fault_tolerance.process_group_timeout_ms``."""
+    step_seconds: float = 0.0
+    """The typical duration of a step. In a step that takes minutes, a slightly slower GPU finishes much later."""
+    failures: int = 0
+    """How often the same members have failed this step. Each failure doubles the deadline."""
+
+    @property
+    def seconds(self) -> float:
+        return (self.timeout + self.step_seconds) * (1 << min(self.failures, MAX_DOUBLINGS))
+
+    @property
+    def drop_out(self) -> float:
+        """When a late group drops out, even if it is still computing."""
+        return DROP_OUT_FRACTION * self.seconds
+
+    def stuck_drop_out(self, min_seconds: float) -> float:
+        """Return when a group that has stopped computing drops out, given that ``min_seconds`` are worth waiting."""
+        return min(self.drop_out, max(STUCK_SECONDS, min_seconds))
+
+    @property
+    def all_reduce(self) -> float:
+        """When the all-reduce times out. Its timer may run for most of a step before a group counts as late."""
+        return self.seconds + self.step_seconds
+
+    @property
+    def progress_timeout(self) -> float:
+        """How much longer than the all-reduce the guardian waits."""
+        return max(PROGRESS_TIMEOUT_SECONDS, PROGRESS_TIMEOUT_STEPS * self.step_seconds)
+
+    @property
+    def restart(self) -> float:
+        """When the guardian restarts a group that has not dropped out."""
+        return self.all_reduce + self.progress_timeout
+
+    def restart_after_drop_out(self, startup_seconds: float) -> float:
+        """Return how long after its drop-out a group is restarted: the cost of a restart, and time to end its step."""
+        return min(startup_seconds, self.timeout) + max(PROGRESS_TIMEOUT_SECONDS, self.step_seconds)
+
+
+class DeadlineTracker:
+    """Keeps one rank's `Deadline` current. All members of a quorum give it the same input, and so nearly agree."""
+
+    def __init__(self, timeout: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self.current = Deadline(timeout)
+        """The deadline of the running step. Any thread may read it."""
+        self.shortest_step = math.inf
+        """The duration of the shortest step, which contained no stall. Any thread may read it."""
+        self._clock = clock
+        self._started_at = clock()
+        self._durations: deque[float] = deque(maxlen=DURATIONS_KEPT)
+        self._members: Hashable = None
+        self._step = -1
+        self._tries = Counter[Hashable]()
+        """How often each set of members has started the current step."""
+
+    def count_try(self, members: Hashable, step: int) -> int:
+        """Record that ``members`` start ``step`` in a new quorum, and return how often they have failed it."""
+        if step != self._step:
+            self._tries.clear()
+        self._members, self._step = members, step
+        self._tries[members] += 1
+        return self._tries[members] - 1
+
+    def on_quorum(self, failures: int) -> None:
+        """Start a new quorum's first step. Earlier durations are forgotten, because a new member does not know them."""
+        self._durations.clear()
+        self.start_timing()
+        self.current = Deadline(self.current.timeout, failures=failures)
+
+    def start_timing(self) -> None:
+        """Start the step's time now, so that it excludes a wait for the lighthouse."""
+        self._started_at = self._clock()
+
+    def expect(self, compute_seconds: float) -> None:
+        """Allow for the calculated compute time of the running step, if it exceeds the measured steps."""
+        if compute_seconds > self.current.step_seconds:
+            self.current = Deadline(self.current.timeout, compute_seconds, self.current.failures)
+
+    def on_step_committed(self) -> None:
+        """Measure the step, and start the next one."""
+        self._durations.append(self._clock() - self._started_at)
+        self.shortest_step = min(self.shortest_step, self._durations[-1])
+        self._step += 1
+        self._tries = Counter({self._members: 1})
+        self.start_timing()
+        # The latest duration counts too, because a step that needed a longer deadline may need it again.
+        self.current = Deadline(self.current.timeout, max(statistics.median_high(self._durations), self._durations[-1]))

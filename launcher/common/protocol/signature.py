@@ -1,0 +1,98 @@
+"""Keep a replica group out of a run if its code, data, settings or GPUs differ from those of the run's first group.
+
+A *signature* maps a description of each part, such as ``torch``, to its version or hash. The first group to start
+stores its signature in the run directory. Every attempt compares its own before it contacts the lighthouse, so a group
+that cannot join neither receives the training state nor disturbs the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+from launcher.common.errors import LAUNCHER, KitError
+from launcher.common.events.launcher_log import log_error
+from launcher.common.files import create_once, exists_in_listing, read_json, write_atomic
+
+Signature = Mapping[str, str]
+#: Prefix of a hash in a signature. Messages show only the other values.
+HASH_PREFIX = "sha256:"
+#: Key that the record has once a second group has joined a run that started with one.
+GROWN_KEY = "has grown"
+#: Maximum number of differences that a message names.
+MAX_LISTED_DIFFERENCES = 4
+
+
+def hash_value(content: bytes) -> str:
+    """Return the value that represents ``content`` in a signature."""
+    return HASH_PREFIX + hashlib.sha256(content).hexdigest()[:16]
+
+
+def hash_files(paths: Mapping[str, str]) -> Signature:
+    """Return the signature of the files in ``paths``, which are keyed by description, omitting unreadable ones."""
+    signature = {}
+    for name, path in paths.items():
+        with contextlib.suppress(OSError):
+            signature[name] = hash_value(Path(path).read_bytes())
+    return signature
+
+
+def compare_with_run(record: Path, own: Signature, *, replica: int, num_groups: int) -> dict[str, str]:
+    """Store ``own`` in ``record`` unless that exists, and return a message for each part that differs from the record.
+
+    The result is empty if the record is unavailable, which is logged. The only group of a run cannot mix with other
+    code, so it replaces the record instead, until an added group has joined.
+
+    Args:
+        num_groups: The number of groups with which the run started.
+    """
+    try:
+        is_first = not exists_in_listing(record) and create_once(record, _as_json(own))
+        recorded = own if is_first else read_json(record) or {}
+        differences = _find_differences(own, recorded)
+        if num_groups == 1 and GROWN_KEY not in recorded:
+            if replica == 0 and differences:
+                write_atomic(record, _as_json(own))
+                return {}
+            if replica > 0 and not differences:
+                write_atomic(record, _as_json({**recorded, GROWN_KEY: "yes"}))
+    except KitError as error:
+        log_error(f"warning: could not compare this replica group's code with the run's: {error}")
+        return {}
+    return differences
+
+
+def _as_json(signature: Signature) -> str:
+    return json.dumps(signature, indent=2) + "\n"
+
+
+def _find_differences(own: Signature, recorded: Signature) -> dict[str, str]:
+    """Return a message for each part that differs, skipping the parts that only one side has."""
+    return {
+        name: name if value.startswith(HASH_PREFIX) else f"{name} ({value} instead of {recorded[name]})"
+        for name, value in own.items()
+        if recorded.get(name, value) != value
+    }
+
+
+def describe_differences(differences: Mapping[str, str], advice: str) -> str:
+    """Return the error message for a group with these differences. ``advice`` is how to train with the changes."""
+    names = [*differences.values()]
+    more = f" and {len(names) - MAX_LISTED_DIFFERENCES} more" if len(names) > MAX_LISTED_DIFFERENCES else ""
+    return (
+        "this replica group cannot join because these changed since the run started: "
+        f"{', '.join(names[:MAX_LISTED_DIFFERENCES])}{more}. Undo the change and restart the group, or {advice}"
+    )
+
+
+def resubmit_advice(run: str) -> str:
+    """Return the ``advice`` for a user's script or command, which loads its own checkpoints."""
+    return f"keep the change: run `{LAUNCHER} cancel {run}` and submit again"
+
+
+def resume_advice(run: str) -> str:
+    """Return the ``advice`` for a run of one of the trainers."""
+    return f"keep the change: run `{LAUNCHER} cancel {run}; {LAUNCHER} submit --resume {run}`"

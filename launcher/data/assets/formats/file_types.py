@@ -1,0 +1,86 @@
+"""Recognize file extensions and open input files. Compression is detected from the content, not from the name."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import lzma
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from launcher.common import decompress
+from launcher.common.errors import KitError
+from launcher.data.assets.formats import unsupported
+
+#: Maps file extensions to formats. Any of them may be followed by a compression suffix.
+FORMATS = {
+    ".txt": "text",
+    ".text": "text",
+    ".md": "text",
+    ".jsonl": "json",
+    ".ndjson": "json",
+    ".json": "json",
+    ".csv": "csv",
+    ".tsv": "csv",
+    ".parquet": "table",
+    ".arrow": "table",
+    ".feather": "table",
+}
+COMPRESSION_SUFFIXES = (".gz", ".zst", ".zstd", ".bz2", ".xz", ".lzma", ".lz4")
+
+
+def stem_and_format(name: str) -> tuple[str, str]:
+    """Return ``(name without format and compression suffixes, format)``, with the format "" if it is unknown.
+
+    An unknown suffix stays in the name.
+    """
+    stem, suffix = _split_suffix(name)
+    while suffix in COMPRESSION_SUFFIXES:
+        name = stem
+        stem, suffix = _split_suffix(name)
+    kind = FORMATS.get(suffix, "")
+    return (stem, kind) if kind and stem else (name, "")
+
+
+def _split_suffix(name: str) -> tuple[str, str]:
+    """Split off the last suffix in lowercase: ``a.txt.GZ`` gives ``("a.txt", ".gz")``."""
+    stem, dot, last = name.rpartition(".")
+    return stem, f"{dot}{last}".lower()
+
+
+@contextlib.contextmanager
+def open_decompressed(path: Path) -> Iterator[io.BufferedReader]:
+    """Open a file for binary reading, decompressing it if needed, or raise KitError if it is unreadable or rejected.
+
+    Unsupported formats are rejected with UsageError. Read errors in the body of the context also become KitError.
+    """
+    with translate_read_errors(path), path.open("rb") as raw:
+        file = decompress.open_decompressed(raw)
+        start = file.peek(unsupported.SNIFF_BYTES)[: unsupported.SNIFF_BYTES]
+        unsupported.reject_unsupported(path, start)
+        yield file
+
+
+def check_supported(path: Path) -> None:
+    """Raise KitError if a file is unreadable or its first bytes indicate an unsupported format."""
+    with open_decompressed(path):
+        pass
+
+
+@contextlib.contextmanager
+def translate_read_errors(path: Path) -> Iterator[None]:
+    """Convert read and decompression errors for ``path`` to a one-line KitError."""
+    try:
+        yield
+    except (EOFError, zlib.error, lzma.LZMAError) as error:
+        raise KitError(f"{path} is corrupt ({error}); download or copy it again") from error
+    except OSError as error:
+        if error.errno:
+            raise KitError(f"cannot read {path}: {error.strerror}") from error
+        if "too much memory" in str(error):
+            raise KitError(
+                f"{path} was compressed with `zstd --long`; decompress it first (`zstd -d --long=31 {path}`)"
+            ) from error
+        # gzip and pyarrow report corruption as an OSError without an errno.
+        raise KitError(f"{path} is corrupt ({error}); download or copy it again") from error

@@ -1,0 +1,253 @@
+"""Save records, which the hooks write for the launcher, and inspection of checkpoint files."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import re
+import zipfile
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import asdict, dataclass, field, fields
+from enum import Enum, auto
+from pathlib import Path
+
+from launcher.extras.hooks.file_systems import file_system_of
+
+#: Suffixes of the record of an open save, the record of a completed save, and the list of temporary directories.
+SAVING_SUFFIX, SAVED_SUFFIX, TEMP_LIST_SUFFIX = ".saving", ".saved", ".parts"
+#: Suffix of a rank's `ExitRecord`.
+EXITED_SUFFIX = ".exited"
+#: Files in an attempt's directory: the latest checkpoint of earlier attempts, and the path of a loaded checkpoint
+#: that predates the run.
+RESUME_RECORD, LOADED_MARKER = "newest", "loaded"
+CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp")
+#: The index that `torch.distributed.checkpoint` writes after all other files.
+DCP_METADATA = ".metadata"
+#: The first bytes of a tensor file, which identify its format.
+HEAD_BYTES = 9
+#: A file without optimizer state must be at least this fraction of the trained weights' size to count as weights.
+MIN_WEIGHTS_FRACTION = 0.4
+#: File roles: weights and optimizer state together, either one alone, a few tensors, and no tensors.
+FULL, WEIGHTS, OPTIMIZER, SMALL, PLAIN = "full", "weights", "optimizer", "small", "plain"
+#: Pickled strings that indicate a model: the attribute that `Module.state_dict` sets, and the customary keys.
+MODEL_KEYS = re.compile(rb"\0\0\0(_metadata|model|model_state|model_state_dict|state_dict|module|net)[qr]")
+
+
+@dataclass(kw_only=True)
+class SaveRecord:
+    """The JSON record of one open or completed checkpoint save: its step, its files and its rollback state."""
+
+    step: int = 0
+    """The run's step count, or 0 if the process trains some other model, such as a probe."""
+    at: int = 0
+    """This process's step count, which is the same on all ranks, or 0 if it saves for another process."""
+    part: int = 0
+    """The number of earlier saves since the same step."""
+    t: float = 0.0
+    new: list[str] = field(default_factory=list)
+    """Files and directories that the open save created. On disk, the backup markers normally hold this instead."""
+    writing: list[str] = field(default_factory=list)
+    """Files that a save call is writing in place. They are incomplete, whatever they contain."""
+    files: dict[str, str] = field(default_factory=dict)
+    """The `file_identity` of each tensor file, once the save is complete."""
+    roles: dict[str, str] = field(default_factory=dict)
+    """The role of each file that the save wrote, once it is complete."""
+    loaded: dict[str, str] = field(default_factory=dict)
+    """In a process's first save, the role of each tensor file that it read before its first step."""
+    folders: list[str] = field(default_factory=list)
+    """New directories or files that may serve as the checkpoint's name."""
+    weights: int = 0
+    """The size of the weights that the process trains, in bytes."""
+    nodes: int = 0
+    read_only: bool = False
+    """True with ``--hooks observe``: the launcher must not roll this save back."""
+    rolls_back: bool = False
+    """True once the launcher has started to roll this save back."""
+    checkpoint: str = ""
+    """The path shown to the user. The launcher determines it."""
+    records: list[str] = field(default_factory=list)
+    """The per-rank record files that the launcher merged into this record."""
+    steps: dict[str, int] = field(default_factory=dict)
+    """In `RESUME_RECORD`, the step of each file that an attempt may load."""
+
+    @property
+    def name(self) -> str:
+        """The local step count, plus a suffix for repeated saves at that step, which identifies a save across ranks."""
+        return f"{self.at}.{self.part}" if self.part else str(self.at)
+
+    def record_final_state(self, changed: Collection[str]) -> None:
+        """Fill in `roles`, `files` and `folders` from the ``changed`` paths on disk, and clear `new` and `loaded`."""
+        indexed = [os.path.dirname(path) for path in changed if os.path.basename(path) == DCP_METADATA]
+        self.roles = classify_files({file for path in [*changed, *indexed] for file in files_in(path)}, self.weights)
+        self.files = {file: file_identity(file) for file, role in self.roles.items() if role != PLAIN}
+        folders = {os.path.dirname(file) for file in self.files}
+        all_new = [folder for folder in folders if all(is_inside(file, self.new) for file in files_in(folder))]
+        self.folders = [*self.new, *indexed, *all_new]  # A directory may have existed but been empty.
+        self.new, self.loaded = [], {}
+
+    def is_checkpoint(self, files: Collection[str]) -> bool:
+        """Guess whether ``files`` are a checkpoint: they hold optimizer state or reach 40% of the weights' size."""
+        size = sum(map(os.path.getsize, files))
+        return size > 0 and (size >= MIN_WEIGHTS_FRACTION * self.weights or any(map(has_optimizer, files)))
+
+    def write(self, path: str | Path) -> None:
+        """Write the record to ``path`` atomically, as JSON."""
+        Path(f"{path}.part").write_text(json.dumps(asdict(self)))
+        os.replace(f"{path}.part", path)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExitRecord:
+    """The JSON record that a rank writes if it exits without an error and without leaving a save unfinished."""
+
+    pid: int
+    world_size: int
+    started_at: float
+    exited_at: float
+
+    def write(self, path: str) -> None:
+        Path(path).write_text(json.dumps(asdict(self)))
+
+
+def read_exit_records(folder: Path) -> dict[str, ExitRecord]:
+    """Map each rank in an attempt's directory to the record of its latest orderly exit."""
+    records = dict[str, ExitRecord]()
+    for path in folder.glob(f"*{EXITED_SUFFIX}"):
+        with contextlib.suppress(ValueError):  # The rank is still writing the record.
+            records[path.stem] = ExitRecord(**json.loads(path.read_text()))
+    return records
+
+
+def read_record(path: str | Path) -> SaveRecord:
+    """Read a save record of any released version, or return an empty one if the file is missing or corrupt."""
+    try:
+        values = json.loads(Path(path).read_text())
+    except (OSError, ValueError):
+        return SaveRecord()
+    if "places" in values:  # Versions 1.3 and 1.4 stored the step of each path, and their backup directories.
+        saved_paths = [location for location, step in values["places"].items() if step == values["step"]]
+        files = {path: path for location in saved_paths for path in files_in(location)}
+        files |= {path[len(folder) :]: path for folder in values.pop("kept", ()) for path in files_in(folder)}
+        values["files"] = {path: file_identity(location) for path, location in files.items()}
+    # Version 1.5 stored only inode numbers, and 0 for a file that it was about to write.
+    inodes = {path: f"{item}." if isinstance(item, int) else item for path, item in values.get("files", {}).items()}
+    values["files"] = {path: item for path, item in inodes.items() if item != "0."}
+    return SaveRecord(**{item.name: values[item.name] for item in fields(SaveRecord) if item.name in values})
+
+
+def file_identity(path: str) -> str:
+    """Return ``inode.size.mtime``, which identifies a file's version across renames, without following symlinks.
+
+    Where backups are copies, the inode is given as 0, so that a file and its backup have the same identity.
+    """
+    status = os.lstat(path)
+    inode = status.st_ino if file_system_of(path).is_coherent else 0
+    return f"{inode}.{status.st_size}.{status.st_mtime_ns}"
+
+
+def files_in(path: str) -> Iterator[str]:
+    """Yield the regular files and symlinks at or below ``path``."""
+    if os.path.islink(path) or os.path.isfile(path):
+        yield path
+    elif os.path.isdir(path):
+        for name in os.listdir(path):
+            yield from files_in(f"{path}/{name}")
+
+
+def is_inside(path: str, roots: Iterable[str]) -> bool:
+    """Return True if ``path`` is at or below one of ``roots``."""
+    return any(f"{path}/".startswith(f"{root}/") for root in roots)
+
+
+def path_pattern(path: str) -> str:
+    """Return ``path`` with each number replaced by ``#``, so that corresponding files of different saves match."""
+    return re.sub(r"\d+", "#", path)
+
+
+class FileState(Enum):
+    """What the header and the size of a file show about it as a tensor file."""
+
+    INTACT = auto()
+    TRUNCATED = auto()
+    UNRECOGNIZED = auto()
+    """The file is not in a known tensor format, so nothing can be inferred about it."""
+
+
+def inspect_file(path: str) -> FileState:
+    """Guess whether a tensor file is intact or truncated, treating symlinks and unknown formats as unrecognized.
+
+    Only zip files, safetensors files, ``.metadata`` and empty files with a checkpoint suffix are recognized.
+    """
+    if os.path.islink(path) or not os.path.isfile(path):
+        return FileState.UNRECOGNIZED
+    with open(path, "rb") as file:
+        head = file.read(HEAD_BYTES)
+        length = int.from_bytes(head[:8], "little")
+        if head.startswith(b"PK"):  # A zip file ends with a directory record and an optional comment.
+            file.seek(max(0, os.path.getsize(path) - 65_557))
+            tail = file.read()
+            at = tail.rfind(b"PK\5\6")
+            truncated = at < 0 or len(tail) != at + 22 + int.from_bytes(tail[at + 20 : at + 22], "little")
+            return FileState.TRUNCATED if truncated else FileState.INTACT
+        if head[8:] == b"{" and length <= 100_000_000:  # A safetensors header lists the end of each tensor.
+            file.seek(8)
+            ends = re.findall(rb'"data_offsets": *\[\d+, *(\d+)\]', file.read(length))
+            truncated = os.path.getsize(path) < 8 + length + max(map(int, ends), default=0)
+            return FileState.TRUNCATED if truncated else FileState.INTACT
+    if not head and path.endswith(CHECKPOINT_SUFFIXES):
+        return FileState.TRUNCATED
+    return FileState.INTACT if os.path.basename(path) == DCP_METADATA else FileState.UNRECOGNIZED
+
+
+def is_truncated(path: str) -> bool:
+    """Return True if ``path`` is an incomplete zip or safetensors file, or an empty file named like a checkpoint."""
+    return inspect_file(path) is FileState.TRUNCATED
+
+
+def awaits_metadata(folder: str) -> bool:
+    """Return True if ``folder`` is an empty directory, or holds ``.distcp`` files but no ``.metadata``."""
+    names = os.listdir(folder) if os.path.isdir(folder) else [DCP_METADATA]
+    return DCP_METADATA not in names and (not names or any(name.endswith(".distcp") for name in names))
+
+
+def classify_files(files: Iterable[str], weights: int) -> dict[str, str]:
+    """Map each non-empty, untruncated file to a guessed role, such as `WEIGHTS`, given the model's size in bytes."""
+    roles = dict[str, str]()
+    for file in sorted(files):
+        size, state = os.lstat(file).st_size, inspect_file(file)
+        if state is FileState.INTACT:
+            roles[file] = pickled_role(file) or (WEIGHTS if size >= MIN_WEIGHTS_FRACTION * weights else SMALL)
+        elif size and state is FileState.UNRECOGNIZED:
+            roles[file] = PLAIN
+    return roles
+
+
+def has_optimizer(path: str) -> bool:
+    """Guess whether a zip-format or ``.metadata`` file holds optimizer state; other formats always give False.
+
+    The guess is whether the file's pickle contains ``param_groups``.
+    """
+    return bool(pickled_role(path))
+
+
+def pickled_role(path: str) -> str:
+    """Guess whether a zip-format or ``.metadata`` file is `FULL` or `OPTIMIZER`, and return "" for any other file.
+
+    `FULL` means model and optimizer together. A file with only weights gives "", and ``.metadata`` is never `FULL`.
+    """
+    return _pickled_role(path, file_identity(path))
+
+
+@functools.lru_cache(maxsize=10_000)
+def _pickled_role(path: str, identity: str) -> str:
+    """Guess `FULL` or `OPTIMIZER` from a zip-format or ``.metadata`` file's keys, or return "", cached by identity."""
+    if os.path.basename(path) == DCP_METADATA:
+        return OPTIMIZER if b"param_groups" in Path(path).read_bytes() else ""
+    pickled = b""
+    with contextlib.suppress(zipfile.BadZipFile, StopIteration), zipfile.ZipFile(path) as archive:
+        pickled = archive.read(next(name for name in archive.namelist() if name.endswith("/data.pkl")))
+    if b"param_groups" not in pickled:
+        return ""
+    return FULL if MODEL_KEYS.search(pickled) else OPTIMIZER

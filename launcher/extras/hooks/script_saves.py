@@ -1,0 +1,712 @@
+"""Detect a script's checkpoint saves, and keep the previous checkpoint until the next one is complete.
+
+- Where that is safe, a save's first file is written to a temporary location and renamed when complete.
+- A save opens when the script first modifies a checkpoint after an optimizer step. The paths that the save modifies
+  are backed up first, if the file system and the disk space allow it (see `backups`).
+- A save closes at the first step at which no background thread or process is still writing it (see `writers`), or
+  when the next save starts. It never closes when a rank exits, because another rank may have died before its part.
+
+If the ranks exit while a save is open, `launcher.extras.own_command.saves.interrupted_save` decides whether to roll it
+back. With ``--hooks observe``, saves are only recorded, and nothing outside the run directory is modified.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import os
+import re
+import shutil
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+from typing import Any
+
+from launcher.common.events.event_types import AnewEvent, BusyEvent, RecordEvent
+from launcher.extras.hooks import backups, saved_files
+from launcher.extras.hooks.backups import BACKUP_ROOT, DISK_FULL_MARKER, INCOMPLETE_DIR, PRE_ATTEMPT_SUFFIX, TEMP_PREFIX
+from launcher.extras.hooks.copies import BackupCopier, skip_copy
+from launcher.extras.hooks.file_systems import file_system_of, revalidate
+from launcher.extras.hooks.hook_config import HookConfig
+from launcher.extras.hooks.made_files import is_read_only, log_once
+from launcher.extras.hooks.saved_files import (
+    DCP_METADATA,
+    SAVED_SUFFIX,
+    SAVING_SUFFIX,
+    TEMP_LIST_SUFFIX,
+    FileState,
+    SaveRecord,
+    awaits_metadata,
+    files_in,
+    inspect_file,
+    is_inside,
+    path_pattern,
+)
+from launcher.extras.hooks.script_log import errors_logged, log
+from launcher.extras.hooks.step_counter import RESUMED_AT_VARIABLE, StepCounter, resumed_step
+from launcher.extras.hooks.torchft_manager import ASSIGN_REPLICA_ID_VARIABLE
+from launcher.extras.hooks.writers import Writer, current_writer, track_tasks
+
+#: How long to wait for a background save before the job leaves its nodes.
+SAVE_TIMEOUT_SECONDS = 600.0
+#: The highest step count after the first step of an attempt that trains from scratch. torch may add an empty step.
+FROM_SCRATCH_STEPS = 2
+#: The most files that are examined or tracked at a time.
+MAX_FILES = 1000
+#: The free space that a write needs next to the backups, as a multiple of the file's expected size.
+ROOM_FACTOR = 1.1
+#: How Python, Rust and torch's C++ code report a full disk or an exceeded quota.
+NO_SPACE = re.compile(r"(Errno|os error) (28|122)\b|fail at inline_container")
+#: The paths that an audit event is about to modify. Removals relative to a directory descriptor come from
+#: `shutil.rmtree`, which has already reported the whole tree.
+MODIFIED_PATHS: dict[str, Callable[..., list[Any]]] = {
+    "os.mkdir": lambda path, *_: [] if os.path.exists(path) else [path],
+    "os.symlink": lambda target, path, *_: [path],
+    "os.rename": lambda old, new, *_: [old, new],
+    "os.remove": lambda path, folder=-1: [path] if folder == -1 and os.path.lexists(path) else [],
+    "shutil.rmtree": lambda path, folder=None: [path] if folder is None and os.path.lexists(path) else [],
+}
+#: The audit events that remove their first path.
+REMOVING_EVENTS = ("os.rename", "os.remove", "shutil.rmtree")
+
+
+class SaveTracker:
+    """Detects and records this process's checkpoint saves, makes file writes atomic, and backs up old files."""
+
+    def __init__(
+        self, record_event: RecordEvent, env: HookConfig, steps: StepCounter, is_rank: Callable[[], bool]
+    ) -> None:
+        """Read the attempt's resume record, and register the step and fork callbacks.
+
+        ``is_rank`` returns False if this process inherited a rank's variables but trains some other model.
+        """
+        self._record_event, self._env, self._steps, self._is_rank = record_event, env, steps, is_rank
+        self._read_only = is_read_only(env)
+        self._run_dir = os.path.dirname(os.path.dirname(env["TFT_RANKS"]))
+        self._disk_full_marker = Path(self._run_dir, BACKUP_ROOT, DISK_FULL_MARKER)
+        self._attempt = f"{env['TFT_REPLICA']}-{env['TFT_ATTEMPT']}"
+        self._previous_checkpoint = saved_files.read_record(f"{env['TFT_RANKS']}/{saved_files.RESUME_RECORD}")
+        """The latest checkpoint of earlier attempts."""
+        self._saved = dict(self._previous_checkpoint.files)
+        """The identity of each tensor file of the completed saves."""
+        self._latest_files = {*self._previous_checkpoint.files}
+        """The latest tensor files of each name pattern that were saved or loaded, such as `last.pt` and `best.pt`."""
+        self._resumable_files = {*self._previous_checkpoint.files}
+        """Like `_latest_files`, but a save without the optimizer does not supersede one that includes it."""
+        self._copier = BackupCopier()
+        self._largest_file_bytes = 0
+        """The size of the largest file that this process has saved, loaded, deleted or overwritten."""
+        self._roots = {os.path.dirname(os.path.dirname(file)) for file in self._previous_checkpoint.steps}
+        """Directories that may hold one subdirectory per checkpoint."""
+        self._loaded = dict[str, str]()
+        self._record_counts = Counter[bool]()
+        self._in_hook = threading.local()
+        self._trainer_pid = 0
+        """The pid that has run an optimizer step, or 0 if none has."""
+        self._last_record = SaveRecord()
+        self._reset()
+        steps.after_step.append(self._on_step)
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
+        """Forget the open save and its writers and replace the lock, at startup and in each forked child."""
+        self._lock = threading.RLock()
+        self._save: SaveRecord | None = None
+        """The open save."""
+        self._changed = set[str]()
+        self._writers = set[Writer]()
+        self._created: dict[Writer, list[str]] = {}
+        """Paths that were created outside a save since the last step. A checkpoint may yet be written into them."""
+        self._calls = set[object]()
+        """One token for each save call that has not returned."""
+        self._has_failed = False
+        self._has_room = True
+        """False once the disk has been too full for the backups of the current save."""
+
+    # -- Save functions ----------------------------------------------------------------------------
+
+    def on_torch_import(self, torch: Any) -> None:
+        """Wrap `torch.save`, and start to observe this process's file operations, queues and thread-pool tasks."""
+        torch.save = torch.serialization.save = self._wrap(torch.save, lambda obj, f, *_, **__: f)
+        sys.addaudithook(self._on_audit_event)
+        track_tasks(lambda: self._steps.local_step + self._steps.backward_passes)
+
+    def on_dcp_import(self, module: Any) -> None:
+        """Wrap the save functions of `torch.distributed.checkpoint` so that their saves are tracked."""
+        for name in {"save", "async_save", "save_state_dict"} & {*dir(module)}:
+            setattr(module, name, self._wrap(getattr(module, name), dcp_target, is_folder=True))
+
+    def on_safetensors_import(self, module: Any) -> None:
+        """Wrap safetensors' ``save_file`` so that its saves are tracked and, where possible, atomic."""
+        module.save_file = self._wrap(module.save_file, lambda tensors, filename, *_, **__: filename)
+
+    def _wrap(
+        self, original: Callable[..., Any], get_target: Callable[..., Any], *, is_folder: bool = False
+    ) -> Callable[..., Any]:
+        """Wrap a save function so that its calls are tracked and its single-file writes are atomic where possible.
+
+        ``get_target`` takes the same arguments and returns the destination, which is a directory if ``is_folder``.
+        """
+
+        @functools.wraps(original)
+        def save(*args: Any, **kwargs: Any) -> Any:
+            """Call the original save function, tracking the save and making a single-file write atomic if possible.
+
+            The rank is reported as busy during the call, unless the call is part of a larger save. A call counts as
+            such a part if its target is not a path, and another call is running or this process does not train. A
+            process that does not train records each save to a path as complete immediately.
+            """
+            target: Any = None
+            with contextlib.suppress(TypeError):  # The original function reports wrong arguments.
+                target = get_target(*args, **kwargs)
+            is_path = isinstance(target, str | os.PathLike)
+            if not is_path and (self._calls or not self._is_trainer):
+                return original(*args, **kwargs)  # This call is part of a larger save.
+            if self._is_trainer:
+                with self._hook_scope("track this save"):
+                    self._join_save()
+                    if is_path and is_folder:
+                        self._on_change([resolve_parent(os.path.abspath(target))], is_folder=True)
+            self._calls.add(call := object())
+            self._record_event(BusyEvent(what="checkpoint"))
+            try:
+                is_file = is_path and not is_folder
+                result = self._save_file(original, args, kwargs, target) if is_file else original(*args, **kwargs)
+            except BaseException:
+                self._end_call(call, has_failed=True)
+                raise
+            future = getattr(result, "upload_completion", result)  # Some asynchronous saves, since torch 2.9.
+            if hasattr(future, "add_done_callback"):
+                future.add_done_callback(lambda done: self._end_call(call, has_failed=done.exception() is not None))
+            else:
+                self._end_call(call)
+            if is_path and not self._is_trainer:
+                with self._hook_scope("record this checkpoint"):
+                    self._record_completed(self._new_record(), [os.path.realpath(target)])
+            return result
+
+        return save
+
+    def _end_call(self, call: object, *, has_failed: bool = False) -> None:
+        """Mark a save call as finished, store whether it failed, and clear the busy state if it was the last one."""
+        self._calls.discard(call)
+        self._has_failed = has_failed
+        if not self._calls:
+            self._record_event(BusyEvent(what=""))
+
+    def _save_file(self, original: Callable[..., Any], args: Any, kwargs: Any, target: Any) -> Any:
+        """Save one file atomically if possible, and otherwise write it in place.
+
+        If the atomic write fails because the disk is full, the backups are released and the write is retried in place.
+        The file is also written in place if two versions do not fit on the disk, if other parts of the save have
+        changed, if replacing it is unsafe or loses its metadata, or with ``--hooks observe``.
+        """
+        path = os.path.realpath(target)
+        with self._hook_scope("check the free space"):
+            self._make_room(path)
+        if self._has_room and self._is_only_change(path) and (replacement := self._create_replacement(path)):
+            try:
+                redirected = {name: replacement if value is target else value for name, value in kwargs.items()}
+                result = original(*(replacement if value is target else value for value in args), **redirected)
+                os.replace(replacement, path)
+                return result
+            except Exception as error:
+                if not self._free_space_after(error, path):
+                    raise
+            finally:
+                shutil.rmtree(os.path.dirname(replacement), ignore_errors=True)
+        return self._save_in_place(functools.partial(original, *args, **kwargs), path)
+
+    def _save_in_place(self, write: Callable[[], object], path: str) -> object:
+        """Back up ``path`` and call ``write``, listing the file in the open save's record until the call succeeds.
+
+        If the backups leave too little disk space for the file, they are deleted and the write is retried.
+        """
+        had_backups = not self._disk_full_marker.exists()
+        with self._hook_scope("track this save"):  # Native code opens the file without an audit event.
+            self._on_change([path], truncates=True)
+            self._record_writing(path, is_writing=True)
+        try:
+            result = write()
+        except Exception as error:
+            if not (had_backups and self._free_space_after(error, path)):
+                raise
+            result = write()
+        with self._hook_scope("track this save"):
+            self._record_writing(path, is_writing=False)
+        return result
+
+    def _record_writing(self, path: str, *, is_writing: bool) -> None:
+        """Add ``path`` to the files that the open save is writing, or remove it, and rewrite the save's record."""
+        if self._save and is_writing != (path in self._save.writing):
+            self._save.writing = sorted({*self._save.writing} ^ {path})
+            self._save.write(self._record_path(os.getpid(), SAVING_SUFFIX))
+
+    def _is_only_change(self, path: str) -> bool:
+        """Return True if no other tensor file of the current save has changed, as far as this process can detect.
+
+        Only then may ``path`` be written atomically. After a kill, an atomic write would leave the old version of
+        ``path`` among new files, and a script would load that mixture without an error.
+        """
+        with self._hook_scope("prepare an atomic write"):
+            is_first = len(self._calls) == 1 and not any(map(leads_to_tensors, self._changed - {path}))
+            return not self._is_trainer or (is_first and self._is_only_saver())
+        return False
+
+    def _create_replacement(self, path: str, link: str = "") -> str:
+        """Prepare a temporary replacement for ``path`` and return it, or "" if the file must be written in place.
+
+        ``link`` is the file's hard-link backup, if the caller has one.
+        """
+        with self._hook_scope("prepare an atomic write"):
+            refresh_name(path)
+            if not self._read_only and backups.is_safe_to_replace(path, self._run_dir, link):
+                return backups.create_replacement(path, self._record_path(os.uname().nodename, TEMP_LIST_SUFFIX))
+        return ""
+
+    # -- Disk space --------------------------------------------------------------------------------
+
+    def _note_sizes(self, files: Collection[str]) -> None:
+        """Raise `_largest_file_bytes` to the size of the largest of ``files``."""
+        for file in files:
+            with contextlib.suppress(FileNotFoundError):  # Another rank may delete files concurrently.
+                self._largest_file_bytes = max(self._largest_file_bytes, os.lstat(file).st_size)
+
+    def _make_room(self, path: str) -> None:
+        """Release the backups, and make no more in this save, if the imminent write of ``path`` may not fit on disk.
+
+        The file is expected to keep its size or, if it is new, to be as large as the largest one so far. Each rank or
+        thread that saves may write such a file at the same time.
+        """
+        folder = os.path.dirname(path)
+        if self._read_only or not os.path.isdir(folder):
+            return
+        size = ROOM_FACTOR * (os.path.getsize(path) if os.path.isfile(path) else self._largest_file_bytes)
+        size *= 1 + sum(writer.is_active for writer in self._writers - {current_writer()})
+        usage = shutil.disk_usage(folder)  # A file system that does not report its size has a total of 0.
+        is_ample = not usage.total or usage.free >= size * int(self._env.get("WORLD_SIZE", "1"))
+        if not is_ample and usage.free < size * len(self._saving_ranks()):
+            self._give_up_backups(folder)
+
+    def _give_up_backups(self, folder: str) -> None:
+        """Release the backups on the file system of ``folder``, and make no more in the current save."""
+        self._has_room = False
+        log_once("only enough disk space for one checkpoint; it will be lost if the ranks are killed during a save")
+        backups.release_backups(self._run_dir, os.stat(folder).st_dev)
+
+    def _is_disk_full(self, error: BaseException) -> bool:
+        """Return True if ``error`` reports a full disk or quota, and the hooks may be using some of that space."""
+        return not self._read_only and bool(NO_SPACE.search(str(error)))
+
+    def _free_space_after(self, error: BaseException, path: str) -> bool:
+        """If writing ``path`` failed because the disk is full, release and disable the backups, and return True."""
+        if is_full := self._is_disk_full(error):
+            with self._hook_scope("free disk space"):
+                self._give_up_backups(os.path.dirname(path))
+                self._disable_backups()
+        return is_full
+
+    def on_fatal_error(self, error: BaseException) -> None:
+        """If ``error`` reports a full disk, shrink the open save's truncated files and disable further backups.
+
+        The existing backups stay: the write is not retried, so they may hold the only checkpoint.
+        """
+        if self._is_disk_full(error):
+            with self._hook_scope("free disk space"):
+                for file in filter(saved_files.is_truncated, {file for x in self._changed for file in files_in(x)}):
+                    os.truncate(file, min(os.path.getsize(file), saved_files.HEAD_BYTES))
+                self._disable_backups()
+
+    def _disable_backups(self) -> None:
+        """Delete the files that rollbacks moved aside, and disable backups for the rest of the run.
+
+        The free space did not predict the failed write, so it cannot show when there is room again.
+        """
+        if folders := backups.backup_dirs(self._run_dir, f"{INCOMPLETE_DIR}/*"):
+            log(f"the disk is full, so the rolled-back saves in {folders[0].parent} are deleted")
+            backups.remove_backups(folders)
+        log_once("the disk or quota is full, so later saves of this run have no backups")
+        self._disk_full_marker.parent.mkdir(exist_ok=True)
+        self._disk_full_marker.touch()
+
+    # -- File operations ---------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _hook_scope(self, task: str) -> Iterator[None]:
+        """Run hook code: hold the lock, ignore this thread's audit events, and log errors instead of raising them."""
+        was_active, self._in_hook.active = getattr(self._in_hook, "active", False), True
+        try:
+            with errors_logged(task), self._lock:
+                yield
+        finally:
+            self._in_hook.active = was_active
+
+    def _on_audit_event(self, event: str, details: tuple[Any, ...]) -> None:
+        """Track a file change that is about to happen, or a read before the first step that may load a checkpoint.
+
+        A checkpoint is backed up before it changes. Python raises audit events very often, before the operation takes
+        place.
+        """
+        if getattr(self._in_hook, "active", False):
+            return
+        if event in MODIFIED_PATHS:
+            with self._hook_scope(f"track {event}"):
+                paths = [resolve_parent(os.fsdecode(path)) for path in MODIFIED_PATHS[event](*details)]
+                # An empty directory has no files to back up. If the script recreates it, a rollback must keep it.
+                if event == "shutil.rmtree" and paths and not any(files_in(paths[0])):
+                    current_writer().removed_dirs.update(paths)
+                else:
+                    removed = paths[0] if paths and event in REMOVING_EVENTS else ""
+                    self._on_change(paths, is_folder=event == "os.mkdir", removed=removed)
+        elif event == "open" and not isinstance(details[0], int):
+            is_write = opens_empty(*details)
+            if is_write or (
+                not self._steps.local_step and (self._previous_checkpoint.step or may_be_checkpoint(details[0]))
+            ):
+                with self._hook_scope(f"track {event}"):
+                    path = os.path.realpath(os.fsdecode(details[0]))
+                    self._on_change([path], truncates=True) if is_write else self._on_read(path)
+
+    def _on_change(
+        self, paths: list[str], *, truncates: bool = False, is_folder: bool = False, removed: str = ""
+    ) -> None:
+        """Add ``paths`` to a save and back them up before they change, if they seem to belong to a checkpoint.
+
+        This may close the previous save and open a new one. Only a process that has run a step tracks saves. Before the
+        first step, this backs up the affected files of the previous attempt's checkpoint. A new path outside a save is
+        remembered, because a checkpoint may yet be written into it. ``is_folder`` means that the script creates the
+        paths as directories, or saves a distributed checkpoint to them. ``removed`` is the path that the script deletes
+        or renames, if any.
+        """
+        writer = current_writer()
+        if is_folder and not writer.removed_dirs.isdisjoint(paths):
+            return  # The directory is not new: it existed, empty, before the script deleted it.
+        if not self._steps.local_step:
+            for file in {file for path in paths for file in files_in(path)}.intersection(
+                self._previous_checkpoint.files
+            ):
+                if truncates:
+                    self._make_room(file)
+                self._back_up(file, PRE_ATTEMPT_SUFFIX, truncates=truncates)
+        for path in [path for path in paths if self._is_trainer and TEMP_PREFIX not in path]:
+            refresh_name(path)
+            existing = [*itertools.islice(files_in(path), MAX_FILES)]
+            if self._save and not writer.is_task and self._starts_next_save(self._save, path, is_folder=is_folder):
+                self._close_save()
+            if writer in self._writers or self._opens_save(path, existing, truncates=truncates):
+                save = self._join_save(path)
+                self._changed.add(path)
+                self._note_sizes(existing)
+                if truncates:
+                    self._make_room(path)
+                if not is_inside(path, save.new):
+                    may_copy = truncates or self._is_worth_a_copy(path, existing, is_removed=path == removed)
+                    for file in existing or [path]:
+                        self._back_up(file, f"-{save.name}", truncates=truncates, may_copy=may_copy)
+                    save.new += [] if os.path.lexists(path) else [path]
+            elif not os.path.lexists(path) and len(created := self._created.setdefault(writer, [])) < MAX_FILES:
+                created.append(path)
+
+    def _is_worth_a_copy(self, path: str, existing: list[str], *, is_removed: bool) -> bool:
+        """Guess whether a rollback may need ``path``, which the script is about to remove or to rename a file over.
+
+        ``existing`` are the files at ``path``. No rollback needs a superseded checkpoint, or a checkpoint that consists
+        of one file and is replaced atomically. The result is False on coherent file systems, which need no copies.
+        """
+        if file_system_of(path).is_coherent:
+            return False
+        if not leads_to_tensors(path) or os.path.islink(path):
+            return True
+        if not is_removed:
+            is_whole_checkpoint = os.path.isfile(path) and saved_files.pickled_role(path) == saved_files.FULL
+            return not (is_whole_checkpoint and self._is_only_saver())
+
+        latest = self._latest_files | self._resumable_files
+        written = {file for changed in self._changed for file in files_in(changed)} - latest
+        successors = {path_pattern(file) for file in written.difference(existing)}
+        return any(file in latest and path_pattern(file) not in successors for file in existing)
+
+    def _is_only_saver(self) -> bool:
+        """Return True if no other rank saves checkpoints, which is known only after this attempt's first save."""
+        if self._env.get("WORLD_SIZE", "1") == "1":
+            return True
+        return bool(self._record_counts.total()) and self._saving_ranks() == {self._env["RANK"]}
+
+    def _saving_ranks(self) -> set[str]:
+        """Return this rank and all others that have started a save in this attempt."""
+        records = [name for name in os.listdir(self._env["TFT_RANKS"]) if name.endswith((SAVING_SUFFIX, SAVED_SUFFIX))]
+        return {self._env["RANK"], *(name.partition("-")[0] for name in records)}
+
+    def _back_up(
+        self, path: str, suffix: str, *, is_new: bool = False, truncates: bool = False, may_copy: bool = True
+    ) -> None:
+        """Back up ``path``, and protect a hard-link backup if the script is about to truncate the file.
+
+        To protect the link, ``path`` is replaced with an empty file. If that fails, the backup is given up. ``suffix``
+        completes the name of the backup directory. Without ``may_copy``, the only possible backup is a hard link.
+        """
+        name, copy = self._attempt + suffix, self._copier.copy if may_copy else None
+        if copy and ASSIGN_REPLICA_ID_VARIABLE in self._env and suffix != PRE_ATTEMPT_SUFFIX:
+            copy = skip_copy  # Other replica groups may save the same files, so the launcher never rolls them back.
+        has_room = self._has_room and not self._disk_full_marker.exists()
+        link = backups.back_up(
+            path, self._run_dir, name, copy, is_new=is_new, read_only=self._read_only, has_room=has_room
+        )
+        if not link or not truncates or not os.access(path, os.W_OK):
+            return
+        # Truncating the file would also truncate its backup, so give the script an empty replacement.
+        if replacement := self._create_replacement(path, link):
+            with contextlib.suppress(OSError):
+                os.replace(replacement, path)
+            shutil.rmtree(os.path.dirname(replacement), ignore_errors=True)
+        if os.path.samefile(path, link):
+            os.unlink(link)
+            os.symlink(backups.NOT_LINKED, link)
+            log_once(
+                f"{path} is overwritten without a backup: it cannot be replaced with its metadata and links intact"
+            )
+
+    def _opens_save(self, path: str, existing: list[str], *, truncates: bool) -> bool:
+        """Guess whether modifying ``path``, which holds the files ``existing``, is part of saving a checkpoint."""
+        is_new_folder = not existing and not truncates and os.path.dirname(path) in self._roots
+        has_name = os.path.basename(path) == DCP_METADATA or (truncates and may_be_checkpoint(path))
+        return is_new_folder or has_name or any(map(leads_to_tensors, existing))
+
+    def _on_read(self, path: str) -> None:
+        """Track a file that the script reads before its first step, to detect which checkpoint it resumes from.
+
+        Tensor files are remembered for the first save's record. If this run saved the file, its step is exported in
+        `RESUMED_AT_VARIABLE`, and the `LOADED_MARKER` file is removed. That marker is written if a tensor file predates
+        the run although an earlier attempt left a checkpoint.
+        """
+        foreign = Path(self._env["TFT_RANKS"], saved_files.LOADED_MARKER)
+        is_tensor_file = inspect_file(path) is FileState.INTACT
+        if is_tensor_file and len(self._loaded) < MAX_FILES:
+            self._loaded[path] = saved_files.pickled_role(path) or saved_files.WEIGHTS
+            self._latest_files.add(path)
+            self._note_sizes([path])
+        if path in self._previous_checkpoint.steps:
+            os.environ[RESUMED_AT_VARIABLE] = str(max(self._previous_checkpoint.steps[path], resumed_step()))
+            foreign.unlink(missing_ok=True)
+        elif (
+            is_tensor_file
+            and self._previous_checkpoint.step
+            and os.path.getmtime(path) < float(self._env["TFT_RUN_BEGAN"])
+        ):
+            foreign.write_text(path)
+
+    # -- Save boundaries ---------------------------------------------------------------------------
+
+    @property
+    def _is_trainer(self) -> bool:
+        """Whether this process has run a training step itself, unlike a forked child."""
+        return self._trainer_pid == os.getpid()
+
+    def _join_save(self, path: str = "") -> SaveRecord:
+        """Add the current writer to the open save, opening one if necessary, and return that save.
+
+        An earlier save that has finished is closed first. The record of a new save is written to disk. ``path`` is the
+        path that the writer is about to change, if known.
+        """
+        writer = current_writer()
+        if save := self._save:
+            background = [other for other in self._writers if not other.runs_steps]
+            is_next = writer not in self._writers and not self._calls and not any(w.is_active for w in background)
+            is_next &= bool(background or not self._writers) and not is_inside(path, filter(awaits_metadata, save.new))
+            # The launcher removes the record when it commits a save that has been idle for long.
+            if is_next or not os.path.exists(self._record_path(os.getpid(), SAVING_SUFFIX)):
+                self._close_save()
+        if self._save is None:
+            self._save, self._changed, self._has_failed = self._new_record(), set(), False
+            self._has_room = True
+            self._save.write(self._record_path(os.getpid(), SAVING_SUFFIX))
+        if writer not in self._writers:
+            self._writers.add(writer)
+            for folder in filter(os.path.isdir, self._created.pop(writer, ())):  # A new file may be just a log.
+                self._back_up(folder, f"-{self._save.name}", is_new=True)
+                self._save.new.append(folder)
+                self._changed.add(folder)
+        if os.path.basename(path) == DCP_METADATA:
+            self._roots.add(os.path.dirname(os.path.dirname(path)))
+        return self._save
+
+    def _starts_next_save(self, save: SaveRecord, path: str, *, is_folder: bool) -> bool:
+        """Guess whether the imminent change to ``path`` starts a new save instead of continuing ``save``.
+
+        It does if ``path`` is the checkpoint that ``save`` has just completed, or a new checkpoint directory. This
+        detects the end of a save that no step has closed.
+        """
+        if os.path.lexists(path):  # The script overwrites or renames a checkpoint that it has just completed.
+            is_fresh = path in self._changed and self._saved.get(path) not in (None, saved_files.file_identity(path))
+            is_next = is_fresh and saved_files.classify_files([path], 0).get(path) == saved_files.FULL
+            return is_next and not any(w.is_active for w in self._writers - {current_writer()})
+        if not is_folder:  # A rename, a link or a pointer file such as `latest` completes the open save.
+            return False
+        # The script creates a checkpoint directory, having just indexed the one that other processes wrote.
+        indexed = [os.path.dirname(changed) for changed in self._changed if os.path.basename(changed) == DCP_METADATA]
+        is_older = save.at < self._steps.local_step + self._steps.backward_passes or not all(
+            is_inside(x, save.new) for x in indexed
+        )
+        return bool(indexed) and is_older and os.path.dirname(path) in self._roots and self._is_settled(save)
+
+    def _new_record(self) -> SaveRecord:
+        """Create and remember the record of a new save at the current step.
+
+        The step is 0 if this process trains but is not a rank, because it then trains some other model. The record is
+        not written to disk. Repeated saves at one step get consecutive `part` numbers.
+        """
+        at = self._steps.local_step + self._steps.backward_passes if self._is_trainer else 0
+        self._last_record = SaveRecord(
+            step=self._steps.global_step or resumed_step() if self._is_rank() or not self._is_trainer else 0,
+            at=at,
+            part=self._last_record.part + 1 if at and at == self._last_record.at else 0,
+            t=time.time(),
+            loaded={} if self._record_counts[True] else self._loaded,
+            weights=self._steps.weight_bytes,
+            nodes=int(self._env.get("TFT_NODES", 0)),
+            read_only=self._read_only,
+        )
+        return self._last_record
+
+    def _record_path(self, owner: object, suffix: str) -> str:
+        """Return the path ``<rank>-<owner><suffix>`` in the attempt's ranks directory."""
+        return f"{self._env['TFT_RANKS']}/{self._env['RANK']}-{owner}{suffix}"
+
+    def _on_step(self) -> None:
+        """Mark this process and thread as running training steps, and close the open save if it has finished.
+
+        If the script ignored an earlier checkpoint, rank 0 reports that at its first step and preserves the checkpoint.
+        """
+        writer = current_writer()
+        is_first = self._steps.local_step == 1 and self._env["RANK"] == "0"
+        if is_first and self._steps.global_step <= FROM_SCRATCH_STEPS < self._previous_checkpoint.step:
+            self._preserve_earlier_checkpoint()
+        with self._hook_scope("track this step"):
+            self._trainer_pid, writer.runs_steps = os.getpid(), True
+            self._created = {
+                owner: new for owner, new in self._created.items() if owner is not writer and owner.is_active
+            }
+            self._writers.discard(writer)
+            writer.removed_dirs.clear()
+            if self._save and self._is_settled(self._save):
+                self._close_save()
+
+    def _preserve_earlier_checkpoint(self) -> None:
+        """Record that the script trains from scratch, and back up the latest checkpoint unless hooks only observe."""
+        checkpoint, kept = self._previous_checkpoint.checkpoint, ""
+        if not self._read_only:
+            with self._hook_scope("preserve the previous checkpoint"):
+                for file in {*self._previous_checkpoint.files, *files_in(checkpoint)}:
+                    self._back_up(file, PRE_ATTEMPT_SUFFIX)
+                kept = backups.backup_path(checkpoint, self._run_dir, self._attempt + PRE_ATTEMPT_SUFFIX)
+        kept = kept if os.path.exists(kept) else ""
+        self._record_event(AnewEvent(step=self._previous_checkpoint.step, checkpoint=checkpoint, kept=kept))
+
+    def _is_writing(self) -> bool:
+        """Return True if a save call has not finished, or another thread's part in the open save is still running."""
+        return bool(self._calls) or any(w.is_active for w in self._writers - {current_writer()})
+
+    def _is_settled(self, save: SaveRecord) -> bool:
+        """Return True if nothing is writing ``save`` and no directory it created is empty or awaits ``.metadata``."""
+        return not self._is_writing() and not any(map(awaits_metadata, save.new))
+
+    def _close_save(self) -> bool:
+        """Close any open save and, unless it failed or is too small, record it as a checkpoint and return True."""
+        save, self._save = self._save, None
+        self._writers.clear()
+        is_checkpoint = False
+        if save:
+            with self._hook_scope("record this checkpoint"):
+                is_checkpoint = not self._has_failed and self._record_completed(save, self._changed)
+                Path(self._record_path(os.getpid(), SAVING_SUFFIX)).unlink(missing_ok=True)
+        return is_checkpoint
+
+    def _record_completed(self, save: SaveRecord, changed: Collection[str]) -> bool:
+        """Record a finished save as a checkpoint and return True, or return False if it is too small to be one.
+
+        The save's files are remembered in either case. The record may overwrite an older one, because a process keeps
+        only its latest two with optimizer state and its latest two without.
+        """
+        save.record_final_state(changed)
+        self._saved |= save.files
+        self._note_sizes(save.files)
+        self._roots |= {os.path.dirname(os.path.dirname(file)) for file in save.files}
+        if not save.is_checkpoint(save.files):
+            return False
+        # Keep two records with optimizer state and two without. The older one counts if another rank is killed.
+        has_optimizer = any(map(saved_files.has_optimizer, save.files))
+        self._latest_files = supersede(self._latest_files, save.files)
+        if has_optimizer or not self._record_counts[True]:
+            self._resumable_files = supersede(self._resumable_files, save.files)
+        slot = 2 * has_optimizer + self._record_counts[has_optimizer] % 2
+        self._record_counts[has_optimizer] += 1
+        save.write(self._record_path(f"{os.getpid() if self._is_trainer else 0}-{slot}", SAVED_SUFFIX))
+        return True
+
+    def may_be_cut_short(self, stopped_at: float) -> bool:
+        """Return True if the open save failed, is still being written, or started before the Unix time ``stopped_at``.
+
+        ``stopped_at`` is when the process was signaled to stop, or 0. Its handler may have exited between two files.
+        """
+        return self._save is not None and (self._has_failed or self._is_writing() or self._save.t < stopped_at)
+
+    def finish_save(self) -> bool:
+        """Wait up to 10 minutes for the open save, close it even if unfinished, and return True if it is a checkpoint.
+
+        The limit is `SAVE_TIMEOUT_SECONDS`. Without an open save, the result is False.
+        """
+        deadline = time.monotonic() + SAVE_TIMEOUT_SECONDS
+        while self._is_writing() and time.monotonic() < deadline:
+            time.sleep(0.1)
+        return self._close_save()
+
+
+def supersede(files: Collection[str], newer: Collection[str]) -> set[str]:
+    """Return all paths in ``newer``, plus each path in ``files`` whose `path_pattern` matches none of them."""
+    patterns = {*map(path_pattern, newer)}
+    return {*newer, *(file for file in files if path_pattern(file) not in patterns)}
+
+
+def refresh_name(path: str) -> None:
+    """Make this node see whether another node has created or deleted ``path``."""
+    if not file_system_of(path).is_coherent:
+        revalidate(os.path.dirname(path))
+
+
+def opens_empty(path: Any, mode: str | None, flags: int) -> bool:
+    """Return True if the arguments of an ``open`` audit event truncate a file or exclusively create one.
+
+    The result is always False for `os.open` with a relative path.
+    """
+    if mode is None and not os.path.isabs(path):  # `os.open` may resolve the path against any directory.
+        return False
+    if flags & os.O_TRUNC:
+        return not os.path.isdir(path)  # An unnamed temporary file is opened by its directory's path.
+    return bool(flags & os.O_EXCL) and not os.path.exists(path)
+
+
+def may_be_checkpoint(path: Any) -> bool:
+    """Return True if ``path`` has a typical checkpoint suffix, such as ``.pt`` or ``.safetensors``."""
+    return os.fsdecode(path).endswith(saved_files.CHECKPOINT_SUFFIXES)
+
+
+def dcp_target(*_: Any, checkpoint_id: Any = None, storage_writer: Any = None, **__: Any) -> Any:
+    """Return the destination in the keyword arguments of a distributed checkpoint save, or None if they name none."""
+    return checkpoint_id or getattr(storage_writer, "path", None)
+
+
+def resolve_parent(path: str) -> str:
+    """Resolve symlinks except in the last component: a rename or deletion affects the link, not its target."""
+    parent, name = os.path.split(path.rstrip(os.sep))
+    return os.path.join(os.path.realpath(parent), name)
+
+
+def leads_to_tensors(path: str) -> bool:
+    """Return True if an intact tensor file is among the first `MAX_FILES` files at ``path``, after resolving it."""
+    return any(
+        inspect_file(file) is FileState.INTACT for file in itertools.islice(files_in(os.path.realpath(path)), MAX_FILES)
+    )

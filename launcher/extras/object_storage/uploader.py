@@ -1,0 +1,327 @@
+"""Upload a run's checkpoints to object storage and prune the local copies.
+
+The uploader is a detached process that the guardian or a local run starts, so the ranks do not wait for it and it can
+continue after the run finishes. If it dies, the checkpoints stay on disk and the next uploader resumes the work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from launcher.checkpoints.on_disk import METADATA_FILE, checkpoint_problem, list_checkpoints, removable_checkpoints
+from launcher.common.absorbed_errors import absorb
+from launcher.common.errors import LAUNCHER, KitError, UsageError
+from launcher.common.events import append_events
+from launcher.common.events.event_types import CopiedEvent, CopyingEvent, Event
+from launcher.common.files import read_json, write_atomic
+from launcher.common.import_paths import module_argv
+from launcher.common.locks import acquire_lock
+from launcher.common.system import Echo, start_detached
+from launcher.extras.object_storage import OnProgress, transfer
+from launcher.extras.object_storage.access import TRANSFER_IDLE_TIMEOUT_SECONDS, StorageError, run_with_timeout
+from launcher.extras.object_storage.download import validate_address
+from launcher.extras.object_storage.remote_folder import RemoteFolder
+from launcher.extras.object_storage.transfer import checkpoint_bytes, save_id
+from launcher.run.directory import RunDir
+
+#: Delay before retrying a failed upload. It doubles after each failure, up to the maximum.
+INITIAL_BACKOFF_SECONDS = 5.0
+MAX_BACKOFF_SECONDS = 300.0
+#: The uploader exits after this long without a successful upload.
+GIVE_UP_SECONDS = 7 * 86400.0
+#: Minimum interval between progress events.
+REPORT_INTERVAL_SECONDS = 30.0
+#: How long to wait for the lock, which an uploader that is about to exit may still hold.
+LOCK_TIMEOUT_SECONDS = 10.0
+#: Interval at which the guardian checks for checkpoints that have not been uploaded.
+POLL_INTERVAL_SECONDS = 60.0
+#: AWS credential variables. Credentials that include a session token expire after a few hours.
+AWS_CREDENTIAL_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+
+
+class UploadRecords:
+    """Records which of a run's checkpoints were uploaded to one address, and deletes old local copies of them."""
+
+    def __init__(self, run: RunDir, address: str) -> None:
+        """Track uploads to ``address``, the URL of the run's folder in object storage."""
+        self.address = address
+        self._run = run
+        self._uploaded_save_ids: dict[int, str] = {}
+        """Save IDs uploaded by this process, by step. Kept in memory because a full disk prevents writing records."""
+
+    def pending_checkpoints(self) -> list[tuple[int, Path]]:
+        """Return the step and path of each local save that has ``.metadata`` but no upload record, oldest first."""
+        return [(step, path) for step, path in self._local_checkpoints() if not self._is_uploaded(step, path)]
+
+    def record_upload(self, step: int, checkpoint: Path) -> None:
+        """Record a completed upload in memory and, if possible, in the run directory."""
+        self._uploaded_save_ids[step] = save_id(checkpoint)
+        record = {"address": self.address, "save": self._uploaded_save_ids[step]}
+        with absorb("record an upload", KitError, OSError):
+            self._run.uploads.mkdir(exist_ok=True)
+            write_atomic(self._run.upload_record(step), json.dumps(record) + "\n")
+
+    def prune_uploaded(self, keep: int, keep_every: int) -> None:
+        """Delete local checkpoints that were uploaded and that `removable_checkpoints` allows to be deleted."""
+        for step, path in removable_checkpoints(self._run.checkpoints, keep, keep_every):
+            if (path / METADATA_FILE).is_file() and self._is_uploaded(step, path):
+                shutil.rmtree(path, ignore_errors=True)
+
+    def _is_uploaded(self, step: int, checkpoint: Path) -> bool:
+        """Return True if this exact save, not an earlier one of the step, is recorded as uploaded to this address."""
+        save = save_id(checkpoint)
+        if self._uploaded_save_ids.get(step) == save:
+            return True
+        record = read_json(self._run.upload_record(step)) or {}
+        return (record.get("address"), record.get("save")) == (self.address, save)
+
+    def _local_checkpoints(self) -> list[tuple[int, Path]]:
+        """Return the step and path of each local checkpoint that has a ``.metadata`` file, oldest first."""
+        checkpoints = list_checkpoints(self._run.checkpoints)
+        return [(step, path) for step, path in checkpoints if (path / METADATA_FILE).is_file()]
+
+
+def uploaded_steps(run: RunDir) -> dict[str, list[int]]:
+    """Return the steps recorded as uploaded, keyed by the run's object storage URL, skipping unreadable records."""
+    by_address: dict[str, list[int]] = {}
+    for path in run.uploads.glob("step-*.json"):
+        with absorb("read an upload record", KitError):
+            record = read_json(path) or {}
+            by_address.setdefault(str(record.get("address")), []).append(int(path.stem.removeprefix("step-")))
+    return {address: sorted(steps) for address, steps in by_address.items()}
+
+
+class CheckpointUploader:
+    """Uploads one run's checkpoints to object storage, oldest first, records events, and prunes old local copies."""
+
+    def __init__(self, run: RunDir, address: str, echo: Echo = lambda text: None) -> None:
+        """Prepare to upload to ``address``, the URL of the run's folder in object storage."""
+        self._run = run
+        self._echo = echo
+        self.num_uploaded = 0
+        self.corrupt_checkpoints = set[Path]()
+        self._removed_credentials: dict[str, str] = {}
+        """Credentials that `_toggle_env_credentials` removed from the environment."""
+        self._records = UploadRecords(run, address)
+        self._events_path = run.path / f"copies.{socket.gethostname()}.jsonl"
+
+    def run(self) -> bool:
+        """Upload all pending checkpoints and prune old local copies, or return False as soon as an upload fails.
+
+        Corrupt checkpoints are reported, added to ``corrupt_checkpoints`` and skipped; they do not affect the return
+        value. Local copies are pruned only when uploading to the run's configured storage. After a failure, temporary
+        AWS credentials are removed from ``os.environ`` or restored to it.
+        """
+        manifest = self._run.manifest()
+        while True:
+            if manifest.storage == self._records.address:  # Without configured storage, the ranks do the pruning.
+                self._records.prune_uploaded(manifest.keep_latest, manifest.keep_every)
+            pending = [
+                (step, path)
+                for step, path in self._records.pending_checkpoints()
+                if path not in self.corrupt_checkpoints
+            ]
+            if not pending:
+                return True
+
+            step, checkpoint = pending[0]
+            try:
+                if problem := checkpoint_problem(checkpoint):
+                    self.corrupt_checkpoints.add(checkpoint)
+                    self._report_failure(step, problem)
+                    continue
+
+                self._upload(step, checkpoint)
+                self.num_uploaded += 1
+            except (StorageError, OSError) as error:
+                self._report_failure(step, str(error).removeprefix(f"{self._records.address}: "))
+                self._toggle_env_credentials()
+                return False
+
+    def _upload(self, step: int, checkpoint: Path) -> None:
+        """Upload one checkpoint, record and report the upload, or raise StorageError if it fails or stalls."""
+        started_at = time.monotonic()
+        size = checkpoint_bytes(checkpoint)
+        done = 0
+        reported_at = started_at
+
+        def send(storage: RemoteFolder, on_progress: OnProgress) -> None:
+            """Upload the run's metadata files if they are not stored yet, then the checkpoint."""
+            self._upload_run_files(storage)
+            transfer.upload_checkpoint(checkpoint, storage, f"checkpoint/step-{step}", on_progress)
+
+        def on_progress(count: int) -> None:
+            """Count the uploaded bytes, and emit and print the progress at most every `REPORT_INTERVAL_SECONDS`."""
+            nonlocal done, reported_at
+            done += count
+            if time.monotonic() - reported_at >= REPORT_INTERVAL_SECONDS:
+                reported_at = time.monotonic()
+                self._emit(CopyingEvent(step=step, part=round(done / size, 3)))
+                self._echo(f"step {step}: {done / size:.0%} of {size / 1e9:.3g} GB")
+
+        run_with_timeout(self._records.address, send, on_progress, TRANSFER_IDLE_TIMEOUT_SECONDS)
+        self._records.record_upload(step, checkpoint)
+
+        seconds = round(time.monotonic() - started_at, 1)
+        self._emit(CopiedEvent(step=step, address=self._records.address, bytes=size, seconds=seconds))
+        self._echo(f"uploaded step {step}: {size / 1e9:.3g} GB in {seconds:g} s")
+
+    def _upload_run_files(self, storage: RemoteFolder) -> None:
+        """Upload run.json and config.toml if run.json is not stored yet, or raise UsageError if the stored one differs.
+
+        Both files are required to resume. A different run.json means that the address belongs to another run.
+        """
+        manifest = self._run.manifest_path.read_bytes()
+        if "run.json" not in storage.list():
+            if self._run.config.is_file():
+                storage.write("config.toml", self._run.config.read_bytes())
+            storage.write("run.json", manifest)  # Written last, so that a retry also uploads the config file.
+        elif storage.read("run.json") != manifest:
+            raise UsageError(f"{storage.address} contains checkpoints from another run with the same name")
+
+    def _toggle_env_credentials(self) -> None:
+        """Switch between the temporary AWS credentials in ``os.environ`` and those in the credential files.
+
+        The credentials are removed from ``os.environ`` if they include a session token, and the next call restores
+        them.
+
+        Temporary credentials expire after a few hours. Without them, AWS clients fall back to the credential files,
+        which the user may have refreshed. Toggling after each failure tries both sources in turn.
+        """
+        if self._removed_credentials:
+            os.environ.update(self._removed_credentials)
+            self._removed_credentials = {}
+        elif "AWS_SESSION_TOKEN" in os.environ:
+            self._removed_credentials = {
+                name: os.environ.pop(name) for name in AWS_CREDENTIAL_VARIABLES if name in os.environ
+            }
+
+    def _report_failure(self, step: int, reason: str) -> None:
+        """Emit a ``copying`` event with the reason for the failure, and print the reason."""
+        self._emit(CopyingEvent(step=step, problem=reason))
+        self._echo(f"could not upload step {step}: {reason}")
+
+    def _emit(self, event: Event) -> None:
+        """Append an event to this host's upload event file, dropping it if the write fails."""
+        with absorb("store an upload event", OSError):  # The disk may be full.
+            append_events(self._events_path, event)
+
+
+class UploadSupervisor:
+    """Starts a background uploader process, when polled, if the run has checkpoints to upload to object storage."""
+
+    def __init__(self, run: RunDir) -> None:
+        self._run = run
+        self._address: str | None = None
+        """Upload destination, "" if the run has none, or None until the manifest has been read."""
+        self._saved_steps: tuple[int, ...] = ()
+        self._next_poll_at = 0.0
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start_if_needed(self, saved: Collection[int]) -> None:
+        """Start a detached uploader if checkpoints may be waiting for upload.
+
+        Nothing happens if the run has no object storage or this supervisor's previous uploader is still running.
+
+        ``saved`` contains the steps of the latest checkpoints. Uploads may be pending if it has changed or a checkpoint
+        has no upload record. Unless it has changed, the disk is checked at most every `POLL_INTERVAL_SECONDS`.
+        """
+        if self._address is None:
+            self._address = self._run.manifest().storage
+        if not self._address or (self._process is not None and self._process.poll() is None):
+            return
+
+        is_new = tuple(saved) != self._saved_steps
+        if not is_new and time.monotonic() < self._next_poll_at:
+            return
+
+        self._saved_steps = tuple(saved)
+        self._next_poll_at = time.monotonic() + POLL_INTERVAL_SECONDS
+        steps = [step for step, _ in list_checkpoints(self._run.checkpoints)]
+        if steps and (is_new or not all(self._run.upload_record(step).exists() for step in steps)):
+            self._run.uploads.mkdir(exist_ok=True)
+            with (self._run.uploads / "copier.log").open("a") as log:
+                self._process = start_detached([*module_argv(__name__), str(self._run.path)], log)
+
+    def wait_for_uploads(self) -> None:
+        """Start an uploader if necessary and block, possibly for days, until it exits, ignoring errors.
+
+        Inside a Slurm job, the uploader would otherwise be killed when this process exits.
+        """
+        for _ in range(2):  # The last checkpoint may have appeared just as an uploader was exiting.
+            with absorb("wait for the uploader", KitError, OSError, subprocess.TimeoutExpired):
+                self._next_poll_at = 0.0
+                self.start_if_needed(self._saved_steps)
+                if self._process is not None:
+                    self._process.wait(GIVE_UP_SECONDS)
+
+
+@contextlib.contextmanager
+def upload_lock(run: RunDir, timeout: float = 0.0) -> Iterator[bool]:
+    """Try to hold the run's upload lock for this host, and yield whether it was acquired within ``timeout`` seconds."""
+    run.uploads.mkdir(exist_ok=True)
+    lock = acquire_lock(run.uploads / f".{socket.gethostname()}.lock", timeout)
+    with lock or contextlib.nullcontext():
+        yield lock is not None
+
+
+def upload_run(run: RunDir, storage: str, echo: Echo) -> None:
+    """Upload a run's pending checkpoints in the foreground, and raise KitError unless all of them are uploaded.
+
+    This implements `launcher upload`. The destination is ``<storage>/<run name>``, or the run's configured storage if
+    ``storage`` is empty. Old local checkpoints are pruned only if the destination is the configured storage. Raises
+    UsageError if there is no valid destination or another process holds the upload lock.
+    """
+    address = f"{validate_address(storage)}/{run.name}" if storage else run.manifest().storage
+    if not address:
+        raise UsageError(f"{run.name} has no object storage configured; specify --storage s3://BUCKET/FOLDER")
+
+    with upload_lock(run) as has_lock:
+        if not has_lock:
+            raise UsageError(
+                f"another process is already uploading the checkpoints of {run.name}; see `{LAUNCHER} monitor`"
+            )
+        uploader = CheckpointUploader(run, address, echo)
+        if not uploader.run() or uploader.corrupt_checkpoints:
+            raise KitError(f"some checkpoints were not uploaded to {address} (see above). They are still on disk")
+    echo(f"done: {address}")
+
+
+def main() -> None:
+    """Upload and prune the checkpoints of the run in ``sys.argv[1]``, retrying for days, unless another uploader runs.
+
+    The process lowers its CPU priority and retries with exponential backoff until `GIVE_UP_SECONDS` pass without an
+    upload. It exits silently if another uploader keeps the lock.
+    """
+    run = RunDir(Path(sys.argv[1]))
+    os.setpriority(os.PRIO_PROCESS, 0, 5)  # This host may be a login node.
+
+    uploader = CheckpointUploader(run, run.manifest().storage, lambda text: print(text, flush=True))
+    deadline = time.monotonic() + GIVE_UP_SECONDS
+    copied = 0
+    backoff = INITIAL_BACKOFF_SECONDS
+    while time.monotonic() < deadline:
+        # An uploader that keeps the lock will pick up new checkpoints itself.
+        with upload_lock(run, LOCK_TIMEOUT_SECONDS) as has_lock:
+            if not has_lock or uploader.run():
+                return
+
+        if uploader.num_uploaded > copied:
+            copied = uploader.num_uploaded
+            backoff = INITIAL_BACKOFF_SECONDS
+            deadline = time.monotonic() + GIVE_UP_SECONDS
+        time.sleep(backoff)  # The lock is released, so `launcher upload` can run meanwhile.
+        backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,124 @@
+"""Adjust the node count of an elastic torchrun command: continue without lost nodes, and grow when nodes are free.
+
+To grow, the job releases its nodes after a checkpoint and is requeued. Slurm then starts it on the free nodes.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+
+from launcher.common.errors import KitError
+from launcher.common.events import launcher_log
+from launcher.common.events.event_types import GrowEvent, RecordEvent
+from launcher.common.events.launcher_log import log_error, log_line
+from launcher.extras.own_command.saves import saved_checkpoints
+from launcher.node.slurm_step import SlurmStep
+from launcher.node.task_context import TaskContext
+from launcher.replica_group.restart_policy import load_failures
+from launcher.slurm.commands import Node
+from launcher.slurm.job_requests import allows_placement
+
+#: Interval between checks for a new checkpoint.
+POLL_INTERVAL_SECONDS = 5.0
+#: Minimum time between requeues to grow. Slurm may withhold free nodes, for example because of an account limit.
+GROW_RETRY_INTERVAL_SECONDS = 6 * 3600.0
+
+
+def remaining_nodes(context: TaskContext) -> list[str]:
+    """Return the nodes on which the task can still train, omitting lost and excluded ones if it survives node loss.
+
+    A task that cannot survive node loss always gets all of ``context.nodes``, even excluded ones.
+
+    With ``--no-kill``, a task survives the loss of nodes, which may include the launcher's own node. If the query
+    fails, the error is logged and the current nodes are assumed to remain.
+    """
+    nodes = [*context.nodes]
+    if not context.survives_node_loss:
+        return nodes
+    try:
+        nodes = context.slurm.allocated_nodes(context.task_id)
+    except KitError as error:
+        log_error(f"could not check for lost nodes: {error}")
+    return [name for name in nodes if name not in SlurmStep.excluded_nodes]
+
+
+def grow_when_nodes_free(context: TaskContext, attempt: int, record_event: RecordEvent, stop: threading.Event) -> None:
+    """If the job may grow, block until nodes are idle after a new checkpoint, then signal this process to requeue.
+
+    This records an event and sends SIGUSR1. It returns without doing so once ``stop`` is set, if `may_grow` is False at
+    the start, or if Slurm hides other users' jobs.
+    """
+    if not may_grow(context):
+        return
+    last_step = _latest_checkpoint_step(context, attempt)
+    while not stop.wait(POLL_INTERVAL_SECONDS):
+        step = _latest_checkpoint_step(context, attempt)
+        if step <= last_step:
+            continue
+        last_step = step
+        try:
+            free = free_nodes(context)
+            if free and context.slurm.is_private("jobs"):
+                log_line(f"not growing to {', '.join(free)}: a job hidden by PrivateData=jobs could take all the nodes")
+                return
+        except KitError as error:
+            log_error(f"could not check for free nodes: {error}")
+            continue
+        if free:
+            log_line(f"restarting the command on more nodes: found {', '.join(free)} free")
+            record_event(GrowEvent(nodes=free))
+            os.kill(os.getpid(), signal.SIGUSR1)
+            return
+
+
+def may_grow(context: TaskContext) -> bool:
+    """Return True if the job has fewer nodes than its maximum and may be requeued to get more.
+
+    It may not if it tried within `GROW_RETRY_INTERVAL_SECONDS` (6 hours), or if it failed to resume from a checkpoint
+    that was saved with a different node count. The result is also False for a local run, and for a job with fewer nodes
+    than its minimum.
+    """
+    manifest = context.manifest
+    if context.run.is_local or not manifest.min_nodes <= len(context.nodes) < manifest.nodes_per_group:
+        return False
+    if any(failure.nodes_before for failure in load_failures(context.run.lease_dir(context.replica))):
+        return False
+    grow_times = [
+        event.t
+        for event in launcher_log.read_recent_events(context.run.events(context.replica))
+        if isinstance(event, GrowEvent)
+    ]
+    return time.time() - max(grow_times, default=0.0) > GROW_RETRY_INTERVAL_SECONDS
+
+
+def free_nodes(context: TaskContext) -> list[str]:
+    """Query Slurm for the idle nodes that the job could add, and return [] if any job on the cluster is pending."""
+    slurm = context.slurm
+    nodes = slurm.nodes()
+    own = [node for node in nodes if node.name in context.nodes]
+    excluded = slurm.excluded_nodes(context.task_id)
+    free = [
+        node.name
+        for node in nodes
+        if node.state == "idle"
+        and node.name not in excluded
+        and own
+        and all(is_compatible_node(node, allocated) for allocated in own)
+    ]
+    if not free or slurm.queued_job_ids(["PENDING"]):
+        return []
+    # The job's reservation or constraint may rule out these nodes.
+    return free if allows_placement(slurm, slurm.job_fields(context.task_id), f"--nodelist={free[0]}") else []
+
+
+def is_compatible_node(node: Node, own: Node) -> bool:
+    """Return True if ``node`` has the same GPU types as ``own``, at least as many GPUs, and a partition in common."""
+    return node.gpus >= own.gpus and node.gpu_types == own.gpu_types and bool({*node.partitions} & {*own.partitions})
+
+
+def _latest_checkpoint_step(context: TaskContext, attempt: int) -> int:
+    """Return the step of the latest checkpoint up to ``attempt``, preferring those with optimizer state, or else 0."""
+    return saved_checkpoints.latest_save(context.run, context.replica, attempt + 1).step

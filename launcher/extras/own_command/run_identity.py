@@ -1,0 +1,130 @@
+"""Find the run that belongs to a `launcher run` line in a job script.
+
+A run is identified by its Slurm job and its position: the n-th `launcher run` after a requeue continues the n-th run of
+the job. Commands often contain the head node's address, a random number or the date, so their text need not match. The
+text only disambiguates when a script skips a line after a requeue, or starts several lines in the background.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from launcher.common.errors import KitError
+from launcher.common.files import create_once, exists_in_listing, read_json
+from launcher.common.project_paths import default_outputs
+from launcher.extras.hooks.hook_config import HOOKS_VARIABLE, read_hook_config
+from launcher.run import run_code
+from launcher.run.directory import Outputs, RunDir
+
+
+def job_id(env: Mapping[str, str]) -> str:
+    """Return the ID of this Slurm job or array task, or "" outside a job."""
+    if "SLURM_ARRAY_TASK_ID" in env:
+        return f"{env['SLURM_ARRAY_JOB_ID']}_{env['SLURM_ARRAY_TASK_ID']}"
+    return env.get("SLURM_JOB_ID", "")
+
+
+def is_supervised(env: Mapping[str, str]) -> bool:
+    """Return True if an outer launcher already supervises this job script."""
+    return HOOKS_VARIABLE in env and read_hook_config(env).get("TFT_JOB") == env.get("SLURM_JOB_ID", "")
+
+
+def switch_to_job_code(env: Mapping[str, str]) -> None:
+    """Restart `launcher run` from a copy of the launcher, unless it runs from that copy or will not supervise anything.
+
+    A run can be claimed only once, so the switch comes first, and all runs of a job use the copy of its first run.
+    """
+    with contextlib.suppress(KitError, OSError, ValueError):  # Claiming the run fails too, which is reported.
+        if is_supervised(env):
+            return
+        job = job_id(env)
+        outputs = outputs_for(Path(env.get("TFT_OUTPUTS") or "outputs"), job, env)
+        outputs.torchft.mkdir(parents=True, exist_ok=True)
+        first_run = outputs.run_in_job_script(job, 1)
+        code = run_code.pin_code(first_run) if job else run_code.copy_current_code(outputs.code_copies)
+        run_code.switch_to(code, "launcher")
+
+
+def outputs_for(configured: Path, job: str, env: Mapping[str, str]) -> Outputs:
+    """Return the outputs directory, resolving ``configured`` against the job's submit directory where possible.
+
+    The working directory is used instead if TFT_OUTPUTS is set, if the job already has a run there, if the submit
+    directory is not writable, or if the command was run interactively or outside a job.
+    """
+    in_cwd, submit_dir = Outputs(configured), env.get("SLURM_SUBMIT_DIR", "")
+    first_run = in_cwd.run_in_job_script(job, 1)
+    if (
+        env.get("TFT_OUTPUTS")
+        or not (job and submit_dir)
+        or os.isatty(0)
+        or (exists_in_listing(first_run.command_file) and not first_run.path.is_symlink())
+    ):
+        return in_cwd
+    in_submit_dir = Path(submit_dir, configured)
+    return (
+        Outputs(in_submit_dir)
+        if os.access(in_submit_dir if in_submit_dir.exists() else submit_dir, os.W_OK)
+        else in_cwd
+    )
+
+
+def link_into_default_outputs(run: RunDir) -> None:
+    """Create a symlink to ``run`` wherever a command in the working directory would look for it, ignoring errors.
+
+    The run is in the job's submit directory, but the job script may have changed to another directory.
+    """
+    link = Outputs(default_outputs()).torchft / run.name
+    with contextlib.suppress(OSError):  # The run or its link is already there, or the directory is read-only.
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(run.path)
+
+
+def claim_run(outputs: Outputs, job: str, command: Sequence[str], restart_count: str) -> RunDir:
+    """Claim the run that ``command`` started before the job was requeued, or else create and claim a new run.
+
+    The job's unclaimed run with the most similar command is chosen, unless it uses another Python script. Each run is
+    claimed at most once per start of the job.
+
+    Args:
+        job: The job ID, or ``<array job>_<index>`` for an array task.
+        restart_count: The number of times Slurm has requeued the job.
+    """
+    runs = (outputs.run_in_job_script(job, number) for number in itertools.count(1))
+    earlier = [
+        (run, (read_json(run.command_file) or {}).get("words", []))
+        for run in itertools.takewhile(lambda run: exists_in_listing(run.command_file), runs)
+    ]
+    # The sort is stable, so position decides between equally similar commands.
+    earlier.sort(key=lambda entry: -_similarity(entry[1], command))
+    candidates = [run for run, original in earlier if not _runs_other_script(original, command)]
+    unused = (outputs.run_in_job_script(job, number) for number in itertools.count(len(earlier) + 1))
+    for run in itertools.chain(candidates, unused):
+        run.groups.mkdir(parents=True, exist_ok=True)
+        if create_once(run.groups / f"start-{restart_count}", ""):
+            create_once(run.command_file, json.dumps({"words": command}))
+            return run
+    raise AssertionError
+
+
+def _similarity(first: Sequence[str], second: Sequence[str]) -> int:
+    """Return the number of equal words if the commands differ only in their digits, otherwise -1."""
+    if _without_digits(first) != _without_digits(second):
+        return -1
+    return sum(left == right for left, right in zip(first, second, strict=False))
+
+
+def _without_digits(words: Sequence[str]) -> str:
+    """Return the words joined by spaces, with all digits removed."""
+    return re.sub(r"\d", "", " ".join(words))
+
+
+def _runs_other_script(first: Sequence[str], second: Sequence[str]) -> bool:
+    """Return True if both commands name Python scripts and have none in common, ignoring directories and digits."""
+    left, right = ({*re.findall(r"[\w-]+\.py\b", _without_digits(words))} for words in (first, second))
+    return bool(left and right) and left.isdisjoint(right)

@@ -1,0 +1,429 @@
+"""Resolve the checkpoint saves that were open when the ranks exited.
+
+The script's files are left alone unless there is evidence that a save is incomplete:
+
+- a save call had not returned, or a file is truncated;
+- a distributed checkpoint has no ``.metadata``, or a new checkpoint directory has no intact tensor file;
+- the save wrote only some of the files of the previous checkpoint (see `missing_files`).
+
+If a save only deleted the latest checkpoint without replacing it, that checkpoint is restored and the new files stay.
+
+Rolling back restores the backups (see `launcher.extras.hooks.backups`) and moves the newly written files to
+``kept/incomplete``. In this module, ``backups`` maps each path that a save modified to its backup, and ``history``
+lists the completed saves, oldest first.
+
+On a file system such as NFS, other nodes keep seeing the interrupted save until their caches expire, as they would
+without the launcher. A rollback waits for that, so that no rank loads or overwrites a file that was moved aside.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+import shutil
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from launcher.common.absorbed_errors import absorb
+from launcher.common.events.event_types import IncompleteEvent
+from launcher.common.events.launcher_log import log_error, log_line, record_event
+from launcher.extras.hooks.backups import (
+    CREATED,
+    INCOMPLETE_DIR,
+    NOT_LINKED,
+    TEMP_PREFIX,
+    backup_dirs,
+    backup_path,
+    is_restorable,
+    list_backups,
+    read_marker,
+    remove_backups,
+)
+from launcher.extras.hooks.file_systems import file_system_of, refresh
+from launcher.extras.hooks.saved_files import (
+    CHECKPOINT_SUFFIXES,
+    DCP_METADATA,
+    FULL,
+    OPTIMIZER,
+    PLAIN,
+    SAVING_SUFFIX,
+    TEMP_LIST_SUFFIX,
+    FileState,
+    SaveRecord,
+    awaits_metadata,
+    classify_files,
+    file_identity,
+    files_in,
+    inspect_file,
+    is_inside,
+    is_truncated,
+    path_pattern,
+)
+from launcher.extras.own_command.saves import saved_checkpoints, stale_files
+from launcher.extras.own_command.saves.missing_files import (
+    Roles,
+    is_best_copy,
+    is_same_series,
+    lacks_files,
+    state_file_patterns,
+)
+from launcher.extras.own_command.saves.saved_checkpoints import pending_temp_dirs, read_saves
+from launcher.run.directory import RunDir
+
+#: What `submit` and `launcher run` print if the hooks may change the user's files.
+PROTECTION_NOTE = "checkpoint saves are protected against interruption; `--hooks observe` leaves your files untouched"
+
+PathFilter = Callable[[str], bool]
+
+
+class SaveVerdict(enum.Enum):
+    """What to do with the files of a checkpoint save that was unfinished when the ranks exited."""
+
+    COMMIT = enum.auto()
+    """Keep the intact files, and record them as a checkpoint."""
+    LEAVE = enum.auto()
+    """Keep the intact files without recording them. They may be a staging copy, for example."""
+    UNDELETE = enum.auto()
+    """Like `LEAVE`, but also restore the files that the save deleted."""
+    ROLL_BACK = enum.auto()
+
+
+def prepare_attempt(run: RunDir, replica: int, attempt: int) -> None:
+    """Resolve the saves that earlier attempts left open, and record the checkpoint that ``attempt`` resumes from.
+
+    Each open save is committed, kept or rolled back. An `OSError` is logged instead of raised.
+    """
+    resolve_or_alert(run, replica, attempt, attempt)
+    with absorb("find the latest checkpoint", OSError):
+        saved_checkpoints.write_resume_record(run, replica, attempt)
+
+
+def resolve_or_alert(run: RunDir, replica: int, attempt: int, alert_attempt: int) -> None:
+    """Call `resolve_open_saves`, and report an `OSError` with the ``checkpoint_incomplete`` alert."""
+    try:
+        resolve_open_saves(run, replica, attempt, alert_attempt)
+    except OSError as error:
+        log_error(f"could not check or roll back an interrupted save, so its files may be of different steps: {error}")
+        event = IncompleteEvent(what="the latest checkpoint", place="")
+        record_event(run.events(replica), event, replica=replica, attempt=alert_attempt)
+
+
+def commit_open_saves(run: RunDir, replica: int, attempt: int) -> None:
+    """Record all of an attempt's open saves as complete without checking them, which is valid after a clean exit."""
+    for save in read_saves(run.rank_log_dir(replica, attempt), is_open=True):
+        saved_checkpoints.commit_save(run, replica, attempt, save)
+
+
+def finalize_saves(
+    run: RunDir, replica: int, attempt: int, *, is_sole_writer: bool, has_finished: bool = False
+) -> None:
+    """Clean up the stale locks, open saves and unneeded backups that the final attempt left behind.
+
+    Open saves are resolved only if ``is_sole_writer`` is set and ``has_finished`` is not. This runs after the final
+    attempt. A backup that holds the latest checkpoint is kept, and its path is logged.
+
+    Args:
+        attempt: The number the next attempt would have had.
+        is_sole_writer: True if no other replica group can have written to the same files since the final attempt.
+        has_finished: True if the command exited successfully, in which case the script's files are left in place.
+    """
+    stale_files.remove_from_earlier_attempts(run.rank_log_dir(replica, attempt))
+    if is_sole_writer and not has_finished:
+        resolve_or_alert(run, replica, attempt, attempt - 1)
+    saved_checkpoints.commit_idle_and_prune_backups(run, replica, attempt)
+    latest = saved_checkpoints.latest_save(run, replica, attempt)
+    if backup_dirs(run.path, f"{replica}-*"):
+        log_line(f"a later attempt overwrote the checkpoint from step {latest.step}; a copy is at {latest.checkpoint}")
+
+
+def resolve_open_saves(run: RunDir, replica: int, attempt: int, alert_attempt: int) -> None:
+    """Commit, keep or roll back each save that an earlier attempt left open, and then delete its backups.
+
+    Temporary files are deleted too. Even a save that is kept loses its truncated files, but nothing of a save made with
+    ``--hooks observe`` is moved. Each path that is moved aside is logged and recorded as an ``incomplete`` event.
+
+    Args:
+        alert_attempt: The attempt under which the ``checkpoint_incomplete`` alert is reported.
+    """
+    completed = [
+        (number, save) for number in range(1, attempt) for save in read_saves(run.rank_log_dir(replica, number))
+    ]
+    for earlier in range(attempt - 1, 0, -1):
+        temp_dirs = pending_temp_dirs(run.rank_log_dir(replica, earlier))
+        unfinished = set[str]()  # The targets of save calls that had not returned.
+        for file in [file for temp_dir in temp_dirs for file in temp_dir.iterdir()]:
+            os.truncate(file, 0)  # Free the space, but keep the evidence until the save is resolved.
+            unfinished.add(str(file.parents[1] / file.name))
+        for save in reversed(read_saves(run.rank_log_dir(replica, earlier), is_open=True)):
+            history = [other for number, other in completed if (number, other.t) < (earlier, save.t)]
+            # If this save ran in the background, a later one may already have completed. Skip that save's files.
+            newer = {
+                file for number, other in completed if (number, other.t) > (earlier, save.t) for file in other.files
+            }
+            folders = backup_dirs(run.path, f"{replica}-{earlier}-{save.name}")
+            backups = {path: backup for path, backup in list_backups(folders).items() if path not in newer}
+            verdict, incomplete = SaveVerdict.COMMIT, dict[str, str]()
+            if not saved_checkpoints.was_finished_by_ranks(run.rank_log_dir(replica, earlier), save):
+                verdict, incomplete = resolve_files(run, earlier, save, backups, unfinished, history)
+            for path, moved_to in incomplete.items():
+                record_event(
+                    run.events(replica),
+                    IncompleteEvent(what=path, place=moved_to),
+                    replica=replica,
+                    attempt=alert_attempt,
+                )
+            if verdict is SaveVerdict.COMMIT:
+                saved_checkpoints.commit_save(run, replica, earlier, save)
+            else:
+                for record in save.records:
+                    os.unlink(record)
+            remove_backups(folders)
+        for temp_dir in temp_dirs:
+            shutil.rmtree(temp_dir, ignore_errors=True)
+        for listing in run.rank_log_dir(replica, earlier).glob(f"*{TEMP_LIST_SUFFIX}"):
+            listing.unlink()
+
+
+def resolve_files(
+    run: RunDir,
+    attempt: int,
+    save: SaveRecord,
+    backups: Mapping[str, str],
+    unfinished: Collection[str],
+    history: Sequence[SaveRecord],
+) -> tuple[SaveVerdict, dict[str, str]]:
+    """Judge one open save, and undo all, some or none of its changes. ``unfinished`` are the targets of atomic writes.
+
+    Returns:
+        The verdict, and the new location of each incomplete path, which is "" if the path stayed in place.
+    """
+    touched = {*save.new, *backups}
+    refresh({*touched, *save.files})
+    files = written_files(save, backups)
+    truncated = {file for file in files if file in save.writing or is_truncated(file)}
+    verdict = judge_open_save(save, files - {*save.writing}, {*truncated, *unfinished, *save.writing}, backups, history)
+    if save.read_only:
+        return verdict, {}
+
+    undone = truncated | empty_checkpoint_dirs(touched, history)
+    written = classify_files(files, save.weights)
+    previous = previous_version(save, written, backups, history)
+    is_partial = verdict is SaveVerdict.ROLL_BACK or lacks_files(written, previous)
+    is_best = best_copy_filter(written, truncated, history)
+    lost = lost_files(previous or written, truncated, backups, is_best) if is_partial else []
+    suspects = lost
+    if lost:  # Restoring only the other files would produce a mixture of two steps.
+        undone = {path for path in undone if path not in backups or read_marker(backups[path]) == CREATED}
+        log_error(f"the ranks exited during a save, which cannot be rolled back because {lost[0]} has no backup")
+    elif verdict is SaveVerdict.ROLL_BACK:  # Store the verdict, because the rollback destroys the evidence.
+        replace(save, rolls_back=True).write(next(path for path in save.records if path.endswith(SAVING_SUFFIX)))
+        undone = touched
+    elif verdict is SaveVerdict.UNDELETE:
+        renamed = {*map(file_identity, written)}
+        deleted = {path for path in backups if not os.path.lexists(path)}
+        undone |= {path for path in deleted if file_identity(backups[path]) not in renamed}
+        suspects = [file for file, role in written.items() if role != PLAIN]
+        log_error(f"the ranks exited during a save that deleted the latest checkpoint; {suspects[0]} stays in place")
+    elif written and (suspects := sorted(file for file in unfinished if not is_best(file))):
+        # The atomic write left no truncated file, so the script cannot notice that this part is missing or old.
+        log_error(f"the ranks exited while saving {suspects[0]}, which is now one save behind the other files")
+
+    before = file_versions(undone)
+    moved = roll_back(run, attempt, save, backups, undone)
+    for path, moved_to in moved.items():
+        log_error(f"the ranks exited while saving {path}; moved it to {moved_to}")
+    if save.rolls_back or file_versions(undone) != before:  # An earlier launcher may have been killed while it waited.
+        wait_for_caches(undone)
+    return verdict, moved | dict.fromkeys(suspects[:1], "")
+
+
+def best_copy_filter(written: Roles, unfinished: Collection[str], history: Sequence[SaveRecord]) -> PathFilter:
+    """Return `is_best_copy` for the tensor files of an open save and of all earlier saves."""
+    tensor_files = {*unfinished, *(file for file, role in written.items() if role != PLAIN)}
+    return partial(is_best_copy, tensor_files=tensor_files.union(*(earlier.files for earlier in history)))
+
+
+def lost_files(
+    checkpoint: Roles, truncated: Collection[str], backups: Mapping[str, str], is_best: PathFilter
+) -> list[str]:
+    """Return the tensor files of ``checkpoint``, and ``truncated`` files, that a save changed without a backup."""
+    needed = {*truncated, *(file for file, role in checkpoint.items() if role != PLAIN)}
+    omitted = {path for path, backup in backups.items() if read_marker(backup) == NOT_LINKED}
+    return sorted(file for file in needed & omitted if not is_best(file))
+
+
+def file_versions(paths: Collection[str]) -> dict[str, str]:
+    """Map each of ``paths`` that exists to its `file_identity`."""
+    return {path: file_identity(path) for path in paths if os.path.lexists(path)}
+
+
+def wait_for_caches(paths: Collection[str]) -> None:
+    """Sleep until all nodes see the current files at ``paths``, which takes no time on coherent file systems."""
+    if seconds := max((file_system_of(path).cache_seconds for path in paths), default=0):
+        log_line(f"waiting {seconds} s, until the file caches of all nodes show the rollback")
+        time.sleep(seconds)
+
+
+def written_files(save: SaveRecord, backups: Mapping[str, str]) -> set[str]:
+    """Return the existing files that ``save`` wrote or renamed, omitting temporary and unchanged ones.
+
+    A file is unchanged if it has the same `file_identity` as its backup.
+    """
+    files = {file for path in {*save.new, *save.files, *backups} for file in files_in(path) if TEMP_PREFIX not in file}
+    return {file for file in files if file not in backups or not is_unchanged(file, backups[file])}
+
+
+def empty_checkpoint_dirs(paths: Collection[str], history: Sequence[SaveRecord]) -> set[str]:
+    """Return the ``paths`` that are named like earlier checkpoint directories but hold no intact tensor file yet."""
+    patterns = {path_pattern(os.path.dirname(file)) for save in history for file in save.files}
+    folders = {path for path in paths if os.path.isdir(path) and path_pattern(path) in patterns}
+    return {folder for folder in folders if FileState.INTACT not in map(inspect_file, files_in(folder))}
+
+
+def judge_open_save(
+    save: SaveRecord,
+    files: Collection[str],
+    unfinished: Collection[str],
+    backups: Mapping[str, str],
+    history: Sequence[SaveRecord],
+) -> SaveVerdict:
+    """Guess whether an interrupted save should be committed, left unrecorded or rolled back.
+
+    ``files`` are the files that the save wrote. ``unfinished`` are the truncated files and the targets of save calls
+    that had not returned.
+    """
+    written = classify_files(files, save.weights)
+    indexes = {f"{os.path.dirname(file)}/{DCP_METADATA}" for file in files if file.endswith(".distcp")}
+    has_empty_folder = any(map(awaits_metadata, {*save.new, *backups}))
+    if save.rolls_back or not indexes.issubset(files) or (not written and has_empty_folder):
+        return SaveVerdict.ROLL_BACK
+    is_best = best_copy_filter(written, unfinished, history)
+    # Renaming a checkpoint to `best.pt` is final, unless the script was killed while it wrote the replacement.
+    if promoted := promoted_patterns(written, backups, is_best):
+        unfinished = [file for file in unfinished if path_pattern(file) in promoted]
+    previous = previous_version(save, written, backups, history)
+    old = {file_identity(backup) for backup in backups.values()}
+    has_full_checkpoint = any(role == FULL and file_identity(file) not in old for file, role in written.items())
+    # With nothing to compare with, any unfinished file may be a part of the checkpoint.
+    parts = {path_pattern(file) for file in unfinished if not is_best(file)}
+    if not previous and parts and (not has_full_checkpoint or parts & {*map(path_pattern, written)}):
+        return SaveVerdict.ROLL_BACK
+    # An external program such as `rm` may have deleted the previous checkpoint. Then these files are all that is left.
+    if lacks_files(written, previous) and (unfinished or save.read_only or can_restore(previous, backups)):
+        return SaveVerdict.ROLL_BACK
+    # A save that can be resumed from may delete other checkpoints. Any other save must not delete the latest one.
+    # A copy of the best model does not stand in for a regular checkpoint that was still being written.
+    is_resumable = any(role in (FULL, OPTIMIZER) for file, role in written.items() if not (parts and is_best(file)))
+    known = [file for file, role in previous.items() if role != PLAIN and is_resumable]
+    known = known or [*save.loaded, *(file for earlier in history for file in earlier.files)]
+    if deletes_latest(known, written, backups, is_interrupted=bool(unfinished)):
+        return SaveVerdict.ROLL_BACK if unfinished or not state_file_patterns(written) else SaveVerdict.UNDELETE
+    return SaveVerdict.COMMIT if previous or has_full_checkpoint or not history else SaveVerdict.LEAVE
+
+
+def promoted_patterns(written: Roles, backups: Mapping[str, str], is_best: PathFilter) -> set[str]:
+    """Return the patterns of the old names if a save only renamed files to best-model names, or else an empty set."""
+    old_names = {file_identity(backup): path for path, backup in backups.items()}
+    renamed = [old_names.get(file_identity(file), file) for file in written]
+    is_promotion = all(map(is_best, written)) and not any(map(is_best, renamed))
+    return {*map(path_pattern, renamed)} if is_promotion else set()
+
+
+def previous_version(
+    save: SaveRecord, written: Roles, backups: Mapping[str, str], history: Sequence[SaveRecord]
+) -> Roles:
+    """Guess which checkpoint is the predecessor of ``save``, and return the role of each of its files.
+
+    The candidates are the saves in ``history``, latest first, and then the files that the script loaded. The result is
+    empty if there is no match. Only saves made on the same number of nodes count, and the loaded files count only if
+    one of them holds optimizer state alone.
+    """
+    for earlier in reversed(history):
+        # Earlier versions did not record roles.
+        roles = earlier.roles or classify_files(filter(os.path.isfile, earlier.files), earlier.weights)
+        if earlier.nodes == save.nodes and is_same_series(written, roles):  # Fewer nodes write fewer shards.
+            return roles
+    # Fall back on what the script loaded, which may come from another run. safetensors loads without an audit event.
+    overwritten = {file: role for file, role in written.items() if file in backups and is_restorable(backups[file])}
+    loaded = {path_pattern(file): (file, role) for file, role in (overwritten | save.loaded).items()}
+    roles = dict(loaded.values())
+    return roles if OPTIMIZER in save.loaded.values() and is_same_series(written, roles) else {}
+
+
+def can_restore(files: Collection[str], backups: Mapping[str, str]) -> bool:
+    """Return True if each of ``files`` has a restorable backup or, if it is not in ``backups``, still exists."""
+    return all(is_restorable(backups[file]) if file in backups else os.path.lexists(file) for file in files)
+
+
+def deletes_latest(known: Sequence[str], written: Roles, backups: Mapping[str, str], *, is_interrupted: bool) -> bool:
+    """Return True if a save deleted the latest version of a checkpoint file without writing a successor.
+
+    ``known`` lists the files of earlier checkpoints, oldest first. Only a file with a restorable backup counts. A
+    renamed file counts as deleted only if ``is_interrupted`` is set.
+    """
+    successors = {*map(path_pattern, written)}
+    renamed = set() if is_interrupted else {*map(file_identity, written)}
+    latest = {path_pattern(file): file for file in known}
+    return any(
+        pattern not in successors and not os.path.lexists(file) and file_identity(backups[file]) not in renamed
+        for pattern, file in latest.items()
+        if file in backups and is_restorable(backups[file])
+    )
+
+
+def roll_back(
+    run: RunDir, attempt: int, save: SaveRecord, backups: Mapping[str, str], paths: Collection[str]
+) -> dict[str, str]:
+    """Undo a save's changes to ``paths`` by moving the files that it wrote aside and restoring the backups.
+
+    Files are moved to ``kept/incomplete``. New paths without tensor files stay in place, as do old files that have no
+    restorable backup. Empty directories and the new names of renamed old files are deleted.
+
+    Returns:
+        A mapping from each moved file or directory to its new location.
+    """
+    restorable = {path: backup for path, backup in backups.items() if path in paths and is_restorable(backup)}
+    created = {path for path, backup in backups.items() if read_marker(backup) == CREATED}
+    original_paths = {file_identity(backup): path for path, backup in restorable.items()}
+    moved = dict[str, str]()
+    for path in sorted(paths):  # Sorting puts a directory before its contents.
+        if path not in restorable and not is_inside(path, [*save.new, *created]):
+            continue
+        if path in restorable and is_unchanged(path, restorable[path]):
+            del restorable[path]
+            continue
+        for file in files_in(path):
+            if original_paths.get(file_identity(file), file) != file:  # An old file that the script renamed.
+                os.unlink(file)
+        if os.path.isdir(path) and all(TEMP_PREFIX in file for file in files_in(path)):
+            shutil.rmtree(path)
+        elif os.path.lexists(path) and should_move_aside(path, restorable.get(path, "")):
+            moved[path] = backup_path(path, run.path.absolute(), f"{INCOMPLETE_DIR}/{attempt}")
+            os.rename(path, moved[path])
+    for path, backup in restorable.items():
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        os.replace(backup, path)
+        log_line(f"restored the previous version of {path}")
+    return moved
+
+
+def is_unchanged(path: str, backup: str) -> bool:
+    """Return True if ``path`` exists and is still the version that ``backup`` holds."""
+    return os.path.lexists(path) and file_identity(path) == file_identity(backup)
+
+
+def should_move_aside(path: str, backup: str) -> bool:
+    """Return True if a rollback must move ``path`` aside, because it was overwritten or is new checkpoint data.
+
+    A path was overwritten if it differs from ``backup``. For a new path, ``backup`` is empty, and the path counts as
+    checkpoint data if it holds a tensor file or a file with a checkpoint suffix.
+    """
+    if backup:
+        return not is_unchanged(path, backup)
+    # Leave new paths that contain no tensor files in place: they may be logs.
+    return any(
+        inspect_file(file) is not FileState.UNRECOGNIZED or file.endswith(CHECKPOINT_SUFFIXES)
+        for file in files_in(path)
+    )

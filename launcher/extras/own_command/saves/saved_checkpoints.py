@@ -1,0 +1,312 @@
+"""Track the checkpoints that a command's ranks save, and resume from the latest one.
+
+Each saving rank writes a `SaveRecord`: a ``.saving`` file while the save is open, and a ``.saved`` file once it is
+complete. `interrupted_save.py` resolves the saves that were open when the ranks were killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from launcher.common.events.event_types import AnewEvent, CommitEvent, MetricsEvent
+from launcher.common.events.launcher_log import log_error, read_recent_events, record_event
+from launcher.extras.hooks import saved_files
+from launcher.extras.hooks.backups import PRE_ATTEMPT_SUFFIX, backup_dirs, is_restorable, list_backups, remove_backups
+from launcher.extras.hooks.file_systems import refresh
+from launcher.extras.hooks.saved_files import (
+    SAVED_SUFFIX,
+    SAVING_SUFFIX,
+    TEMP_LIST_SUFFIX,
+    SaveRecord,
+    file_identity,
+    files_in,
+    has_optimizer,
+    is_inside,
+    is_truncated,
+)
+from launcher.run.directory import RunDir
+
+#: Interval between checks of the ranks' save records.
+POLL_INTERVAL_SECONDS = 10.0
+#: An open save that is idle for this long is committed, and its backups are freed. The script may be validating.
+SAVE_IDLE_SECONDS = 90.0
+#: Maximum number of checkpoint files whose steps are passed on to the next attempt.
+MAX_TRACKED_FILES = 1000
+
+
+def read_saves(folder: Path, *, is_open: bool = False) -> list[SaveRecord]:
+    """Return an attempt's completed saves, or open ones if ``is_open``, oldest first and merged across ranks.
+
+    A save is open if the record of any rank is open.
+    """
+    saves: dict[str, SaveRecord] = {}
+    complete = {path: saved_files.read_record(path) for path in sorted(folder.glob(f"*{SAVED_SUFFIX}"))}
+    # A rank may have been killed after writing its .saved record but before removing its .saving record.
+    completed_keys = {(path.stem.rpartition("-")[0], part.t) for path, part in complete.items()}
+    open_records = {path: saved_files.read_record(path) for path in sorted(folder.glob(f"*{SAVING_SUFFIX}"))}
+    open_records = {path: part for path, part in open_records.items() if (path.stem, part.t) not in completed_keys}
+    for path, part in (open_records | complete).items():
+        save = saves.setdefault(
+            part.name if part.at and part.step else path.name,
+            replace(part, new=[], writing=[], files={}, folders=[], records=[]),
+        )
+        save.records.append(str(path))
+        save.new += part.new
+        save.writing += part.writing
+        save.folders += part.folders
+        save.files |= part.files
+        save.roles |= part.roles
+        save.loaded |= part.loaded
+        save.rolls_back |= part.rolls_back
+        save.weights = max(save.weights, part.weights)
+    selected = [
+        save for save in saves.values() if is_open is any(path.endswith(SAVING_SUFFIX) for path in save.records)
+    ]
+    return sorted(selected, key=lambda save: save.t)
+
+
+def latest_save(run: RunDir, replica: int, attempt: int) -> SaveRecord:
+    """Return the latest checkpoint that survives from before ``attempt``, or a record with step 0 if none does.
+
+    A checkpoint with optimizer state is preferred to a later one without it. The checkpoint may survive only as a
+    backup. An attempt that trained from scratch counts only once it has reached the step of the earlier checkpoint, if
+    that still exists.
+    """
+    for number in range(attempt - 1, 0, -1):
+        folder = run.rank_log_dir(replica, number)
+        earlier = saved_files.read_record(folder / saved_files.RESUME_RECORD)
+        latest = SaveRecord()
+        could_resume = False
+        for save in (earlier, *read_saves(folder)):
+            with contextlib.suppress(FileNotFoundError):  # The ranks may rename or delete files concurrently.
+                found = _locate_files(run, replica, save)
+                can_resume = any(map(has_optimizer, found.values()))  # an export has no optimizer
+                # An attempt that trains from scratch counts only once it reaches the earlier checkpoint's step.
+                is_newer = can_resume >= could_resume and (save.step >= earlier.step or not latest.step)
+                if save.step and is_newer and save.is_checkpoint(found.values()):
+                    latest = replace(save, checkpoint=_checkpoint_path(found, save.folders or save.new))
+                    could_resume = can_resume
+        if latest.step:
+            return latest
+    return SaveRecord()
+
+
+def write_resume_record(run: RunDir, replica: int, attempt: int) -> None:
+    """Write the file that passes the latest checkpoint to the ranks of ``attempt``, unless there is no checkpoint.
+
+    The file also maps up to `MAX_TRACKED_FILES` earlier checkpoint files to their steps.
+    """
+    latest = latest_save(run, replica, attempt)
+    if latest.step:
+        previous_dir = run.rank_log_dir(replica, attempt - 1)
+        steps = saved_files.read_record(previous_dir / saved_files.RESUME_RECORD).steps
+        steps |= {path: save.step for save in (*read_saves(previous_dir), latest) for path in save.files}
+        run.rank_log_dir(replica, attempt).mkdir(parents=True, exist_ok=True)
+        latest.steps = dict([*steps.items()][-MAX_TRACKED_FILES:])
+        latest.write(run.rank_log_dir(replica, attempt) / saved_files.RESUME_RECORD)
+
+
+def _locate_files(run: RunDir, replica: int, save: SaveRecord) -> dict[str, str]:
+    """Map each unmodified file of a save to its current path, which may be a renamed sibling or a backup.
+
+    Files that are not found are omitted.
+    """
+    refresh(save.files)
+    parents = [Path(folder) for folder in {os.path.dirname(path) for path in save.files}]
+    siblings = [str(path) for folder in parents if folder.is_dir() for path in folder.iterdir() if path.is_file()]
+    backups = [path for folder in backup_dirs(run.path, f"{replica}[.-]*") for path in files_in(str(folder.resolve()))]
+    candidates = defaultdict[str, list[str]](list)
+    for path in [*siblings, *backups]:
+        with contextlib.suppress(FileNotFoundError):  # The ranks may rename or delete files concurrently.
+            for identity in _recorded_identities(path):
+                candidates[identity].append(path)
+    # Without the inode, two shards can have the same identity. Neither may be mistaken for the other one.
+    locations = dict[str, str]()
+    for path, identity in save.files.items():
+        others = [other for other in candidates[identity] if other not in save.files]
+        if path in candidates[identity] or others:
+            locations[path] = path if path in candidates[identity] else others[0]
+    return locations
+
+
+def _recorded_identities(path: str) -> set[str]:
+    """Return a file's `file_identity`, and the forms in which earlier versions would have recorded it."""
+    status = os.lstat(path)
+    return {file_identity(path), f"{status.st_ino}.{status.st_size}.{status.st_mtime_ns}", f"{status.st_ino}."}
+
+
+def _checkpoint_path(locations: Mapping[str, str], new: Collection[str]) -> str:
+    """Guess the path that a script would load a checkpoint from: either its directory or its main file.
+
+    The directory is returned if it is new, has a number in its name and contains several files.
+
+    Args:
+        locations: Maps each saved file to its current path.
+        new: The directories that were created for the checkpoint, such as ``checkpoint-20``.
+    """
+
+    def priority(path: str) -> tuple[bool, bool, int, int]:
+        """Return a sort key that prefers optimizer state, a numbered directory, a large file and a short path."""
+        location = locations[path]  # The shorter path breaks ties: `last.pt` beats `last.pt.old`.
+        return has_optimizer(location), checkpoint_folder(path, new) != path, os.path.getsize(location), -len(path)
+
+    largest = max(locations, key=priority)
+    folder = locations[largest].removesuffix(largest) + checkpoint_folder(largest, new)
+    return folder if len([*files_in(folder)]) > 1 else locations[largest]
+
+
+def checkpoint_folder(path: str, new: Collection[str]) -> str:
+    """Return the topmost ancestor of ``path`` that is within ``new`` and has a digit in its name, or else ``path``.
+
+    ``new`` lists the paths that the save created, such as ``checkpoint-20``.
+    """
+    ancestors = [str(folder) for folder in reversed(Path(path).parents) if re.search(r"\d", folder.name)]
+    return next((folder for folder in ancestors if is_inside(folder, new)), path)
+
+
+def commit_save(run: RunDir, replica: int, attempt: int, save: SaveRecord) -> None:
+    """Record an open save as complete without checking it, replacing the ranks' record files with a ``.saved`` file.
+
+    The ranks normally do this themselves at their next step.
+    """
+    backups = list_backups(backup_dirs(run.path, f"{replica}-{attempt}-{save.name}"))
+    save.new += [path for path, location in backups.items() if not is_restorable(location)]
+    refresh([*save.new, *backups])
+    save.record_final_state([*save.new, *backups])
+    save.write(f"{os.path.splitext(save.records[0])[0]}-accepted{SAVED_SUFFIX}")
+    for path in save.records:
+        Path(path).unlink(missing_ok=True)
+
+
+def was_finished_by_ranks(folder: Path, save: SaveRecord) -> bool:
+    """Return True if an open save is complete because every rank of the attempt in ``folder`` exited in an orderly way.
+
+    The exit of only some ranks proves nothing, because the others may have died before writing their parts. Neither
+    does the exit of a program that the command ran before the one that saves.
+    """
+    exits = saved_files.read_exit_records(folder)
+    by_record_name = {f"{rank}-{record.pid}": record for rank, record in exits.items()}
+    savers = [by_record_name.get(Path(path).stem) for path in save.records if path.endswith(SAVING_SUFFIX)]
+    if not all(savers) or (saver := next(iter(savers), None)) is None:
+        return False
+    exited = {rank for rank, record in exits.items() if record.exited_at > saver.started_at}
+    return exited.issuperset(map(str, range(saver.world_size)))
+
+
+def looks_complete(run: RunDir, replica: int, attempt: int, save: SaveRecord) -> bool:
+    """Guess whether an open save is complete, because its ranks finished it or its intact files stopped changing.
+
+    The files and the save's records must be unchanged for `SAVE_IDLE_SECONDS`, and the attempt must have no unfinished
+    save call.
+    """
+    if was_finished_by_ranks(run.rank_log_dir(replica, attempt), save):
+        return True
+    # Leave the files of a recent save alone: on NFS, the ranks on this node would get the cached result of a lookup.
+    if save.writing or any(time.time() - os.lstat(path).st_mtime <= SAVE_IDLE_SECONDS for path in save.records):
+        return False
+    backups = list_backups(backup_dirs(run.path, f"{replica}-{attempt}-{save.name}"))
+    refresh([*save.new, *backups])
+    files = {file for path in (*save.new, *backups) for file in files_in(path)}
+    changed = max(os.lstat(path).st_mtime for path in (*files, *save.records))
+    is_idle = time.time() - changed > SAVE_IDLE_SECONDS
+    return is_idle and not any(map(is_truncated, files)) and not pending_temp_dirs(run.rank_log_dir(replica, attempt))
+
+
+def pending_temp_dirs(folder: Path) -> list[Path]:
+    """Return the temporary directories of an attempt's atomic writes that have not finished."""
+    listed = [
+        Path(line) for listing in folder.glob(f"*{TEMP_LIST_SUFFIX}") for line in listing.read_text().splitlines()
+    ]
+    return [path for path in listed if path.is_dir()]
+
+
+def watch_saves(run: RunDir, replica: int, attempt: int, stop: threading.Event) -> None:
+    """Periodically commit idle saves, prune backups and report loads of outdated checkpoints until ``stop`` is set.
+
+    I/O errors are ignored. An ``anew`` event is recorded if the script loaded a checkpoint that predates the run
+    instead of its latest one. One last check runs after ``stop`` is set.
+    """
+    is_stopping = False
+    while not is_stopping:
+        is_stopping = stop.wait(POLL_INTERVAL_SECONDS)
+        with contextlib.suppress(OSError):  # The file system is unavailable.
+            commit_idle_and_prune_backups(run, replica, attempt)
+            if (loaded := run.rank_log_dir(replica, attempt) / saved_files.LOADED_MARKER).exists():
+                latest = latest_save(run, replica, attempt)
+                event = AnewEvent(step=latest.step, checkpoint=latest.checkpoint, loaded=loaded.read_text())
+                record_event(run.events(replica), event, replica=replica, attempt=attempt)
+                loaded.unlink()
+
+
+def commit_idle_and_prune_backups(run: RunDir, replica: int, attempt: int) -> None:
+    """Commit idle open saves, and delete the group's backups except those of open saves or the latest checkpoint.
+
+    Only the open saves of ``attempt`` count. The latest checkpoint's backup is kept only if it was made to protect an
+    earlier attempt's checkpoint.
+    """
+    for save in read_saves(run.rank_log_dir(replica, attempt), is_open=True):
+        if looks_complete(run, replica, attempt, save):
+            commit_save(run, replica, attempt, save)
+    # List the backups first: a rank records an open save before it creates that save's backups.
+    folders = backup_dirs(run.path, f"{replica}-*")
+    open_names = {
+        f"{replica}-{attempt}-{save.name}" for save in read_saves(run.rank_log_dir(replica, attempt), is_open=True)
+    }
+    is_closed = {
+        folder: not open_names.intersection([folder.name, folder.name.rpartition("-")[0]]) for folder in folders
+    }
+    remove_backups(folder for folder in folders if is_closed[folder] and PRE_ATTEMPT_SUFFIX not in folder.name)
+    if pre_attempt := [folder for folder in folders if PRE_ATTEMPT_SUFFIX in folder.name]:
+        latest = latest_save(run, replica, attempt + 1).checkpoint
+        remove_backups(folder for folder in pre_attempt if not is_inside(latest, [str(folder.resolve())]))
+
+
+# -- Resuming --------------------------------------------------------------------------------------
+
+
+def resume_flags(words: Sequence[str], run: RunDir, replica: int, attempt: int) -> list[str]:
+    """Return the resume flags ``words`` filled in for the latest checkpoint, or usually [] if there is none.
+
+    Without a checkpoint, the flags are omitted because a script may reject them. If the hooks cannot observe
+    the training, flags without placeholders pass through unchanged, and flags with placeholders are omitted
+    with a logged error.
+    """
+    latest = latest_save(run, replica, attempt)
+    if latest.step:
+        return expand_checkpoint_placeholders(words, latest.checkpoint, latest.step)
+    kinds = {type(event) for event in read_recent_events(run.events(replica))}
+    if MetricsEvent not in kinds or CommitEvent in kinds:
+        return []
+    # The log shows a loss but the hooks reported no step, so they would not report a checkpoint either.
+    if re.search(r"{(step|checkpoint)}", " ".join(words)):
+        log_error(f"cannot detect the command's checkpoints, so it starts without {' '.join(words)}")
+        return []
+    return [*words]
+
+
+def expand_checkpoint_placeholders(words: Iterable[str], checkpoint: str, step: int) -> list[str]:
+    """Return ``words`` with ``{checkpoint}`` and ``{step}`` replaced by the checkpoint's path and step.
+
+    If the checkpoint's name contains a number within 1 of ``step``, that number is used as the step.
+    """
+    step = step_from_name(checkpoint, step)
+    return [word.replace("{checkpoint}", checkpoint).replace("{step}", str(step)) for word in words]
+
+
+def step_from_name(checkpoint: str, step: int) -> int:
+    """Return the number in the checkpoint's name if it is within 1 of ``step``, otherwise ``step``.
+
+    The script's own step count may be zero-based.
+    """
+    numbers = [int(number) for number in re.findall(r"\d+", os.path.basename(checkpoint))]
+    return min(
+        (number for number in numbers if abs(number - step) <= 1), key=lambda number: abs(number - step), default=step
+    )

@@ -1,0 +1,197 @@
+"""Render the report as a single, self-contained HTML file."""
+
+from __future__ import annotations
+
+import datetime
+import itertools
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import jinja2
+from markupsafe import Markup, escape
+
+from launcher.extras.report import plots
+from launcher.extras.report.run_history import RunHistory
+from launcher.monitor.diagnosis.verdict import judge
+from launcher.monitor.display import run_metrics
+from launcher.monitor.display.screen import describe_speed, service_phrases
+from launcher.monitor.formatting import (
+    format_count,
+    format_duration,
+    format_step_breakdown,
+    format_time,
+    lead_with_error,
+    pluralize,
+    sanitize_text,
+)
+from launcher.monitor.state.incidents import SILENT_CAUSES, Incident
+from launcher.monitor.state.run_state import RunState
+
+#: Maximum number of incidents on the page. `monitor --once --json` lists all of them.
+MAX_INCIDENTS_SHOWN = 50
+#: Beyond this many checkpoints, only their count and range are shown.
+MAX_CHECKPOINTS_LISTED = 6
+#: Maximum number of points in the throughput plot. Each is the mean since the previous point.
+MAX_THROUGHPUT_POINTS = 100
+
+
+def render_html(history: RunHistory) -> str:
+    """Return the report as a self-contained HTML page with plots and at most 50 incidents, escaping text from logs."""
+    state = history.state
+    group_incidents = [incident for incident in state.incidents if incident.replica is not None]
+    outage_times = [(incident.first_symptom_at, incident.recovered_at or history.end) for incident in group_incidents]
+    outage_steps = [
+        (
+            state.to_training_step(incident.lost_at_step),
+            state.to_training_step(incident.recovered_at_step or state.step),
+        )
+        for incident in group_incidents
+    ]
+    incidents = _incidents_to_show(state)
+    now = datetime.datetime.fromtimestamp(history.end).astimezone()
+
+    return _load_template().render(
+        history=history,
+        state=state,
+        manifest=state.manifest,
+        verdict=judge(history.snapshot, history.findings),
+        services=service_phrases(history.snapshot),
+        speed=describe_speed(history.snapshot),
+        time_split=state.time_split(history.end),
+        open_incidents=[] if state.finished else [each for each in incidents if each.recovered_at is None],
+        activities={span.activity for lane in history.lanes.values() for span in lane},
+        failures=run_metrics.failure_metrics(state, history.end),
+        training=run_metrics.training_metrics(state, is_halted=history.snapshot.is_halted),
+        fingerprint=state.weights.latest_fingerprint(),
+        surplus=sum(state.is_surplus(group) for group in state.groups.values()),
+        outages=outage_times,
+        incidents=incidents,
+        has_restarts=bool(_restart_phases(state)),
+        startup_phases=median_startup_phases(state),
+        loss=_plot_each_width(partial(plots.plot_by_step, history.losses, outage_steps, history.validation)),
+        gradient_norm=history.gradient_norms
+        and _plot_each_width(partial(plots.plot_by_step, history.gradient_norms, outage_steps)),
+        sets=dict(zip(history.validation, itertools.cycle(plots.VALIDATION_COLORS), strict=False)),
+        timeline=_plot_each_width(
+            partial(plots.plot_timeline, history.lanes, *throughput_series(history), outage_times, now.tzinfo)
+        ),
+        zone=now.tzname(),
+    )
+
+
+def _plot_each_width(plot: Callable[..., Markup]) -> Markup:
+    """Draw a plot for wide and for narrow screens, so that a phone shows the whole run at a readable size."""
+    box = Markup('<div class="{}">{}</div>')
+    return Markup().join(box.format(name, plot(width=width)) for name, width in plots.WIDTHS.items())
+
+
+def _format_code_spans(text: str) -> Markup:
+    """Escape a message, and convert its `code spans` to HTML."""
+    parts = re.split(r"`([^`]*)`", sanitize_text(text))
+    return Markup().join(
+        Markup("<code>{}</code>").format(part) if i % 2 else escape(part) for i, part in enumerate(parts)
+    )
+
+
+def _load_template() -> jinja2.Template:
+    """Load the report template, configured to sanitize and HTML-escape the strings that it prints."""
+
+    def finalize(value: Any) -> Any:
+        """Strip control codes from a plain string and truncate it, and return other values unchanged."""
+        return sanitize_text(value) if type(value) is str else value
+
+    environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(Path(__file__).parent),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        finalize=finalize,
+    )
+    environment.globals |= {
+        "format_count": format_count,
+        "format_step_breakdown": format_step_breakdown,
+        "format_time": format_time,
+        "format_code_spans": _format_code_spans,
+        "lead_with_error": lead_with_error,
+        "pluralize": pluralize,
+        "format_duration": format_duration,
+        "format_checkpoint_steps": format_checkpoint_steps,
+    }
+    return environment.get_template("report.html.j2")
+
+
+def format_checkpoint_steps(steps: Sequence[int]) -> str:
+    """Format checkpoint steps as a list, or as a count and range if there are many."""
+    if len(steps) > MAX_CHECKPOINTS_LISTED:
+        return f"{len(steps)} from step {steps[0]:,} to {steps[-1]:,}"
+    return f"step{'s' * (len(steps) > 1)} {', '.join(f'{step:,}' for step in steps)}"
+
+
+def _incidents_to_show(state: RunState) -> Sequence[Incident]:
+    """Return up to `MAX_INCIDENTS_SHOWN` incidents, latest first, preferring failures to planned exits."""
+    failures_first = sorted(state.incidents, key=lambda incident: (incident.is_planned, -incident.opened_at))
+    return sorted(failures_first[:MAX_INCIDENTS_SHOWN], key=lambda incident: -incident.opened_at)
+
+
+def throughput_series(history: RunHistory) -> tuple[str, list[tuple[float, float]]]:
+    """Return the unit (tokens or steps per second) and up to about 100 points of (time, mean throughput).
+
+    Each mean covers the time since the previous point. The unit is tokens only if the tokens per step are known and the
+    groups synchronize at every step.
+    """
+    manifest = history.state.manifest
+    if manifest.tokens_per_step and manifest.sync_every == 1:
+        unit = "tokens per second"
+        size = manifest.tokens_per_step
+    else:
+        unit = "steps per second"
+        size = manifest.sync_every
+
+    points = list(history.steps[:1])
+    for t, step in history.steps[1:]:
+        if t - points[-1][0] > (history.steps[-1][0] - history.steps[0][0]) / MAX_THROUGHPUT_POINTS:
+            points.append((t, step))
+    if points and history.snapshot.is_halted and history.end > points[-1][0]:
+        points.append((history.end, points[-1][1]))
+
+    fraction = history.state.batch_schedule.mean_fraction
+    measured = [
+        (t, size * fraction(step_before, step) * (step - step_before) / (t - t_before))
+        for (t_before, step_before), (t, step) in itertools.pairwise(points)
+    ]
+    return unit, measured
+
+
+def _restart_began_at(incident: Incident) -> float:
+    """Return when a group began to wait for its restart, which excludes the time taken to detect a silent failure."""
+    detected_at = incident.detected_at or incident.opened_at
+    return detected_at if incident.cause in SILENT_CAUSES else incident.first_symptom_at
+
+
+def _restart_phases(state: RunState) -> list[dict[str, float]]:
+    """Return the seconds spent in each startup phase, for each recovery that was timed."""
+    return [
+        {
+            "waiting for the restart": max(0.0, incident.started_at - _restart_began_at(incident)),
+            **incident.startup_phases,
+        }
+        for incident in state.incidents
+        if incident.started_at is not None and incident.recovered_at is not None and incident.startup_phases
+    ]
+
+
+def median_startup_phases(state: RunState) -> dict[str, float]:
+    """Return the seconds spent in each startup phase during a typical restart.
+
+    This is the recovery with the median total duration. If no recovery was timed, it is the median among the groups'
+    latest starts. The result is empty if no start was timed either.
+    """
+    first_starts = [
+        group.latest_attempt.startup_phases for group in state.groups.values() if group.latest_attempt.startup_phases
+    ]
+    starts = sorted(_restart_phases(state) or first_starts, key=lambda start: sum(start.values()))
+    return starts[len(starts) // 2] if starts else {}

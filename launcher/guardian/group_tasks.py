@@ -1,0 +1,66 @@
+"""Determine the role of each Slurm task of a replica group. A group has several tasks while one is being replaced.
+
+The *current* task launched the group's latest attempt. A task that launched only earlier attempts is *superseded*. Any
+other task is a *candidate*, which becomes current if it launches the group. Roles follow from the launch events, and
+never from the order of job IDs, which wrap around.
+"""
+
+from __future__ import annotations
+
+from launcher.common.timestamps import time_in
+from launcher.monitor.state.group_state import GroupStatus
+from launcher.slurm.commands import CLOCK_SKEW_SECONDS, Job, first_host
+
+#: Longest time between the guardian's request for a replacement and its submission, including clock differences.
+SUBMISSION_WINDOW_SECONDS = 50.0
+
+
+class GroupTasks:
+    """The listed tasks of one replica group, and their roles. The methods have no side effects."""
+
+    def __init__(self, job: Job, group: GroupStatus, queried_at: float) -> None:
+        """Classify the tasks in ``job``, which is the group's entry in a Slurm status from the time ``queried_at``."""
+        self.group = group
+        self.all = sorted(job.group_tasks, key=lambda task: task.added_at)
+        """The tasks, oldest first."""
+        self.live = [task for task in self.all if task.will_run(queried_at)]
+        """The tasks that are running or can still start, oldest first."""
+        self.current = self._find_current()
+        """The current task, or None if Slurm has purged it."""
+
+    def _find_current(self) -> Job | None:
+        """Return the task that the latest launch event names or, for an event of an earlier version, guess the task."""
+        attempt = self.group.latest_attempt
+        if attempt.task:
+            return next((task for task in self.all if task.name == attempt.task), None)
+        if len(self.all) == 1:
+            return self.all[0]
+        on_host = [task for task in self.all if task.node and first_host(task.node) == self.group.host]
+        if launched := [task for task in on_host if task.state != "RUNNING" or self._started_before_launch(task)]:
+            return launched[-1]
+        earlier = [task for task in self.live or self.all if task.added_at < attempt.launched_at]
+        return earlier[-1] if earlier else (self.live or self.all)[0]
+
+    def _started_before_launch(self, task: Job) -> bool:
+        """Return True if a task started before its own latest launch or, if that is unknown, before the group's."""
+        launched_at = self.group.task_launches.get(task.name, self.group.latest_attempt.launched_at)
+        return (time_in(task.start) or 0.0) < launched_at + CLOCK_SKEW_SECONDS
+
+    def is_superseded(self, task: Job) -> bool:
+        """Return True if a task has run the group, and another task has taken over since."""
+        if task is self.current:
+            return False
+        if task.name in self.group.task_launches:
+            return True
+        # The launch events of earlier versions do not name their task.
+        has_unnamed_launches = self.group.has_unnamed_launches
+        return has_unnamed_launches and self.current is not None and task.added_at < self.current.added_at
+
+    def has_launched(self, task: Job) -> bool:
+        """Return True if a running task has launched the group since Slurm last started the task."""
+        return (task is self.current or self.is_superseded(task)) and self._started_before_launch(task)
+
+    def is_replacement(self, task: Job) -> bool:
+        """Return True if a task was submitted for the guardian's latest request, as opposed to by a user."""
+        requested_at = self.group.replacement_requested_at
+        return bool(task.added_at and requested_at) and abs(task.added_at - requested_at) < SUBMISSION_WINDOW_SECONDS

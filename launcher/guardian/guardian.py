@@ -1,0 +1,270 @@
+"""The guardian (``launcher monitor --act``), which performs the actions that `guardian_rules.py` chooses.
+
+It runs with the permissions of the run's owner. Each successful action is recorded as an event, so that a later
+guardian does not repeat it. Two actions are recorded beforehand, because they can succeed without a reply and must not
+be repeated blindly: a submission, and the requeue of a task that is still ``COMPLETING``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+
+from launcher.checkpoints.on_disk import hold_checkpoint
+from launcher.common.absorbed_errors import absorb
+from launcher.common.errors import KitError, UsageError
+from launcher.common.events import append_events
+from launcher.common.events.event_types import OMITTED, ActionEvent, AfterCheckpointEvent, CancelEvent
+from launcher.common.locks import acquire_lock
+from launcher.extras.object_storage.uploader import UploadSupervisor
+from launcher.guardian.guardian_rules import required_actions
+from launcher.guardian.replacements import healthy_peer
+from launcher.guardian.slurm_actions import SUBMISSIONS, Batch, SlurmActions
+from launcher.monitor.diagnosis import bad_nodes
+from launcher.monitor.exporters.event_commands import AfterCheckpointHook
+from launcher.monitor.logs.guardian_heartbeat import HEARTBEAT_INTERVAL_SECONDS
+from launcher.monitor.state.event_handlers import MonitorNotice
+from launcher.monitor.state.guardian_actions import ACTIONS, GuardianAction
+from launcher.monitor.state.snapshot import Snapshot
+from launcher.monitor.watcher import Watcher
+from launcher.run import mailbox
+from launcher.run.directory import RunDir
+from launcher.slurm.commands import Slurm
+from launcher.slurm.new_tasks import has_run_environment, submit_replacements
+from launcher.slurm.run_jobs import forget_purged_jobs
+
+#: Seconds for a launcher to respond to a probe. It polls its mailbox once a second.
+PROBE_TIMEOUT_SECONDS = 5.0
+#: Seconds for a launcher to submit a replacement task.
+RESUBMIT_TIMEOUT_SECONDS = 30.0
+#: Seconds to wait for the guardian lock, which a monitor takes briefly to check for a guardian.
+LOCK_TIMEOUT_SECONDS = 1.0
+#: Interval between checks for job IDs that Slurm has purged.
+PURGE_CHECK_INTERVAL_SECONDS = 30.0
+
+
+class Guardian:
+    """Restarts, requeues and replaces the replica groups of one run, and supervises its checkpoint uploads."""
+
+    def __init__(self, run: RunDir, slurm: Slurm, env: Mapping[str, str] = os.environ) -> None:
+        """Set up the guardian without taking the run's lock. ``env`` is the environment that it was started with."""
+        self._run = run
+        self._slurm = slurm
+        self._env = env
+        self._slurm_actions = SlurmActions(slurm)
+        self._after_checkpoint = AfterCheckpointHook(run)
+        self._upload_supervisor = UploadSupervisor(run)
+        self._node_failure_log = bad_nodes.NodeFailureLog(run)
+        self._reported_problems: set[str] = set()
+        self._next_probe_at = self._next_purge_check_at = self._next_heartbeat_at = 0.0
+
+    @classmethod
+    @contextlib.contextmanager
+    def acquire_for_run(cls, run: RunDir, slurm: Slurm) -> Iterator[Guardian]:
+        """Yield a guardian while holding the run's guardian lock, or raise UsageError if another guardian holds it.
+
+        The run directory is created if it is missing. On a normal exit only, this waits for the checkpoint uploads.
+        """
+        run.path.mkdir(parents=True, exist_ok=True)
+        lock = acquire_lock(run.guardian_lock, LOCK_TIMEOUT_SECONDS)
+        if lock is None:
+            raise UsageError(
+                f"another guardian is already running for {run.name}, probably with its lighthouse; omit --act"
+            )
+        with lock:
+            guardian = cls(run, slurm)
+            yield guardian
+            guardian._upload_supervisor.wait_for_uploads()
+
+    def run_once(self, watcher: Watcher) -> list[MonitorNotice]:
+        """Start due uploads and checkpoint hooks, perform or defer recovery actions, log bad nodes, and return notices.
+
+        This blocks while it waits for launchers to respond. An action is deferred to a later poll if its retry interval
+        has not passed, if a probe has just found an unreachable launcher, or if it needs Slurm and the Slurm status is
+        stale.
+        """
+        snapshot = watcher.snapshot()
+        notices: list[MonitorNotice] = []
+        if time.time() >= self._next_heartbeat_at:
+            self._next_heartbeat_at = time.time() + HEARTBEAT_INTERVAL_SECONDS
+            with absorb("update the guardian's heartbeat", OSError):
+                os.utime(self._run.guardian_lock)
+        # Report these problems through the event file, which all monitors read, including the one in this process.
+        for problem in self._after_checkpoint.run_once(snapshot.state.checkpoint_steps):
+            event = AfterCheckpointEvent(t=round(time.time(), 3), problem=problem)
+            with absorb("record a failure of --after-checkpoint", OSError):
+                append_events(self._run.guardian_events, event)
+        with absorb("start the uploader", KitError, OSError):  # Retried on the next poll.
+            self._upload_supervisor.start_if_needed(snapshot.state.checkpoint_steps)
+
+        with absorb("record the node failures", KitError, OSError):
+            self._node_failure_log.run_once(snapshot.state)
+        if (spike := snapshot.state.progress.loss_spike) and not snapshot.state.manifest.kind.is_user_code:
+            with absorb("keep the checkpoint before a loss spike", OSError):  # Retried on the next poll.
+                hold_checkpoint(self._run.checkpoints, spike.last_normal_step)
+
+        with absorb("remove the records of purged jobs", OSError):
+            self._forget_purged_jobs(snapshot)
+
+        actions = list(required_actions(snapshot, has_cancel_marker=watcher.has_cancel_marker))
+        if unreachable := self._probe(snapshot, [action for action in actions if action.kind == "probe"]):
+            # Decide the rest after the next poll: a launcher may have reported its exit during the probe.
+            return notices + self._record(watcher, unreachable)
+
+        due = [action for action in actions if action.kind != "probe" and _is_due(snapshot, action)]
+        # Slurm actions must not be based on a stale status. If it is stale, they wait for a later poll.
+        if any(action.kind != "restart" for action in due) and not watcher.confirm_status_or_request_refresh():
+            due = [action for action in due if action.kind == "restart"]
+        due.sort(key=lambda action: action.kind in SUBMISSIONS)  # A submission can block for a long time.
+        try:
+            batches = self._slurm_actions.form_batches(snapshot.state, due)
+        except KitError as error:
+            return notices + self._report_once(f"guardian: could not read the tasks' excluded nodes: {error}")
+        for batch in batches:
+            try:
+                notices += self._execute_and_record(watcher, snapshot, batch)
+            except (KitError, OSError) as error:
+                notices += self._report_failure(snapshot, batch, error)
+        return notices
+
+    def _forget_purged_jobs(self, snapshot: Snapshot) -> None:
+        """Periodically remove the records of jobs that Slurm has purged, or raise OSError."""
+        status = snapshot.slurm
+        if status.jobs and status.queried_at >= self._next_purge_check_at and not self._run.is_local:
+            self._next_purge_check_at = status.queried_at + PURGE_CHECK_INTERVAL_SECONDS
+            listed = {task.array_job_id for job in status.jobs for task in job.group_tasks}
+            forget_purged_jobs(self._run, listed, status.queried_at)
+
+    def _probe(self, snapshot: Snapshot, probes: list[GuardianAction]) -> list[GuardianAction]:
+        """Ping the launchers of the groups in ``probes``, and return the probes that failed.
+
+        A probe fails if its launcher does not respond or cannot reach the lighthouse. A healthy peer is pinged too. If
+        it fails as well, the shared file system or the lighthouse's host is presumed to be at fault, and the result is
+        empty.
+
+        The result is also empty, and nothing is sent, if there is no healthy peer or if pings with an empty result were
+        sent within the retry interval.
+        """
+        peer = healthy_peer(snapshot)
+        if not probes or peer is None or time.time() < self._next_probe_at:
+            return []
+        replies = {}
+        with absorb("ping the launchers", KitError, OSError):
+            replies = mailbox.query_groups(
+                self._run, {"do": "ping"}, [peer, *(each.replica for each in probes)], PROBE_TIMEOUT_SECONDS
+            )
+        reachable = {replica for replica, reply in replies.items() if reply is not False}
+        unreachable = [each for each in probes if each.replica not in reachable] if peer in reachable else []
+        self._next_probe_at = 0.0 if unreachable else time.time() + ACTIONS["probe"].retry_seconds
+        return unreachable
+
+    def _execute_and_record(self, watcher: Watcher, snapshot: Snapshot, batch: Batch) -> list[MonitorNotice]:
+        """Perform and record a batch of actions and return the notices, or raise KitError or OSError."""
+        match batch.kind:
+            case "submit" | "renew":
+                return self._submit(watcher, snapshot, batch)
+            case "stop":
+                mailbox.request_shutdown(self._run, snapshot.state.groups)
+                event = CancelEvent(t=round(time.time(), 3), by="scancel")
+                notice = f"guardian: {batch.actions[0].why}, so its replacement tasks save and exit"
+                return [MonitorNotice(event.t, notice), *watcher.record_event(event)]
+            case "restart":
+                for action in batch.actions:
+                    attempt = snapshot.state.groups[action.replica].attempt
+                    mailbox.request_restart(self._run.lease_dir(action.replica), attempt)
+            case "requeue" if any(task.state == "COMPLETING" for action in batch.actions for task in action.tasks):
+                # If a user then cancels the task, only this record distinguishes it from a task that has just failed.
+                notices = self._record(watcher, batch.actions)
+                self._slurm_actions.execute(snapshot.state, batch)
+                return notices
+            case "replace":  # The task exists already.
+                pass
+            case _:
+                self._slurm_actions.execute(snapshot.state, batch)
+        return self._record(watcher, batch.actions)
+
+    def _record(self, watcher: Watcher, actions: Sequence[GuardianAction], kind: str = "") -> list[MonitorNotice]:
+        """Record an event for each action, under ``kind`` if it is given, and return the notices."""
+        notices = []
+        t = round(time.time(), 3)
+        for action in actions:
+            attempt = watcher.state.groups[action.replica].attempt
+            event = ActionEvent(
+                t=t,
+                replica=action.replica,
+                attempt=attempt,
+                action=kind or action.kind,
+                why=action.why,
+                exclude=action.exclude,
+                cause=action.cause.name if action.cause else OMITTED,
+            )
+            notices += watcher.record_event(event)
+        return notices
+
+    def _report_failure(self, snapshot: Snapshot, batch: Batch, error: Exception) -> list[MonitorNotice]:
+        """Delay the retry of a failed batch, and return a notice once per distinct error."""
+        t = round(time.time(), 3)
+        for action in batch.actions:
+            snapshot.state.groups[action.replica].latest_attempt.action_times[action.kind] = t
+        replicas = ", ".join(str(action.replica) for action in batch.actions)
+        kind = "replace" if batch.kind == "submit" else batch.kind
+        return self._report_once(f"guardian: the action for replica {replicas} failed ({kind}): {error}")
+
+    def _report_once(self, problem: str) -> list[MonitorNotice]:
+        """Return a notice for a problem, unless this guardian has reported it before."""
+        if problem in self._reported_problems:
+            return []
+        self._reported_problems.add(problem)
+        return [MonitorNotice(time.time(), problem)]
+
+    def _submit(self, watcher: Watcher, snapshot: Snapshot, batch: Batch) -> list[MonitorNotice]:
+        """Submit new tasks from this process or through a healthy peer, record them and return the notices.
+
+        Raises KitError if the submission is rejected or unconfirmed, or if another job depends on a run that is to be
+        replaced early.
+        """
+        arrays = {task.array_job_id for job in snapshot.slurm.jobs for task in job.group_tasks}
+        # Cancelling the old task would start a dependent job too early, or never.
+        if batch.kind == "submit" and arrays & self._slurm.dependency_job_ids("[a-z]+"):
+            raise KitError("another job depends on this run (--dependency), so the group waits for Slurm")
+        peer = None if has_run_environment(self._run, self._env) else _require_peer(snapshot, batch)
+
+        replicas = [action.replica for action in batch.actions]
+        exclude = self._slurm_actions.nodes_to_exclude(batch)
+        self._record(watcher, batch.actions, "submit")
+        if peer is None:
+            submit_replacements(self._run, replicas, self._env, exclude, on_idle_nodes=batch.is_surplus)
+        else:
+            self._submit_through_peer(peer, replicas, exclude, on_idle_nodes=batch.is_surplus)
+
+        submitted = [action._replace(exclude=()) for action in batch.actions]
+        return self._record(watcher, submitted, "replace" if batch.kind == "submit" else "renew")
+
+    def _submit_through_peer(self, peer: int, replicas: list[int], exclude: list[str], *, on_idle_nodes: bool) -> None:
+        """Have a group's launcher submit replacements for the groups in ``replicas``, or raise KitError."""
+        request = {"do": "resubmit", "replicas": replicas, "exclude": exclude, "idle": on_idle_nodes}
+        reply = mailbox.query_groups(self._run, request, [peer], RESUBMIT_TIMEOUT_SECONDS).get(peer)
+        if not isinstance(reply, dict) or "error" not in reply:
+            raise KitError(f"the launcher of replica {peer} did not confirm that it submitted a new task")
+        if reply["error"]:
+            raise KitError(reply["error"])
+
+
+def _is_due(snapshot: Snapshot, action: GuardianAction) -> bool:
+    """Return True if the retry interval has passed since the action was last tried for the group's attempt."""
+    times = snapshot.state.groups[action.replica].latest_attempt.action_times
+    kinds = SUBMISSIONS if action.kind in SUBMISSIONS else [action.kind]
+    return time.time() - max(times.get(kind, 0.0) for kind in kinds) >= ACTIONS[action.kind].retry_seconds
+
+
+def _require_peer(snapshot: Snapshot, batch: Batch) -> int:
+    """Return a group whose launcher can submit a task with the run's environment, or raise KitError."""
+    peer = healthy_peer(snapshot)
+    if peer is None:
+        outcome = "the group waits for Slurm"
+        if batch.kind == "renew":
+            outcome = f"ask an administrator to release {batch.actions[0].tasks[0].name}, or submit the run again"
+        raise KitError(f"no running process has the environment that the run was submitted with, so {outcome}")
+    return peer

@@ -1,0 +1,192 @@
+"""Decide when a replica group gets a replacement task, and which of its tasks to cancel afterward.
+
+Slurm keeps a task on an unreachable node until ``SlurmdTimeout`` expires, and does not restart a requeued task while it
+is ``COMPLETING``. The guardian avoids both delays in these steps:
+
+1. ``probe``: if a group has dropped out of the quorum without reporting why, ping its launcher.
+2. ``submit``: record the request, and submit a second task. The old task stays, so a rejection costs nothing.
+3. ``replace``: report the new task once the submission is confirmed or Slurm lists the task.
+4. ``cancel``: once one of the two tasks runs the group, cancel the other. A task that is just starting is requeued
+   first (``withdraw``), because it may take over the group at any moment.
+
+A false alarm is safe, because the newer copy of a group fences the older one (`launcher/run/mailbox.py`). A command
+without torchft is never replaced early: nothing stops an unreachable copy from writing checkpoints, and its checkpoint
+path may contain the job ID.
+
+The rules keep these invariants, which `tests/simulation/test_histories.py` checks on random histories:
+
+- While nodes are available, every wanted group eventually has exactly one task.
+- After the run ends or is cancelled, none of its jobs remains.
+- The guardian never stops the last group that has the weights without a save.
+- A task that a person held or cancelled stays that way, and no other run's job is touched.
+- Without a node failure, no job ID changes.
+
+Each decision depends only on the snapshot, so a guardian can die between any two steps. All functions are pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from launcher.guardian.group_tasks import GroupTasks
+from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
+from launcher.monitor.state.guardian_actions import GuardianAction
+from launcher.monitor.state.snapshot import Snapshot
+from launcher.slurm.commands import CLOCK_SKEW_SECONDS, Job, first_host
+
+#: How long the guardian waits for a task's launcher if there is a sign of a failure: the group has dropped out of the
+#: quorum, or Slurm reports the task as failed or the node as not responding.
+SILENT_TASK_TIMEOUT_SECONDS = 20.0
+#: How long it waits if there is no such sign: the launcher ignores a restart request, or has exited while its task
+#: stays ``RUNNING`` or ``COMPLETING``. This allows for a slow Epilog or a file system outage.
+STUCK_TASK_TIMEOUT_SECONDS = 300.0
+#: Time allowed for a launch event to reach the guardian after its task was requeued.
+EVENT_DELAY_SECONDS = 10.0
+
+
+def healthy_peer(snapshot: Snapshot) -> int | None:
+    """Return the lowest number of a replica group that is in the quorum, or None if there is none."""
+    return min((each for each in snapshot.state.members if snapshot.state.group(each).state in IN_QUORUM), default=None)
+
+
+def has_stopped_for_good(group: GroupStatus) -> bool:
+    """Return True if a group has finished, has given up or was removed by scaling down."""
+    return bool(group.latest_attempt.fatal_error) or group.latest_attempt.ended_cleanly
+
+
+# -- Stuck tasks -----------------------------------------------------------------------------
+
+
+def stuck_reason(snapshot: Snapshot, tasks: GroupTasks, task: Job) -> str:
+    """Return why a node failure keeps a live task from running its group for minutes, or "" if none does."""
+    if task.is_held_by_user or not task.node:
+        return ""
+    group, host = tasks.group, first_host(task.node)
+    if host == group.host and _has_failed_probe(group) and (task.state == "COMPLETING" or _is_silent(snapshot, tasks)):
+        return f"{host} is unreachable"
+
+    seconds = snapshot.now - task.state_since
+    node = snapshot.slurm.nodes.get(host)
+    is_waiting = task.state == "COMPLETING" or (task.state == "RUNNING" and not tasks.has_launched(task))
+    if is_waiting and seconds > SILENT_TASK_TIMEOUT_SECONDS and node is not None and not node.is_responding:
+        return f"{host} does not respond to Slurm"
+    if task.state == "COMPLETING" and seconds > STUCK_TASK_TIMEOUT_SECONDS:
+        return f"its task is still COMPLETING on {task.node} after {seconds:.0f} s"
+    return ""
+
+
+def _has_failed_probe(group: GroupStatus) -> bool:
+    """Return True if the group's launcher failed a probe, and the group has not been in the quorum since."""
+    return group.state not in IN_QUORUM and group.latest_attempt.action_times.get("probe", 0.0) > group.since
+
+
+def _is_silent(snapshot: Snapshot, tasks: GroupTasks) -> bool:
+    """Guess whether the group's attempt has vanished from its running task without reporting an exit.
+
+    The group must have been lost for `SILENT_TASK_TIMEOUT_SECONDS`, or be starting on a node that Slurm reports as
+    unresponsive. A group that is waiting for a quorum does not count as lost.
+    """
+    group, task = tasks.group, tasks.current
+    if group.state is GroupState.STARTING:  # It has not joined a quorum, so only Slurm can detect the loss.
+        node = snapshot.slurm.nodes.get(group.host)
+        is_missing = node is not None and not node.is_responding
+    else:
+        is_lost = group.state is GroupState.LOST and snapshot.now - group.since > SILENT_TASK_TIMEOUT_SECONDS
+        is_missing = is_lost and group.replica not in snapshot.state.waiting.requested
+    if not is_missing or group.latest_attempt.has_ended or task is None or task.state != "RUNNING":
+        return False
+    return tasks.has_launched(task) and first_host(task.node) == group.host
+
+
+def replacement_actions(snapshot: Snapshot, tasks: GroupTasks, kept: Sequence[Job]) -> Iterator[GuardianAction]:
+    """Yield a ``probe`` for a silent group, or a ``submit`` if all of its ``kept`` tasks are stuck.
+
+    The action has no exclusions yet. A group whose replacement a user cancelled gets no second one until it has
+    rejoined or restarted.
+    """
+    group = tasks.group
+    if not kept or any(task.is_held_by_user for task in kept):
+        return
+    reasons = [stuck_reason(snapshot, tasks, task) for task in kept]
+    if not all(reasons):
+        if _is_silent(snapshot, tasks) and not _has_failed_probe(group):
+            yield GuardianAction("probe", group.replica, f"{group.host} is silent or cannot reach the lighthouse")
+        return
+
+    incident = snapshot.state.unresolved_incident(group.replica)
+    lost_at = (incident.detected_at or incident.opened_at) if incident else 0.0
+    was_replaced = group.latest_attempt.action_times.get("replace", 0.0) > lost_at
+    if not was_replaced or any(map(tasks.is_replacement, kept)):
+        yield GuardianAction("submit", group.replica, reasons[-1], tasks=kept[::-1])
+
+
+def unreported_replacement_actions(tasks: GroupTasks) -> Iterator[GuardianAction]:
+    """Yield a ``replace`` if Slurm lists a replacement whose confirmation was lost, or whose guardian died first."""
+    group = tasks.group
+    requested_at = group.replacement_requested_at
+    if requested_at > group.replaced_at:
+        new = [task for task in tasks.all if task.added_at > requested_at - CLOCK_SKEW_SECONDS]
+        if new and tasks.is_replacement(new[0]):
+            yield GuardianAction("replace", group.replica, f"Slurm lists it as {new[0].name}")
+
+
+# -- Redundant tasks -------------------------------------------------------------------------
+
+
+def redundant_tasks(snapshot: Snapshot, tasks: GroupTasks, *, has_finished: bool) -> dict[str, str]:
+    """Map the names of a group's unneeded live tasks to the reason. A task that a user holds is never included."""
+    reasons = {
+        task.name: _redundancy(snapshot, tasks, task, has_finished=has_finished)
+        for task in tasks.live
+        if not task.is_held_by_user
+    }
+    # Of several waiting tasks, keep the current one, or else the one that has been in the queue longest.
+    pending = [
+        task
+        for task in tasks.live
+        if task.state == "PENDING" and reasons.get(task.name) == "" and not task.is_held_at_requeue_limit
+    ]
+    pending.sort(key=lambda task: task is not tasks.current)
+    reasons |= {task.name: f"{pending[0].name} is in the queue" for task in pending[1:]}
+    return {name: why for name, why in reasons.items() if why}
+
+
+def _redundancy(snapshot: Snapshot, tasks: GroupTasks, task: Job, *, has_finished: bool) -> str:
+    """Return why a group does not need a live task, or "" if it may."""
+    state, group, current = snapshot.state, tasks.group, tasks.current
+    if task.is_held_at_requeue_limit and any(other.added_at > task.added_at for other in tasks.live):
+        return "only an administrator could release it"
+    if state.is_surplus(group) and group.was_removed and tasks.is_replacement(task):
+        return "" if [*state.members] == [group.replica] else "the group was removed while it was submitted"
+    if task is current:
+        return ""
+
+    if tasks.is_superseded(task) and (current is not None or task.state == "RUNNING"):
+        return "a newer task has taken over"
+    if tasks.is_replacement(task) and (has_finished or has_stopped_for_good(group)):
+        return "the run has finished" if has_finished else "the group has stopped"
+    if current not in tasks.live:
+        return ""
+    assert current is not None
+    if current.is_held_by_user and current.state != "RUNNING":
+        return f"{current.name} is held" if tasks.is_replacement(task) else ""
+    # The old task may restart the group on a node that is still cut off, so it counts only once it is in the quorum.
+    is_active = group.state in IN_QUORUM or (group.is_running and current.added_at > task.added_at)
+    return f"{current.name} runs the group" if current.state == "RUNNING" and is_active else ""
+
+
+def removal_actions(snapshot: Snapshot, tasks: GroupTasks, redundant: dict[str, str]) -> Iterator[GuardianAction]:
+    """Yield the ``withdraw`` and ``cancel`` actions that remove the ``redundant`` tasks of a group.
+
+    A task that is just starting could fence the current task before a cancellation arrives, which would leave the group
+    with no task at all. After a requeue, it can restart if it did take over, and is cancelled otherwise.
+    """
+    group = tasks.group
+    unneeded = [task for task in tasks.live if task.name in redundant]
+    starting = [task for task in unneeded if task.state == "RUNNING" and not tasks.has_launched(task)]
+    may_have_launched = snapshot.now - group.latest_attempt.action_times.get("withdraw", 0.0) < EVENT_DELAY_SECONDS
+    stopped = [] if may_have_launched else [task for task in unneeded if task not in starting]
+    for kind, selected in (("withdraw", starting), ("cancel", stopped)):
+        if selected:
+            why = "; ".join(f"{task.name}: {redundant[task.name]}" for task in selected)
+            yield GuardianAction(kind, group.replica, why, tasks=selected)

@@ -1,0 +1,102 @@
+"""Perform the guardian's Slurm actions in batches, so that the number of commands does not grow with the groups."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cache
+
+from launcher.monitor.state.guardian_actions import GuardianAction
+from launcher.monitor.state.run_state import RunState
+from launcher.slurm.commands import MIN_REQUEUE_DELAY_SECONDS, Job, Slurm, first_host
+from launcher.slurm.job_requests import allows_exclusion
+
+#: The actions that submit a task.
+SUBMISSIONS = ("submit", "renew")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Batch:
+    """Actions that one command can perform for all of their replica groups."""
+
+    kind: str
+    exclude: tuple[str, ...] = ()
+    """The nodes that the guardian excludes."""
+    user_excluded: frozenset[str] | None = None
+    """The nodes that a user excluded, or None if the action leaves the tasks' exclusions unchanged."""
+    is_surplus: bool = False
+    actions: list[GuardianAction] = field(default_factory=list, compare=False)
+
+
+class SlurmActions:
+    """Runs the Slurm commands for batches of actions. Each method raises KitError if a command fails."""
+
+    def __init__(self, slurm: Slurm) -> None:
+        self._slurm = slurm
+        self._expand = cache(slurm.hostnames)
+        self._earliest_start = 0.0
+        """The monotonic time from which the pending tasks of the current batches may start."""
+
+    def form_batches(self, state: RunState, actions: Sequence[GuardianAction]) -> list[Batch]:
+        """Group actions by their kind and their command's arguments, in the order of their first occurrence.
+
+        This also starts the short wait that `execute` observes before it lets a requeued task start.
+        """
+        self._earliest_start = time.monotonic() + MIN_REQUEUE_DELAY_SECONDS
+        batches: dict[Batch, Batch] = {}
+        for action in actions:
+            group = state.groups[action.replica]
+            batch = Batch(kind=action.kind)
+            is_submission = action.kind in SUBMISSIONS
+            if is_submission or (action.kind == "start_now" and (action.exclude or group.excluded_nodes)):
+                batch = Batch(
+                    kind=action.kind,
+                    exclude=tuple(action.exclude),
+                    user_excluded=self._excluded_nodes(action.tasks[0]).difference(group.excluded_nodes),
+                    is_surplus=is_submission and state.is_surplus(group),
+                )
+            batches.setdefault(batch, batch).actions.append(action)
+        return [*batches]
+
+    def _excluded_nodes(self, task: Job) -> frozenset[str]:
+        """Return the nodes that a task excludes. scontrol expands each distinct range once, without a request."""
+        names = self._expand(task.excluded) if "[" in task.excluded else task.excluded.split(",")
+        return frozenset(filter(None, names))
+
+    def execute(self, state: RunState, batch: Batch) -> None:
+        """Perform a batch of actions that change existing tasks."""
+        tasks = [task for action in batch.actions for task in action.tasks]
+        names = [task.name for task in tasks]
+        match batch.kind:
+            case "start_now":
+                for action in batch.actions:  # The launcher's own request fails if Slurm's accounting is slow.
+                    if nodes := state.groups[action.replica].required_nodes:
+                        self._slurm.resize(action.tasks[0].name, nodes)
+                exclude = None if batch.user_excluded is None else self.nodes_to_exclude(batch)
+                if (remaining := self._earliest_start - time.monotonic()) > 0:
+                    time.sleep(remaining)
+                self._slurm.skip_requeue_delay(*names, exclude=exclude)
+            case "release":
+                self._slurm.release(*names)
+            case "requeue" | "withdraw":
+                self._slurm.requeue(*names)
+            case "move":
+                self._slurm.request_move(names[0])
+            case "cancel":
+                if started := [task.name for task in tasks if task.state != "PENDING"]:
+                    self._slurm.cancel(*started)
+                if pending := [task.name for task in tasks if task.state == "PENDING"]:
+                    self._slurm.cancel_if_pending(*pending)
+
+    def nodes_to_exclude(self, batch: Batch) -> list[str]:
+        """Return the user's exclusions plus the guardian's, which replace its earlier ones.
+
+        If the tasks' reservation, node list or constraint would leave too few nodes, the guardian excludes only the
+        nodes on which these groups are stuck.
+        """
+        stuck_on = {first_host(task.node) for action in batch.actions for task in action.tasks if task.node}
+        required = stuck_on.union(batch.user_excluded or ())
+        wanted = required.union(batch.exclude)
+        is_allowed = wanted == required or allows_exclusion(self._slurm, batch.actions[0].tasks[0].name, wanted)
+        return sorted(wanted if is_allowed else required)

@@ -1,0 +1,91 @@
+"""Track checkpoint uploads from a run's events and detect overdue ones. This module performs no I/O."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+
+from launcher.common.errors import LAUNCHER
+from launcher.common.events.event_types import CopiedEvent, CopyingEvent
+from launcher.run.directory import Manifest
+
+#: Age at which a checkpoint that is not uploaded becomes overdue: normally, and if the latest upload failed.
+OVERDUE_SECONDS = 1800.0
+OVERDUE_AFTER_FAILURE_SECONDS = 60.0
+#: The uploader is presumed dead after this long without an event. This exceeds the transfer idle timeout.
+UPLOADER_TIMEOUT_SECONDS = 1000.0
+#: Clocks differ between hosts, so an upload event may be timestamped up to this long before its save event.
+CLOCK_SKEW_SECONDS = 60.0
+#: Maximum number of overdue steps listed in the warning.
+MAX_LISTED_STEPS = 5
+
+
+@dataclass(slots=True)
+class UploadProgress:
+    """Tracks from a run's events which checkpoints await upload to object storage, and warns about overdue ones.
+
+    Times are Unix seconds.
+    """
+
+    pending: dict[int, float] = field(default_factory=dict)
+    """Save time of each checkpoint that exists only on disk, by step."""
+    uploaded: dict[int, float] = field(default_factory=dict)
+    """Upload time of each uploaded checkpoint, by step."""
+    problem: str = ""
+    """Error from the latest uploader event, or "" if it reported none."""
+    last_event_at: float = 0.0
+    """Time of the latest uploader event."""
+
+    def record_save(self, manifest: Manifest, step: int, t: float) -> None:
+        """Mark the checkpoint saved at time ``t`` as awaiting upload, unless its upload was already recorded.
+
+        To allow for clock skew, an upload of this step counts even if its time is up to a minute before ``t``. Nothing
+        is marked if the run has no object storage.
+        """
+        was_uploaded = t < self.uploaded.get(step, -math.inf) + CLOCK_SKEW_SECONDS
+        if manifest.storage and not was_uploaded:
+            self.pending[step] = t
+
+    def record_upload_event(self, manifest: Manifest, event: CopyingEvent | CopiedEvent) -> None:
+        """Update the status from an uploader event, ignoring completed uploads to other addresses.
+
+        The event reports progress, completion or failure. A user can request uploads to other addresses manually.
+        """
+        if isinstance(event, CopiedEvent):
+            if event.address != manifest.storage:
+                return
+            step = int(event.step)
+            self.uploaded[step] = event.t
+            self.pending.pop(step, None)
+        self.last_event_at = event.t
+        self.problem = event.problem if isinstance(event, CopyingEvent) else ""
+
+    def overdue_warning(self, manifest: Manifest, now: float) -> str:
+        """Return a warning if a checkpoint has waited too long for its upload, or "" otherwise.
+
+        The limit is 30 minutes, or 1 minute if the latest upload failed. There is no warning if only one checkpoint is
+        pending and the uploader is active and reports no error. Uploads continue after the run finishes.
+        """
+        max_age = OVERDUE_AFTER_FAILURE_SECONDS if self.problem else OVERDUE_SECONDS
+        if not self.pending or now - min(self.pending.values()) < max_age:
+            return ""
+
+        is_uploading = not self.problem and now - self.last_event_at <= UPLOADER_TIMEOUT_SECONDS
+        if is_uploading and len(self.pending) == 1:  # A large checkpoint is slow, but uploads are keeping up.
+            return ""
+
+        steps = ", ".join(map(str, sorted(self.pending)[:MAX_LISTED_STEPS]))
+        more = ", …" if len(self.pending) > MAX_LISTED_STEPS else ""
+        return (
+            f"some checkpoints are not yet uploaded to {manifest.storage} (steps {steps}{more}): "
+            f"{self._overdue_reason(manifest, now)}. They stay on disk until uploaded, so check the free space"
+        )
+
+    def _overdue_reason(self, manifest: Manifest, now: float) -> str:
+        """Describe why uploads are overdue: the uploader stopped responding, reported an error, or is too slow."""
+        if now - self.last_event_at > UPLOADER_TIMEOUT_SECONDS:
+            reason = f" ({self.problem})" if self.problem else ""
+            return f"the upload process stopped responding{reason}; run `{LAUNCHER} upload {manifest.run}` to resume"
+        if self.problem:
+            return f"{self.problem}. The upload is retried every few minutes"
+        return "checkpoints are being saved faster than they can be uploaded"

@@ -1,0 +1,114 @@
+"""Periodically check whether one rank is blocking the other ranks of its replica group.
+
+No other signal shows this. A slow rank gives all ranks the same step time, and in a run with one replica group, no peer
+notices a hang. A routine poll only reads what torch has already recorded, and does not pause the ranks.
+"""
+
+from __future__ import annotations
+
+import statistics
+import threading
+import time
+from collections.abc import Callable, Collection, Hashable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from launcher.common.protocol.hang_timeouts import HANG_TIMEOUT_SECONDS
+from launcher.node.hangs import blamed_rank
+from launcher.node.hangs.blamed_rank import Blame, RankFault, RankSnapshot, WaitTarget
+
+#: Interval between polls.
+POLL_INTERVAL_SECONDS = 60.0
+#: To locate a slow rank's line: the samples needed in which the others are waiting for it, the maximum number of polls,
+#: and their interval. Many polls are allowed, because a single step can last as long as all of them.
+REQUIRED_SAMPLES, MAX_SAMPLE_POLLS, SAMPLE_INTERVAL_SECONDS = 15, 200, 0.07
+
+InspectRanks = Callable[..., Sequence[RankSnapshot]]
+"""Returns a snapshot of every rank, including its stack if ``with_stacks`` is true."""
+
+
+class Progress(NamedTuple):
+    """What the logs of an attempt show of its progress."""
+
+    marker: Hashable
+    """A value that changes while the ranks are working."""
+    t: float
+    """The Unix time of the latest change."""
+
+
+def watch_for_blocking_rank(
+    inspect_ranks: InspectRanks,
+    report: Callable[[Blame | None], None],
+    over: threading.Event,
+    progress: Callable[[], Hashable] | None = None,
+) -> None:
+    """Poll the ranks until ``over`` is set, and call ``report`` when a rank starts or stops blocking the others.
+
+    ``report`` receives the diagnosis of a hung or slow rank, or None once no rank blocks the others. The ranks are
+    polled every `POLL_INTERVAL_SECONDS`, and ``report`` is called only if the fault or the first faulty rank differs
+    from the previous report.
+
+    ``progress`` returns a value that changes while the ranks are working. If it is given, the ranks are inspected only
+    after it has been constant for `HANG_TIMEOUT_SECONDS`, and slow ranks are not reported. This is because inspecting a
+    rank on a GPU can make a CUDA graph capture fail.
+    """
+    reported: tuple[RankFault, int] | None = None
+    last_progress: Hashable = None
+    changed_at = time.monotonic()
+    while not over.wait(POLL_INTERVAL_SECONDS):
+        if progress and last_progress != (last_progress := progress()):
+            changed_at = time.monotonic()
+        may_inspect = not progress or time.monotonic() - changed_at > HANG_TIMEOUT_SECONDS
+        blamed = find_blocking_rank(inspect_ranks, include_slow=not progress) if may_inspect else None
+        current = (blamed.fault, blamed.ranks[0].rank) if blamed else None
+        if current == reported:
+            continue
+
+        if blamed and blamed.fault is RankFault.SLOW:
+            blamed = sample_slow_line(blamed, inspect_ranks)
+        if over.is_set():
+            return  # The ranks are shutting down, which explains why they wait for each other.
+        report(blamed)
+        reported = current
+
+
+def find_blocking_rank(inspect_ranks: InspectRanks, *, include_slow: bool = True) -> Blame | None:
+    """Query the ranks, and diagnose a collective stuck for five minutes or, optionally, a slow rank, or return None.
+
+    A hang is confirmed by a second query that captures stacks, and is returned only if a culprit stands out. A slow
+    rank's snapshot has no stack.
+    """
+    ranks = inspect_ranks(with_stacks=False)
+    if blamed_rank.detect_hang(ranks, time.time(), HANG_TIMEOUT_SECONDS):
+        return blamed_rank.detect_hang(inspect_ranks(with_stacks=True), time.time(), HANG_TIMEOUT_SECONDS)
+    return blamed_rank.detect_slow_rank(ranks) if include_slow else None
+
+
+def blame_lingering_ranks(ranks: Sequence[RankSnapshot], finished: Collection[int]) -> Blame | None:
+    """Diagnose the idle ranks that still wait for something after one of the ``finished`` ranks has exited."""
+    waiting = [rank for rank in ranks if rank.wait_target is not WaitTarget.NOTHING]
+    if not waiting or {*finished} <= {rank.rank for rank in ranks}:
+        return None
+    description = "did not exit, although other ranks succeeded"
+    return Blame(fault=RankFault.BEHIND, ranks=blamed_rank.ranks_on_same_line(waiting), description=description)
+
+
+def sample_slow_line(slow: Blame, inspect_ranks: InspectRanks) -> Blame:
+    """Sample the slow rank's stack, and return ``slow`` with the line at which the others most often wait for it.
+
+    Sampling stops after `MAX_SAMPLE_POLLS` polls, or after `REQUIRED_SAMPLES` samples that show the others waiting for
+    the rank. If there is no such sample, ``slow`` is returned unchanged.
+    """
+    samples = list[RankSnapshot]()
+    for _ in range(MAX_SAMPLE_POLLS):
+        if len(samples) == REQUIRED_SAMPLES:
+            break
+        ranks = inspect_ranks(with_stacks=True)
+        blamed = blamed_rank.blame_absent(ranks, ranks)
+        samples += [rank for rank in (blamed.ranks if blamed else ()) if rank.rank == slow.ranks[0].rank]
+        time.sleep(SAMPLE_INTERVAL_SECONDS)
+
+    if not samples:
+        return slow
+    most_common_line = statistics.mode(rank.line for rank in samples)
+    return replace(slow, ranks=[next(rank for rank in samples if rank.line == most_common_line)])

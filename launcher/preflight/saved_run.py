@@ -1,0 +1,168 @@
+"""Read the stored settings of an earlier run, from its directory or from the copy in one of its checkpoints.
+
+Nothing here parses a configuration with torchtitan, which is slow and can import modules that the run names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import defaultdict
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from launcher.checkpoints import on_disk
+from launcher.checkpoints.export_defaults import ExportDefaults
+from launcher.common.errors import KitError
+from launcher.config import flag_lists
+from launcher.config.extra_fields import with_datasets_as_strings
+from launcher.data.tokens import TOKENIZER_FILE
+from launcher.run.directory import Manifest, Outputs, RunDir
+
+#: torchtitan's default for ``training.seq_len``.
+DEFAULT_SEQ_LEN = 2048
+
+
+@dataclass(frozen=True)
+class SavedRun:
+    """The manifest of an earlier run, and the directory that contains it: the run's own or one of its checkpoints."""
+
+    files: RunDir
+    manifest: Manifest
+
+    @property
+    def name(self) -> str:
+        return self.manifest.run
+
+    @cached_property
+    def file_values(self) -> dict[str, Any]:
+        """The values in the run's config file at submission, by dotted field name."""
+        return flag_lists.flatten_fields(with_datasets_as_strings(self.manifest.settings))
+
+    @cached_property
+    def flags(self) -> dict[str, list[str]]:
+        """The flags that took effect, by field."""
+        return flag_lists.flags_by_field(self.manifest.extra_args)
+
+    def value(self, field: str, default: Any = None) -> Any:
+        """Return the value that a flag or else the config file gave to a field. A number from a flag is a string."""
+        return flag_lists.flag_value(self.flags[field]) if field in self.flags else self.file_values.get(field, default)
+
+    @property
+    def resumed_checkpoint(self) -> Path | None:
+        """The checkpoint whose full training state the run started from, or None if it started at step 0."""
+        path = self.value("checkpoint.initial_load_path")
+        return Path(path) if path and not self.value("checkpoint.initial_load_model_only", default=True) else None
+
+    @property
+    def initial_step(self) -> int:
+        """The step of `resumed_checkpoint`, or 0 if there is none or it is unknown."""
+        checkpoint = self.resumed_checkpoint
+        return self.manifest.initial_step or (on_disk.step_in_name(checkpoint) if checkpoint else 0)
+
+    def initial_folders(self) -> list[Path]:
+        """Return the model or checkpoint that the run started from, and any earlier ones that its flags still name."""
+        option = "--checkpoint.initial_load_path="
+        overridden = (flag.removeprefix(option) for flag in self.manifest.extra_args if flag.startswith(option))
+        assets = self.value("model.hf_assets_path") if self.value("checkpoint.initial_load_in_hf") else None
+        paths = [self.value("checkpoint.initial_load_path"), *overridden, assets]
+        return [Path(path) for path in dict.fromkeys(paths) if path]
+
+
+def read_saved_run(folder: Path) -> SavedRun | None:
+    """Return the run whose manifest is in ``folder``, or None if there is none. An invalid one raises KitError."""
+    files = RunDir(folder)
+    return SavedRun(files, files.manifest()) if os.path.isfile(files.manifest_path) else None
+
+
+def enclosing_run_dir(checkpoint: Path) -> RunDir | None:
+    """Return the run directory that a checkpoint is in, judging by its path alone, or None if it is elsewhere."""
+    run = RunDir(checkpoint.absolute().parent.parent)
+    return run if run.checkpoints == checkpoint.absolute().parent else None
+
+
+def find_saving_run(checkpoint: Path) -> SavedRun | None:
+    """Return the run that saved a checkpoint, or None if neither the checkpoint nor its location identifies it.
+
+    The run directory is preferred over the copy in the checkpoint, unless the checkpoint was moved there from another
+    run. Raises KitError if the only manifest is invalid.
+    """
+    folders = [run.path for run in [enclosing_run_dir(checkpoint)] if run]
+    runs: list[SavedRun] = []
+    errors: list[KitError] = []
+    for folder in (*folders, checkpoint.absolute()):
+        try:
+            runs += filter(None, [read_saved_run(folder)])
+        except KitError as error:
+            errors.append(error)
+    if errors and not runs:
+        raise errors[0]
+
+    runs = [run for run in runs if not run.manifest.kind.is_user_code]
+    return next((run for run in runs if run.manifest.created == runs[-1].manifest.created), None)
+
+
+def _find_readable_run(checkpoint: Path) -> SavedRun | None:
+    with contextlib.suppress(KitError):
+        return find_saving_run(checkpoint)
+    return None
+
+
+def find_trained_tokenizer(checkpoint: Path) -> Path | None:
+    """Return the directory of the tokenizer that a checkpoint or model was trained with, or None if it is unknown.
+
+    For a checkpoint without a copy of the tokenizer, this is the directory that its run used, if it still exists.
+    """
+    if os.path.isfile(checkpoint / TOKENIZER_FILE):
+        return checkpoint
+    run = _find_readable_run(checkpoint)
+    folder = run.value("model.hf_assets_path") if run else None
+    return Path(folder) if folder and os.path.isfile(Path(folder, TOKENIZER_FILE)) else None
+
+
+def collect_export_defaults(folders: list[Path]) -> ExportDefaults:
+    """Merge the transformers settings of the models and checkpoints in ``folders``, and of those they started from.
+
+    A run that stores its `ExportDefaults` ends the search. Other runs are visited once each, and skipped if unreadable.
+    """
+    defaults = ExportDefaults()
+    queue = list(folders)
+    queued = set(queue)
+    for folder in queue:
+        try:
+            defaults = defaults.merge(ExportDefaults.from_model(folder))
+        except (OSError, ValueError, AttributeError):  # Training does not need them, so only an export warns.
+            defaults = defaults.merge(ExportDefaults(missing_model=str(folder)))
+
+        run = _find_readable_run(folder)
+        if run is None:
+            defaults = defaults.merge(ExportDefaults(missing_model="" if os.path.exists(folder) else str(folder)))
+        elif run.manifest.export_defaults is not None:
+            defaults = defaults.merge(ExportDefaults(**run.manifest.export_defaults))
+        else:
+            length = int(run.value("training.seq_len", DEFAULT_SEQ_LEN))
+            defaults = defaults.merge(ExportDefaults(context_length=length))
+            queue += [earlier for earlier in run.initial_folders() if earlier not in queued]
+            queued.update(queue)
+    return defaults
+
+
+def find_latest_successor(outputs: Outputs, name: str) -> tuple[RunDir, int] | None:
+    """Return the run and step of the latest checkpoint among the runs that continue run ``name``, even indirectly."""
+    successors = defaultdict[str, list[RunDir]](list)
+    for folder in outputs.runs():
+        with contextlib.suppress(KitError):  # Another user's run may be private.
+            run = SavedRun(folder, folder.manifest())
+            if run.resumed_checkpoint:
+                successors[run.manifest.resumed_run or run.resumed_checkpoint.parent.parent.name].append(folder)
+
+    saved: list[tuple[RunDir, int]] = []
+    names = [name]
+    for predecessor in names:
+        for folder in successors.pop(predecessor, []):
+            names.append(folder.name)
+            with contextlib.suppress(OSError):
+                saved += [(folder, step) for step, _ in on_disk.list_checkpoints(folder.checkpoints)[-1:]]
+    return max(saved, key=lambda each: each[1], default=None)

@@ -1,0 +1,81 @@
+"""Run a job without replica groups: all nodes train together, and any failure stops the job."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from launcher.common.errors import UsageError
+from launcher.common.events.launcher_log import log_error, log_line
+from launcher.common.network import free_port
+from launcher.config.settings import Settings
+from launcher.node.launch_spec import (
+    TRAINER_MODULE,
+    LaunchSpec,
+    classic_identity,
+    common_environment,
+    trainer_flags,
+    wandb_flags,
+)
+from launcher.preflight import checks
+from launcher.preflight.checks import PreflightResult
+from launcher.replica_group.all_ranks import launch_ranks, poll_failures
+from launcher.replica_group.join import job_node_names, write_manifest
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
+
+
+def run_classic(env: Mapping[str, str], slurm: Slurm) -> int:
+    """Check the setup, train on all of the job's nodes without restarts, and return 0 on success or 1 on failure.
+
+    This runs on the job's first node. It raises `UsageError` outside a Slurm job.
+    """
+    if "SLURM_JOB_ID" not in env:
+        raise UsageError("not in a Slurm job: submit with `sbatch -N 2 llama3.1-8b-pretraining.sh`")
+    settings = Settings.from_task_env({**env, "TFT_METHOD": ""})
+    nodes = job_node_names(env, slurm)
+    training = checks.check_training(settings.model_copy(update={"nodes_per_replica": len(nodes)}))
+    log_line(f"launching on {', '.join(nodes)}")
+    for line in training.log_lines:
+        log_line(line)
+
+    folder = Outputs(settings.outputs).conventional_job(env["SLURM_JOB_ID"])
+    _record_settings(settings, training, folder, len(nodes), env.get("SLURM_JOB_USER", ""))
+
+    with launch_ranks(_build_launch_spec(settings, training, folder, nodes, env)) as node_ranks:
+        while (failures := poll_failures(node_ranks, 1.0)) is None:
+            pass
+
+    if failures:
+        log_error(f"failed: {failures[0].reason}; full output: {failures[0].output}")
+        return 1
+    log_line("finished")
+    return 0
+
+
+def _record_settings(settings: Settings, training: PreflightResult, folder: Path, nodes: int, user: str) -> None:
+    """Write the manifest and the config copy for `export` and `--resume`, which then uses one group per node."""
+    as_groups = settings.model_copy(update={"replicas": nodes, "nodes_per_replica": 1, "storage": ""})
+    if training.phases:  # Without replica groups, only the data phase records the batch size.
+        phase = training.phases[-1]
+        training = replace(training, tokens_per_step=phase["samples"] * phase["seq_len"])
+    write_manifest(as_groups, training, RunDir(folder), ("", None), user)
+
+
+def _build_launch_spec(
+    settings: Settings, training: PreflightResult, folder: Path, nodes: Sequence[str], env: Mapping[str, str]
+) -> LaunchSpec:
+    """Return a spec for the built-in trainer on ``nodes`` with a free master port, and with torchft and uploads off."""
+    attempt = int(env.get("SLURM_RESTART_COUNT") or "0") + 1
+    job_env = classic_identity(folder / "classic.events.jsonl", attempt)
+    wandb = wandb_flags(env, training.file_values)
+    return LaunchSpec(
+        entry=TRAINER_MODULE,
+        flags=trainer_flags(settings.config, folder, *wandb, *training.flags, "--fault_tolerance.no_enable"),
+        env={**common_environment(env, settings, deterministic=training.deterministic), **job_env},
+        folder=str(folder / "ranks" / str(attempt)),
+        ranks=settings.local_world_size,
+        master=f"{settings.node_address}:{free_port()}",
+        nodes=nodes,
+    )

@@ -1,0 +1,238 @@
+"""Requeue the Slurm job in whose script `launcher run` runs. Such a job usually has no guardian to do that."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+from launcher.common.absorbed_errors import absorb
+from launcher.common.errors import LAUNCHER, BlindError, KitError, MissingProgramError
+from launcher.common.events.launcher_log import log_error
+from launcher.common.files import exists_in_listing
+from launcher.common.system import signals_ignored
+from launcher.extras.own_command.elastic_nodes import is_compatible_node
+from launcher.lighthouse.guardian_process import guardian_log_path
+from launcher.node.task_context import TaskContext
+from launcher.slurm.commands import STEP_RESOURCE_VARIABLES, JobStatus, helper_step_argv, node_loss_listener_argv
+from launcher.slurm.job_requests import allows_exclusion
+
+#: Delay before a requeued job may start, on sites with and without an Epilog. If the delay has passed by the time the
+#: Epilog finishes, Slurm replaces it with its own, which is 121 s by default.
+EPILOG_DELAY_SECONDS, REQUEUE_DELAY_SECONDS = 30, 10
+#: Initial interval between queries while slurmctld is unreachable, and how long a requeue is retried.
+RETRY_INTERVAL_SECONDS, RETRY_TIMEOUT_SECONDS = 5.0, 300.0
+#: How long the command's start waits for the initial job check, which then continues in the background.
+CHECK_TIMEOUT_SECONDS = 3.0
+#: Interval between checks of the step that listens for a lost node, and the time allowed for that step to exit.
+LISTENER_POLL_INTERVAL_SECONDS, LISTENER_EXIT_TIMEOUT_SECONDS = 5.0, 5.0
+
+
+class JobRequeue:
+    """Checks whether the Slurm job in which this process runs can be requeued, enables that, and requeues the job."""
+
+    def __init__(self, context: TaskContext, env: Mapping[str, str]) -> None:
+        """Assume that requeuing is possible in any Slurm job, without querying Slurm yet."""
+        self._context = context
+        self._slurm = context.slurm
+        self._job_id = env.get("SLURM_JOB_ID", "")
+        self._helper_step = helper_step_argv(self._job_id, env.get("SLURMD_NODENAME") or context.nodes[0])
+        self._script_pid = int(env.get("SLURM_TASK_PID") or os.getppid())
+        self.is_possible = bool(context.task_id)
+        """Whether Slurm would requeue the job. This is assumed until slurmctld responds."""
+
+    def check_job(self, *, is_requested: bool) -> None:
+        """Check in a thread whether the job can be requeued, and enable requeuing if the user requested it.
+
+        The thread updates `is_possible`, and this waits up to `CHECK_TIMEOUT_SECONDS` for it. The check warns about a
+        batch job that cannot be requeued. ``is_requested`` is the ``--requeue`` flag, which overrides a site default of
+        no requeuing, but not ``--no-requeue`` in the job script.
+        """
+
+        def check() -> None:
+            """Retry the job check for as long as Slurm is unreachable, and log any other `KitError` as a warning."""
+            try:
+                retry_while_unreachable(lambda: self._check_job(is_requested), math.inf)
+            except KitError as error:
+                if isinstance(error, MissingProgramError):  # For example, in a container.
+                    self.is_possible = False
+                log_error(f"warning: the job may not be requeued after a node failure: {error}")
+
+        if self.is_possible:
+            thread = threading.Thread(target=check, daemon=True)
+            thread.start()
+            thread.join(CHECK_TIMEOUT_SECONDS)
+
+    def _check_job(self, is_requested: bool) -> None:
+        """Update `is_possible`, enable requeuing if requested and off only by default, and warn about obstacles."""
+        slurm, task = self._slurm, self._context.task_id
+        status = slurm.job_status(task)
+        if not status.is_batch:
+            self.is_possible = False
+        elif status.may_requeue:
+            self._warn_of_prolog_hold()
+        elif is_requested and slurm.config("JobRequeue") == "0" and "--no-requeue" not in slurm.batch_script(task):
+            self.is_possible = False
+            slurm.allow_requeue(task)
+            self.is_possible = True
+        else:
+            self.is_possible = False
+            log_error(
+                f"warning: job {task} cannot be requeued, so it will not recover from a lost or faulty node; "
+                "add `#SBATCH --requeue` to the job script to allow that"
+            )
+
+    def _warn_of_prolog_hold(self) -> None:
+        """Log a note if a failed Prolog would leave the job held and no guardian would release it."""
+        slurm, run = self._slurm, self._context.run
+        if exists_in_listing(guardian_log_path(run)) or not slurm.has_site_script("Prolog"):
+            return
+        if "nohold_on_prolog_fail" not in slurm.config("SchedulerParameters"):
+            log_error(
+                f"note: if a Prolog fails after a requeue, Slurm holds this job; run `scontrol release "
+                f"{self._context.task_id}` then, or keep `{LAUNCHER} monitor --act {run.name}` running to release it"
+            )
+
+    def listen_for_node_loss(self, stop: threading.Event) -> None:
+        """Until ``stop`` is set, keep a step running that shortens the requeue delay if the job loses a node.
+
+        The launcher cannot do that itself: with ``proctrack/cgroup``, it is killed as soon as the job script exits. A
+        signal to the job's steps ends the listener, which is then started again. After any other exit, such as Slurm's
+        rejection of a second listener, the job keeps Slurm's delay.
+        """
+        # The listener starts late so that a short command neither waits for it nor causes further Slurm requests.
+        while not stop.wait(LISTENER_POLL_INTERVAL_SECONDS) and self.is_possible:
+            exit_code = None
+            with absorb("prepare to shorten the requeue delay after a lost node", KitError, OSError):
+                exit_code = self._run_listener(stop) if self._can_shorten_delay() else None
+            if exit_code != 0:
+                return
+
+    def _can_shorten_delay(self) -> bool:
+        """Query whether Slurm would delay this job's requeue for longer than the launcher does, and that is safe.
+
+        The job must not restart on a node that was marked down and is still terminating it. If the job's other nodes
+        need longer than the shortened delay for that, Slurm restores its own. A single node has no such protection.
+        """
+        if len(self._context.nodes) == 1:
+            return False
+        slurm, task = self._slurm, self._context.task_id
+        status = slurm.job_status(task)
+        if not (status.is_running and status.is_batch and slurm.requeue_delay() > self._requeue_delay()):
+            return False
+        return "--requeue=expedite" not in slurm.batch_script(task)
+
+    def _run_listener(self, stop: threading.Event) -> int | None:
+        """Run the listener's step until it exits or ``stop`` is set, and return srun's exit code or None if it hung."""
+        context, quiet = self._context, subprocess.DEVNULL
+        argv = node_loss_listener_argv(self._job_id, context.task_id, context.nodes, self._requeue_delay())
+        env = {name: value for name, value in os.environ.items() if name not in STEP_RESOURCE_VARIABLES}
+        # In its own session, srun does not receive the signals that the job script sends to its process group.
+        step = subprocess.Popen(
+            argv, env=env, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True
+        )
+        while step.poll() is None and not stop.wait(LISTENER_POLL_INTERVAL_SECONDS):
+            pass
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            step.communicate(timeout=LISTENER_EXIT_TIMEOUT_SECONDS)  # This closes stdin, which ends the step.
+        step.kill()
+        return step.returncode
+
+    def status(self) -> JobStatus | None:
+        """Query Slurm for the job's status, and return None if there is no job or the query fails."""
+        with contextlib.suppress(KitError):
+            return self._slurm.job_status(self._context.task_id) if self._context.task_id else None
+        return None
+
+    def requeue(self, bad_node: str = "") -> bool:
+        """Requeue a running job, retrying for minutes and excluding ``bad_node`` if possible; return False on an error.
+
+        While Slurm is unreachable, this retries for `RETRY_TIMEOUT_SECONDS`. Any other error clears `is_possible`.
+        Errors are logged. A job that is no longer running is left alone, and the result is True.
+        """
+        try:
+            retry_while_unreachable(lambda: self._requeue(self._updated_exclusions(bad_node)), RETRY_TIMEOUT_SECONDS)
+        except KitError as error:
+            log_error(f"could not requeue the job, so it stays on its nodes: {error}")
+            self.is_possible = is_transient(error)
+            return False
+        return True
+
+    def _requeue(self, exclude: Sequence[str] | None) -> None:
+        """Requeue the job if it is still running, or raise `KitError`.
+
+        The request is sent from a helper step, or directly if that fails, and signals are ignored meanwhile. Unless
+        ``exclude`` is None, it replaces the job's list of excluded nodes.
+        """
+        slurm, task, delay = self._slurm, self._context.task_id, self._requeue_delay()
+        if not slurm.job_status(task).is_running:  # A requeue would revive a job that was just cancelled.
+            return
+        with signals_ignored():
+            for step in (self._helper_step, []):  # A faulty node may be unable to start a step.
+                try:
+                    slurm.requeue_own_job(task, step, delay, exclude)
+                except KitError:
+                    if not slurm.job_status(task).is_running:  # Only the update failed, or Slurm killed srun.
+                        return
+                    if not step:
+                        raise
+                else:
+                    return
+
+    def requeue_after_script(self) -> bool:
+        """Arrange a requeue for when the job script exits, and return False if it cannot or the script calls sbatch.
+
+        A script that calls sbatch is assumed to submit its own successor. Slurm 24.05 and later requeue a job that
+        exits during a GraceTime, but earlier versions let it end.
+        """
+        slurm, task = self._slurm, self._context.task_id
+        try:
+            if not self.is_possible or re.search(r"(?m)^[^#\n]*\bsbatch\b", slurm.batch_script(task)):
+                return False
+            slurm.requeue_own_job(task, self._helper_step, self._requeue_delay(), None, after_pid=self._script_pid)
+        except KitError as error:
+            log_error(f"could not arrange to requeue the preempted job: {error}")
+            return False
+        return True
+
+    def _requeue_delay(self) -> int:
+        """Return the seconds before the requeued job may start, which are more if the site has an Epilog."""
+        return EPILOG_DELAY_SECONDS if self._slurm.has_site_script("Epilog") else REQUEUE_DELAY_SECONDS
+
+    def _updated_exclusions(self, bad_node: str) -> list[str] | None:
+        """Return the job's excluded nodes plus ``bad_node``, or None if it is "" or too few usable nodes remain."""
+        if not bad_node:
+            return None
+        excluded = sorted({*self._slurm.excluded_nodes(self._context.task_id), bad_node})
+        if not allows_exclusion(self._slurm, self._context.task_id, excluded):
+            return None
+        nodes = self._slurm.nodes()
+        if not nodes:  # With PrivateData=nodes, the remaining nodes cannot be counted.
+            return excluded
+        similar = [
+            node for node in nodes if any(own.name == bad_node and is_compatible_node(node, own) for own in nodes)
+        ]
+        usable = [node for node in similar if node.is_up and node.name not in excluded]
+        return excluded if len(usable) >= len(self._context.nodes) else None
+
+
+def is_transient(error: KitError) -> bool:
+    """Return True if an error means that Slurm is unreachable for now, so that a retry may succeed."""
+    return isinstance(error, BlindError) and not isinstance(error, MissingProgramError)
+
+
+def retry_while_unreachable(action: Callable[[], None], seconds: float) -> None:
+    """Call ``action`` with backoff until it raises no transient error, and re-raise that error after ``seconds``."""
+    started_at = time.monotonic()
+    while True:
+        try:
+            return action()
+        except BlindError as error:
+            if not is_transient(error) or time.monotonic() - started_at > seconds:
+                raise
+        time.sleep(RETRY_INTERVAL_SECONDS + (time.monotonic() - started_at) / 10)

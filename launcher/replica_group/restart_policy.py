@@ -1,0 +1,283 @@
+"""Restart policy: decide whether a failed replica group restarts in place, is requeued, or gives up.
+
+The policy depends mainly on whether the group is making progress, not on the type of error. Progress means training a
+step that the group has never trained before; replaying steps after loading a checkpoint does not count. For a script
+that reports no steps, progress is estimated from the run time.
+
+`decide` applies the first rule that matches:
+
+1. Requeue with the checkpoint's node count if the latest checkpoint was saved on a different number of nodes, this
+   attempt trained no step from it, and a plain restart is unlikely to help (a script error, a cause in `FATAL_CAUSES`,
+   or too many failures on this node). This counts toward TFT_REQUEUES.
+2. Give up if the cause is in `FATAL_CAUSES`.
+3. Give up if the group was already requeued because of this step and the step failed again.
+4. Give up if the same script error recurs after a requeue or, when there is no other node, occurs
+   `MAX_REPEATED_ERRORS` times in a row.
+5. Give up if the cause is in `SETUP_CAUSES` and the run has never trained.
+6. Restart in place, with backoff, for up to TFT_RESTARTS failures on this node.
+7. Give up if the run has never trained.
+8. Requeue on another node, up to TFT_REQUEUES times without progress.
+9. Otherwise, give up.
+
+Rules 6 and 7 do not apply if the node is unhealthy or incompatible with the environment: the group leaves such a node
+immediately. For rules 5 and 7, a run also counts as having trained if another group is ready and waiting for this one.
+
+Failure counts reset when the group makes progress, but a failure counts against its node for at least ten minutes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from itertools import takewhile
+from pathlib import Path
+
+from launcher.common.errors import KitError
+from launcher.common.events.event_types import (
+    CommitEvent,
+    EndEvent,
+    Event,
+    HealEvent,
+    LoadedEvent,
+    ProgressEvent,
+    QuorumEvent,
+    StartEvent,
+)
+from launcher.common.events.launcher_log import log_error
+from launcher.common.files import create_once
+from launcher.common.protocol.exit_causes import Cause, Next
+
+#: Restart delay after the 1st, 2nd, 3rd and any later consecutive failure without progress.
+BACKOFF_SECONDS = (0.0, 2.0, 10.0, 30.0)
+#: Restart delay when the group lands on the same unhealthy node again because no other node is free. The delay gives
+#: Slurm's health check (often run every five minutes) a chance to drain the node; the group then waits for the repair.
+UNHEALTHY_NODE_BACKOFF_SECONDS = 60.0
+#: How long a failure counts against its node even if the group makes progress.
+NODE_FAILURE_WINDOW_SECONDS = 600.0
+#: Causes that a restart cannot fix, mapped to the explanation shown to the user.
+FATAL_CAUSES = {
+    Cause.DIVERGES: "the same step would fail again",  # The trainer has already retried the step.
+    Cause.GROUPS_APART: "every attempt would behave the same way",
+    Cause.MISMATCH: "every attempt would be rejected",
+}
+#: Causes that would affect every attempt. They are fatal only if the run has never trained; otherwise the setup is
+#: known to work on some nodes.
+SETUP_CAUSES = (Cause.ENVIRONMENT, Cause.ARGUMENTS)
+#: Limit on consecutive failures without progress that raise the same exception at the same line of the script. It
+#: applies only if the group cannot be requeued.
+MAX_REPEATED_ERRORS = 3
+#: Failure records are named ``failed-<attempt>``.
+RECORD_PREFIX = "failed-"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailureRecord:
+    """The stored record of one failed attempt of a replica group, from which the restart policy decides.
+
+    `save_failure` writes the field names as JSON keys, so renaming a field breaks existing runs.
+    """
+
+    t: float
+    """Unix time of the failure, in seconds."""
+    host: str
+    cause: Cause
+    step: int
+    """Number of steps the run had completed, or 0 if the group had not joined the run yet.
+
+    For a script that reports no steps, this and ``newest`` are estimated from the run time.
+    """
+    newest: int
+    """Highest step the group has trained in any attempt, or 0 if it has trained none."""
+    mistake: str = ""
+    """Signature of the error if a command without torchft failed with a likely script bug, otherwise empty."""
+    nodes_before: int = 0
+    """Node count that saved the latest checkpoint if this attempt had another count and trained no step, else 0.
+
+    It is recorded only for a user's command.
+    """
+    next: Next | None = None
+    """Action that `decide` chose, or None if it has not been decided yet. The launcher may then take another one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """The action to take after a failure (``next``), its reason (``why``) and a delay in seconds (``pause``)."""
+
+    next: Next
+    why: str
+    pause: float = 0.0
+    nodes: int = 0
+    """Node count to request when requeuing, or 0 to keep the current count."""
+
+
+def decide(
+    history: Sequence[FailureRecord],
+    current: FailureRecord,
+    max_restarts: int,
+    max_requeues: int,
+    *,
+    run_has_trained: bool = True,
+    has_other_nodes: bool = True,
+) -> Decision:
+    """Return whether a failed group should restart in place, be requeued or give up, with the reason and backoff.
+
+    The module docstring lists the rules.
+
+    Args:
+        history: The group's earlier failures, oldest first.
+        current: The failure to handle.
+        max_restarts: Limit on in-place restarts per node (TFT_RESTARTS).
+        max_requeues: Limit on requeues without progress (TFT_REQUEUES).
+        run_has_trained: Whether any group in the run has trained a step or is waiting for this group.
+        has_other_nodes: Whether the group can be requeued on another node. Always False without Slurm.
+    """
+    streak = failures_since_progress(history, current)
+    requeues = sum(failure.next is Next.ELSEWHERE for failure in streak)
+    node_failures = sum(counts_against_node(failure, current) for failure in [*history, current])
+    is_bad_node = current.cause in (Cause.UNFIT_NODE, Cause.ENVIRONMENT)
+
+    will_recur = current.mistake or current.cause in FATAL_CAUSES or (node_failures > max_restarts and not is_bad_node)
+    if current.nodes_before and will_recur and requeues < max_requeues:
+        why = f"the checkpoint was saved on {current.nodes_before} nodes and may need the same number to load"
+        return Decision(next=Next.ELSEWHERE, why=why, nodes=current.nodes_before)
+
+    if current.cause in FATAL_CAUSES:
+        return Decision(next=Next.NEVER, why=FATAL_CAUSES[current.cause])
+    if step_failed_again_after_requeue(streak):
+        return Decision(next=Next.NEVER, why=f"{len(streak)} failures without progress, even after a requeue")
+
+    repeats = failures_with_same_error(streak)
+    if any(failure.next is Next.ELSEWHERE for failure in repeats) or (
+        len(repeats) >= MAX_REPEATED_ERRORS and not has_other_nodes
+    ):
+        since = f" since step {current.newest}, which may have been the final step" if current.newest else ""
+        why = f"{len(repeats)} attempts failed with the same error and made no progress{since}"
+        return Decision(next=Next.NEVER, why=why)
+
+    if current.cause in SETUP_CAUSES and not run_has_trained:
+        return Decision(next=Next.NEVER, why="every attempt would fail the same way")
+
+    delay = BACKOFF_SECONDS[min(len(streak), len(BACKOFF_SECONDS)) - 1]
+    if is_bad_node and any(failure.host == current.host and failure.cause is current.cause for failure in streak[1:]):
+        delay = UNHEALTHY_NODE_BACKOFF_SECONDS
+
+    if node_failures <= max_restarts and not is_bad_node:
+        return Decision(next=Next.HERE, why=f"restart {node_failures} of {max_restarts} on {current.host}", pause=delay)
+    if not (run_has_trained or is_bad_node):
+        why = f"{node_failures} failures before any replica group completed a step; fix the error and resubmit"
+        return Decision(next=Next.NEVER, why=why)
+
+    if requeues < max_requeues:
+        why = f"{current.host} is unusable" if is_bad_node else f"{node_failures} failures on {current.host}"
+        return Decision(next=Next.ELSEWHERE, why=why, pause=delay)
+    return Decision(next=Next.NEVER, why=f"no progress after {requeues} requeues; see TFT_RESTARTS and TFT_REQUEUES")
+
+
+def failures_since_progress(history: Sequence[FailureRecord], current: FailureRecord) -> list[FailureRecord]:
+    """Return ``current`` and the earlier failures since the group last made progress, most recent first."""
+    return list(takewhile(lambda failure: failure.newest == current.newest, [current, *reversed(history)]))
+
+
+def step_failed_again_after_requeue(streak: Sequence[FailureRecord]) -> bool:
+    """Return True if the group failed again at the same step that already caused a requeue.
+
+    The group must have trained before and caught up with its furthest step. ``streak`` holds the failures since the
+    last progress, most recent first.
+
+    Such a failure is unlikely to come from the node: with a faulty node, either the other groups or this group on its
+    new node would have advanced past the step. An attempt that fails before it reaches the step proves nothing, because
+    the network may be down.
+    """
+    current, *earlier = streak
+    reached_step = 0 < current.newest <= current.step
+    return reached_step and any(failure.next is Next.ELSEWHERE and failure.step == current.step for failure in earlier)
+
+
+def failures_with_same_error(streak: Sequence[FailureRecord]) -> list[FailureRecord]:
+    """Return the consecutive failures that share the most recent failure's script error.
+
+    The list is empty if the most recent failure was not a script error.
+    """
+    error = streak[0].mistake
+    return list(takewhile(lambda failure: failure.mistake == error, streak)) if error else []
+
+
+def counts_against_node(failure: FailureRecord, current: FailureRecord) -> bool:
+    """Return True if ``failure`` counts toward the restart limit of the node on which ``current`` occurred.
+
+    It must have occurred on that node, and either within ten minutes before ``current`` or with no progress since.
+    """
+    no_progress = failure.newest == current.newest
+    return failure.host == current.host and (no_progress or current.t - failure.t < NODE_FAILURE_WINDOW_SECONDS)
+
+
+# -- Progress derived from a group's events ------------------------------------------------------
+
+
+def highest_trained_step(events: Sequence[Event]) -> int:
+    """Return the step count after the furthest commit, ignoring syncs that only join the run, or 0 if there is none.
+
+    With LocalSGD and DiLoCo, a group joins the run through a sync to which it contributes nothing.
+    """
+    highest = 0
+    is_joining = False
+    for event in events:
+        if isinstance(event, ProgressEvent):
+            is_joining = event.joining
+        elif isinstance(event, CommitEvent) and event.committed and not is_joining:
+            highest = max(highest, event.step + 1)
+    return highest
+
+
+def steps_done(events: Sequence[Event]) -> int:
+    """Return the run's step count from the latest commit, quorum, heal or checkpoint load in ``events``, or else 0."""
+    for event in reversed(events):
+        if isinstance(event, CommitEvent) and event.committed:
+            return int(event.step) + 1
+        if isinstance(event, QuorumEvent | HealEvent | LoadedEvent) and event.step:
+            return int(event.step)
+    return 0
+
+
+def all_ranks_finished(events: Sequence[Event]) -> bool:
+    """Return True if at least one rank started and every rank that started reached the end of its script."""
+    started = {event.rank for event in events if isinstance(event, StartEvent)}
+    finished = {event.rank for event in events if isinstance(event, EndEvent)}
+    return bool(started) and started <= finished
+
+
+# -- Failure history on disk ----------------------------------------------------------------------
+# `decide` needs the group's earlier failures, including those on other nodes. Two failures can be millions of events
+# apart in the event log, so each failure is stored in a small separate file next to the attempt's lease file.
+
+
+def save_failure(lease_dir: Path, attempt: int, failure: FailureRecord) -> None:
+    """Write a failure, which must have ``next`` set, once per attempt, logging write errors instead of raising."""
+    assert failure.next is not None
+    fields = {**asdict(failure), "cause": failure.cause.name, "next": failure.next.name}
+    try:
+        create_once(lease_dir / f"{RECORD_PREFIX}{attempt}", json.dumps(fields) + "\n")
+    except KitError as error:
+        log_error(f"could not record this failure, so it will not count toward the restart limits: {error}")
+
+
+def load_failures(lease_dir: Path) -> list[FailureRecord]:
+    """Read the failures recorded since the group last gave up, oldest first, stopping silently at an I/O error.
+
+    The history resets each time the group gives up, because any later attempt was started manually.
+    """
+    failures: list[FailureRecord] = []
+    with contextlib.suppress(OSError):
+        attempts = [
+            name.removeprefix(RECORD_PREFIX) for name in os.listdir(lease_dir) if name.startswith(RECORD_PREFIX)
+        ]
+        for attempt in sorted(map(int, attempts), reverse=True):
+            fields = json.loads((lease_dir / f"{RECORD_PREFIX}{attempt}").read_text())
+            failure = FailureRecord(**{**fields, "cause": Cause[fields["cause"]], "next": Next[fields["next"]]})
+            if failure.next is Next.NEVER:
+                break
+            failures.insert(0, failure)
+    return failures

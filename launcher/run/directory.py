@@ -1,0 +1,535 @@
+"""The directory layout of runs. This module defines the main paths below ``outputs/``.
+
+::
+
+    outputs/gpu-check.md          the report of `launcher gpu-check`
+    outputs/gpu-check.json        whether overlap passed that check (launcher/node/transport_choice.py)
+    outputs/gpu-check/            the check's logs, and the outputs directory of its runs
+    outputs/classic/<job>/        a conventional job: its logs, run.json, config.toml and checkpoint/
+    outputs/torchft/
+      .slurm/                     logs that Slurm opens itself (it does not create directories)
+      .code-<uid>/<digest>/       copies of the launcher, from which that user's runs start (launcher/run/run_code.py)
+      lighthouses/<host>-<port>/  a lighthouse's address and the run that it serves (launcher/lighthouse)
+      nodes/tft-<A>.json          that run's failures that were attributed to a node
+                                  (launcher/monitor/diagnosis/bad_nodes.py)
+      tft-<A>/                    one run, named after its job <A> (see `RUN_NAME_PATTERN` for the suffixes)
+        run.json                  the manifest, written once by the first process that gets there
+        config.toml               copy of the config, so that editing the original does not affect the run
+        script.sh                 copy of the shell script that a user's command runs
+        script.py                 copy of the script of `submit --script`
+        code.txt                  the digest of the run's copy of the launcher
+        submission.json           how `launcher submit` submitted the run; readable only by its owner
+        lighthouse.<n>.jsonl      lighthouse events, one file per lighthouse start
+        tft-<A>_<a>.out / .err    logs of replica group <a>; all attempts append to them
+        tft-<A>_<a>.events.jsonl  events of that group; its additional nodes write .node-<n> files
+        groups/<a>.lease/         requests to that group's launcher (launcher/run/mailbox.py), and its failure records
+        groups/array-<B>          marks that array job <B> joined this run without a tag (launcher/slurm/run_jobs.py)
+        groups/purged             marks that Slurm has purged job <A>, and may reuse its ID
+        groups/signature.json     versions and hashes that all groups must share (launcher/common/protocol/signature.py)
+        groups/lighthouse-lost-<n>  marks that a launcher has sent the alert about lighthouse <n>
+        groups/replay.cache       the guardian's partial replay of the logs; safe to delete
+        checkpoint/step-<N>/      training state after step N
+        profiles/                 traces from `launcher profile`
+        after-checkpoint/         output of the --after-checkpoint command
+        copies/step-<N>.json      marks that checkpoint as uploaded; the uploader's log is in the same directory
+        copies.<host>.jsonl       events of the uploader on that host
+        export/step-<N>/          a checkpoint exported as a Hugging Face model
+        ranks/<a>.<attempt>/      full output of every rank, and stack traces of hung ranks
+        events.jsonl              the guardian's actions, and what Slurm reported
+        command.<t>.jsonl         one file per user command, such as `launcher cancel` or `launcher scale`
+        ending.json               exists if the run was cancelled
+        report.html               output of `launcher report`
+        .local.lock               only for a run without Slurm: locked while the run is active
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import json
+import os
+import re
+import shlex
+import socket
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from typing import Any
+
+from launcher.common import text_files
+from launcher.common.errors import BlindError, KitError, UsageError
+from launcher.common.events import node_events_path
+from launcher.common.files import create_once, exists_in_listing, read_json
+from launcher.common.package_copy import COPIES_PREFIX
+from launcher.common.system import format_command
+from launcher.run.reproducibility import DETERMINISTIC_FLAG, Reproducibility
+from launcher.run.run_kind import RunKind
+from launcher.run.training_plan import Plan
+
+#: Marker file for a run that has trained its last step.
+FINISHED_FILE = "finished.json"
+#: Marker file for a run that was cancelled.
+CANCELLED_FILE = "ending.json"
+#: Matches a run name. A run is named after its array job, or after the job or array task whose script started it. One
+#: script can start several runs, which the last suffix distinguishes.
+RUN_NAME_PATTERN = re.compile(r"tft-([0-9]+)(?:_([0-9]+))?(?:-[0-9]+)?")
+#: Matches a job ID as squeue prints it: ``12``, ``12_1``, or pending tasks such as ``12_[0-3%2]``, even if truncated.
+JOB_ID_PATTERN = re.compile(r"(?P<job>[0-9]{1,18})(?:_(?P<task>[0-9]{1,9})|_\[[-0-9,:%.]*\]?)?")
+#: Directory of the jobs without replica groups.
+CONVENTIONAL_DIR = "classic"
+#: Directory in which all runs record their node failures.
+NODES_DIR = "nodes"
+
+#: Maximum duration of a profile. A trace grows by megabytes per second.
+MAX_PROFILE_SECONDS = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Manifest(Plan):
+    """The properties that are fixed for the lifetime of a run. The field names are the keys of ``run.json``."""
+
+    run: str
+    array_job_id: int
+    group_size: int
+    """Initial number of replica groups."""
+    ranks_per_group: int
+    nodes_per_group: int = 1
+    fewest_nodes: int = 0
+    """Minimum number of nodes with which a group can train, or 0 if it requires all of them."""
+    config: str
+    """Path of the torchtitan config file; empty for a user's script or command."""
+    extra_args: tuple[str, ...] = ()
+    script: str = ""
+    """The user's training script, or the first word of the user's command; empty if one of the trainers is used."""
+    script_args: tuple[str, ...] = ()
+    trainer: str = "kit"
+    """``kit`` for the built-in trainer, or ``torchtitan`` for torchtitan's training step."""
+    python: str = ""
+    """Interpreter of the user's environment that runs the script; empty for the launcher's interpreter."""
+    lighthouse: str = ""
+    """URL of the lighthouse when the run started, which may have moved since; empty for a run without torchft."""
+    lighthouse_name: str = ""
+    """Name of the lighthouse's directory, which contains its current address."""
+    has_secret: bool = False
+    """Whether the replica groups authenticate with the lighthouse's secret. Those of version 1.4 do not."""
+    sums: str = "integers"
+    """A format marker, not the ``--sums`` setting: ``tree`` since version 1.1, and absent in older manifests."""
+    after_checkpoint: str = ""
+    """Command that the guardian runs after each checkpoint."""
+    on_alert: str = ""
+    """Command that the guardian runs for each alert."""
+    storage: str = ""
+    """Object storage URL to which this run's checkpoints are uploaded; empty if uploads are disabled."""
+    keep_every: int = 0
+    """Step interval of the checkpoints that are never deleted from disk."""
+    compare_every: int | None = None
+    """Step interval of the silent data corruption check, 0 if it is disabled, or None in older manifests."""
+    folder: str = ""
+    """Path of the run directory when the run started."""
+    submitted_by: str = ""
+    created: float = 0.0
+    versions: Mapping[str, str] = field(default_factory=dict)
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """The contents of the config file."""
+    hardware: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that describe the hardware. `submit --resume` reuses them."""
+
+    @property
+    def kind(self) -> RunKind:
+        """The kind of run: what trains (a trainer, or a user's script or command), and whether it uses torchft."""
+        return RunKind.derive(
+            trainer=self.trainer, script=self.script, python=self.python, has_replica_groups=bool(self.lighthouse)
+        )
+
+    @property
+    def is_version_1_0(self) -> bool:
+        """Whether version 1.0 of the launcher started the run, which is inferred from the format marker `sums`."""
+        return self.sums == "integers"
+
+    @property
+    def can_grow(self) -> bool:
+        """Whether the run can scale beyond its initial number of replica groups.
+
+        Only a run of the built-in trainer that synchronizes at every step can. In other runs, the initial groups split
+        the data.
+        """
+        return self.kind is RunKind.BUILTIN_TRAINER and self.sync_every == 1
+
+    def reproducibility(self, groups: int) -> Reproducibility:
+        """Return whether the run is reproducible and checked for corruption while it has ``groups`` replica groups."""
+        # Manifests without `compare_every` may also lack `deterministic`.
+        is_in_config = self.settings.get("debug", {}).get("deterministic") or DETERMINISTIC_FLAG in self.extra_args
+        return Reproducibility(
+            kind=self.kind,
+            method=self.method,
+            is_on_gpus=self.hardware.get("device", "cuda") == "cuda",
+            deterministic=self.deterministic or (self.compare_every is None and is_in_config),
+            deterministic_warn_only=self.deterministic_warn_only,
+            compare_every=self.compare_every,
+            groups=groups,
+            is_elastic=self.batch_schedule == "elastic",
+        )
+
+    @property
+    def display_command(self) -> str:
+        """The user's command, formatted for display, or "" if the run has none."""
+        return format_command(self.script, self.script_args) if self.kind.has_own_environment else ""
+
+    @property
+    def is_plain_command(self) -> bool:
+        """Whether the run is a single user command without replica groups."""
+        return self.kind is RunKind.PLAIN_COMMAND
+
+    @property
+    def uses_torchft(self) -> bool:
+        """Whether the run has replica groups that form a quorum.
+
+        Otherwise it is a single job, typically torchrun: it has no lighthouse, and training stops while it is down.
+        """
+        return self.kind is not RunKind.PLAIN_COMMAND
+
+    @property
+    def may_save_on_cancel(self) -> bool:
+        """Whether the run writes checkpoints or runs the user's code, so that a cancellation should wait for a save."""
+        return self.saves or self.kind.is_user_code
+
+    @property
+    def min_nodes(self) -> int:
+        """Minimum number of nodes with which one replica group can train: all of them, unless `fewest_nodes` is set."""
+        return self.fewest_nodes or self.nodes_per_group
+
+    @property
+    def ranks_per_node(self) -> int:
+        return self.ranks_per_group // self.nodes_per_group
+
+
+@dataclass
+class RunDir:
+    """The paths of one run's files, with methods that create the run and read its manifest."""
+
+    path: Path
+
+    def __post_init__(self) -> None:
+        """Set the attributes that hold the paths of the run's files, without accessing the file system."""
+        self.name = self.path.name
+        self.manifest_path = self.path / "run.json"
+        self.config = self.path / "config.toml"
+        self.script = self.path / "script.sh"
+        self.python_script = self.path / "script.py"
+        self.code_record = self.path / "code.txt"
+        self.submission = self.path / "submission.json"
+        self.groups = self.path / "groups"
+        self.purged_marker = self.groups / "purged"
+        self.signature = self.groups / "signature.json"
+        self.replay_cache = self.groups / "replay.cache"
+        self.checkpoints = self.path / "checkpoint"
+        """Contains one ``step-<N>`` directory per checkpoint."""
+        self.command_file = self.groups / "command.json"
+        """Contains the command if the run belongs to a user's job script (`launcher run`, or `submit` of a script)."""
+        self.exports = self.path / "export"
+        self.uploads = self.path / "copies"
+        """Records which checkpoints were uploaded to object storage."""
+        self.report = self.path / "report.html"
+
+        self.guardian_events = self.path / "events.jsonl"
+        """The guardian's event log. Only the guardian writes this file."""
+        # The name includes the host, because a network file system may keep the lock of a machine that is down.
+        self.guardian_lock = self.path / f".guardian.{socket.gethostname()}.lock"
+        """Held by the run's guardian, to exclude a second guardian on this host."""
+        self.node_failures = self.path.parent / NODES_DIR / f"{self.name}.json"
+        self.local_lock = self.path / ".local.lock"
+        """Held by the parent process of the replica groups in a run without Slurm (`launcher/jobs/local.py`)."""
+
+        self.finished = self.path / FINISHED_FILE
+        """Exists once a replica group has trained the last step and the final checkpoint, if any, is written."""
+        self.cancel_marker = self.path / CANCELLED_FILE
+        """Makes the groups of a cancelled run finish their step, save and exit, and stops later tasks."""
+        self.interrupt_marker = self.path / ".interrupted"
+        """Exists after Ctrl-C on a local run of a user's command, which then exits as if it were cancelled."""
+        self.cancel_now_marker = self.path / "ending-now.json"
+        """Exists if the groups of a local run must exit immediately without saving. Slurm runs use `scancel`."""
+
+    @property
+    def code_copies(self) -> Path:
+        """The directory of this user's copies of the launcher. It is next to the run, not next to a link to it."""
+        return _code_copies((self.path.resolve() if os.path.islink(self.path) else self.path.absolute()).parent)
+
+    @property
+    def cli_argument(self) -> str:
+        """The run's name if it is below ``./outputs`` and needs no quoting, or else its shell-quoted relative path."""
+        folder = shlex.quote(os.path.relpath(self.path))
+        return self.name if folder.startswith("outputs/") else folder
+
+    @property
+    def is_conventional_job(self) -> bool:
+        """Whether the directory belongs to a job without replica groups, whose manifest only describes checkpoints."""
+        return self.path.parent.name == CONVENTIONAL_DIR and self.name.isdecimal()
+
+    @property
+    def array_job_id(self) -> int:
+        """ID of the job or array job that started the run, from the directory name or else from the manifest."""
+        if self.is_conventional_job:
+            return int(self.name)
+        match = RUN_NAME_PATTERN.fullmatch(self.name)
+        return int(match[1]) if match else self.manifest().array_job_id
+
+    @property
+    def array_index(self) -> int | None:
+        """The array index in a run name such as ``tft-12_3``, which `launcher run` creates, or None without one."""
+        match = RUN_NAME_PATTERN.fullmatch(self.name)
+        return int(match[2]) if match and match[2] else None
+
+    @property
+    def slurm_job_id(self) -> str:
+        """The ID that Slurm's commands accept for the run's job, array or array task."""
+        return str(self.array_job_id) if self.array_index is None else f"{self.array_job_id}_{self.array_index}"
+
+    @property
+    def moved_from(self) -> str:
+        """The path at which the run started, if the directory has been moved since, or "" if not or if unknown."""
+        with contextlib.suppress(KitError):
+            folder = self.manifest().folder
+            try:
+                return "" if not folder or os.path.samefile(folder, self.path) else folder
+            except OSError:
+                return folder
+        return ""
+
+    def is_final_step_saved(self, manifest: Manifest) -> bool:
+        """Return True if the final step's checkpoint is on disk, or if the run does not write checkpoints."""
+        return not manifest.saves or exists_in_listing(self.checkpoints / f"step-{manifest.steps}")
+
+    def guardian_locks(self) -> list[Path]:
+        """Return the `guardian_lock` of each host on which a guardian has run."""
+        return list(self.path.glob(".guardian.*.lock"))
+
+    def command_events(self, t: float) -> Path:
+        """Return the path of the event file for a CLI command, such as `launcher cancel`, issued at time ``t``.
+
+        Each command gets a separate file, because lines are lost if two nodes append to the same file.
+        """
+        return self.path / f"command.{round(t * 1000)}.jsonl"
+
+    @property
+    def command_events_pattern(self) -> Path:
+        """A path whose name is a glob pattern for all files of `command_events`."""
+        return self.path / "command.*.jsonl"
+
+    def has_ended(self) -> bool:
+        """Return True if the run is marked as finished or cancelled, so that no task may start to train."""
+        return exists_in_listing(self.finished) or exists_in_listing(self.cancel_marker)
+
+    def array_marker(self, array_job_id: int) -> Path:
+        """Return the path of the file that adds an array job without a tag to this run."""
+        return self.groups / f"array-{array_job_id}"
+
+    def outage_marker(self, generation: int) -> Path:
+        """Return the path of the file that marks that a launcher has sent the alert about this lost lighthouse."""
+        return self.groups / f"lighthouse-lost-{generation}"
+
+    def register_array(self, array_job_id: int) -> None:
+        """Create a marker file that adds an array job's tasks to this run. Raises OSError if the write fails."""
+        self.groups.mkdir(parents=True, exist_ok=True)
+        self.array_marker(array_job_id).touch()
+
+    def array_job_ids(self) -> list[int]:
+        """Return the sorted IDs of the run's first job, unless it was purged, and of the arrays with a marker file.
+
+        The result omits the arrays that are found by their tag. `Slurm.tasks` lists all of a run's tasks.
+        """
+        names: list[str] = []
+        with contextlib.suppress(FileNotFoundError, PermissionError):  # Another user's run may be private.
+            names = os.listdir(self.groups)
+        joined = (name.removeprefix("array-") for name in names if name.startswith("array-"))
+        first = [] if self.purged_marker.name in names else [self.array_job_id]
+        return sorted({*first, *(int(job_id) for job_id in joined if job_id.isdigit())})
+
+    @property
+    def other_owner(self) -> str:
+        """Name of the user who submitted the run if it belongs to someone else, and otherwise "".
+
+        The result is "" if the current user submitted the run or owns its directory, or if the submitter is unknown.
+
+        The name comes from the manifest, because some network file systems report the same owner for all files. If the
+        manifest is unreadable or names no user, the directory's owner is used.
+        """
+        with contextlib.suppress(OSError, KeyError):
+            if self.path.stat().st_uid != os.geteuid():
+                name = ""
+                with contextlib.suppress(KitError):  # The manifest may be unreadable for other users.
+                    name = self.manifest().submitted_by
+                name = name or self.path.owner()
+                return "" if name == getpass.getuser() else name
+        return ""
+
+    def upload_record(self, step: int) -> Path:
+        """Return the path of the file that marks the checkpoint of ``step`` as uploaded."""
+        return self.uploads / f"step-{step}.json"
+
+    def lease_dir(self, replica: int) -> Path:
+        """Return the path of the directory that contains a replica group's attempt numbers and requests."""
+        return self.groups / f"{replica}.lease"
+
+    @property
+    def is_local(self) -> bool:
+        """Whether this is a run without Slurm, which is detected by the existence of its lock file."""
+        return os.path.exists(self.local_lock)  # Unlike pathlib, this does not raise for a private directory.
+
+    def log(self, replica: int, stream: str) -> Path:
+        """Return the path of a replica group's text log. ``stream`` is ``"out"`` or ``"err"``."""
+        return self.path / f"{self.name}_{replica}.{stream}"
+
+    def replicas_with_logs(self) -> list[int]:
+        """Return the sorted numbers of the replica groups that have a text log."""
+        logs = (path for stream in ("out", "err") for path in self.path.glob(f"{self.name}_*.{stream}"))
+        return sorted({int(number) for path in logs if (number := path.stem.rpartition("_")[2]).isdecimal()})
+
+    def events(self, replica: int, node: int = 0) -> Path:
+        """Return the path of the event log that one node of a replica group writes."""
+        return node_events_path(self.path / f"{self.name}_{replica}.events.jsonl", node)
+
+    def profile_path(self, replica: int, rank: int, t: float) -> Path:
+        """Return the path of the profiler trace that a rank starts at time ``t``."""
+        return self.path.absolute() / "profiles" / f"replica-{replica}.rank-{rank}.{round(t)}.json"
+
+    def last_error_line(self) -> str:
+        """Return the last line of the first non-empty ``.err`` log of the replica groups, or "" if there is none."""
+        for path in sorted(self.path.glob(f"{self.name}_*.err")):
+            with contextlib.suppress(OSError):
+                if text := path.read_text(encoding="utf-8", errors="replace").strip():
+                    return text.rpartition("\n")[2].strip()
+        return ""
+
+    def rank_log_dir(self, replica: int, attempt: int) -> Path:
+        """Return the path of the directory for the rank logs of one attempt of a replica group, without creating it."""
+        return self.path / "ranks" / f"{replica}.{attempt}"
+
+    def create(self, manifest: Manifest, config: Path | None = None) -> Manifest:
+        """Create the run directory, config or script copy and manifest unless they exist, and return the manifest.
+
+        Several replica groups may call this concurrently. For each file, the first writer wins.
+        """
+        self.path.mkdir(parents=True, exist_ok=True)
+        if config is not None:
+            create_once(self.config, text_files.read(config))
+        if manifest.kind is RunKind.SCRIPT:
+            # Python also runs directories, archives and files in other encodings. Those run from their own path.
+            with contextlib.suppress(OSError, UnicodeDecodeError):
+                create_once(self.python_script, Path(manifest.script).read_bytes().decode())
+        create_once(self.manifest_path, json.dumps(asdict(manifest), indent=2, default=str) + "\n")
+        return self.manifest()
+
+    def manifest(self) -> Manifest:
+        """Read the run's manifest from disk on each call, raising a KitError if it is missing, unreadable or invalid.
+
+        Raises:
+            UsageError: The manifest is missing or has invalid fields.
+            BlindError: The manifest cannot be read.
+            KitError: The manifest is not a JSON object.
+        """
+        raw = read_json(self.manifest_path)
+        if raw is None:
+            last_line = self.last_error_line()
+            why = f"; its error log ends with: {last_line}" if last_line else ""
+            raise UsageError(f"run {self.name} has not started: {self.manifest_path} does not exist{why}")
+
+        known = {f.name for f in fields(Manifest)}
+        try:
+            values = {key: value for key, value in raw.items() if key in known}
+            for name in ("extra_args", "script_args", "datasets", "phases"):
+                values[name] = tuple(values.get(name, ()))
+            return Manifest(**values)
+        except (TypeError, ValueError, AttributeError) as error:
+            raise UsageError(f"{self.manifest_path} is not a valid run manifest: {error}") from error
+
+
+def run_from_rank_log_dir(ranks: str) -> RunDir:
+    """Return the run that contains the given ``ranks/<a>.<attempt>`` directory."""
+    return RunDir(Path(ranks).absolute().parents[1])
+
+
+class Outputs:
+    """The output directory, which contains the runs, lighthouse records and node failure records."""
+
+    def __init__(self, root: Path) -> None:
+        """Derive the absolute paths below ``root``, without creating any directory."""
+        self.root = root.absolute()
+        self.torchft = self.root / "torchft"
+        self.lighthouses = self.torchft / "lighthouses"
+        self.nodes = self.torchft / NODES_DIR
+        self.code_copies = _code_copies(self.torchft)
+        self.gpu_check = self.root / "gpu-check"
+        self.gpu_check_report = self.root / "gpu-check.md"
+        self.gpu_check_result = self.root / "gpu-check.json"
+
+    def run_for_array(self, array_job_id: int) -> RunDir:
+        """Return the `RunDir` named ``tft-<array_job_id>``, whether or not its directory exists."""
+        return RunDir(self.torchft / f"tft-{array_job_id}")
+
+    def run_for_task(self, name: str, array_job_id: int) -> RunDir:
+        """Return the run that a task joins: the existing run ``name`` (TFT_RUN) if given, or else its array's run."""
+        return self.find(name) if name else self.run_for_array(array_job_id)
+
+    def run_in_job_script(self, job: str, number: int) -> RunDir:
+        """Return the directory of a job script's ``number``-th `launcher run`, counting from 1, without creating it."""
+        return RunDir(self.torchft / f"tft-{job}{f'-{number}' if number > 1 else ''}")
+
+    def conventional_job(self, job: str) -> Path:
+        """Return the directory of a job without replica groups, without creating it."""
+        return self.root / CONVENTIONAL_DIR / job
+
+    def runs(self) -> list[RunDir]:
+        """Return all run directories named ``tft-<job>``, with or without a suffix, oldest first.
+
+        Runs without a manifest are included. Raises BlindError if the output directory exists but cannot be read.
+        """
+        try:
+            names = os.listdir(self.torchft)
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise BlindError(f"{self.torchft} cannot be read: {error.strerror}") from error
+
+        paths = (self.torchft / name for name in names if RUN_NAME_PATTERN.fullmatch(name))
+        return sorted((RunDir(path) for path in paths if path.is_dir()), key=_start_time_key)
+
+    def find(self, name: str | None) -> RunDir:
+        """Find a run by name, job ID or path, or without ``name`` the latest run of this user or else of any user.
+
+        A name looks like ``tft-12``, and a job ID like ``12`` or ``12_1``. Raises UsageError if no run is found.
+        """
+        runs = self.runs()
+        if not name:
+            if runs:
+                return next((run for run in reversed(runs) if not run.other_owner), runs[-1])
+            raise UsageError(f"no runs under {self.torchft}; submit one first")
+
+        for run in runs:
+            if name in (run.name, run.name.removeprefix("tft-"), str(run.path)):
+                return run
+        if (match := JOB_ID_PATTERN.fullmatch(name)) and (run := self.run_for_array(int(match["job"]))) in runs:
+            return run
+        for path in (self.conventional_job(name), Path(name).absolute()):
+            if RunDir(path).is_conventional_job and path.is_dir():
+                raise UsageError(
+                    f"{name} is a conventional job: only `export` and `--resume` accept it. "
+                    f"Use squeue and scancel, and read its logs in {path}"
+                )
+        for path in (self.torchft / name, Path(name).absolute()):  # The directory may have been renamed.
+            if RunDir(path).manifest_path.is_file():
+                return RunDir(path)
+
+        latest = ", ".join(run.name for run in runs[-5:]) or "none yet"
+        raise UsageError(f"no run {name!r} under {self.torchft}; latest runs: {latest}")
+
+
+def _code_copies(runs_dir: Path) -> Path:
+    return runs_dir / f"{COPIES_PREFIX}{os.geteuid()}"
+
+
+def _start_time_key(run: RunDir) -> tuple[float, str]:
+    """Return a sort key for a run's start time: from the manifest, or else the directory's modification time."""
+    try:
+        return run.manifest().created, run.name
+    except KitError:
+        return run.path.stat().st_mtime, run.name

@@ -1,0 +1,192 @@
+"""File-based requests to the launcher of a replica group while its ranks train, and fencing of old attempts.
+
+Each request is a new file in one small directory, which the launcher lists once per second. Shared file systems show
+new files in a listing immediately. The launcher therefore needs no open port, and the sender needs no network route to
+its node.
+
+============================  ===============================  =======================================================
+In ``groups/<a>.lease/``      Written by                       Meaning
+============================  ===============================  =======================================================
+``<n>``                       attempt ``n`` of the group       older attempts must exit (fencing)
+``restart-<n>-<t>``           the guardian                     attempt ``n`` hangs and must exit
+``leave``                     `cancel`, W&B's stop button      the run is cancelled: save a checkpoint and exit
+``ask-<t>``, ``answer-<t>``   `stacks`, `profile`, guardian    a query, and the response that the launcher writes
+============================  ===============================  =======================================================
+
+``t`` is a timestamp in milliseconds. Restart and leave requests are empty files, so they also work on a full disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from launcher.common.errors import KitError
+from launcher.common.files import create_once, exists_in_listing, read_json
+from launcher.common.protocol.exit_causes import RESTART_SECONDS
+from launcher.run.directory import RunDir
+
+RESTART_PREFIX, LEAVE_FILE, REQUEST_PREFIX, RESPONSE_PREFIX = "restart-", "leave", "ask-", "answer-"
+#: Interval between checks for responses. With many groups it is longer, to limit the directory listings per second.
+POLL_INTERVAL_SECONDS, MAX_LISTINGS_PER_SECOND = 0.1, 200
+
+RequestHandler = Callable[[Mapping[str, Any]], Any]
+
+
+# -- Fencing -----------------------------------------------------------------------------------
+# When Slurm cannot reach a node, it restarts the task elsewhere, but the old processes may still be running. To keep
+# two copies of a group from training at once, each attempt atomically creates a file in the group's lease directory,
+# named with the next higher number. That is its attempt number. An attempt exits when it sees a higher number.
+
+
+def claim_next_attempt(folder: Path, host: str) -> int:
+    """Atomically claim and return a replica group's next attempt number, which makes its older attempts exit.
+
+    Raises:
+        KitError, OSError: The directory cannot be read or written.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    while (latest := latest_attempt(folder)) is not None:
+        if create_once(folder / str(latest + 1), f"{host}\n"):
+            return latest + 1
+    raise KitError(f"{folder} cannot be read")
+
+
+def latest_attempt(folder: Path) -> int | None:
+    """Return the highest attempt number claimed in ``folder``, 0 if there is none, or None if listing fails."""
+    with contextlib.suppress(OSError):
+        return _highest_attempt(os.listdir(folder))
+    return None
+
+
+def _highest_attempt(names: Iterable[str]) -> int:
+    """Return the largest file name that is a number, or 0 if there is none."""
+    return max((int(name) for name in names if name.isdigit()), default=0)
+
+
+# -- Sending requests --------------------------------------------------------------------------
+
+
+def request_restart(folder: Path, attempt: int) -> None:
+    """Write a file that asks a hung attempt to exit so that its group restarts, without waiting for the exit."""
+    _post_request(folder, f"{RESTART_PREFIX}{attempt}-{_now_ms()}")
+
+
+def request_shutdown(run: RunDir, replicas: Iterable[int]) -> None:
+    """Mark the run as cancelled, and request that these groups finish their step, save a checkpoint and exit.
+
+    Raises:
+        OSError: The request cannot be written.
+    """
+    run.cancel_marker.touch()  # Read by the ranks, and by groups that start later.
+    for replica in replicas:
+        _post_request(run.lease_dir(replica), LEAVE_FILE)
+
+
+def _post_request(folder: Path, name: str) -> None:
+    """Create the empty request file ``name``, and the lease directory if it is missing."""
+    folder.mkdir(parents=True, exist_ok=True)  # The group may still be starting.
+    (folder / name).touch()
+
+
+def query_groups(run: RunDir, question: Mapping[str, Any], replicas: Iterable[int], seconds: float) -> dict[int, Any]:
+    """Send ``question`` to the groups' launchers, wait up to ``seconds``, and return the responses by group number.
+
+    Groups that do not respond in time, or have no lease directory (their mailbox) yet, are omitted. The query and
+    response files are removed afterwards.
+    """
+    request_id = _now_ms()
+    responses = dict[int, Any]()
+    lease_dirs = {replica: run.lease_dir(replica) for replica in replicas if run.lease_dir(replica).is_dir()}
+    try:
+        for folder in lease_dirs.values():
+            create_once(folder / f"{REQUEST_PREFIX}{request_id}", json.dumps(question))
+
+        deadline = time.monotonic() + seconds
+        while len(responses) < len(lease_dirs) and time.monotonic() < deadline:
+            time.sleep(max(POLL_INTERVAL_SECONDS, (len(lease_dirs) - len(responses)) / MAX_LISTINGS_PER_SECOND))
+            for replica, folder in lease_dirs.items():
+                path = folder / f"{RESPONSE_PREFIX}{request_id}"
+                if replica not in responses and exists_in_listing(path) and (reply := read_json(path)):
+                    responses[replica] = reply["answer"]
+        return responses
+    finally:
+        for folder in lease_dirs.values():
+            for name in (REQUEST_PREFIX, RESPONSE_PREFIX):
+                with contextlib.suppress(OSError):
+                    (folder / f"{name}{request_id}").unlink(missing_ok=True)
+
+
+def _now_ms() -> int:
+    return round(1000 * time.time())
+
+
+# -- Receiving requests ------------------------------------------------------------------------
+
+
+class Mailbox:
+    """Receives restart, shutdown and query files for one attempt of a replica group, and detects newer attempts."""
+
+    def __init__(self, folder: Path, attempt: int, answer: RequestHandler) -> None:
+        """Store the directory to poll and the handler ``answer`` for queries, without reading any file yet."""
+        self.is_fenced = False
+        """Whether a newer attempt of the group has started."""
+        self.restart_requested = False
+        """Whether the guardian has requested a restart of this attempt."""
+        self.shutdown_requested = False
+
+        self._folder = folder
+        self._attempt = attempt
+        self._handler = answer
+        self._handled_requests = set[str]()
+        self._seen_restart_requests = set[str]()
+        """Restart requests that existed at the previous poll."""
+        self._polled_at = time.monotonic()
+
+    def poll(self) -> None:
+        """Check the directory for newer attempts and for requests, update the flags, and respond to new queries.
+
+        Each query is handled in its own thread. Once set, ``restart_requested`` stays set. If the directory cannot be
+        listed, the flags keep their values.
+        """
+        try:
+            names = os.listdir(self._folder)
+        except OSError:  # The file system is unavailable.
+            return
+
+        self.is_fenced = _highest_attempt(names) > self._attempt
+        self.shutdown_requested = LEAVE_FILE in names
+        self.restart_requested |= self._consume_restart_requests(names)
+        for name in names:
+            if name.startswith(REQUEST_PREFIX) and name not in self._handled_requests:
+                self._handled_requests.add(name)
+                # The handler may be slow, so it must not block polling.
+                threading.Thread(target=self._respond, args=(name.removeprefix(REQUEST_PREFIX),), daemon=True).start()
+
+    def _consume_restart_requests(self, names: Collection[str]) -> bool:
+        """Mark this attempt's restart requests as seen, and return True if one is new and the previous poll was recent.
+
+        If the previous poll was more than `RESTART_SECONDS` ago, the hang may be over, so new requests are ignored. The
+        timestamp in the file name cannot be used for this, because clocks differ between nodes.
+        """
+        requests = {name for name in names if name.startswith(f"{RESTART_PREFIX}{self._attempt}-")}
+        now = time.monotonic()
+        is_new = not requests <= self._seen_restart_requests and now - self._polled_at < RESTART_SECONDS
+
+        self._seen_restart_requests = requests
+        self._polled_at = now
+        return is_new
+
+    def _respond(self, request_id: str) -> None:
+        """Pass a query to the handler and write the response file, silently giving up on a file or format error."""
+        with contextlib.suppress(KitError, OSError, ValueError, LookupError):
+            if request := read_json(self._folder / f"{REQUEST_PREFIX}{request_id}"):
+                create_once(
+                    self._folder / f"{RESPONSE_PREFIX}{request_id}", json.dumps({"answer": self._handler(request)})
+                )

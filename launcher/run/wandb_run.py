@@ -1,0 +1,486 @@
+"""Non-blocking logging to Weights & Biases, used by the ranks and by the monitor."""
+
+from __future__ import annotations
+
+import configparser
+import contextlib
+import importlib.util
+import netrc
+import os
+import queue
+import re
+import shlex
+import signal
+import sys
+import threading
+import time
+import urllib.parse
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any, ClassVar
+
+from launcher.common.events import append_events
+from launcher.common.events.event_types import CancelEvent
+from launcher.common.files import exists_in_listing
+from launcher.common.parent import descendants, proc_stat, process_name
+from launcher.run.directory import Manifest, RunDir
+from launcher.run.mailbox import request_shutdown
+
+#: Timeouts in seconds for starting and finishing a W&B run. The client's own error reporting is disabled, because it
+#: would delay process exit by another 20 s.
+TIMEOUT_ENV = {"WANDB_INIT_TIMEOUT": "30", "WANDB_FINISH_TIMEOUT": "10", "WANDB_ERROR_REPORTING": "false"}
+#: How long `WandbRun.close` waits for uploads. Above WANDB_FINISH_TIMEOUT, after which W&B gives up.
+CLOSE_TIMEOUT_SECONDS = 15.0
+#: How long `WandbRun.close` waits for a connection attempt, which holds back all rows. Above WANDB_INIT_TIMEOUT.
+CONNECT_TIMEOUT_SECONDS = 40.0
+#: How long a rank that has failed waits for uploads. Its restart is delayed by this much during an outage.
+FAILURE_UPLOAD_TIMEOUT_SECONDS = 4.0
+#: Minimum time that the client gets to write its data to disk before it is killed.
+MIN_FLUSH_SECONDS = 1.0
+#: Client setting that makes `MIN_FLUSH_SECONDS` sufficient. By default, a killed client loses its last 15 s.
+FAST_FLUSH_SETTINGS = {"x_transaction_log_flush_interval": 0.5}
+#: Minimum interval between alerts with the same title.
+ALERT_COOLDOWN_SECONDS = 600
+#: Delay before the second connection attempt. It doubles after each further failure.
+RECONNECT_BACKOFF_SECONDS = 60.0
+#: Capacity of the queue of W&B calls. Further calls are dropped.
+MAX_QUEUED_CALLS = 10_000
+#: Hosts under which `wandb login` stores the key for the public service, in current and in older client versions.
+PUBLIC_HOSTS = ("api.forge.coreweave.com", "api.wandb.ai")
+#: Likely cause of each HTTP status with which the server rejects a run.
+REJECTIONS = {
+    "401": "rejected the API key (HTTP 401); check WANDB_API_KEY",
+    "403": "denied access (HTTP 403); check that WANDB_API_KEY may write to WANDB_ENTITY and WANDB_PROJECT",
+    "404": "found no such entity or project (HTTP 404); check WANDB_ENTITY, WANDB_PROJECT and WANDB_BASE_URL",
+    "409": "rejected the run ID (HTTP 409); the ID of a deleted run cannot be used again",
+}
+#: Matches the client's errors for a server that is unreachable or overloaded. Their type is the same as for rejections.
+OUTAGE_PATTERN = re.compile("deadline exceeded|timed out|timeout|retrying|giving up|connect", re.IGNORECASE)
+NOT_INSTALLED = "is not installed, so the monitor sends it no metrics or alerts; run `pip install wandb`"
+
+
+class WandbRun:
+    """A best-effort W&B run that works in a background thread, and falls back to disk if it cannot connect.
+
+    Calls are dropped if the queue is full, and errors in the thread are passed to ``echo`` instead of being raised.
+
+    Works around: torchtitan 0.2.2 calls W&B in the training loop, where an unresponsive server stalls all ranks for
+    half a minute and a W&B error crashes the replica group.
+    """
+
+    open_runs: ClassVar[set[WandbRun]] = set()
+    """Runs of this process that have not been closed."""
+
+    def __init__(self, echo: Callable[[str], object], folder: str, **settings: Any) -> None:
+        """Register the run in `open_runs`, and start the background thread, which calls ``wandb.init``.
+
+        Args:
+            echo: Receives each distinct problem once, and notices such as the upload command.
+            folder: Directory in which the client stores its files.
+            settings: Arguments for ``wandb.init``, in addition to the environment. If W&B is unreachable at first, a
+                run that has an ID goes online later.
+        """
+        self._echo = echo
+        self._folder = folder
+        self._settings = settings
+        self._run: Any = None
+        self._first_step = 0
+        """The first step that the W&B run accepts, which is above 0 if the run was resumed."""
+        self._pending_alerts: list[tuple[str, str]] = []
+        """Title and message of each alert that has not been sent yet."""
+        self._reported_problems: set[str] = set()
+        """Problems that were already passed to ``echo``."""
+        self._reconnect_at: float | None = None
+        """Monotonic time of the next connection attempt, or None if none is scheduled."""
+        self._backoff_seconds = RECONNECT_BACKOFF_SECONDS
+        """Delay before reconnecting after the next failure."""
+        self._connect_done = threading.Event()
+        """Cleared during each connection attempt."""
+        self._is_closing = False
+        self._is_abandoned = False
+        self._is_uploaded = False
+        """Whether the run was finished online, and the server received all of it."""
+
+        self.open_runs.add(self)
+        self._calls: queue.Queue[Callable[[], object] | None] = queue.Queue(MAX_QUEUED_CALLS)
+        self._enqueue(self._connect)
+        self._thread = threading.Thread(target=self._worker_loop, name="W&B", daemon=True)
+        self._thread.start()
+
+    def log(self, metrics: Mapping[str, Any], step: int) -> None:
+        """Queue metrics without blocking, dropping them if the queue is full or a resumed W&B run is past ``step``."""
+        self._enqueue(partial(self._log, metrics, step))
+
+    def _log(self, metrics: Mapping[str, Any], step: int) -> None:
+        """Pass metrics to the client, or drop them with a one-time notice if the resumed W&B run is past ``step``."""
+        # After a rollback to a checkpoint, the client would drop each repeated step with a warning of its own.
+        if step < (first := self._first_step):
+            self._report_once(f"keeps its earlier values for the steps before {first}; `tft/loss` has the new loss")
+        else:
+            self._run.log(metrics, step=step)
+
+    def alert(self, title: str, text: str) -> None:
+        """Queue a W&B alert, which is held back while W&B is unreachable, and dropped if its title was sent recently.
+
+        The alert goes to Slack or email according to the user's W&B settings. The title is cut to 63 characters,
+        and is sent at most once in `ALERT_COOLDOWN_SECONDS`.
+        """
+        self._pending_alerts.append((title, text))
+        self._enqueue(self._send_alerts)
+
+    def _send_alerts(self) -> None:
+        """Send the pending alerts with truncated titles and a rate limit, unless a reconnection is scheduled."""
+        while self._pending_alerts and self._reconnect_at is None:  # While disconnected, keep them for later.
+            title, text = self._pending_alerts.pop(0)
+            self._run.alert(title[:63], text, wait_duration=ALERT_COOLDOWN_SECONDS)
+
+    def close(self, exit_code: int = 0, timeout: float | None = None) -> None:
+        """Finish the W&B run, wait a limited time for its uploads, and log a command that uploads any remaining data.
+
+        If the wait for an online run times out, this stops the W&B client of this process, unless the user changed
+        WANDB_FINISH_TIMEOUT.
+
+        Args:
+            exit_code: W&B shows the run as failed unless this is 0.
+            timeout: Limit on the wait for the background thread. By default, a connection attempt in progress may also
+                complete first, so that the rows queued behind it reach the disk.
+        """
+        self.open_runs.discard(self)
+        self._is_closing = True
+        self._enqueue(partial(self._finish, exit_code))
+        with contextlib.suppress(queue.Full):
+            self._calls.put_nowait(None)
+
+        if timeout is None:
+            self._connect_done.wait(CONNECT_TIMEOUT_SECONDS)
+            timeout = CLOSE_TIMEOUT_SECONDS
+        self._thread.join(timeout)
+        if self._thread.is_alive():
+            self._report_once(f"did not finish within {timeout:.0f} s")
+            # WANDB_FINISH_TIMEOUT never starts to count while the client retries an earlier request, such as an alert.
+            is_default = os.getenv("WANDB_FINISH_TIMEOUT") == TIMEOUT_ENV["WANDB_FINISH_TIMEOUT"]
+            if is_default and not getattr(self._run, "offline", True):
+                self._is_abandoned = True
+                stop_client(exit_code, 0.0)
+        if command := self._sync_command():
+            self._echo(f"W&B: upload with `{command}`")
+
+    def _finish(self, exit_code: int) -> None:
+        """Finish the run and infer from the client's log whether all data was uploaded, logging a timeout if any.
+
+        This blocks while the client uploads.
+        """
+        try:
+            self._run.finish(exit_code=exit_code)
+        except TimeoutError:
+            self._report_once("did not receive all data before the end of the run")
+        except Exception:
+            # Slurm's SIGTERM also stops the client's service. The client's exit handler would then end the log with a
+            # traceback, which looks like the cause of the stop.
+            stop_client(exit_code, 0.0)
+            raise
+        else:
+            # The client stops uploading after an error such as a revoked key, and records that only in its log.
+            with open(self._run.settings.log_internal, errors="replace") as log:
+                self._is_uploaded = not self._run.offline and not any("fatal error" in line for line in log)
+
+    def _sync_command(self) -> str:
+        """Return a ``wandb sync`` command for the folder's offline runs and unconfirmed uploads, or "" if none."""
+        folder = Path(self._folder, "wandb")
+        patterns = ["offline-run-*"]
+        if self._run is not None and not self._is_uploaded:
+            # This includes earlier attempts, which may have been killed during the same outage.
+            patterns.append(f"run-*-{self._online_id() or '*'}")
+        found = [pattern for pattern in patterns if any(folder.glob(pattern))]
+        flags = [] if found == patterns[:1] else ["--include-online"]
+        paths = [shlex.quote(f"{folder}/") + re.sub(r"([^\w*.-])", r"\\\1", pattern) for pattern in found]
+        return " ".join(["wandb sync", *flags, *paths]) if found else ""
+
+    def _connect(self) -> None:
+        """Start the W&B run with `_init_run`, and signal to `close` when that attempt is over."""
+        self._connect_done.clear()
+        try:
+            self._init_run()
+            self._first_step = getattr(self._run, "starting_step", 0)
+            if not self._first_step and getattr(self._run, "resumed", False):  # wandb 0.32 has no starting_step.
+                self._first_step = self._run.summary.get("_step", -1) + 1
+        finally:
+            self._connect_done.set()
+
+    def _init_run(self) -> None:
+        """Call ``wandb.init``, and fall back to offline mode if the server is unreachable or rejects the run.
+
+        After a fallback, a run that has an ID is scheduled to reconnect. The ``WANDB_`` variables in ``os.environ`` are
+        first normalized, and completed from W&B's settings files. If wandb is not installed, this only reports that.
+        """
+        if not is_installed():
+            self._report_once(NOT_INSTALLED)
+            return
+        import wandb
+
+        sanitize_wandb_env()
+        destination = {"dir": self._folder, "project": project_name(), "entity": os.getenv("WANDB_TEAM")}
+        client: dict[str, Any] = {"finish_timeout_raises": True, **FAST_FLUSH_SETTINGS}
+        run = RunDir(Path(self._folder))
+        if exists_in_listing(run.manifest_path) and not run.is_conventional_job:
+            client["stop_fn"] = partial(cancel_run, Path(self._folder), self._echo)
+        client = supported_settings(wandb, client) | self._settings.get("settings", {})
+        settings = {**self._settings, **destination, "settings": client}
+        os.environ |= settings_in_files(os.environ)
+        if is_offline(os.environ):
+            self._run = wandb.init(**settings | self._offline_id_kwargs())
+            return
+
+        try:
+            self._run = wandb.init(**settings)
+        except (wandb.Error, OSError) as error:
+            wandb.teardown()  # Otherwise the run ID still counts as in use.
+            self._run = wandb.init(**settings | self._offline_id_kwargs(), mode="offline")
+            problem = rejection_reason(error) or f"cannot be reached ({type(error).__name__})"
+            fallback = "logging to disk instead"
+            if self._settings.get("job_type") == "controller":
+                fallback = "the monitor logs its own metrics to disk instead"
+                fallback += ", but `wandb.init` in a training script may fail" if rejection_reason(error) else ""
+            self._report_once(f"{problem}; {fallback}")
+            if self._online_id():
+                self._reconnect_at = time.monotonic() + self._backoff_seconds
+                self._backoff_seconds *= 2
+
+    def _reconnect(self) -> None:
+        """Finish the offline run and try to connect again, sending the pending alerts if that succeeds.
+
+        If the attempt fails, logging continues in a new offline run.
+        """
+        self._reconnect_at = None
+        self._connect_done.clear()
+        try:
+            self._run.finish()
+        finally:
+            self._connect()
+        if self._reconnect_at is None:
+            self._report_once("is reachable again: logging continues online")
+        self._send_alerts()
+
+    def _online_id(self) -> str | None:
+        """Return the W&B run ID from the settings or WANDB_RUN_ID, or None if neither has one."""
+        return self._settings.get("id") or os.getenv("WANDB_RUN_ID")
+
+    def _offline_id_kwargs(self) -> dict[str, str]:
+        """Return a timestamped run ID for an offline run, as arguments for ``wandb.init``, or {} if the run has no ID.
+
+        If two directories have the same ID, `wandb sync` may keep only the data of the last one.
+        """
+        online_id = self._online_id()
+        return {"id": f"{online_id}-{time.strftime('%Y%m%d-%H%M%S')}"} if online_id else {}
+
+    def _enqueue(self, function: Callable[[], object]) -> None:
+        """Queue a call for the background thread, or drop it with a one-time notice if the queue is full."""
+        try:
+            self._calls.put_nowait(function)
+        except queue.Full:
+            self._report_once("is too slow; dropping some data")
+
+    def _worker_loop(self) -> None:
+        """Run queued calls until `close`, reconnecting when due, and swallow errors, logging each type at most once.
+
+        Errors are not reported after a failed start that was already reported, or once `close` has stopped the client.
+        """
+        while (function := self._calls.get()) is not None:
+            try:
+                if self._reconnect_at is not None and time.monotonic() > self._reconnect_at and not self._is_closing:
+                    self._reconnect()
+                function()
+            except Exception as error:
+                follows_failed_start = self._run is None and self._reported_problems
+                if not (follows_failed_start or self._is_abandoned):
+                    # The error message may contain the API key.
+                    self._report_once(f"failed ({type(error).__name__}), which does not affect training")
+
+    def _report_once(self, problem: str) -> None:
+        """Pass ``problem`` to the ``echo`` callback, prefixed with "W&B", unless it was reported before."""
+        if problem not in self._reported_problems:
+            self._reported_problems.add(problem)
+            self._echo(f"W&B {problem}")
+
+
+def fail_runs(timeout: float = FAILURE_UPLOAD_TIMEOUT_SECONDS) -> bool:
+    """Close this process's W&B runs as failed, even a user script's, and return False if the client had to be killed.
+
+    This also stops the client. ``timeout`` is the time in seconds allowed for the uploads of each `WandbRun`. Stopping
+    the client gets what remains of one such period, but at least `MIN_FLUSH_SECONDS`.
+    """
+    deadline = time.monotonic() + timeout
+    for run in [*WandbRun.open_runs]:
+        run.close(exit_code=1, timeout=timeout)
+    return stop_client(1, deadline - time.monotonic())
+
+
+def stop_client(exit_code: int, timeout: float) -> bool:
+    """Shut down this process's W&B client, and return False if it timed out and its service had to be killed.
+
+    This replaces the client's exit handler, which can wait forever. It waits for ``timeout`` seconds, but at least
+    `MIN_FLUSH_SECONDS`, so that a client that is killed can write its data to disk first. Returns True at once if this
+    process has not imported wandb.
+    """
+    teardown = getattr(sys.modules.get("wandb"), "teardown", None)
+    if teardown is None:
+        return True
+
+    def shut_down() -> None:
+        """Call ``wandb.teardown``, ignoring all errors."""
+        with contextlib.suppress(Exception, SystemExit):  # It raises SystemExit if the service process is killed.
+            teardown(exit_code)
+
+    thread = threading.Thread(target=shut_down, name="W&B teardown", daemon=True)
+    thread.start()
+    thread.join(max(MIN_FLUSH_SECONDS, timeout))
+    if not thread.is_alive():
+        return True
+    for pid in descendants(os.getpid()):
+        if process_name(pid) == "wandb-core" and proc_stat(pid)[1:2] == [str(os.getpid())]:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+    return False
+
+
+def cancel_run(folder: Path, echo: Callable[[str], object]) -> None:
+    """Cancel the training run in ``folder`` when a user presses W&B's "Stop run" button.
+
+    This records a ``cancel`` event and requests that all groups save and exit, without waiting for them. It does
+    nothing if the run is already cancelled or finished, and write errors are only logged. By default the client raises
+    KeyboardInterrupt in one process, which would be restarted as after a crash.
+    """
+    run = RunDir(folder)
+    if exists_in_listing(run.cancel_marker) or exists_in_listing(run.finished):
+        return
+    echo(f"W&B: the run was stopped in W&B, so {run.name} is cancelled")
+    event = CancelEvent(by="a W&B user")
+    try:
+        append_events(run.command_events(event.t), event)
+        request_shutdown(run, [int(lease.stem) for lease in run.groups.glob("*.lease")])
+    except OSError as error:
+        echo(f"W&B: could not cancel {run.name} ({error}); run `launcher cancel {run.name}`")
+
+
+def supported_settings(wandb: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries of ``settings`` that this version of the client accepts."""
+    return {name: value for name, value in settings.items() if name in getattr(wandb.Settings, "model_fields", ())}
+
+
+def rejection_reason(error: Exception) -> str:
+    """Infer from an error why the server rejected a run, or return "" if the error looks like an outage.
+
+    The result does not quote the error, which may contain the API key.
+    """
+    if status := re.search(r"returned error (4\d\d)", str(error)):
+        return REJECTIONS.get(status[1], f"rejected the run (HTTP {status[1]})")
+    if isinstance(error, OSError) or OUTAGE_PATTERN.search(str(error)):
+        return ""
+    return f"rejected the run ({type(error).__name__}); check WANDB_API_KEY, WANDB_ENTITY and WANDB_PROJECT"
+
+
+def is_installed() -> bool:
+    """Return True if the wandb package is installed, without importing it."""
+    # A folder of W&B logs in the working directory is importable as a namespace package, which has no origin.
+    return getattr(importlib.util.find_spec("wandb"), "origin", None) is not None
+
+
+def sanitize_wandb_env() -> None:
+    """Correct the values of ``WANDB_`` variables in ``os.environ`` that the client would reject.
+
+    Surrounding whitespace, such as a Windows line ending from a key file, is removed. With it, the client would log
+    nothing, not even to disk. In WANDB_PROJECT, a "team/" prefix moves to WANDB_TEAM, forbidden characters become "-",
+    and the length is cut to 128 characters.
+    """
+    for name, text in list(os.environ.items()):
+        if name.startswith("WANDB_") and text != text.strip():
+            os.environ[name] = text.strip()
+    team, _, name = os.environ.get("WANDB_PROJECT", "").strip("/").rpartition("/")
+    if team:  # As in a project's URL.
+        os.environ["WANDB_TEAM"] = team.rpartition("/")[2]
+    if name:  # W&B rejects these characters, and names longer than 128 characters.
+        os.environ["WANDB_PROJECT"] = re.sub(r"[\\#?%:]+", "-", name)[:128]
+
+
+def run_identity_env(env: Mapping[str, str], part: str, number: int) -> dict[str, str]:
+    """Return the environment overrides that make each ``number`` log to a separate W&B run.
+
+    WANDB_RUN_ID and WANDB_NAME, if set in ``env``, get a suffix that consists of ``part``, a label such as ``replica``,
+    and ``number``. If the run ID is overridden, WANDB_RESUME is set to "allow". Number 0 gets no overrides and keeps
+    the user's values, so that an existing W&B run can be resumed.
+    """
+    suffixes = {"WANDB_RUN_ID": f"-{part}-{number}", "WANDB_NAME": f" {part} {number}"}
+    overrides = {name: env[name] + suffix for name, suffix in suffixes.items() if number and env.get(name)}
+    # With "must", W&B would reject a new run.
+    return overrides | ({"WANDB_RESUME": "allow"} if "WANDB_RUN_ID" in overrides else {})
+
+
+def settings_in_files(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the mode and base URL from W&B's settings files as ``WANDB_`` variables, unless ``env`` sets them.
+
+    `wandb offline`, `wandb disabled` and `wandb login --host` save these settings. The client may miss them, because it
+    looks for the local settings file in WANDB_DIR, which differs for each run.
+    """
+    config_dir = Path(env.get("WANDB_CONFIG_DIR") or "~/.config/wandb").expanduser()
+    files = configparser.ConfigParser(interpolation=None)
+    with contextlib.suppress(configparser.Error, ValueError):  # W&B also ignores a malformed file.
+        files.read([config_dir / "settings", "wandb/settings", ".wandb/settings"])
+    settings = {f"WANDB_{name.upper()}": files.get("default", name, fallback="") for name in ("mode", "base_url")}
+    return {name: text for name, text in settings.items() if text and not env.get(name)}
+
+
+def is_enabled(env: Mapping[str, str]) -> bool:
+    """Return True if W&B is not disabled, and either an API key is set or offline mode is selected."""
+    if wandb_mode(env) == "disabled" or env.get("WANDB_DISABLED", "").lower() in ("true", "1", "yes"):
+        return False
+    return is_offline(env) or bool(env.get("WANDB_API_KEY"))
+
+
+def unused_login_warning(env: Mapping[str, str], is_configured: bool) -> str:
+    """Return a warning if `wandb login` stored a key but the user neither enabled nor disabled W&B, or else "".
+
+    There is no warning if the user chose a mode other than ``online``, if WANDB_DISABLED is set, or if the config
+    explicitly turns W&B on or off (``is_configured``).
+    """
+    if is_configured or is_enabled(env) or wandb_mode(env) not in ("", "online") or env.get("WANDB_DISABLED"):
+        return ""
+    base_url = env.get("WANDB_BASE_URL") or settings_in_files(env).get("WANDB_BASE_URL", "")
+    hosts = [urllib.parse.urlsplit(base_url).netloc] if base_url else PUBLIC_HOSTS
+    path = env.get("NETRC") or os.path.expanduser("~/.netrc")
+    with contextlib.suppress(OSError, netrc.NetrcParseError):
+        logins = netrc.netrc(path).hosts
+        if host := next((host for host in hosts if host in logins), None):
+            key = f"import netrc; print(netrc.netrc({path!r}).authenticators({host!r})[2])"
+            url_assignment = f"WANDB_BASE_URL={base_url} " if base_url else ""
+            return (
+                "this run does not log to W&B: the key that `wandb login` stored here is not passed to the nodes. "
+                "To enable logging, run: "
+                f'export {url_assignment}WANDB_API_KEY=$(python -I -c "{key}")'
+            )
+    return ""
+
+
+def missing_client_warning(env: Mapping[str, str]) -> str:
+    """Return a warning if W&B is turned on but the wandb package is not installed, or else ""."""
+    return f"W&B {NOT_INSTALLED}" if is_enabled(env) and not is_installed() else ""
+
+
+def is_offline(env: Mapping[str, str]) -> bool:
+    """Return True if W&B is set to log only to disk."""
+    return wandb_mode(env) in ("offline", "dryrun")
+
+
+def wandb_mode(env: Mapping[str, str]) -> str:
+    """Return the W&B mode from the environment or the settings files, such as ``offline``, or "" if it is not set."""
+    return (env.get("WANDB_MODE") or settings_in_files(env).get("WANDB_MODE", "")).strip().lower()
+
+
+def run_id(manifest: Manifest, part: int | str) -> str:
+    """Return the W&B run ID for one replica group or the monitor (``part``), which is stable across restarts."""
+    return f"{manifest.run}-{part}-{int(manifest.created)}"
+
+
+def project_name() -> str:
+    """Return the W&B project to log to: WANDB_PROJECT, or else torchtitan's default."""
+    return os.getenv("WANDB_PROJECT") or "torchtitan"

@@ -1,0 +1,1 @@
+"""Run Slurm's commands, build their arguments and parse their output."""

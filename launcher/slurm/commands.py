@@ -1,0 +1,766 @@
+"""Run Slurm's commands. This module also re-exports `slurm_records.py` and `srun_commands.py`.
+
+A failed query raises a `KitError`, usually `BlindError`, instead of returning an empty result. The exceptions, such as
+an unknown job or hidden nodes, are documented on the methods.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import pwd
+import re
+import shutil
+import socket
+import sys
+import threading
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from subprocess import CompletedProcess
+
+from launcher.common.errors import BlindError, KitError
+from launcher.common.locks import is_lock_held
+from launcher.common.system import SLURM_CONNECTION_VARIABLES, CommandRunner, run, signals_ignored
+from launcher.common.timestamps import time_in
+from launcher.run.directory import RunDir
+from launcher.slurm import job_script
+from launcher.slurm.command_cache import CommandCache
+from launcher.slurm.reservations import Reservation, parse_reservations
+from launcher.slurm.run_jobs import JobTag, RunJobs
+from launcher.slurm.slurm_records import (
+    CLOCK_SKEW_SECONDS,
+    FINAL_STATES,
+    LAUNCH_FAILED_REASONS,
+    SQUEUE_FORMAT,
+    Job,
+    JobStatus,
+    Node,
+    count_gpus,
+    first_host,
+    gpu_types,
+    merge_by_index,
+    parse_fields,
+    parse_jobs,
+    time_limit_minutes,
+    validate_task_name,
+)
+from launcher.slurm.srun_commands import (
+    STEP_RESOURCE_VARIABLES,
+    helper_step_argv,
+    node_loss_listener_argv,
+    srun_on_all_nodes,
+    srun_on_node,
+)
+
+__all__ = [
+    "CLOCK_SKEW_SECONDS",
+    "FINAL_STATES",
+    "IGNORED_SBATCH_VARIABLES",
+    "LAUNCH_FAILED_REASONS",
+    "MIN_REQUEUE_DELAY_SECONDS",
+    "SQUEUE_FORMAT",
+    "STEP_RESOURCE_VARIABLES",
+    "UNREACHABLE_MESSAGES",
+    "CachedSlurm",
+    "Job",
+    "JobStatus",
+    "Node",
+    "Slurm",
+    "count_gpus",
+    "first_host",
+    "gpu_types",
+    "helper_step_argv",
+    "node_loss_listener_argv",
+    "sbatch_variables",
+    "srun_on_all_nodes",
+    "srun_on_node",
+    "time_limit_minutes",
+]
+
+#: Prefixes of variables that change the output of Slurm's commands, such as SQUEUE_PARTITION.
+SLURM_ENV_PREFIXES = ("SLURM_", "SQUEUE_", "SINFO_", "SCONTROL_", "SCANCEL_", "SACCTMGR_", "SBATCH_")
+#: Restricts squeue and sinfo to the local cluster. The clusters of a federation can have identical node names.
+LOCAL_CLUSTER_ENV = {"SQUEUE_LOCAL": "1", "SINFO_LOCAL": "1"}
+#: Adds the UTC offset to Slurm's times, which are otherwise ambiguous in the hour in which summer time ends.
+TIME_FORMAT_ENV = {"SLURM_TIME_FORMAT": "%Y-%m-%dT%H:%M:%S%z"}
+#: Variables that users set for other jobs and that would break a run. Either the launcher sets the same option itself,
+#: or no sbatch flag can override the variable.
+IGNORED_SBATCH_VARIABLES = frozenset(f"SBATCH_{name}" for name in (
+    "ARRAY_INX", "ERROR", "EXPORT", "GPUS", "GPUS_PER_NODE", "GPUS_PER_SOCKET", "GPUS_PER_TASK", "NO_KILL",
+    "NO_REQUEUE", "OPEN_MODE", "OUTPUT", "REQUEUE", "SIGNAL", "WAIT"
+))  # fmt: skip
+
+#: Slurm's default for ``AuthInfo=cred_expire``, which is also the default delay of a requeued job.
+DEFAULT_REQUEUE_DELAY_SECONDS = 120
+#: slurmd 24.11 rejects a job that starts in the second in which it was requeued, with "Job credential revoked".
+MIN_REQUEUE_DELAY_SECONDS = 1.0
+
+#: Errors that Slurm's commands print if slurmctld is unreachable or its response is incomplete (``slurm_errno.c``).
+UNREACHABLE_MESSAGES = (
+    "Unable to contact slurm controller", "Socket timed out", "Connection refused", "Connection timed out",
+    "Zero Bytes were transmitted or received", "Message receive failure", "Message send failure", "Rate limit exceeded"
+)  # fmt: skip
+
+#: How long Slurm may take to send SIGTERM to the remaining steps after the job script has exited.
+JOB_END_SIGNAL_TIMEOUT_SECONDS = 5
+
+
+def sbatch_variables(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the ``SBATCH_`` variables in ``env``, except those in `IGNORED_SBATCH_VARIABLES`."""
+    return {
+        name: text for name, text in env.items() if name.startswith("SBATCH_") and name not in IGNORED_SBATCH_VARIABLES
+    }
+
+
+class Slurm:
+    """A client for Slurm's command-line tools."""
+
+    def __init__(
+        self, run: CommandRunner | None = None, env: Mapping[str, str] | None = None, folder: str | None = None
+    ) -> None:
+        """Store the command runner, environment and working directory, without contacting Slurm.
+
+        Args:
+            run: Runs a command. Tests pass a fake.
+            env: Environment of the commands, which sbatch passes on to the job. Defaults to this process's environment.
+            folder: Working directory of the commands, and therefore of submitted jobs. Defaults to this process's
+                working directory.
+        """
+        self._run = run or self._run_with_clean_env
+        self._env = os.environ if env is None else env
+        self._folder = folder
+
+    def _run_with_clean_env(self, argv: Sequence[str]) -> CompletedProcess[str]:
+        """Run a Slurm command without the variables that could alter its behavior, and do not check its exit code.
+
+        Variables with `SLURM_ENV_PREFIXES` are removed, but `SLURM_CONNECTION_VARIABLES` are always kept. sbatch
+        loses only the other ``SLURM_`` variables, empty ``SBATCH_`` variables and `IGNORED_SBATCH_VARIABLES`. squeue
+        and sinfo are restricted to the local cluster, and times are printed with their UTC offset.
+
+        Raises BlindError if the command cannot be run or times out, or if the directory of ``SLURM_CONF`` is missing.
+        """
+        config = self._env.get("SLURM_CONF", "")
+        if not os.path.isdir(os.path.dirname(config) or "."):  # Each command would retry the file for a minute.
+            raise BlindError(f"SLURM_CONF is {config}, but its directory does not exist; run `unset SLURM_CONF`")
+        # sbatch keeps the SBATCH_ variables, because users set site requirements there, such as a reservation.
+        is_submission = argv[0] == "sbatch"
+        dropped_prefixes = "SLURM_" if is_submission else SLURM_ENV_PREFIXES
+        kept = {
+            name: text
+            for name, text in self._env.items()
+            if name in SLURM_CONNECTION_VARIABLES or not name.startswith(dropped_prefixes)
+        }
+        cleared = {name for name, text in kept.items() if name.startswith("SBATCH_") and not text}
+        clean_env = {name: text for name, text in kept.items() if name not in IGNORED_SBATCH_VARIABLES | cleared}
+        query_env = {} if is_submission else LOCAL_CLUSTER_ENV | TIME_FORMAT_ENV
+        return run(argv, env=clean_env | query_env, folder=self._folder)
+
+    def with_shared_cache(self, seconds: float) -> CachedSlurm:
+        """Return a client that reuses query results up to ``seconds`` old from any of this user's local processes.
+
+        Create a new client for each poll. It reuses results that are at most ``seconds`` old at the time of this call;
+        with 0, it only reuses results of later queries.
+        """
+        cluster = [self._env.get(name, "") for name in ("SLURM_CONF", "SLURM_CONF_SERVER")]
+        program = shutil.which("squeue", path=self._env.get("PATH")) or ""
+        cache = CommandCache(self._run, seconds, "\0".join([program, *cluster]), permanent_error="Invalid job id")
+        return CachedSlurm(cache, self._env, self._folder)
+
+    # -- Queries ---------------------------------------------------------------------------
+    # A failed query raises BlindError, or KitError if scontrol or sbatch rejects it.
+
+    def jobs(self, *job_ids: int) -> list[Job]:
+        """Query the tasks of these jobs, including recently ended ones. Unknown jobs contribute no entries.
+
+        Given several IDs, squeue loads the jobs of all users.
+        """
+        return self._query_jobs(f"--jobs={','.join(map(str, job_ids))}")
+
+    def _query_jobs(self, *filters: str) -> list[Job]:
+        """Query the tasks that match squeue's ``filters``, including recently ended ones."""
+        result = self._run(["squeue", "--noheader", "--array", "--states=all", *filters, f"--format={SQUEUE_FORMAT}"])
+        return [] if "Invalid job id" in result.stderr else parse_jobs(_checked_stdout(result))
+
+    def _user_jobs(self, user: str = "") -> list[Job]:
+        """Query all tasks of a user, including recently ended ones. An empty or unknown name stands for this user."""
+        uid = os.geteuid()
+        with contextlib.suppress(KeyError):
+            uid = pwd.getpwnam(user).pw_uid if user else uid
+        return self._query_jobs("--all", f"--user={uid}")
+
+    def run_jobs(self, run: RunDir) -> list[Job]:
+        """Query the tasks of all of a Slurm run's arrays, including recently ended ones, with at most two commands."""
+        members = RunJobs.load(run)
+        jobs = self._user_jobs(run.other_owner)
+        # These arrays were purged, or another user submitted them.
+        if unlisted := members.job_ids.difference(job.array_job_id for job in jobs):
+            jobs += [job for job in self.jobs(*sorted(unlisted)) if job.array_job_id in unlisted]
+
+        arrays = {(job.array_job_id, job.tag) for job in jobs}
+        added_at = {array[0]: members.added_at(*array) for array in arrays if members.includes(*array)}
+        return [
+            replace(job, added_at=t) if t else job for job in jobs if (t := added_at.get(job.array_job_id)) is not None
+        ]
+
+    def tasks(self, run: RunDir) -> list[Job]:
+        """Return the Slurm tasks of a run or, for a run without Slurm, one simulated task per replica group.
+
+        If a replica group has several tasks, the most advanced one is returned, and contains the others. A job without
+        an array is returned as task 0. Simulated tasks are RUNNING while the run's lock is held, and otherwise
+        COMPLETED or CANCELLED.
+
+        Raises BlindError if the query fails, or if Slurm hides the jobs because they belong to another user.
+        """
+        if not run.is_local:
+            tasks = self.run_jobs(run)
+            if not tasks and (owner := run.other_owner) and self.is_private("jobs"):
+                raise BlindError(f"Slurm shows the jobs of {owner} only to {owner} (PrivateData)")
+            if run.array_index is None and any(job.task is not None for job in tasks):
+                # An array that was cancelled before it started is listed without an index.
+                return merge_by_index(job for job in tasks if job.task is not None)
+            # A run started by `launcher run` has exactly one task: the job that it runs in.
+            return [
+                replace(job, task=0, name_override=run.slurm_job_id) for job in tasks if job.task == run.array_index
+            ]
+
+        state = "COMPLETED" if run.finished.exists() else "CANCELLED"
+        if is_lock_held(run.local_lock):
+            state = "RUNNING"
+        number = run.array_job_id
+        return [
+            Job(job_id=number, array_job_id=number, task=task, state=state, node="", reason="None")
+            for task in range(run.manifest().group_size)
+        ]
+
+    def is_run_job(self, run: RunDir, array: int) -> bool:
+        """Return True if an array is one of the run's jobs, or False if it is not or if the query fails."""
+        with contextlib.suppress(BlindError):
+            return array in run.array_job_ids() or any(job.array_job_id == array for job in self.run_jobs(run))
+        return False
+
+    def queued_arrays(self, states: Sequence[str] = ()) -> dict[int, JobTag | None]:
+        """Map the IDs of all visible active jobs, or of jobs with a task in ``states``, to their tags."""
+        state_flags = [f"--states={','.join(states)}"] if states else []
+        output = _checked_stdout(self._run(["squeue", "--all", "--noheader", *state_flags, "--format=%F|%o"])).strip()
+        if output and not re.match(r"[0-9]+\b", output):
+            raise BlindError(f"could not parse a job ID from squeue: {output.splitlines()[0][:200]!r}")
+        # A script argument may span several lines.
+        lines = re.findall(r"(?m)^([0-9]{1,18})(\|.*)?$", output)
+        return {int(job_id): JobTag.parse(command) for job_id, command in lines}
+
+    def queued_job_ids(self, states: Sequence[str] = ()) -> frozenset[int]:
+        """Return the IDs of all visible active jobs, or of jobs with a task in ``states``. An array has one ID."""
+        return frozenset(self.queued_arrays(states))
+
+    def dependency_job_ids(self, kinds: str = "ok|corr") -> set[int]:
+        """Return the IDs of jobs that pending jobs depend on, by default for success (``--dependency=afterok``).
+
+        A job that waits for the success of an array never starts if one of its tasks is cancelled. ``kinds`` is a
+        regular expression for the dependency types, without the prefix ``after``.
+        """
+        dependencies = _checked_stdout(self._run(["squeue", "--all", "--noheader", "--states=PENDING", "--format=%E"]))
+        return {int(number) for number in re.findall(rf"after(?:{kinds}):(\d+)", dependencies)}
+
+    def submitted_arrays(self, folder: str, *scripts: str) -> dict[int, JobTag | None]:
+        """Map the IDs of this user's active arrays that run one of ``scripts`` from ``folder`` to their tags."""
+        result = self._run(["squeue", "--all", "--me", "--noheader", "--array", "--format=%F|%Z|%o"])
+        arrays = {}
+        for line in _checked_stdout(result).splitlines():
+            array, _, rest = line.partition("|")  # A script argument may span several lines.
+            work_dir, _, command = rest.partition("|")
+            if array.isdigit() and work_dir == folder and any(name in command for name in scripts):
+                arrays[int(array)] = JobTag.parse(command)  # The command includes the script's arguments.
+        return arrays
+
+    def find_tagged(self, tag: JobTag) -> int | None:
+        """Query the job ID of this user's array with this tag, or return None if there is none."""
+        return next((job.array_job_id for job in self._user_jobs() if job.tag == tag), None)
+
+    def nodes(self, partition: str | None = None) -> list[Node]:
+        """Query sinfo and return each node of ``partition`` (default: all) once, or [] if Slurm hides the nodes.
+
+        Args:
+            partition: Comma-separated partitions to include, "" for the default partition (which sinfo marks with an
+                asterisk), or None for all.
+        """
+        result = self._run(["sinfo", "--all", "--noheader", "--Node", "--format=%P|%N|%t|%G"])
+        if "permission denied" in result.stderr:  # With PrivateData=nodes, only operators can list nodes.
+            return []
+
+        nodes: dict[str, Node] = {}
+        for line in filter(None, _checked_stdout(result).splitlines()):
+            parts = [part.strip() for part in line.split("|")]
+            if len(parts) != 4:
+                raise BlindError(f"could not parse a line of sinfo output: {line!r}")
+
+            label, name, state, gres = parts
+            partition_name = label.rstrip("*")
+            is_selected = partition_name in partition.split(",") if partition else label[-1:] == "*"
+            if partition is None or is_selected:
+                others = nodes[name].partitions if name in nodes else ()
+                nodes[name] = Node(
+                    name=name,
+                    state=state,
+                    gpus=count_gpus(gres),
+                    gpu_types=gpu_types(gres),
+                    partitions=(*others, partition_name),
+                )
+        return list(nodes.values())
+
+    def has_gpu_gres(self) -> bool:
+        """Return True if Slurm manages GPUs as a generic resource, which is assumed if no nodes are visible.
+
+        Some clusters allocate whole nodes and do not configure their GPUs in Slurm.
+        """
+        nodes = self.nodes()
+        return not nodes or any(node.gpus for node in nodes)
+
+    def adapt_gpu_flags(self, flags: Sequence[str]) -> list[str]:
+        """Return the sbatch flags with ``--gpus-per-node`` cleared if a query shows that Slurm does not manage GPUs."""
+        if not any(re.match("--gpus-per-node=.", flag) for flag in flags) or self.has_gpu_gres():
+            return [*flags]
+        # The empty value overrides the job script's directive.
+        return [*job_script.without_flags(flags, ["--gpus-per-node"]), "--gpus-per-node="]
+
+    def with_expedited_requeue(self, flags: Sequence[str]) -> list[str]:
+        """Return the sbatch flags, changing ``--requeue`` to ``--requeue=expedite`` if queries show support for it.
+
+        A job that loses a node then restarts immediately, ahead of all other jobs. However, Slurm *holds* such a job if
+        its script fails while ``Requeue`` is 1.
+        """
+        if "enable_expedited_requeue" not in self.config("SlurmctldParameters"):
+            return [*flags]
+        if "expedite" not in self._run(["sbatch", "--help"]).stdout:  # sbatch may be older than the controller.
+            return [*flags]
+        return [f"{flag}=expedite" if flag == "--requeue" else flag for flag in flags]
+
+    def hostnames(self, nodelist: str) -> list[str]:
+        """Run scontrol to expand a compressed node list such as ``worker-[0-3]`` into host names."""
+        return self._run_checked(["scontrol", "show", "hostnames", nodelist]).stdout.split()
+
+    def configuration(self) -> dict[str, str]:
+        """Return every setting that `scontrol show config` prints."""
+        text = self._run_checked(["scontrol", "show", "config"]).stdout
+        if not (settings := re.findall(r"(?m)^(\w+) *= (.*)$", text)):
+            raise BlindError(f"`scontrol show config` printed no settings: {text.strip()[:200]!r}")
+        return {name: value.strip() for name, value in settings}
+
+    def config(self, name: str) -> str:
+        """Query `scontrol show config` for the value of one setting, and raise BlindError if it is missing."""
+        text = self._run_checked(["scontrol", "show", "config"]).stdout
+        match = re.search(rf"(?m)^{name} *= (.*)$", text)
+        if match is None:
+            raise BlindError(f"{name} is missing from `scontrol show config`: {text.strip()[:200]!r}")
+        return match[1].strip()
+
+    def requeue_delay(self) -> int:
+        """Query how many seconds Slurm delays a requeued job."""
+        settings = self.configuration()
+        text = f"{settings.get('SchedulerParameters')} {settings.get('AuthInfo')}"
+        match = re.search(r"\b(?:requeue_delay|cred_expire)=(\d+)", text)
+        return int(match[1]) if match else DEFAULT_REQUEUE_DELAY_SECONDS
+
+    def is_private(self, category: str) -> bool:
+        """Return whether ``PrivateData`` includes a category, such as ``jobs`` or ``nodes``."""
+        return category in self.config("PrivateData").split(",")
+
+    def has_preemption(self) -> bool:
+        """Return True if preemption is enabled on the cluster."""
+        # The spelling depends on the Slurm version.
+        return self.config("PreemptType") not in ("preempt/none", "(null)")
+
+    def may_give_grace_time(self) -> bool:
+        """Return True if preemption may have a ``GraceTime``, which is assumed for QOS preemption or hidden partitions.
+
+        Otherwise, any partition with a ``GraceTime`` counts. The result is False if preemption is disabled.
+        """
+        if not self.has_preemption():
+            return False
+        if "qos" in self.config("PreemptType"):
+            return True
+        result = self._run(["scontrol", "--oneliner", "--all", "show", "partition"])
+        is_hidden = "permission denied" in result.stderr + result.stdout  # PrivateData=partitions
+        return is_hidden or re.search(r"\bGraceTime=[1-9]", _checked_stdout(result)) is not None
+
+    def end_time(self, task: str) -> float | None:
+        """Query the Unix time at which a running task reaches its time limit, or None if squeue shows no valid time.
+
+        That is the case for a task without a limit.
+        """
+        end = _checked_stdout(self._run(["squeue", "--noheader", f"--jobs={validate_task_name(task)}", "--format=%e"]))
+        return time_in(end)
+
+    def reservations(self) -> list[Reservation]:
+        """Return the current and future reservations. With ``PrivateData``, Slurm lists only those of this user."""
+        return parse_reservations(self._run_checked(["scontrol", "--oneliner", "show", "reservation"]).stdout)
+
+    def default_time_limit(self, partition: str) -> str:
+        """Return the default time limit of jobs in a partition: its ``DefaultTime``, or else its ``MaxTime``.
+
+        ``partition`` may be a comma-separated list, of which only the first is used, or "" for the default partition.
+        The result is "" if Slurm lists no such limit.
+        """
+        fields = self.partition_fields(partition)
+        default = fields.get("DefaultTime", "NONE")
+        return fields.get("MaxTime", "") if default == "NONE" else default
+
+    def partition_fields(self, partition: str) -> dict[str, str]:
+        """Return the fields of the first partition in a list, or of the default partition, or {} if it is hidden."""
+        output = _checked_stdout(
+            self._run(["scontrol", "--oneliner", "--all", "show", "partition", *partition.split(",")[:1]])
+        )
+        for line in output.splitlines():
+            fields = dict(pair.split("=", 1) for pair in line.split() if "=" in pair)
+            if partition or fields.get("Default") == "YES":
+                return fields
+        return {}
+
+    def submit_line(self, task: str) -> str:
+        """Return the sbatch command line of a task, without its quotes, or raise KitError without accounting."""
+        argv = ["sacct", "--noheader", "--parsable2", "--allocations", "--format=SubmitLine"]
+        return self._run_checked([*argv, f"--jobs={validate_task_name(task)}"]).stdout.strip()
+
+    def accounts(self, user: str) -> dict[str, set[str]]:
+        """Map each account of a user to the QOS names that it may use."""
+        argv = ["sacctmgr", "--noheader", "--parsable2", "show", "assoc", f"user={user}", "format=Account,QOS"]
+        accounts: dict[str, set[str]] = {}
+        for line in _checked_stdout(self._run(argv)).splitlines():
+            account, _, qos = line.partition("|")
+            accounts.setdefault(account, set()).update(filter(None, qos.split(",")))
+        return accounts
+
+    def is_operator(self, user: str) -> bool:
+        """Return True if a user is a Slurm operator or administrator, who may for example use any QOS."""
+        argv = ["sacctmgr", "--noheader", "--parsable2", "show", "user", f"name={user}", "format=AdminLevel"]
+        return _checked_stdout(self._run(argv)).strip() in ("Operator", "Administrator")
+
+    def qos_limits(self, qos: str) -> dict[str, int]:
+        """Return a QOS's per-user limits on jobs, nodes and GPUs, or raise BlindError if the QOS is not listed.
+
+        The keys are ``job``, ``node`` and ``gres/gpu``. Unlimited resources are omitted.
+        """
+        argv = ["sacctmgr", "--noheader", "--parsable2", "show", "qos", qos]
+        result = self._run([*argv, "format=Name,MaxTRESPerUser,MaxJobsPerUser,MaxSubmitJobsPerUser"])
+        output = _checked_stdout(result).strip()
+        match = re.fullmatch(rf"{re.escape(qos)}\|([^|]*)\|(\d*)\|(\d*)", output)
+        if match is None:
+            raise BlindError(f"sacctmgr did not list QOS {qos} (output: {output!r}); set `qos` to your QOS")
+
+        limits = {key: int(n) for key, n in re.findall(r"\b(node|gres/gpu)\b[^=]*=(\d+)", match[1])}
+        jobs = [int(number) for number in match.groups()[1:] if number]
+        return limits | ({"job": min(jobs)} if jobs else {})
+
+    def test_submission(self, flags: Sequence[str], script: str) -> str:
+        """Run ``sbatch --test-only`` and return Slurm's start estimate. Raises KitError if Slurm rejects the job."""
+        result = self._sbatch(["--test-only", *flags], script)
+        output = (result.stderr or result.stdout).strip().removeprefix("sbatch: ")
+        return re.sub(r"^Job \d+ to start", "Slurm would start it", output)
+
+    def accepts(self, flags: Sequence[str]) -> bool:
+        """Return True if ``sbatch --test-only`` accepts a job with these flags. Raises BlindError if it cannot tell."""
+        try:
+            self._run_checked(["sbatch", "--test-only", *flags, "--wrap=true"])
+        except BlindError:
+            raise
+        except KitError:
+            return False
+        return True
+
+    def job_fields(self, task: str) -> dict[str, str]:
+        """Return the fields of ``scontrol show job`` that have a value."""
+        return parse_fields(self._run_checked(["scontrol", "show", "job", validate_task_name(task)]).stdout)
+
+    def task_fields(self, tasks: Sequence[str]) -> dict[str, dict[str, str]]:
+        """Return the `job_fields` of several array tasks with one command, or raise KitError if one is missing.
+
+        If the tasks belong to different arrays, scontrol loads the jobs of all users.
+        """
+        if len(tasks) == 1:
+            return {tasks[0]: self.job_fields(tasks[0])}
+        arrays = {validate_task_name(task).partition("_")[0] for task in tasks}
+        output = self._run_checked(["scontrol", "--all", "show", "job", *(arrays if len(arrays) == 1 else ())]).stdout
+        found = {}
+        for record in re.split(r"(?m)^(?=JobId=)", output):
+            match = re.match(r"JobId=\d+ ArrayJobId=(\d+) ArrayTaskId=(\d+) ", record)
+            if match and (name := f"{match[1]}_{match[2]}") in tasks:
+                found[name] = parse_fields(record)
+        if missing := [task for task in tasks if task not in found]:
+            raise KitError(f"`scontrol show job` does not list task {missing[0]}")
+        return found
+
+    def excluded_nodes(self, task: str) -> list[str]:
+        """Return the host names of the nodes that a task excludes."""
+        result = self._run_checked(["scontrol", "--oneliner", "show", "job", validate_task_name(task)])
+        match = re.search(r"\bExcNodeList=(?!\(null\))(\S+)", result.stdout)
+        return self.hostnames(match[1]) if match else []
+
+    def job_status(self, task: str) -> JobStatus:
+        """Query whether a job is running, a batch job, requeueable and being preempted, or raise a KitError."""
+        output = self._run_checked(["scontrol", "--oneliner", "show", "job", validate_task_name(task)]).stdout
+        names = ("JobState", "Requeue", "BatchFlag", "StartTime", "PreemptTime")
+        fields = dict(re.findall(rf"\b({'|'.join(names)})=(\S+)", output)[::-1])
+        preempted_at = time_in(fields.setdefault("PreemptTime", "None"))  # Shown only if the site has preemption.
+        if len(fields) < len(names):
+            raise BlindError(f"could not parse the output of `scontrol show job {task}`")
+        return JobStatus(
+            is_running=fields["JobState"] not in {*FINAL_STATES, "COMPLETING", "PENDING", "REQUEUED", "REQUEUE_HOLD"},
+            is_batch=fields["BatchFlag"] != "0",  # A counter, which each failed launch increments.
+            may_requeue=fields["Requeue"] != "0",
+            is_preempted=preempted_at is not None and preempted_at >= (time_in(fields["StartTime"]) or math.inf),
+        )
+
+    def batch_script(self, task: str) -> str:
+        """Return the text of a job's batch script."""
+        return self._run_checked(["scontrol", "write", "batch_script", validate_task_name(task), "-"]).stdout
+
+    def has_site_script(self, kind: str) -> bool:
+        """Return True if the site configures ``kind`` (``Prolog`` or ``Epilog``) on the nodes or on the controller."""
+        text = self._run_checked(["scontrol", "show", "config"]).stdout
+        return re.search(rf"(?m)^{kind}(Slurmctld)?(\[\d+\])? *= /", text) is not None
+
+    def srun_step_ids(self, task: str, pids: Collection[int]) -> list[str]:
+        """Return the IDs of the job's steps whose srun process runs on this machine and has one of these PIDs."""
+        output = self._run_checked(["scontrol", "--oneliner", "show", "step", validate_task_name(task)]).stdout
+        steps = re.findall(r"(?m)^StepId=(\S+) .*\bSrunHost:Pid=([^\s.]+)\S*:(\d+)", output)
+        own_host = socket.gethostname().partition(".")[0]
+        return [step for step, host, pid in steps if host == own_host and int(pid) in pids]
+
+    def allocated_nodes(self, task: str) -> list[str]:
+        """Return a task's current nodes. With ``--no-kill``, it may have lost some since it started."""
+        nodelist = _checked_stdout(
+            self._run(["squeue", "--noheader", f"--jobs={validate_task_name(task)}", "--format=%N"])
+        ).strip()
+        return self.hostnames(nodelist) if nodelist else []
+
+    # -- Actions ---------------------------------------------------------------------------
+    # Each raises KitError if Slurm rejects the request, and BlindError if Slurm is unreachable.
+
+    def submit(
+        self, flags: Sequence[str], script: str, arguments: Sequence[str] = (), tag: JobTag | None = None
+    ) -> int:
+        """Submit ``script`` with sbatch and return the job ID.
+
+        Default flags and ``#SBATCH`` directives that conflict with ``flags`` or ``SBATCH_`` variables are omitted. If
+        this raises BlindError, the job may have been submitted anyway, and `find_tagged` finds it by ``tag``.
+        """
+        output = self._sbatch(["--parsable", *flags], script, arguments, tag).stdout.strip()
+        # At some sites, sbatch prints a banner first.
+        job_ids = re.findall(r"(?m)^\s*(\d+)(?:;.*)?$", output)
+        if not job_ids:
+            raise BlindError(f"sbatch did not print a job ID: {output!r}")
+        return int(job_ids[-1])
+
+    def submit_to_run(self, run: RunDir, flags: Sequence[str], script: str, arguments: Sequence[str] = ()) -> int:
+        """Submit an array with the tag of ``run`` and return its job ID, even if sbatch's reply is lost.
+
+        If the run has ended in the meantime, the array is cancelled and KitError is raised. After a BlindError, the
+        array may still appear later, as one of the run's jobs.
+        """
+        tag = JobTag.create(run.manifest())
+        try:
+            array = self.submit(flags, script, arguments, tag)
+        except BlindError:
+            if (found := self.find_tagged(tag)) is None:
+                raise
+            array = found
+
+        try:
+            self.adopt(run, array)
+            if run.has_ended():
+                raise KitError(f"{run.name} has ended, so its new job {array} was cancelled")
+        except BaseException:  # Also a full disk or Ctrl-C. An unregistered job would not be cancelled with its run.
+            is_main_thread = threading.current_thread() is threading.main_thread()
+            with signals_ignored() if is_main_thread else contextlib.nullcontext():
+                self.cancel(array)
+            raise
+        return array
+
+    def adopt(self, run: RunDir, array: int) -> None:
+        """Register an array with ``run`` by its job ID, unless a query finds it among the run's jobs already.
+
+        An array has no tag if a user submitted it with plain sbatch, or if a site's wrapper copied the job script.
+        Raises OSError if the marker file cannot be written.
+        """
+        if not self.is_run_job(run, array):
+            run.register_array(array)
+
+    def submit_user_script(self, flags: Sequence[str], script_argv: Sequence[str]) -> int:
+        """Submit a user's job script and environment unchanged, and return the job ID, or 0 for ``--test-only``.
+
+        The script keeps all of its directives. sbatch's stderr is passed through. This calls sbatch directly, bypassing
+        the client's command runner, and raises KitError if sbatch fails.
+        """
+        result = run(["sbatch", "--parsable", *flags, *script_argv], env=self._env, folder=self._folder)
+        if result.returncode:
+            raise KitError(f"Slurm refuses the job: {result.stderr.strip()}")
+        print(result.stderr, end="", file=sys.stderr)
+        job_ids = re.findall(r"(?m)^\s*(\d+)(?:;.*)?$", result.stdout)
+        if not job_ids and "--test-only" not in flags:
+            raise BlindError(f"sbatch did not print a job ID: {result.stdout!r}")
+        return int([0, *job_ids][-1])
+
+    def _sbatch(
+        self, flags: Sequence[str], script: str, arguments: Sequence[str] = (), tag: JobTag | None = None
+    ) -> CompletedProcess[str]:
+        """Run sbatch after removing mutually exclusive flags and unsupported GPU requests, or raise KitError."""
+        conflicts = job_script.conflicting_flags(flags, sbatch_variables(self._env))
+        kept_flags = job_script.without_flags(self.adapt_gpu_flags(flags), conflicts)
+        prefix = tag.directory_prefix if tag else ""
+        with job_script.script_without_flags(script, self._folder, conflicts, prefix) as path:
+            return self._run_checked(["sbatch", *kept_flags, path, *arguments])
+
+    def requeue(self, *tasks: str) -> None:
+        """Requeue tasks, killing those that are running. An array's job ID stands for all of its tasks.
+
+        The task's owner is allowed to do this. For an array task, always use the form ``<array job>_<index>``, because
+        the job ID of an array's last task is also the ID of the array.
+        """
+        self._run_checked(["scontrol", "requeue", _task_list(tasks)])
+
+    def allow_requeue(self, task: str) -> None:
+        """Mark a task as requeueable, without requeuing it."""
+        self._run_checked(["scontrol", "update", f"JobId={validate_task_name(task)}", "Requeue=1"])
+
+    def terminate_steps(self, steps: Sequence[str]) -> None:
+        """Send SIGTERM to the tasks of these steps. Signaling srun would not do: it responds by killing them."""
+        self._run_checked(["scancel", "--signal=TERM", *steps])
+
+    def requeue_own_job(
+        self, task: str, step: Sequence[str], delay: int, exclude: Sequence[str] | None, *, after_pid: int = 0
+    ) -> None:
+        """Requeue this job with a delay and exclusions, now or once ``after_pid`` exits, unless it was cancelled.
+
+        Both settings can be changed only after the requeue. With ``proctrack/cgroup``, Slurm kills the whole batch step
+        at that moment, so the commands run in a separate step that ignores SIGTERM.
+
+        Args:
+            step: The srun command for that step (see `helper_step_argv`), or empty to run the commands directly.
+            after_pid: If set, return once the step has started. It requeues the job when this PID on its node exits.
+        """
+        update = f"update JobId={validate_task_name(task)} StartTime=now+{delay}"
+        update += f" ExcNodeList={','.join(exclude)}" if exclude else ""
+        commands = f"requeue {task}\n{update}\n"
+        if not after_pid:
+            self._run_checked([*step, "sh", "-c", 'trap "" TERM; printf %s "$0" | scontrol >/dev/null', commands])
+            return
+        # SIGTERM while the process is alive ("early") means that the job was cancelled or that Slurm requeues it
+        # anyway, unless the job is still running: Slurm repeats the signal during a GraceTime. If the process exits
+        # before squeue can confirm that, the end of the job causes another SIGTERM ("late"). A cancellation does not.
+        is_running = f'[ "$(squeue --noheader --jobs={task} --format=%T)" = RUNNING ]'
+        script = (
+            "term=; trap 'kill -0 $1 && term=early || term=late' TERM; echo ready; exec >/dev/null 2>&1; "
+            f'while kill -0 $1; do sleep 0.1; [ "$term" = early ] && term=checked && {is_running} && term=; done; '
+            f"case $term in early|checked) sleep {JOB_END_SIGNAL_TIMEOUT_SECONDS}; [ $term = late ] || exit;; esac; "
+            'trap "" TERM; printf %s "$0" | scontrol'
+        )
+        # A repeated SIGTERM can also kill the step before it has set its trap.
+        in_background = 'for try in 1 2 3; do { "$@" 2>&1 & } | grep -qx ready && exit; done; exit 1'
+        self._run_checked(["sh", "-c", in_background, "sh", *step, "sh", "-c", script, commands, str(after_pid)])
+
+    def resize(self, task: str, nodes: int) -> None:
+        """Set a pending task's node count to exactly ``nodes``. The task's owner is allowed to do this."""
+        self._run_checked(["scontrol", "update", f"JobId={validate_task_name(task)}", f"NumNodes={nodes}-{nodes}"])
+
+    def disable_requeue(self, task: str) -> None:
+        """Prevent Slurm from requeuing a task, regardless of how it exits."""
+        self._run_checked(["scontrol", "update", f"JobId={validate_task_name(task)}", "Requeue=0"])
+
+    def request_move(self, task: str) -> None:
+        """Send SIGUSR1 to a task's batch script, which asks its replica group to exit and be requeued."""
+        self._run_checked(["scancel", "--batch", "--signal=USR1", validate_task_name(task)])
+
+    def release(self, *tasks: str) -> None:
+        """Release held tasks, so that Slurm can schedule them again."""
+        self._run_checked(["scontrol", "release", _task_list(tasks)])
+
+    def skip_requeue_delay(self, *tasks: str, exclude: Sequence[str] | None = None) -> None:
+        """Let requeued tasks start now instead of after Slurm's delay, and set their excluded nodes if given.
+
+        The task's owner is allowed to do this. The tasks must have been pending for `MIN_REQUEUE_DELAY_SECONDS`.
+        ``StartTime=now+1`` would not replace that wait: the update triggers the scheduler, which may then run too early
+        and not again for a minute.
+
+        Args:
+            exclude: Nodes on which the tasks must not start, or None to keep the current list.
+        """
+        argv = ["scontrol", "update", f"JobId={_task_list(tasks)}", "StartTime=now"]
+        self._run_checked(argv if exclude is None else [*argv, f"ExcNodeList={','.join(exclude)}"])
+
+    def set_node_state(self, name: str, state: str, reason: str = "") -> None:
+        """Set the state of a node. Requires operator privileges."""
+        argv = ["scontrol", "update", f"NodeName={name}", f"State={state}"]
+        self._run_checked([*argv, f"Reason={reason}"] if reason else argv)
+
+    def probe_update_permission(self, task: str) -> bool:
+        """Set ``Requeue=1`` on another user's task, and return False only if permission is denied, not on other errors.
+
+        The update normally has no effect, because the tasks of a run are requeueable by default.
+        """
+        result = self._run(["scontrol", "update", f"JobId={validate_task_name(task)}", "Requeue=1"])
+        return not re.search("Invalid user id|permission denied", result.stderr)
+
+    def cancel(self, *jobs: int | str) -> None:
+        """Cancel all tasks of these jobs, or single tasks (``<array job>_<index>``)."""
+        self._run_checked(["scancel", *_task_list(map(str, jobs)).split(",")])
+
+    def cancel_if_pending(self, *tasks: str) -> None:
+        """Cancel those of the tasks that are still pending when Slurm receives the request."""
+        self._run_checked(["scancel", "--state=PENDING", *_task_list(tasks).split(",")])
+
+    def cancel_by_name(self, name: str) -> None:
+        """Cancel this user's jobs of that name, if there are any."""
+        self._run_checked(["scancel", f"--user={os.geteuid()}", f"--name={name}"])
+
+    def _run_checked(self, argv: Sequence[str]) -> CompletedProcess[str]:
+        """Run a command. Raises BlindError if Slurm is unreachable, and KitError for any other failure."""
+        result = self._run(argv)
+        if result.returncode == 0 or any(marker in result.stderr for marker in UNREACHABLE_MESSAGES):
+            _checked_stdout(result)
+            return result
+
+        lines = (result.stderr or result.stdout).strip().splitlines()
+        message = "; ".join(re.sub(r"^(sbatch: )?(error: )?", "", line) for line in lines)
+        prefix = "Slurm refuses the job" if argv[0] == "sbatch" else " ".join(argv)
+        raise KitError(f"{prefix}: {message or f'exit code {result.returncode}'}")
+
+
+class CachedSlurm(Slurm):
+    """A Slurm client that shares cached query results with this user's other processes on this machine.
+
+    `Slurm.with_shared_cache` creates it. A single squeue call covers all of this user's runs.
+    """
+
+    _run: CommandCache
+
+    @property
+    def oldest_query_time(self) -> float:
+        """Unix time at which the oldest result used so far was queried, or infinity before the first query."""
+        return self._run.oldest_query_time
+
+    def tasks(self, run: RunDir) -> list[Job]:
+        """Return a run's tasks from the cache, but confirm with a fresh query if none of them is active.
+
+        From then on, this client ignores all cached results from before it was created.
+        """
+        tasks = super().tasks(run)
+        if any(job.is_active for job in tasks):
+            return tasks
+        self._run.fresh_since = self._run.created_at
+        return super().tasks(run)
+
+
+def _task_list(tasks: Iterable[str]) -> str:
+    """Join task IDs with commas, or raise ValueError if one is invalid or if there is none."""
+    names = [validate_task_name(task) for task in tasks]
+    if not names:  # With a filter and no ID, scancel would cancel all of the user's jobs that match.
+        raise ValueError("no job ID was given")
+    return ",".join(names)
+
+
+def _checked_stdout(result: CompletedProcess[str]) -> str:
+    """Return a command's stdout. Raises BlindError if the command failed."""
+    if result.returncode == 0:
+        return result.stdout
+    lines = (result.stderr or result.stdout).strip().splitlines()
+    raise BlindError(f"{result.args[0]} failed (exit code {result.returncode}): {lines[-1] if lines else 'no output'}")

@@ -1,0 +1,246 @@
+"""Submit further tasks for an existing run: additional replica groups, and replacements for stuck tasks.
+
+A replacement must have the environment of the original task. That environment may contain secrets, so it is never
+written to disk. A replacement is therefore submitted by a process that has inherited it: the guardian if the run's own
+`launcher submit` started it, and otherwise the launcher of a healthy replica group.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import re
+import shlex
+import tempfile
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+
+from launcher.common.absorbed_errors import absorb
+from launcher.common.errors import BlindError, KitError, UsageError
+from launcher.common.events.launcher_log import log_error
+from launcher.common.files import exists_in_listing, read_json
+from launcher.common.project_paths import TORCHTITAN_JOB
+from launcher.config.settings import Settings, without_job_variables
+from launcher.run.directory import RunDir
+from launcher.slurm import job_script
+from launcher.slurm.commands import Job, Slurm, sbatch_variables
+from launcher.slurm.job_requests import (
+    HIDING_FIELDS,
+    resource_flags,
+    with_current_requests,
+    with_hidden_requests,
+    within_partition_limit,
+)
+
+#: Variable through which `launcher submit` passes `Submission.id` to the lighthouse or guardian that it starts.
+SUBMISSION_VARIABLE = "LAUNCHER_SUBMISSION"
+#: Flags that only decide when a run starts. They would delay a later task, or block it forever.
+START_FLAGS = ("--dependency", "--begin", "--hold", "-H")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Submission:
+    """How `launcher submit` submitted a run. The field names are the keys of ``submission.json``."""
+
+    flags: Sequence[str] = ()
+    job: Sequence[str] = ()
+    """The job script and its arguments."""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    """The variables that carry the run's settings."""
+    sbatch: Mapping[str, str] = field(default_factory=dict)
+    """The ``SBATCH_`` variables of the submitting shell."""
+    idle_flags: Sequence[str] = ()
+    folder: str | None = None
+    """The working directory, or None if an older version did not record it."""
+    id: str = ""
+    """A random value that identifies this submission, or empty if an older version did not record it."""
+
+    @classmethod
+    def load(cls, run: RunDir) -> Submission | None:
+        """Read a run's record, or return None if the run was submitted with plain sbatch."""
+        values = read_json(run.submission) if exists_in_listing(run.submission) else None
+        if values is None:
+            return None
+        return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
+
+    def task_flags(self, *, on_idle_nodes: bool, dropped: Collection[str]) -> list[str]:
+        """Return the recorded sbatch flags without ``--array`` and the flags in ``dropped``."""
+        flags = [*self.flags, *(self.idle_flags if on_idle_nodes else ())]
+        return job_script.without_flags(flags, ["--array", *dropped])
+
+
+def has_run_environment(run: RunDir, env: Mapping[str, str]) -> bool:
+    """Return True if ``env`` was inherited from the `launcher submit` command that submitted the run."""
+    submission = Submission.load(run)
+    return submission is not None and bool(submission.id) and env.get(SUBMISSION_VARIABLE) == submission.id
+
+
+def submit_extra_groups(
+    run: RunDir,
+    replicas: Iterable[int],
+    env: Mapping[str, str],
+    avoid: Collection[str] = (),
+    *,
+    on_idle_nodes: bool = False,
+) -> int:
+    """Submit the groups numbered ``replicas`` as a new job array of an existing run, and return the array's job ID.
+
+    The tasks exclude the nodes in ``avoid``, unless the recorded ``--exclude`` names a file. They use the working
+    directory, sbatch flags and settings that were recorded at submission, and inherit the other variables from ``env``,
+    except for ``TFT_*``, ``TORCHFT_LIGHTHOUSE`` and job variables. The ``SBATCH_*`` variables in ``env`` override those
+    of the original shell. ``--dependency`` is dropped, and so are the other `START_FLAGS` once the run has started.
+    UsageError is raised if the submission was not recorded, the working directory no longer exists, or the manifest is
+    missing or invalid.
+    """
+    submission = Submission.load(run)
+    if submission is None:
+        raise UsageError(
+            f"{run.name} was submitted with plain sbatch: repeat that command as `TFT_RUN={run.name} sbatch "
+            f"{_array_flag(replicas)} … {TORCHTITAN_JOB}`"
+        )
+
+    # After the start, `--begin=22:00` would mean the next night.
+    has_started = any(exists_in_listing(run.events(replica)) for replica in range(run.manifest().group_size))
+    flags = submission.task_flags(on_idle_nodes=on_idle_nodes, dropped=START_FLAGS if has_started else ["--dependency"])
+    shell_env = {name: text for name, text in env.items() if not name.startswith("TFT_")}
+    script, *arguments = submission.job
+    flags = [*with_excluded_nodes(flags, avoid), _array_flag(replicas)]
+    return _client(run, submission, shell_env).submit_to_run(run, flags, script, arguments)
+
+
+def submit_replacements(
+    run: RunDir, replicas: Collection[int], env: Mapping[str, str], exclude: Sequence[str], *, on_idle_nodes: bool
+) -> None:
+    """Submit a copy of the present task of each group in ``replicas``, or raise KitError.
+
+    A copy has the task's job script, its recorded sbatch flags and its current requests, and it excludes exactly the
+    nodes in ``exclude``. Tasks with the same requests share one array. If Slurm rejects the current requests, the
+    recorded flags are submitted alone. A task that was just held or cancelled is skipped. ``env`` must be the run's
+    environment.
+    """
+    manifest = run.manifest()
+    record = Submission.load(run)
+    submission = record or Submission(
+        flags=[
+            f"--nodes={manifest.nodes_per_group}",
+            f"--signal=B:USR2@{Settings.from_task_env(env).notice:.0f}",
+            "--export=ALL",
+        ],
+        job=["", manifest.script, *manifest.script_args] if manifest.script else [],
+        folder=env.get("SLURM_SUBMIT_DIR"),
+    )
+    slurm = _client(run, submission, env)
+    old_tasks = [task for job in slurm.tasks(run) if job.task in replicas and (task := _task_to_copy(job))]
+    if not old_tasks:
+        raise KitError("the task was held or has ended in the meantime")
+
+    requests = slurm.task_fields([task.name for task in old_tasks])
+    text = slurm.batch_script(old_tasks[0].name)  # The file may have been edited since.
+    variables = " ".join(map(job_script.flag_of_variable, sbatch_variables({**submission.sbatch, **env})))
+    recorded = submission.task_flags(on_idle_nodes=on_idle_nodes, dropped=[*START_FLAGS, "--exclude"])
+    exclusion = [f"--exclude={','.join(exclude)}"] if exclude else []
+    max_times = _max_times(slurm, {job["Partition"] for job in requests.values() if "Partition" in job})
+    has_own_limit = any(flag.startswith("--time=") for flag in recorded)
+    arrays: dict[tuple[str, ...], list[int]] = {}
+    for task in old_tasks:
+        job = requests[task.name]
+        job = within_partition_limit(job, max_times.get(job.get("Partition", ""), ""), has_own_limit=has_own_limit)
+        flags = recorded if record else [*recorded, *_unrecorded_flags(slurm, task.name, job, text)]
+        flags = with_current_requests(flags, job, f"{text} {variables}")
+        arrays.setdefault(tuple(flags), []).append(task.task or 0)
+
+    with tempfile.TemporaryDirectory(prefix="tft-job-") as directory:
+        command = requests[old_tasks[0].name].get("Command", "job.sh").split()[0]
+        script = job_script.path_in(Path(directory), command)
+        script.write_text(job_script.without_directives(text, START_FLAGS), encoding="utf-8")
+        for array_flags, indices in arrays.items():
+            placement = [*exclusion, _array_flag(indices)]
+            try:
+                slurm.submit_to_run(run, [*array_flags, *placement], str(script), submission.job[1:])
+            except KitError as error:
+                if isinstance(error, BlindError) or run.has_ended():
+                    raise
+                fallback = recorded if record else _without_site_partition(slurm, array_flags, str(script))
+                # Slurm also rejects a preference that only the excluded nodes satisfy.
+                fallback = job_script.without_flags(fallback, ["--prefer"])
+                if not (omitted := [flag for flag in array_flags if flag not in fallback]):
+                    raise
+                log_error(f"{error}; submitting the replacement again without {shlex.join(omitted)}")
+                slurm.submit_to_run(run, [*fallback, *placement], str(script), submission.job[1:])
+
+
+def _max_times(slurm: Slurm, partitions: Iterable[str]) -> dict[str, str]:
+    """Query the ``MaxTime`` of each partition, omitting those that the site hides."""
+    limits = {}
+    for partition in partitions:
+        with absorb("query the partition's time limit", KitError):
+            limits[partition] = slurm.partition_fields(partition).get("MaxTime", "")
+    return limits
+
+
+def _unrecorded_flags(slurm: Slurm, task: str, job: Mapping[str, str], script: str) -> list[str]:
+    """Rebuild the resources and features that a task requested with plain sbatch, which leaves no record of its flags.
+
+    Only the accounting database has the requests that `HIDING_FIELDS` hide. Without it, a preference that the task
+    obtained becomes a constraint, and the memory may be that of the job script.
+    """
+    flags = resource_flags(job, script)
+    if any(name in job for name in HIDING_FIELDS):
+        with absorb("query the job's sbatch command", KitError):
+            flags = with_hidden_requests(flags, slurm.submit_line(task))
+    return flags
+
+
+def _without_site_partition(slurm: Slurm, flags: Sequence[str], script: str) -> Sequence[str]:
+    """Return ``flags`` without ``--partition`` if Slurm then chooses the same partition, and otherwise unchanged.
+
+    A ``job_submit`` plugin may choose the partition, and reject jobs that name it.
+    """
+    others = job_script.without_flags(flags, ["--partition"])
+    with contextlib.suppress(KitError):  # The caller reports the original rejection.
+        chosen = (
+            re.search(r" in partition (\S+)", slurm.test_submission(others, script)) if others != [*flags] else None
+        )
+        if chosen and f"--partition={chosen[1]}" in flags:
+            return others
+    return flags
+
+
+def _task_to_copy(job: Job) -> Job | None:
+    """Return the most advanced of a group's tasks that Slurm would still run, or None if a user has held one."""
+    tasks = [task for task in job.group_tasks if task.will_run(time.time())]
+    return tasks[0] if tasks and not any(task.is_held_by_user for task in tasks) else None
+
+
+def _client(run: RunDir, submission: Submission, env: Mapping[str, str]) -> Slurm:
+    """Return a client whose jobs join ``run``, or raise UsageError if the run's working directory no longer exists."""
+    if submission.folder and not os.path.isdir(submission.folder):
+        raise UsageError(
+            f"cannot start new replica groups for {run.name}: its working directory {submission.folder} no longer "
+            "exists. Restore it"
+        )
+    task_env = {**submission.sbatch, **without_job_variables(env), **submission.environment, "TFT_RUN": run.name}
+    task_env.pop("TORCHFT_LIGHTHOUSE", None)  # The lighthouse may have moved.
+    task_env.pop(SUBMISSION_VARIABLE, None)
+    return Slurm(env=task_env, folder=submission.folder)
+
+
+def _array_flag(replicas: Iterable[int]) -> str:
+    return f"--array={','.join(map(str, sorted(replicas)))}"
+
+
+def with_excluded_nodes(flags: list[str], nodes: Collection[str]) -> list[str]:
+    """Return ``flags`` with ``nodes`` merged into the last ``--exclude``, or unchanged if that flag names a file.
+
+    A merge leaves a single ``--exclude``, because sbatch uses only the last one. The flags are also unchanged if
+    ``nodes`` is empty.
+    """
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("-x", "--exclude", default="")
+    parsed, others = parser.parse_known_args(flags)
+    if not nodes or "/" in parsed.exclude:  # The value is a file of node names.
+        return flags
+    return [*others, f"--exclude={','.join(filter(None, [parsed.exclude, *sorted(nodes)]))}"]

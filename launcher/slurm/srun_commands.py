@@ -1,0 +1,59 @@
+"""Build the srun command lines for additional steps of a running job."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from launcher.slurm.slurm_records import validate_task_name
+
+#: Variables that srun reads as flags, and that would limit a step to part of the job's CPUs, GPUs and memory on a node.
+#: If `sbatch` was run inside another job, they are inherited from that job.
+STEP_RESOURCE_VARIABLES = frozenset(f"SLURM_{name}" for name in (
+    "CPUS_PER_GPU", "CPUS_PER_TASK", "GPUS", "GPUS_PER_SOCKET", "GPUS_PER_TASK", "MEM_PER_CPU", "MEM_PER_GPU",
+    "MEM_PER_NODE", "NTASKS_PER_GPU", "NTASKS_PER_TRES", "TRES_BIND", "TRES_PER_TASK"
+))  # fmt: skip
+
+
+def srun_on_node(name: str, argv: Sequence[str], user_flags: Sequence[str] = ()) -> list[str]:
+    """Return the srun command that runs ``argv`` on one node of the current job, alongside its other steps.
+
+    The step gets all of the job's CPUs and GPUs on that node, provided that no flag and none of
+    `STEP_RESOURCE_VARIABLES` limits it.
+
+    Args:
+        name: The node.
+        argv: The command, optionally preceded by further srun flags.
+        user_flags: The user's srun flags. They may be meant for all nodes, so the single-node flags come later and
+            override them.
+    """
+    single_node = ["--nodes=1", "--ntasks=1", "--ntasks-per-node=1", f"--nodelist={name}"]
+    overlap = ["--overlap", "--cpu-bind=none", "--mpi=none", "--export=ALL"]
+    return ["srun", *overlap, "--unbuffered", "--quiet", *user_flags, *single_node, *argv]
+
+
+def helper_step_argv(job_id: str, node: str) -> list[str]:
+    """Return the srun prefix for a one-task step without GPUs, named ``requeue``, next to a job's other steps."""
+    return srun_on_node(node, [f"--jobid={job_id}", "--gres=none", "--chdir=/", "--input=none", "--job-name=requeue"])
+
+
+def node_loss_listener_argv(job_id: str, task: str, nodes: Sequence[str], delay: int) -> list[str]:
+    """Return the command for a step that sets the requeue delay of its job if one of the job's ``nodes`` is down.
+
+    The step checks the nodes and exits with 0 when it receives a signal or its stdin closes. The update has no effect
+    unless Slurm has requeued the job. The step is the job's *interactive* step, the only kind that takes neither a step
+    number nor resources. Slurm runs it on the job's first node, and rejects a second one.
+    """
+    signals = "HUP INT QUIT TERM USR1 USR2 ALRM XCPU"
+    is_node_down = f"sinfo --all --noheader --nodes={','.join(nodes)} --states=down --format=%N | grep -q ."
+    update = f"scontrol update JobId={validate_task_name(task)} StartTime=now+{delay}"
+    script = (
+        f"exec 3<&0 >/dev/null 2>&1; trap : {signals}; cat <&3 & wait; "
+        f"trap '' {signals}; kill -KILL $!; {is_node_down} && {update}; exit 0"
+    )
+    flags = ["--interactive", f"--jobid={job_id}", "--chdir=/", "--input=all", "--job-name=requeue"]
+    return srun_on_node(nodes[0], [*flags, "--output=none", "--error=none", "sh", "-c", script])
+
+
+def srun_on_all_nodes(argv: Sequence[str]) -> list[str]:
+    """Return the srun command that runs ``argv`` once on each node of the job, and stops if one task fails."""
+    return ["srun", "--ntasks-per-node=1", "--cpu-bind=none", "--mpi=none", "--kill-on-bad-exit=1", "--quiet", *argv]

@@ -1,0 +1,115 @@
+"""Train a torchtitan model for a few steps on random tokens, outside a run. ``flags`` are torchtitan's flags.
+
+Import `warm_imports.py` before this module, because torchtitan detects the device when it is imported.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+
+from launcher.train import titan
+from launcher.train.exchange import reduction_tree
+from launcher.train.extras.gpu_workloads.workload_types import GradientResult, MemoryResult, StepResult
+from launcher.train.gradients.gradient_sum import GradientSum
+from launcher.train.gradients.weight_hash import weight_hash
+from launcher.train.quorum.step_messages import one_hot_slot
+from launcher.train.step.validation import LOSS_SCALE
+
+
+def measure_memory(flags: Sequence[str], ranks: int, micro_batches: int) -> MemoryResult | None:
+    """Train two steps as rank 0 of ``ranks``, and return the second step's speed, or None if the GPU is too small.
+
+    torch's ``fake`` process group simulates the other ranks. Shapes and kernels match a real run, but the computed
+    values are meaningless.
+    """
+    dist.init_process_group("fake", rank=0, world_size=ranks)
+    config = titan.load_config(flags)
+    length = config.training.seq_len
+    try:
+        model = titan.TitanModel(config, 0)
+        sums = GradientSum(model.parameters(), micro_batches, exchange=None)  # type: ignore[arg-type]
+        samples = torch.randint(model.model_args.vocab_size, (config.training.local_batch_size, length + 1))
+        for _ in range(2):
+            sums.start_step(reduction_tree.plan_layout(micro_batches, 1), 0)
+            start = time.perf_counter()
+            for index in range(micro_batches):
+                sums.start_micro_batch(index)
+                model.forward_backward(samples, length)
+            _wait_for_device()
+            seconds = (time.perf_counter() - start) / micro_batches
+
+            sums.finish()
+            sums.assign_gradients()
+            model.optimizer.step()
+            model.optimizer.zero_grad()
+    except torch.OutOfMemoryError:
+        return None
+    peak = torch.cuda.memory_stats().get("reserved_bytes.all.peak", 0) if model.device.type == "cuda" else 0
+    return MemoryResult(seconds, len(samples) * length, peak)
+
+
+def repeat_gradient(flags: Sequence[str], repetitions: int) -> GradientResult:
+    """Compute the gradient of one micro-batch repeatedly, and hash each result."""
+    from torch._inductor import config as inductor_config
+
+    # Inductor read the variable before this rank was forked.
+    inductor_config.deterministic = os.environ.get("TORCHINDUCTOR_DETERMINISTIC") == "1"
+
+    config = titan.load_config(flags)
+    model = titan.TitanModel(config, int(os.environ["LOCAL_RANK"]))
+    shape = config.training.local_batch_size, config.training.seq_len + 1
+    samples = torch.randint(model.model_args.vocab_size, shape, generator=torch.Generator().manual_seed(model.dp_rank))
+
+    hashes, durations = [], []
+    for _ in range(repetitions):
+        start = time.perf_counter()
+        model.forward_backward(samples, config.training.seq_len)
+        _wait_for_device()
+        durations.append(time.perf_counter() - start)
+
+        hashes.append(weight_hash([weight.grad for weight in model.parameters() if weight.grad is not None]))
+        model.optimizer.zero_grad()
+    return GradientResult(hashes, median(durations))
+
+
+def train_steps(flags: Sequence[str], steps: int, initial_weights: Path) -> list[StepResult]:
+    """Train on one sample per rank and step, starting from ``initial_weights``, which is saved first if missing."""
+    config = titan.load_config(flags)
+    model = titan.TitanModel(config, int(os.environ["LOCAL_RANK"]))
+    if (initial_weights / ".metadata").exists():
+        model.load(initial_weights, weights_only=True)
+    else:
+        dcp.save(model.named_state(0, 0), checkpoint_id=initial_weights)
+
+    ranks, length = dist.get_world_size(), config.training.seq_len
+    results = []
+    for step in range(steps):
+        generator = torch.Generator().manual_seed(step)
+        samples = torch.randint(model.model_args.vocab_size, (ranks, length + 1), generator=generator)
+        loss = model.forward_backward(samples.chunk(model.dp_size)[model.dp_rank], ranks * length)
+        scaled_loss = (loss.double() * LOSS_SCALE).to(torch.int64).cpu()
+        dist.all_reduce(scaled_loss)
+
+        squared_norms = torch.tensor(
+            one_hot_slot(model.local_squared_norm().item(), dist.get_rank(), size=ranks), dtype=torch.float64
+        )
+        dist.all_reduce(squared_norms)
+        norm = model.clip_gradients(squared_norms.tolist())
+        model.set_learning_rate(step + 1)
+        model.optimizer.step()
+        model.optimizer.zero_grad()
+        results.append(StepResult(scaled_loss.item() / LOSS_SCALE, norm))
+    return results
+
+
+def _wait_for_device() -> None:
+    if torch.accelerator.is_available():
+        torch.accelerator.synchronize()

@@ -1,0 +1,12 @@
+"""The trainer's adapter for torchtitan 0.4, whose recipes are Python functions (``--recipe module:function``).
+
+For a recipe, `launcher.train.trainer` uses this package instead of `launcher.train.titan`. The run has the same
+settings as a run with a TOML file.
+"""
+
+from launcher.train.extras.titan4.hf_weights import convert_to_hf
+from launcher.train.extras.titan4.recipe_metrics import TitanMetrics
+from launcher.train.extras.titan4.recipe_model import TitanModel
+from launcher.train.extras.titan4.recipe_settings import build_tokenizer, count_parameters, load_config
+
+__all__ = ["TitanMetrics", "TitanModel", "build_tokenizer", "convert_to_hf", "count_parameters", "load_config"]

@@ -1,0 +1,189 @@
+"""A torchtitan 0.4 model, sharded over the ranks of a replica group."""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torchtitan.components.data.types import TokenizedTrainingMicrobatch
+from torchtitan.distributed.utils import init_distributed
+from torchtitan.tools.utils import device_module, device_type, get_local_device
+from torchtitan.training_engine import TrainingEngine
+
+from launcher.config.config_type import JobConfig
+from launcher.data import mix
+from launcher.train.extras.titan4 import hf_weights
+from launcher.train.models.replica_model import ReplicaModel, fsdp_modules
+from launcher.train.runtime.flight_recorder import preserve_dump_settings
+
+#: Buffer with the number of tokens routed to each expert. The trainer sums it over all replica groups.
+EXPERT_TOKENS_SUFFIX = ".tokens_per_expert_E"
+#: Buffer in which `BatchWiseLoadBalanceLoss` accumulates token counts across micro-batches. It is reset before each
+#: micro-batch; otherwise the result would depend on which micro-batches a replica group computes.
+CUMULATIVE_COUNTS_SUFFIX = "._cumulative_expert_counts_E"
+#: Buffers that a micro-batch is allowed to modify. The last one is only a metric.
+MUTABLE_BUFFER_SUFFIXES = (EXPERT_TOKENS_SUFFIX, CUMULATIVE_COUNTS_SUFFIX, ".instance_acc")
+
+
+class TitanModel(ReplicaModel):
+    """One rank's shard of a torchtitan 0.4 model and its optimizer, computed by torchtitan's training engine."""
+
+    _expert_counts_name = EXPERT_TOKENS_SUFFIX.removeprefix(".")
+
+    def __init__(self, config: JobConfig, local_rank: int, *, dry_run: bool = False) -> None:
+        """Connect the ranks of the replica group, and build this rank's model shard and optimizer.
+
+        All ranks of the group must call this. It sets the device and initializes the process group.
+
+        Raises `RankExit` if the model would not fit in host memory. With ``dry_run``, only build the unsharded model on
+        the meta device and count its parameters and FLOPs.
+        """
+        super().__init__()
+        self.config = config
+        self.engine = _create_engine(config, local_rank)
+        self.device = self.engine.device
+        self.dims = dims = self.engine.parallelism_context
+        self._init_parallel_ranks(dims.get_mesh("dp") if dims.dp_enabled else None, dims.get_optional_mesh("tp"))
+
+        model_config = config.recipe.model
+        with dims.activate_spmd(), torch.device("meta"):
+            module = model_config.build()
+        self.num_parameters, self.flops_per_token = model_config.get_nparams_and_flops(module, config.training.seq_len)
+        if dry_run:
+            self.parts = [module]
+            return
+
+        self._require_memory()
+        self.engine.initialize(hf_assets_path="")
+        self.parts = self.engine.model_parts
+        for part in self.parts:
+            self._configure_fsdp_reduction(part)
+
+        self._deferred_grad_hooks: list[Callable[[Any], None]] = []
+        """Gradient hooks of the tied embeddings, which `forward_backward` calls after the backward pass.
+
+        Works around: FSDP delivers this gradient in two portions, so a normal hook would first see an incomplete sum.
+        """
+        if getattr(model_config, "enable_weight_tying", False):
+            self.module.lm_head.weight.register_post_accumulate_grad_hook = self._deferred_grad_hooks.append
+
+        self.optimizer = self.engine.optim.optimizers
+        self._lr_lambda = self.engine.optim.lr_schedulers.schedulers[0].lr_lambdas[0]  # shared by all optimizers
+        self._init_optimizer_state()
+
+        _, self._eos_id = mix.boundary_token_ids(config.training.dataset, config.training.dataset_path) or (None, None)
+        """ID of the token that ends a document, or None if the dataset does not specify one."""
+        self._cumulative_counts = [
+            buffer for name, buffer in self._buffers() if name.endswith(CUMULATIVE_COUNTS_SUFFIX)
+        ]
+        self._micro_batches_done = 0
+
+    def on_weights_changed(self) -> None:
+        """Do nothing, because no state is derived from the weights."""
+
+    def _load_hf_weights(self, folder: Path) -> None:
+        """Overwrite this rank's weight shards from the safetensors in ``folder``, or raise if a weight is missing."""
+        hf_weights.load(self.module, self.config.recipe.model, folder)
+
+    def forward_backward(self, samples: torch.Tensor, tokens: int) -> torch.Tensor:
+        """Accumulate a micro-batch's gradients collectively, and return this rank's share of the step's mean loss.
+
+        ``tokens`` is the number of tokens in the whole step. Every call first resets the cumulative expert counts. The
+        second call, and only that one, exits if the micro-batch changed a buffer that must stay constant.
+        """
+        before = self._buffer_versions()
+        for count in self._cumulative_counts:
+            count.zero_()
+        result = self.engine.forward_backward(
+            microbatch_groups=[[self._pack_micro_batch(samples)]],
+            global_loss_token_counts=tokens,
+            global_routing_token_counts=torch.tensor([tokens]),
+        )
+        for hook in self._deferred_grad_hooks:
+            hook(self.module.lm_head.weight)
+        self._micro_batches_done += 1
+        if self._micro_batches_done == 2:  # the first micro-batch may initialize buffers lazily
+            self._require_unchanged_buffers(before)
+        return self._local_loss(result.loss)
+
+    def _buffer_versions(self) -> Mapping[str, tuple[int, int]]:
+        """Return the identity and version counter of each buffer that must not change."""
+        return {
+            name: (id(buffer), buffer._version)
+            for name, buffer in self._buffers()
+            if not name.endswith(MUTABLE_BUFFER_SUFFIXES)
+        }
+
+    def _require_unchanged_buffers(self, before: Mapping[str, tuple[int, int]]) -> None:
+        """Exit if a buffer that does not match `MUTABLE_BUFFER_SUFFIXES` was written or replaced since ``before``.
+
+        ``before`` is a result of `_buffer_versions`.
+
+        The other replica groups would not have that state, so their weights would diverge.
+        """
+        if changed := [name for name, version in self._buffer_versions().items() if version != before[name]]:
+            sys.exit(
+                f"error: {self.config.model.name} cannot be trained by replica groups: {changed[0]} changes with each "
+                "micro-batch, so the result would depend on which groups take part"
+            )
+
+    @torch.no_grad()
+    def evaluate(self, samples: torch.Tensor) -> torch.Tensor:
+        """Compute this rank's summed loss collectively without gradients, then reshard and restore training mode."""
+        self.module.eval()
+        with self.dims.activate_spmd():
+            inputs, labels, extra, _ = self.module.preprocess_inputs(
+                self._pack_micro_batch(samples).to_input_dict(self.device),
+                parallelism_context=self.dims,
+                parallelism=self.engine.config.parallelism,
+                max_context_length=self.config.training.seq_len,
+            )
+            loss, _ = self.engine.loss_fn(self.module(inputs, **extra), labels)
+        for unit in fsdp_modules(self.module):
+            unit.reshard()  # otherwise some layers would keep stale weights after the next heal
+        self.module.train()
+        return self._local_loss(loss)
+
+    def _pack_micro_batch(self, samples: torch.Tensor) -> TokenizedTrainingMicrobatch:
+        """Pack the samples into one row with shifted labels, restarting positions per sample and after a known EOS.
+
+        The restarts keep the attention of the documents separate. If the dataset specifies no EOS ID, each sample
+        counts as one document.
+        """
+        inputs = samples[:, :-1]
+        indices = torch.arange(inputs.shape[1]).expand_as(inputs)
+        starts = torch.zeros_like(indices)
+        if self._eos_id is not None:
+            starts[:, 1:] = torch.where(inputs[:, :-1] == self._eos_id, indices[:, 1:], 0)
+        return TokenizedTrainingMicrobatch(
+            input=inputs.flatten(),
+            labels=samples[:, 1:].flatten(),
+            positions=(indices - starts.cummax(1).values).flatten(),
+            padding_mask=torch.zeros(inputs.numel(), dtype=torch.bool),
+            loss_token_counts=torch.tensor(inputs.numel()),
+            routing_token_counts=torch.tensor([inputs.numel()]),
+        )
+
+
+def _create_engine(config: JobConfig, local_rank: int) -> TrainingEngine:
+    """Initialize the process group and create torchtitan's training engine. All ranks of the group must call this.
+
+    This also sets the device and ``LOCAL_RANK``, re-enables Python's automatic garbage collection, which the engine
+    turns off, and stops deterministic mode from filling the uninitialized memory of new tensors.
+    """
+    recipe = config.recipe
+    folder = config.job.dump_folder
+    os.environ["LOCAL_RANK"] = str(local_rank)  # torchtitan reads it
+    device_module.set_device(get_local_device())
+    # On GPUs the engine would initialize only NCCL, but the trainer also reduces CPU tensors.
+    with preserve_dump_settings():
+        init_distributed(recipe.comm, enable_cpu_backend=device_type != "cpu", base_folder=folder)
+    engine = TrainingEngine(recipe, model_config=recipe.model, max_num_documents=None, output_dir=folder)
+    torch.utils.deterministic.fill_uninitialized_memory = False  # avoids filling every new tensor
+    gc.enable()  # the engine collects garbage only in its own step loop, which is not used
+    return engine

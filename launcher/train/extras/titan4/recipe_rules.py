@@ -1,0 +1,49 @@
+"""Preflight checks for recipes that would fail on every rank before the first step.
+
+`fields.py` and torchtitan itself detect most of these errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from torchtitan.tools.utils import get_peak_flops
+
+from launcher.checkpoints.hf_model import has_safetensors
+from launcher.train.extras.titan4 import hf_weights
+from launcher.train.extras.titan4.recipe_model import TitanModel
+from launcher.train.extras.titan4.recipe_settings import load_config
+from launcher.train.runtime.error_file import format_config_error
+
+#: Typical model FLOPs utilization (MFU). This is the value for torchtitan 0.2.2; version 0.4 has not been measured.
+TYPICAL_MFU = 0.35
+
+
+def check_model(flags: Sequence[str], *, gpu: str) -> dict[str, Any]:
+    """Initialize the process group, build a recipe's model without weights, and return its problems and estimates.
+
+    An error while loading or building is returned as a problem. This is the counterpart of
+    `launcher.train.titan.model_rules.check_model` for recipes, but does not estimate GPU memory.
+    """
+    try:
+        config = load_config(flags)
+        model = TitanModel(config, 0, dry_run=True)
+    except (Exception, SystemExit) as error:
+        return {"problems": [format_config_error(error)]}
+
+    folder = config.checkpoint.initial_load_path
+    problem = hf_weights.find_mismatch(Path(folder), config.recipe.model) if folder and has_safetensors(folder) else ""
+    shapes = model.weight_shapes()
+    if getattr(config.recipe.model, "enable_weight_tying", False):  # A model without weights may not be tied yet.
+        shapes.pop("lm_head.weight", None)
+    ignored = ", ".join(config.ignored)
+    return {
+        "problems": [problem] if problem else [],
+        "vocabulary": config.recipe.model.vocab_size,
+        "parameters": model.num_parameters,
+        "tensors": shapes,
+        "speed": TYPICAL_MFU * get_peak_flops(gpu.upper()) / model.flops_per_token if gpu else 0.0,
+        "note": f"these recipe fields are ignored in favor of the run settings: {ignored}" if ignored else "",
+    }

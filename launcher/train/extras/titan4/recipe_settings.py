@@ -1,0 +1,165 @@
+"""Load a recipe and merge it with the run's settings.
+
+The recipe defines the model and how it is optimized. The settings define everything else.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import importlib
+import inspect
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+import torchtitan
+from torchtitan.components.tokenizer import HuggingFaceTokenizer
+from torchtitan.config import CommConfig, apply_overrides  # type: ignore[attr-defined]  # mypy reads version 0.2.2
+from torchtitan.observability.logging import init_logger
+from torchtitan.tools.utils import device_type
+
+from launcher.config import titan_config
+from launcher.config.config_type import JobConfig
+from launcher.config.recipes import titan4_version
+from launcher.train.extras.titan4 import fields
+from launcher.train.membership.rank_signature import note_user_module, note_version
+from launcher.train.runtime.debug_server import FLIGHT_RECORDER_SIZE
+
+#: The ``sys.path`` entry that contains torchtitan 0.4.
+TORCHTITAN_DIR = str(Path(torchtitan.__file__).parents[1])
+#: Seed used if the configuration sets none. All replica groups must start with identical weights.
+DEFAULT_SEED = 0
+
+
+def load_config(flags: Sequence[str]) -> Any:
+    """Load the run's settings and the recipe that they name, and return the merged configuration.
+
+    This also sets up logging and, on CPU, patches the recipe and torchtitan (see `cpu_fallbacks`).
+
+    The first flag must be ``--job.config_file=FILE``. The result holds the recipe in ``recipe`` and its ignored fields
+    in ``ignored``. Recipe values that the trainer needs are copied into the regular settings. Raises ValueError if the
+    recipe does not exist, is not supported, or conflicts with the settings.
+    """
+    init_logger()
+    file, *overrides = flags
+    with _use_older_torchtitan():
+        config = titan_config.parse_job_config(Path(file.partition("=")[2]), overrides)
+
+    recipe = _load_recipe(config.model.name, config.training.seq_len)
+    if problems := list(fields.find_problems(config, recipe)):
+        raise ValueError(f"{config.model.name}: {'; '.join(problems)}")
+    if recipe.override.imports:
+        apply_overrides(recipe.override, recipe)
+
+    config.ignored = fields.find_ignored_fields(recipe)
+    _copy_recipe_to_config(config, recipe)
+    _copy_config_to_recipe(recipe, config)
+    if device_type == "cpu":
+        from launcher.train.extras.titan4 import cpu_fallbacks
+
+        cpu_fallbacks.patch_for_cpu(recipe)
+    config.recipe = recipe
+    return config
+
+
+def count_parameters(config: JobConfig) -> int:
+    """Count the model's parameters without allocating them."""
+    with torch.device("meta"):
+        return sum(parameter.numel() for parameter in config.recipe.model.build().parameters())
+
+
+def build_tokenizer(config: JobConfig) -> Any:
+    """Load the Hugging Face tokenizer from ``model.hf_assets_path``."""
+    return HuggingFaceTokenizer.Config().build(tokenizer_path=config.model.hf_assets_path)
+
+
+@contextlib.contextmanager
+def _use_older_torchtitan() -> Iterator[None]:
+    """Make imports of torchtitan in the block find version 0.2.2, which defines the run's settings, instead of 0.4.
+
+    Version 0.4 must be on ``sys.path``. Modules that only the block imported stay in ``sys.modules``.
+    """
+    newer = {name: sys.modules.pop(name) for name in [*sys.modules] if name.partition(".")[0] == "torchtitan"}
+    sys.path.remove(TORCHTITAN_DIR)
+    try:
+        yield
+    finally:
+        sys.path.insert(0, TORCHTITAN_DIR)
+        sys.modules.update(newer)
+
+
+def _load_recipe(name: str, seq_len: int) -> Any:
+    """Import the function that ``name`` specifies as ``module:function``, call it, and return its recipe.
+
+    ``seq_len`` is passed only if the function has that parameter. Raises ValueError if the module or function does not
+    exist.
+    """
+    module_name, _, function_name = name.partition(":")
+    try:
+        module = importlib.import_module(module_name)
+    except ModuleNotFoundError as error:
+        if not f"{module_name}.".startswith(f"{error.name}."):  # the module exists, but one of its imports is missing
+            raise
+        raise ValueError(
+            f"cannot find module {module_name} for recipe {name}; put it in the working directory or on PYTHONPATH"
+        ) from None
+
+    note_user_module(module_name)
+    note_version("torchtitan for recipes", titan4_version())
+    recipe_fn = getattr(module, function_name, None)
+    if not callable(recipe_fn):
+        known = [
+            attribute
+            for attribute, value in vars(module).items()
+            if inspect.isfunction(value) and value.__module__ == module_name
+        ]
+        raise ValueError(
+            f"no recipe {function_name!r} in {module_name}; available: {', '.join(sorted(known)) or 'none'}"
+        )
+    takes_length = "seq_len" in inspect.signature(recipe_fn).parameters
+    return recipe_fn(seq_len=seq_len) if takes_length else recipe_fn()
+
+
+def _copy_recipe_to_config(config: JobConfig, recipe: Any) -> None:
+    """Update ``config`` with the recipe values that the trainer needs, such as the gradient clipping norm and dtype.
+
+    This also fills in an unset seed and, with ``initial_load_in_hf``, an unset initial load path.
+
+    ``model.flavor`` becomes a hash of the recipe. ``activation_checkpoint.mode`` becomes "full", whatever the recipe
+    uses.
+    """
+    if config.checkpoint.initial_load_in_hf and not config.checkpoint.initial_load_path:
+        config.checkpoint.initial_load_path = config.model.hf_assets_path  # as with torchtitan 0.2.2
+    config.debug.seed = config.debug.seed or DEFAULT_SEED
+    config.training.max_norm = recipe.optim.max_norm
+    config.training.dtype = recipe.training.dtype
+    config.activation_checkpoint.mode = "full"  # keeps out-of-memory errors from suggesting this setting
+    # The groups compare the flavor, so a hash of the recipe ensures that all use the same one. Function addresses
+    # differ between processes and are removed first.
+    content = re.sub(" at 0x[0-9a-f]+", "", repr(recipe))
+    config.model.flavor = hashlib.blake2b(content.encode(), digest_size=7).hexdigest()
+
+
+def _copy_config_to_recipe(recipe: Any, config: JobConfig) -> None:
+    """Copy the run's settings into ``recipe``, and validate the result.
+
+    This also disables the recipe's CUDA graphs, checkpointer and replayer for silent data corruption (SDC).
+    """
+    training = recipe.training
+    training.steps = config.training.steps
+    training.num_tokens_per_microbatch_per_dp_rank = config.training.local_batch_size * config.training.seq_len
+    training.disable_cuda_graphs = True  # gradients are sent to other groups during the backward pass
+    training.cuda_graph_per_microbatch_group = False
+    recipe.optim.enable_cuda_graph = False  # the trainer sets the learning rate
+    recipe.checkpointer = recipe.sdc_replayer = None  # the launcher provides both
+    recipe.comm.init_timeout_seconds = config.comm.init_timeout_seconds
+    trace_size = config.comm.trace_buf_size
+    recipe.comm.trace_buf_size = FLIGHT_RECORDER_SIZE if trace_size == CommConfig().trace_buf_size else trace_size
+    recipe.debug.seed = config.debug.seed
+    recipe.debug.deterministic = config.debug.deterministic
+    recipe.debug.deterministic_warn_only = config.debug.deterministic_warn_only
+    recipe.__post_init__()  # reruns torchtitan's validation

@@ -1,0 +1,443 @@
+"""Sum the gradients of a step over all micro-batches and replica groups, in a fixed order.
+
+`launcher.train.exchange.reduction_tree` defines the order. This module accumulates one group's gradients layer by layer
+during the backward pass. The result is one sum per *part*, a subtree of the reduction tree. `launcher.train.exchange`
+then adds the parts of all groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+
+from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.data.step_layout import StepLayout, Subtree, expected_layouts, num_device_sums
+from launcher.train.exchange import float8_blocks, reduction_tree
+from launcher.train.exchange.group_network import GroupNetwork
+from launcher.train.gradients.weight_hash import weight_hash
+
+#: Number of elements at which a bucket is full. A bucket's sums are merged and sent as a unit.
+BUCKET_NUMEL = 16 << 20
+
+
+def local_shard(tensor: torch.Tensor) -> torch.Tensor:
+    """Return this rank's shard of a tensor, without DTensor or float8 wrappers."""
+    shard = tensor.to_local() if isinstance(tensor, DTensor) else tensor
+    inner: torch.Tensor = getattr(shard, "_tensor", shard)  # See `unwrap_float8`.
+    return inner
+
+
+@torch.no_grad()
+def unwrap_float8(weight: torch.Tensor) -> torch.Tensor:
+    """Return a weight without torchao's float8 wrapper, so that it can be saved.
+
+    If FSDP all-gathers in float8, torchao wraps the local shard. The wrapper has no storage, so copying
+    it yields garbage.
+    """
+    shard = weight.to_local() if isinstance(weight, DTensor) else weight
+    return with_local_shard(weight, local_shard(shard)) if hasattr(shard, "_tensor") else weight
+
+
+def with_local_shard(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
+    """Wrap ``shard`` as a DTensor that is sharded like ``tensor``, or return it as is for a plain ``tensor``."""
+    if not isinstance(tensor, DTensor):
+        return shard
+    return DTensor.from_local(shard, tensor.device_mesh, tensor.placements, shape=tensor.shape, stride=tensor.stride())
+
+
+def allocate_host_buffers(like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Allocate zeroed host buffers, pinned for GPU tensors, for tensors that differ only in their first dimension.
+
+    There is one buffer for each tensor in ``like``. The tensors must have the same dtype.
+
+    The buffers share one allocation, because torch rounds each pinned allocation up to a power of two.
+    """
+    sizes = [len(tensor) for tensor in like]
+    pinned = any(tensor.device.type != "cpu" for tensor in like)
+    return list(torch.zeros(sum(sizes), *like[0].shape[1:], dtype=like[0].dtype, pin_memory=pinned).split(sizes))
+
+
+def sum_dtype(sums: str) -> torch.dtype:
+    """Return the dtype to which gradient sums are rounded for a value of ``--sums``, or float32 if it is unknown."""
+    return {"bfloat16": torch.bfloat16, "float8": float8_blocks.VALUE_DTYPE}.get(sums, torch.float32)
+
+
+@torch.no_grad()
+def _view_as_gradient(parameter: nn.Parameter, total: torch.Tensor) -> torch.Tensor:
+    """Return a view of ``total`` with the shape and sharding of the parameter's gradient."""
+    return with_local_shard(parameter, total.view(local_shard(parameter).shape))
+
+
+class _Bucket:
+    """Consecutive parameters and the buffers that hold the partial sums of their gradients."""
+
+    def __init__(self, parameters: list[nn.Parameter], levels: int, dtype: torch.dtype) -> None:
+        """Allocate zeroed device buffers for the partial sums, and create each parameter's views of them.
+
+        If ``dtype`` is float8, the buffers are bfloat16. `GradientSum` adds the host buffers later.
+        """
+        self.parameters = parameters
+        self.device = local_shard(parameters[0]).device
+
+        self.is_packed = dtype == float8_blocks.VALUE_DTYPE
+        """True if sums are rounded to 8 bits and packed for transfer."""
+        storage_dtype = float8_blocks.UNPACKED_DTYPE if self.is_packed else dtype
+        sizes = self._padded_sizes()
+        self.device_sums = [torch.zeros(sum(sizes), dtype=storage_dtype, device=self.device) for _ in range(levels)]
+        """Sums of fewer than ``2 ** levels`` micro-batches. The first buffer also receives the sum of each part, and
+        finally the total."""
+        self.host_sums: list[torch.Tensor] = []
+        """Host buffers for the sums of ``2 ** levels`` micro-batches, twice as many, and so on."""
+        self.staged_parts: list[torch.Tensor] = []
+        """Host buffers for all parts except the last, in wire format."""
+        self.wire_buffer = float8_blocks.pack(self.total) if self.is_packed else self.total
+        """The last part, and later the total, in wire format."""
+
+        self.is_padded = sum(sizes) > sum(local_shard(parameter).numel() for parameter in self.parameters)
+        self.views = [self._views_by_parameter(each.split(sizes)) for each in self.device_sums]
+        self.gradients = {each: _view_as_gradient(each, total) for each, total in self.views[0].items()}
+        """Views of the total for the optimizer. They are created once, because creating them would stall the GPU."""
+        self.missing: set[nn.Parameter] = set()
+        """Parameters that have not yet received a gradient for the current micro-batch."""
+
+    def _padded_sizes(self) -> list[int]:
+        """Return the size of each parameter's local shard, rounded up to whole blocks if sums are packed as float8.
+
+        Packed sums are padded so that no block spans two parameters, whose gradients may differ greatly in magnitude.
+        """
+        unit = float8_blocks.BLOCK_SIZE if self.is_packed else 1
+        return [-(-local_shard(parameter).numel() // unit) * unit for parameter in self.parameters]
+
+    def _views_by_parameter(self, slices: Sequence[torch.Tensor]) -> dict[nn.Parameter, torch.Tensor]:
+        """Map each parameter to its entry in ``slices``, without the padding."""
+        return {
+            parameter: padded[: local_shard(parameter).numel()]
+            for parameter, padded in zip(self.parameters, slices, strict=True)
+        }
+
+    @property
+    def total(self) -> torch.Tensor:
+        """The first device buffer, which receives each completed subtree sum and finally the step's total."""
+        return self.device_sums[0]
+
+    def round_(self, total: torch.Tensor) -> torch.Tensor:
+        """Round ``total`` in place to float8 precision if this bucket uses float8, and return it in either case."""
+        return float8_blocks.round_(total) if self.is_packed else total
+
+    def wire_total(self) -> torch.Tensor:
+        """Return the sum to send to other groups: a packed copy if this bucket uses float8, otherwise `total`."""
+        return float8_blocks.pack(self.total) if self.is_packed else self.total
+
+    def unpack_total(self) -> None:
+        """Overwrite `total` with the unpacked sum received from all groups, if this bucket uses float8."""
+        if self.is_packed:
+            self.total.copy_(float8_blocks.unpack(self.wire_buffer))
+
+
+def _duplicate_gradient_error(parameter: nn.Parameter) -> RankExit:
+    """Return the error for a parameter that received several gradients in one backward pass.
+
+    Only one of them would enter the sum. All groups would be wrong in the same way, so no comparison would detect it.
+    """
+    return RankExit(
+        f"error: a weight of shape {tuple(parameter.shape)} received more than one gradient in a backward pass, but "
+        "only one would be used. If several layers share it, pass them to a single `fully_shard` call, and use "
+        "activation checkpointing with use_reentrant=False",
+        Cause.CRASH,
+        error="a weight gets more than one gradient",
+    )
+
+
+def _any_infinite(tensors: Iterable[torch.Tensor], device: torch.device) -> torch.Tensor:
+    """Return 1 if any element is infinite or NaN and otherwise 0, without waiting for ``device``."""
+    # Both the minimum and the maximum propagate NaN.
+    extremes = [value for tensor in tensors if tensor.numel() for value in torch.aminmax(tensor)]
+    is_finite = torch.stack(extremes).isfinite().all() if extremes else torch.tensor(True, device=device)
+    return (~is_finite).to(torch.int64)
+
+
+class ShareCheck:
+    """Checks if a group's own gradients are finite before they are sent. Only the retry of a step enables it."""
+
+    def __init__(self) -> None:
+        self._flags: list[torch.Tensor] | None = None
+
+    def start(self) -> None:
+        """Enable the check until `finish` is called."""
+        self._flags = []
+
+    def add(self, gradient: torch.Tensor) -> None:
+        """Enqueue a check of ``gradient`` in the current stream if the check is enabled."""
+        if self._flags is not None:
+            self._flags.append(_any_infinite([gradient], gradient.device))
+
+    def finish(self) -> bool:
+        """Disable the check, wait for the device, and return True if any added gradient was infinite or NaN."""
+        flags, self._flags = self._flags, None
+        return any(flags or ())
+
+
+class GradientSum:
+    """Takes over a rank's gradients in backward hooks, and sums them over micro-batches and replica groups."""
+
+    def __init__(
+        self,
+        parameters: Iterable[nn.Parameter],
+        micro_batches: int,
+        exchange: GroupNetwork,
+        *,
+        dtype: torch.dtype = torch.float32,
+        groups: int = 1,
+    ) -> None:
+        """Allocate the sum buffers, and hook every trainable parameter so that its ``grad`` is moved into them.
+
+        Args:
+            micro_batches: Number of micro-batches per step, across all replica groups.
+            exchange: The network that sums across groups.
+            dtype: The type to which each sum is rounded.
+            groups: The expected number of replica groups. If several are missing, more sums wait in host memory.
+        """
+        self._micro_batches = micro_batches
+        self._levels = num_device_sums(micro_batches, groups)
+        self._offload_every = 1 << self._levels
+        self._exchange = exchange
+        self.share_check = ShareCheck()
+
+        self._buckets: list[_Bucket] = []
+        self._bucket_index: dict[nn.Parameter, int] = {}
+        """Index of each parameter's bucket."""
+        self._build_buckets([parameter for parameter in parameters if parameter.requires_grad], dtype)
+
+        self._device = self._buckets[0].device
+        self._is_shared = False
+        """True if other groups take part in the current step."""
+        self._is_flushed = False
+        """True if `flush` has run in the current step."""
+        self._parts: tuple[Subtree, ...] = ()
+        self._part_index = 0
+        """Index of the part that contains the current micro-batch."""
+        self._index_in_part = 0
+        """Index of the current micro-batch within its part."""
+        self._is_last_in_part = False
+        """True if the current micro-batch is the last of its part."""
+        self._step_micro_batches = micro_batches
+        """Number of micro-batches in the current step."""
+
+    def _build_buckets(self, trained: list[nn.Parameter], dtype: torch.dtype) -> None:
+        """Fill buckets of about `BUCKET_NUMEL` elements in reverse order, allocate them and register gradient hooks."""
+        pending: list[nn.Parameter] = []
+        for parameter in reversed(trained):  # The backward pass reaches the last parameters first.
+            pending.append(parameter)
+            self._bucket_index[parameter] = len(self._buckets)
+            if sum(local_shard(member).numel() for member in pending) >= BUCKET_NUMEL or parameter is trained[0]:
+                self._buckets.append(_Bucket(pending, self._levels, dtype))
+                pending = []
+            parameter.register_post_accumulate_grad_hook(self._on_gradient)
+
+    def warm_up(self, groups: int) -> None:
+        """Prepare the gradient exchange in advance, both for ``groups`` replica groups and for one group fewer.
+
+        This allocates the buffers and, if NCCL is needed, loads it together with all ranks.
+        """
+        for layout in expected_layouts(self._micro_batches, groups):
+            self._allocate_staging(layout)
+        self._exchange.warm_up(self._wire_buffers(), groups)
+
+    def _allocate_staging(self, layout: StepLayout) -> None:
+        """Allocate any missing host buffers for the subtree sums that ``layout`` makes a group hold until the end."""
+        while self._offload_every << len(self._buckets[0].host_sums) < layout.largest_share:
+            for bucket, buffer in zip(self._buckets, allocate_host_buffers(self._totals()), strict=True):
+                bucket.host_sums.append(buffer)
+        while len(self._buckets[0].staged_parts) < max(map(len, layout.parts)) - 1:
+            for bucket, buffer in zip(self._buckets, allocate_host_buffers(self._wire_buffers()), strict=True):
+                bucket.staged_parts.append(buffer)
+
+    def _totals(self) -> list[torch.Tensor]:
+        """Return each bucket's device buffer for the summed gradients."""
+        return [bucket.total for bucket in self._buckets]
+
+    def _wire_buffers(self) -> list[torch.Tensor]:
+        """Return each bucket's buffer that is exchanged with the other replica groups."""
+        return [bucket.wire_buffer for bucket in self._buckets]
+
+    # -- Step methods, in call order -------------------------------------------------------------
+
+    def start_step(self, layout: StepLayout, group: int) -> None:
+        """Start or restart a step, and its exchange if other groups take part. ``group`` is this group's index."""
+        self._step_micro_batches = layout.count
+        self._parts = layout.parts[group]
+        self._is_flushed = False
+        for bucket in self._buckets:
+            bucket.missing.clear()
+            if bucket.is_padded:  # Gradients never overwrite the padding, where a failed step may have left NaN.
+                bucket.total.zero_()
+
+        self._is_shared = len(layout.shares) > 1
+        self._allocate_staging(layout)
+        if self._is_shared:
+            self._exchange.start_step(layout, group, self._wire_buffers())
+
+    def start_local_step(self) -> None:
+        """Start a step of one micro-batch that involves no other group, and prepare for its backward pass."""
+        self.start_step(reduction_tree.plan_layout(1, 1), 0)
+        self.start_micro_batch(0)
+
+    def start_micro_batch(self, number: int) -> None:
+        """Prepare for the backward pass of micro-batch ``number``, which must be the next one in order.
+
+        This first completes the previous micro-batch by counting its missing gradients as zeros, which may send its
+        sums to the other groups.
+
+        ``number`` counts across the whole step, and must belong to this group's share.
+        """
+        self._zero_fill_missing()
+        self._part_index = next(
+            index for index, part in enumerate(self._parts) if part.first <= number < part.first + part.size
+        )
+        part = self._parts[self._part_index]
+        self._index_in_part = number - part.first
+        self._is_last_in_part = number + 1 == min(part.first + part.size, self._step_micro_batches)
+
+        for bucket in self._buckets:
+            bucket.missing = set(bucket.parameters)
+
+    def flush(self) -> None:
+        """Count missing gradients as zeros, and enqueue the rest of the exchange. A second call does nothing.
+
+        Device work that is enqueued afterwards reads the totals, which are valid only if `finish` then succeeds.
+        """
+        self._zero_fill_missing()
+        if self._is_shared and not self._is_flushed:
+            self._is_flushed = True
+            self._exchange.flush()
+            for bucket in self._buckets:
+                bucket.unpack_total()
+
+    def finish(self) -> None:
+        """Call `flush`, and wait for the total of all groups, raising if the exchange fails."""
+        self.flush()
+        if self._is_shared:
+            self._exchange.finish()
+
+    @torch.no_grad()
+    def assign_gradients(self) -> None:
+        """Set each trainable parameter's ``grad`` to its sum, which aliases the sum buffer if the dtypes match."""
+        for bucket in self._buckets:
+            for parameter, gradient in bucket.gradients.items():
+                parameter.grad = gradient.to(parameter.dtype)
+
+    @property
+    def buffers(self) -> list[torch.Tensor]:
+        """The fewest plain tensors that hold the assigned gradients: whole buckets, where the gradients alias them."""
+        buffers = []
+        for bucket in self._buckets:
+            if all(parameter.dtype == bucket.total.dtype for parameter in bucket.parameters):
+                buffers.append(bucket.total)
+            else:
+                buffers += [local_shard(each.grad) for each in bucket.parameters if each.grad is not None]
+        return buffers
+
+    # -- Checks on the sums ----------------------------------------------------------------------
+
+    @property
+    def checksum(self) -> torch.Tensor:
+        """This rank's checksum of the exchange, which sums to 0 over all groups if intact, or 0 for a lone group.
+
+        See `launcher.train.exchange.transfer_checksum`.
+        """
+        return self._exchange.checksum if self._is_shared else torch.zeros((), dtype=torch.int64, device=self._device)
+
+    @property
+    def is_infinite(self) -> torch.Tensor:
+        """1 if any summed gradient on this rank is infinite or NaN, otherwise 0."""
+        return _any_infinite(self._totals(), self._device)
+
+    def digest(self, *, flip_a_bit: bool = False) -> int:
+        """Return a 56-bit hash of this rank's gradient sums, after counting missing gradients as zeros.
+
+        Call this after the backward pass that follows `start_local_step`. ``flip_a_bit`` is for fault injection, and
+        flips one bit of one gradient in place before hashing.
+        """
+        self._zero_fill_missing()
+        if flip_a_bit:
+            self._buckets[0].total.view(torch.uint8)[0] ^= 1
+        return int(weight_hash(bucket.total for bucket in self._buckets)[:14], 16)
+
+    # -- During the backward pass ----------------------------------------------------------------
+
+    def _on_gradient(self, parameter: nn.Parameter) -> None:
+        """Accumulate and clear a parameter's gradient, or raise `RankExit` if it is the second in this micro-batch.
+
+        The gradient has already been reduced within the group.
+        """
+        assert parameter.grad is not None
+        if parameter not in self._buckets[self._bucket_index[parameter]].missing:
+            raise _duplicate_gradient_error(parameter)
+        gradient = local_shard(parameter.grad)
+        parameter.grad = None
+        self._accumulate(parameter, gradient.flatten())
+
+    def _zero_fill_missing(self) -> None:
+        """Accumulate zeros for parameters without a gradient in this micro-batch, which may send finished buckets."""
+        for bucket in self._buckets:
+            for parameter in [each for each in bucket.parameters if each in bucket.missing]:
+                self._accumulate(parameter, torch.zeros(1, device=bucket.device).expand(local_shard(parameter).numel()))
+
+    @torch.no_grad()
+    def _accumulate(self, parameter: nn.Parameter, gradient: torch.Tensor) -> None:
+        """Add one parameter's gradient to its partial sums on the device, rounding after each addition.
+
+        If this was the bucket's last missing gradient, `_on_bucket_ready` may then offload or send the bucket's sum.
+        """
+        bucket = self._buckets[self._bucket_index[parameter]]
+        pending, merges = self._device_merge_plan()
+
+        total = bucket.round_(gradient.to(bucket.total.dtype))
+        for level in reversed(range(pending - merges, pending)):
+            partial_sum = bucket.views[level][parameter]
+            total = bucket.round_(torch.add(partial_sum, total, out=partial_sum))
+        if not merges:
+            bucket.views[pending][parameter].copy_(total)
+
+        bucket.missing.discard(parameter)
+        if not bucket.missing:
+            self._on_bucket_ready(bucket)
+
+    def _device_merge_plan(self) -> tuple[int, int]:
+        """Return the number of partial sums on the device, and how many of them the current micro-batch merges with."""
+        number = self._index_in_part % self._offload_every
+        return number.bit_count(), reduction_tree.num_merges(number, is_last=self._is_last_in_part)
+
+    def _on_bucket_ready(self, bucket: _Bucket) -> None:
+        """Offload or send a bucket's sum, if needed, once all its gradients for this micro-batch have arrived.
+
+        `_merge_host_sums` runs after every `_offload_every` micro-batches and at the end of a part. At the end of a
+        part, the sum is also sent if other groups take part in the step.
+        """
+        if self._index_in_part % self._offload_every == self._offload_every - 1 or self._is_last_in_part:
+            self._merge_host_sums(bucket)
+        if not (self._is_last_in_part and self._is_shared):
+            return
+
+        self.share_check.add(bucket.total)
+        is_last = self._part_index == len(self._parts) - 1
+        destination = bucket.wire_buffer if is_last else bucket.staged_parts[self._part_index]
+        self._exchange.send(self._buckets.index(bucket), bucket.wire_total(), destination)
+
+    def _merge_host_sums(self, bucket: _Bucket) -> None:
+        """Merge the bucket's total with the sums in host memory that the reduction tree adds to it at this point.
+
+        The result is offloaded to host memory, unless the current micro-batch is the last of its part.
+        """
+        number = self._index_in_part // self._offload_every
+        merges = reduction_tree.num_merges(number, is_last=self._is_last_in_part)
+        pending = [level for level in range(number.bit_length()) if number >> level & 1]
+
+        for level in pending[:merges]:
+            bucket.total.copy_(bucket.host_sums[level].to(bucket.device, non_blocking=True) + bucket.total)
+            bucket.round_(bucket.total)
+        if not self._is_last_in_part:
+            bucket.host_sums[merges].copy_(bucket.total, non_blocking=True)

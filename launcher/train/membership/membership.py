@@ -1,0 +1,566 @@
+"""Track which replica groups train together: how a group joins the run, heals, confirms a quorum and leaves.
+
+The methods of `Membership` appear in the order in which they run::
+
+    join ─► try_start_step: quorum ─► heal or load a checkpoint ─► confirm ─► train ─► decide_departure ─► leave
+                  ▲                                                             │
+                  └────── after a failure, or if a group joins or leaves ◄──────┘
+
+While the membership is stable, steps start without requesting a quorum. If a group is lost, the step fails in all
+other groups. Each of them then requests a new quorum from the lighthouse, which excludes the lost group.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from enum import Enum, auto
+from functools import partial
+from typing import Any, NoReturn
+
+import torch
+
+from launcher.checkpoints.lineage import with_commit
+from launcher.common.events.event_types import BusyEvent, DamagedEvent, GatheredEvent, HealEvent
+from launcher.common.protocol.exit_causes import Cause, RankExit
+from launcher.common.protocol.presence import PresenceConnection
+from launcher.common.protocol.rank_settings import RankSettings
+from launcher.common.protocol.signature import resume_advice
+from launcher.config.config_type import JobConfig
+from launcher.train import titan
+from launcher.train.exchange.group_network import GroupNetwork
+from launcher.train.gradients.gradient_sum import local_shard
+from launcher.train.gradients.weight_hash import group_digest
+from launcher.train.membership.heal_transport import HealTransport, transfer_timeout
+from launcher.train.membership.heal_wait import HealWaiter
+from launcher.train.membership.lateness import LatenessWatch
+from launcher.train.membership.rank_signature import require_run_signature, trainer_signature
+from launcher.train.quorum.manager import (
+    LighthouseWatcher,
+    NoQuorumError,
+    SingleGroupManager,
+    StepFailedError,
+    TrainerManager,
+    gather_over_groups,
+    max_over_ranks,
+    read_lighthouse_status,
+    run_or_fail_step,
+    sum_over_groups,
+)
+from launcher.train.quorum.step_manager import StepManager
+from launcher.train.quorum.step_messages import StepRequests
+from launcher.train.rank import StopRequest, run_has_finished, run_is_cancelled
+from launcher.train.runtime.background_read import BackgroundRead
+from launcher.train.runtime.recorder import Recorder
+from launcher.train.step.micro_batches import MicroBatchLoader, repr_digest
+from launcher.train.step.save_schedule import CheckpointSchedule
+
+#: Version of the protocol between replica groups. Increment it on every protocol change, so that a group with new code
+#: cannot join groups that run old code.
+PROTOCOL_VERSION = 17
+#: Number of ranks per group that report to the lighthouse's supervisor. One of them may hang while it holds the GIL.
+NUM_REPORTING_RANKS = 2
+#: Interval between quorum requests while waiting for groups that have not started yet.
+POLL_INTERVAL_SECONDS = 0.5
+#: How long the first step waits for the other groups after all groups were lost. It is short because a group that was
+#: already down may never return.
+RESTART_WAIT_SECONDS = 30.0
+
+
+class Departure(Enum):
+    """Whether this replica group stays in the run, leaves it, or leaves as the last group and must save."""
+
+    STAYS = auto()
+    LEAVES = auto()
+    """Other groups continue training, or this group has no state that needs saving."""
+    LEAVES_LAST = auto()
+    """No group is known to continue training, so this group saves a checkpoint."""
+
+
+class Membership:
+    """Handles quorums, heals and the decision to leave the run for this rank's replica group."""
+
+    _syncs_every_step = True
+    """True if the groups exchange their leave requests in every step."""
+
+    def __init__(
+        self,
+        config: JobConfig,
+        recorder: Recorder,
+        model: titan.TitanModel,
+        batches: MicroBatchLoader,
+        network: GroupNetwork,
+        saves: CheckpointSchedule,
+        stop_request: StopRequest,
+        *,
+        sums: torch.dtype,
+    ) -> None:
+        """Compute the settings digest and read the quorum settings. No other group is contacted until `join`."""
+        self._config = config
+        self._recorder = recorder
+        self._model = model
+        self._data_location = batches.data_location
+        self._network = network
+        self._process_group = network.gloo_group
+        self._saves = saves
+        self._saved_step = BackgroundRead(saves.latest_step, 0)
+        """The step of the run's latest checkpoint. Only rank 0 reads it."""
+        self._tried_step = 0
+        """The step of the latest checkpoint that this group has tried to catch up with."""
+        self._heals = 0
+        self._stop_request = stop_request
+        self._gpu = gpu_signature(model.device, is_compared=config.debug.deterministic)
+        self._signature = trainer_signature(config, batches.digest, str(sums), self._gpu, PROTOCOL_VERSION)
+        self._settings_digest = repr_digest(self._signature, RankSettings.from_env().run_name)
+        self._timeout = timedelta(milliseconds=config.fault_tolerance.process_group_timeout_ms)
+
+        self.manager: StepManager = SingleGroupManager()
+        """The torchft manager, which counts steps and tracks the participating groups."""
+        self._heal_transport: HealTransport | None = None
+        self._heal_waiter = HealWaiter(recorder, stop_request, lambda: self._heal_timeout)
+        self._lighthouse: LighthouseWatcher | None = None
+        """The lighthouse watcher on rank 0, or None on the other ranks."""
+        self._lateness: LatenessWatch | None = None
+        """None without fault tolerance, with LocalSGD and DiLoCo, and if every step requests a quorum."""
+        self.quorum_id = -1
+        """ID of the quorum in which this group trains, or -1 before its first quorum."""
+        self.join_step = 0
+        """Step at which this group joined the run."""
+
+        self.needs_quorum = True
+        """True if the next step must start with a new quorum."""
+        self._is_cut_off = False
+        """True if this group has to leave and could not get a quorum."""
+        settings = RankSettings.from_env()
+        self.needs_quorum_always = settings.quorum_each_step
+        self._requests = StepRequests()
+        """The summed requests of all ranks in all groups, from the latest step."""
+
+        self._has_restarted = recorder.attempt > 1
+        self.needs_state = self._has_restarted and config.fault_tolerance.enable
+        """True until the first quorum shows whether this group heals or loads a checkpoint. Loading is deferred because
+        it can take a minute."""
+
+        self._expected_groups = settings.num_groups
+        """Number of replica groups that the first step waits for."""
+        self._min_groups = settings.min_replicas
+        """Number of groups that is enough to start once `_start_deadline` has passed."""
+        self._start_deadline = 0.0
+        self.has_trained = False
+        """True if this group, or a group that shared a quorum with it, has trained since it started."""
+
+    # -- Joining ---------------------------------------------------------------------------------
+
+    def join(self, step: int) -> None:
+        """Set the completed steps to ``step`` and, with fault tolerance, start the manager and the heal server.
+
+        From then on, other groups wait for this one. A group whose heals keep failing backs off first.
+        """
+        if self._config.fault_tolerance.enable:
+            require_run_signature(self._signature, resume_advice)
+            self._heal_waiter.back_off()
+            self.manager = self._create_manager()
+        self.manager.load_state_dict({"step": step, "batches_committed": 0})
+        self._start_deadline = time.monotonic() + RankSettings.from_env().start_wait
+
+    def _create_manager(self) -> TrainerManager:
+        """Start the heal server and, on rank 0, the lighthouse watcher, and return a new torchft manager."""
+        settings = RankSettings.from_env()
+        host = settings.node_address or os.uname().nodename
+        address = settings.rank_address or host
+        self._heal_transport = HealTransport(address, self.record_busy, self._report_corruption, self._disposable_state)
+
+        manager = TrainerManager(
+            pg=self._process_group,
+            load_state_dict=self._load_healed_state,
+            state_dict=self._state_for_heal,
+            min_replica_size=1,
+            use_async_quorum=False,
+            init_sync=False,  # The shared seed already makes the initial weights equal.
+            replica_id=f"replica_{self._recorder.replica}",
+            hostname=host,
+            timeout=2 * self._timeout,
+            checkpoint_transport=self._heal_transport,
+            must_leave=lambda: self._syncs_every_step and self._stop_request.is_set,
+        )
+        manager.on_heal_poll = partial(self._heal_waiter.poll_heal, manager, self._process_group, self._heal_transport)
+        if self._recorder.rank == 0:
+            self._lighthouse = LighthouseWatcher(partial(read_lighthouse_status, os.environ["TORCHFT_LIGHTHOUSE"]))
+            self._lighthouse.start()
+        if self._syncs_every_step and not self.needs_quorum_always:
+            self._lateness = self._watch_lateness(manager)
+        return manager
+
+    def _watch_lateness(self, manager: TrainerManager) -> LatenessWatch:
+        """Start and return the lateness watch, which connects to the lighthouse's supervisor on the first ranks."""
+        presence = None
+        # Only the group's first node has a relay to the lighthouse.
+        if self._recorder.rank < NUM_REPORTING_RANKS and os.environ.get("GROUP_RANK", "0") == "0":
+            presence = PresenceConnection(os.environ["TORCHFT_LIGHTHOUSE"], manager.full_replica_id)
+        state_bytes = sum(local_shard(tensor).nbytes for tensor in self._model.state())
+        watch = LatenessWatch(
+            self._network, self._recorder, manager.internals.store, presence, state_bytes, manager.current_step
+        )
+        for parameter in self._model.parameters():
+            if parameter.requires_grad:
+                parameter.register_post_accumulate_grad_hook(watch.on_gradient)
+        watch.start()
+        return watch
+
+    # -- Starting a step -------------------------------------------------------------------------
+
+    def try_start_step(self, load: Callable[[], int]) -> bool:
+        """Join a new quorum if the next step needs one, and return whether the step can start.
+
+        All ranks must call this. It blocks until the quorum forms, and heals this group if it is behind or its
+        weights differ. It exits if this group is new and its settings differ from those of the others.
+
+        Args:
+            load: Loads the latest checkpoint and returns the number of completed steps. It is called if this group
+                still needs its state and could not heal, because no other group has trained.
+
+        Returns:
+            False if the step cannot start yet and the caller must retry.
+
+        Raises:
+            StepFailedError: The quorum failed, and all groups must request a new one.
+        """
+        if self._requests.retry and not self.needs_quorum:
+            self._retry_transport()
+        elif self.needs_quorum:
+            self._requests = self._requests._replace(leave=0)  # The groups that had to leave have already left.
+            if self._lateness is not None:
+                self._lateness.on_quorum_request()
+            try:
+                self.manager.start_quorum(weights_digest=self._weights_digest())  # A group may heal here.
+            except NoQuorumError:
+                self._is_cut_off = True
+                return False
+            self._require_all_healed()
+            if not (self._ensure_state(load) and self._confirm_quorum()):
+                time.sleep(POLL_INTERVAL_SECONDS)
+                return False
+            if self._lighthouse is not None:
+                manager = self.manager
+                self._lighthouse.reset(self.quorum_id, manager.participating_rank(), manager.num_participants())
+            self._network.deadline.start_timing()
+
+        self.needs_quorum = True  # Cleared again if the step commits.
+        return True
+
+    def _weights_digest(self) -> int:
+        """Return a hash of the state that must be the same in all groups at this step. All ranks must call this."""
+        own_weights = self._model.parameters() if self._syncs_every_step else []
+        return group_digest([*own_weights, *self._model.extra_state()])
+
+    def _retry_transport(self) -> None:
+        """Renegotiate the transport within the current quorum, which also works while the lighthouse is down."""
+        self.needs_quorum = True  # In case the negotiation fails.
+        with self._recorder.busy("network"):
+            self._network.connect(self.manager)
+
+    def _require_all_healed(self) -> None:
+        """Raise an error unless the ranks of this group have healed equally often and no heal or quorum has failed.
+
+        All ranks must call this.
+
+        Raises:
+            RuntimeError: Only some ranks healed, so their states do not belong together.
+            StepFailedError: The manager has an error on some rank, for example because no rank could heal.
+            RankExit: An interrupted heal left partially overwritten tensors.
+        """
+        highest, negated_lowest = max_over_ranks(self._heals, -self._heals)
+        if highest != -negated_lowest:
+            raise RuntimeError("only some ranks of this replica group could heal")
+        run_or_fail_step(self.manager, lambda: None)
+        if self._heal_transport is not None and self._heal_transport.has_partial_state:
+            problem = "a heal was interrupted and no other replica group can repeat it, so this group must restart"
+            raise RankExit(f"error: {problem}", Cause.CRASH)
+
+    def _ensure_state(self, load: Callable[[], int]) -> bool:
+        """Load the checkpoint if that is still necessary, and return False if the group then needs another quorum.
+
+        ``load`` is called only if loading was deferred and the group did not heal, and only the first call can load.
+        Another quorum is needed if the loaded step is greater than 0. A restarted group that loads a checkpoint also
+        limits its wait for the other groups to `RESTART_WAIT_SECONDS`.
+        """
+        if not self.needs_state:
+            return True
+        self.needs_state = False
+        if self.manager.current_step() > 0:
+            return True
+
+        step = load()
+        self.manager.load_state_dict({"step": step, "batches_committed": 0})
+        if step > 0 and self._has_restarted:
+            self._start_deadline = min(self._start_deadline, time.monotonic() + RESTART_WAIT_SECONDS)
+        return step == 0
+
+    def _catch_up_with_checkpoint(self) -> bool:
+        """Load the latest checkpoint if a member has seen one ahead of the quorum, and return whether it tried.
+
+        All ranks of all groups must call this. A quorum is behind if the groups that continued without its members are
+        lost. Each checkpoint is tried once, so a damaged one cannot keep the quorum from training.
+        """
+        if not self._syncs_every_step:
+            return False
+        step = self.manager.current_step()
+        (seen,) = max_over_ranks(self._untried_saved_step)
+        latest = max(saved for (saved,) in gather_over_groups(self.manager, seen))
+        if latest <= step:
+            return False
+        self.manager.load_state_dict({"step": self._saves.load_if_ahead(step), "batches_committed": 0})
+        if self._recorder.rank == 0:  # If the checkpoint was set aside, its step may be saved again.
+            self._tried_step = min(latest, self._saved_step.refresh())
+        return True
+
+    @property
+    def _untried_saved_step(self) -> int:
+        return self._saved_step.latest if self._saved_step.latest != self._tried_step else 0
+
+    # -- Healing ---------------------------------------------------------------------------------
+
+    @property
+    def _heal_timeout(self) -> timedelta:
+        """How long a group may heal without reporting progress, which grows with the size of this rank's state."""
+        return transfer_timeout(map(local_shard, self._model.state()))
+
+    def record_busy(self, what: str = "heal") -> None:
+        """Record a ``busy`` event that suspends hang detection for this group for as long as a heal may take."""
+        self._recorder.record(BusyEvent(what=what, seconds=self._heal_timeout.total_seconds()))
+
+    def _report_corruption(self, problem: str) -> None:
+        """Log and record that a received state was corrupt. The transfer will be retried."""
+        print(problem, flush=True)
+        self._recorder.record(DamagedEvent(what="state", problem=problem))
+
+    def _disposable_state(self) -> list[torch.Tensor]:
+        """Return the tensors that a heal may overwrite in place: all of them at step 0 before joining, otherwise none.
+
+        A restart recreates that state. A group in this condition never sends its state, because it is at step 0, and
+        never saves it, because it has not trained. `_require_all_healed` stops it from training on a partial state.
+        """
+        if self.has_trained or self.quorum_id >= 0 or self.manager.current_step() > 0:
+            return []
+        return [local_shard(tensor) for tensor in self._model.state()]
+
+    def _state_for_heal(self) -> dict[str, Any]:
+        """Return this rank's live state shards and their origin, to send to a healing group."""
+        shards = [local_shard(tensor) for tensor in self._model.state()]
+        origin = {"lineage": self._saves.lineage, "replica": self._recorder.replica, "settings": self._settings_digest}
+        return {"shards": shards, **origin}
+
+    @torch.no_grad()
+    def _load_healed_state(self, state: dict[str, Any]) -> None:
+        """Copy a peer's state into the model and optimizer and record the heal, or exit if the settings differ.
+
+        On a GPU, this also clears ``state`` to free its memory.
+        """
+        if state["settings"] != self._settings_digest:
+            self._exit_on_mismatch()
+        source = state["replica"]
+        self._copy_state(state)
+        self._saves.lineage = state["lineage"]
+        self._heals += 1
+
+        if self._model.device.type != "cpu":
+            torch.accelerator.synchronize()  # Wait for the copies before freeing their source.
+            state.clear()
+            torch.accelerator.empty_cache()  # Make the memory of the received tensors available to NCCL.
+        self._recorder.record(HealEvent(step=self.manager.current_step(), source=source))
+
+    def _copy_state(self, state: dict[str, Any]) -> None:
+        """Copy the received shards into the model and optimizer state."""
+        for tensor, received in zip(self._model.state(), state["shards"], strict=True):
+            local_shard(tensor).copy_(received)
+
+    def _exit_on_mismatch(self) -> NoReturn:
+        """Exit with an error because another group has different data, settings or GPUs."""
+        raise RankExit(
+            "error: this replica group and another one have different training data, settings, code or GPU types, or "
+            f"belong to different runs. On their nodes, compare {self._config.job.config_file}, the token files in "
+            f"{self._data_location}, TFT_SUMS and the GPUs (here: {self._gpu or 'none'})",
+            Cause.MISMATCH,
+        )
+
+    # -- Confirming a quorum ---------------------------------------------------------------------
+
+    def _confirm_quorum(self) -> bool:
+        """Handshake with the groups of a new quorum and connect to them, or return False if training cannot start.
+
+        All ranks must call this. An unchanged quorum needs no handshake unless groups are still missing.
+
+        The handshake waits for groups that are healing. The result is False if the first step must wait for groups that
+        have not started yet, if the groups have tried to load a newer checkpoint, or if a new group has different data
+        or settings. In the last case, the new group exits and the others continue.
+        """
+        manager = self.manager
+        some_are_missing = not self.has_trained and manager.num_participants() < self._expected_groups
+        if manager.quorum_id == self.quorum_id and not some_are_missing:
+            if self._requests.retry:
+                self._retry_transport()
+            return not self._catch_up_with_checkpoint()
+
+        if not some_are_missing:
+            self.record_busy()
+        started = time.monotonic()
+        has_waited_enough = manager.num_participants() >= self._min_groups and started > self._start_deadline
+        any_done_waiting, self.has_trained, is_same_run = self._exchange_handshake(has_waited_enough)
+        if not is_same_run and self.quorum_id < 0:
+            self._exit_on_mismatch()
+
+        waits_for_groups = some_are_missing and not (any_done_waiting or self.has_trained)
+        (any_waits,) = max_over_ranks(waits_for_groups or not is_same_run)
+        if any_waits:
+            return False
+        if self._recorder.rank == 0 and self._syncs_every_step:
+            self._saved_step.refresh()
+        if self._catch_up_with_checkpoint():
+            return False
+        self._network.connect(manager)
+        self._agree_on_deadline()
+
+        self._model.on_weights_changed()  # This group may have healed.
+        if self.quorum_id < 0:
+            self.join_step = manager.current_step()
+        self.quorum_id = manager.quorum_id
+        if self._lateness is not None:
+            # The run's first quorum also measures the network, which a later one does not repeat.
+            seconds = time.monotonic() - manager.quorum_formed_at if self.has_trained else 0.0
+            self._lateness.on_quorum(self.quorum_id, seconds)
+        self._recorder.record(GatheredEvent(seconds=round(time.monotonic() - started, 3)))
+        return True
+
+    def _agree_on_deadline(self) -> None:
+        """Set the deadline of a new quorum's first step. A group that has healed may have missed earlier failures."""
+        deadline = self._network.deadline
+        failures = deadline.count_try(self._process_group.member_ids, self.manager.current_step())
+        deadline.on_quorum(max(count for (count,) in gather_over_groups(self.manager, failures)))
+        deadline.expect(self._network.agreement.micro_batch_us / 1e6)
+
+    def _exchange_handshake(self, is_done_waiting: bool) -> tuple[bool, bool, bool]:
+        """Wait for all groups of the quorum, and return ``(any_done_waiting, any_has_trained, settings_match)``.
+
+        Each rank exchanges the handshake with the same rank of the other groups, which may still be healing.
+
+        Returns:
+            Whether any group is done waiting for missing groups, whether any group has trained since it started, and
+            whether all groups have the same settings digest.
+        """
+        # The all-reduce takes the maximum, and the digests are equal if the maximum equals the minimum. Never change
+        # the layout of this message, because it is how groups with different code are detected. The third element
+        # marks the progress reports of `launcher.train.membership.heal_wait`.
+        values = torch.tensor(
+            [is_done_waiting, self.has_trained, 0, self._settings_digest, -self._settings_digest], dtype=torch.int64
+        )
+        values = self._heal_waiter.exchange_handshake(self.manager, self._process_group, values)
+        any_done_waiting, any_has_trained, _, largest, smallest = values.tolist()
+        return bool(any_done_waiting), bool(any_has_trained), largest == -smallest
+
+    # -- During a step ---------------------------------------------------------------------------
+
+    def local_requests(self) -> StepRequests:
+        """Return whether this rank requests a new quorum, to leave the run, and to retry a faster transport.
+
+        It requests a quorum if the lighthouse shows that one is needed, if a slow listing of the checkpoints has found
+        one ahead of the quorum, or if every step needs one. It requests to leave after SIGTERM.
+        """
+        is_outdated = self._lighthouse is not None and self._lighthouse.needs_quorum
+        is_behind = self._untried_saved_step > self.manager.current_step() + 1
+        return StepRequests(
+            quorum=is_outdated or is_behind or self.needs_quorum_always,
+            leave=self._stop_request.is_set,
+            retry=self._network.is_retry_due,
+        )
+
+    def on_step_committed(self, requests: StepRequests) -> None:
+        """Mark this group as trained, store the summed ``requests``, and require a new quorum if they need one."""
+        self.needs_quorum = bool(requests.quorum or requests.leave)
+        self._requests = requests
+        self.has_trained = True
+        self._saves.lineage = with_commit(self._saves.lineage, self.manager.current_step() - 1, self.quorum_id)
+        self._network.deadline.on_step_committed()
+        if self._lateness is not None:
+            self._lateness.on_step_committed()
+
+    # -- Leaving ---------------------------------------------------------------------------------
+
+    def decide_departure(self) -> Departure:
+        """Decide whether this group leaves the run now, because of a stop signal or because the run has finished.
+
+        All ranks must call this. If any group asked to leave, the groups vote. The first matching rule applies:
+
+        1. The group has to leave and got no quorum. It leaves, as the last group if it has trained, because it cannot
+           determine whether others are still training.
+        2. No new quorum is needed. It stays: leaving is deferred until all groups request a quorum,
+           so that no step fails.
+        3. It was not signaled to leave, and has not detected that the run is finished. It stays. A group checks for a
+           finished run only before its first quorum, while it trains alone, and after it dropped out.
+        4. The run is finished, or the group has not trained. It leaves.
+        5. It is the only group. It leaves as the last group.
+        6. The groups voted on leaving. It leaves. If all groups leave, the first participant acts as the last group.
+        7. No vote was possible, and the run is cancelled. Every group leaves as the last group.
+        8. No vote was possible because a step failed. It stays until the next quorum shows whether it is the last
+           group. With LocalSGD and DiLoCo, it leaves instead.
+        """
+        if self._is_cut_off:
+            return Departure.LEAVES_LAST if self.has_trained else Departure.LEAVES
+        if not self.needs_quorum:
+            return Departure.STAYS
+
+        manager = self.manager
+        is_alone = self.quorum_id >= 0 and manager.num_participants() == 1
+        may_be_behind = (
+            self.quorum_id < 0 or is_alone or (self._lateness is not None and self._lateness.has_dropped_out)
+        )
+        is_too_late = self._recorder.rank == 0 and may_be_behind and run_has_finished()
+        must_leave, too_late = max_over_ranks(self._stop_request.is_set, is_too_late)
+        all_leave = self._vote_on_leaving(must_leave) if self._requests.leave else None
+
+        if not (must_leave or too_late):
+            return Departure.STAYS
+        if too_late or not self.has_trained:
+            return Departure.LEAVES
+        if is_alone:
+            return Departure.LEAVES_LAST
+        if all_leave is not None:
+            return Departure.LEAVES_LAST if all_leave and manager.participating_rank() == 0 else Departure.LEAVES
+
+        (is_cancelled,) = max_over_ranks(run_is_cancelled())
+        if is_cancelled:
+            return Departure.LEAVES_LAST
+        return Departure.STAYS if self._syncs_every_step else Departure.LEAVES
+
+    def _vote_on_leaving(self, leaves: int) -> bool | None:
+        """All-reduce ``leaves`` across groups and return whether all are leaving, or None if the all-reduce failed.
+
+        All groups must call this, with ``leaves`` set to 1 if they are leaving.
+        """
+        count = torch.tensor([leaves])
+        try:
+            sum_over_groups(self.manager, count)
+        except StepFailedError:
+            return None
+        return int(count) == self.manager.num_participants()
+
+    def leave(self) -> None:
+        """Close the connections to other groups without signaling a failure, and stop the manager without waiting."""
+        if self._lateness is not None:
+            self._lateness.close()
+        self._process_group.abort(errored=False)  # Otherwise the other groups would treat this as a failure.
+        self.manager.shutdown(wait=False)
+
+
+def gpu_signature(device: torch.device, *, is_compared: bool) -> str:
+    """Return a description of the GPU that must be the same in all replica groups, or "" for a non-CUDA device.
+
+    ``is_compared`` means that the groups compare gradients bitwise, which requires the same GPU model. The result is
+    then the GPU's name, and otherwise its multiprocessor count.
+    """
+    if device.type != "cuda":
+        return ""
+    gpu = torch.cuda.get_device_properties(device)
+    # With a different multiprocessor count, torch generates different initial weights from the same seed.
+    return str(gpu.name) if is_compared else f"{gpu.multi_processor_count} multiprocessors"

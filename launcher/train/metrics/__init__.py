@@ -1,0 +1,1 @@
+"""Measure step times and node load, and log the training metrics."""

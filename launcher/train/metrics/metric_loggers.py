@@ -1,0 +1,189 @@
+"""Send training metrics to the log, the monitor, TensorBoard and W&B.
+
+torchtitan's metrics processor computes them. The package that builds the model supplies that processor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import os
+import statistics
+import threading
+import time
+from collections.abc import Callable, Mapping
+from queue import SimpleQueue
+from typing import Any
+
+from launcher.common.events.event_types import MetricsEvent
+from launcher.config.config_type import JobConfig
+from launcher.run.wandb_run import WandbRun, run_identity_env
+from launcher.train.metrics.step_timer import StepTiming
+from launcher.train.models.replica_model import ReplicaModel
+from launcher.train.runtime.async_writer import FLUSH_TIMEOUT_SECONDS
+from launcher.train.runtime.recorder import Recorder
+
+logger = logging.getLogger()
+
+
+class MetricLoggers:
+    """Logs the metrics of one rank (tokens per second, memory use, MFU) and the loss of the run."""
+
+    def __init__(
+        self,
+        config: JobConfig,
+        model: ReplicaModel,
+        recorder: Recorder,
+        processor: Any,
+        outlets: Any,
+        writer: Callable[[], Any],
+    ) -> None:
+        """Log the job configuration and attach the enabled TensorBoard and W&B loggers to torchtitan's processor.
+
+        Only rank 0 logs to W&B, unless ``metrics.save_for_all_ranks`` is set.
+
+        Args:
+            processor: torchtitan's metrics processor, which computes and logs the metrics.
+            outlets: torchtitan's logger container, to which the TensorBoard and W&B loggers are added.
+            writer: Creates torchtitan's TensorBoard writer.
+        """
+        _log_job_config(config, recorder)
+        self._recorder = recorder
+        self._model = model
+        self._tokens_per_micro_batch = config.training.local_batch_size * config.training.seq_len
+        """Tokens that this rank processes per micro-batch."""
+
+        self._processor = processor
+        self._processor.num_flops_per_token = model.flops_per_token
+        self._processor.logger = outlets
+        if config.metrics.enable_tensorboard:
+            outlets.add_logger(AsyncTensorBoardLogger(writer))
+        if config.metrics.enable_wandb and (recorder.rank == 0 or config.metrics.save_for_all_ranks):
+            outlets.add_logger(_create_wandb_run(config, recorder.rank))
+
+        self._compute_seconds: list[float] = []
+        """This rank's compute time per micro-batch, for each step since metrics were last logged."""
+
+    def log(self, step: int, loss: float, norm: float, rate: float, groups: int, timing: StepTiming) -> None:
+        """Add a step to the throughput measurement, and log the metrics if logging is due at this step.
+
+        Call this after every step. Rank 0 also records the logged metrics as an event. ``norm`` is the gradient norm,
+        ``rate`` is the learning rate, and ``groups`` is the number of participating replica groups.
+        """
+        processor = self._processor
+        processor.ntokens_since_last_log += timing.micro_batches * self._tokens_per_micro_batch
+        processor.data_loading_times.append(timing.seconds["read"])
+        if timing.micro_batches:
+            self._compute_seconds.append(timing.seconds_per_micro_batch)
+        if not processor.should_log(step):
+            return
+        seconds = time.perf_counter() - processor.time_last_log
+        ranks_per_sample = self._model.dims.non_data_parallel_size  # Ranks that process the same tokens.
+        tokens_per_second = processor.ntokens_since_last_log / seconds / ranks_per_sample
+
+        busy = round(statistics.mean(self._compute_seconds), 6) if self._compute_seconds else None
+        self._compute_seconds.clear()
+        processor.log(step, loss, loss, norm, {"lr": rate, "replica_groups": groups})
+
+        if self._recorder.rank == 0:
+            self._recorder.record(
+                MetricsEvent(
+                    step=step,
+                    loss=loss,
+                    grad_norm=norm,
+                    lr=rate,
+                    participants=groups,
+                    tokens_per_second=round(tokens_per_second, 1),
+                    busy_seconds=busy,
+                    mfu=self._mfu(tokens_per_second),
+                )
+            )
+
+    def reset_throughput(self) -> None:
+        """Restart the throughput measurement, to exclude the time spent waiting for a quorum."""
+        self._processor.ntokens_since_last_log = 0
+        self._processor.time_last_log = time.perf_counter()
+
+    def _mfu(self, tokens_per_second: float) -> float | None:
+        """Return the model FLOPs utilization of this GPU in percent, or None on CPU."""
+        if self._model.device.type == "cpu":
+            return None
+        processor = self._processor
+        return round(100 * processor.num_flops_per_token * tokens_per_second / processor.gpu_peak_flops, 2)
+
+    def log_validation(self, step: int, losses: Mapping[str, float], tokens: int) -> None:
+        """Log the first of ``losses`` as the main validation loss, and each one by name if there are several.
+
+        This rank's ``tokens`` count toward the throughput.
+        """
+        self._processor.ntokens_since_last_log += tokens
+        per_dataset = {f"validation_metrics/loss ({name})": loss for name, loss in losses.items()}
+        self._processor.log_validation(next(iter(losses.values())), step, per_dataset if len(losses) > 1 else None)
+
+    def close(self) -> None:
+        """Close all loggers, waiting a limited time for queued metrics to be written."""
+        self._processor.close()
+
+
+class AsyncTensorBoardLogger:
+    """Writes TensorBoard metrics from a background thread, because the files are on the shared file system.
+
+    Works around: the writer of TensorBoard 2.22 raises in the training loop when the disk is full, and never writes
+    again. This class recreates the writer, so logging resumes once space is available.
+    """
+
+    def __init__(self, build: Callable[[], Any]) -> None:
+        """Create the TensorBoard writer with ``build`` and start the background thread."""
+        self._build_writer = build
+        self._writer: Any = self._build_writer()
+        self._rows = SimpleQueue[tuple[dict[str, Any], int] | None]()
+        self._thread = threading.Thread(target=self._writer_loop, name="tensorboard", daemon=True)
+        self._thread.start()
+
+    def log(self, metrics: dict[str, Any], step: int) -> None:
+        """Queue metrics for the background thread without blocking."""
+        self._rows.put((metrics, step))
+
+    def close(self) -> None:
+        """Write the queued metrics and close the writer, waiting at most `FLUSH_TIMEOUT_SECONDS`."""
+        self._rows.put(None)
+        self._thread.join(FLUSH_TIMEOUT_SECONDS)
+
+    def _writer_loop(self) -> None:
+        """Write queued metrics until `close`. After a disk error, drop those metrics and recreate the writer."""
+        while row := self._rows.get():
+            try:
+                self._writer = self._writer or self._build_writer()
+                self._writer.log(*row)
+            except OSError as error:
+                self._writer = None
+                logger.warning(f"could not write the TensorBoard metrics of step {row[1]}: {error}")
+
+        with contextlib.suppress(OSError):
+            if self._writer is not None:
+                self._writer.close()
+
+
+def _create_wandb_run(config: JobConfig, rank: int) -> WandbRun:
+    """Create a separate W&B run for this rank.
+
+    On ranks other than 0, this first appends the rank to any W&B run ID and name in ``os.environ``.
+    """
+    os.environ |= run_identity_env(os.environ, "rank", rank)
+    return WandbRun(logger.warning, config.job.dump_folder, config=config.to_dict())
+
+
+def _log_job_config(config: JobConfig, recorder: Recorder) -> None:
+    """Log the job description, and print or save the configuration if the job's settings request it.
+
+    The settings are ``job.print_config`` and ``job.save_config_file``. Only replica group 0 saves the file, and a write
+    error only causes a warning.
+    """
+    logger.info(f"Starting job: {config.job.description}")
+    if recorder.replica:  # Only replica group 0 writes the file.
+        config = dataclasses.replace(config, job=dataclasses.replace(config.job, save_config_file=None))
+    try:
+        config.maybe_log()
+    except OSError as error:
+        logger.warning(f"could not write job.save_config_file: {error}")

@@ -1,0 +1,1 @@
+"""Define the model interface of the training loop, and the model code that both torchtitan adapters share."""

@@ -1,0 +1,313 @@
+"""The trainer's interface to a model and its optimizer, independent of the library that builds them.
+
+`launcher/train/titan/` implements it with torchtitan 0.2.2, and `launcher/train/extras/titan4/` with torchtitan 0.4.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from numpy.typing import NDArray
+from torch import nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+
+from launcher.checkpoints.hf_model import has_safetensors
+from launcher.config.config_type import JobConfig
+from launcher.data.batches import count_micro_batches
+from launcher.train import checkpoint as checkpoints
+from launcher.train.gradients import gradient_clipping
+from launcher.train.gradients.gradient_sum import unwrap_float8
+from launcher.train.gradients.ordered_fsdp import use_ordered_reduce_scatter
+from launcher.train.gradients.prepared_update import PreparedUpdate, can_prepare
+from launcher.train.models import memory_estimate
+
+
+class ReplicaModel(ABC):
+    """One rank's share of a model and its optimizer.
+
+    A subclass sets the attributes below, calls `_init_optimizer_state` and implements the abstract methods.
+    """
+
+    config: JobConfig
+    device: torch.device
+    dims: Any
+    """torchtitan's parallel dimensions, which describe how the model and data are split across ranks."""
+    dp_size: int
+    dp_rank: int
+    """This rank reads slice ``dp_rank`` of the ``dp_size`` slices of each micro-batch."""
+    _contributes_loss: bool
+    """True on one rank of each tensor parallel group. Those ranks compute the same loss, which must count once."""
+    flops_per_token: int
+    num_parameters: int
+    """Number of parameters in the full model."""
+    planned_groups = 1
+    """Number of replica groups for which the gradient sums on the device may be sized, given the host memory."""
+    parts: Sequence[Any]
+    """This rank's modules: the full model, or this rank's pipeline stages."""
+    optimizer: Any
+    """torchtitan's optimizer container, which lists the torch optimizers in ``optimizers``."""
+    _lr_lambda: Callable[[int], float]
+    """Returns the learning rate multiplier for a step."""
+    _expert_counts_name = "tokens_per_expert"
+    """Name of the buffer in which a mixture-of-experts layer counts the tokens that it routes to each expert."""
+
+    def __init__(self) -> None:
+        """Start without extra state. The subclass builds the model and the optimizer."""
+        self._extra_named_state: Mapping[str, torch.Tensor] = {}
+        self._extra_heal_state: Sequence[torch.Tensor] = ()
+        """See `add_state`."""
+        self._gradient_buffers: Sequence[torch.Tensor] = ()
+        self._updates: list[PreparedUpdate] = []
+        """See `prepare_update`."""
+
+    def _init_parallel_ranks(self, data: Any, tensor: Any) -> None:
+        """Set this rank's position from the data and tensor parallel device meshes. An unused mesh is None."""
+        self.dp_size = 1 if data is None else data.size()
+        self.dp_rank = 0 if data is None else data.get_local_rank()
+        self._contributes_loss = tensor is None or tensor.get_local_rank() == 0
+
+    @abstractmethod
+    def forward_backward(self, samples: torch.Tensor, tokens: int) -> torch.Tensor:
+        """Run the forward and backward pass on this rank's slice of a micro-batch, and return its share of the loss.
+
+        Args:
+            samples: Token IDs. Each row is one token longer than the sequence length.
+            tokens: Number of tokens in the entire step, by which the summed loss is divided.
+
+        Returns:
+            This rank's contribution to the step's mean loss.
+        """
+
+    @abstractmethod
+    def evaluate(self, samples: torch.Tensor) -> torch.Tensor:
+        """Return this rank's share of a micro-batch's summed loss, which may be 0, without computing gradients."""
+
+    @abstractmethod
+    def on_weights_changed(self) -> None:
+        """Recompute values derived from the weights, such as float8 scales. All ranks must call this."""
+
+    @abstractmethod
+    def _load_hf_weights(self, folder: Path) -> None:
+        """Load the weights of the Hugging Face model in ``folder``."""
+
+    def _local_loss(self, loss: torch.Tensor) -> torch.Tensor:
+        """Return the detached loss on tensor parallel rank 0 and zeros on the others, so that a sum counts it once.
+
+        A DTensor is first gathered into a plain tensor.
+        """
+        full = loss.detach().full_tensor() if isinstance(loss, DTensor) else loss.detach()
+        return full if self._contributes_loss else torch.zeros_like(full)
+
+    # -- Setup -----------------------------------------------------------------------------------
+
+    def _require_memory(self) -> None:
+        """Raise `RankExit` if the model's estimated host memory exceeds this node's limit, or set `planned_groups`."""
+        training = self.config.training
+        count = count_micro_batches(training.global_batch_size, training.local_batch_size, self.dp_size)
+        self.planned_groups = memory_estimate.require_host_memory(
+            self.num_parameters, self.config, on_gpu=self.device.type != "cpu", micro_batches=count
+        )
+
+    def _configure_fsdp_reduction(self, part: nn.Module) -> None:
+        """Make FSDP use a reduction that the backend supports, in rank order if ``debug.ordered_sums`` is set."""
+        if self.device.type == "cpu":
+            for unit in fsdp_modules(part):
+                unit.set_force_sum_reduction_for_comms(True)  # gloo does not support pre-multiplied sums.
+        if self.config.debug.ordered_sums:
+            use_ordered_reduce_scatter(part)
+
+    def _init_optimizer_state(self) -> None:
+        """Create zeroed optimizer state with a dummy step, which leaves the learning rates at 0.
+
+        A heal needs these tensors to fill.
+        """
+        self.set_learning_rate(None)
+        for parameter in self.parameters():
+            if parameter.requires_grad:
+                parameter.grad = torch.zeros_like(parameter)
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        for _, value in self._optimizer_state():
+            if isinstance(value, torch.Tensor):
+                value.zero_()
+
+    # -- State -----------------------------------------------------------------------------------
+
+    @property
+    def module(self) -> Any:
+        """The model's only module. Raises ValueError if this rank has several pipeline stages."""
+        (module,) = self.parts
+        return module
+
+    def parameters(self) -> Iterator[nn.Parameter]:
+        """Iterate over this rank's parameters."""
+        return (parameter for part in self.parts for parameter in part.parameters())
+
+    def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """Iterate over the names and tensors of this rank's module buffers."""
+        return (named for part in self.parts for named in part.named_buffers())
+
+    def _optimizer_state(self) -> Iterator[tuple[str, Any]]:
+        """Yield the name and value of each per-parameter optimizer state entry."""
+        for part in self.parts:
+            for name, parameter in part.named_parameters():
+                for optimizer in self.optimizer.optimizers:
+                    for key, value in optimizer.state.get(parameter, {}).items():
+                        yield f"{canonical_name(name)}.{key}", value
+
+    def state(self) -> list[torch.Tensor]:
+        """Return the live parameters, buffers, optimizer state and extra state, in the same order in every group."""
+        moments = [value for _, value in self._optimizer_state() if isinstance(value, torch.Tensor)]
+        buffers = [buffer for _, buffer in self._buffers()]
+        return [*self.parameters(), *buffers, *moments, *self.extra_state()]
+
+    def extra_state(self) -> list[torch.Tensor]:
+        """Return the tensors that `add_state` has registered."""
+        return [*self._extra_named_state.values(), *self._extra_heal_state]
+
+    def add_state(self, named: Mapping[str, torch.Tensor], heal_only: Sequence[torch.Tensor]) -> None:
+        """Register extra tensors as part of the model's state, replacing those of any earlier call.
+
+        ``named`` is included in both checkpoints and heals, and ``heal_only`` only in heals.
+        """
+        self._extra_named_state = named
+        self._extra_heal_state = heal_only
+
+    @cached_property
+    def _expert_layers(self) -> list[nn.Module]:
+        """The modules that count tokens per expert. Searching for them in every step would leave the GPU idle."""
+        modules = (module for part in self.parts for module in part.modules())
+        return [each for each in modules if self._expert_counts_name in dict(each.named_buffers(recurse=False))]
+
+    def expert_token_counts(self) -> list[torch.Tensor]:
+        """Return the buffers that count this step's tokens per expert. The optimizer uses them for load balancing."""
+        return [layer.get_buffer(self._expert_counts_name) for layer in self._expert_layers]
+
+    def set_expert_token_counts(self, totals: NDArray[np.int64]) -> None:
+        """Overwrite the buffers of `expert_token_counts` with ``totals``, or do nothing if ``totals`` is empty.
+
+        ``totals`` contains those buffers, concatenated and already summed over the replica groups.
+        """
+        if not totals.size:
+            return
+        counts = self.expert_token_counts()
+        on_device = torch.from_numpy(totals).to(self.device, non_blocking=True)
+        for count, total in zip(counts, on_device.split([count.numel() for count in counts]), strict=True):
+            count.copy_(total.view_as(count))
+
+    def named_state(self, step: int, data: int) -> dict[str, Any]:
+        """Return the state dict for a checkpoint, which refers to the live tensors instead of copying them.
+
+        It contains the weights, the persistent buffers, the optimizer state, the named extra state (see `add_state`),
+        ``step``, and ``data``, which is the digest of the training data.
+
+        A checkpoint of this state can be loaded with a different number of ranks.
+        """
+        state: dict[str, Any] = {"step": torch.tensor(step), "data": torch.tensor(data)}
+        return (
+            state
+            | {f"model.{name}": tensor for name, tensor in self._saved_weights().items()}
+            | {f"optimizer.{name}": value for name, value in self._optimizer_state()}
+            | dict(self._extra_named_state)
+        )
+
+    def _saved_weights(self) -> dict[str, torch.Tensor]:
+        """Return this rank's weights and persistent buffers by name."""
+        # Exclude buffers that are derived from the configuration, such as those of rotary embeddings.
+        persistent = {canonical_name(name) for part in self.parts for name in part.state_dict()}
+        named = ((name, unwrap_float8(weight)) for part in self.parts for name, weight in part.named_parameters())
+        tensors = ((canonical_name(name), tensor) for name, tensor in (*named, *self._buffers()))
+        return {name: tensor for name, tensor in tensors if name in persistent}
+
+    def weight_shapes(self) -> dict[str, list[int]]:
+        """Return the full shape of each weight and buffer that this rank saves. This also works in a dry run."""
+        return {name: list(tensor.shape) for name, tensor in self._saved_weights().items()}
+
+    def load(self, checkpoint: Path, *, weights_only: bool = False) -> tuple[int, int]:
+        """Load a checkpoint with all ranks and return ``(step, data digest)``, or (0, 0) if only weights are loaded.
+
+        All ranks must call this. A Hugging Face model provides only weights. If the checkpoint lacks any of the named
+        extra state (see `add_state`), none of that state is loaded.
+
+        Args:
+            checkpoint: A checkpoint directory, or a directory that contains a Hugging Face model.
+            weights_only: True to load only the weights, to start a new training run from them.
+
+        Returns:
+            The number of completed steps and the data digest, or (0, 0) if only weights were loaded.
+        """
+        if has_safetensors(checkpoint):
+            group = checkpoints.new_load_group()
+            self._load_hf_weights(checkpoint)
+            dist.barrier(group)
+            self.on_weights_changed()
+            return 0, 0
+
+        state = self.named_state(0, 0)
+        if weights_only:
+            state = {name: tensor for name, tensor in state.items() if name.startswith("model.")}
+        elif self._extra_named_state and self._extra_named_state.keys() - checkpoints.tensor_names(checkpoint):
+            # The checkpoint was saved with a different training method.
+            state = {name: tensor for name, tensor in state.items() if name not in self._extra_named_state}
+        checkpoints.load(state, checkpoint)
+        self.on_weights_changed()
+        return int(state.get("step", 0)), int(state.get("data", 0))
+
+    # -- Optimizer step --------------------------------------------------------------------------
+
+    def set_learning_rate(self, step: int | None) -> float:
+        """Set the learning rates for ``step``, or to 0 if it is None. Return the first parameter group's rate."""
+        factor = 0.0 if step is None else self._lr_lambda(step)
+        groups = [group for optimizer in self.optimizer.optimizers for group in optimizer.param_groups]
+        for group in groups:
+            group["lr"] = float(group["initial_lr"] * factor)
+        return float(groups[0]["lr"])
+
+    def local_squared_norm(self) -> torch.Tensor:
+        """Return this rank's contribution to the squared gradient norm."""
+        return gradient_clipping.local_squared_norm(self.parameters(), self.dims.pp)
+
+    def clip_gradients(self, parts: Iterable[float]) -> float:
+        """Clip the gradients by the global norm from every rank's squared norm in ``parts``, and return that norm.
+
+        Each element of ``parts`` is a result of `local_squared_norm`. The returned norm is from before clipping.
+        """
+        max_norm = self.config.training.max_norm
+        if self._gradient_buffers:
+            return gradient_clipping.clip_buffers(self._gradient_buffers, max_norm, parts)
+        return gradient_clipping.clip_gradients(self.parameters(), max_norm, parts)
+
+    def prepare_update(self, gradient_buffers: Sequence[torch.Tensor]) -> None:
+        """Collect the arguments for clipping and for the optimizer step, which stay in use until `discard_update`.
+
+        ``gradient_buffers`` are plain tensors that together hold each of this rank's gradient shards exactly once. An
+        optimizer that cannot be prepared takes its ordinary step.
+        """
+        self.discard_update()
+        self._gradient_buffers = gradient_buffers
+        self._updates = [PreparedUpdate(each) for each in self.optimizer.optimizers if can_prepare(each)]
+
+    def discard_update(self) -> None:
+        """Undo `prepare_update`, if it was called, and release its references to the step's gradients."""
+        for update in self._updates:
+            update.discard()
+        self._gradient_buffers = ()
+        self._updates = []
+
+
+def fsdp_modules(module: nn.Module) -> list[FSDPModule]:
+    """Return the FSDP units of a model. Each unit is all-gathered as one."""
+    return [unit for unit in module.modules() if isinstance(unit, FSDPModule)]
+
+
+def canonical_name(name: str) -> str:
+    """Return a parameter name without the prefixes that compilation and activation checkpointing add."""
+    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")

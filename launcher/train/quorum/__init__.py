@@ -1,0 +1,1 @@
+"""Request quorums through torchft's manager, and vote on commits."""

@@ -1,0 +1,469 @@
+"""Agree on a quorum between replica groups, and on decisions between the ranks of one group.
+
+- `FailFastManager` works around torchft 2026.10.26, so that all groups notice immediately when a step fails in one.
+- `TrainerManager` and `LighthouseWatcher` let the built-in trainer request a quorum only when a new one is needed.
+  torchft requests one in every step, and therefore stalls when the lighthouse is slow or down. They also let a group
+  that is waiting for a quorum save its state and leave.
+- `run_or_fail_step` runs an operation that involves other groups, and fails on all ranks if it fails on any.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import http.client
+import re
+import threading
+import time
+import urllib.parse
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, InvalidStateError, wait
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.distributed import AllreduceOptions, ReduceOp, Work
+from torchft import Manager
+from torchft.manager import MANAGER_ADDR_KEY, REPLICA_ID_KEY
+from torchft.process_group import ProcessGroup, ProcessGroupWrapper
+
+from launcher.common.events.event_types import ErrorEvent
+from launcher.common.protocol.torchft_adapter import (
+    ManagerInternals,
+    WithoutFlightRecorderPath,
+    completed_work,
+    wrapped_group,
+)
+from launcher.train.quorum.stand_ins import StandInFilter
+from launcher.train.quorum.step_manager import StepManager
+from launcher.train.quorum.step_messages import IntraGroupMessage
+from launcher.train.runtime.recorder import recorder
+
+T = TypeVar("T")
+
+#: Interval between polls of the lighthouse, and of a pending quorum request.
+POLL_INTERVAL_SECONDS = 0.5
+#: Timeout for the lighthouse's status page, which can be slow with a thousand groups.
+STATUS_TIMEOUT_SECONDS = 10.0
+#: How long a group that has to leave waits for a quorum.
+LEAVE_TIMEOUT_SECONDS = 10.0
+#: Extracts the latest quorum's ID, and the number of groups that are waiting for the next one, from the status page.
+_STATUS_PATTERN = re.compile(rb"Current quorum_id: (\d+)(?s:.*?)\[(\d+)/\d+ participants")
+#: Number of replica groups that poll the lighthouse in each interval. The members of a quorum take turns.
+POLLS_PER_INTERVAL = 2
+#: Number of bytes to read from the status page. Both numbers appear within them.
+STATUS_BYTES = 1000
+#: Limit on the length of an error message in an event. The rank's log contains the full message.
+MAX_ERROR_LENGTH = 300
+
+
+class FailFastManager(WithoutFlightRecorderPath, Manager):
+    """A torchft manager that records step errors as events, and aborts its connections after a failed step.
+
+    Groups reduce in a ring, so only the neighbors of a lost group detect the loss directly. The other groups would wait
+    for those neighbors until the all-reduce timed out.
+    """
+
+    def should_commit(self, timeout: timedelta | None = None) -> bool:
+        """Vote on the commit and, if it fails, abort the process group if it is a plain `ProcessGroupWrapper`.
+
+        Aborting closes the connections to the other groups. Nested wrappers and other process groups are not aborted.
+        """
+        if super().should_commit(timeout):
+            return True
+        group = ManagerInternals(self).process_group
+        if isinstance(group, ProcessGroupWrapper) and not isinstance(wrapped_group(group), ProcessGroup):
+            group.abort()  # Skipped for nested wrappers, which would permanently lose the inner process group.
+        return False
+
+    def report_error(self, e: Exception) -> None:
+        """Mark the step as failed, and record its first error as an event unless it came from another rank.
+
+        Later errors result from the first one.
+        """
+        if self.errored() is None and not isinstance(e, OtherRankError):
+            message = str(e).partition("\n")[0][:MAX_ERROR_LENGTH]
+            recorder().record(ErrorEvent(error=message, unreached=isinstance(e, PeerUnreachableError)))
+        super().report_error(e)
+
+
+class PeerUnreachableError(OSError):
+    """Another replica group is not responding."""
+
+
+class OtherRankError(RuntimeError):
+    """Another rank of this replica group failed. That rank reports the cause."""
+
+
+class NoQuorumError(Exception):
+    """Raised on all ranks of a group that has to leave but gets no quorum, for example if the lighthouse is down."""
+
+
+class TrainerManager(FailFastManager):
+    """The built-in trainer's torchft manager, which can cancel a quorum request and sum data during a commit vote."""
+
+    payload: Sequence[int] = ()
+    """Data that is summed across the ranks together with the commit vote. See `commit`."""
+
+    nccl: ProcessGroup | None = None
+    """Process group for all-reducing GPU tensors, or None to send copies of them over TCP."""
+
+    def __init__(self, *args: Any, must_leave: Callable[[], bool] = lambda: False, **kwargs: Any) -> None:
+        """Create the manager and reroute its RPCs. ``must_leave`` returns True to give up waiting for a quorum."""
+        super().__init__(*args, **kwargs)
+        self._must_leave = must_leave
+        self.on_heal_poll: Callable[[bool], object] = lambda is_done: None
+        """Called regularly on all ranks while any of them heals, with whether this rank's part has ended."""
+        self._is_starting_quorum = False
+        self._quorum_response: Future[Any] = Future()
+        """The lighthouse's response to the quorum request. It completes before any heal starts."""
+        self.quorum_formed_at = 0.0
+        """Monotonic time of that response."""
+        self.full_replica_id: str = self.internals.store.get(REPLICA_ID_KEY).decode()
+        """The ID under which the lighthouse knows this attempt of the group."""
+        self._stand_ins = StandInFilter(self.full_replica_id, self.internals.store.get(MANAGER_ADDR_KEY).decode())
+
+        # With these RPCs, quorum requests can be abandoned and commit votes can carry a payload.
+        self._quorum_rpc = self.internals.reroute_rpcs(self._request_quorum, self._vote)
+
+    @functools.cached_property
+    def internals(self) -> ManagerInternals:
+        return ManagerInternals(self)
+
+    @property
+    def quorum_id(self) -> int:
+        return self.internals.quorum_id
+
+    def start_quorum(self, *args: Any, weights_digest: int = 0, **kwargs: Any) -> None:
+        """Block until every rank of this group has a new quorum, and heal if it is behind or its weights differ.
+
+        All ranks must call this, with the same ``weights_digest``.
+
+        Raises:
+            NoQuorumError: The group must leave the run, and no quorum formed within `LEAVE_TIMEOUT_SECONDS`. The
+                manager is then unusable.
+        """
+        self._stand_ins.weights_digest = weights_digest
+        self._quorum_response = Future()
+        self._is_starting_quorum = True
+        super().start_quorum(*args, **kwargs)
+
+    def _request_quorum(self, **kwargs: Any) -> Any:
+        """Request a quorum from a new thread, and block until it responds, fails or the request is cancelled.
+
+        This runs in a torchft thread, which Python joins at exit. The blocking call therefore gets a daemon thread.
+        """
+        response = self._quorum_response
+
+        def call_lighthouse() -> None:
+            """Send the blocking quorum request, and store its result or error unless the request was cancelled."""
+            with contextlib.suppress(InvalidStateError):  # The request was cancelled.
+                try:
+                    response.set_result(self._stand_ins.request(self._quorum_rpc, **kwargs))
+                except Exception as error:
+                    response.set_exception(error)
+
+        threading.Thread(target=call_lighthouse, daemon=True).start()
+        quorum = response.result()
+        self.quorum_formed_at = time.monotonic()
+        return quorum
+
+    def wait_quorum(self) -> None:
+        """Wait for the pending quorum, together with all other ranks if called from `start_quorum`.
+
+        torchft also calls this whenever it needs the participants. Only the call from `start_quorum` happens on all
+        ranks, so only that call may use collectives.
+        """
+        if self._is_starting_quorum:
+            self._wait_for_all_ranks()
+            self._is_starting_quorum = False
+        super().wait_quorum()
+
+    def _wait_for_all_ranks(self) -> None:
+        """Block until the quorum request and any heal have completed on every rank. All ranks must call this.
+
+        The group cancels the request and raises `NoQuorumError` if a rank must leave, `LEAVE_TIMEOUT_SECONDS` have
+        passed, and no rank has a response. A failed request raises its error on that rank.
+        """
+        started = time.monotonic()
+        pending = self.internals.pending_quorum
+        any_waits = 1
+        while any_waits:
+            wait([pending], POLL_INTERVAL_SECONDS)
+            is_done = pending.done()
+            if is_done:
+                # If the request failed only on this rank, this raises, the rank exits and the group restarts.
+                pending.result()
+
+            has_quorum = self._quorum_response.done() and not self._quorum_response.exception()
+            gives_up = self._must_leave() and time.monotonic() - started > LEAVE_TIMEOUT_SECONDS
+            any_waits, any_has_quorum, any_gives_up, any_heals = max_over_ranks(
+                not is_done, has_quorum, gives_up, self.internals.is_healing
+            )
+            if any_heals:
+                self.on_heal_poll(is_done)
+            if any_waits and any_gives_up and not any_has_quorum:
+                self._quorum_response.cancel()
+                raise NoQuorumError
+
+    def _vote(self, rank: int, step: int, agrees: bool, timeout: timedelta) -> bool:
+        """Return True if ``agrees`` is True on all ranks, using an all-reduce that also sums `payload`.
+
+        This replaces torchft's RPC. The other arguments are ignored.
+        """
+        return vote(self, agrees)
+
+    def allreduce(self, tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        """Start an all-reduce across groups, using `nccl` for GPU tensors if it is set. A lone group does nothing.
+
+        A sum of integers in host memory is complete when this returns.
+        """
+        if self.num_participants() == 1:  # There is no other group to reduce with.
+            return completed_work(tensor)
+        if tensor.is_cpu and tensor.dtype == torch.int64 and kwargs == {"reduce_op": ReduceOp.SUM}:
+            self._sum_message(tensor)
+            return completed_work(tensor)
+
+        original_group = self.internals.process_group
+        if self.nccl is not None and tensor.device.type != "cpu":
+            self.internals.process_group = self.nccl
+        try:
+            return super().allreduce(tensor, *args, **kwargs)
+        finally:
+            self.internals.process_group = original_group
+
+    def _sum_message(self, message: torch.Tensor) -> None:
+        """Sum ``message`` in place across groups unless the step has failed, and report errors instead of raising.
+
+        All GPUs wait for this sum. It skips torchft's chain of futures and timers, because gloo has its own timeout.
+        """
+        if self.errored():
+            return
+        try:
+            self.internals.process_group.allreduce([message], AllreduceOptions()).wait()
+        except Exception as error:
+            self.internals.log_exception(f"could not sum a message across the replica groups: {error}")
+            self.report_error(error)
+
+    def should_commit(self, timeout: timedelta | None = None) -> bool:
+        """Stop serving heals, then vote with all ranks on whether to commit the step and return the result.
+
+        This rank also votes no after an NCCL error, or if a thread is still reading its state to heal another group.
+        """
+        try:
+            self.internals.heal_transport.disallow_checkpoint()
+        except TimeoutError as error:  # A thread is still reading the state for a heal, so the state must not change.
+            self.report_error(error)
+        # NCCL all-reduces are only enqueued on the GPU and do not raise on failure, so check for errors here.
+        if self.nccl is not None and self.num_participants() > 1 and (failure := self.nccl.errored()):
+            self.report_error(failure)
+        return super().should_commit(timeout)
+
+    def register_state_dict_fn(self, key: str, load_state_dict: Any, state_dict: Any) -> None:
+        """Register state for healing, except for torchft's DiLoCo fragments.
+
+        `launcher.train.extras.semi_sync` sends that state instead, because the outer optimizer has sharded tensors,
+        which `launcher.train.membership.heal_transport` does not support.
+        """
+        if not key.startswith("StreamingDiLoCoFragment"):
+            super().register_state_dict_fn(key, load_state_dict, state_dict)
+
+
+class LighthouseWatcher:
+    """Polls the lighthouse to detect that a replica group is waiting, or that this group's quorum is superseded.
+
+    If the members cannot reach the lighthouse for a few seconds, a group that returns gets a quorum without waiting.
+    """
+
+    def __init__(self, read_status: Callable[[], bytes]) -> None:
+        """Stay idle until the first `reset`. ``read_status`` returns the start of the lighthouse's status page."""
+        self.needs_quorum = False
+        self._read_status = read_status
+        self._quorum_id = -1
+        self._turns = 1
+        self._intervals_left = 0
+
+    def start(self) -> None:
+        """Call `poll` in a background thread for the lifetime of the process."""
+
+        def poll_forever() -> None:
+            while True:
+                self.poll()
+                time.sleep(POLL_INTERVAL_SECONDS)
+
+        threading.Thread(target=poll_forever, name="lighthouse", daemon=True).start()
+
+    def reset(self, quorum_id: int, group: int, groups: int) -> None:
+        """Clear `needs_quorum` in a new quorum of ``groups`` groups, among which this one has the index ``group``."""
+        self._turns = -(-groups // POLLS_PER_INTERVAL)
+        self._intervals_left = group // POLLS_PER_INTERVAL
+        self._quorum_id = quorum_id
+        # A poll in flight may set this again, which at worst causes an unnecessary quorum.
+        self.needs_quorum = False
+
+    def poll(self) -> None:
+        """Read the status page if it is this group's turn, and set `needs_quorum` until a `reset` or a failed poll."""
+        self._intervals_left -= 1
+        if self._quorum_id < 0 or self._intervals_left >= 0:
+            return
+        self._intervals_left = self._turns - 1
+        try:
+            status = _STATUS_PATTERN.search(self._read_status())
+        except (OSError, http.client.HTTPException):
+            self.needs_quorum = False  # While the lighthouse is down, the quorum cannot change.
+            return
+        if status is None or int(status[1]) != self._quorum_id or int(status[2]) > 0:
+            self.needs_quorum = True
+
+
+def read_lighthouse_status(url: str) -> bytes:
+    """Return the start of the lighthouse's status page, or raise OSError or HTTPException."""
+    connection = http.client.HTTPConnection(urllib.parse.urlsplit(url).netloc, timeout=STATUS_TIMEOUT_SECONDS)
+    with contextlib.closing(connection):
+        connection.request("GET", "/status")
+        return connection.getresponse().read(STATUS_BYTES)
+
+
+class SingleGroupManager:
+    """Replaces torchft's manager for steps that involve no other replica group."""
+
+    quorum_id = -1
+    quorum_formed_at = 0.0
+    nccl: ProcessGroup | None = None
+    payload: Sequence[int] = ()
+
+    def __init__(self) -> None:
+        """Start at step 0 without an error."""
+        self._step = 0
+        self._error: Exception | None = None
+
+    def start_quorum(self, *, weights_digest: int = 0) -> None: ...
+
+    def errored(self) -> Exception | None:
+        """Return the error that was reported since the previous commit vote, or None."""
+        return self._error
+
+    def report_error(self, error: Exception) -> None:
+        """Store ``error``, so that the next commit vote fails."""
+        self._error = error
+
+    def current_step(self) -> int:
+        return self._step
+
+    def participating_rank(self) -> int:
+        return 0
+
+    def num_participants(self) -> int:
+        return 1
+
+    def allreduce(self, tensor: torch.Tensor, reduce_op: ReduceOp = ReduceOp.AVG) -> Work:
+        """Return completed work and leave ``tensor`` unchanged, because there is no other group."""
+        del reduce_op
+        return completed_work(tensor)
+
+    def should_commit(self) -> bool:
+        """Vote with all ranks and clear the stored error. If no rank had one, advance the step and return True."""
+        is_committed = vote(self, self._error is None)
+        self._error = None
+        self._step += is_committed
+        return is_committed
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        """Set the current step to ``state["step"]``, ignoring the other entries."""
+        self._step = state["step"]
+
+    def shutdown(self, wait: bool) -> None: ...
+
+
+# -- Agreement between the ranks of one group ------------------------------------------------
+
+
+class StepFailedError(Exception):
+    """The step failed, typically because another group is lost or unreachable. All ranks raise this and retry."""
+
+
+def run_or_fail_step(manager: StepManager, work: Callable[[], T]) -> T:
+    """Run ``work`` and return its result, or raise `StepFailedError` on every rank if any rank has an error.
+
+    All ranks of the group must call this.
+
+    ``work`` communicates with other groups, and its exceptions are reported to the manager. An error that the manager
+    already has also counts as a failure.
+    """
+    result: Any = None
+    try:
+        result = work()
+    except Exception as error:
+        manager.report_error(error)
+
+    (any_failed,) = max_over_ranks(manager.errored() is not None)
+    if not any_failed:
+        return result
+    if not manager.errored():
+        manager.report_error(OtherRankError("another rank could not reach the other replica groups"))
+    raise StepFailedError(manager.errored())
+
+
+def sum_over_groups(manager: StepManager, values: torch.Tensor) -> None:
+    """Sum ``values`` in place across replica groups, raising `StepFailedError` on all ranks if any rank fails."""
+    run_or_fail_step(manager, lambda: manager.allreduce(values, reduce_op=ReduceOp.SUM).wait())
+
+
+def gather_over_groups(manager: StepManager, *values: int) -> list[list[int]]:
+    """Exchange ``values`` with all replica groups and return them in participant order. See `sum_over_groups`."""
+    gathered = torch.zeros(manager.num_participants(), len(values), dtype=torch.int64)
+    gathered[manager.participating_rank()] = torch.tensor(values)
+    sum_over_groups(manager, gathered)
+    rows: list[list[int]] = gathered.tolist()
+    return rows
+
+
+def max_over_ranks(*values: int, group: Any = None) -> list[int]:
+    """All-reduce the values over ``group`` (default: this replica group's ranks), and return the maximum of each."""
+    payload = torch.tensor([int(value) for value in values])
+    dist.all_reduce(payload, dist.ReduceOp.MAX, group=group)
+    largest: list[int] = payload.tolist()
+    return largest
+
+
+def broadcast_from_rank_0(find: Callable[[], T], group: Any = None) -> T:
+    """Call ``find`` only on rank 0 of this replica group, and return its result on every rank of ``group``.
+
+    ``group`` defaults to the default process group. All of its ranks must call this. If ``find`` raises, the other
+    ranks keep waiting.
+
+    This gives the ranks a consistent view of the shared file system, where other nodes can see a change with a delay.
+    """
+    payload: list[Any] = [find() if dist.get_rank() == 0 else None]
+    dist.broadcast_object_list(payload, src=0, group=group)
+    result: T = payload[0]
+    return result
+
+
+def commit(manager: StepManager, message: IntraGroupMessage) -> tuple[bool, IntraGroupMessage]:
+    """Vote with all ranks on whether to commit the step, and return the result and ``message`` summed over the ranks.
+
+    A commit requires success on every rank, and advances the manager's step. ``message`` is summed in the same
+    collective, whatever the outcome.
+    """
+    manager.payload = message.to_words()
+    is_committed: bool = manager.should_commit()
+    total, manager.payload = manager.payload, ()
+    return is_committed, IntraGroupMessage.from_words(total)
+
+
+def abort_step(manager: StepManager) -> None:
+    """Hold the commit vote with all ranks to end a failed step. ``manager`` must already have an error.
+
+    The failed vote aborts the connections, so that the other groups also request a new quorum.
+    """
+    manager.should_commit()
+
+
+def vote(manager: StepManager, agrees: bool) -> bool:
+    """Return True if all ranks agree, using an all-reduce that also replaces ``manager.payload`` with its sum."""
+    votes = torch.tensor([int(not agrees), *manager.payload])
+    dist.all_reduce(votes)
+    objections, *manager.payload = votes.tolist()
+    return not objections

@@ -1,0 +1,190 @@
+"""Record why a rank failed, in fields that the launcher and the monitor read (`exit_causes.py`)."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from launcher.common.protocol.exit_causes import Cause, ExitInfo, is_oom_message
+from launcher.common.protocol.rank_settings import RankSettings
+
+#: Directory of the `launcher` package.
+PACKAGE_DIR = f"{Path(__file__).parents[2]}/"
+#: How long a failed rank may take to exit. W&B can need ten seconds.
+EXIT_TIMEOUT_SECONDS = 30
+#: Exception types that may not recur after a restart: errors of the network, a file system, a GPU or a communication
+#: library, and lost processes.
+TRANSIENT_ERROR_TYPES = {"OSError", "DistError", "AcceleratorError", "RayActorError"}
+#: Matches transient errors that have no dedicated type, by the library name in their message.
+TRANSIENT_ERROR_PATTERN = re.compile("CUDA|CUDNN|CUBLAS|cuDNN|cuBLAS|NCCL|HIP|gloo")
+#: The exception that Ray raises for a worker killed by a signal, and a placeholder signal number, because Ray does not
+#: report the real one.
+RAY_ACTOR_DIED_ERROR, UNKNOWN_SIGNAL = "ActorDiedError", signal.NSIG
+#: Key under which the hooks pass the node name to `write_error_file`.
+NODE_NAME_KEY: Final = "TFT_NODE_NAME"
+
+
+class KilledChild(NamedTuple):
+    """Identifies a child process that was killed by a signal, by its PID or its rank.
+
+    ``status`` is the negated signal number, or 0 if no child was killed.
+    """
+
+    status: int = 0
+    pid: int = 0
+    rank: int = -1
+
+
+@contextlib.contextmanager
+def record_failures() -> Iterator[None]:
+    """Record a failure of the body in the rank's error file, and kill the rank if it then hangs while exiting.
+
+    The exception is re-raised. A SystemExit with status 0 is not a failure. See `arm_exit_timeout` for the kill.
+    """
+    try:
+        yield
+    except BaseException as error:
+        if not isinstance(error, SystemExit) or error.code:
+            write_error_file(error)
+            arm_exit_timeout()
+        raise
+
+
+def write_error_file(error: BaseException, env: Mapping[str, object] = os.environ) -> None:
+    """Write the cause and message of ``error`` to ``<rank>.error`` for the launcher, ignoring write errors.
+
+    The error's message is omitted if it has a numeric exit code. If torch could not be imported and LD_LIBRARY_PATH is
+    set, the message includes a hint about that variable.
+    """
+    # With a numeric exit code, as from argparse, the reason is in the last line of the log instead.
+    has_message = not isinstance(getattr(error, "code", ""), int)
+    message = format_error(error) if has_message else ""
+    if any(map(is_torch_import_error, exception_chain(error))) and (folders := os.environ.get("LD_LIBRARY_PATH")):
+        message += (
+            f" (LD_LIBRARY_PATH is {folders}: it may override the libraries bundled with torch. Unset it and resubmit)"
+        )
+    fields = {"t": time.time(), "message": message, **classify_error(error).as_fields()}
+    fields |= {"pid": os.getpid(), "child": find_killed_child(error).status, "node": env.get(NODE_NAME_KEY, "")}
+    path = os.path.join(RankSettings.from_env(env).log_dir, f"{env['RANK']}.error")
+    with contextlib.suppress(OSError), open(path, "w") as file:
+        json.dump(fields, file)
+
+
+def arm_exit_timeout() -> None:
+    """Set an alarm that kills this rank if it has not exited within `EXIT_TIMEOUT_SECONDS`.
+
+    At exit, Python joins its threads, and torchft's thread can wait hours for a quorum. The failure would go undetected
+    in the meantime.
+    """
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(EXIT_TIMEOUT_SECONDS)
+
+
+def classify_error(error: BaseException) -> ExitInfo:
+    """Return the exit information attached to ``error``, or guess it from the exception chain, defaulting to a crash.
+
+    A crash counts as a bug in the code if ``error`` is an `Exception` and nothing in its chain looks transient.
+    """
+    if known := getattr(error, "exit_info", None):
+        return known if isinstance(known, ExitInfo) else ExitInfo()
+
+    errors = list(exception_chain(error))
+    cause = Cause.CRASH
+    if any(map(is_torch_import_error, errors)):
+        cause = Cause.ENVIRONMENT
+    elif any(map(is_out_of_memory, errors)):
+        cause = Cause.OUT_OF_MEMORY
+    elif any(map(is_collective_timeout, errors)):
+        cause = Cause.HANG
+    is_mistake = cause is Cause.CRASH and isinstance(error, Exception) and not any(map(is_transient, errors))
+    return ExitInfo(cause=cause, error=error_signature(error), is_mistake=is_mistake)
+
+
+def exception_chain(error: BaseException) -> Iterator[BaseException]:
+    """Yield ``error``, then each exception's cause or, failing that, its context (even if suppressed), once each."""
+    seen = set()
+    current: BaseException | None = error
+    while current is not None and id(current) not in seen:
+        seen.add(id(current))
+        yield current
+        current = current.__cause__ or current.__context__
+
+
+def find_killed_child(error: BaseException) -> KilledChild:
+    """Search the exception chain for a child process that was killed by a signal.
+
+    The result has status 0 if there is none. Errors from subprocess, torch.multiprocessing and Ray Train are
+    recognized. Ray does not report the real signal, so `UNKNOWN_SIGNAL` is used instead.
+    """
+    for exception in exception_chain(error):
+        workers = getattr(exception, "worker_failures", None)
+        for rank, failure in workers.items() if isinstance(workers, dict) else ():
+            if type(getattr(failure, "health_check_failure", failure)).__name__ == RAY_ACTOR_DIED_ERROR:
+                return KilledChild(-UNKNOWN_SIGNAL, rank=rank)
+        status = getattr(exception, "returncode", None) or getattr(exception, "exit_code", None)
+        if isinstance(status, int) and status < 0:
+            return KilledChild(status, pid=getattr(exception, "error_pid", 0))
+    return KilledChild()
+
+
+def format_error(error: BaseException) -> str:
+    """Format an exception as one truncated line, adding its root cause unless the message already contains it."""
+    name = "" if isinstance(error, SystemExit) else f"{type(error).__name__}: "
+    text = f"{name}{' '.join(str(error).split())}"[:500]
+
+    *_, first = exception_chain(error)
+    cause = f"{type(first).__name__}: {' '.join(str(first).split())}"[:500]
+    return text if str(first) in str(error) else f"{text} (after {cause})"
+
+
+def format_config_error(error: BaseException) -> str:
+    """Format a configuration error as one line, attributing it to torchtitan if it was raised outside the launcher."""
+    message = " ".join(str(error).split()).removeprefix("error: ") or type(error).__name__
+    raised_in = traceback.extract_tb(error.__traceback__)[-1].filename
+    return message if raised_in.startswith(PACKAGE_DIR) else f"torchtitan rejected the configuration: {message}"
+
+
+def error_signature(error: BaseException) -> str:
+    """Return the error's type, exit code and source location, which match if it recurs in another process."""
+    frames = traceback.extract_tb(error.__traceback__)
+    location = f" at {frames[-1].filename}:{frames[-1].lineno}" if frames else ""
+    code = f" {error.code}" if isinstance(error, SystemExit) and isinstance(error.code, int) else ""
+    return f"{type(error).__name__}{code}{location}"
+
+
+def is_torch_import_error(error: BaseException) -> bool:
+    """Guess whether ``error`` is a failure to import torch: an import or library error while torch is not loaded."""
+    is_missing = isinstance(error, ImportError) or (isinstance(error, OSError) and error.errno is None)
+    return is_missing and "torch" not in sys.modules
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return True for a host or GPU out-of-memory error. Some torch allocators indicate this only in the message."""
+    return isinstance(error, MemoryError) or (isinstance(error, RuntimeError) and is_oom_message(repr(error)))
+
+
+def is_transient(error: BaseException) -> bool:
+    """Guess from the type and message of ``error`` whether a restart may fix it.
+
+    GPU, network and OS errors count as transient, except for FileExistsError.
+    """
+    if isinstance(error, FileExistsError):  # The conflicting file will still exist after a restart.
+        return False
+    return any(kind.__name__ in TRANSIENT_ERROR_TYPES for kind in type(error).__mro__) or bool(
+        TRANSIENT_ERROR_PATTERN.search(str(error))
+    )
+
+
+def is_collective_timeout(error: BaseException) -> bool:
+    """Guess whether ``error`` is a collective timeout: it was raised in torch.distributed and contains "timed out"."""
+    frames = traceback.extract_tb(error.__traceback__)
+    return bool(frames) and "/torch/distributed/" in frames[-1].filename and "timed out" in str(error).lower()

@@ -1,0 +1,184 @@
+"""Decide when to save a checkpoint and which one to resume from. `launcher.train.checkpoint` does the I/O."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import torch
+
+from launcher.checkpoints.lineage import Lineage, read_lineage
+from launcher.checkpoints.on_disk import list_checkpoints
+from launcher.common.errors import LAUNCHER
+from launcher.common.events.event_types import DamagedEvent, LoadedEvent
+from launcher.config.config_type import JobConfig
+from launcher.train import titan
+from launcher.train.checkpoint import PERMANENT_SAVE_TIMEOUT_SECONDS, AsyncCheckpointer, is_readable, load_latest
+from launcher.train.gradients.gradient_sum import local_shard
+from launcher.train.quorum.manager import broadcast_from_rank_0, max_over_ranks
+from launcher.train.runtime.recorder import Recorder
+from launcher.train.step.micro_batches import MicroBatchLoader
+from launcher.train.step.step_sizes import StepSizes
+
+#: How long a leaving group waits for a running save if other groups continue training. It is short because the launcher
+#: may kill the group soon.
+LEAVE_TIMEOUT_SECONDS = 10.0
+#: How long the last group waits for its checkpoint before it leaves the quorum. A group that restarts in the meantime
+#: waits for it and then resumes from that checkpoint. The guardian treats the wait as a hang after 30 minutes.
+LAST_GROUP_TIMEOUT_SECONDS = 1200.0
+
+
+class CheckpointSchedule:
+    """Saves and loads the checkpoints of a run. All ranks of the group must call the same methods."""
+
+    def __init__(
+        self,
+        config: JobConfig,
+        model: titan.TitanModel,
+        batches: MicroBatchLoader,
+        recorder: Recorder,
+        sizes: StepSizes | None = None,
+    ) -> None:
+        """Create the checkpointer and its process group if checkpoints are enabled. All ranks must call this."""
+        self._config = config
+        self._model = model
+        self._batches = batches
+        self._sizes = sizes
+        self._recorder = recorder
+        self._folder = Path(config.job.dump_folder, config.checkpoint.folder)
+        self.lineage: Lineage = ()
+        """The quorums that trained the current state, which a save stores and a load or a heal replaces."""
+        self._checkpointer: AsyncCheckpointer | None = None
+        """None if checkpoints are disabled."""
+        if config.checkpoint.enable:
+            tokenizers = [
+                Path(path) for path in (config.model.hf_assets_path, config.checkpoint.initial_load_path) if path
+            ]
+            self._checkpointer = AsyncCheckpointer(
+                self._folder, config.checkpoint.keep_latest_k, model.named_state(0, 0), tokenizers
+            )
+            self._checkpointer.record_event = recorder.record
+
+    # -- Loading ---------------------------------------------------------------------------------
+
+    def load(self) -> int:
+        """Load the run's latest intact checkpoint, or else the initial checkpoint, and return its step.
+
+        All ranks must call this. The initial checkpoint is ``checkpoint.initial_load_path``. It is used
+        only if the run has no checkpoint. The result is 0 if there is neither, or if only weights are loaded.
+
+        Corrupt checkpoints of the run are renamed and skipped. Exits if all are corrupt, or if the checkpoint was saved
+        with different training data, unless only its weights are loaded or the submission has accepted the change.
+        """
+        settings = self._config.checkpoint
+        is_weights_only = False
+
+        def read(folder: Path, weights_only: bool = False) -> tuple[Path, int, int]:
+            """Load ``folder`` into the model and return ``(folder, step, data digest)``."""
+            return (folder, *self._model.load(folder, weights_only=weights_only))
+
+        with self._recorder.busy("checkpoint"):
+            latest = load_latest(self._folder, read, self._report_corruption)
+            checkpoint = latest
+            if latest is None and settings.initial_load_path is not None:
+                is_weights_only = settings.initial_load_model_only
+                checkpoint = read(Path(settings.initial_load_path), weights_only=is_weights_only)
+        if checkpoint is None:
+            return 0
+
+        path, step, data = checkpoint
+        is_accepted = latest is None and self._batches.phase.start.accepts(step, self._batches.digest)
+        # Only the submission can account for the smaller steps of another run.
+        expected = self._batches.checkpoint_digest if latest else self._batches.digest
+        # torchtitan's checkpoints have no data digest, which reads as 0.
+        if not (is_weights_only or is_accepted or data in (0, expected)):
+            sys.exit(
+                f"error: {path} was saved with different training data. Compare the token files in "
+                f"{self._batches.data_location}, training.seq_len, training.global_batch_size and debug.seed. For the "
+                f"ways to continue, run `{LAUNCHER} submit --resume {path} --dry-run`"
+            )
+        if self._sizes and latest is None:
+            self._sizes.forget_earlier_run()
+        self.lineage = broadcast_from_rank_0(lambda: read_lineage(path)) if latest else ()
+        if self._recorder.rank == 0:
+            self._recorder.record(LoadedEvent(step=step))
+        return step
+
+    def latest_step(self) -> int:
+        """List the run's checkpoints, and return the latest one's step, or 0. One rank may call this in any thread."""
+        checkpoints = list_checkpoints(self._checkpointer.folder) if self._checkpointer else []
+        return checkpoints[-1][0] if checkpoints else 0
+
+    def load_if_ahead(self, step: int) -> int:
+        """Load the latest intact checkpoint if it is ahead of ``step``, and return the step of the resulting state.
+
+        All ranks must call this. The checkpoint is verified first, because a failed load would destroy the state.
+        """
+        with self._recorder.busy("checkpoint"):
+            is_ahead = load_latest(self._folder, is_readable, self._report_corruption, after=step)
+        return self.load() if is_ahead else step
+
+    def _report_corruption(self, problem: str) -> None:
+        """Log and record a corrupt checkpoint, on rank 0 only."""
+        if self._recorder.rank == 0:
+            print(f"{problem}. Trying the previous checkpoint", flush=True)
+            self._recorder.record(DamagedEvent(problem=problem))
+
+    # -- Saving ----------------------------------------------------------------------------------
+
+    def allocate_staging(self) -> None:
+        """Allocate staging memory for the current state, but only in replica group 0 and if checkpoints are enabled.
+
+        The state includes any tensors that were added since the checkpointer was created.
+        """
+        if self._checkpointer is not None:
+            self._checkpointer.allocate_staging(self._model.named_state(0, 0))
+
+    def is_due(self, step: int, since: int) -> bool:
+        """Return True if ``step`` is the run's last step or has reached a new multiple of the checkpoint interval.
+
+        A multiple is new if it comes after ``since``, the previous step at which a save was possible. The result does
+        not depend on whether checkpoints are enabled.
+        """
+        interval = self._config.checkpoint.interval
+        return step == self._config.training.steps or step // interval > since // interval
+
+    def save(self, step: int, *, is_last: bool = False) -> None:
+        """Start saving a checkpoint in the background, unless checkpoints are disabled or a save is still running.
+
+        All ranks must call this. It blocks while the state is copied to host memory.
+
+        A final save waits for the running save instead, and is skipped if ``step`` then has a checkpoint. A save is
+        final if ``is_last`` is True or ``step`` is the run's last step. A permanent checkpoint also waits.
+        """
+        if self._checkpointer is None:
+            return
+        is_last = is_last or step == self._config.training.steps
+        with self._recorder.busy("checkpoint"):
+            state = self._model.named_state(step, self._batches.checkpoint_digest)
+            if not self._checkpointer.save(step, state, self.lineage, is_last=is_last):
+                print(f"skipping the checkpoint at step {step}: the previous one is still being written", flush=True)
+
+    def save_if_finite(self, step: int) -> None:
+        """Start a final save of a run that diverges, unless no step was trained or the state itself is not finite.
+
+        All ranks must call this. Older checkpoints are kept, because the user may have to resume from one of them.
+        """
+        if self._checkpointer is None or not step:
+            return
+        state = self._model.named_state(0, 0)
+        tensors = [local_shard(each) for each in state.values() if isinstance(each, torch.Tensor)]
+        if any(max_over_ranks(not all(tensor.isfinite().all() for tensor in tensors))):
+            print(f"not saving step {step}: its weights or optimizer state are not finite", flush=True)
+            return
+        print(f"saving step {step}, the last one before the non-finite gradient", flush=True)
+        self._checkpointer.keep_all()
+        self.save(step, is_last=True)
+
+    def wait(self, seconds: float) -> None:
+        """Wait up to ``seconds`` for any running save, or longer for a permanent one, and mark the rank as busy."""
+        if self._checkpointer is not None:
+            if self._checkpointer.is_saving_permanently:
+                seconds = max(seconds, PERMANENT_SAVE_TIMEOUT_SECONDS)
+            with self._recorder.busy("checkpoint"):
+                self._checkpointer.wait(seconds)

@@ -1,0 +1,141 @@
+"""Detect silent data corruption (SDC): a GPU that returns wrong results without an error and so corrupts the model.
+
+Periodically, all replica groups compute the same micro-batch. Healthy GPUs produce identical gradients. If the
+gradients differ, `launcher/train/step/sdc_verdict.py` decides what to do.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Sequence
+from dataclasses import astuple, replace
+
+import torch
+import torch.distributed as dist
+
+from launcher.common.events.event_types import ComparisonEvent
+from launcher.common.protocol.exit_causes import Cause, RankExit, format_reason
+from launcher.common.protocol.rank_settings import RankSettings
+from launcher.train.quorum.manager import StepFailedError, gather_over_groups
+from launcher.train.quorum.step_manager import StepManager
+from launcher.train.runtime.injected_faults import WRONG_GRADIENTS
+from launcher.train.runtime.recorder import Recorder
+from launcher.train.step.sdc_verdict import NON_FINITE, NONE, GradientDigests, SdcHistory, decide_verdict
+
+#: Number of bits kept from each rank's gradient digest, so that the sum over 2**15 ranks fits in an int64.
+DIGEST_BITS = 48
+#: Computes a micro-batch of the given step and returns a digest of this rank's gradients, or `NON_FINITE`. If the
+#: second argument is True, it first corrupts one gradient for a drill.
+GradientDigestFn = Callable[[int, bool], int]
+
+
+class SdcCheck:
+    """Detects silent data corruption by comparing the gradients that all groups compute for one micro-batch.
+
+    All ranks of the group take part.
+    """
+
+    def __init__(self, device: torch.device, recorder: Recorder, *, is_deterministic: bool) -> None:
+        """Install the fault injection signal handler, and disable comparisons on a GPU unless ``is_deterministic``."""
+        self._recorder = recorder
+        # With nondeterministic kernels, even healthy GPUs produce different gradients.
+        is_possible = is_deterministic or device.type == "cpu"
+        self._interval_steps = RankSettings.from_env().compare_every if is_possible else 0
+        """Step interval between comparisons, or 0 to disable them. Each comparison costs one micro-batch."""
+        self._latest_check = -1, -1
+        """Quorum ID and ``step // _interval_steps`` of the latest comparison."""
+        self._history = SdcHistory()
+        self.join_step = 0
+        """Step at which this group joined the run."""
+
+        self._inject_corruption = False
+        signal.signal(WRONG_GRADIENTS, self._on_drill_signal)
+
+    def _on_drill_signal(self, *_: object) -> None:
+        """Corrupt this rank's gradients in all future comparisons, for a drill."""
+        self._inject_corruption = True
+
+    def run_if_due(self, manager: StepManager, step: int, gradient: GradientDigestFn) -> None:
+        """Compare gradients with the other groups if the quorum has changed or a new comparison interval has started.
+
+        Does nothing if comparisons are disabled or there is only one group.
+
+        Raises:
+            RankExit: This group is suspected and must move to another node.
+            StepFailedError: Another group is suspected or lost. The step is retried without it.
+        """
+        if manager.num_participants() < 2 or not self._interval_steps:
+            return
+        now = manager.quorum_id, step // self._interval_steps
+        if now != self._latest_check:
+            self._compare(manager, step, gradient)
+            self._latest_check = now
+
+    def _compare(self, manager: StepManager, step: int, gradient: GradientDigestFn) -> None:
+        """Compute the same micro-batch in all groups, and call `_handle_mismatch` if their gradients differ.
+
+        The groups first merge their comparison history, and skip the comparison if any of them has disabled the check.
+        After a mismatch, they compute the micro-batch a second time to test if each result is reproducible. A match
+        clears the record of a moved group that took part.
+        """
+        members = self._sync_history(manager)
+        if self._history.is_disabled:
+            return
+
+        def compute() -> list[int]:
+            """Compute the micro-batch, and all-gather and return the gradient digest of every group."""
+            group_digest = self._reduce_digest(gradient(step, self._inject_corruption))
+            return [number for (number,) in gather_over_groups(manager, group_digest)]
+
+        first = compute()
+        if len(set(first)) == 1:
+            if self._history.moved_replica in (replica for replica, _ in members):
+                self._history = replace(self._history, moved_replica=NONE)
+            return
+
+        second = compute()
+        digests = [
+            GradientDigests(replica=replica, join_step=joined, first=first_digest, second=second_digest)
+            for (replica, joined), first_digest, second_digest in zip(members, first, second, strict=True)
+        ]
+        self._handle_mismatch(manager, step, digests)
+
+    def _handle_mismatch(self, manager: StepManager, step: int, digests: Sequence[GradientDigests]) -> None:
+        """Raise `RankExit` if this group is suspected, `StepFailedError` if another is, or else disable the check."""
+        verdict = decide_verdict(digests, self._history, step)
+        if self._recorder.replica in verdict.suspects:
+            raise RankExit(format_reason(Cause.UNFIT_NODE, f"{verdict.reason} (step {step + 1})"), Cause.UNFIT_NODE)
+
+        if verdict.suspects:
+            uncertain_step = step if verdict.is_uncertain else self._history.uncertain_move_step
+            self._history = SdcHistory(moved_replica=min(verdict.suspects), uncertain_move_step=uncertain_step)
+            manager.report_error(RuntimeError(f"{verdict.reason} (step {step + 1})"))
+            raise StepFailedError
+
+        self._history = replace(self._history, is_disabled=True)
+        if self._recorder.rank == 0:
+            self._recorder.record(ComparisonEvent(step=step, off=verdict.reason))
+            print(f"disabling GPU comparison for the rest of the run: {verdict.reason}", flush=True)
+
+    # -- Collectives -----------------------------------------------------------------------------
+
+    def _sync_history(self, manager: StepManager) -> list[tuple[int, int]]:
+        """Merge the comparison histories of all groups, and return each group's replica number and `join_step`.
+
+        This passes the results of earlier comparisons on to groups that started later.
+        """
+        gathered = gather_over_groups(manager, self._recorder.replica, self.join_step, *astuple(self._history))
+        replicas, joined, disabled, moved, uncertain_steps = zip(*gathered, strict=True)
+        self._history = SdcHistory(
+            is_disabled=bool(max(disabled)), moved_replica=max(moved), uncertain_move_step=max(uncertain_steps)
+        )
+        return list(zip(replicas, joined, strict=True))
+
+    def _reduce_digest(self, rank_digest: int) -> int:
+        """Sum the low `DIGEST_BITS` bits of every rank's digest in this group with an all-reduce.
+
+        The ranks then reach the same decision. The result is `NON_FINITE` if the digest of any rank is.
+        """
+        totals = torch.tensor([rank_digest % 2**DIGEST_BITS, rank_digest == NON_FINITE])
+        dist.all_reduce(totals)
+        return NON_FINITE if totals[1] else int(totals[0])

@@ -1,0 +1,187 @@
+"""The hooks never leave a script's files worse off than running without them. `no_harm.py` describes the method."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import REPOSITORY
+
+#: Deletes the old checkpoints, saves in some way, and then updates the pointer file `latest`.
+DELETES_FIRST = """
+import glob, os, shutil, torch
+import torch.distributed.checkpoint as dcp
+from concurrent.futures import ThreadPoolExecutor
+
+def save(step, state):
+    for old in glob.glob("out/step-*"):
+        shutil.rmtree(old)
+    SAVE
+    with open("out/latest", "w") as file:
+        file.write(f"step-{step}")
+    AFTERWARDS
+
+model = torch.Model()
+optimizer = torch.Optimizer(model)
+if os.path.exists("out/latest"):
+    folder = "out/" + open("out/latest").read()
+    model.load_state_dict(torch.load(f"{folder}/__model_0.distcp"))
+    optimizer.load_state_dict(torch.load(f"{folder}/__optimizer_0.distcp"))
+pool, saving = ThreadPoolExecutor(1), None
+for step in range(model.at + 1, 7):
+    optimizer.step()
+    if step % 2 == 0:
+        state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+        CALL
+if saving:
+    saving.result()
+"""
+RENAMES = 'dcp.save(state, checkpoint_id="out/new"); os.rename("out/new", f"out/step-{step}")'
+IN_POOL = "saving and saving.result(); saving = pool.submit(save, step, state)"
+
+#: Renames every second checkpoint to `best.pt`, and exports the weights without another step after the last rename.
+PROMOTES_THEN_EXPORTS = """
+import os, torch
+
+def save(step):
+    torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, "last.pt")
+
+model = torch.Model()
+optimizer = torch.Optimizer(model)
+if found := [torch.load(name) for name in ("last.pt", "best.pt") if os.path.exists(name)]:
+    saved = max(found, key=lambda saved: saved["step"])
+    model.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+for step in range(model.at + 1, STEPS + 1):
+    optimizer.step()
+    save(step)
+    if step % 2 == 0:
+        os.replace("last.pt", "best.pt")
+torch.save(model.state_dict(), "final.pt")
+"""
+
+
+def try_scripts(first: int, count: int, *flags: str) -> None:
+    run_no_harm("--seed", str(first), "--scripts", str(count), *flags)
+
+
+def run_no_harm(*flags: str) -> None:
+    argv = [sys.executable, "tests/integration/extras/hooks/no_harm.py", *flags]
+    if "--site" in flags:  # The script mounts small file systems, which no other process should see.
+        argv = ["unshare", "--map-root-user", "--mount", *argv]
+    result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(("first", "count"), [(1, 30), pytest.param(31, 120, marks=pytest.mark.release)])
+def test_hooks_lose_no_files_in_random_scripts(first: int, count: int) -> None:
+    try_scripts(first, count)
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(("first", "count"), [(151, 10), pytest.param(161, 40, marks=pytest.mark.release)])
+def test_hooks_lose_no_files_if_backups_are_copies(first: int, count: int) -> None:
+    try_scripts(first, count, "--copies")
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("site", ["scratch", "full-disk", "stop-signal"])
+def test_hooks_do_no_harm_on_second_file_system_on_full_disk_and_after_stop_signal(site: str) -> None:
+    try_scripts(8, 10, "--site", site)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("flags", ["--ranks=1", "--ranks=2", "--copies"])
+@pytest.mark.parametrize("site", ["scratch", "full-disk", "stop-signal"])
+def test_hooks_do_no_harm_in_hundreds_of_scripts_at_each_kind_of_site(site: str, flags: str) -> None:
+    try_scripts(1000, 100, "--site", site, flags)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("thread", ["thread", "pool", "queue"])
+def test_hooks_lose_no_files_of_background_saves(thread: str) -> None:
+    try_scripts(1, 20, "--fix", f'{{"thread": "{thread}", "forks": false}}')
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(
+    ("save", "afterwards", "call"),
+    [
+        (RENAMES, "", IN_POOL),
+        ('dcp.save(state, checkpoint_id=f"out/step-{step}"); os.mkdir(f"out/samples-{step}")', "", IN_POOL),
+        (RENAMES, 'os.mkdir("out/new")', "save(step, state)"),
+    ],
+    ids=["a task renames", "a task creates a second directory", "the trainer renames an existing directory"],
+)
+def test_hooks_lose_no_checkpoint_if_killed_before_pointer_file_is_written(
+    tmp_path: Path, save: str, afterwards: str, call: str
+) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(DELETES_FIRST.replace("SAVE", save).replace("AFTERWARDS", afterwards).replace("CALL", call))
+    run_no_harm("--script", str(script))
+
+
+def test_checkpoint_deleted_by_killed_save_is_restored_even_if_best_model_file_exists() -> None:
+    try_scripts(2100956, 1)
+
+
+@pytest.mark.parametrize(
+    "seed", [1037, 1044, 1394], ids=["a copy to best.pt", "a save to best.pt", "a save without the optimizer"]
+)
+def test_checkpoint_is_copied_before_its_deletion_after_another_kind_of_save(seed: int) -> None:
+    try_scripts(seed, 1, "--copies")
+
+
+def test_hooks_track_rename_onto_existing_checkpoint_directory_if_backups_are_copies() -> None:
+    try_scripts(1480, 1, "--copies")
+
+
+@pytest.mark.parametrize("steps", [2, 4], ids=["the first best model", "a later best model"])
+def test_killed_export_does_not_undo_rename_to_best_model(tmp_path: Path, steps: int) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(PROMOTES_THEN_EXPORTS.replace("STEPS", str(steps)))
+    run_no_harm("--script", str(script))
+
+
+def test_hooks_lose_no_files_if_distributed_save_recreates_empty_directory() -> None:
+    try_scripts(2300166, 1)
+
+
+@pytest.mark.timeout(1200)
+def test_hooks_in_observe_mode_do_not_change_files_of_random_scripts() -> None:
+    try_scripts(1, 15, "--hooks", "observe")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("ranks", ["1", "2"])
+def test_hooks_in_observe_mode_do_not_change_files_of_hundreds_of_random_scripts(ranks: str) -> None:
+    try_scripts(1000, 250, "--hooks", "observe", "--ranks", ranks)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("first", range(1000, 6000, 500))
+def test_hooks_lose_no_files_in_thousands_of_random_scripts(first: int) -> None:
+    try_scripts(first, 500)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("ranks", ["1", "2"])
+def test_hooks_lose_no_files_in_hundreds_of_scripts_if_backups_are_copies(ranks: str) -> None:
+    try_scripts(1000, 500, "--copies", "--ranks", ranks)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("first", range(1000, 2000, 500))
+def test_hooks_lose_no_files_in_random_scripts_with_two_ranks(first: int) -> None:
+    try_scripts(first, 500, "--ranks", "2")

@@ -1,0 +1,482 @@
+"""Tests of LocalSGD and DiLoCo with groups that join and leave, compared with torchft's own behavior."""
+
+from __future__ import annotations
+
+import json
+import signal
+import types
+import weakref
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from launcher.common.protocol.exit_causes import Cause
+from launcher.common.system import wait_until
+from tests.support.quorum import FakeManager, FakePeers, lighthouse
+
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("cpu"), pytest.mark.filterwarnings("default")]
+Make = Callable[..., Any]
+
+
+def take_events(folder: Path) -> dict[str, list[tuple[int, Any]]]:
+    """Return each event's step and its loss or hash, by event kind, and clear the log."""
+    log = folder / "run.jsonl"
+    by_kind = defaultdict(list)
+    for event in map(json.loads, log.read_text().splitlines()):
+        if value := event.get("loss") or event.get("hash"):
+            by_kind[event["kind"]].append((event["step"], value))
+    log.write_text("")
+    return by_kind
+
+
+class Peers(FakeManager):
+    """A manager whose quorum contains other syncing groups. The first ``failures`` syncs fail."""
+
+    def __init__(self, *, failures: int = 0) -> None:
+        super().__init__()
+        self._failures = failures
+        self.mean: float | None = None
+        """The value of every weight after averaging with the other groups."""
+        self.on_quorum: Callable[[], object] = lambda: None
+
+    def start_quorum(self, weights_digest: int = 0) -> None:
+        super().start_quorum()
+        self.on_quorum()
+
+    def add_others(self, total: Any, operation: Any) -> None:
+        if operation is None and self.mean is not None:
+            total.fill_(self.mean)
+
+    def should_commit(self) -> bool:
+        if self._failures:
+            self._failures -= 1
+            self.error = RuntimeError("the sync has failed")
+        return super().should_commit()
+
+
+def local_sgd(manager: Any, every: int = 4) -> tuple[Any, Callable[[], None]]:
+    """Return a LocalSGD instance, and a function that trains one step."""
+    import torch
+    from torchft.local_sgd import LocalSGD
+
+    model = torch.nn.Linear(2, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    method = LocalSGD(manager, model, optimizer, every)
+    return method, lambda: _step(model, optimizer)
+
+
+def diloco(manager: Any, every: int = 8, fragments: int = 2, **kwargs: Any) -> tuple[Any, Callable[[], None]]:
+    import torch
+    from torchft.local_sgd import DiLoCo
+
+    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2, bias=False) for _ in range(fragments)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9) for part in model]
+    method = DiLoCo(manager, list(model), optimizer, outer, every, **kwargs)
+    method._model = model
+    return method, lambda: _step(model, optimizer)
+
+
+def _step(model: Any, optimizer: Any) -> None:
+    import torch
+
+    model(torch.ones(1, 2)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def synchronizer_for(method: Any) -> Any:
+    """Wrap a LocalSGD or DiLoCo instance in the launcher's `WeightSynchronizer`."""
+    from launcher.train.extras.semi_sync import WeightSynchronizer
+
+    named = {f"model.{name}": weight for name, weight in method._model.named_parameters()}
+    model: Any = types.SimpleNamespace(module=method._model, named_state=lambda *_: named, add_state=lambda *_: None)
+    return WeightSynchronizer(method, model, method._manager.start_quorum, lambda: None)
+
+
+class TestSyncs:
+    """The sync schedule, and the global weights after a sync."""
+
+    def test_upstream_local_sgd_joiner_trains_full_period_before_first_quorum(self) -> None:
+        manager = Peers()
+        method, train = local_sgd(manager)
+        with method:
+            for _ in range(3):
+                train()
+            assert manager.calls == [], "if torchft requests a quorum immediately, it can schedule the syncs itself"
+            train()
+        assert manager.calls == ["quorum", "commit"]
+
+    @pytest.mark.parametrize("make", [local_sgd, diloco])
+    def test_semi_sync_joiner_takes_part_in_sync_already_in_progress(self, make: Any) -> None:
+        manager = Peers()
+        syncs = synchronizer_for(make(manager)[0])
+        syncs.start_sync()
+        assert syncs.advance(4)
+        assert manager.calls == ["commit"]
+        assert [syncs.advance(step) for step in range(5, 9)] == [False, False, False, True]
+        assert manager.calls == ["commit", "quorum", "commit"]
+
+    def test_diloco_joiner_applies_delayed_sync_at_same_step_as_other_groups(self) -> None:
+        """The other groups have sent a fragment, and apply the result two steps later."""
+        manager = Peers()
+        syncs = synchronizer_for(diloco(manager, fragment_sync_delay=2)[0])
+        syncs.start_sync()
+        assert [syncs.advance(step) for step in range(2, 9)] == [False, False, True, False, False, False, True]
+        assert manager.calls == ["commit", "quorum", "commit"]
+
+    @pytest.mark.parametrize(("delay", "done"), [(0, 8), (0, 11), (1, 10), (1, 11), (2, 9), (2, 11)])
+    def test_diloco_sync_schedule_is_kept_after_resume_between_syncs(self, delay: int, done: int) -> None:
+        """Otherwise, the steps after the last sync would be lost. A fragment must be sent before it is applied."""
+        manager = Peers()
+        syncs = synchronizer_for(diloco(manager, fragment_sync_delay=delay)[0])
+        assert [step for step in range(done + 1, 17) if syncs.advance(step)] == [
+            step for step in (12, 16) if step > done
+        ]
+        assert manager.calls == ["quorum", "commit"] * (2 if done < 12 else 1)
+
+    def test_global_weights_of_local_sgd_are_model_parameters(self) -> None:
+        method, _ = local_sgd(Peers())
+        weights = synchronizer_for(method).global_weight_tensors()
+        assert [id(weight) for weight in weights] == [id(weight) for weight in method._model.parameters()]
+
+    def test_diloco_global_weights_match_across_groups_whose_local_weights_differ(self) -> None:
+        """Local weights differ in the fragment that was not synced and, with alpha, also in the synced fragment."""
+        import torch
+
+        from launcher.train.gradients.weight_hash import weight_hash
+
+        hashes = []
+        local_hashes = []
+        for lr_factor in (1.0, 2.0):
+            torch.manual_seed(0)
+            manager = Peers()
+            method, train = diloco(manager, fragment_update_alpha=0.5)
+            syncs = synchronizer_for(method)
+            method._local_optimizer.param_groups[0]["lr"] *= lr_factor
+            manager.mean = 0.5
+
+            for step in range(1, 5):
+                train()
+                syncs.advance(step)
+            assert manager.current_step() == 1
+            before = [weight.detach().clone() for weight in method._model.parameters()]
+            with syncs.use_global_weights():
+                assert all(map(torch.equal, syncs.global_weight_tensors(), method._model.parameters()))
+                hashes.append(weight_hash(syncs.global_weight_tensors()))
+
+            local_hashes.append(weight_hash(method._model.parameters()))
+            assert all(map(torch.equal, before, method._model.parameters()))
+
+        assert hashes[0] == hashes[1]
+        assert local_hashes[0] != local_hashes[1]
+
+
+LOCAL_SGD = ("--fault_tolerance.semi_sync_method=local_sgd", "--fault_tolerance.sync_steps=2")
+DILOCO = ("--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2")
+STREAMING = (*DILOCO, "--fault_tolerance.num_fragments=2", "--fault_tolerance.fragment_update_alpha=0.5")
+SAVES = ("--checkpoint.enable", "--checkpoint.interval=2")
+
+
+@pytest.mark.usefixtures("one_rank")
+class TestTrainer:
+    """Short runs of one rank, with fakes for the other groups."""
+
+    @pytest.fixture
+    def group(self, trainer: Make, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+        """Provide a function that creates the trainer of a replica group."""
+        from launcher.train.extras.semi_sync import SemiSyncMembership, SemiSyncTrainer
+
+        def group(*flags: str, name: str = "run", manager: FakeManager | None = None) -> Any:
+            monkeypatch.setattr(SemiSyncMembership, "_create_manager", lambda self: manager or Peers())
+            enabled = ("--fault_tolerance.enable", "--fault_tolerance.group_size=1")
+            instance = trainer(*enabled, *flags, name=name, kind=SemiSyncTrainer)
+            instance._membership._process_group = FakePeers()
+            return instance
+
+        return group
+
+    @pytest.mark.parametrize("method", [LOCAL_SGD, DILOCO])
+    def test_resumed_semi_sync_training_matches_uninterrupted_training(
+        self, group: Make, tmp_path: Path, method: tuple[str, ...]
+    ) -> None:
+        """This holds for one group. With several, all resume with the optimizer state of the group that saved."""
+        group(*method, *SAVES).run()
+
+        before = take_events(tmp_path)
+        last = tmp_path / "run" / "checkpoint" / "step-4"
+        last.rename(last.with_name("lost"))
+        group(*method, *SAVES).run()
+
+        after = take_events(tmp_path)
+        assert after["metrics"] == before["metrics"][2:]
+        assert after["weights"] == before["weights"][1:]
+        assert last.is_dir()
+
+    def test_diloco_checkpoint_and_validation_use_global_weights(self, group: Make, tmp_path: Path) -> None:
+        import torch
+
+        from launcher.train.checkpoint import load
+        from launcher.train.gradients.weight_hash import weight_hash
+
+        sizes = ("--validation.seq_len=16", "--validation.local_batch_size=2", "--validation.freq=4")
+        validates = ("--validation.enable", f"--validation.dataset={tmp_path}/data", "--validation.steps=1", *sizes)
+        instance = group(*STREAMING, *SAVES, *validates)
+        instance.run()
+
+        (samples,) = instance._validation._sets.values()
+        weights = list(instance._model.module.parameters())
+        local_weights = [weight.detach().clone() for weight in weights]
+        with instance._synchronizer.use_global_weights():
+            global_weights = [weight.detach().clone() for weight in weights]
+            loss = instance._model.evaluate(torch.from_numpy(samples.batch(0, 2))).item() / 32
+            fingerprint = weight_hash(weights)
+
+        load(instance._model.named_state(0, 0), tmp_path / "run" / "checkpoint" / "step-4")
+        assert all(map(torch.equal, global_weights, weights))
+        assert not all(map(torch.equal, global_weights, local_weights))
+
+        events = take_events(tmp_path)
+        assert events["validation"] == [(4, pytest.approx(loss))]
+        assert events["weights"][-1][1] == fingerprint
+
+    def test_resume_can_switch_to_and_from_diloco_and_change_group_count(
+        self, trainer: Make, group: Make, tmp_path: Path
+    ) -> None:
+        """Syncs stay at the regular steps, so that the last step ends with a sync."""
+        trainer(*SAVES, "--training.steps=1").run()
+        manager = Peers()
+        instance = group(*DILOCO, *SAVES, "--fault_tolerance.group_size=2", manager=manager)
+        instance.run()
+        assert manager.calls == ["quorum", "quorum", "commit", "quorum", "commit", "quorum", "commit"]
+        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [1, 2, 3, 4]
+
+        trainer(*SAVES, "--training.steps=5").run()
+        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [5]
+
+    def test_diloco_run_resumed_too_late_for_delayed_sync_syncs_after_last_step(
+        self, trainer: Make, group: Make, tmp_path: Path
+    ) -> None:
+        """A fragment is normally sent two steps before it is applied."""
+        trainer(*SAVES, "--training.steps=3").run()
+        take_events(tmp_path)
+        manager = Peers()
+        late = ("--fault_tolerance.sync_steps=4", "--fault_tolerance.fragment_sync_delay=2")
+        group(*DILOCO, *late, *SAVES, manager=manager).run()
+
+        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [4]
+        assert manager.calls[-2:] == ["quorum", "commit"]
+        assert (tmp_path / "run" / "checkpoint" / "step-4").is_dir()
+
+    def test_diloco_repeats_local_steps_if_final_sync_fails(self, group: Make, tmp_path: Path) -> None:
+        manager = Peers()
+        instance = group(*DILOCO, *SAVES, manager=manager)
+
+        def fail_once() -> None:
+            if manager.current_step() == 2 and manager.calls.count("failed") == 0:
+                manager._failures = 1
+
+        manager.on_quorum = fail_once
+        instance.run()
+        assert [step for step, _ in take_events(tmp_path)["metrics"]] == [1, 2, 3, 4, 3, 4]
+        assert (tmp_path / "run" / "checkpoint" / "step-4").is_dir()
+
+    def test_infinite_gradient_in_local_sgd_exits_group_with_not_finite_cause(self, group: Make) -> None:
+        """The other groups are unaffected, so this group can restart with their weights."""
+        import torch
+
+        instance = group(*LOCAL_SGD)
+        with torch.no_grad():
+            next(instance._model.module.parameters())[:] = float("inf")
+        with pytest.raises(SystemExit, match="a gradient of step 1 is infinite") as end:
+            instance.run()
+        assert end.value.exit_info.cause is Cause.NOT_FINITE  # type: ignore[attr-defined]
+
+    @pytest.mark.parametrize(
+        ("method", "syncs"),
+        [(LOCAL_SGD, 1), (DILOCO, 1), ((*DILOCO, "--fault_tolerance.num_fragments=2"), 2)],
+        ids=["local-sgd", "diloco", "fragments"],
+    )
+    def test_cancelled_semi_sync_run_syncs_all_fragments_and_saves(
+        self, group: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: tuple[str, ...], syncs: int
+    ) -> None:
+        """Otherwise, all training since the latest checkpoint would be lost."""
+        monkeypatch.setenv("TFT_ENDING", str(tmp_path / "ending"))
+        (tmp_path / "ending").touch()
+        manager = Peers()
+        steps = ("--training.steps=8", "--fault_tolerance.sync_steps=8")
+        instance = group(*method, *steps, "--checkpoint.enable", manager=manager)
+        instance._model.optimizer.register_step_post_hook(lambda *_: signal.raise_signal(signal.SIGTERM))
+        manager.groups = 2
+
+        instance.run()
+
+        assert [path.name for path in (tmp_path / "run" / "checkpoint").iterdir()] == ["step-2"]
+        assert manager.calls == ["quorum", "commit", *syncs * ["quorum", "commit"]]
+
+    def test_diloco_group_finishes_delayed_sync_before_leaving(self, group: Make) -> None:
+        """The other groups would lose their updates of that fragment."""
+        manager = Peers()
+        delayed = ("--fault_tolerance.sync_steps=4", "--fault_tolerance.fragment_sync_delay=2")
+        instance = group(*DILOCO, *delayed, manager=manager)
+        manager.groups = 2
+
+        def leave_when_it_is_sent(*_: object) -> None:
+            if instance._manager.current_step() == 2:
+                signal.raise_signal(signal.SIGTERM)
+
+        instance._model.optimizer.register_step_post_hook(leave_when_it_is_sent)
+        instance.run()
+        assert manager.calls[-2:] == ["quorum", "commit"]
+        assert instance._manager.current_step() == 4
+
+    @pytest.mark.parametrize("method", [LOCAL_SGD, DILOCO])
+    def test_semi_sync_records_busy_events_around_each_sync(
+        self, group: Make, tmp_path: Path, method: tuple[str, ...]
+    ) -> None:
+        """A sync can take minutes on a slow network. The guardian would restart all groups if a joiner waited
+        meanwhile.
+        """
+        group(*method).run()
+        events = map(json.loads, (tmp_path / "run.jsonl").read_text().splitlines())
+        kinds = [event["what"] if event["kind"] == "busy" else event["kind"] for event in events]
+        assert [kind for kind in kinds if kind in ("sync", "weights")] == ["sync", "sync", "weights"] * 2
+
+    def test_healed_diloco_group_gets_full_state_and_joins_current_sync(self, group: Make, tmp_path: Path) -> None:
+        """The other groups have just started the sync when the heal happens."""
+        import torch
+
+        peers, healed = Peers(), Peers()
+        sender = group(*DILOCO, "--training.steps=6", manager=peers)
+        receiver = group(*DILOCO, "--training.steps=6", name="other", manager=healed)
+
+        def send() -> None:
+            if peers.current_step() == 2:
+                state = sender._membership._state_for_heal()
+                sent.update({**state, "shards": [tensor.clone() for tensor in state["shards"]]})
+
+        def heal() -> None:
+            if not receiver._manager.current_step():
+                healed.load_state_dict({"step": 2})
+                receiver._membership._load_healed_state(sent)
+
+        sent: dict[str, Any] = {}
+        peers.on_quorum = send
+        sender.run()
+        healed.on_quorum = heal
+        receiver._membership._process_group.has_trained = True
+        receiver.run()
+        assert healed.calls == ["quorum", "commit", "quorum", "commit"]
+        assert all(map(torch.equal, sender._model.state(), receiver._model.state()))
+
+    def test_received_heal_tensors_are_freed_before_cache_is_emptied(
+        self, group: Make, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """On a GPU, NCCL needs the memory, but torch keeps that of tensors freed after its cache was emptied."""
+        import torch
+
+        instance = group(*DILOCO, manager=Peers())
+        state = instance._membership._state_for_heal()
+        received = [tensor.clone() for tensor in state["shards"]]
+        alive = [weakref.ref(tensor) for tensor in received]
+        assert alive
+        state["shards"] = received
+        del received
+
+        remaining: list[int] = []
+        monkeypatch.setattr(instance._model, "device", torch.device("cuda"))
+        monkeypatch.setattr(torch.accelerator, "synchronize", lambda: None)
+        monkeypatch.setattr(
+            torch.accelerator,
+            "empty_cache",
+            lambda: remaining.append(sum(reference() is not None for reference in alive)),
+        )
+        instance._membership._load_healed_state(state)
+        assert remaining == [0]
+
+    def test_local_sgd_group_with_older_checkpoint_heals_from_group_with_newer(
+        self, group: Make, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """torchft heals the group that has fewer syncs. Here, a sync follows every second step."""
+        behind, ahead = Peers(), Peers()
+        late, instance = (
+            group(*LOCAL_SGD, name=name, manager=manager) for name, manager in (("a", behind), ("b", ahead))
+        )
+        for trainer, step in ((late, 2), (instance, 3)):
+            monkeypatch.setattr(trainer._saves, "load", lambda step=step: step)
+            assert not trainer._try_join_quorum(), "the group should request another quorum"
+        assert behind.current_step() == 1
+        assert ahead.current_step() == 2
+
+        late._membership._load_healed_state(instance._membership._state_for_heal())
+        assert late._manager.current_step() == 3, "the healed group should continue at the other group's step"
+
+
+@pytest.mark.usefixtures("one_rank")
+def test_heal_transport_cannot_read_dtensor_state_of_outer_optimizer() -> None:
+    """Once it can, `TrainerManager.register_state_dict_fn` can be removed."""
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.fsdp import fully_shard
+
+    from launcher.train.membership.heal_transport import StateOffer
+
+    model = torch.nn.Linear(2, 2)
+    fully_shard(model, mesh=dist.init_device_mesh("cpu", (1,)))
+    outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9)
+    for weight in model.parameters():
+        weight.grad = torch.ones_like(weight)
+    outer.step()
+
+    offer = StateOffer(1, outer.state_dict())
+    with pytest.raises(RuntimeError, match="not supported for tensor subclasses"):
+        offer.read_chunk(offer.content[0], torch.empty(100, dtype=torch.uint8)).numpy()
+
+
+class TestJoinTimeout:
+    """The reason for the long join timeout of a semi-sync run's lighthouse."""
+
+    def quorum(self, join_timeout_ms: int) -> list[str]:
+        """Return the quorum's members when one group has been waiting to join and another is slightly late."""
+        import contextlib
+        import threading
+        from datetime import timedelta
+
+        from torchft.coordination import LighthouseClient
+
+        members: dict[str, list[str]] = {}
+
+        def client() -> Any:
+            return LighthouseClient(address, connect_timeout=timedelta(seconds=5))
+
+        def request_quorum(name: str) -> None:
+            limit = timedelta(seconds=1 if name == "slow" else 20)  # The slow group arrives last, or times out.
+            with contextlib.suppress(TimeoutError, RuntimeError):
+                quorum = client().quorum(name, limit, address="x", store_address="y")
+                members[name] = sorted(member.replica_id for member in quorum.participants)
+
+        timeouts = {"join_timeout_ms": join_timeout_ms, "heartbeat_timeout_ms": 20_000, "quorum_tick_ms": 20}
+        with lighthouse(**timeouts) as address:
+            heartbeat_client = client()
+            threads = {}
+            for names, pause in ((["new"], 2.0), (["a", "b"], 1.5), (["slow"], 0.0)):
+                for name in ("new", "a", "b", "slow"):
+                    heartbeat_client.heartbeat(name)
+                for name in names:
+                    threads[name] = threading.Thread(target=request_quorum, args=(name,))
+                    threads[name].start()
+                wait_until(lambda: "a" in members, pause)
+
+            for thread in threads.values():
+                thread.join(20)
+            return members["a"]
+
+    def test_lighthouse_with_waiting_joiner_excludes_slow_group_only_if_join_timeout_is_short(self) -> None:
+        with ThreadPoolExecutor() as pool:
+            short, long = pool.map(self.quorum, (2000, 60_000))
+        assert short == ["a", "b", "new"], "the slow group is excluded, although it is less than 2 s behind the others"
+        assert long == ["a", "b", "new", "slow"]

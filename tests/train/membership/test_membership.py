@@ -1,0 +1,235 @@
+"""Tests of joining and leaving a quorum, with one real rank and fakes for all others."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.support.membership import simulated_membership
+from tests.support.quorum import FakeManager, FakePeers
+
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("one_rank"), pytest.mark.filterwarnings("default")]
+Make = Callable[..., Any]
+
+
+def test_group_with_different_settings_exits_while_others_continue(trainer: Make) -> None:
+    others = FakePeers()
+    old = simulated_membership(trainer(), others, FakeManager(2, step=7))
+    new = simulated_membership(trainer("--optimizer.lr=1e-3", name="new"), others, FakeManager(2, step=7))
+    old.quorum_id = 0
+    others.settings = [old._settings_digest, new._settings_digest]
+
+    assert not old._confirm_quorum(), "the group should request another quorum"
+    with pytest.raises(SystemExit, match="another one have different training data, settings"):
+        new._confirm_quorum()
+    with pytest.raises(SystemExit, match="another one have different training data, settings"):
+        new._load_healed_state(old._state_for_heal())
+    others.settings = [old._settings_digest]
+    assert old._confirm_quorum()
+
+
+def test_group_with_different_gpu_type_exits(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The group would initialize different random weights, or compute different gradients."""
+    others = FakePeers()
+    others.settings = [trainer()._membership._settings_digest]
+    assert simulated_membership(trainer(name="same"), others, FakeManager(2))._confirm_quorum()
+
+    monkeypatch.setattr(
+        "launcher.train.membership.membership.gpu_signature", lambda device, is_compared: "114 multiprocessors"
+    )
+    new = simulated_membership(trainer(name="new"), others, FakeManager(2))
+    with pytest.raises(SystemExit, match=r"different .* GPU types.* \(here: 114 multiprocessors\)"):
+        new._confirm_quorum()
+
+
+def test_step_does_not_start_if_peer_is_lost_during_heal(trainer: Make) -> None:
+    from launcher.train.quorum.manager import StepFailedError
+
+    others = FakePeers()
+    others.are_lost = True
+    membership = simulated_membership(trainer(), others, FakeManager(2))
+    with pytest.raises(StepFailedError):
+        membership.try_start_step(lambda: 0)
+    assert membership.needs_quorum
+
+
+def test_rank_waits_for_queued_groups_if_another_rank_does_and_fails_if_only_some_ranks_healed(
+    trainer: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first step waits for queued groups. The deadline has passed on rank 0, but not yet on rank 1."""
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(1))
+    membership._expected_groups, membership._start_deadline = 2, 0.0
+    assert membership._confirm_quorum()
+
+    membership.has_trained = False
+    monkeypatch.setattr("launcher.train.membership.membership.max_over_ranks", lambda waits: [1])
+    assert not membership._confirm_quorum()
+
+    monkeypatch.setattr("launcher.train.membership.membership.max_over_ranks", lambda heals, least: [heals + 1, least])
+    with pytest.raises(RuntimeError, match="only some ranks of this replica group could heal"):
+        membership.try_start_step(lambda: 0)
+
+
+def test_first_step_waits_for_all_groups_until_deadline_then_for_minimum(trainer: Make) -> None:
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager())
+    membership._expected_groups, membership._min_groups = 4, 2
+    for groups, has_waited, starts in ((4, False, True), (3, False, False), (2, True, True), (1, True, False)):
+        membership.quorum_id = -1
+        membership.manager.groups = groups
+        membership._start_deadline = time.monotonic() + (0 if has_waited else 99)
+        assert membership._confirm_quorum() is starts
+
+
+def test_wait_for_queued_groups_ends_once_any_group_has_trained(trainer: Make) -> None:
+    """The group has loaded a checkpoint, or joins a run that has lost a group."""
+    others = FakePeers()
+    membership = simulated_membership(trainer(), others, FakeManager(3, step=50))
+    membership._expected_groups = 4
+    assert not membership._confirm_quorum()
+    others.has_trained = True
+    assert membership._confirm_quorum()
+
+
+def test_group_does_not_reconnect_if_quorum_is_unchanged(trainer: Make) -> None:
+    from launcher.train.quorum.step_messages import StepRequests
+
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(2, step=7))
+    connections = []
+
+    def connect(manager: FakeManager) -> bool:
+        connections.append(manager)
+        return True
+
+    membership._network.connect = connect
+    assert membership._confirm_quorum()
+    membership.on_step_committed(StepRequests(quorum=3))
+    assert membership._confirm_quorum()
+    assert len(connections) == 1
+
+
+def test_restarted_group_loads_checkpoint_only_if_it_cannot_heal(trainer: Make) -> None:
+    saves = ("--checkpoint.enable", "--training.steps=2")
+    trainer(*saves).run()
+    instance = trainer(*saves)
+    membership = instance._membership
+    membership.manager.load_state_dict({"step": 0})
+    membership.needs_state = True
+    assert not membership._ensure_state(instance._saves.load), "the group should request another quorum"
+    assert membership.manager.current_step() == 2
+
+    membership.needs_state = True
+    assert membership._ensure_state(lambda: pytest.fail("it has healed"))
+
+
+def test_quorum_loads_checkpoint_that_is_ahead_and_keeps_its_state_if_that_is_damaged(
+    trainer: Make, tmp_path: Path
+) -> None:
+    from launcher.train.gradients.weight_hash import weight_hash
+
+    saves = ("--checkpoint.enable", "--training.steps=3")
+    late = trainer(*saves)
+    ahead = trainer(*saves)
+    ahead.run()
+    folder, initial = tmp_path / "run" / "checkpoint", weight_hash(late._model.parameters())
+    for copy in (tmp_path / "intact", folder / "step-2", folder / "step-1"):
+        shutil.copytree(folder / "step-3", copy)
+    for step in (2, 3):
+        (shard,) = (folder / f"step-{step}").glob("*.distcp")
+        data = bytearray(shard.read_bytes())
+        data[::997] = bytes(byte ^ 1 for byte in data[::997])
+        shard.write_bytes(data)
+
+    membership = simulated_membership(late, FakePeers(), manager := FakeManager(1, step=1))
+    manager.load_state_dict = lambda state: setattr(manager, "step", state["step"])
+    assert [membership.try_start_step(pytest.fail) for _ in range(2)] == [False, True]
+    assert (manager.step, weight_hash(late._model.parameters())) == (1, initial)
+    assert sorted(path.name for path in folder.iterdir()) == ["step-1", "step-2.damaged", "step-3.damaged"]
+
+    (tmp_path / "intact").rename(folder / "step-3")
+    manager.quorum_id += 1
+    assert [membership.try_start_step(pytest.fail) for _ in range(2)] == [False, True]
+    assert (manager.step, weight_hash(late._model.parameters())) == (3, weight_hash(ahead._model.parameters()))
+    assert late._saves.lineage == ahead._saves.lineage != ()
+
+
+@pytest.mark.parametrize(("others", "error", "all_leave"), [(1, None, True), (0, None, False), (1, OSError(), False)])
+def test_leaving_group_counts_as_last_only_if_vote_succeeds_and_all_groups_leave(
+    trainer: Make, others: int, error: Exception | None, all_leave: bool
+) -> None:
+    from launcher.train.membership.membership import Departure
+    from launcher.train.quorum.step_messages import StepRequests
+
+    class TwoGroups(FakeManager):
+        def add_others(self, total: Any, operation: Any) -> None:
+            total += others
+            self.error = error
+
+    membership = simulated_membership(trainer(), FakePeers(), TwoGroups(2))
+    membership.on_step_committed(StepRequests(leave=1))
+    membership._stop_request.is_set = True
+    assert (membership.decide_departure() is Departure.LEAVES_LAST) is all_leave
+
+
+def test_group_leaves_and_saves_after_failed_step_only_if_run_is_cancelled_and_it_has_trained(
+    trainer: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a quorum, the groups cannot agree on which of them saves."""
+    from launcher.train.membership.membership import Departure
+    from launcher.train.quorum.step_messages import StepRequests
+
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(3))
+    membership.quorum_id = 1
+    membership.on_step_committed(StepRequests())
+    membership.needs_quorum = membership._stop_request.is_set = True  # the next step has failed
+    assert membership.decide_departure() is Departure.STAYS, (
+        "if only this group must leave, the next quorum shows whether it is the last"
+    )
+
+    monkeypatch.setattr("launcher.train.membership.membership.run_is_cancelled", lambda: True)
+    assert membership.decide_departure() is Departure.LEAVES_LAST
+    membership.has_trained = False
+    assert membership.decide_departure() is Departure.LEAVES, "a group that has not trained has nothing to save"
+
+
+def test_group_without_quorum_leaves_and_saves_only_if_it_has_trained(trainer: Make) -> None:
+    """The lighthouse is down, and a step has failed."""
+    from launcher.train.membership.membership import Departure
+    from launcher.train.quorum.manager import NoQuorumError
+
+    class NoQuorumManager(FakeManager):
+        def start_quorum(self, weights_digest: int = 0) -> None:
+            raise NoQuorumError
+
+    for has_trained, departure in ((True, Departure.LEAVES_LAST), (False, Departure.LEAVES)):
+        membership = simulated_membership(trainer(name=str(has_trained)), FakePeers(), NoQuorumManager(3))
+        membership.has_trained = has_trained
+        assert not membership.try_start_step(lambda: 0)
+        assert membership.decide_departure() is departure
+
+
+def test_group_that_starts_after_run_finished_leaves(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise, the group could load a checkpoint and repeat the last steps alone."""
+    from launcher.train.membership.membership import Departure
+
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(1, step=500))
+    assert membership.decide_departure() is Departure.STAYS
+    monkeypatch.setattr("launcher.train.membership.membership.run_has_finished", lambda: True)
+    assert membership.decide_departure() is Departure.LEAVES
+
+
+def test_group_that_dropped_out_leaves_if_the_run_has_finished(trainer: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    from launcher.train.membership.membership import Departure
+
+    monkeypatch.setattr("launcher.train.membership.membership.run_has_finished", lambda: True)
+    membership = simulated_membership(trainer(), FakePeers(), FakeManager(3, step=500))
+    membership.quorum_id = 1
+    membership._lateness = SimpleNamespace(has_dropped_out=False)
+    assert membership.decide_departure() is Departure.STAYS, "a member of the quorum must not wait for the file system"
+    membership._lateness.has_dropped_out = True
+    assert membership.decide_departure() is Departure.LEAVES

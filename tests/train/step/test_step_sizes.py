@@ -1,0 +1,207 @@
+"""Runs whose steps differ in size resume, replay and report their samples correctly."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from launcher.checkpoints import on_disk
+from launcher.checkpoints.lineage import write_lineage
+from launcher.cli.step_samples import _sample_positions
+from launcher.common.errors import UsageError
+from launcher.common.events import read_events
+from launcher.common.events.event_types import ResizeEvent
+from launcher.data.samples import TokenDataset
+from launcher.jobs.runs import record_user_event
+from launcher.monitor.watcher import load_run_state
+from launcher.preflight import checks
+from launcher.preflight.torchtitan_check import ModelCheckResult
+from launcher.train.runtime.background_read import BackgroundRead
+from tests.support import resumes
+from tests.support.quorum import FakeManager
+from tests.support.resumes import Submitted, submit
+from tests.support.short_training import CONFIG, flushing_recorder, hashes_and_losses
+
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("workspace"), pytest.mark.filterwarnings("default")]
+SIZES = "1:6,2:4,4:5,6:3"
+FLAGS = ("--checkpoint.enable", "--checkpoint.interval=3", "--lr_scheduler.total_steps=8", "--training.dataset=a=1,b=2")
+
+
+@pytest.fixture
+def workspace(one_rank: None, trainer: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    resumes.set_up(tmp_path, monkeypatch)
+    monkeypatch.setattr(checks, "run_model_check", lambda *details: ModelCheckResult())
+    text = CONFIG.read_text().replace("./outputs/assets/debug/tokenizer", "tokenizer")
+    Path("c.toml").write_text(text.replace("seq_len = 128", "seq_len = 16"))
+
+
+def start(run: Submitted) -> Any:
+    from launcher.train import titan
+    from launcher.train.loop import Trainer
+
+    flags = [f"--job.config_file={run.run.config}", f"--job.dump_folder={run.run.path}", *run.run.manifest().extra_args]
+    return Trainer(titan.load_config(flags), flushing_recorder(run.run.events(0).absolute()))
+
+
+def train(run: Submitted) -> dict[int, tuple[str, float]]:
+    start(run).run()
+    return hashes_and_losses(run.run.path, run.run.events(0).stem)
+
+
+def test_resume_and_replay_of_batch_schedule_match_uninterrupted_run() -> None:
+    original = submit(*FLAGS, "--training.steps=8", batch_schedule=SIZES)
+    expected = train(original)
+    assert train(submit(replay=original.name)) == expected
+
+    resumed = submit(replay=original.name, resume=original.run.checkpoints / "step-3")
+    later_steps = {step: expected[step] for step in range(4, 9)}
+    assert train(resumed) == later_steps
+    assert on_disk.read_contents(resumed.run.checkpoints / "step-8").schedule_entries == ((3, 5), (5, 3))
+    assert train(submit(replay=resumed.name)) == later_steps
+    assert train(submit(resume=resumed.run.checkpoints / "step-6"))[8] == expected[8]
+    with pytest.raises(UsageError, match="schedule starts at step 4, but this run starts at step 1"):
+        submit(*FLAGS, "--training.steps=8", batch_schedule="4:5")
+
+    assert [_sample_positions(run.run, run.run.manifest(), run.phase, 6) for run in (original, resumed)] == [
+        range(24, 27)
+    ] * 2
+    with pytest.raises(UsageError, match="covers steps 4 to 8"):
+        _sample_positions(resumed.run, resumed.run.manifest(), resumed.phase, 3)
+
+
+def test_checkpoint_of_abandoned_history_gets_a_warning_on_resume_and_is_rejected_for_replay() -> None:
+    run, other = (submit(*FLAGS, "--training.steps=8", batch_schedule=sizes) for sizes in (SIZES, "1:6,3:4"))
+    for each in (run, other):
+        train(each)
+    assert "abandoned history" not in submit(resume=run.run.checkpoints / "step-3").text
+
+    abandoned = run.run.checkpoints / "step-3"
+    shutil.rmtree(abandoned)
+    (other.run.checkpoints / "step-3").rename(abandoned)
+    write_lineage(abandoned, ((0, 2),))
+    assert f"warning: {abandoned.absolute()} belongs to an abandoned history" in submit(resume=abandoned).text
+    with pytest.raises(UsageError, match=f"not part of the history of {run.name}, in which step 2 had another"):
+        submit(replay=run.name, resume=abandoned)
+
+
+def test_chain_of_resumes_with_different_batch_schedules_reads_each_sample_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from launcher.train.step.micro_batches import MicroBatchLoader
+
+    read: list[list[int]] = []
+    take = MicroBatchLoader.take
+
+    def take_and_note(*args: Any) -> Any:
+        samples = take(*args)
+        read.extend(samples.tolist())
+        return samples
+
+    monkeypatch.setattr(MicroBatchLoader, "take", take_and_note)
+    run = submit("--checkpoint.enable", "--training.dataset=a", "--training.steps=2", batch_schedule="1:6,2:4")
+    train(run)
+    run = submit("--training.steps=3", resume=run.name, batch_schedule="elastic")
+    for steps, flags, schedule in (
+        (4, [], "1:5"),  # The run before this one saves nothing.
+        (5, ["--training.global_batch_size=4"], "1:3"),
+        (6, [], "fixed"),
+        (8, [], "1:2"),
+        (9, [], "elastic"),
+    ):
+        run = submit(f"--training.steps={steps}", *flags, resume=run.name, batch_schedule=schedule)
+        train(run)
+        contents = on_disk.read_contents(run.run.checkpoints / f"step-{steps}")
+        assert (on_disk.SCHEDULE_KEY in contents.tensors) == (schedule != "fixed")
+        state = load_run_state(run.run)
+        state.step = steps
+        assert state.tokens == 16 * len(read)
+    assert read == TokenDataset("outputs/assets/a", 16, 42).batch(0, 10 + 10 + 3 + 4 + 4 + 4).tolist()
+
+
+def test_batch_schedule_survives_restart_but_loading_its_checkpoint_by_initial_load_path_is_rejected(
+    trainer: Callable[..., Any],
+) -> None:
+    run = submit(*FLAGS, "--training.steps=8", batch_schedule=SIZES)
+    expected = train(run)
+    (run.run.checkpoints / "step-8").rename("final")
+    run.run.events(0).unlink()
+    assert train(run) == {step: expected[step] for step in (7, 8)}
+
+    # As in a released version, nothing tells this trainer about the smaller steps.
+    load = ("--checkpoint.initial_load_path=final", "--checkpoint.no_initial_load_model_only")
+    with pytest.raises(SystemExit, match="saved with different training data"):
+        trainer(*FLAGS, "--training.dataset_path=", *load)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"batch_schedule": "elastic", "method": "diloco"}, "with diloco, each group reads its own"),
+        ({"batch_schedule": "1:4", "method": "local-sgd"}, "with local-sgd, each group reads its own"),
+        ({"batch_schedule": "1:7"}, "a full batch has only 6"),
+        ({"batch_schedule": "tft-1"}, "'tft-1' is not valid"),
+        ({"replay": "tft-1"}, "has not recorded a batch schedule"),
+        ({"replay": "tft-1", "batch_schedule": "fixed"}, "remove --from, --skip-steps and --batch-schedule"),
+        ({"replay": "tft-2"}, "cannot be replayed"),
+        ({"replay": "tft-3", "ranks_per_node": 2}, "had 1 ranks"),
+        ({"replay": "tft-3", "trainer": "torchtitan"}, "requires the built-in trainer"),
+    ],
+)
+def test_submit_rejects_unusable_batch_schedule_or_replay_option(options: dict[str, Any], message: str) -> None:
+    submit("--training.dataset=a", batch_schedule="elastic")
+    ignored = submit("--training.dataset=a", batch_schedule="elastic", trainer="torchtitan")
+    assert ignored.run.manifest().batch_schedule == "fixed"
+    submit("--training.dataset=a")
+    with pytest.raises(UsageError, match=message):
+        submit("--training.dataset=a", **options)
+
+
+class Peers(FakeManager):
+    """A quorum whose other groups report the given schedule digests, or else that of the first group."""
+
+    """Other groups that know of no resize."""
+
+
+def test_scaling_down_restores_full_elastic_batch_at_next_periodic_check_without_new_quorum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from launcher.train.step import step_sizes
+
+    monkeypatch.setattr("launcher.train.runtime.background_read.READ_TIMEOUT_SECONDS", 60)
+    run = submit("--training.dataset=a", batch_schedule="elastic")
+    monkeypatch.setenv("TFT_COMMAND_EVENTS", str(run.run.command_events_pattern))
+    assert "bit-reproducible with `--replay`" in run.text
+    instance, peers = start(run), Peers(2)
+
+    def size_at(step: int, *, is_new_quorum: bool = False) -> int:
+        peers.step = step
+        instance._sizes.confirm_if_due(peers, is_new_quorum=is_new_quorum)
+        instance._sizes.start_step(step, 2, 0)
+        instance._sizes.on_step_committed(step + 1)
+        return int(instance._batches.size(step))
+
+    assert size_at(0, is_new_quorum=True) == 6, "the second group is an extra one"
+    record_user_event(run.run, ResizeEvent(t=1.0, replicas=3))
+    assert size_at(1, is_new_quorum=True) == 4
+    record_user_event(run.run, ResizeEvent(t=2.0, replicas=2))
+    assert [size_at(2), size_at(step_sizes.RESIZE_CHECK_STEPS)] == [4, 6]
+
+
+def test_resize_event_reader_returns_last_known_size_while_file_system_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    from launcher.train.step import step_sizes
+
+    run, recovered = submit("--training.dataset=a").run, threading.Event()
+    record_user_event(run, ResizeEvent(t=1.0, replicas=3))
+    monkeypatch.setenv("TFT_COMMAND_EVENTS", str(run.command_events_pattern))
+    monkeypatch.setattr("launcher.train.runtime.background_read.READ_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(step_sizes, "read_events", lambda data: recovered.wait(60) and read_events(data))
+    reader = BackgroundRead(lambda: step_sizes.read_latest_resize(8), (0, 8))
+    assert reader.refresh() == reader.refresh() == (0, 8)
+    recovered.set()
+    reader._thread.join(60)
+    assert reader.latest == (1000, 3)
