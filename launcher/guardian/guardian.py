@@ -24,13 +24,13 @@ from launcher.guardian.replacements import healthy_peer
 from launcher.guardian.slurm_actions import SUBMISSIONS, Batch, SlurmActions
 from launcher.monitor.diagnosis import bad_nodes
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
-from launcher.monitor.logs.guardian_heartbeat import HEARTBEAT_INTERVAL_SECONDS
 from launcher.monitor.state.event_handlers import MonitorNotice
 from launcher.monitor.state.guardian_actions import ACTIONS, GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
 from launcher.monitor.watcher import Watcher
 from launcher.run import mailbox
 from launcher.run.directory import RunDir
+from launcher.run.guardian_heartbeat import HEARTBEAT_INTERVAL_SECONDS
 from launcher.slurm.commands import Slurm
 from launcher.slurm.new_tasks import has_run_environment, submit_replacements
 from launcher.slurm.run_jobs import forget_purged_jobs

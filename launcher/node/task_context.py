@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from launcher.common.errors import KitError
+from launcher.common.events.launcher_log import log_error
 from launcher.config.settings import Settings
 from launcher.run.directory import Manifest, RunDir
 from launcher.slurm.commands import Slurm
@@ -22,9 +24,28 @@ class TaskContext:
     task_id: str
     """The task's ID, as used in Slurm commands."""
     slurm: Slurm
+    excluded_nodes: set[str] = field(default_factory=set)
+    """The task's nodes that failed or stopped responding. Later attempts avoid them if the task survives node loss."""
 
     @property
     def survives_node_loss(self) -> bool:
         """Whether the task runs a user's command without torchft and has spare nodes or can train on fewer nodes."""
         manifest = self.manifest
         return not manifest.uses_torchft and manifest.min_nodes < manifest.nodes_per_group + self.settings.spare_nodes
+
+    def remaining_nodes(self) -> list[str]:
+        """Return the nodes on which the task can still train, omitting lost and excluded ones.
+
+        A task that cannot survive node loss always gets all of `nodes`, even excluded ones.
+
+        With ``--no-kill``, a task survives the loss of nodes, which may include the launcher's own node. If the query
+        fails, the error is logged and the current nodes are assumed to remain.
+        """
+        nodes = [*self.nodes]
+        if not self.survives_node_loss:
+            return nodes
+        try:
+            nodes = self.slurm.allocated_nodes(self.task_id)
+        except KitError as error:
+            log_error(f"could not check for lost nodes: {error}")
+        return [name for name in nodes if name not in self.excluded_nodes]

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from launcher.common.errors import LAUNCHER
 from launcher.common.system import wait_until
-from launcher.extras.own_command.processes.argv_and_env import launches_on_all_nodes
-from launcher.extras.own_command.processes.command_process import create_node_ranks
 from launcher.node.exit_diagnosis import Failure, sort_root_cause_first
 from launcher.node.hangs.blamed_rank import RankSnapshot
 from launcher.node.launch_spec import LaunchSpec
@@ -25,20 +23,26 @@ NodeRanks = Ranks | RemoteRanks
 
 
 @contextlib.contextmanager
-def launch_ranks(spec: LaunchSpec) -> Iterator[list[NodeRanks]]:
-    """Start the ranks and kill them on exit, yielding a handle per node, or just one if the command spans nodes itself.
+def launch_ranks(
+    spec: LaunchSpec,
+    ranks_class: type[Ranks] = Ranks,
+    *,
+    first_node_only: bool = False,
+    on_unresponsive: Callable[[str], None] = lambda node: None,
+) -> Iterator[list[NodeRanks]]:
+    """Start the ranks and kill them on exit, yielding a handle per node.
 
     This node's handle comes first. With a container image, srun starts this node's ranks too. Otherwise, they start
-    only after the wait for srun to reach the other nodes.
+    only after the wait for srun to reach the other nodes. ``on_unresponsive`` is called with each node that does not
+    confirm the kill.
     """
     Path(spec.folder).mkdir(parents=True, exist_ok=True)
-    local = None if spec.image else create_node_ranks(spec)
+    local = None if spec.image else ranks_class(spec)
     handles: list[NodeRanks] = [local] if local else []
 
     try:
-        is_self_launching = spec.python and launches_on_all_nodes(spec.flags)
-        for node in range(len(handles), 1 if is_self_launching else len(spec.nodes)):
-            handles.append(RemoteRanks(spec.for_node(node)))
+        for node in range(len(handles), 1 if first_node_only else len(spec.nodes)):
+            handles.append(RemoteRanks(spec.for_node(node), on_unresponsive))
         if local:
             for handle in handles:  # the rendezvous timeout must not run while another node is still in its Prolog
                 if isinstance(handle, RemoteRanks):

@@ -16,11 +16,11 @@ from launcher.common.errors import LAUNCHER, BlindError, KitError, MissingProgra
 from launcher.common.events.launcher_log import log_error
 from launcher.common.files import exists_in_listing
 from launcher.common.system import signals_ignored
-from launcher.extras.own_command.elastic_nodes import is_compatible_node
 from launcher.lighthouse.guardian_process import guardian_log_path
 from launcher.node.task_context import TaskContext
 from launcher.slurm.commands import STEP_RESOURCE_VARIABLES, JobStatus, helper_step_argv, node_loss_listener_argv
 from launcher.slurm.job_requests import allows_exclusion
+from launcher.slurm.slurm_records import is_compatible_node
 
 #: Delay before a requeued job may start, on sites with and without an Epilog. If the delay has passed by the time the
 #: Epilog finishes, Slurm replaces it with its own, which is 121 s by default.

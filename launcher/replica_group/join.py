@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -16,14 +16,13 @@ from launcher.common.project_paths import SCRIPT_JOB, TORCHTITAN_JOB
 from launcher.common.protocol.exit_causes import ExitInfo, Next
 from launcher.config import recipes
 from launcher.config.settings import Settings
-from launcher.extras.own_command import command_check
 from launcher.lighthouse import LighthouseDir
 from launcher.lighthouse.client import format_url, unreachable_message
 from launcher.lighthouse.discovery import NoLighthouseError, discover_lighthouse
 from launcher.node import gpus
 from launcher.node.image_setup import installed_version
 from launcher.node.task_context import TaskContext
-from launcher.preflight import checks, unused_settings
+from launcher.preflight import unused_settings
 from launcher.preflight.checks import PreflightResult
 from launcher.run.directory import Manifest, Outputs, RunDir
 from launcher.slurm.commands import Slurm
@@ -39,7 +38,9 @@ LighthouseRef = tuple[str, LighthouseDir | None]
 """The URL and directory of a run's lighthouse, or ``("", None)`` if the run needs none."""
 
 
-def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -> TaskContext:
+def join_run(
+    env: Mapping[str, str], slurm: Slurm, check_setup: Callable[[Settings], PreflightResult], script: Sequence[str] = ()
+) -> TaskContext:
     """Join the run that this array task belongs to, creating it if necessary, and return the task's context.
 
     If the run uses torchft, this also claims the lighthouse, which serves one run at a time, unless the run has ended.
@@ -47,6 +48,7 @@ def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -
     one of that run's jobs. The returned context omits spare nodes.
 
     Args:
+        check_setup: Runs the preflight checks if this task creates the run.
         script: The user's training script and its arguments, or empty to train with torchtitan.
 
     Raises:
@@ -73,7 +75,7 @@ def join_run(env: Mapping[str, str], slurm: Slurm, script: Sequence[str] = ()) -
     if not exists_in_listing(run.manifest_path):
         script_settings = {"script": script[0], "flags": list(script[1:])} if script else {"script": ""}
         size = {"nodes_per_replica": len(nodes)} if "nodes_per_replica" not in settings.model_fields_set else {}
-        _create_run(settings.model_copy(update={**size, **script_settings}), run, env, slurm)
+        _create_run(settings.model_copy(update={**size, **script_settings}), run, env, slurm, check_setup)
     manifest = run.manifest()
     if manifest.uses_torchft and not run.has_ended():  # The task then exits, and another run may need the lighthouse.
         _claim_lighthouse(run, manifest, slurm)
@@ -154,7 +156,13 @@ def _record_rejection(run: RunDir, replica: int, reason: str) -> None:
 # -- Run creation ----------------------------------------------------------------------------------
 
 
-def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: Slurm) -> None:
+def _create_run(
+    settings: Settings,
+    run: RunDir,
+    env: Mapping[str, str],
+    slurm: Slurm,
+    check_setup: Callable[[Settings], PreflightResult],
+) -> None:
     """Create the run by checking the array and the setup, claiming a lighthouse if needed, and writing the manifest.
 
     This waits for the lighthouse to become available. The array's indices must be 0 to N-1. A user's command in a
@@ -172,7 +180,7 @@ def _create_run(settings: Settings, run: RunDir, env: Mapping[str, str], slurm: 
 
     is_without_torchft = settings.kind.has_own_environment and count == 1 and not settings.lighthouse
     settings = settings.model_copy(update={"replicas": 0 if is_without_torchft else count})
-    training = command_check.check_script(settings) if settings.kind.is_user_code else checks.check_training(settings)
+    training = check_setup(settings)
     lighthouse: LighthouseRef = ("", None)
     if settings.uses_torchft:
         login = env.get("SLURM_SUBMIT_HOST")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from launcher.common.absorbed_errors import absorb
@@ -12,17 +13,22 @@ from launcher.common.errors import LAUNCHER, KitError
 from launcher.common.events.launcher_log import log_error
 from launcher.common.files import create_once, exists_in_listing
 from launcher.lighthouse import LighthouseDir
-from launcher.monitor.logs.guardian_heartbeat import is_guardian_running
 from launcher.node.task_context import TaskContext
+from launcher.run.directory import RunDir
+from launcher.run.guardian_heartbeat import is_guardian_running
 
 #: How long the lighthouse must be unreachable before the alert is sent.
 OUTAGE_SECONDS = 60.0
+
+SendAlert = Callable[[RunDir, str], None]
+"""Sends a message about a run as the alert ``lighthouse_lost``."""
 
 
 class OutageAlert:
     """Follows a launcher's connections to the lighthouse, and sends one alert per outage for the entire run."""
 
-    def __init__(self, context: TaskContext) -> None:
+    def __init__(self, context: TaskContext, send: SendAlert) -> None:
+        self._send = send
         self._context = context
         self._lock = threading.Lock()
         """The relay connects from several threads."""
@@ -48,10 +54,6 @@ class OutageAlert:
 
     def _send_unless_handled(self) -> None:
         """Send the alert, unless the run has ended, its guardian has survived, or another launcher has sent it."""
-        # Imported lazily, because a task's startup time adds to its group's downtime.
-        from launcher.monitor.diagnosis.findings import critical
-        from launcher.monitor.exporters.alerts import send_alert
-
         run, node = self._context.run, self._context.nodes[0]
         with absorb("send the alert about the lighthouse", KitError, OSError):
             lighthouse = LighthouseDir.for_run(run, self._context.manifest)
@@ -67,4 +69,4 @@ class OutageAlert:
                 f"`{LAUNCHER} lighthouse up --detach --name {lighthouse.name}` (docs/guides/troubleshooting.md)"
             )
             log_error(message)
-            send_alert(run, critical(kind="lighthouse_lost", message=message), log_error)
+            self._send(run, message)

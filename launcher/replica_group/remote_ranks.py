@@ -14,7 +14,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,6 @@ from launcher.common.protocol.exit_causes import Cause, ExitInfo
 from launcher.common.protocol.hang_timeouts import GROUP_START_TIMEOUT_SECONDS
 from launcher.common.protocol.rank_settings import RankSettings
 from launcher.common.system import wait_until
-from launcher.extras.own_command.processes.command_process import create_node_ranks
 from launcher.node import gpus, health_check
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.hangs.blamed_rank import UNRESPONSIVE, RankSnapshot
@@ -51,9 +50,10 @@ FAILURES_ADAPTER, RANKS_ADAPTER = TypeAdapter(list[Failure]), TypeAdapter(list[R
 class RemoteRanks:
     """The launcher's proxy for the ranks that a `NodeAgent` runs on one node. Creating it starts the ranks."""
 
-    def __init__(self, spec: LaunchSpec) -> None:
+    def __init__(self, spec: LaunchSpec, on_unresponsive: Callable[[str], None]) -> None:
         """Start or reuse the node's srun step, and request that its agent start the ranks."""
         self._spec = spec
+        self._on_unresponsive = on_unresponsive
         self._step = SlurmStep.get_or_start(spec)
         self._started_at = time.monotonic()
         self._has_started = False
@@ -160,10 +160,10 @@ class RemoteRanks:
         self._step.send({"do": "kill"})
 
     def wait(self) -> None:
-        """Wait for the killed ranks to exit. On a timeout, close the step, and exclude the node if srun still runs."""
+        """Wait for the killed ranks to exit. On a timeout, close the step, and report the node if srun still runs."""
         if not self._step.wait_for_ranks(EXIT_TIMEOUT_SECONDS):
             if self._step.returncode is None:  # Slurm may take minutes to detect a lost node.
-                SlurmStep.excluded_nodes.add(self._spec.nodes[self._spec.node])
+                self._on_unresponsive(self._spec.nodes[self._spec.node])
             self._step.close()
 
 
@@ -183,8 +183,9 @@ def final_inspection_path(spec: LaunchSpec) -> Path:
 class NodeAgent:
     """Runs this node's ranks on behalf of the launcher, for one attempt after another, until its srun exits."""
 
-    def __init__(self) -> None:
+    def __init__(self, create_ranks: Callable[[LaunchSpec], Ranks]) -> None:
         """Start with no ranks and no requests. `run` starts reading requests."""
+        self._create_ranks = create_ranks
         self._start_requests = queue.SimpleQueue[Mapping[str, Any]]()
         self._ranks: Ranks | None = None
         """The ranks that are currently running, if any."""
@@ -244,7 +245,7 @@ class NodeAgent:
             if problem:
                 return [Failure.unhealthy_node(problem, node=spec.node_label)]
 
-        ranks = create_node_ranks(spec)
+        ranks = self._create_ranks(spec)
         ranks.fork()
         self._ranks = ranks
         with contextlib.nullcontext() if is_first else gpus.sample_in_background(settings.device, emit):

@@ -268,3 +268,8 @@ def parse_fields(record: str) -> dict[str, str]:
     words = re.findall(r"(?:JobName|Comment|Command|WorkDir)=.*|\S+", record)
     fields = {name: value.strip() for name, _, value in (word.partition("=") for word in words)}
     return {name: value for name, value in fields.items() if value not in ("", "(null)")}
+
+
+def is_compatible_node(node: Node, own: Node) -> bool:
+    """Return True if ``node`` has the same GPU types as ``own``, at least as many GPUs, and a partition in common."""
+    return node.gpus >= own.gpus and node.gpu_types == own.gpu_types and bool({*node.partitions} & {*own.partitions})

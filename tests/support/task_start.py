@@ -11,6 +11,7 @@ from launcher.node.launch_spec import LaunchSpec, build_launch_spec
 from launcher.node.task_context import TaskContext
 from launcher.replica_group.join import join_run
 from launcher.slurm.commands import Slurm
+from launcher.task import check_setup
 from tests.support.data_files import write_tokens
 from tests.support.fake_commands import FakeRun
 
@@ -46,7 +47,7 @@ def env(hostile_dir: Path, lighthouse_url: str, monkeypatch: pytest.MonkeyPatch)
 @pytest.fixture
 def join_task(fake_run: FakeRun) -> Callable[..., TaskContext]:
     fake_run.on("squeue")
-    return lambda env, *script: join_run(env, Slurm(fake_run), script)
+    return lambda env, *script: join_run(env, Slurm(fake_run), check_setup, script)
 
 
 def launch_spec_of(context: TaskContext, env: dict[str, str]) -> LaunchSpec:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -9,6 +10,9 @@ import pytest
 
 from launcher import task
 from tests.support.paths import REPOSITORY
+from tests.support.task_start import env
+
+__all__ = ["env"]
 
 
 @pytest.mark.parametrize(
@@ -40,3 +44,20 @@ def test_task_entry_point_does_not_import_torch_or_cli_dependencies() -> None:
     argv = [sys.executable, "-c", code]
     result = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
     assert result.stdout.strip() == "[]", result.stderr
+
+
+def test_built_in_task_loads_neither_optional_features_nor_the_code_of_the_login_node(env, tmp_path) -> None:
+    """The task creates its run, and gets as far as forking its ranks."""
+    code = (
+        "import os, sys, launcher.task, launcher.node.ranks\n"
+        "launcher.node.ranks.Ranks.fork = lambda ranks: (print(*sys.modules, flush=True), os._exit(0))\n"
+        "launcher.task.main(['replica'])"
+    )
+    for command in ("squeue", "scontrol"):
+        (tmp_path / command).symlink_to("/bin/true")
+    env = {**env, "TFT_DEVICE": "cpu", "PATH": f"{tmp_path}:{os.defpath}", "PYTHONPATH": str(REPOSITORY)}
+    result = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=100)
+
+    packages = {name.split(".")[1] for name in result.stdout.split() if name.startswith("launcher.")}
+    assert "replica_group" in packages, result.stderr
+    assert not packages & {"extras", "guardian", "monitor", "jobs", "tools", "cli"}

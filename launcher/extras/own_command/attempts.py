@@ -1,6 +1,6 @@
 """Subclasses of `Attempt` for user-supplied scripts and commands.
 
-ARCHITECTURE.md, "Kinds of training", describes what each class trains. `launcher/node/launch_spec.py` and
+ARCHITECTURE.md, "Kinds of runs", describes what each class trains. `launcher/node/launch_spec.py` and
 `launcher/extras/own_command/processes/argv_and_env.py` build the ranks' arguments and environment.
 
 | | `Attempt` | `ScriptAttempt` | `CommandAttempt` | `PlainCommandAttempt` |
@@ -18,14 +18,22 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
 from launcher.common.absorbed_errors import absorb
-from launcher.common.events.event_types import OMITTED, CommitEvent, EndEvent, LeaveEvent, MetricsEvent, QuorumEvent
+from launcher.common.events.event_types import (
+    OMITTED,
+    CommitEvent,
+    EndEvent,
+    LeaveEvent,
+    MetricsEvent,
+    QuorumEvent,
+    StartEvent,
+)
 from launcher.common.events.launcher_log import log_error
 from launcher.common.files import exists_in_listing
 from launcher.common.protocol import signature
@@ -34,7 +42,8 @@ from launcher.common.system import background_thread
 from launcher.extras.hooks import early_save
 from launcher.extras.hooks.torchft_manager import ASSIGN_REPLICA_ID_VARIABLE
 from launcher.extras.own_command import elastic_nodes
-from launcher.extras.own_command.processes import argv_and_env, stall_detector
+from launcher.extras.own_command.parsing.command_parser import read_command_script
+from launcher.extras.own_command.processes import argv_and_env, masked_crash, stall_detector
 from launcher.extras.own_command.processes.command_process import CommandProcess
 from launcher.extras.own_command.processes.loss_in_log import read_latest_loss
 from launcher.extras.own_command.processes.stop_signals import StopSignal, latest_stop_signal
@@ -42,7 +51,7 @@ from launcher.extras.own_command.saves import interrupted_save, saved_checkpoint
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.hangs.blocking_ranks import blame_lingering_ranks
 from launcher.node.launch_spec import LaunchSpec
-from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks
+from launcher.replica_group.all_ranks import NodeRanks, inspect_all_ranks, launch_ranks
 from launcher.replica_group.attempt import MAILBOX_POLL_INTERVAL_SECONDS, Attempt
 from launcher.replica_group.leave_requests import LEAVE_TIMEOUT_SECONDS
 from launcher.replica_group.restart_policy import FailureRecord, all_ranks_finished
@@ -133,6 +142,31 @@ class CommandAttempt(ScriptAttempt):
         """
         spec = argv_and_env.prepare_command_launch(spec, self._context, self.number, env)
         return spec if self._is_sole_writer else replace(spec, env={**spec.env, ASSIGN_REPLICA_ID_VARIABLE: "1"})
+
+    def _launch_ranks(self, spec: LaunchSpec) -> contextlib.AbstractContextManager[Sequence[NodeRanks]]:
+        """Return a context manager that runs the command on each node, or only here if it spans the nodes itself."""
+        return launch_ranks(
+            spec,
+            CommandProcess,
+            first_node_only=argv_and_env.launches_on_all_nodes(spec.flags),
+            on_unresponsive=self._context.excluded_nodes.add,
+        )
+
+    def find_masked_crash(self) -> Failure | None:
+        """Return a Python crash that a shell script hid by exiting with 0, but only warn if the crash may be harmless.
+
+        A crash may be harmless if, for example, a rank has started. This returns None in that case, if there is no
+        crash, if the run has no command with a shell script, or if the ranks were asked to stop.
+        """
+        manifest = self._context.manifest
+        if not self._context.settings.command or self.leave_reason:
+            return None
+        script = read_command_script([manifest.script, *manifest.script_args])
+        if not script:
+            return None
+        has_ranks = any(isinstance(event, StartEvent) for event in self.events())
+        folder = self._run.rank_log_dir(self._context.replica, self.number)
+        return masked_crash.find_masked_crash(folder, script, has_ranks=has_ranks)
 
     def stop_signal(self) -> StopSignal | None:
         """Return the latest signal that announced a planned stop to the command's processes, or None if there was none.

@@ -1,4 +1,4 @@
-"""Adjust the node count of an elastic torchrun command: continue without lost nodes, and grow when nodes are free.
+"""Add free nodes to a torchrun command that has a range of node counts.
 
 To grow, the job releases its nodes after a checkpoint and is requeued. Slurm then starts it on the free nodes.
 """
@@ -15,34 +15,15 @@ from launcher.common.events import launcher_log
 from launcher.common.events.event_types import GrowEvent, RecordEvent
 from launcher.common.events.launcher_log import log_error, log_line
 from launcher.extras.own_command.saves import saved_checkpoints
-from launcher.node.slurm_step import SlurmStep
 from launcher.node.task_context import TaskContext
 from launcher.replica_group.restart_policy import load_failures
-from launcher.slurm.commands import Node
 from launcher.slurm.job_requests import allows_placement
+from launcher.slurm.slurm_records import is_compatible_node
 
 #: Interval between checks for a new checkpoint.
 POLL_INTERVAL_SECONDS = 5.0
 #: Minimum time between requeues to grow. Slurm may withhold free nodes, for example because of an account limit.
 GROW_RETRY_INTERVAL_SECONDS = 6 * 3600.0
-
-
-def remaining_nodes(context: TaskContext) -> list[str]:
-    """Return the nodes on which the task can still train, omitting lost and excluded ones if it survives node loss.
-
-    A task that cannot survive node loss always gets all of ``context.nodes``, even excluded ones.
-
-    With ``--no-kill``, a task survives the loss of nodes, which may include the launcher's own node. If the query
-    fails, the error is logged and the current nodes are assumed to remain.
-    """
-    nodes = [*context.nodes]
-    if not context.survives_node_loss:
-        return nodes
-    try:
-        nodes = context.slurm.allocated_nodes(context.task_id)
-    except KitError as error:
-        log_error(f"could not check for lost nodes: {error}")
-    return [name for name in nodes if name not in SlurmStep.excluded_nodes]
 
 
 def grow_when_nodes_free(context: TaskContext, attempt: int, record_event: RecordEvent, stop: threading.Event) -> None:
@@ -112,11 +93,6 @@ def free_nodes(context: TaskContext) -> list[str]:
         return []
     # The job's reservation or constraint may rule out these nodes.
     return free if allows_placement(slurm, slurm.job_fields(context.task_id), f"--nodelist={free[0]}") else []
-
-
-def is_compatible_node(node: Node, own: Node) -> bool:
-    """Return True if ``node`` has the same GPU types as ``own``, at least as many GPUs, and a partition in common."""
-    return node.gpus >= own.gpus and node.gpu_types == own.gpu_types and bool({*node.partitions} & {*own.partitions})
 
 
 def _latest_checkpoint_step(context: TaskContext, attempt: int) -> int:

@@ -314,7 +314,7 @@ class ForegroundLauncher(GroupLauncher):
         With ``requeue_at_limit``, this also enables requeuing for the job if only the site default has disabled it.
         This waits a few seconds for the check (see `JobRequeue.check_job`). `run` installs the signal handlers.
         """
-        super().__init__(context, env)
+        super().__init__(context, env, ForegroundAttempt, lambda run, message: None)  # There is no lighthouse.
         self._job_requeue = JobRequeue(context, env)
         self._job_requeue.check_job(is_requested=requeue_at_limit)
         self._leave_requests = SignalForwarder(context, self._job_requeue, requeue_at_limit=requeue_at_limit)

@@ -14,11 +14,11 @@ from launcher.common.files import probe_disk_full
 from launcher.common.protocol.exit_causes import Cause
 from launcher.lighthouse.client import status_problem
 from launcher.lighthouse.registry import LighthouseDir
-from launcher.monitor.logs.guardian_heartbeat import is_guardian_running
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus
 from launcher.run.directory import RunDir
+from launcher.run.guardian_heartbeat import is_guardian_running
 from launcher.slurm.commands import Slurm
 from launcher.slurm.reservations import is_waiting_for_maintenance
 

@@ -40,7 +40,6 @@ from launcher.node import health_check
 from launcher.node.exit_diagnosis import Failure
 from launcher.node.hangs.blamed_rank import CollectiveCall, RankSnapshot, StackFrame, WaitTarget
 from launcher.node.launch_spec import LaunchSpec
-from launcher.node.slurm_step import SlurmStep
 from launcher.node.task_context import TaskContext
 from launcher.replica_group import attempt, launcher_loop, restart_policy
 from launcher.replica_group.launcher_loop import REQUEUE_EXIT_CODE, GroupLauncher
@@ -122,10 +121,11 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
         queue = list(polls)
 
         @contextlib.contextmanager
-        def launch_fake_ranks(spec: LaunchSpec) -> Iterator[list[FakeRanks]]:
+        def launch_fake_ranks(spec: LaunchSpec, *_: object, **__: object) -> Iterator[list[FakeRanks]]:
             yield [FakeRanks(queue.pop(0), spec.env.get("TORCHFT_LIGHTHOUSE", "")), *others]
 
-        monkeypatch.setattr(attempt, "launch_ranks", launch_fake_ranks)
+        for module in (attempt, attempts):
+            monkeypatch.setattr(module, "launch_ranks", launch_fake_ranks)
 
         env = {"TFT_DEVICE": "cpu", **settings}
         context = TaskContext(
@@ -136,8 +136,9 @@ def run_launcher(run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
             nodes=nodes,
             task_id="50_1",
             slurm=Slurm(fake_run),
+            excluded_nodes={"silent"},
         )
-        return GroupLauncher(context, env).run()
+        return GroupLauncher(context, env, attempts.attempt_class_for(manifest), print).run()
 
     yield run_launcher
     for number, handler in previous_handlers.items():
@@ -187,7 +188,6 @@ def test_command_restarts_in_place_on_healthy_nodes_unless_first_node_is_lost_or
 ) -> None:  # fmt: skip
     size = {"nodes_per_group": 3, "ranks_per_group": 3, "fewest_nodes": 2}
     command = replace(MANIFEST, script="train.py", python="python", lighthouse="", **size)
-    monkeypatch.setattr(SlurmStep, "excluded_nodes", {"silent"})
     fake_run.on("squeue", "--noheader", "--jobs=50_1", "--format=%N", out="some\n")
     fake_run.on("scontrol", "show", "hostnames", "some", out=remaining_nodes)
     polls = [lambda ranks: [failure], succeeds][: 2 if nodes else 1]

@@ -14,6 +14,7 @@ from launcher.replica_group import lighthouse_outage
 from launcher.replica_group.lighthouse_outage import OutageAlert
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
+from launcher.task import send_outage_alert
 from tests.support.runs import run
 
 __all__ = ["run"]
@@ -28,7 +29,10 @@ def connect(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
     monkeypatch.setattr("launcher.monitor.exporters.alerts.send_alert", lambda run, alert, echo: sent.append(alert))
     monkeypatch.setattr("threading.Thread", lambda target, daemon: SimpleNamespace(start=target))
     run.groups.mkdir()
-    launchers = [OutageAlert(TaskContext(Settings(), run, run.manifest(), n, ("w",), "", Slurm())) for n in (0, 1)]
+    launchers = [
+        OutageAlert(TaskContext(Settings(), run, run.manifest(), n, ("w",), "", Slurm()), send_outage_alert)
+        for n in (0, 1)
+    ]
 
     def connect_at(*times: float, has_failed: bool = True) -> int:
         for t in times:

@@ -41,14 +41,14 @@ def start_remote(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ca
     srun.write_text('#!/bin/bash\ncd "$FOLDER"; eval "$DO"\n')
     srun.chmod(0o755)
 
-    def start(commands: str) -> RemoteRanks:
+    def start(commands: str, on_unresponsive=print) -> RemoteRanks:
         path = f"{tmp_path}:{os.environ['PATH']}"
         env = {"PATH": path, "FOLDER": str(tmp_path), "DO": commands, "TFT_EVENTS": "events"}
         first_node_spec = LaunchSpec(
             entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"]
         )
         slurm_step.close_all()
-        nodes.append(RemoteRanks(first_node_spec.for_node(1)))
+        nodes.append(RemoteRanks(first_node_spec.for_node(1), on_unresponsive))
         return nodes[-1]
 
     nodes: list[RemoteRanks] = []
@@ -135,7 +135,7 @@ def test_slurm_resource_variables_are_hidden_from_srun_but_passed_to_ranks(tmp_p
     first_node_spec = LaunchSpec(
         entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"]
     )
-    remote = RemoteRanks(first_node_spec.for_node(1))
+    remote = RemoteRanks(first_node_spec.for_node(1), print)
     assert wait_for_failures(remote)
 
     srun_env = (tmp_path / "env").read_text().splitlines()
@@ -171,7 +171,7 @@ def test_containerized_ranks_start_only_after_all_nodes_load_image(
     monkeypatch.setattr(remote_ranks, "send_response", lambda request, response: None)
     slow_node = threading.Thread(target=load)
     slow_node.start()
-    remote_ranks.NodeAgent()._run_attempt({"start": asdict(first_node_spec)})
+    remote_ranks.NodeAgent(remote_ranks.Ranks)._run_attempt({"start": asdict(first_node_spec)})
     slow_node.join()
     assert (started_before_load, started_nodes) == ([], [0])
 
@@ -205,13 +205,13 @@ def test_remote_node_whose_srun_step_does_not_exit_in_time_is_excluded(
 ) -> None:
     """A command may continue without that node."""
     monkeypatch.setattr(remote_ranks, "EXIT_TIMEOUT_SECONDS", 0.1)
-    monkeypatch.setattr(slurm_step.SlurmStep, "excluded_nodes", set())
-    lost = start_remote("exit 1")
+    excluded = set()
+    lost = start_remote("exit 1", excluded.add)
     assert wait_for_failures(lost)
     lost.wait()
-    assert not slurm_step.SlurmStep.excluded_nodes, "a node whose step has exited needs no exclusion"
-    start_remote("exec sleep 60").wait()
-    assert slurm_step.SlurmStep.excluded_nodes == {"w1"}
+    assert not excluded, "a node whose step has exited needs no exclusion"
+    start_remote("exec sleep 60", excluded.add).wait()
+    assert excluded == {"w1"}
 
 
 def test_inspection_marks_ranks_of_silent_node_as_unresponsive(
@@ -238,7 +238,6 @@ def test_node_agent_saves_rank_snapshots_after_failure_only_if_it_may_be_a_hang(
     fake_ranks = SimpleNamespace(
         fork=int, failures=lambda seconds: [failure], inspect_ranks=lambda is_last: [snapshot], abort=int, wait=int
     )
-    monkeypatch.setattr(remote_ranks, "create_node_ranks", lambda node_spec: fake_ranks)
     monkeypatch.setattr(health_check, "check_node", lambda *args, **kwargs: "")
 
     env = {"REPLICA_GROUP_ID": "0", "TFT_ATTEMPT": "1", "TFT_EVENTS": str(tmp_path / "events"), "TFT_DEVICE": "cpu"}
@@ -246,5 +245,5 @@ def test_node_agent_saves_rank_snapshots_after_failure_only_if_it_may_be_a_hang(
         entry="x", flags=[], env=env, folder=str(tmp_path), ranks=1, master="h:1", nodes=["w0", "w1"]
     )
     spec = first_node_spec.for_node(1)
-    assert remote_ranks.NodeAgent()._run_ranks(spec) == [failure]
+    assert remote_ranks.NodeAgent(lambda node_spec: fake_ranks)._run_ranks(spec) == [failure]
     assert remote_ranks.final_inspection_path(spec).exists() == is_inspected

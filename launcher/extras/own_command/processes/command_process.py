@@ -57,7 +57,6 @@ from launcher.node.hangs.rank_stacks import (
     process_state,
     temporary_socket_dir,
 )
-from launcher.node.launch_spec import LaunchSpec
 from launcher.node.ranks import EXIT_TIMEOUT_SECONDS, POLL_INTERVAL_SECONDS, Ranks
 
 #: Delay before the standby torchrun starts, so that it does not compete for CPU with the command's startup.
@@ -75,11 +74,6 @@ SRUN_POLL_INTERVAL_SECONDS = 0.5
 STALL_TIMEOUT_SECONDS, SURVIVOR_WATCH_SECONDS = 5.0, 60.0
 #: Tasks that exit within this time after a stop signal are expected to exit, and the others may still be saving.
 STOP_SIGNAL_WINDOW_SECONDS = 300.0
-
-
-def create_node_ranks(spec: LaunchSpec) -> Ranks:
-    """Return an unstarted manager for this node's ranks: `CommandProcess` for a user's command, otherwise `Ranks`."""
-    return CommandProcess(spec) if spec.python else Ranks(spec)
 
 
 class CommandProcess(Ranks):

@@ -15,11 +15,11 @@ from launcher.monitor.diagnosis.verdict import Health, judge
 from launcher.monitor.display.run_metrics import run_to_json
 from launcher.monitor.display.screen import MAX_FINDINGS_SHOWN, render_plain_text, render_screen
 from launcher.monitor.formatting import shorten
-from launcher.monitor.logs.guardian_heartbeat import HEARTBEAT_TIMEOUT_SECONDS, is_guardian_running
 from launcher.monitor.state.late_groups import update_stalled_groups
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run.directory import RunDir
+from launcher.run.guardian_heartbeat import HEARTBEAT_TIMEOUT_SECONDS, is_guardian_running
 from launcher.slurm.commands import Job
 from tests.support.events import add_commits, add_event, add_quorum_wait, array_task, with_manifest
 from tests.support.golden import assert_matches_golden
