@@ -18,7 +18,7 @@ from benchmarks.support.arena import REPOSITORY
 from benchmarks.support.trials import Failure
 from launcher.extras.hooks.hook_config import HOOKS_VARIABLE
 from launcher.extras.hooks.torchrun_agent import STANDBY_VARIABLE
-from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, Progress
+from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, ScriptProgress
 from launcher.train.extras.gpu_workloads.plain_train import SAVE_EVERY
 from tests.production_cluster.cluster import Cluster
 from tests.support.user_environment import create_torch_env
@@ -59,7 +59,7 @@ class CommandJob:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.progress = Progress(cluster.home)
+        self.progress = ScriptProgress(cluster.home)
 
     def wait_until_ready(self) -> None:
         """Wait until the job has saved a new checkpoint and is halfway to the next one."""

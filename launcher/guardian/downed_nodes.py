@@ -11,7 +11,7 @@ from launcher.common.protocol.exit_causes import Cause
 from launcher.monitor.diagnosis.exclusions import equivalent_nodes
 from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm.commands import Job
+from launcher.slurm.slurm_records import Job
 
 #: Time allowed for a node that was marked down to terminate a task. This covers Slurm's default KillWait and an Epilog.
 TEARDOWN_SECONDS = 60.0

@@ -21,7 +21,7 @@ from launcher.common.locks import acquire_lock
 from launcher.extras.object_storage.uploader import UploadSupervisor
 from launcher.guardian.guardian_rules import required_actions
 from launcher.guardian.replacements import healthy_peer
-from launcher.guardian.slurm_actions import SUBMISSIONS, Batch, SlurmActions
+from launcher.guardian.slurm_actions import SUBMISSIONS, ActionBatch, SlurmActions
 from launcher.monitor.diagnosis import bad_nodes
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
 from launcher.monitor.state.event_handlers import MonitorNotice
@@ -160,7 +160,7 @@ class Guardian:
         self._next_probe_at = 0.0 if unreachable else time.time() + ACTIONS["probe"].retry_seconds
         return unreachable
 
-    def _execute_and_record(self, watcher: Watcher, snapshot: Snapshot, batch: Batch) -> list[MonitorNotice]:
+    def _execute_and_record(self, watcher: Watcher, snapshot: Snapshot, batch: ActionBatch) -> list[MonitorNotice]:
         """Perform and record a batch of actions and return the notices, or raise KitError or OSError."""
         match batch.kind:
             case "submit" | "renew":
@@ -203,7 +203,7 @@ class Guardian:
             notices += watcher.record_event(event)
         return notices
 
-    def _report_failure(self, snapshot: Snapshot, batch: Batch, error: Exception) -> list[MonitorNotice]:
+    def _report_failure(self, snapshot: Snapshot, batch: ActionBatch, error: Exception) -> list[MonitorNotice]:
         """Delay the retry of a failed batch, and return a notice once per distinct error."""
         t = round(time.time(), 3)
         for action in batch.actions:
@@ -219,7 +219,7 @@ class Guardian:
         self._reported_problems.add(problem)
         return [MonitorNotice(time.time(), problem)]
 
-    def _submit(self, watcher: Watcher, snapshot: Snapshot, batch: Batch) -> list[MonitorNotice]:
+    def _submit(self, watcher: Watcher, snapshot: Snapshot, batch: ActionBatch) -> list[MonitorNotice]:
         """Submit new tasks from this process or through a healthy peer, record them and return the notices.
 
         Raises KitError if the submission is rejected or unconfirmed, or if another job depends on a run that is to be
@@ -259,7 +259,7 @@ def _is_due(snapshot: Snapshot, action: GuardianAction) -> bool:
     return time.time() - max(times.get(kind, 0.0) for kind in kinds) >= ACTIONS[action.kind].retry_seconds
 
 
-def _require_peer(snapshot: Snapshot, batch: Batch) -> int:
+def _require_peer(snapshot: Snapshot, batch: ActionBatch) -> int:
     """Return a group whose launcher can submit a task with the run's environment, or raise KitError."""
     peer = healthy_peer(snapshot)
     if peer is None:

@@ -32,7 +32,7 @@ from launcher.guardian.group_tasks import GroupTasks
 from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm.commands import CLOCK_SKEW_SECONDS, Job, first_host
+from launcher.slurm.slurm_records import CLOCK_SKEW_SECONDS, Job, first_host
 
 #: How long the guardian waits for a task's launcher if there is a sign of a failure: the group has dropped out of the
 #: quorum, or Slurm reports the task as failed or the node as not responding.

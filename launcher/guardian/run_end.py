@@ -12,7 +12,7 @@ from launcher.guardian.group_tasks import GroupTasks
 from launcher.guardian.replacements import EVENT_DELAY_SECONDS
 from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm.commands import CLOCK_SKEW_SECONDS, Job
+from launcher.slurm.slurm_records import CLOCK_SKEW_SECONDS, Job
 
 
 def leftover_task_actions(groups: Sequence[GroupTasks]) -> Iterator[GuardianAction]:

@@ -9,15 +9,16 @@ from functools import cache
 
 from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.run_state import RunState
-from launcher.slurm.commands import MIN_REQUEUE_DELAY_SECONDS, Job, Slurm, first_host
+from launcher.slurm.commands import MIN_REQUEUE_DELAY_SECONDS, Slurm
 from launcher.slurm.job_requests import allows_exclusion
+from launcher.slurm.slurm_records import Job, first_host
 
 #: The actions that submit a task.
 SUBMISSIONS = ("submit", "renew")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Batch:
+class ActionBatch:
     """Actions that one command can perform for all of their replica groups."""
 
     kind: str
@@ -38,19 +39,19 @@ class SlurmActions:
         self._earliest_start = 0.0
         """The monotonic time from which the pending tasks of the current batches may start."""
 
-    def form_batches(self, state: RunState, actions: Sequence[GuardianAction]) -> list[Batch]:
+    def form_batches(self, state: RunState, actions: Sequence[GuardianAction]) -> list[ActionBatch]:
         """Group actions by their kind and their command's arguments, in the order of their first occurrence.
 
         This also starts the short wait that `execute` observes before it lets a requeued task start.
         """
         self._earliest_start = time.monotonic() + MIN_REQUEUE_DELAY_SECONDS
-        batches: dict[Batch, Batch] = {}
+        batches: dict[ActionBatch, ActionBatch] = {}
         for action in actions:
             group = state.groups[action.replica]
-            batch = Batch(kind=action.kind)
+            batch = ActionBatch(kind=action.kind)
             is_submission = action.kind in SUBMISSIONS
             if is_submission or (action.kind == "start_now" and (action.exclude or group.excluded_nodes)):
-                batch = Batch(
+                batch = ActionBatch(
                     kind=action.kind,
                     exclude=tuple(action.exclude),
                     user_excluded=self._excluded_nodes(action.tasks[0]).difference(group.excluded_nodes),
@@ -64,7 +65,7 @@ class SlurmActions:
         names = self._expand(task.excluded) if "[" in task.excluded else task.excluded.split(",")
         return frozenset(filter(None, names))
 
-    def execute(self, state: RunState, batch: Batch) -> None:
+    def execute(self, state: RunState, batch: ActionBatch) -> None:
         """Perform a batch of actions that change existing tasks."""
         tasks = [task for action in batch.actions for task in action.tasks]
         names = [task.name for task in tasks]
@@ -89,7 +90,7 @@ class SlurmActions:
                 if pending := [task.name for task in tasks if task.state == "PENDING"]:
                     self._slurm.cancel_if_pending(*pending)
 
-    def nodes_to_exclude(self, batch: Batch) -> list[str]:
+    def nodes_to_exclude(self, batch: ActionBatch) -> list[str]:
         """Return the user's exclusions plus the guardian's, which replace its earlier ones.
 
         If the tasks' reservation, node list or constraint would leave too few nodes, the guardian excludes only the

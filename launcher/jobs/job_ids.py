@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from launcher.common.errors import BlindError, KitError, UsageError
+from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.run.directory import JOB_ID_PATTERN, Outputs, RunDir
 from launcher.slurm.commands import Slurm
 from launcher.slurm.run_jobs import RunJobs
@@ -19,7 +19,7 @@ def find_existing_run(outputs: Outputs, name: str | None, slurm: Slurm) -> RunDi
         return outputs.find(name)
     except UsageError:
         if match := JOB_ID_PATTERN.fullmatch(name or ""):
-            with contextlib.suppress(BlindError):  # The original error lists the run names, which need no query.
+            with contextlib.suppress(QueryError):  # The original error lists the run names, which need no query.
                 arrays = {job.array_job_id: job.tag for job in slurm.jobs(int(match["job"]))}
                 for run in reversed(outputs.runs()):
                     if run.array_index is None and RunJobs.load(run).includes_any(arrays):

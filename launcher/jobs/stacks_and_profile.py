@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from launcher.common.errors import LAUNCHER, BlindError, KitError
+from launcher.common.errors import LAUNCHER, KitError, QueryError
 from launcher.monitor.state.culprits import StackSummary, parse_stacks
 from launcher.monitor.watcher import load_run_state
 from launcher.run.directory import RunDir
@@ -19,16 +19,16 @@ PROFILE_TIMEOUT_FACTOR, PROFILE_TIMEOUT_BASE_SECONDS = 10.0, 60.0
 
 
 def request_stacks(run: RunDir, replica: int | None, *, full: bool) -> Iterator[str]:
-    """Yield a stack report for one replica group or all active ones, raising BlindError if no launcher responds.
+    """Yield a stack report for one replica group or all active ones, raising QueryError if no launcher responds.
 
     The report groups the ranks by line of code. With ``full``, each line is followed by the stack of one of its ranks.
-    Groups that are still starting or do not respond are listed last. BlindError is also raised if a response is
+    Groups that are still starting or do not respond are listed last. QueryError is also raised if a response is
     unreadable, or if all groups are requested and the run's manifest is unreadable.
     """
     replicas = _active_replicas(run) if replica is None else [replica]
     responses = query_groups(run, {"do": "stacks"}, replicas, RESPONSE_TIMEOUT_SECONDS)
     if not responses:
-        raise BlindError(f"no launcher of {run.name} responded; check the run with `{LAUNCHER} monitor --once`")
+        raise QueryError(f"no launcher of {run.name} responded; check the run with `{LAUNCHER} monitor --once`")
 
     yield from _format_stacks_by_line(responses, full=full)
     for replica in sorted(replica for replica, response in responses.items() if not response):
@@ -67,7 +67,7 @@ def request_profile(run: RunDir, replica: int, rank: int, seconds: float) -> str
     request = {"do": "profile", "rank": rank, "seconds": seconds}
     responses = query_groups(run, request, [replica], PROFILE_TIMEOUT_FACTOR * seconds + PROFILE_TIMEOUT_BASE_SECONDS)
     if replica not in responses:
-        raise BlindError(f"the launcher of replica {replica} did not respond; check `{LAUNCHER} monitor --once`")
+        raise QueryError(f"the launcher of replica {replica} did not respond; check `{LAUNCHER} monitor --once`")
     if problem := responses[replica]["problem"]:
         raise KitError(problem)
     return str(responses[replica]["path"])

@@ -10,7 +10,7 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from launcher.common.errors import BlindError, KitError, UsageError
+from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.files import probe_disk_full
 from launcher.common.import_paths import module_argv
 from launcher.common.system import CommandRunner, run, start_detached, wait_until
@@ -48,7 +48,7 @@ def early_exit_risk(run: CommandRunner = run) -> str:
     if seconds != resource.RLIM_INFINITY:
         return f"processes on this machine are limited to {seconds / 60:.0f} min of CPU time (`ulimit -t`)"
 
-    with contextlib.suppress(BlindError):  # The machine may not have systemd.
+    with contextlib.suppress(QueryError):  # The machine may not have systemd.
         if run(KILL_USER_PROCESSES_QUERY).stdout.strip() == "b true" and not _survives_logout():
             return "this machine kills your processes when you log out"
     return ""
@@ -140,7 +140,7 @@ def _serving_address(folder: LighthouseDir, pid: int) -> Address | None:
 def stop_lighthouse(folder: LighthouseDir, echo: Callable[[str], None] = print) -> bool:
     """Stop the lighthouse in ``folder``, withdraw its address, and return whether it was running.
 
-    Sends SIGTERM, then SIGKILL after a timeout, and waits for the exit. Raises BlindError if the lighthouse is on
+    Sends SIGTERM, then SIGKILL after a timeout, and waits for the exit. Raises QueryError if the lighthouse is on
     another machine, and KitError if it survives SIGKILL.
     """
     address = folder.address()

@@ -12,15 +12,15 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from launcher.common.absorbed_errors import absorb
-from launcher.common.errors import LAUNCHER, BlindError, KitError, MissingProgramError
+from launcher.common.errors import LAUNCHER, KitError, MissingProgramError, QueryError
 from launcher.common.events.launcher_log import log_error
 from launcher.common.files import exists_in_listing
 from launcher.common.system import signals_ignored
 from launcher.lighthouse.guardian_process import guardian_log_path
 from launcher.node.task_context import TaskContext
-from launcher.slurm.commands import STEP_RESOURCE_VARIABLES, JobStatus, helper_step_argv, node_loss_listener_argv
 from launcher.slurm.job_requests import allows_exclusion
-from launcher.slurm.slurm_records import is_compatible_node
+from launcher.slurm.slurm_records import JobStatus, is_compatible_node
+from launcher.slurm.srun_commands import STEP_RESOURCE_VARIABLES, helper_step_argv, node_loss_listener_argv
 
 #: Delay before a requeued job may start, on sites with and without an Epilog. If the delay has passed by the time the
 #: Epilog finishes, Slurm replaces it with its own, which is 121 s by default.
@@ -223,7 +223,7 @@ class JobRequeue:
 
 def is_transient(error: KitError) -> bool:
     """Return True if an error means that Slurm is unreachable for now, so that a retry may succeed."""
-    return isinstance(error, BlindError) and not isinstance(error, MissingProgramError)
+    return isinstance(error, QueryError) and not isinstance(error, MissingProgramError)
 
 
 def retry_while_unreachable(action: Callable[[], None], seconds: float) -> None:
@@ -232,7 +232,7 @@ def retry_while_unreachable(action: Callable[[], None], seconds: float) -> None:
     while True:
         try:
             return action()
-        except BlindError as error:
+        except QueryError as error:
             if not is_transient(error) or time.monotonic() - started_at > seconds:
                 raise
         time.sleep(RETRY_INTERVAL_SECONDS + (time.monotonic() - started_at) / 10)

@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 
 from launcher.common.errors import KitError
 from launcher.common.events.launcher_log import log_error
-from launcher.slurm.commands import Slurm, time_limit_minutes
+from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import time_limit_minutes
 
 #: Longest interval between queries. An administrator can shorten a reservation at any time.
 QUERY_INTERVAL_SECONDS = 1800.0

@@ -57,7 +57,7 @@ from pathlib import Path
 from typing import Any
 
 from launcher.common import text_files
-from launcher.common.errors import BlindError, KitError, UsageError
+from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.events import node_events_path
 from launcher.common.files import create_once, exists_in_listing, read_json
 from launcher.common.package_copy import COPIES_PREFIX
@@ -424,7 +424,7 @@ class RunDir:
 
         Raises:
             UsageError: The manifest is missing or has invalid fields.
-            BlindError: The manifest cannot be read.
+            QueryError: The manifest cannot be read.
             KitError: The manifest is not a JSON object.
         """
         raw = read_json(self.manifest_path)
@@ -481,14 +481,14 @@ class Outputs:
     def runs(self) -> list[RunDir]:
         """Return all run directories named ``tft-<job>``, with or without a suffix, oldest first.
 
-        Runs without a manifest are included. Raises BlindError if the output directory exists but cannot be read.
+        Runs without a manifest are included. Raises QueryError if the output directory exists but cannot be read.
         """
         try:
             names = os.listdir(self.torchft)
         except FileNotFoundError:
             return []
         except OSError as error:
-            raise BlindError(f"{self.torchft} cannot be read: {error.strerror}") from error
+            raise QueryError(f"{self.torchft} cannot be read: {error.strerror}") from error
 
         paths = (self.torchft / name for name in names if RUN_NAME_PATTERN.fullmatch(name))
         return sorted((RunDir(path) for path in paths if path.is_dir()), key=_start_time_key)

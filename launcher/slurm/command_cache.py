@@ -17,7 +17,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any
 
-from launcher.common.errors import BlindError, KitError
+from launcher.common.errors import KitError, QueryError
 from launcher.common.files import write_atomic
 from launcher.common.locks import acquire_lock
 from launcher.common.system import DEFAULT_TIMEOUT, CommandRunner
@@ -58,7 +58,7 @@ class CommandCache:
         If the cache is unusable, the command is run without it.
 
         Raises:
-            BlindError: The command could not be run or timed out, here or in the process that cached the result.
+            QueryError: The command could not be run or timed out, here or in the process that cached the result.
         """
         try:
             path = self._ensure_cache_dir() / hashlib.sha256("\0".join([self._source, *argv]).encode()).hexdigest()
@@ -69,7 +69,7 @@ class CommandCache:
         except OSError:  # The cache is unusable on this machine.
             result = self._run_and_cache(argv)
         if result[0] is None:
-            raise BlindError(result[2])
+            raise QueryError(result[2])
         return CompletedProcess(argv, *result)
 
     def _ensure_cache_dir(self) -> Path:
@@ -100,9 +100,9 @@ class CommandCache:
         return None
 
     def _run_and_cache(self, argv: Sequence[str], path: Path | None = None) -> list[Any]:
-        """Run the command and return its result, with exit code None for a BlindError, caching it if ``path`` is given.
+        """Run the command and return its result, with exit code None for a QueryError, caching it if ``path`` is given.
 
-        The result is ``[exit code, stdout, stderr]``. Failures are cached too. The message of a BlindError becomes the
+        The result is ``[exit code, stdout, stderr]``. Failures are cached too. The message of a QueryError becomes the
         stderr. Also updates `oldest_query_time`.
         """
         queried_at = time.time()
@@ -110,7 +110,7 @@ class CommandCache:
         try:
             process = self._run(argv)
             result = [process.returncode, process.stdout, process.stderr]
-        except BlindError as error:
+        except QueryError as error:
             result = [None, "", str(error)]
         if path is not None:
             with contextlib.suppress(KitError):  # Other processes then run the command themselves.

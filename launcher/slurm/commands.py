@@ -1,6 +1,6 @@
 """Run Slurm's commands. This module also re-exports `slurm_records.py` and `srun_commands.py`.
 
-A failed query raises a `KitError`, usually `BlindError`, instead of returning an empty result. The exceptions, such as
+A failed query raises a `KitError`, usually `QueryError`, instead of returning an empty result. The exceptions, such as
 an unknown job or hidden nodes, are documented on the methods.
 """
 
@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from subprocess import CompletedProcess
 
-from launcher.common.errors import BlindError, KitError
+from launcher.common.errors import KitError, QueryError
 from launcher.common.locks import is_lock_held
 from launcher.common.system import SLURM_CONNECTION_VARIABLES, CommandRunner, run, signals_ignored
 from launcher.common.timestamps import time_in
@@ -29,54 +29,18 @@ from launcher.slurm.command_cache import CommandCache
 from launcher.slurm.reservations import Reservation, parse_reservations
 from launcher.slurm.run_jobs import JobTag, RunJobs
 from launcher.slurm.slurm_records import (
-    CLOCK_SKEW_SECONDS,
     FINAL_STATES,
-    LAUNCH_FAILED_REASONS,
     SQUEUE_FORMAT,
     Job,
     JobStatus,
     Node,
     count_gpus,
-    first_host,
     gpu_types,
     merge_by_index,
     parse_fields,
     parse_jobs,
-    time_limit_minutes,
     validate_task_name,
 )
-from launcher.slurm.srun_commands import (
-    STEP_RESOURCE_VARIABLES,
-    helper_step_argv,
-    node_loss_listener_argv,
-    srun_on_all_nodes,
-    srun_on_node,
-)
-
-__all__ = [
-    "CLOCK_SKEW_SECONDS",
-    "FINAL_STATES",
-    "IGNORED_SBATCH_VARIABLES",
-    "LAUNCH_FAILED_REASONS",
-    "MIN_REQUEUE_DELAY_SECONDS",
-    "SQUEUE_FORMAT",
-    "STEP_RESOURCE_VARIABLES",
-    "UNREACHABLE_MESSAGES",
-    "CachedSlurm",
-    "Job",
-    "JobStatus",
-    "Node",
-    "Slurm",
-    "count_gpus",
-    "first_host",
-    "gpu_types",
-    "helper_step_argv",
-    "node_loss_listener_argv",
-    "sbatch_variables",
-    "srun_on_all_nodes",
-    "srun_on_node",
-    "time_limit_minutes",
-]
 
 #: Prefixes of variables that change the output of Slurm's commands, such as SQUEUE_PARTITION.
 SLURM_ENV_PREFIXES = ("SLURM_", "SQUEUE_", "SINFO_", "SCONTROL_", "SCANCEL_", "SACCTMGR_", "SBATCH_")
@@ -138,11 +102,11 @@ class Slurm:
         loses only the other ``SLURM_`` variables, empty ``SBATCH_`` variables and `IGNORED_SBATCH_VARIABLES`. squeue
         and sinfo are restricted to the local cluster, and times are printed with their UTC offset.
 
-        Raises BlindError if the command cannot be run or times out, or if the directory of ``SLURM_CONF`` is missing.
+        Raises QueryError if the command cannot be run or times out, or if the directory of ``SLURM_CONF`` is missing.
         """
         config = self._env.get("SLURM_CONF", "")
         if not os.path.isdir(os.path.dirname(config) or "."):  # Each command would retry the file for a minute.
-            raise BlindError(f"SLURM_CONF is {config}, but its directory does not exist; run `unset SLURM_CONF`")
+            raise QueryError(f"SLURM_CONF is {config}, but its directory does not exist; run `unset SLURM_CONF`")
         # sbatch keeps the SBATCH_ variables, because users set site requirements there, such as a reservation.
         is_submission = argv[0] == "sbatch"
         dropped_prefixes = "SLURM_" if is_submission else SLURM_ENV_PREFIXES
@@ -168,7 +132,7 @@ class Slurm:
         return CachedSlurm(cache, self._env, self._folder)
 
     # -- Queries ---------------------------------------------------------------------------
-    # A failed query raises BlindError, or KitError if scontrol or sbatch rejects it.
+    # A failed query raises QueryError, or KitError if scontrol or sbatch rejects it.
 
     def jobs(self, *job_ids: int) -> list[Job]:
         """Query the tasks of these jobs, including recently ended ones. Unknown jobs contribute no entries.
@@ -210,12 +174,12 @@ class Slurm:
         an array is returned as task 0. Simulated tasks are RUNNING while the run's lock is held, and otherwise
         COMPLETED or CANCELLED.
 
-        Raises BlindError if the query fails, or if Slurm hides the jobs because they belong to another user.
+        Raises QueryError if the query fails, or if Slurm hides the jobs because they belong to another user.
         """
         if not run.is_local:
             tasks = self.run_jobs(run)
             if not tasks and (owner := run.other_owner) and self.is_private("jobs"):
-                raise BlindError(f"Slurm shows the jobs of {owner} only to {owner} (PrivateData)")
+                raise QueryError(f"Slurm shows the jobs of {owner} only to {owner} (PrivateData)")
             if run.array_index is None and any(job.task is not None for job in tasks):
                 # An array that was cancelled before it started is listed without an index.
                 return merge_by_index(job for job in tasks if job.task is not None)
@@ -235,7 +199,7 @@ class Slurm:
 
     def is_run_job(self, run: RunDir, array: int) -> bool:
         """Return True if an array is one of the run's jobs, or False if it is not or if the query fails."""
-        with contextlib.suppress(BlindError):
+        with contextlib.suppress(QueryError):
             return array in run.array_job_ids() or any(job.array_job_id == array for job in self.run_jobs(run))
         return False
 
@@ -244,7 +208,7 @@ class Slurm:
         state_flags = [f"--states={','.join(states)}"] if states else []
         output = _checked_stdout(self._run(["squeue", "--all", "--noheader", *state_flags, "--format=%F|%o"])).strip()
         if output and not re.match(r"[0-9]+\b", output):
-            raise BlindError(f"could not parse a job ID from squeue: {output.splitlines()[0][:200]!r}")
+            raise QueryError(f"could not parse a job ID from squeue: {output.splitlines()[0][:200]!r}")
         # A script argument may span several lines.
         lines = re.findall(r"(?m)^([0-9]{1,18})(\|.*)?$", output)
         return {int(job_id): JobTag.parse(command) for job_id, command in lines}
@@ -292,7 +256,7 @@ class Slurm:
         for line in filter(None, _checked_stdout(result).splitlines()):
             parts = [part.strip() for part in line.split("|")]
             if len(parts) != 4:
-                raise BlindError(f"could not parse a line of sinfo output: {line!r}")
+                raise QueryError(f"could not parse a line of sinfo output: {line!r}")
 
             label, name, state, gres = parts
             partition_name = label.rstrip("*")
@@ -343,15 +307,15 @@ class Slurm:
         """Return every setting that `scontrol show config` prints."""
         text = self._run_checked(["scontrol", "show", "config"]).stdout
         if not (settings := re.findall(r"(?m)^(\w+) *= (.*)$", text)):
-            raise BlindError(f"`scontrol show config` printed no settings: {text.strip()[:200]!r}")
+            raise QueryError(f"`scontrol show config` printed no settings: {text.strip()[:200]!r}")
         return {name: value.strip() for name, value in settings}
 
     def config(self, name: str) -> str:
-        """Query `scontrol show config` for the value of one setting, and raise BlindError if it is missing."""
+        """Query `scontrol show config` for the value of one setting, and raise QueryError if it is missing."""
         text = self._run_checked(["scontrol", "show", "config"]).stdout
         match = re.search(rf"(?m)^{name} *= (.*)$", text)
         if match is None:
-            raise BlindError(f"{name} is missing from `scontrol show config`: {text.strip()[:200]!r}")
+            raise QueryError(f"{name} is missing from `scontrol show config`: {text.strip()[:200]!r}")
         return match[1].strip()
 
     def requeue_delay(self) -> int:
@@ -436,7 +400,7 @@ class Slurm:
         return _checked_stdout(self._run(argv)).strip() in ("Operator", "Administrator")
 
     def qos_limits(self, qos: str) -> dict[str, int]:
-        """Return a QOS's per-user limits on jobs, nodes and GPUs, or raise BlindError if the QOS is not listed.
+        """Return a QOS's per-user limits on jobs, nodes and GPUs, or raise QueryError if the QOS is not listed.
 
         The keys are ``job``, ``node`` and ``gres/gpu``. Unlimited resources are omitted.
         """
@@ -445,7 +409,7 @@ class Slurm:
         output = _checked_stdout(result).strip()
         match = re.fullmatch(rf"{re.escape(qos)}\|([^|]*)\|(\d*)\|(\d*)", output)
         if match is None:
-            raise BlindError(f"sacctmgr did not list QOS {qos} (output: {output!r}); set `qos` to your QOS")
+            raise QueryError(f"sacctmgr did not list QOS {qos} (output: {output!r}); set `qos` to your QOS")
 
         limits = {key: int(n) for key, n in re.findall(r"\b(node|gres/gpu)\b[^=]*=(\d+)", match[1])}
         jobs = [int(number) for number in match.groups()[1:] if number]
@@ -458,10 +422,10 @@ class Slurm:
         return re.sub(r"^Job \d+ to start", "Slurm would start it", output)
 
     def accepts(self, flags: Sequence[str]) -> bool:
-        """Return True if ``sbatch --test-only`` accepts a job with these flags. Raises BlindError if it cannot tell."""
+        """Return True if ``sbatch --test-only`` accepts a job with these flags. Raises QueryError if it cannot tell."""
         try:
             self._run_checked(["sbatch", "--test-only", *flags, "--wrap=true"])
-        except BlindError:
+        except QueryError:
             raise
         except KitError:
             return False
@@ -502,7 +466,7 @@ class Slurm:
         fields = dict(re.findall(rf"\b({'|'.join(names)})=(\S+)", output)[::-1])
         preempted_at = time_in(fields.setdefault("PreemptTime", "None"))  # Shown only if the site has preemption.
         if len(fields) < len(names):
-            raise BlindError(f"could not parse the output of `scontrol show job {task}`")
+            raise QueryError(f"could not parse the output of `scontrol show job {task}`")
         return JobStatus(
             is_running=fields["JobState"] not in {*FINAL_STATES, "COMPLETING", "PENDING", "REQUEUED", "REQUEUE_HOLD"},
             is_batch=fields["BatchFlag"] != "0",  # A counter, which each failed launch increments.
@@ -534,7 +498,7 @@ class Slurm:
         return self.hostnames(nodelist) if nodelist else []
 
     # -- Actions ---------------------------------------------------------------------------
-    # Each raises KitError if Slurm rejects the request, and BlindError if Slurm is unreachable.
+    # Each raises KitError if Slurm rejects the request, and QueryError if Slurm is unreachable.
 
     def submit(
         self, flags: Sequence[str], script: str, arguments: Sequence[str] = (), tag: JobTag | None = None
@@ -542,25 +506,25 @@ class Slurm:
         """Submit ``script`` with sbatch and return the job ID.
 
         Default flags and ``#SBATCH`` directives that conflict with ``flags`` or ``SBATCH_`` variables are omitted. If
-        this raises BlindError, the job may have been submitted anyway, and `find_tagged` finds it by ``tag``.
+        this raises QueryError, the job may have been submitted anyway, and `find_tagged` finds it by ``tag``.
         """
         output = self._sbatch(["--parsable", *flags], script, arguments, tag).stdout.strip()
         # At some sites, sbatch prints a banner first.
         job_ids = re.findall(r"(?m)^\s*(\d+)(?:;.*)?$", output)
         if not job_ids:
-            raise BlindError(f"sbatch did not print a job ID: {output!r}")
+            raise QueryError(f"sbatch did not print a job ID: {output!r}")
         return int(job_ids[-1])
 
     def submit_to_run(self, run: RunDir, flags: Sequence[str], script: str, arguments: Sequence[str] = ()) -> int:
         """Submit an array with the tag of ``run`` and return its job ID, even if sbatch's reply is lost.
 
-        If the run has ended in the meantime, the array is cancelled and KitError is raised. After a BlindError, the
+        If the run has ended in the meantime, the array is cancelled and KitError is raised. After a QueryError, the
         array may still appear later, as one of the run's jobs.
         """
         tag = JobTag.create(run.manifest())
         try:
             array = self.submit(flags, script, arguments, tag)
-        except BlindError:
+        except QueryError:
             if (found := self.find_tagged(tag)) is None:
                 raise
             array = found
@@ -597,7 +561,7 @@ class Slurm:
         print(result.stderr, end="", file=sys.stderr)
         job_ids = re.findall(r"(?m)^\s*(\d+)(?:;.*)?$", result.stdout)
         if not job_ids and "--test-only" not in flags:
-            raise BlindError(f"sbatch did not print a job ID: {result.stdout!r}")
+            raise QueryError(f"sbatch did not print a job ID: {result.stdout!r}")
         return int([0, *job_ids][-1])
 
     def _sbatch(
@@ -713,7 +677,7 @@ class Slurm:
         self._run_checked(["scancel", f"--user={os.geteuid()}", f"--name={name}"])
 
     def _run_checked(self, argv: Sequence[str]) -> CompletedProcess[str]:
-        """Run a command. Raises BlindError if Slurm is unreachable, and KitError for any other failure."""
+        """Run a command. Raises QueryError if Slurm is unreachable, and KitError for any other failure."""
         result = self._run(argv)
         if result.returncode == 0 or any(marker in result.stderr for marker in UNREACHABLE_MESSAGES):
             _checked_stdout(result)
@@ -759,8 +723,8 @@ def _task_list(tasks: Iterable[str]) -> str:
 
 
 def _checked_stdout(result: CompletedProcess[str]) -> str:
-    """Return a command's stdout. Raises BlindError if the command failed."""
+    """Return a command's stdout. Raises QueryError if the command failed."""
     if result.returncode == 0:
         return result.stdout
     lines = (result.stderr or result.stdout).strip().splitlines()
-    raise BlindError(f"{result.args[0]} failed (exit code {result.returncode}): {lines[-1] if lines else 'no output'}")
+    raise QueryError(f"{result.args[0]} failed (exit code {result.returncode}): {lines[-1] if lines else 'no output'}")

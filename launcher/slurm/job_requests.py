@@ -189,7 +189,7 @@ def allows_placement(slurm: Slurm, job: Mapping[str, str], flag: str) -> bool:
 
     Only a job with such a restriction is tested, with ``sbatch --test-only``. If Slurm rejects the job even without
     ``flag``, the test is repeated without the partition and the time limit, which the site may have set. Raises
-    BlindError if Slurm is unreachable.
+    QueryError if Slurm is unreachable.
     """
     if not any(field in job for field in PLACEMENT_FIELDS):
         return True

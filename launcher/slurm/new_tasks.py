@@ -19,14 +19,14 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 from launcher.common.absorbed_errors import absorb
-from launcher.common.errors import BlindError, KitError, UsageError
+from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.events.launcher_log import log_error
 from launcher.common.files import exists_in_listing, read_json
 from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.config.settings import Settings, without_job_variables
 from launcher.run.directory import RunDir
 from launcher.slurm import job_script
-from launcher.slurm.commands import Job, Slurm, sbatch_variables
+from launcher.slurm.commands import Slurm, sbatch_variables
 from launcher.slurm.job_requests import (
     HIDING_FIELDS,
     resource_flags,
@@ -34,6 +34,7 @@ from launcher.slurm.job_requests import (
     with_hidden_requests,
     within_partition_limit,
 )
+from launcher.slurm.slurm_records import Job
 
 #: Variable through which `launcher submit` passes `Submission.id` to the lighthouse or guardian that it starts.
 SUBMISSION_VARIABLE = "LAUNCHER_SUBMISSION"
@@ -161,7 +162,7 @@ def submit_replacements(
             try:
                 slurm.submit_to_run(run, [*array_flags, *placement], str(script), submission.job[1:])
             except KitError as error:
-                if isinstance(error, BlindError) or run.has_ended():
+                if isinstance(error, QueryError) or run.has_ended():
                     raise
                 fallback = recorded if record else _without_site_partition(slurm, array_flags, str(script))
                 # Slurm also rejects a preference that only the excluded nodes satisfy.

@@ -21,7 +21,7 @@ import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from launcher.common.errors import BlindError, KitError
+from launcher.common.errors import KitError, QueryError
 from launcher.run.directory import Manifest, RunDir
 
 #: Tolerated difference between the clocks of the machines that submit a job and that create its run, in seconds.
@@ -76,7 +76,7 @@ class RunJobs:
 
     @classmethod
     def load(cls, run: RunDir) -> RunJobs:
-        """Read a run's manifest and marker files, or raise BlindError if the file system fails."""
+        """Read a run's manifest and marker files, or raise QueryError if the file system fails."""
         job_ids = frozenset(run.array_job_ids())
         try:
             if run.manifest_path.name in os.listdir(run.path):
@@ -86,7 +86,7 @@ class RunJobs:
             # A missing, private or invalid run must not keep a user from listing other runs.
             cause = error.__cause__ or error
             if isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError | PermissionError):
-                raise BlindError(f"{run.path} cannot be read: {cause.strerror}") from error
+                raise QueryError(f"{run.path} cannot be read: {cause.strerror}") from error
         return cls(run=run, job_ids=job_ids)
 
     def includes(self, job_id: int, tag: JobTag | None) -> bool:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.common.timestamps import time_in
 from launcher.slurm.run_jobs import JobTag
 
@@ -226,7 +226,7 @@ def validate_task_name(task: str) -> str:
 
 
 def parse_jobs(output: str) -> list[Job]:
-    """Parse squeue's output in `SQUEUE_FORMAT`, or raise BlindError."""
+    """Parse squeue's output in `SQUEUE_FORMAT`, or raise QueryError."""
     jobs = []
     may_continue = False  # A script argument may span several lines.
     for line in filter(str.strip, output.split("\n")):
@@ -234,7 +234,7 @@ def parse_jobs(output: str) -> list[Job]:
             jobs.append(_parse_job([part.strip() for part in match.groups("")]))
             may_continue = " " in (match[13] or "")
         elif not may_continue:
-            raise BlindError(f"could not parse a line of squeue output: {line[:200]!r}")
+            raise QueryError(f"could not parse a line of squeue output: {line[:200]!r}")
     return jobs
 
 

@@ -176,7 +176,7 @@ def test_gpu_check_records_overlap_transport_if_exchange_passes_and_plain_nccl_o
 
     outputs = Outputs(tmp_path)
     assert f'"transport": "{expected.name}"' in outputs.gpu_check_result.read_text()
-    assert transport_choice.verified_transport(transport_choice.node_fingerprint(), outputs) is expected
+    assert transport_choice.allowed_transport(transport_choice.node_fingerprint(), outputs) is expected
 
 
 # -- Running the checks ------------------------------------------------------------------

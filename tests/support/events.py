@@ -9,7 +9,7 @@ from typing import Any
 from launcher.common.events import Event
 from launcher.monitor.state.event_handlers import MonitorNotice, apply_event
 from launcher.monitor.state.run_state import RunState
-from launcher.slurm.commands import Job, Node
+from launcher.slurm.slurm_records import Job, Node
 
 
 def with_manifest(state: RunState, **fields: Any) -> RunState:

@@ -9,7 +9,7 @@ from typing import Any
 from launcher.monitor.diagnosis.findings import FIRST_STEP_WARNING_SECONDS, STRAGGLER_WARMUP_SECONDS
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.slurm.commands import Node
+from launcher.slurm.slurm_records import Node
 from tests.support.events import (
     add_commits,
     add_event,

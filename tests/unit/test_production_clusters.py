@@ -17,7 +17,8 @@ from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run.directory import Outputs
 from launcher.slurm import command_cache
-from launcher.slurm.commands import Node, Slurm
+from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import Node
 from tests.support.events import (
     array_task,
     slurm_nodes,

@@ -447,7 +447,7 @@ class DamagedEvent(GroupEvent, kind="damaged"):
     what: str = ""
 
 
-class AnewEvent(GroupEvent, kind="anew"):
+class NotResumedEvent(GroupEvent, kind="anew"):
     """A script did not resume from this `checkpoint`.
 
     `kept` is the path of the checkpoint's backup, and `loaded` is another run's checkpoint that the script loaded.

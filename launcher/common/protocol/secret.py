@@ -20,7 +20,7 @@ import secrets
 import socket
 from pathlib import Path
 
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.common.files import create_once, owner_hint
 
 #: The first bytes that an authenticating client sends. They include a protocol version, and differ from the start of an
@@ -47,11 +47,11 @@ def create(path: Path) -> None:
 
 
 def read(path: Path) -> bytes:
-    """Return the secret stored at ``path``, or raise BlindError if it is missing or unreadable."""
+    """Return the secret stored at ``path``, or raise QueryError if it is missing or unreadable."""
     try:
         return path.read_bytes()
     except OSError as error:
-        raise BlindError(f"{path} cannot be read: {error.strerror}{owner_hint(error)}") from error
+        raise QueryError(f"{path} cannot be read: {error.strerror}{owner_hint(error)}") from error
 
 
 def connect(place: tuple[str, int], seconds: float, secret: bytes, *, is_direct: bool = False) -> socket.socket:

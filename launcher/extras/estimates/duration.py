@@ -57,8 +57,8 @@ def starting_transport(settings: Settings, training: PreflightResult) -> Transpo
     is_semi_sync = training.method in SEMI_SYNC
     if training.transport == "gloo" or (training.transport == "auto" and (settings.device == "cpu" or is_semi_sync)):
         return Transport.TCP
-    verified = transport_choice.verified_transport(transport_choice.library_versions(), Outputs(settings.outputs))
-    initial = transport_choice.initial_transport(settings, training, verified)
+    allowed = transport_choice.allowed_transport(transport_choice.library_versions(), Outputs(settings.outputs))
+    initial = transport_choice.initial_transport(settings, training, allowed)
     if training.transport == "nccl":  # This setting rules out TCP.
         return Transport.NCCL if is_semi_sync else min(initial, Transport.NCCL)
     return initial

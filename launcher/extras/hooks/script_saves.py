@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any
 
-from launcher.common.events.event_types import AnewEvent, BusyEvent, RecordEvent
+from launcher.common.events.event_types import BusyEvent, NotResumedEvent, RecordEvent
 from launcher.extras.hooks import backups, saved_files
 from launcher.extras.hooks.backups import BACKUP_ROOT, DISK_FULL_MARKER, INCOMPLETE_DIR, PRE_ATTEMPT_SUFFIX, TEMP_PREFIX
 from launcher.extras.hooks.copies import BackupCopier, skip_copy
@@ -604,7 +604,7 @@ class SaveTracker:
                     self._back_up(file, PRE_ATTEMPT_SUFFIX)
                 kept = backups.backup_path(checkpoint, self._run_dir, self._attempt + PRE_ATTEMPT_SUFFIX)
         kept = kept if os.path.exists(kept) else ""
-        self._record_event(AnewEvent(step=self._previous_checkpoint.step, checkpoint=checkpoint, kept=kept))
+        self._record_event(NotResumedEvent(step=self._previous_checkpoint.step, checkpoint=checkpoint, kept=kept))
 
     def _is_writing(self) -> bool:
         """Return True if a save call has not finished, or another thread's part in the open save is still running."""

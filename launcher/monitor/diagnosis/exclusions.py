@@ -12,7 +12,7 @@ from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.incidents import Incident
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm.commands import Node
+from launcher.slurm.slurm_records import Node
 
 #: A node is considered bad if replica groups are lost on it this many times within the window.
 BAD_NODE_LOSS_THRESHOLD = 3

@@ -13,7 +13,7 @@ from launcher.monitor.diagnosis.pending_tasks import expected_start, is_waiting_
 from launcher.monitor.formatting import format_duration, format_time, sanitize_text, shorten, wrap_text
 from launcher.monitor.state.group_state import GroupState, GroupStatus
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.slurm.commands import Job
+from launcher.slurm.slurm_records import Job
 
 #: With more groups than this, those in the same situation share a row.
 MAX_SEPARATE_ROWS = 8

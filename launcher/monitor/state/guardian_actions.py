@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from launcher.common.protocol.exit_causes import RESTART_SECONDS, Cause
-from launcher.slurm.commands import Job
+from launcher.slurm.slurm_records import Job
 
 
 class ActionKind(NamedTuple):

@@ -7,7 +7,7 @@ import math
 from launcher.common.timestamps import time_in
 from launcher.monitor.state.group_state import GroupStatus
 from launcher.monitor.state.run_state import RunState
-from launcher.slurm.commands import Job
+from launcher.slurm.slurm_records import Job
 
 #: Limit on a group's requeues without progress.
 MAX_REQUEUES = 10

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from launcher.monitor.state import stalls
 from launcher.monitor.state.group_state import IN_QUORUM, GroupState
 from launcher.monitor.state.run_state import RunState
-from launcher.slurm.commands import Job, Node
 from launcher.slurm.reservations import Reservation
+from launcher.slurm.slurm_records import Job, Node
 
 
 class ClusterStatus(NamedTuple):

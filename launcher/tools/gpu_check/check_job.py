@@ -14,7 +14,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from launcher.common import project_paths
-from launcher.common.errors import BlindError, KitError, UsageError
+from launcher.common.errors import KitError, QueryError, UsageError
 from launcher.common.files import exists_in_listing
 from launcher.common.system import Echo, signals_ignored, stop_on_signals, wait_until
 from launcher.config.settings import Settings, without_job_variables
@@ -88,8 +88,8 @@ def _run_as_job(request: CheckRequest, settings: Settings, env: Mapping[str, str
     slurm = Slurm(env={**env, **settings.task_env(env)})
     try:
         cluster.check_cluster(settings, env, slurm)
-    except BlindError as error:
-        raise BlindError(f"{error}\nto check this machine's GPUs without Slurm, add --cluster local") from error
+    except QueryError as error:
+        raise QueryError(f"{error}\nto check this machine's GPUs without Slurm, add --cluster local") from error
     image.check_pyxis_settings(settings)
     folder = submit.create_outputs_dir(settings).gpu_check
     folder.mkdir(exist_ok=True)
@@ -137,17 +137,17 @@ def _follow_job(slurm: Slurm, job_id: int, output: JobOutput, wait: float, run_s
     """Print the job's output and return its exit code, or raise KitError if it ends without one.
 
     If the job is still pending after ``wait`` seconds, or Slurm stays unreachable, the job is left alone and the exit
-    code is that of BlindError.
+    code is that of QueryError.
     """
     start = last_response = time.monotonic()
     while not wait_until(output.poll, SLURM_POLL_SECONDS, OUTPUT_POLL_SECONDS):
         try:
             job = next(iter(slurm.jobs(job_id)), None)
-        except BlindError as error:
+        except QueryError as error:
             if time.monotonic() - last_response < wait + run_seconds:
                 continue
             output.echo(f"the state of job {job_id} is unknown ({error}); its output goes to {output.path}")
-            return BlindError.exit_code
+            return QueryError.exit_code
         last_response = time.monotonic()
         if job is None or not job.is_active:
             wait_until(output.poll, OUTPUT_TIMEOUT_SECONDS, OUTPUT_POLL_SECONDS)
@@ -157,7 +157,7 @@ def _follow_job(slurm: Slurm, job_id: int, output: JobOutput, wait: float, run_s
                 f"job {job_id} did not start within {wait:g} s ({job.reason}), and stays in the queue. Its output goes "
                 f"to {output.path}. To cancel it, run `scancel {job_id}`"
             )
-            return BlindError.exit_code
+            return QueryError.exit_code
 
     if output.exit_code is not None:
         return output.exit_code

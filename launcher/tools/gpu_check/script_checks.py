@@ -20,7 +20,7 @@ from launcher.node.hangs.blocking_ranks import POLL_INTERVAL_SECONDS
 from launcher.tools.gpu_check.check_context import CheckContext, Problem
 from launcher.tools.gpu_check.check_process import print_logs_on_error
 from launcher.tools.gpu_check.machine import nvml_handle
-from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, Progress
+from launcher.tools.gpu_check.script_progress import SCRIPTS_DIR, ScriptProgress
 
 #: The script's ``--hang-after``.
 HANG_AFTER_SECONDS = 30
@@ -43,7 +43,7 @@ def check_torchrun(context: CheckContext) -> Iterator[str]:
     last_rank = _rank_count(context) - 1
     with tempfile.TemporaryDirectory(prefix="gpu-check-") as name:
         folder = Path(name)
-        progress = Progress(folder)
+        progress = ScriptProgress(folder)
         with _running(_supervised(context, _torchrun(context, "plain_train.py", folder), folder), folder):
             context.wait_for(lambda: progress.latest_step > SAVED_STEP, f"step {SAVED_STEP}")
             yield f"- `submit -- torchrun --nproc-per-node {last_rank + 1} plain_train.py` trains"
@@ -72,7 +72,7 @@ def check_torchrun(context: CheckContext) -> Iterator[str]:
         yield Problem(f"- after training, the script does **NOT** free its memory: {remaining} MiB remain allocated")
 
 
-def _time_recovery(context: CheckContext, progress: Progress) -> float:
+def _time_recovery(context: CheckContext, progress: ScriptProgress) -> float:
     """Wait until the script passes its latest step, and return the seconds that this took."""
     start, latest = time.monotonic(), progress.latest_step
     context.wait_for(lambda: progress.latest_step > latest + 2, "a new step")  # Two steps may be in progress.

@@ -14,7 +14,7 @@ SCRIPTS_DIR = Path(gpu_workloads.__file__).parent
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class ScriptProgress:
     """The progress of a script that writes to ``folder``."""
 
     folder: Path

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from pydantic import TypeAdapter
 
-from launcher.common.errors import LAUNCHER, BlindError, KitError, UsageError
+from launcher.common.errors import LAUNCHER, KitError, QueryError, UsageError
 from launcher.common.locks import acquire_lock
 from launcher.common.system import Echo, stop_on_signals
 from launcher.run.directory import Outputs
@@ -83,7 +83,7 @@ def run_checks(context: CheckContext, deadline: float, publish: Echo) -> int:
     publish(f"\n**{len(failed) or 'None'} of {len(request.checks) - len(skipped)} checks failed**{names}")
     if skipped:
         publish(f"\nTo run the remaining checks: `{LAUNCHER} gpu-check --only {','.join(skipped)}`")
-    return KitError.exit_code if failed else BlindError.exit_code if skipped else 0
+    return KitError.exit_code if failed else QueryError.exit_code if skipped else 0
 
 
 def check_environment(env: Mapping[str, str]) -> dict[str, str]:

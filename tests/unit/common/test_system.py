@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from launcher.common import system
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.common.system import wait_until
 
 
@@ -56,7 +56,7 @@ def test_process_identity_reports_that_it_could_not_inspect_process_if_access_is
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(Path, "read_bytes", deny_access)
-    with pytest.raises(BlindError, match="could not inspect process"):
+    with pytest.raises(QueryError, match="could not inspect process"):
         system.process_identity(1)
 
 

@@ -10,7 +10,7 @@ from launcher.guardian.downed_nodes import TEARDOWN_SECONDS
 from launcher.guardian.guardian_rules import required_actions
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.slurm.commands import Node
+from launcher.slurm.slurm_records import Node
 from tests.support.events import REQUEUED_TASK, add_event, slurm_nodes
 from tests.support.guardian_decisions import state_with_silent_group
 

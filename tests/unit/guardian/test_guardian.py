@@ -20,8 +20,9 @@ from launcher.monitor.state.snapshot import ClusterStatus
 from launcher.monitor.watcher import Watcher
 from launcher.run import mailbox
 from launcher.run.directory import Outputs, RunDir
-from launcher.slurm.commands import Job, Slurm
+from launcher.slurm.commands import Slurm
 from launcher.slurm.new_tasks import SUBMISSION_VARIABLE
+from launcher.slurm.slurm_records import Job
 from tests.support.events import REQUEUED_TASK, add_quorum, array_task, slurm_nodes, state_after_sigterm, training_state
 from tests.support.fake_commands import FakeRun
 from tests.support.recorded_logs import unpack_recording

@@ -14,7 +14,7 @@ from launcher.guardian.replacements import STUCK_TASK_TIMEOUT_SECONDS
 from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.slurm.commands import LAUNCH_FAILED_REASONS
+from launcher.slurm.slurm_records import LAUNCH_FAILED_REASONS
 from tests.support.events import (
     REQUEUED_TASK,
     add_commits,

@@ -18,7 +18,8 @@ from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.monitor.watcher import Watcher
 from launcher.run import mailbox
 from launcher.run.directory import RunDir
-from launcher.slurm.commands import Job, Slurm
+from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import Job
 from tests.support.events import (
     add_commits,
     add_event,

@@ -10,7 +10,7 @@ import time
 import pytest
 import submitit
 
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.jobs import api
 from launcher.jobs.api import Run
 from launcher.run.directory import RunDir
@@ -59,7 +59,7 @@ def test_submitit_job_cancel_affects_only_its_own_task(submitted_run: Run, fake_
 def test_submitit_job_update_raises_if_slurm_is_unreachable(submitted_run: Run, fake_run: FakeRun) -> None:
     first, _ = submitted_run.jobs
     fake_run.on("squeue", err="Unable to contact slurm controller", code=1)
-    with pytest.raises(BlindError):
+    with pytest.raises(QueryError):
         first.watcher.update()
 
 

@@ -8,13 +8,14 @@ import os
 
 import pytest
 
-from launcher.common.errors import BlindError, UsageError
+from launcher.common.errors import QueryError, UsageError
 from launcher.config.settings import resolve_settings
 from launcher.jobs import cluster
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.diagnosis.pending_tasks import find_blocker, is_aggregate_limit
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.slurm.commands import Slurm, time_limit_minutes
+from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import time_limit_minutes
 from tests.support.events import array_task, training_state
 from tests.support.fake_commands import FakeRun
 
@@ -81,7 +82,7 @@ def test_check_cluster_raises_if_slurm_clusters_variable_is_set_or_sinfo_fails(s
     with pytest.raises(UsageError, match="unset SLURM_CLUSTERS"):
         cluster.check_cluster(resolve_settings({}, {}), {"SLURM_CLUSTERS": "gpu"}, slurm)
     fake_run.on("sinfo", err="sinfo: fatal: Could not establish a configuration source", code=1)
-    with pytest.raises(BlindError, match="in your sandbox shell"):
+    with pytest.raises(QueryError, match="in your sandbox shell"):
         check_options(slurm)
 
 

@@ -10,8 +10,9 @@ import pytest
 from launcher.common.errors import UsageError
 from launcher.jobs.job_ids import find_existing_run, is_part_of_run, resolve_run_name, select_replica
 from launcher.run.directory import Outputs, RunDir
-from launcher.slurm.commands import Job, Slurm
+from launcher.slurm.commands import Slurm
 from launcher.slurm.run_jobs import JobTag
+from launcher.slurm.slurm_records import Job
 from tests.support.fake_commands import FakeRun
 
 

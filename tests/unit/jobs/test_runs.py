@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.errors import BlindError, UsageError
+from launcher.common.errors import QueryError, UsageError
 from launcher.common.events.event_types import ExitEvent
 from launcher.common.events.launcher_log import record_event
 from launcher.common.locks import acquire_lock
@@ -96,7 +96,7 @@ def test_default_run_lookup_raises_if_slurm_is_unreachable(
     ended_run: RunDir, fake_run: FakeRun, tmp_path: Path
 ) -> None:
     fake_run.on(*QUEUED_ARRAYS_QUERY, err="fatal: Could not establish a configuration source", code=1)
-    with pytest.raises(BlindError, match=r"configuration source.* in your sandbox shell"):
+    with pytest.raises(QueryError, match=r"configuration source.* in your sandbox shell"):
         runs.find_run_or_active(Outputs(tmp_path), "", Slurm(fake_run))
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from launcher.common.errors import BlindError, UsageError
+from launcher.common.errors import QueryError, UsageError
 from launcher.common.files import owner_hint
 from launcher.data.assets.hub import translate_hub_errors
 from launcher.extras import report
@@ -92,7 +92,7 @@ def test_task_lookup_raises_instead_of_returning_no_tasks_if_slurm_privatedata_s
 ) -> None:
     fake_run.on("squeue", code=1, err="slurm_load_jobs error: Invalid job id specified\n")
     fake_run.on("scontrol", "show", "config", out="PrivateData             = jobs,usage\n")
-    with pytest.raises(BlindError, match="Slurm shows the jobs of alice only to alice"):
+    with pytest.raises(QueryError, match="Slurm shows the jobs of alice only to alice"):
         Slurm(fake_run).tasks(run)
 
     fake_run.on("scontrol", "show", "config", out="PrivateData             = none\n")

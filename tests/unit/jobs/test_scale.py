@@ -19,7 +19,8 @@ from launcher.jobs import runs, scale
 from launcher.monitor.watcher import load_run_state
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm import new_tasks
-from launcher.slurm.commands import Node, Slurm
+from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import Node
 from tests.support.fake_commands import FakeRun
 from tests.support.runs import MANIFEST
 from tests.support.slurm_queue import calls_of, failed_run, set_task_states

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from launcher.common.errors import BlindError, KitError
+from launcher.common.errors import KitError, QueryError
 from launcher.common.events.event_types import ExitEvent, LaunchEvent
 from launcher.common.events.launcher_log import record_event
 from launcher.common.system import wait_until
@@ -65,7 +65,7 @@ def test_request_stacks_lists_unresponsive_launcher_and_raises_if_none_responds(
 ) -> None:
     monkeypatch.setattr(stacks_and_profile, "RESPONSE_TIMEOUT_SECONDS", 0.3)
     run.lease_dir(1).mkdir(parents=True)
-    with pytest.raises(BlindError, match="no launcher"):
+    with pytest.raises(QueryError, match="no launcher"):
         list(stacks_and_profile.request_stacks(run, None, full=False))
 
     def sleep(seconds: float) -> None:

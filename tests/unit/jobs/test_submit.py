@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from launcher.common.errors import LAUNCHER, BlindError, KitError, UsageError
+from launcher.common.errors import LAUNCHER, KitError, QueryError, UsageError
 from launcher.common.network import free_port
 from launcher.common.project_paths import SLURM_LOGS, TORCHTITAN_JOB
 from launcher.config.settings import Settings, resolve_settings
@@ -320,11 +320,11 @@ def test_submit_cancels_only_its_own_job_after_sbatch_timeout(
     def submit_and_time_out(client: Slurm, flags: object, script: str, arguments: object, tag: JobTag) -> int:
         job = "{0}|{0}|0|PENDING||N/A|(null)|main|None|1|N/A||/tmp/{1.directory_prefix}x/job.sh\n"
         fake_run.on("squeue", out=job.format(78, tag) + job.format(79, JobTag.create()))
-        raise BlindError("sbatch did not answer within 30 s")
+        raise QueryError("sbatch did not answer within 30 s")
 
     monkeypatch.setattr(Slurm, "submit", submit_and_time_out)
     messages: list[str] = []
-    with pytest.raises(BlindError, match="did not answer"):
+    with pytest.raises(QueryError, match="did not answer"):
         submit(make_settings(), {}, messages.append)
     assert [call for call in fake_run.calls if call[0] == "scancel"] == [("scancel", "78")]
     assert messages[-1] == "job 78 was stopped"

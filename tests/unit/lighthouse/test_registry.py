@@ -12,7 +12,7 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from launcher.common.errors import BlindError, UsageError
+from launcher.common.errors import QueryError, UsageError
 from launcher.common.protocol.torchft_adapter import load_native_module
 from launcher.common.system import process_identity
 from launcher.lighthouse import Address, LighthouseDir
@@ -72,7 +72,7 @@ def test_takeover_of_claimed_lighthouse_is_rejected_if_slurm_is_unreachable(
     claimed_folder: LighthouseDir, fake_run: FakeRun
 ) -> None:
     fake_run.on("squeue", code=1, err="Unable to contact slurm controller")
-    with pytest.raises(BlindError):
+    with pytest.raises(QueryError):
         claimed_folder.claim(60, "hsdp", Slurm(fake_run))
     assert claimed_folder.current_claim().run == 50
 
@@ -81,9 +81,9 @@ def test_lighthouse_claim_without_squeue_succeeds_once_previous_run_has_finished
     """An Apptainer container has no squeue."""
 
     def squeue_is_missing(argv: Sequence[str]) -> CompletedProcess[str]:
-        raise BlindError(f"{argv[0]} is not on this machine's PATH")
+        raise QueryError(f"{argv[0]} is not on this machine's PATH")
 
-    with pytest.raises(BlindError, match=r"may still serve tft-50: squeue is not .* submit`, which selects another"):
+    with pytest.raises(QueryError, match=r"may still serve tft-50: squeue is not .* submit`, which selects another"):
         claimed_folder.claim(60, "hsdp", Slurm(squeue_is_missing))
 
     run = Outputs(claimed_folder.path.parent.parent.parent).run_for_array(50)
@@ -101,7 +101,7 @@ def test_lighthouse_claim_succeeds_despite_squeue_timeout_if_task_of_same_run_cl
 
     def squeue_times_out(argv: Sequence[str]) -> CompletedProcess[str]:
         claimed_folder.claim(60, "hsdp", Slurm(fake_run))  # Meanwhile, the query of another task succeeds.
-        raise BlindError("squeue did not answer within 30 s")
+        raise QueryError("squeue did not answer within 30 s")
 
     claimed_folder.claim(60, "hsdp", Slurm(squeue_times_out))
     assert claimed_folder.current_claim().run == 60
@@ -126,7 +126,7 @@ def test_lighthouse_claim_cannot_be_taken_or_released_from_another_cluster(claim
     """Two clusters may share a home directory, and a sandbox may use the same clone."""
     other_cluster = Slurm(fake_cluster("there"))
     with pytest.raises(
-        BlindError, match="serves tft-50 on the cluster here, but this cluster is there: start a second lighthouse"
+        QueryError, match="serves tft-50 on the cluster here, but this cluster is there: start a second lighthouse"
     ):
         claimed_folder.claim(60, "hsdp", other_cluster)
     assert not claimed_folder.release_if_ended(other_cluster)
@@ -199,7 +199,7 @@ def test_unreadable_lighthouse_claim_raises_instead_of_appearing_free(claimed_fo
     (claim,) = claimed_folder.path.glob("claim.*")
     claim.unlink()
     claim.symlink_to("away")  # The file is listed, but cannot be opened.
-    with pytest.raises(BlindError):
+    with pytest.raises(QueryError):
         claimed_folder.current_claim()
 
 

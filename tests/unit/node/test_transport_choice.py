@@ -121,15 +121,15 @@ def test_overlap_transport_is_chosen_if_set_to_on_or_if_auto_with_passed_gpu_che
 
 def test_gpu_check_result_selects_transport_only_if_software_and_driver_match(tmp_path: Path) -> None:
     report = Outputs(tmp_path).gpu_check_result
-    assert transport_choice.verified_transport(FINGERPRINT, Outputs(tmp_path)) is NCCL, "there is no result yet"
+    assert transport_choice.allowed_transport(FINGERPRINT, Outputs(tmp_path)) is NCCL, "there is no result yet"
     report.write_text(json.dumps({"transport": "OVERLAP", "with": FINGERPRINT}))
-    assert transport_choice.verified_transport(FINGERPRINT, Outputs(tmp_path)) is OVERLAP
-    assert transport_choice.verified_transport({"torch": "2.13.0"}, Outputs(tmp_path)) is OVERLAP, (
+    assert transport_choice.allowed_transport(FINGERPRINT, Outputs(tmp_path)) is OVERLAP
+    assert transport_choice.allowed_transport({"torch": "2.13.0"}, Outputs(tmp_path)) is OVERLAP, (
         "the login node has no GPU"
     )
-    assert transport_choice.verified_transport({**FINGERPRINT, "driver": "590.10"}, Outputs(tmp_path)) is NCCL
+    assert transport_choice.allowed_transport({**FINGERPRINT, "driver": "590.10"}, Outputs(tmp_path)) is NCCL
     report.write_text("{")
-    assert transport_choice.verified_transport(FINGERPRINT, Outputs(tmp_path)) is NCCL
+    assert transport_choice.allowed_transport(FINGERPRINT, Outputs(tmp_path)) is NCCL
 
 
 @pytest.mark.parametrize(("version", "expected"), [("2.25.1", NCCL), ("2.26.2", OVERLAP), ("2.29.7", OVERLAP)])
@@ -137,7 +137,7 @@ def test_without_gpu_check_overlap_transport_is_default_only_for_nccl_2_26_or_ne
     tmp_path: Path, version: str, expected: Transport
 ) -> None:
     assert (
-        transport_choice.verified_transport({**FINGERPRINT, "nvidia-nccl-cu13": version}, Outputs(tmp_path)) is expected
+        transport_choice.allowed_transport({**FINGERPRINT, "nvidia-nccl-cu13": version}, Outputs(tmp_path)) is expected
     )
 
 
@@ -148,7 +148,7 @@ def test_without_gpu_check_overlap_transport_is_default_only_for_nccl_2_26_or_ne
 def test_failed_or_unreadable_gpu_check_result_disables_overlap_transport(tmp_path: Path, text: str) -> None:
     report = Outputs(tmp_path).gpu_check_result
     report.write_text(text)
-    assert transport_choice.verified_transport({**FINGERPRINT, "nvidia-nccl-cu13": "2.29.7"}, Outputs(tmp_path)) is NCCL
+    assert transport_choice.allowed_transport({**FINGERPRINT, "nvidia-nccl-cu13": "2.29.7"}, Outputs(tmp_path)) is NCCL
 
 
 @pytest.mark.parametrize(("recorded", "expected"), [("OVERLAP", OVERLAP), ("NCCL", NCCL), ("TCP", NCCL)])

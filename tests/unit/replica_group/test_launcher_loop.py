@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from launcher.common.errors import BlindError, KitError
+from launcher.common.errors import KitError, QueryError
 from launcher.common.events import Event, append_events, launcher_log
 from launcher.common.events.event_types import (
     CommitEvent,
@@ -672,7 +672,7 @@ def test_lighthouse_connection_error_is_logged_once(
     """Otherwise the script would wait without any message."""
 
     def connect(*args: object) -> None:
-        raise BlindError("secret cannot be read: Permission denied")
+        raise QueryError("secret cannot be read: Permission denied")
 
     monkeypatch.setattr(LighthouseDir, "connect", connect)
     monkeypatch.setattr(launcher_loop, "LIGHTHOUSE_RETRY_INTERVAL_SECONDS", 0.01)

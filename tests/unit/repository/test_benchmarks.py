@@ -13,7 +13,7 @@ from benchmarks.support import results
 from benchmarks.support.sample_log import first_training_times
 from benchmarks.support.torchft_systems import parse_titan_commits
 from benchmarks.support.trials import format_cell
-from launcher.tools.gpu_check.script_progress import Progress
+from launcher.tools.gpu_check.script_progress import ScriptProgress
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def test_published_results_name_their_commit_and_an_existing_benchmark_script():
 
 
 def test_benchmark_progress_ignores_partial_line_and_keeps_highest_step_after_rollback(tmp_path: Path) -> None:
-    progress = Progress(tmp_path)
+    progress = ScriptProgress(tmp_path)
     assert progress.latest_step == 0
     (tmp_path / "steps").write_text("100.0 14\n100.2 15\n109.0 11\n109.2 1")
     assert progress.steps()[-1] == (109.0, 11)

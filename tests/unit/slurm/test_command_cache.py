@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.common.events import Event
 from launcher.guardian.guardian import Guardian
 from launcher.monitor.logs import slurm_polling
@@ -176,7 +176,7 @@ def test_failed_slurm_query_is_cached_and_raises_again_without_second_query(
 ) -> None:
     fake_run.on("squeue", err="slurm_load_jobs error: Unable to contact slurm controller", code=1)
     for _ in range(2):
-        with pytest.raises(BlindError, match="Unable to contact"):
+        with pytest.raises(QueryError, match="Unable to contact"):
             cached_task_states(slurm, run)
     assert len(fake_run.calls) == 1
 

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.common.protocol.exit_causes import TIME_IS_UP
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.diagnosis.pending_tasks import maintenance_advice
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.replica_group import reservation_end
 from launcher.replica_group.leave_requests import LeaveRequests
-from launcher.slurm.commands import time_limit_minutes
 from launcher.slurm.reservations import Reservation, parse_reservations
+from launcher.slurm.slurm_records import time_limit_minutes
 from tests.support.events import array_task, training_state, with_manifest
 
 HOUR = 3600.0
@@ -51,7 +51,7 @@ class Cluster:
     def reservations(self) -> list[Reservation]:
         reservation = self._history[max(t for t in self._history if t <= self.now)]
         if reservation is None:
-            raise BlindError("Unable to contact slurm controller")
+            raise QueryError("Unable to contact slurm controller")
         return [MAINTENANCE, reservation]
 
     def config(self, name: str) -> str:

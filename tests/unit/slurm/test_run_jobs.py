@@ -10,7 +10,7 @@ from subprocess import CompletedProcess
 
 import pytest
 
-from launcher.common.errors import BlindError, KitError
+from launcher.common.errors import KitError, QueryError
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
 from launcher.slurm.run_jobs import JobTag, forget_purged_jobs
@@ -83,7 +83,7 @@ def test_run_forgets_old_job_ids_missing_from_queue_only_if_slurm_lists_another_
 def test_task_lookup_raises_if_run_manifest_is_unreadable(run: RunDir, fake_run: FakeRun) -> None:
     run.manifest_path.unlink()
     run.manifest_path.mkdir()
-    with pytest.raises(BlindError, match="cannot be read"):
+    with pytest.raises(QueryError, match="cannot be read"):
         Slurm(fake_run).tasks(run)
 
 

@@ -19,7 +19,8 @@ import pytest
 from launcher.config.settings import Settings, resolve_settings
 from launcher.lighthouse.client import connection_problem, parse_url
 from launcher.preflight.checks import PreflightResult
-from launcher.slurm.commands import Node, Slurm
+from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import Node
 from launcher.tools import doctor, probe
 from launcher.tools.doctor import FAILED, OK, UNKNOWN, WARNING, CheckResult
 from tests.support.fake_commands import FakeRun

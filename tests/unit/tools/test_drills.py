@@ -21,7 +21,8 @@ from launcher.common.events import read_events
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
-from launcher.slurm.commands import Job, Slurm
+from launcher.slurm.commands import Slurm
+from launcher.slurm.slurm_records import Job
 from launcher.tools import drills
 from launcher.tools.drills import DrillProgress
 from launcher.tools.faults import FAULTS, DrillTarget, adapt_to_plain_command

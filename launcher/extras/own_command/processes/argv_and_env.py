@@ -35,7 +35,7 @@ from launcher.node.image import mount_dirs
 from launcher.node.launch_spec import NO_HOOKS_VARIABLE, LaunchSpec, command_identity
 from launcher.run.directory import RunDir, run_from_rank_log_dir
 from launcher.run.wandb_run import run_identity_env
-from launcher.slurm.commands import STEP_RESOURCE_VARIABLES, srun_on_node
+from launcher.slurm.srun_commands import STEP_RESOURCE_VARIABLES, srun_on_node
 
 if TYPE_CHECKING:
     from launcher.node.task_context import TaskContext

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from launcher.common.events.event_types import AnewEvent, CommitEvent, MetricsEvent
+from launcher.common.events.event_types import CommitEvent, MetricsEvent, NotResumedEvent
 from launcher.common.events.launcher_log import log_error, read_recent_events, record_event
 from launcher.extras.hooks import saved_files
 from launcher.extras.hooks.backups import PRE_ATTEMPT_SUFFIX, backup_dirs, is_restorable, list_backups, remove_backups
@@ -241,7 +241,7 @@ def watch_saves(run: RunDir, replica: int, attempt: int, stop: threading.Event) 
             commit_idle_and_prune_backups(run, replica, attempt)
             if (loaded := run.rank_log_dir(replica, attempt) / saved_files.LOADED_MARKER).exists():
                 latest = latest_save(run, replica, attempt)
-                event = AnewEvent(step=latest.step, checkpoint=latest.checkpoint, loaded=loaded.read_text())
+                event = NotResumedEvent(step=latest.step, checkpoint=latest.checkpoint, loaded=loaded.read_text())
                 record_event(run.events(replica), event, replica=replica, attempt=attempt)
                 loaded.unlink()
 

@@ -10,7 +10,7 @@ from launcher.guardian.guardian_rules import required_actions
 from launcher.monitor.diagnosis.exclusions import losses_by_node, nodes_to_avoid
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
-from launcher.slurm.commands import Node
+from launcher.slurm.slurm_records import Node
 from tests.support.events import (
     add_commits,
     add_event,

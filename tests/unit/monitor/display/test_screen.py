@@ -20,7 +20,7 @@ from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
 from launcher.run.directory import RunDir
 from launcher.run.guardian_heartbeat import HEARTBEAT_TIMEOUT_SECONDS, is_guardian_running
-from launcher.slurm.commands import Job
+from launcher.slurm.slurm_records import Job
 from tests.support.events import add_commits, add_event, add_quorum_wait, array_task, with_manifest
 from tests.support.golden import assert_matches_golden
 

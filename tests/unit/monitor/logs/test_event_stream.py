@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.monitor.display.follow import print_status
 from launcher.monitor.logs import line_reader
 from launcher.monitor.logs.event_stream import RunDirSource
@@ -79,7 +79,7 @@ def test_status_fails_if_the_only_log_contains_no_torchft_output(tmp_path: Path,
     log.write_text("hello\n" * 6)
     output: list[str] = []
     with Watcher.for_log_files(log, []) if is_lighthouse_log else Watcher.for_log_files(None, [log]) as watcher:
-        assert print_status(watcher, echo=output.append) == BlindError.exit_code
+        assert print_status(watcher, echo=output.append) == QueryError.exit_code
     assert "the file contains no torchft output" in "\n".join(output)
 
 

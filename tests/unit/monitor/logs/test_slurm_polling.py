@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.common.system import wait_until
 from launcher.lighthouse import Address, LighthouseDir
 from launcher.lighthouse.relay import Relay
@@ -45,7 +45,7 @@ def test_unreachable_slurm_produces_critical_monitor_blind_finding(
     fake_run.on("squeue", code=1, err="Unable to contact slurm controller")
     output: list[str] = []
     with Watcher.for_run(run_with_lost_group, Slurm(fake_run)) as watcher:
-        assert print_status(watcher, echo=output.append, as_json=True) == BlindError.exit_code
+        assert print_status(watcher, echo=output.append, as_json=True) == QueryError.exit_code
 
     findings = {finding["kind"]: finding for finding in json.loads("\n".join(output))["findings"]}
     assert findings["monitor_blind"]["severity"] == "critical"

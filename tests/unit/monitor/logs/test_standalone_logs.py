@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from launcher.common.errors import BlindError
+from launcher.common.errors import QueryError
 from launcher.monitor.display.follow import print_status
 from launcher.monitor.watcher import Watcher
 from tests.support.standalone_logs import GROUP_LOGS, LIGHTHOUSE_LOG, reference_status, status_from_logs
@@ -29,7 +29,7 @@ def test_log_that_cannot_be_decompressed_is_reported_by_name(tmp_path: Path) -> 
     output: list[str] = []
 
     with Watcher.for_log_files(truncated, [zstd_log]) as watcher:
-        assert print_status(watcher, echo=output.append) == BlindError.exit_code
+        assert print_status(watcher, echo=output.append) == QueryError.exit_code
 
     text = "\n".join(output)
     assert re.search(r"cannot read\s+\S*half\.log\.gz", text)
