@@ -740,7 +740,7 @@ def _lighthouse_dir(outputs: Path, host: str, port: int | None, name: str) -> Li
     from launcher.common.network import advertised_host
     from launcher.lighthouse import LighthouseDir
     from launcher.lighthouse.client import format_url
-    from launcher.lighthouse.lighthouse_defaults import DEFAULT_PORT
+    from launcher.lighthouse.lighthouse_commands import DEFAULT_PORT
 
     output_dir = Outputs(outputs)
     if name:
@@ -776,7 +776,7 @@ def lighthouse_up(
     from launcher.common.network import advertised_host, describe_port_holder
     from launcher.lighthouse import guardian_process, in_use
     from launcher.lighthouse.client import format_url
-    from launcher.lighthouse.lighthouse_defaults import DEFAULT_PORT, choose_port, startup_warnings
+    from launcher.lighthouse.lighthouse_commands import DEFAULT_PORT, choose_port, startup_warnings
     from launcher.lighthouse.process import check_name_ownership, start_lighthouse
     from launcher.lighthouse.supervisor import Supervisor
     from launcher.run import run_code
@@ -824,7 +824,7 @@ def lighthouse_down(
     If a run still uses the lighthouse, this prints a warning and, in a terminal, prompts for confirmation.
     """
     from launcher.lighthouse.in_use import stop_warning
-    from launcher.lighthouse.lighthouse_defaults import choose_lighthouse_to_stop
+    from launcher.lighthouse.lighthouse_commands import choose_lighthouse_to_stop
     from launcher.lighthouse.process import stop_lighthouse
 
     folder = _lighthouse_dir(outputs, host, port, name)
@@ -838,7 +838,7 @@ def lighthouse_down(
 @lighthouse.command("status")
 def lighthouse_status(outputs: OutputsOption = DEFAULT_OUTPUTS) -> None:
     """List the lighthouses and their runs, removing those that have exited. Exits with 1 if none responds."""
-    from launcher.lighthouse.listing import prune_and_list
+    from launcher.lighthouse.lighthouse_commands import prune_and_list
 
     if not prune_and_list(Outputs(outputs), echo):
         raise typer.Exit(1)

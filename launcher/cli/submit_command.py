@@ -162,7 +162,7 @@ def _start_on_slurm(settings: Settings, echo: Echo, *, dry_run: bool) -> None:
 
 def _start_locally(settings: Settings, job_script: str, echo: Echo, *, dry_run: bool) -> int:
     """Run on this machine and return the run's exit code, or with ``dry_run`` print its commands and return 0."""
-    from launcher.cli import local_foreground  # These load the monitor, which a Slurm submission does not need.
+    from launcher.cli import terminal_monitor  # These load the monitor, which a Slurm submission does not need.
     from launcher.jobs import local
 
     for warning in unused_settings.slurm_option_warnings(settings):
@@ -173,4 +173,4 @@ def _start_locally(settings: Settings, job_script: str, echo: Echo, *, dry_run: 
         return 0
     if directives := sbatch_script.sbatch_directives(job_script):
         echo(f"without Slurm, the script runs once on this machine; ignoring its directives: {' '.join(directives)}")
-    return local_foreground.run_locally(settings, echo)
+    return terminal_monitor.run_locally(settings, echo)

@@ -11,7 +11,7 @@ import pytest
 from launcher.common.errors import UsageError
 from launcher.config.settings import Settings
 from launcher.jobs import cluster
-from launcher.lighthouse import Address, LighthouseDir, lighthouse_defaults, registry
+from launcher.lighthouse import Address, LighthouseDir, lighthouse_commands, registry
 from launcher.monitor.diagnosis.exclusions import nodes_to_avoid
 from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
@@ -120,15 +120,15 @@ def test_lighthouse_startup_warns_if_logout_would_kill_it_or_an_active_run_has_n
     fake_run.on("scontrol", "show", "config", out="ClusterName = here\n")
     old.claim(1, "hsdp", slurm)
     old.withdraw(old.publish(Address(url="http://127.0.0.1:1", host="a", pid=1, identity="", user="")))
-    monkeypatch.setattr(lighthouse_defaults, "early_exit_risk", lambda: "logout kills it")
+    monkeypatch.setattr(lighthouse_commands, "early_exit_risk", lambda: "logout kills it")
 
     fake_run.on("squeue", out=squeue_line("RUNNING", array=1))
-    killed, stranded = lighthouse_defaults.startup_warnings(outputs, new, slurm)
+    killed, stranded = lighthouse_commands.startup_warnings(outputs, new, slurm)
     assert killed.startswith("logout kills it")
     assert stranded.endswith("--name old`")
 
     fake_run.on("squeue", out=squeue_line("CANCELLED", array=1))
-    assert list(lighthouse_defaults.startup_warnings(outputs, new, slurm)) == [killed]
+    assert list(lighthouse_commands.startup_warnings(outputs, new, slurm)) == [killed]
 
 
 def test_command_cache_keeps_invalid_job_id_response_longer_than_usual_but_not_forever(

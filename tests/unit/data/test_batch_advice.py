@@ -15,7 +15,7 @@ from launcher.data.batch_advice import (
     suggest_batch_for_group_loss,
 )
 from launcher.data.step_layout import plan_layout
-from launcher.monitor.diagnosis.idle_gpus import describe_batch_problem
+from launcher.monitor.diagnosis.batch_cost import describe_batch_problem
 from tests.support.events import training_state, with_manifest
 from tests.support.paths import REPOSITORY
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from launcher.monitor.diagnosis.missing_groups import LONG_ABSENCE_SECONDS, describe_fixed_batch_cost
+from launcher.monitor.diagnosis.batch_cost import LONG_ABSENCE_SECONDS, describe_fixed_batch_cost
 from launcher.monitor.display.run_metrics import exported_metrics, failure_metrics, training_metrics
 from launcher.monitor.display.screen import describe_speed
 from launcher.monitor.state.run_state import RunState

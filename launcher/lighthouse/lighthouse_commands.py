@@ -1,4 +1,4 @@
-"""Choose the port for `lighthouse up` and the target of `lighthouse down`, and produce startup warnings."""
+"""`launcher lighthouse`: start a lighthouse, choose the lighthouse to stop, and list the published lighthouses."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.files import exists_in_listing
 from launcher.common.project_paths import lighthouse_job_command
+from launcher.common.system import Echo
 from launcher.config import cli_defaults
-from launcher.lighthouse.client import format_url, parse_url
+from launcher.lighthouse.client import format_url, parse_url, status_problem
 from launcher.lighthouse.process import early_exit_risk
-from launcher.lighthouse.registry import LighthouseDir, is_known_dead, reusable_lighthouses
+from launcher.lighthouse.registry import LighthouseDir, is_known_dead, published_lighthouses, reusable_lighthouses
 from launcher.lighthouse.relay import listen_address, open_listener
 from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
@@ -105,3 +106,23 @@ def startup_warnings(outputs: Outputs, folder: LighthouseDir, slurm: Slurm) -> I
                     f"{run.name} has lost its lighthouse and will not use this one. To reconnect it, run `{LAUNCHER} "
                     f"lighthouse down`, then `{LAUNCHER} lighthouse up --detach --name {other.name}`"
                 )
+
+
+def prune_and_list(outputs: Outputs, echo: Echo) -> bool:
+    """Withdraw the lighthouses that have exited, print the state of the others, and return True if one responds."""
+    problems = []
+    for folder, address in published_lighthouses(outputs):
+        problem = folder.reachability_problem(address.url) or status_problem(address.url)
+        if problem and is_known_dead(address):
+            folder.withdraw(folder.latest_generation())
+            echo(f"lighthouse {address.url} was removed from the list: its process {address.pid} has exited")
+            continue
+        problems.append(problem)
+        run = folder.current_claim().run
+        state = f"not responding: {problem}" if problem else "responding"
+        serves = "serves no run yet" if run is None else f"claimed by run tft-{run}"
+        echo(f"lighthouse {address.url} (pid {address.pid} on {address.host}, {address.user}): {state}; {serves}")
+
+    if not problems:
+        echo("no lighthouse is up")
+    return "" in problems

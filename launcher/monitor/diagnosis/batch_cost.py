@@ -1,12 +1,13 @@
-"""Report what a fixed batch costs when replica groups have been missing for a long time."""
+"""Report the throughput that a run's batch size costs with the replica groups that the run has now."""
 
 from __future__ import annotations
 
 from launcher.common.errors import LAUNCHER
-from launcher.data.batch_advice import MIN_SUGGESTED_GAIN, Batch
+from launcher.data.batch_advice import MIN_SUGGESTED_GAIN, Batch, describe_idle_gpus
 from launcher.data.batch_schedule import FIXED
 from launcher.monitor.formatting import format_duration
 from launcher.monitor.state.run_state import RunState
+from launcher.run.run_kind import RunKind
 
 #: How long groups must be missing. A restart or a requeue takes less, and changing the schedule requires a resume.
 LONG_ABSENCE_SECONDS = 1800.0
@@ -32,3 +33,19 @@ def describe_fixed_batch_cost(state: RunState, now: float) -> str:
         f"batch size leaves {fixed:.0%} of the throughput. `--batch-schedule elastic` would keep {elastic:.0%} with "
         f"smaller steps (both calculated){switch if manifest.saves else ''}"
     )
+
+
+def describe_batch_problem(state: RunState, *, can_scale: bool = False) -> str:
+    """Return a warning with batch sizes that fit if too much GPU time is idle, or else "".
+
+    The run's target size counts, or the quorum's size if extra groups have joined. Lost groups are reported elsewhere.
+    """
+    manifest = state.manifest
+    groups = max(state.target_group_count, len(state.members))
+    if manifest.kind is not RunKind.BUILTIN_TRAINER or not manifest.micro_batches or not groups or state.finished:
+        return ""
+    batch = Batch.from_plan(manifest)
+    text, enough = describe_idle_gpus(batch, groups), batch.fewest_groups(groups)
+    if text and can_scale and enough < state.target_group_count and batch.fits(enough):
+        text += f". To release the idle GPUs of this run, use `{LAUNCHER} scale {manifest.run} --replicas {enough}`"
+    return text

@@ -11,7 +11,7 @@ import pytest
 
 from launcher.common.errors import UsageError
 from launcher.common.system import process_identity
-from launcher.lighthouse import Address, LighthouseDir, lighthouse_defaults
+from launcher.lighthouse import Address, LighthouseDir, lighthouse_commands
 from launcher.lighthouse.relay import Relay
 from launcher.run.directory import Outputs
 
@@ -36,33 +36,33 @@ def test_default_lighthouse_port_skips_used_port_unless_own_reusable_lighthouse_
     outputs: Outputs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     used_port = Relay(lambda: None, name="me").port
-    monkeypatch.setattr(lighthouse_defaults, "DEFAULT_PORT", used_port)
-    assert lighthouse_defaults.choose_port(outputs, HOST, "") > used_port, "the port belongs to another clone"
+    monkeypatch.setattr(lighthouse_commands, "DEFAULT_PORT", used_port)
+    assert lighthouse_commands.choose_port(outputs, HOST, "") > used_port, "the port belongs to another clone"
 
     publish(outputs, used_port, with_run=True)
-    assert lighthouse_defaults.choose_port(outputs, HOST, "") > used_port, (
+    assert lighthouse_commands.choose_port(outputs, HOST, "") > used_port, (
         "`submit` started this lighthouse for a single run"
     )
 
     publish(outputs, used_port)
-    assert lighthouse_defaults.choose_port(outputs, HOST, "") == used_port, (
+    assert lighthouse_commands.choose_port(outputs, HOST, "") == used_port, (
         "jobs could not choose between two lighthouses"
     )
 
 
 def test_lighthouse_down_selects_default_or_only_reusable_lighthouse_and_rejects_ambiguity(outputs: Outputs) -> None:
     first, second, third = (LighthouseDir.for_url(outputs, f"http://{HOST}:{port}") for port in (1, 2, 3))
-    assert lighthouse_defaults.choose_lighthouse_to_stop(outputs, first, "").path == first.path, (
+    assert lighthouse_commands.choose_lighthouse_to_stop(outputs, first, "").path == first.path, (
         "the default is returned, so that the command can report that it is not running"
     )
 
     publish(outputs, 1, with_run=True)
     publish(outputs, 2)
-    assert lighthouse_defaults.choose_lighthouse_to_stop(outputs, first, "").path == second.path
-    assert lighthouse_defaults.choose_lighthouse_to_stop(outputs, first, "login-1").path == first.path
+    assert lighthouse_commands.choose_lighthouse_to_stop(outputs, first, "").path == second.path
+    assert lighthouse_commands.choose_lighthouse_to_stop(outputs, first, "login-1").path == first.path
 
     publish(outputs, 3)
     with pytest.raises(UsageError, match=rf"down --name {second.name}`, `.* down --name {third.name}`"):
-        lighthouse_defaults.choose_lighthouse_to_stop(outputs, first, "")
+        lighthouse_commands.choose_lighthouse_to_stop(outputs, first, "")
     publish(outputs, 1)
-    assert lighthouse_defaults.choose_lighthouse_to_stop(outputs, first, "").path == first.path
+    assert lighthouse_commands.choose_lighthouse_to_stop(outputs, first, "").path == first.path
