@@ -5,22 +5,87 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-from collections.abc import Iterator
+import threading
+from collections.abc import Iterator, Sequence
 
+from launcher.common import output
 from launcher.common.errors import LAUNCHER, KitError, UsageError
 from launcher.common.files import exists_in_listing
-from launcher.common.project_paths import lighthouse_job_command
+from launcher.common.network import advertised_host, describe_port_holder
+from launcher.common.project_paths import SLURM_LOGS, clone_root, lighthouse_job_command
 from launcher.common.system import Echo
 from launcher.config import cli_defaults
+from launcher.lighthouse import guardian_process, in_use
 from launcher.lighthouse.client import format_url, parse_url, status_problem
-from launcher.lighthouse.process import early_exit_risk
+from launcher.lighthouse.process import check_name_ownership, early_exit_risk, start_lighthouse
 from launcher.lighthouse.registry import LighthouseDir, is_known_dead, published_lighthouses, reusable_lighthouses
 from launcher.lighthouse.relay import listen_address, open_listener
+from launcher.run import run_code
 from launcher.run.directory import Outputs
 from launcher.slurm.commands import Slurm
 
 #: The first port to try, and the number of consecutive ports to try.
 DEFAULT_PORT, PORT_SEARCH_RANGE = cli_defaults.LIGHTHOUSE_PORT, 200
+
+
+def lighthouse_dir(outputs: Outputs, host: str, port: int | None, name: str) -> LighthouseDir:
+    """Return the directory of the lighthouse ``name`` or, without a name, of the lighthouse at this host and port."""
+    if name:
+        return LighthouseDir(outputs.lighthouses / name)
+    return LighthouseDir.for_url(outputs, format_url(host or advertised_host(), port or DEFAULT_PORT))
+
+
+def bring_up(
+    outputs: Outputs,
+    echo: Echo,
+    *,
+    host: str,
+    port: int | None,
+    name: str,
+    heartbeat_timeout_ms: int,
+    act: bool,
+    with_run: bool,
+    detach: bool,
+    argv: Sequence[str],
+) -> None:
+    """Start a lighthouse unless it is up, and supervise it until it exits unless ``detach`` is set.
+
+    The keyword arguments are the options of `launcher lighthouse up`. A detached process repeats ``argv``, the
+    arguments of that command. Without ``detach``, this process may re-execute itself from a copy of the code.
+    """
+    from launcher.lighthouse.supervisor import Supervisor  # Imported lazily, because only this command needs it.
+
+    has_explicit_port = port is not None
+    if port is None:  # In the foreground, as in `slurm/lighthouse.sbatch`, wait for the previous instance's port.
+        port = choose_port(outputs, host or advertised_host(), name) if detach else DEFAULT_PORT
+    is_fallback_port = not has_explicit_port and port != DEFAULT_PORT
+    folder = lighthouse_dir(outputs, host, port, name)
+    check_name_ownership(folder)
+    # A manual `sbatch` needs the log directory, and outputs/ may have been deleted.
+    (clone_root() / SLURM_LOGS).mkdir(parents=True, exist_ok=True)
+    # A requeued `slurm/lighthouse.sbatch` must fail and retry until its previous instance has exited.
+    if not with_run and (detach or "SLURM_JOB_ID" not in os.environ):
+        url, wanted = format_url(host or advertised_host(), port), in_use.format_options(heartbeat_timeout_ms, act=act)
+        if message := in_use.already_up_message(folder, outputs, url, wanted, Slurm()):
+            echo(message)
+            return
+    if detach:
+        address = start_lighthouse([*argv, f"--port={port}"], folder)
+        if is_fallback_port:
+            echo(f"port {DEFAULT_PORT} is taken by {describe_port_holder(DEFAULT_PORT)}; using the next free port")
+        echo(f"lighthouse up at {address.url} (pid {address.pid})")
+        for warning in startup_warnings(outputs, folder, Slurm()):
+            echo(warning)
+        return
+
+    output.ignore_write_errors()  # The lighthouse must keep running even if its log is on a full disk.
+    run_code.switch_to(run_code.copy_current_code(outputs.code_copies), "launcher")
+    # Query Slurm in the background, so that a slow response does not delay the lighthouse.
+    threading.Thread(target=folder.release_if_ended, args=(Slurm(),), daemon=True).start()
+    Supervisor(
+        folder, outputs, host=host or advertised_host(), port=port, heartbeat_ms=heartbeat_timeout_ms,
+        with_run=with_run, guardian=guardian_process.guardian_argv(outputs) if act else (), echo=echo,
+    ).run()  # fmt: skip
 
 
 def choose_port(outputs: Outputs, host: str, name: str) -> int:

@@ -7,19 +7,66 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from launcher.common.errors import LAUNCHER, UsageError
-from launcher.common.system import Echo
+from launcher.common.system import Echo, stop_on_signals
 from launcher.data.assets import hub, sources
 from launcher.data.assets.convert import TextInput, build_token_files
+from launcher.data.assets.debug import build_debug_corpus
 from launcher.data.assets.formats.documents import DEFAULT_READ_OPTIONS, ReadOptions
 from launcher.data.assets.formats.text_decoding import check_encoding
 from launcher.data.assets.publish import STAGING_DIR, dataset_lock
 from launcher.data.assets.sources import SourceRecord
 from launcher.data.assets.text_folder import resolve_inputs
 from launcher.data.assets.tokenizer_training import ensure_tokenizer
+from launcher.data.preview import preview_lines
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AssetsRequest:
+    """The options of `launcher assets`."""
+
+    dataset: str
+    shards: int
+    files: Sequence[Path]
+    name: str
+    reading: ReadOptions
+    new_tokenizer: int
+    tokenizer: Path
+    remove_others: bool
+    debug: bool
+    model: str
+    weights: bool
+
+
+def prepare_assets(outputs: Path, request: AssetsRequest, echo: Echo) -> Path:
+    """Build and preview the requested dataset, or else download the model's files, and return the folder."""
+    with stop_on_signals():
+        if request.dataset:
+            folder = import_c4(
+                outputs, request.dataset, request.shards, request.tokenizer, echo, remove_others=request.remove_others
+            )
+        elif request.files:
+            folder = import_text(
+                outputs,
+                request.name,
+                request.files,
+                request.tokenizer,
+                echo,
+                request.reading,
+                remove_others=request.remove_others,
+                new_tokenizer=request.new_tokenizer,
+            )
+        elif request.debug:
+            folder = build_debug_corpus(outputs)
+        else:
+            return download_model_assets(outputs, request.model, weights=request.weights)
+    for line in preview_lines(folder):
+        echo(line)
+    return folder
 
 
 def download_model_assets(outputs: Path, model: str, *, weights: bool) -> Path:

@@ -41,7 +41,7 @@ def test_lighthouse_down_names_an_active_run_and_prompts_only_in_a_terminal(
     folder = LighthouseDir(Outputs(tmp_path).lighthouses / "mine")
     folder.publish(Address(url="http://127.0.0.1:1", host="login", pid=0, identity="", user="me"))
     folder.claim(run.array_job_id, "hsdp", Slurm(fake_run))
-    monkeypatch.setattr(cli, "Slurm", lambda: Slurm(fake_run))
+    monkeypatch.setattr("launcher.cli.core_commands.Slurm", lambda: Slurm(fake_run))
     monkeypatch.setattr("os.isatty", lambda fd: answer is not None)
     monkeypatch.setattr("launcher.lighthouse.process.stop_lighthouse", stop := Mock())
 

@@ -298,7 +298,7 @@ DRILL_WITH_FAKE_COMMANDS = """
 import pickle, sys
 from pathlib import Path
 from types import SimpleNamespace
-from launcher.cli import main as cli
+from launcher.cli import core_commands
 from launcher.common import system
 from launcher.tools import drills
 from launcher.tools.faults import FAULTS
@@ -309,10 +309,10 @@ def run_drill(name, run, replica, echo, **options):
     drills.run_drill(FAULTS[name], target, SimpleNamespace(state=training_state()), None, echo, timeout_factor=0.0)
 
 with Path(sys.argv[1]).open("w") as log:
-    cli._find_active_run = lambda *chosen: chosen
+    core_commands.find_active_run = lambda *chosen: chosen
     system.run_checked = lambda *command: print(*command, file=log)
     drills.drill_command = run_drill
-    cli.drill("node-down")
+    core_commands.drill("node-down")
 """
 
 

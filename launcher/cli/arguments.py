@@ -1,0 +1,43 @@
+"""The arguments, options and helpers that commands in several help sections share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from launcher.common.project_paths import default_outputs
+from launcher.run.directory import Outputs, RunDir
+from launcher.slurm.commands import Slurm
+
+ConfigArgument = Annotated[
+    str, typer.Argument(metavar="CONFIG", help="A torchtitan config (.toml) or a run file (.yaml).")
+]
+ProfileOption = Annotated[str, typer.Option(help="Cluster profile: a name in configs/clusters, or a YAML file.")]
+RecipeOption = Annotated[
+    str, typer.Option(help="Train a torchtitan 0.4 recipe, given as module:function (docs/guides/torchtitan.md).")
+]
+LatestRunArgument = Annotated[str, typer.Argument(metavar="RUN", help="Run name or job ID; default: the latest run.")]
+ActiveRunArgument = Annotated[str, typer.Argument(metavar="RUN", help="Run name or job ID; default: the active run.")]
+DEFAULT_OUTPUTS = default_outputs()
+OutputsOption = Annotated[
+    Path, typer.Option("--outputs", envvar="TFT_OUTPUTS", help="Output directory that contains the runs.")
+]
+Cluster = Literal["slurm", "local"]
+
+
+def echo(line: str) -> None:
+    """Print a line and flush stdout."""
+    print(line, flush=True)
+
+
+def find_active_run(name: str, outputs: Path) -> tuple[RunDir, Slurm]:
+    """Return the run ``name``, or by default this user's only active run, together with a Slurm client.
+
+    A run that is specified by name need not be active. Raises UsageError if there is no such run.
+    """
+    from launcher.jobs import runs
+
+    slurm = Slurm()
+    return runs.find_run_or_active(Outputs(outputs), name, slurm), slurm

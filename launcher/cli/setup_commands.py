@@ -1,0 +1,235 @@
+"""The commands of the help section "Setup": check a cluster, and prepare data, files and a sandbox."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from launcher.cli.arguments import DEFAULT_OUTPUTS, Cluster, ConfigArgument, ProfileOption, RecipeOption, echo
+from launcher.cli.options import ClusterSettingsCommand, SettingsCommand
+from launcher.common.errors import UsageError
+from launcher.common.project_paths import SLURM_LOGS
+from launcher.config import cli_defaults
+
+app = typer.Typer()
+sandbox = typer.Typer(
+    no_args_is_help=True, help="Manage a real Slurm cluster on this one machine, for testing. Requires root."
+)
+app.add_typer(sandbox, name="sandbox")
+
+SandboxDirOption = Annotated[Path, typer.Option("--dir", resolve_path=True, help="State directory of the sandbox.")]
+DEFAULT_SANDBOX_DIR = Path("/run/tft-sandbox")
+
+
+@app.command()
+def demo(
+    cluster: Annotated[
+        Cluster | None,
+        typer.Option(help="Where to run the demo; default: Slurm if it can be started, otherwise local processes."),
+    ] = None,
+) -> None:
+    """Train a small model with and without a node failure, and check that the weights are identical."""
+    from launcher.tools.demo import run_demo
+
+    run_demo(cluster or "", echo)
+
+
+@app.command(cls=SettingsCommand)
+def doctor(
+    context: typer.Context,
+    config: ConfigArgument = "",
+    recipe: RecipeOption = "",
+    profile: ProfileOption = "",
+    deep: Annotated[bool, typer.Option("--deep", help="Test two nodes and the network between them.")] = False,
+    no_job: Annotated[bool, typer.Option("--no-job", help="Skip the test job on a compute node.")] = False,
+    wait: Annotated[float, typer.Option(min=1, help="Seconds to wait for a free node.")] = 60.0,
+) -> None:
+    """Check the requirements of a run before you submit it, by default with a test job.
+
+    Pass the same arguments as to `submit`: the settings, then torchtitan flags or your torchrun command after ` -- `.
+
+    Exit codes: 0 no check failed, 1 a check failed, 4 a requested check could not be run.
+    """
+    from launcher.cli.submit_command import CommandLine
+    from launcher.config.settings import resolve_settings
+    from launcher.tools.doctor import run_doctor
+
+    line = CommandLine(options=context.obj, args=context.args, config=config, recipe=recipe, profile=profile)
+    settings = resolve_settings(line.to_settings(), os.environ, profile, keep_unused_python=True)
+    nodes = 0 if no_job else 2 if deep else 1
+    raise typer.Exit(run_doctor(settings, os.environ, echo, nodes, wait))
+
+
+@app.command("gpu-check", cls=ClusterSettingsCommand)
+def gpu_check(
+    context: typer.Context,
+    profile: ProfileOption = "",
+    full: Annotated[bool, typer.Option("--full", help="Run all checks, which takes up to 53 minutes.")] = False,
+    only: Annotated[str, typer.Option(help="Run only these checks, such as exchange,memory.")] = "",
+    cluster: Annotated[
+        Cluster | None,
+        typer.Option(help="Where to run; default: as a Slurm job, but locally inside a GPU job or without Slurm."),
+    ] = None,
+    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for a free node; the job stays queued.")] = 600.0,
+    patience: Annotated[float, typer.Option(help="Multiplier for all timeouts, such as 3 on a busy machine.")] = 1.0,
+    small: Annotated[bool, typer.Option("--small", help="Use small models, to test the checks themselves.")] = False,
+) -> None:
+    """Test training and recovery on the GPUs of one node, in at most 10 minutes, and write a report.
+
+    Exit codes: 0 no check failed, 1 a check failed, 2 invalid options or no GPU, 4 a check has not run.
+    """
+    from launcher.config.settings import resolve_settings
+    from launcher.tools.gpu_check import check_job
+
+    settings = resolve_settings(context.obj, os.environ, profile)
+    request = check_job.build_request(settings, only=only, full=full, patience=patience, is_small=small)
+    raise typer.Exit(check_job.run_gpu_check(request, settings, cluster or "", wait, echo))
+
+
+@app.command()
+def assets(
+    files: Annotated[list[str] | None, typer.Argument(help="With --text: the files to tokenize.")] = None,
+    dataset: Annotated[str, typer.Option(help="Download and tokenize this dataset: c4 or c4_validation.")] = "",
+    shards: Annotated[int, typer.Option(min=1, help="With --dataset: number of shards to download.")] = 1,
+    text: Annotated[
+        bool, typer.Option("--text", help="Tokenize your own files: JSON, CSV, Parquet or plain text.")
+    ] = False,
+    name: Annotated[str, typer.Option(help="With --text: name of the dataset.")] = "",
+    field: Annotated[
+        list[str] | None,
+        typer.Option(help="With --text: record field that contains the text; default: text. Can be repeated."),
+    ] = None,
+    encoding: Annotated[str, typer.Option(help="With --text: file encoding, such as cp1252; default: UTF-8.")] = "",
+    separator: Annotated[str, typer.Option(help="With --text: string that separates documents.")] = "",
+    unescape: Annotated[
+        bool, typer.Option("--unescape", help="With --text: decode escape sequences such as \\n in the input.")
+    ] = False,
+    special_tokens: Annotated[
+        bool,
+        typer.Option(
+            "--special-tokens", help="With --text: encode special tokens in the input as tokens instead of plain text."
+        ),
+    ] = False,
+    end_token: Annotated[
+        str | None,
+        typer.Option(help="With --text: token to append to each document; default: the tokenizer's end token."),
+    ] = None,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Remove files that earlier commands added to the dataset.")
+    ] = False,
+    tokenizer: Annotated[Path, typer.Option(help="Directory of the tokenizer to use.")] = DEFAULT_OUTPUTS
+    / "assets/Llama-3.1-8B",
+    new_tokenizer: Annotated[
+        int | None,
+        typer.Option(
+            min=cli_defaults.MIN_VOCAB_SIZE,
+            help="With --text: train a new tokenizer with this vocabulary size on the input.",
+        ),
+    ] = None,
+    debug: Annotated[bool, typer.Option("--debug", help="Generate a small test corpus locally.")] = False,
+    weights: Annotated[bool, typer.Option("--weights", help="Also download the model's weights.")] = False,
+    model: Annotated[
+        str, typer.Option(help="Hugging Face model whose tokenizer and weights to download.")
+    ] = "meta-llama/Llama-3.1-8B",
+) -> None:
+    """Download the Llama 3.1 tokenizer (requires HF_TOKEN or `hf auth login`), or tokenize a dataset."""
+    from launcher.data.assets.command import AssetsRequest, prepare_assets
+    from launcher.data.assets.formats.documents import ReadOptions
+
+    # An empty shell variable must not select the current directory.
+    text_files = [Path(file) for file in files or () if file]
+    given = (text, text_files, name)
+    if any(given) and not all(given):
+        raise UsageError("--text, the files and --name must be given together: `assets --text FILE... --name NAME`")
+
+    first, *extra_fields = dict.fromkeys(field or ["text"])
+    read_options = ReadOptions(
+        field=first,
+        extra_fields=tuple(extra_fields),
+        encoding=encoding,
+        separator=separator.replace("\\n", "\n"),
+        unescape=unescape,
+        parse_special_tokens=special_tokens,
+        end_token=end_token,
+    )
+    request = AssetsRequest(
+        dataset=dataset,
+        shards=shards,
+        files=text_files,
+        name=name,
+        reading=read_options,
+        new_tokenizer=new_tokenizer or 0,
+        tokenizer=tokenizer,
+        remove_others=replace,
+        debug=debug,
+        model=model,
+        weights=weights,
+    )
+    echo(f"done: {prepare_assets(DEFAULT_OUTPUTS, request, echo)}")
+
+
+@app.command()
+def init(
+    files: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="Files or directories to copy, such as configs or docs; default: all except examples and docs."
+        ),
+    ] = None,
+) -> None:
+    """Copy the job scripts, configs and profiles to the current directory, to edit them or use them with `sbatch`."""
+    from launcher.common import project_paths
+
+    written = list(project_paths.copy_packaged_files(files or project_paths.DEFAULT_INIT_FILES))
+    for name in written:
+        echo(name)
+    SLURM_LOGS.mkdir(parents=True, exist_ok=True)  # Slurm does not create log directories.
+    echo(f"done: wrote {len(written)} new files; existing files were not changed")
+
+
+# -- sandbox -------------------------------------------------------------------------------
+
+
+@sandbox.command()
+def up(
+    nodes: Annotated[int, typer.Option(min=1, max=64, help="Number of nodes.")] = 3,
+    network: Annotated[
+        bool, typer.Option("--network", help="Simulate a network, so that nodes can be disconnected.")
+    ] = False,
+    folder: SandboxDirOption = DEFAULT_SANDBOX_DIR,
+) -> None:
+    """Start Slurm with the nodes worker-0, worker-1, … and print its shell variables.
+    If it is running, only print them.
+    """
+    from launcher.tools.sandbox import Sandbox
+
+    cluster = Sandbox(folder)
+    state = "is already running on this machine and was not changed"
+    if not cluster.is_running():
+        cluster.up(nodes, network=network)
+        state = f"with {nodes} nodes is up on this machine"
+
+    echo("export " + " ".join(f"{name}={shlex.quote(value)}" for name, value in cluster.environment().items()))
+    use = "Run the line above in each shell that should use it" if sys.stdout.isatty() else "This shell uses it now"
+    print(f"A Slurm cluster {state}. {use}.", file=sys.stderr)
+
+
+@sandbox.command()
+def down(folder: SandboxDirOption = DEFAULT_SANDBOX_DIR) -> None:
+    """Stop the sandbox and everything that runs in it."""
+    from launcher.tools.sandbox import Sandbox
+
+    echo("sandbox down" if Sandbox(folder).down() else f"no sandbox in {folder}")
+
+
+@sandbox.command()
+def install() -> None:
+    """Install Slurm on Debian or Ubuntu, if it is missing."""
+    from launcher.tools.sandbox import install
+
+    install()
