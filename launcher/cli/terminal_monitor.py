@@ -12,6 +12,7 @@ from rich.live import Live
 
 from launcher.common.errors import KitError
 from launcher.common.system import Echo, signals_ignored, stop_on_signals
+from launcher.extras.object_storage.uploader import UploadSupervisor
 from launcher.guardian.guardian import Guardian
 from launcher.monitor.display.follow import follow_run, wait_for_run_start
 from launcher.monitor.display.screen import render_log_line
@@ -32,12 +33,16 @@ def follow_in_terminal(run: RunDir, slurm: Slurm, echo: Echo, *, act: bool = Fal
     """
     console = Console(highlight=False, markup=False, emoji=False)
     with contextlib.ExitStack() as stack:
-        run_guardian = stack.enter_context(Guardian.acquire_for_run(run, slurm)).run_once if act else None
+        guardian = None
+        if act:
+            guardian = stack.enter_context(Guardian.acquire_for_run(run, slurm, uploads=UploadSupervisor(run)))
         wait_for_run_start(run, echo=echo, slurm=slurm)
         publish = stack.enter_context(open_exporters(run, prometheus, echo, is_guardian=act))
 
-        if not console.is_terminal or act:
-            return follow_run(run, echo=echo, slurm=slurm, publish=publish, act=run_guardian)
+        if guardian is not None:
+            return guardian.run(echo, publish)
+        if not console.is_terminal:
+            return follow_run(run, echo=echo, slurm=slurm, publish=publish)
 
         stack.enter_context(stop_on_signals())  # Ensures that the terminal's cursor is restored.
         live = stack.enter_context(Live(console=console, auto_refresh=False))  # The display stays visible after Ctrl-C.

@@ -10,7 +10,9 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Protocol
 
 from launcher.checkpoints.on_disk import hold_checkpoint
 from launcher.common.absorbed_errors import absorb
@@ -18,16 +20,19 @@ from launcher.common.errors import KitError, UsageError
 from launcher.common.events import append_events
 from launcher.common.events.event_types import OMITTED, ActionEvent, AfterCheckpointEvent, CancelEvent
 from launcher.common.locks import acquire_lock
-from launcher.extras.object_storage.uploader import UploadSupervisor
+from launcher.common.system import Echo, background_thread
 from launcher.guardian.guardian_rules import required_actions
 from launcher.guardian.replacements import healthy_peer
+from launcher.guardian.retries import RetryTable
 from launcher.guardian.slurm_actions import SUBMISSIONS, ActionBatch, SlurmActions
 from launcher.monitor.diagnosis import bad_nodes
+from launcher.monitor.display.follow import PublishCallback, RunReporter
 from launcher.monitor.exporters.event_commands import AfterCheckpointHook
+from launcher.monitor.poll_schedule import PollSchedule
 from launcher.monitor.state.event_handlers import MonitorNotice
 from launcher.monitor.state.guardian_actions import ACTIONS, GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
-from launcher.monitor.watcher import Watcher
+from launcher.monitor.watcher import Watcher, maintain_replay_cache
 from launcher.run import mailbox
 from launcher.run.directory import RunDir
 from launcher.run.guardian_heartbeat import HEARTBEAT_INTERVAL_SECONDS
@@ -43,26 +48,48 @@ RESUBMIT_TIMEOUT_SECONDS = 30.0
 LOCK_TIMEOUT_SECONDS = 1.0
 #: Interval between checks for job IDs that Slurm has purged.
 PURGE_CHECK_INTERVAL_SECONDS = 30.0
+#: Seconds for which the guardian outlives the run's last active task, because its actions may have to wait for Slurm.
+REQUEUE_TIMEOUT_SECONDS = 120.0
+
+
+class CheckpointUploads(Protocol):
+    """Supervises the uploads of a run's checkpoints."""
+
+    def start_if_needed(self, saved: Collection[int]) -> None:
+        """Start pending uploads without blocking, given the steps of the latest checkpoints."""
+
+    def wait_for_uploads(self) -> None:
+        """Block until the pending uploads have finished or failed."""
 
 
 class Guardian:
     """Restarts, requeues and replaces the replica groups of one run, and supervises its checkpoint uploads."""
 
-    def __init__(self, run: RunDir, slurm: Slurm, env: Mapping[str, str] = os.environ) -> None:
+    def __init__(
+        self,
+        run: RunDir,
+        slurm: Slurm,
+        env: Mapping[str, str] = os.environ,
+        *,
+        uploads: CheckpointUploads | None = None,
+    ) -> None:
         """Set up the guardian without taking the run's lock. ``env`` is the environment that it was started with."""
         self._run = run
         self._slurm = slurm
         self._env = env
         self._slurm_actions = SlurmActions(slurm)
         self._after_checkpoint = AfterCheckpointHook(run)
-        self._upload_supervisor = UploadSupervisor(run)
+        self._uploads = uploads
+        self._retries = RetryTable()
         self._node_failure_log = bad_nodes.NodeFailureLog(run)
         self._reported_problems: set[str] = set()
         self._next_probe_at = self._next_purge_check_at = self._next_heartbeat_at = 0.0
 
     @classmethod
     @contextlib.contextmanager
-    def acquire_for_run(cls, run: RunDir, slurm: Slurm) -> Iterator[Guardian]:
+    def acquire_for_run(
+        cls, run: RunDir, slurm: Slurm, *, uploads: CheckpointUploads | None = None
+    ) -> Iterator[Guardian]:
         """Yield a guardian while holding the run's guardian lock, or raise UsageError if another guardian holds it.
 
         The run directory is created if it is missing. On a normal exit only, this waits for the checkpoint uploads.
@@ -74,9 +101,32 @@ class Guardian:
                 f"another guardian is already running for {run.name}, probably with its lighthouse; omit --act"
             )
         with lock:
-            guardian = cls(run, slurm)
-            yield guardian
-            guardian._upload_supervisor.wait_for_uploads()
+            yield cls(run, slurm, uploads=uploads)
+            if uploads is not None:
+                uploads.wait_for_uploads()
+
+    def run(self, echo: Echo, publish: PublishCallback) -> int:
+        """Poll a started run and recover its groups until it ends, and return the exit code of `launcher monitor`.
+
+        This also prints the run's events, publishes its findings and keeps its replay cache up to date.
+        """
+        with self.open_watcher() as watcher:
+            schedule = PollSchedule(self._run, watcher, requeue_timeout=REQUEUE_TIMEOUT_SECONDS)
+            reporter = RunReporter(self._run, watcher, echo, publish)
+            # Wait for Slurm's first response, so that the cache does not slow down the guardian's own replay.
+            with background_thread(partial(maintain_replay_cache, self._run, lambda: watcher.live_tasks is not None)):
+                while not schedule.is_run_over():
+                    notices = watcher.poll()
+                    notices += self.run_once(watcher)
+                    findings = watcher.update_findings()
+                    schedule.record_poll()
+                    reporter.report_poll(notices, findings)
+                    schedule.sleep()
+                return reporter.report_end()
+
+    def open_watcher(self) -> Watcher:
+        """Create a watcher that stores Slurm's events and the guardian's actions in the guardian's event file."""
+        return Watcher.for_run(self._run, self._slurm, event_log=self._run.guardian_events, may_act=True)
 
     def run_once(self, watcher: Watcher) -> list[MonitorNotice]:
         """Start due uploads and checkpoint hooks, perform or defer recovery actions, log bad nodes, and return notices.
@@ -96,8 +146,9 @@ class Guardian:
             event = AfterCheckpointEvent(t=round(time.time(), 3), problem=problem)
             with absorb("record a failure of --after-checkpoint", OSError):
                 append_events(self._run.guardian_events, event)
-        with absorb("start the uploader", KitError, OSError):  # Retried on the next poll.
-            self._upload_supervisor.start_if_needed(snapshot.state.checkpoint_steps)
+        if self._uploads is not None:
+            with absorb("start the uploader", KitError, OSError):  # Retried on the next poll.
+                self._uploads.start_if_needed(snapshot.state.checkpoint_steps)
 
         with absorb("record the node failures", KitError, OSError):
             self._node_failure_log.run_once(snapshot.state)
@@ -108,12 +159,12 @@ class Guardian:
         with absorb("remove the records of purged jobs", OSError):
             self._forget_purged_jobs(snapshot)
 
-        actions = list(required_actions(snapshot, has_cancel_marker=watcher.has_cancel_marker))
+        actions = list(required_actions(snapshot, self._retries, has_cancel_marker=watcher.has_cancel_marker))
         if unreachable := self._probe(snapshot, [action for action in actions if action.kind == "probe"]):
             # Decide the rest after the next poll: a launcher may have reported its exit during the probe.
             return notices + self._record(watcher, unreachable)
 
-        due = [action for action in actions if action.kind != "probe" and _is_due(snapshot, action)]
+        due = [action for action in actions if action.kind != "probe" and self._is_due(snapshot, action)]
         # Slurm actions must not be based on a stale status. If it is stale, they wait for a later poll.
         if any(action.kind != "restart" for action in due) and not watcher.confirm_status_or_request_refresh():
             due = [action for action in due if action.kind == "restart"]
@@ -128,6 +179,12 @@ class Guardian:
             except (KitError, OSError) as error:
                 notices += self._report_failure(snapshot, batch, error)
         return notices
+
+    def _is_due(self, snapshot: Snapshot, action: GuardianAction) -> bool:
+        """Return True if the retry interval has passed since the action was last tried for the group's attempt."""
+        times = self._retries.tried_at(snapshot.state.groups[action.replica])
+        kinds = SUBMISSIONS if action.kind in SUBMISSIONS else [action.kind]
+        return time.time() - max(times.get(kind, 0.0) for kind in kinds) >= ACTIONS[action.kind].retry_seconds
 
     def _forget_purged_jobs(self, snapshot: Snapshot) -> None:
         """Periodically remove the records of jobs that Slurm has purged, or raise OSError."""
@@ -207,7 +264,7 @@ class Guardian:
         """Delay the retry of a failed batch, and return a notice once per distinct error."""
         t = round(time.time(), 3)
         for action in batch.actions:
-            snapshot.state.groups[action.replica].latest_attempt.action_times[action.kind] = t
+            self._retries.record_failure(snapshot.state.groups[action.replica], action.kind, t)
         replicas = ", ".join(str(action.replica) for action in batch.actions)
         kind = "replace" if batch.kind == "submit" else batch.kind
         return self._report_once(f"guardian: the action for replica {replicas} failed ({kind}): {error}")
@@ -250,13 +307,6 @@ class Guardian:
             raise KitError(f"the launcher of replica {peer} did not confirm that it submitted a new task")
         if reply["error"]:
             raise KitError(reply["error"])
-
-
-def _is_due(snapshot: Snapshot, action: GuardianAction) -> bool:
-    """Return True if the retry interval has passed since the action was last tried for the group's attempt."""
-    times = snapshot.state.groups[action.replica].latest_attempt.action_times
-    kinds = SUBMISSIONS if action.kind in SUBMISSIONS else [action.kind]
-    return time.time() - max(times.get(kind, 0.0) for kind in kinds) >= ACTIONS[action.kind].retry_seconds
 
 
 def _require_peer(snapshot: Snapshot, batch: ActionBatch) -> int:

@@ -29,6 +29,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from launcher.guardian.group_tasks import GroupTasks
+from launcher.guardian.retries import RetryTable
 from launcher.monitor.state.group_state import IN_QUORUM, GroupState, GroupStatus
 from launcher.monitor.state.guardian_actions import GuardianAction
 from launcher.monitor.state.snapshot import Snapshot
@@ -175,7 +176,9 @@ def _redundancy(snapshot: Snapshot, tasks: GroupTasks, task: Job, *, has_finishe
     return f"{current.name} runs the group" if current.state == "RUNNING" and is_active else ""
 
 
-def removal_actions(snapshot: Snapshot, tasks: GroupTasks, redundant: dict[str, str]) -> Iterator[GuardianAction]:
+def removal_actions(
+    snapshot: Snapshot, tasks: GroupTasks, redundant: dict[str, str], retries: RetryTable
+) -> Iterator[GuardianAction]:
     """Yield the ``withdraw`` and ``cancel`` actions that remove the ``redundant`` tasks of a group.
 
     A task that is just starting could fence the current task before a cancellation arrives, which would leave the group
@@ -184,7 +187,7 @@ def removal_actions(snapshot: Snapshot, tasks: GroupTasks, redundant: dict[str, 
     group = tasks.group
     unneeded = [task for task in tasks.live if task.name in redundant]
     starting = [task for task in unneeded if task.state == "RUNNING" and not tasks.has_launched(task)]
-    may_have_launched = snapshot.now - group.latest_attempt.action_times.get("withdraw", 0.0) < EVENT_DELAY_SECONDS
+    may_have_launched = snapshot.now - retries.tried_at(group).get("withdraw", 0.0) < EVENT_DELAY_SECONDS
     stopped = [] if may_have_launched else [task for task in unneeded if task not in starting]
     for kind, selected in (("withdraw", starting), ("cancel", stopped)):
         if selected:

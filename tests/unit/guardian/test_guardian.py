@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from launcher.guardian.guardian import Guardian
 from launcher.monitor.logs.event_stream import EventSource
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus
+from launcher.monitor.status_poller import StatusPoller
 from launcher.monitor.watcher import Watcher
 from launcher.run import mailbox
 from launcher.run.directory import Outputs, RunDir
@@ -38,10 +40,8 @@ def run(tmp_path: Path) -> RunDir:
 @contextmanager
 def watch_run(run: RunDir, state: RunState, task: Job) -> Iterator[Watcher]:
     """Yield a watcher for a run with this state and this Slurm task."""
-    with Watcher(
-        EventSource(), state, query_status=lambda seconds: ClusterStatus(time.time(), [task], slurm_nodes(4))
-    ) as watcher:
-        watcher.event_log_path = run.guardian_events
+    poller = StatusPoller(lambda seconds: ClusterStatus(time.time(), [task], slurm_nodes(4)), may_act=True)
+    with Watcher(EventSource(), state, poller, event_log=run.guardian_events) as watcher:
         watcher.poll(final=True)
         watcher.poll()
         yield watcher
@@ -185,7 +185,9 @@ def test_guardian_adds_bad_node_to_user_exclusions_unless_task_constraints_becom
     assert fake_run.calls[-1][-1] == f"ExcNodeList={expected}"
 
 
-def test_guardian_reports_rejected_slurm_command_once(run: RunDir, fake_run: FakeRun) -> None:
+def test_guardian_reports_rejected_slurm_command_once(
+    run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fake_run.on("scontrol", "update", err="Access/permission denied", code=1)
     with (
         watch_run(run, state_after_sigterm(), REQUEUED_TASK) as watcher,
@@ -193,5 +195,20 @@ def test_guardian_reports_rejected_slurm_command_once(run: RunDir, fake_run: Fak
     ):
         (notice,) = guardian.run_once(watcher)
         assert "the action for replica 1 failed (start_now)" in notice.text
-        watcher.state.groups[1].latest_attempt.action_times.clear()
-        assert guardian.run_once(watcher) == []
+        assert not watcher.state.groups[1].latest_attempt.action_times, "only events change the monitor's state"
+        start = time.time()
+        for seconds, tries in ((1, 1), (4, 2)):
+            monkeypatch.setattr(time, "time", lambda now=start + seconds: now)
+            watcher.poll(final=True)
+            assert guardian.run_once(watcher) == []
+            assert len(fake_run.calls) == tries
+
+
+def test_guardian_runs_until_run_finishes_and_then_waits_for_uploads(run: RunDir, fake_run: FakeRun) -> None:
+    uploads, output = Mock(), []
+    with Guardian.acquire_for_run(run, Slurm(fake_run), uploads=uploads) as guardian:
+        assert guardian.run(output.append, Mock()) == 0
+        uploads.start_if_needed.assert_called()
+        uploads.wait_for_uploads.assert_not_called()
+    uploads.wait_for_uploads.assert_called_once()
+    assert "has trained to the last step" in output[-1]

@@ -15,6 +15,7 @@ from launcher.monitor.diagnosis.findings import diagnose
 from launcher.monitor.logs.event_stream import EventSource
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.monitor.status_poller import StatusPoller
 from launcher.monitor.watcher import Watcher
 from launcher.run import mailbox
 from launcher.run.directory import RunDir
@@ -355,7 +356,9 @@ def test_queued_replacement_is_cancelled_once_old_task_recovers_or_is_requeued()
 def run_guardian_once(run: RunDir, fake_run: FakeRun, state: RunState, excluded: str = "") -> list[str]:
     """Run a guardian once, and return its messages other than restarts."""
     jobs = [PEER_TASK, replace(OLD_TASK, excluded=excluded)]
-    with Watcher(EventSource(), state, lambda seconds: ClusterStatus(time.time(), jobs, slurm_nodes(3))) as watcher:
+    with Watcher(
+        EventSource(), state, StatusPoller(lambda seconds: ClusterStatus(time.time(), jobs, slurm_nodes(3)))
+    ) as watcher:
         watcher.poll(final=True)
         watcher.poll()
         notices = Guardian(run, Slurm(fake_run)).run_once(watcher)

@@ -14,13 +14,7 @@ import pytest
 from launcher.common.events import launcher_log
 from launcher.common.events.event_types import CommitEvent, ExitEvent, LaunchEvent
 from launcher.monitor.display.screen import render_plain_text
-from launcher.monitor.watcher import (
-    FAST_POLL_INTERVAL_SECONDS,
-    FAST_POLL_WINDOW_SECONDS,
-    POLL_INTERVAL_SECONDS,
-    Watcher,
-    load_run_state,
-)
+from launcher.monitor.watcher import Watcher, load_run_state
 from launcher.run.directory import Outputs, RunDir
 from launcher.slurm.commands import Slurm
 from tests.support.events import squeue_line
@@ -102,19 +96,6 @@ def test_watcher_continues_reading_after_log_rotation(recorded_run: RunDir, rota
         recorded_run.events(0).write_text('{"t":1,"kind":"new","replica":0}\n' * 2)
         watcher.poll(final=True)
     assert [kind for kind in kinds if kind not in ("steps", "waiting")] == ["new", "new"]
-
-
-def test_slurm_polling_intervals_stay_within_slurm_rate_limit() -> None:
-    """With ``rl_enable``, a user may send a burst of 30 requests and then two per second.
-
-    squeue and sinfo each send two requests.
-    """
-    burst_limit, refill_per_second, requests_per_poll = 30, 2, 4
-    requests_after_loss = FAST_POLL_WINDOW_SECONDS / FAST_POLL_INTERVAL_SECONDS * requests_per_poll
-    assert requests_after_loss <= burst_limit + FAST_POLL_WINDOW_SECONDS * refill_per_second
-    assert 2 * requests_per_poll / POLL_INTERVAL_SECONDS < refill_per_second, (
-        "the limit must also leave room for a user's monitor"
-    )
 
 
 def test_user_script_run_does_not_count_as_complete_if_one_group_finishes_and_another_fails(tmp_path: Path) -> None:

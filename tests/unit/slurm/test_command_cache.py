@@ -14,6 +14,7 @@ from launcher.common.events import Event
 from launcher.guardian.guardian import Guardian
 from launcher.monitor.logs import slurm_polling
 from launcher.monitor.logs.event_stream import EventSource
+from launcher.monitor.status_poller import StatusPoller
 from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from launcher.slurm import command_cache
@@ -56,11 +57,11 @@ class SlurmClients:
 
     def __init__(self, run: RunDir, slurm: Slurm, clock: Clock) -> None:
         self.clock = clock
+        query = partial(slurm_polling.query_cluster_status, run, slurm)
         self.watchers = [
-            Watcher(EventSource(), training_state(), partial(slurm_polling.query_cluster_status, run, slurm))
-            for _ in range(3)
+            Watcher(EventSource(), training_state(), StatusPoller(query, may_act=True), event_log=run.guardian_events),
+            *(Watcher(EventSource(), training_state(), StatusPoller(query)) for _ in range(2)),
         ]
-        self.watchers[0].event_log_path = run.guardian_events
         self.guardian = Guardian(run, slurm, lambda replica, task: None)
         self.step = 20
 
@@ -81,8 +82,8 @@ class SlurmClients:
             for watcher in self.watchers:
                 add_commits(watcher.state, self.clock.now, self.step, *groups)
                 watcher.poll()
-                if watcher._pending_query:
-                    watcher._pending_query.exception(10)
+                if watcher._poller._pending_query:
+                    watcher._poller._pending_query.exception(10)
             self.guardian.run_once(self.watchers[0])
         return self.clock.now - start
 
@@ -138,7 +139,7 @@ def test_guardian_promptly_starts_task_that_slurm_requeues_minutes_after_loss(
 def test_guardian_does_not_act_on_stale_cached_task_state(clients: SlurmClients, fake_run: FakeRun) -> None:
     """The cache shows the task as failed, but a user has cancelled it since."""
     fake_run.on("squeue", out=task_line(0) + task_line(1, "FAILED"))
-    clients.watchers[1]._needs_fresh_status = True
+    clients.watchers[1]._poller._needs_fresh_status = True
     clients.advance(MONITOR_POLL_SECONDS, 0, 1)
     fake_run.on("squeue", out=task_line(0) + task_line(1, "CANCELLED"))
     clients.advance(60, 0, 1)  # The fake Slurm rejects any command other than squeue and sinfo.

@@ -12,6 +12,7 @@ import pytest
 from launcher.common.errors import CriticalError
 from launcher.common.project_paths import TORCHTITAN_JOB
 from launcher.jobs import runs
+from launcher.monitor import poll_schedule
 from launcher.monitor.display import follow as monitor
 from launcher.monitor.display.screen import render_screen
 from launcher.monitor.state.group_state import GroupState
@@ -51,8 +52,8 @@ def test_monitor_follows_run_to_end_and_prints_its_events(recorded_run: RunDir, 
 @pytest.fixture
 def ended_run(run_with_lost_group: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch) -> RunDir:
     """Return an unfinished run that has no active Slurm tasks."""
-    monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr(monitor, "POLL_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(poll_schedule, "NO_TASKS_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr(poll_schedule, "POLL_INTERVAL_SECONDS", 0.01)
     fake_run.on("squeue", out=squeue_line("CANCELLED"))
     lines = run_with_lost_group.events(0).read_text().splitlines(keepends=True)
     run_with_lost_group.events(0).write_text("".join(line for line in lines if '"exit"' not in line))
@@ -68,7 +69,9 @@ def test_monitor_exits_with_critical_code_if_run_ends_early(ended_run: RunDir, f
 def test_monitor_ends_immediately_when_local_run_has_no_processes(
     ended_run: RunDir, fake_run: FakeRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", math.inf)  # This wait is only for a requeue by Slurm.
+    monkeypatch.setattr(
+        poll_schedule, "NO_TASKS_TIMEOUT_SECONDS", math.inf
+    )  # This wait is only for a requeue by Slurm.
     ended_run.local_lock.touch()
     assert follow(ended_run, fake_run)[0] == CriticalError.exit_code
 
@@ -85,7 +88,7 @@ def test_monitor_exports_ended_early_finding_if_queued_run_is_cancelled_long_aft
 
     monkeypatch.setattr("time.sleep", sleep)
     fake_run.on("squeue", out=squeue_line("PENDING"))
-    monkeypatch.setattr(monitor, "NO_TASKS_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(poll_schedule, "NO_TASKS_TIMEOUT_SECONDS", 0.5)
     monitor.follow_run(
         ended_run,
         echo=print,

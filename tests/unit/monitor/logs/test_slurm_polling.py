@@ -20,6 +20,7 @@ from launcher.monitor.logs.slurm_polling import events_from_status
 from launcher.monitor.state.event_handlers import apply_event
 from launcher.monitor.state.group_state import GroupState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
+from launcher.monitor.status_poller import StatusPoller
 from launcher.monitor.watcher import Watcher
 from launcher.run.directory import RunDir
 from launcher.slurm.commands import Slurm
@@ -30,7 +31,7 @@ from tests.support.fake_commands import FakeRun
 @contextmanager
 def polling_watcher(query_status: Callable[[float], ClusterStatus]) -> Iterator[Callable[[], Snapshot]]:
     """Yield a function that polls the status of a training run with ``query_status`` and returns a snapshot."""
-    with Watcher(EventSource(), training_state(), query_status=query_status) as watcher:
+    with Watcher(EventSource(), training_state(), StatusPoller(query_status)) as watcher:
 
         def poll() -> Snapshot:
             watcher._poll_slurm(wait=True)
@@ -57,7 +58,6 @@ def test_slurm_outage_replaces_earlier_findings_with_monitor_blind_only_after_gr
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Clearing the earlier findings would cause them to be reported again after the outage."""
-    monkeypatch.setattr("launcher.monitor.watcher.POLL_INTERVAL_SECONDS", 0.0)
     held = ClusterStatus(jobs=[array_task(1, "PENDING", "JobHeldUser")])
     responses = [held, ClusterStatus(problem="timeout")]
 
@@ -68,7 +68,7 @@ def test_slurm_outage_replaces_earlier_findings_with_monitor_blind_only_after_gr
         watcher.poll()
         return ("Slurm" in watcher.read_errors) is is_blind and bool(slurm_findings())
 
-    with Watcher(EventSource(), training_state(), query_status=lambda seconds: responses[0]) as watcher:
+    with Watcher(EventSource(), training_state(), StatusPoller(lambda seconds: responses[0], 0.0)) as watcher:
         assert wait_until(lambda: poll(is_blind=False), 10)
         del responses[0]
         assert wait_until(lambda: poll(is_blind=True), 10)
@@ -82,8 +82,9 @@ def test_slurm_events_are_logged_once_and_replayed_by_later_watcher(
     run_with_lost_group: RunDir, fake_run: FakeRun
 ) -> None:
     fake_run.on("squeue", out=squeue_line("PENDING", "BeginTime"))
-    with Watcher.for_run(run_with_lost_group, Slurm(fake_run)) as watcher:
-        watcher.event_log_path = run_with_lost_group.guardian_events
+    with Watcher.for_run(
+        run_with_lost_group, Slurm(fake_run), event_log=run_with_lost_group.guardian_events
+    ) as watcher:
         notices = [notice.text for _ in range(3) for notice in watcher.poll(final=True)]
     assert notices.count("replica 1 requeued by Slurm, waiting (BeginTime)") == 1
 

@@ -1,0 +1,158 @@
+"""Decide when to query a run's cluster status, run the queries in the background, and keep the latest result."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+
+from launcher.common.events.event_types import (
+    ActionEvent,
+    CancelEvent,
+    ErrorEvent,
+    Event,
+    ExitEvent,
+    LaunchEvent,
+    LeavingEvent,
+    MembershipEvent,
+    MoveEvent,
+    NodeEvent,
+    QueuedEvent,
+    ResizeEvent,
+)
+from launcher.monitor.logs.slurm_polling import IDLE_CACHE_SECONDS
+from launcher.monitor.state.group_state import GroupState
+from launcher.monitor.state.run_state import RunState
+from launcher.monitor.state.snapshot import ClusterStatus
+from launcher.slurm.slurm_records import Job
+
+#: Interval between checks of the lighthouse, the disk and Slurm's status. That status is normally cached for longer,
+#: unless a node may be lost. Each query costs four requests, because squeue and sinfo also fetch the partitions.
+POLL_INTERVAL_SECONDS = 5.0
+#: The shorter poll interval that applies for a while after one of `FAST_POLL_EVENTS`. With Slurm's rate limit
+#: (``rl_enable``), all of a user's programs share a burst of 30 requests and then two per second.
+FAST_POLL_INTERVAL_SECONDS = 2.0
+FAST_POLL_WINDOW_SECONDS = 60.0
+FAST_POLL_EVENTS = {
+    MembershipEvent,
+    LaunchEvent,
+    LeavingEvent,
+    ErrorEvent,
+    ExitEvent,
+    QueuedEvent,
+    NodeEvent,
+    ActionEvent,
+    ResizeEvent,
+    MoveEvent,
+    CancelEvent,
+}
+#: How long after a run's last event Slurm may still detect a lost node (``SlurmdTimeout``).
+NODE_LOSS_WINDOW_SECONDS = 900.0
+#: Poll interval for a local run, which does not use Slurm.
+LOCAL_POLL_INTERVAL_SECONDS = 0.5
+#: How long the lighthouse may be unresponsive before that is reported. The supervisor restarts a dead server sooner.
+LIGHTHOUSE_TIMEOUT_SECONDS = 20.0
+
+
+class StatusPoller:
+    """Polls Slurm, the lighthouse and the disk in a worker thread, so that a slow response does not delay the logs."""
+
+    def __init__(
+        self,
+        query_status: Callable[[float], ClusterStatus] | None = None,
+        interval: float = POLL_INTERVAL_SECONDS,
+        *,
+        may_act: bool = False,
+    ) -> None:
+        """Set up the poller without starting a query.
+
+        Args:
+            query_status: Returns the cluster status, given the maximum acceptable age of cached Slurm data in seconds.
+                If None, Slurm is not queried.
+            interval: Seconds between status queries. They can be more frequent after a launch, failure or action.
+            may_act: Bypass the cache after such an event, because the caller may have to act on the status.
+        """
+        self.status = ClusterStatus()
+        self.is_lighthouse_down = False
+        self._query_status = query_status
+        self._interval = interval
+        self._may_act = may_act
+        self._executor = ThreadPoolExecutor(1)
+        self._pending_query: Future[ClusterStatus] | None = None
+        """The query whose result has not been processed yet."""
+        self._task_states: dict[tuple[str, str], float] = {}
+        """The name and state of each listed task, mapped to the time at which it was first seen in that state."""
+        self._queried_at = self._activity_at = self._confirmed_at = -math.inf
+        """Times of the latest query, the latest of `FAST_POLL_EVENTS`, and the latest uncached response."""
+        self._needs_fresh_status = True
+        """Whether the next query must bypass the cache."""
+        self._lighthouse_silent_since = math.inf
+
+    def close(self) -> None:
+        """Cancel queued Slurm queries without waiting for a running one."""
+        self._executor.shutdown(wait=False, cancel_futures=True)
+
+    def note_event(self, event: Event) -> None:
+        """Poll more often for a while if ``event`` is one of `FAST_POLL_EVENTS`."""
+        if type(event) in FAST_POLL_EVENTS:
+            self._activity_at = max(self._activity_at, min(event.t, time.time()))
+
+    def poll(
+        self, state: RunState, *, wait: bool, silence_timeout: Callable[[], float], resumed_at: float
+    ) -> ClusterStatus | None:
+        """Start a query if one is due, and return a new result, or None if there is none or the run has finished.
+
+        Args:
+            wait: Always start an uncached query, and block for its result.
+            silence_timeout: Returns how many seconds without events are normal.
+            resumed_at: When this process last resumed from a suspension. An earlier query does not count as fresh.
+        """
+        if self._query_status is None or state.finished:
+            return None
+        now = time.time()
+        has_activity = now - self._activity_at < FAST_POLL_WINDOW_SECONDS
+        interval = min(FAST_POLL_INTERVAL_SECONDS, self._interval) if has_activity else self._interval
+        if wait or (self._pending_query is None and (self._needs_fresh_status or now >= self._queried_at + interval)):
+            is_lost = any(group.state is GroupState.LOST for group in state.groups.values())
+            is_silent = silence_timeout() < now - state.last_event < NODE_LOSS_WINDOW_SECONDS
+            max_age = interval if has_activity or is_lost or is_silent else IDLE_CACHE_SECONDS
+            may_act = has_activity and self._may_act
+            self._pending_query = self._executor.submit(
+                self._query_status, 0.0 if wait or may_act or self._needs_fresh_status else max_age
+            )
+            self._queried_at, self._needs_fresh_status = now, False
+        if self._pending_query is None or not (wait or self._pending_query.done()):
+            return None
+
+        status = self.status = self._with_state_times(self._pending_query.result())
+        self._pending_query = None
+        is_uncached = status.queried_at > self._queried_at - 0.001  # The query time is rounded to milliseconds.
+        if is_uncached and (wait or resumed_at <= self._queried_at):
+            self._confirmed_at = time.time()
+        self._lighthouse_silent_since = (
+            min(self._lighthouse_silent_since, self._queried_at) if status.lighthouse_error else math.inf
+        )
+        self.is_lighthouse_down = self._queried_at - self._lighthouse_silent_since > LIGHTHOUSE_TIMEOUT_SECONDS
+        return status
+
+    def _with_state_times(self, status: ClusterStatus) -> ClusterStatus:
+        """Update the time at which each task entered its state, and return ``status`` with these times in its jobs."""
+        if status.problem:
+            return status
+        previous, self._task_states = self._task_states, {}
+
+        def with_time(job: Job) -> Job:
+            """Return a copy of ``job`` and of its group's other tasks with ``state_since`` set, and store that time."""
+            key = job.name, job.state
+            since = self._task_states[key] = previous.get(key, status.queried_at)
+            duplicates, ended = tuple(map(with_time, job.duplicates)), tuple(map(with_time, job.ended))
+            return replace(job, state_since=since, duplicates=duplicates, ended=ended)
+
+        return status._replace(jobs=[with_time(job) for job in status.jobs])
+
+    def confirm_or_request_refresh(self, t: float) -> bool:
+        """Return True if the status was fresh at time ``t``, or else make the next query bypass the cache."""
+        self._needs_fresh_status = t - self._confirmed_at > FAST_POLL_INTERVAL_SECONDS
+        return not self._needs_fresh_status
