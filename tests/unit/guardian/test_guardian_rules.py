@@ -11,6 +11,7 @@ from launcher.common.protocol.deadline import PROGRESS_TIMEOUT_SECONDS, Deadline
 from launcher.common.protocol.hang_timeouts import GROUP_START_TIMEOUT_SECONDS, HANG_TIMEOUT_SECONDS
 from launcher.guardian.guardian_rules import KILL_WAIT_SECONDS, REQUEUE_HELD_REASON, TEARDOWN_SECONDS, required_actions
 from launcher.guardian.replacements import STUCK_TASK_TIMEOUT_SECONDS
+from launcher.guardian.retries import RetryTable
 from launcher.monitor.state.requeues import MAX_REQUEUES
 from launcher.monitor.state.run_state import RunState
 from launcher.monitor.state.snapshot import ClusterStatus, Snapshot
@@ -339,6 +340,12 @@ def test_guardian_requeues_hung_group_whose_launcher_ignores_restart_request() -
     assert guardian_actions(state, after_timeout, RUNNING_TASKS[1], waiting=WAITING_FOR_GROUP_1) == [("restart", 1)], (
         "a local run cannot be requeued"
     )
+
+    retries = RetryTable()
+    retries.record_failure(state.groups[1], "requeue", after_timeout)
+    snapshot = Snapshot(state=state, now=after_timeout + 9, slurm=ClusterStatus(after_timeout + 9, [on_node]))
+    assert [action.kind for action in required_actions(snapshot)] == ["requeue"]
+    assert [action.kind for action in required_actions(snapshot, retries)] == ["restart"], "Slurm rejected the requeue"
 
     state.groups[1].latest_attempt.action_times["requeue"] = after_timeout
     assert guardian_actions(state, after_timeout - 1, on_node, waiting=WAITING_FOR_GROUP_1) == [], (
